@@ -8,7 +8,7 @@ use std::sync::Barrier;
 use std::time::Duration;
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::http::{ask, send_only};
+use crate::support::http::{send_only, send_request};
 
 const LONG: Duration = Duration::from_secs(40);
 
@@ -18,18 +18,18 @@ fn any_node_serves_requests_and_release_grants_waiter() {
     let first = cluster.acquire("waited-for", r#"{"owner":"one","ttl_ms":60000}"#);
     assert_eq!(first.status, 200);
     for id in 1..=3 {
-        let lock = cluster.get(id, "/v1/locks/waited-for").expect("an answer");
+        let lock = cluster.get(id, "/v1/locks/waited-for").expect("a response");
         assert_eq!(lock.body["holders"][0]["owner"], "one");
-        let refused = ask(
+        let rejected = send_request(
             cluster.api(id),
             "POST",
             "/v1/locks/waited-for",
             r#"{"owner":"two","ttl_ms":60000}"#,
             LONG,
         );
-        let refused = refused.expect("an answer");
-        assert_eq!((refused.status, refused.text("type").as_str()), (409, "lock-held"));
-        assert!(refused.text("detail").contains("one"), "a refusal names the holder");
+        let rejected = rejected.expect("a response");
+        assert_eq!((rejected.status, rejected.text("type").as_str()), (409, "lock-held"));
+        assert!(rejected.text("detail").contains("one"), "a refusal names the holder");
     }
     std::thread::scope(|scope| {
         let waiter = scope.spawn(|| {
@@ -39,16 +39,20 @@ fn any_node_serves_requests_and_release_grants_waiter() {
             (cluster.get(1, "/v1/locks/waited-for").ok()?.number("queue_length") == 1).then_some(())
         });
         let released =
-            cluster.insist("DELETE", &format!("/v1/leases/{}", first.text("lease_id")), "");
+            cluster.retry_request("DELETE", &format!("/v1/leases/{}", first.text("lease_id")), "");
         assert_eq!(released.status, 200);
         let second = waiter.join().expect("no panic");
         assert_eq!(second.status, 200);
         assert!(second.number("token") > first.number("token"));
     });
-    let again = cluster.insist("DELETE", &format!("/v1/leases/{}", first.text("lease_id")), "");
+    let again =
+        cluster.retry_request("DELETE", &format!("/v1/leases/{}", first.text("lease_id")), "");
     assert_eq!(again.status, 200, "a release may be repeated");
-    let late =
-        cluster.insist("POST", &format!("/v1/leases/{}/renew", first.text("lease_id")), "{}");
+    let late = cluster.retry_request(
+        "POST",
+        &format!("/v1/leases/{}/renew", first.text("lease_id")),
+        "{}",
+    );
     assert_eq!((late.status, late.text("type").as_str()), (410, "lease-gone"));
 }
 
@@ -66,8 +70,8 @@ fn concurrent_acquires_grant_exactly_one_lease() {
                     let body = format!(r#"{{"owner":"t{thread}","ttl_ms":600000}}"#);
                     let one = |n: usize| {
                         let id = (thread + n) as u64 % 3 + 1;
-                        ask(cluster.api(id), "POST", "/v1/locks/one-of-1000", &body, LONG)
-                            .expect("an answer")
+                        send_request(cluster.api(id), "POST", "/v1/locks/one-of-1000", &body, LONG)
+                            .expect("a response")
                     };
                     (0..each).filter(|n| one(*n).status == 200).count()
                 })
@@ -89,7 +93,8 @@ fn retried_acquire_returns_same_lease_after_disconnect_and_failover() {
     assert_eq!(first.status, 200);
     // The client retries at every node, and again after the leader is killed.
     for id in 1..=3 {
-        let again = ask(cluster.api(id), "POST", "/v1/locks/once", &body, LONG).expect("an answer");
+        let again = send_request(cluster.api(id), "POST", "/v1/locks/once", &body, LONG)
+            .expect("a response");
         assert_eq!((again.status, again.number("token")), (200, first.number("token")));
     }
     let leader = cluster.leader(None);
@@ -129,20 +134,22 @@ fn requests_without_quorum_fail_with_their_outcome() {
     std::thread::scope(|scope| {
         for path in ["/v1/locks/new", "/v1/locks/before"] {
             scope.spawn(move || {
-                let answer = ask(api, "POST", path, r#"{"owner":"x","ttl_ms":1000}"#, LONG);
-                let answer = answer.expect("it does not hang");
-                match answer.status {
-                    503 => assert_eq!(answer.text("outcome"), "not_done"),
-                    504 => assert_eq!(answer.text("outcome"), "unknown"),
-                    status => panic!("{status} without a majority: {answer:?}"),
+                let response =
+                    send_request(api, "POST", path, r#"{"owner":"x","ttl_ms":1000}"#, LONG);
+                let response = response.expect("it does not hang");
+                match response.status {
+                    503 => assert_eq!(response.text("outcome"), "not_done"),
+                    504 => assert_eq!(response.text("outcome"), "unknown"),
+                    status => panic!("{status} without a majority: {response:?}"),
                 }
             });
         }
-        let read = ask(api, "GET", "/v1/locks/before", "", LONG).expect("it does not hang");
+        let read =
+            send_request(api, "GET", "/v1/locks/before", "", LONG).expect("it does not hang");
         assert_eq!(read.status, 503, "a fresh read needs a majority: {read:?}");
     });
-    let stale = ask(cluster.api(1), "GET", "/v1/locks/before?consistency=stale", "", LONG);
-    let stale = stale.expect("an answer");
+    let stale = send_request(cluster.api(1), "GET", "/v1/locks/before?consistency=stale", "", LONG);
+    let stale = stale.expect("a response");
     assert_eq!((stale.status, &stale.body["holders"][0]["owner"]), (200, &"one".into()));
     assert!(!stale.body["staleness_ms"].is_null(), "and it says how old it may be: {stale:?}");
 }

@@ -12,13 +12,13 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::protocols::compatibility::{ALL, TIMEOUT};
-use crate::support::cluster::{Cluster, PATIENCE, eventually, free_ports};
-use crate::support::http::ask;
-use crate::support::stop_guard::Stop;
+use crate::protocols::compatibility::{ALL_PROTOCOLS, TIMEOUT};
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually, free_ports};
+use crate::support::http::send_request;
+use crate::support::stop_guard::StopGuard;
 
 /// The timeouts of redsync, redis-rb and Jedis, in milliseconds.
-const PATIENCE_MS: [u64; 3] = [400, 1_000, 2_000];
+const CLIENT_TIMEOUTS_MS: [u64; 3] = [400, 1_000, 2_000];
 /// Interval between kills when `OARLOCK_HANG_UPS` requests a long run. The default run kills the
 /// next leader as soon as the previous one has restarted.
 const KILL_EVERY: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ const SLOW_ELECTIONS: &str = "election_timeout_min_ms = 1500\nelection_timeout_m
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Template of an acquire request in one protocol.
-struct Way {
+struct AcquireTemplate {
     /// Prefix of the resulting lock name in the native API.
     prefix: &'static str,
     is_redis: bool,
@@ -38,39 +38,44 @@ struct Way {
     body: &'static str,
 }
 
-const WAYS: [Way; 7] = [
-    Way { prefix: "redis/0/", is_redis: true, path: "", body: "SET NAME me NX PX 3600000\r\n" },
-    Way {
+const TEMPLATES: [AcquireTemplate; 7] = [
+    AcquireTemplate {
+        prefix: "redis/0/",
+        is_redis: true,
+        path: "",
+        body: "SET NAME me NX PX 3600000\r\n",
+    },
+    AcquireTemplate {
         prefix: "redis/0/script/",
         is_redis: true,
         path: "",
         body: "EVAL \"return redis.call('set', KEYS[1], 'me', 'nx', 'ex', 3600)\" 1 script/NAME\r\n",
     },
-    Way {
+    AcquireTemplate {
         prefix: "native/",
         is_redis: false,
         path: "POST /v1/locks/native/NAME",
         body: r#"{"owner":"me","ttl_ms":3600000}"#,
     },
-    Way {
+    AcquireTemplate {
         prefix: "waits/",
         is_redis: false,
         path: "POST /v1/locks/waits/NAME",
         body: r#"{"owner":"me","ttl_ms":3600000,"wait_ms":60000}"#,
     },
-    Way {
+    AcquireTemplate {
         prefix: "lockgate/ci/",
         is_redis: false,
         path: "POST /lockgate/ci/acquire",
         body: r#"{"lockName":"NAME","opts":{"shared":false,"acquirerId":""}}"#,
     },
-    Way {
+    AcquireTemplate {
         prefix: "terraform/",
         is_redis: false,
         path: "LOCK /terraform/NAME",
         body: r#"{"ID":"me"}"#,
     },
-    Way {
+    AcquireTemplate {
         prefix: "tracker/",
         is_redis: false,
         path: "POST /api/v1alpha1/lock",
@@ -85,79 +90,94 @@ pub(crate) struct Addresses {
 }
 
 /// A client that timed out and disconnected without a response.
-struct Left {
+struct Disconnect {
     lock: String,
     /// The client's socket address, as it appears in node logs.
     address: String,
-    asked_at: Instant,
-    gone_at: Instant,
+    sent_at: Instant,
+    closed_at: Instant,
 }
 
 /// Sends one acquire request. If it times out, disconnects and returns the details of the attempt.
-fn ask_once(way: &Way, node: &Addresses, name: &str, patience: Duration) -> Option<Left> {
-    let request = if way.is_redis {
-        way.body.replace("NAME", name)
+fn try_acquire(
+    template: &AcquireTemplate,
+    node: &Addresses,
+    name: &str,
+    timeout: Duration,
+) -> Option<Disconnect> {
+    let request = if template.is_redis {
+        template.body.replace("NAME", name)
     } else {
-        let body = way.body.replace("NAME", name);
-        let (path, length) = (way.path.replace("NAME", name), body.len());
+        let body = template.body.replace("NAME", name);
+        let (path, length) = (template.path.replace("NAME", name), body.len());
         format!("{path} HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n{body}")
     };
-    let mut stream = TcpStream::connect(if way.is_redis { &node.redis } else { &node.api }).ok()?;
+    let mut stream =
+        TcpStream::connect(if template.is_redis { &node.redis } else { &node.api }).ok()?;
     let address = stream.local_addr().ok()?.to_string();
-    stream.set_read_timeout(Some(patience)).ok()?;
-    let asked_at = Instant::now();
+    stream.set_read_timeout(Some(timeout)).ok()?;
+    let sent_at = Instant::now();
     stream.write_all(request.as_bytes()).ok()?;
     match stream.read(&mut [0; 1024]) {
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
         // The node responded, or it was killed.
         Ok(_) | Err(_) => return None,
     }
-    let gone_at = Instant::now();
+    let closed_at = Instant::now();
     drop(stream);
-    Some(Left { lock: format!("{}{name}", way.prefix), address, asked_at, gone_at })
+    Some(Disconnect { lock: format!("{}{name}", template.prefix), address, sent_at, closed_at })
 }
 
 /// Acquires a new lock in each round, rotating through the nodes, and records the timeouts.
-fn client(number: usize, nodes: &[Addresses], left: &Mutex<Vec<Left>>, stop: &AtomicBool) {
-    let way = &WAYS[number % WAYS.len()];
-    let patience = Duration::from_millis(PATIENCE_MS[number / WAYS.len()]);
+fn client(
+    number: usize,
+    nodes: &[Addresses],
+    disconnects: &Mutex<Vec<Disconnect>>,
+    stop: &AtomicBool,
+) {
+    let template = &TEMPLATES[number % TEMPLATES.len()];
+    let timeout = Duration::from_millis(CLIENT_TIMEOUTS_MS[number / TEMPLATES.len()]);
     for round in 0.. {
         if stop.load(Ordering::Relaxed) {
             return;
         }
         let node = &nodes[(number + round) % nodes.len()];
         let name = format!("{number}-{round}");
-        left.lock().expect("no client panicked").extend(ask_once(way, node, &name, patience));
+        disconnects
+            .lock()
+            .expect("no client panicked")
+            .extend(try_acquire(template, node, &name, timeout));
         std::thread::sleep(PAUSE);
     }
 }
 
 /// Kills the leader. Returns its id, and the start and end of an interval in which no node could
 /// forward a command to a leader.
-fn without_leader(cluster: &mut Cluster) -> (u64, Instant, Instant) {
+fn kill_leader(cluster: &mut Cluster) -> (u64, Instant, Instant) {
     let killed = cluster.leader(None);
     cluster.kill(killed);
-    let begins = Instant::now();
-    let mut ends = begins;
+    let start = Instant::now();
+    let mut end = start;
     eventually("another node leads", || {
-        let asked_at = Instant::now();
+        let sent_at = Instant::now();
         let others = cluster.nodes.iter().filter(|node| node.id != killed);
-        let found =
-            others.map(|node| ask(&node.api, "GET", "/v1/cluster", "", TIMEOUT)).any(|it| {
+        let found = others
+            .map(|node| send_request(&node.api, "GET", "/v1/cluster", "", TIMEOUT))
+            .any(|it| {
                 let leader = it.expect("it runs").body["leader_id"].as_u64();
                 leader.is_some_and(|leader| leader != killed)
             });
         if !found {
-            ends = asked_at;
+            end = sent_at;
         }
         found.then_some(())
     });
-    (killed, begins, ends)
+    (killed, start, end)
 }
 
 /// Starts a cluster with all protocols enabled and slow elections.
-pub(crate) fn cluster_of_all() -> (Cluster, Vec<Addresses>) {
-    let mut cluster = Cluster::configured(0, ALL);
+pub(crate) fn cluster_with_all_protocols() -> (Cluster, Vec<Addresses>) {
+    let mut cluster = Cluster::configured(0, ALL_PROTOCOLS);
     let mut nodes = Vec::new();
     for (id, port) in (1..).zip(free_ports(3)) {
         let redis = format!("127.0.0.1:{port}");
@@ -172,21 +192,23 @@ pub(crate) fn cluster_of_all() -> (Cluster, Vec<Addresses>) {
 
 #[test]
 fn clients_that_time_out_at_paused_node_hold_no_lock() {
-    let (cluster, nodes) = cluster_of_all();
+    let (cluster, nodes) = cluster_with_all_protocols();
     let follower = cluster.leader(None) % 3 + 1;
     let node = &nodes[follower as usize - 1];
     cluster.signal(follower, "-STOP");
-    let patience = Duration::from_millis(PATIENCE_MS[0]);
-    let left: Vec<_> =
-        WAYS.iter().filter_map(|way| ask_once(way, node, "first", patience)).collect();
-    assert_eq!(left.len(), WAYS.len(), "a suspended node answers nobody");
+    let timeout = Duration::from_millis(CLIENT_TIMEOUTS_MS[0]);
+    let disconnects: Vec<_> = TEMPLATES
+        .iter()
+        .filter_map(|template| try_acquire(template, node, "first", timeout))
+        .collect();
+    assert_eq!(disconnects.len(), TEMPLATES.len(), "a suspended node answers nobody");
     cluster.signal(follower, "-CONT");
     // The node reads these requests after those that were buffered during the pause.
-    for way in &WAYS {
-        assert!(ask_once(way, node, "second", PATIENCE).is_none(), "it answers again");
+    for template in &TEMPLATES {
+        assert!(try_acquire(template, node, "second", WAIT_TIMEOUT).is_none(), "it answers again");
     }
-    for client in &left {
-        let lock = cluster.insist("GET", &format!("/v1/locks/{}", client.lock), "");
+    for client in &disconnects {
+        let lock = cluster.retry_request("GET", &format!("/v1/locks/{}", client.lock), "");
         assert_eq!(lock.body["held"], false, "{}: {:?}", client.lock, lock.body);
     }
 }
@@ -194,18 +216,19 @@ fn clients_that_time_out_at_paused_node_hold_no_lock() {
 #[test]
 fn disconnects_during_failover_leave_no_unlogged_lock() {
     let kills = std::env::var("OARLOCK_HANG_UPS").ok().map(|it| it.parse().expect("a number"));
-    let (mut cluster, nodes) = cluster_of_all();
-    let (left, stop, mut gaps) = (Mutex::new(Vec::new()), AtomicBool::new(false), Vec::new());
+    let (mut cluster, nodes) = cluster_with_all_protocols();
+    let (disconnects, stop, mut gaps) =
+        (Mutex::new(Vec::new()), AtomicBool::new(false), Vec::new());
     std::thread::scope(|scope| {
-        let _stop_guard = Stop(&stop);
-        for number in 0..WAYS.len() * PATIENCE_MS.len() {
-            let (nodes, left, stop) = (&nodes, &left, &stop);
-            scope.spawn(move || client(number, nodes, left, stop));
+        let _stop_guard = StopGuard(&stop);
+        for number in 0..TEMPLATES.len() * CLIENT_TIMEOUTS_MS.len() {
+            let (nodes, disconnects, stop) = (&nodes, &disconnects, &stop);
+            scope.spawn(move || client(number, nodes, disconnects, stop));
         }
         for _ in 0..kills.unwrap_or(2) {
             let next = Instant::now() + KILL_EVERY;
-            let (killed, begins, ends) = without_leader(&mut cluster);
-            gaps.push((begins, ends));
+            let (killed, start, end) = kill_leader(&mut cluster);
+            gaps.push((start, end));
             cluster.restart(killed);
             cluster.wait_ready(killed);
             if kills.is_some() {
@@ -213,21 +236,22 @@ fn disconnects_during_failover_leave_no_unlogged_lock() {
             }
         }
     });
-    judge(&cluster, &left.into_inner().expect("no client panicked"), &gaps);
+    check_disconnects(&cluster, &disconnects.into_inner().expect("no client panicked"), &gaps);
 }
 
-fn judge(cluster: &Cluster, left: &[Left], gaps: &[(Instant, Instant)]) {
-    let is_in_gap =
-        |it: &Left| gaps.iter().any(|(begins, ends)| *begins <= it.asked_at && it.gone_at <= *ends);
-    let (mut certain, mut doubts) = (0, 0);
-    for client in left {
-        let lock = cluster.insist("GET", &format!("/v1/locks/{}", client.lock), "");
+fn check_disconnects(cluster: &Cluster, disconnects: &[Disconnect], gaps: &[(Instant, Instant)]) {
+    let is_in_gap = |it: &Disconnect| {
+        gaps.iter().any(|(start, end)| *start <= it.sent_at && it.closed_at <= *end)
+    };
+    let (mut certain, mut ambiguous) = (0, 0);
+    for client in disconnects {
+        let lock = cluster.retry_request("GET", &format!("/v1/locks/{}", client.lock), "");
         let is_held = lock.body["held"].as_bool().expect("a lock");
         if is_in_gap(client) {
             certain += 1;
             assert!(!is_held, "{} was taken after its client had left", client.lock);
         } else if is_held {
-            doubts += 1;
+            ambiguous += 1;
             let names = [format!("\"{}\"", client.lock), format!("peer={}", client.address)];
             eventually(&format!("a log has one of {names:?}"), || {
                 let mut logs = (1..=3).map(|id| cluster.log(id));
@@ -235,7 +259,9 @@ fn judge(cluster: &Cluster, left: &[Left], gaps: &[(Instant, Instant)]) {
             });
         }
     }
-    let count = left.len();
-    eprintln!("{count} clients hung up, {certain} without a leader; {doubts} locks are in doubt");
+    let count = disconnects.len();
+    eprintln!(
+        "{count} clients hung up, {certain} without a leader; {ambiguous} locks are in doubt"
+    );
     assert!(certain > 0, "the test has to see clients that hang up without a leader");
 }

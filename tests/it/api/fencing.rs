@@ -19,7 +19,7 @@ use oarlock_jepsen::machine;
 use tokio::runtime::Runtime;
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::requires::{BASH, CURL, FLOCK, lacks};
+use crate::support::requires::{BASH, CURL, FLOCK, is_missing};
 
 const FENCED_WRITE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/shell/fenced-write");
 
@@ -42,7 +42,7 @@ fn run(line: &[String]) -> Output {
 }
 
 /// Returns standard output followed by standard error.
-fn said(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     text(&output.stdout) + &text(&output.stderr)
 }
@@ -51,26 +51,30 @@ fn said(output: &Output) -> String {
 ///
 /// The first holder writes once and is paused before its second write. It resumes after the second
 /// holder has written. Returns the output of the rejected write and the second holder's token.
-fn refusal_of_a_woken_holder(write: impl Fn(u64) -> Vec<String>) -> (Output, u64) {
+fn run_stale_writer(write: impl Fn(u64) -> Vec<String>) -> (Output, u64) {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     let cluster = Cluster::shared();
     let lock = format!("woken/{}", NEXT.fetch_add(1, Ordering::Relaxed));
     let first = cluster.acquire(&lock, r#"{"owner": "first", "ttl_ms": 500}"#);
     let first = first.number("token");
     let accepted = run(&write(first));
-    assert!(accepted.status.success(), "{}", said(&accepted));
+    assert!(accepted.status.success(), "{}", combined_output(&accepted));
     let writer = paused(&write(first));
     let second =
         cluster.acquire(&lock, r#"{"owner": "second", "ttl_ms": 60000, "wait_ms": 30000}"#);
     let second = second.number("token");
     assert!(second > first, "the lock of the paused holder ended");
     let accepted = run(&write(second));
-    assert!(accepted.status.success(), "{}", said(&accepted));
+    assert!(accepted.status.success(), "{}", combined_output(&accepted));
     machine::signal(writer.id(), "CONT").expect("it is there");
-    let refused = writer.wait_with_output().expect("it ends");
-    assert!(!refused.status.success(), "{}", said(&refused));
-    assert!(said(&refused).contains(&format!("newest is {second}")), "{}", said(&refused));
-    (refused, second)
+    let rejected = writer.wait_with_output().expect("it ends");
+    assert!(!rejected.status.success(), "{}", combined_output(&rejected));
+    assert!(
+        combined_output(&rejected).contains(&format!("newest is {second}")),
+        "{}",
+        combined_output(&rejected)
+    );
+    (rejected, second)
 }
 
 fn words(line: &[&str]) -> Vec<String> {
@@ -91,7 +95,7 @@ fn serve(runtime: &Runtime, service: Router) -> String {
 
 #[test]
 fn http_fence_layer_rejects_paused_holder() {
-    if lacks(&[CURL]) {
+    if is_missing(&[CURL]) {
         return;
     }
     let directory = tempfile::tempdir().expect("a directory");
@@ -99,11 +103,11 @@ fn http_fence_layer_rejects_paused_holder() {
     let runtime = Runtime::new().expect("a runtime");
     let service = Router::new().route("/", put(async || "written"));
     let address = serve(&runtime, service.layer(FenceLayer::new("ledger", fences.clone())));
-    let (refused, second) = refusal_of_a_woken_holder(|token| {
+    let (rejected, second) = run_stale_writer(|token| {
         let header = format!("Oarlock-Token: {token}");
         words(&["curl", "-sS", "--fail-with-body", "-X", "PUT", "-H", &header, &address])
     });
-    assert!(said(&refused).contains("token-stale"), "{}", said(&refused));
+    assert!(combined_output(&rejected).contains("token-stale"), "{}", combined_output(&rejected));
     assert_eq!(fences.newest("ledger"), Some(second));
 }
 
@@ -111,30 +115,35 @@ fn http_fence_layer_rejects_paused_holder() {
 fn fence_command_reports_stale_token() {
     let cluster = Cluster::shared();
     let endpoint = cluster.api(1).to_owned();
-    let ask = |token: &str| {
+    let fence = |token: &str| {
         let program = env!("CARGO_BIN_EXE_oarlock");
         words(&[program, "--endpoint", &endpoint, "fence", "asked-before", "--token", token])
     };
     let first =
         cluster.acquire("asked-before", r#"{"owner": "first", "ttl_ms": 500}"#).number("token");
-    let script = paused(&ask(&first.to_string()));
+    let script = paused(&fence(&first.to_string()));
     let next = r#"{"owner": "second", "ttl_ms": 60000, "wait_ms": 30000}"#;
     let second = cluster.acquire("asked-before", next).number("token");
-    let holds = run(&ask(&second.to_string()));
+    let holds = run(&fence(&second.to_string()));
     assert!(
-        said(&holds).contains(&format!("token {second} holds asked-before")),
+        combined_output(&holds).contains(&format!("token {second} holds asked-before")),
         "{}",
-        said(&holds)
+        combined_output(&holds)
     );
     machine::signal(script.id(), "CONT").expect("it is there");
-    let refused = script.wait_with_output().expect("it ends");
-    assert_eq!(refused.status.code(), Some(1));
-    assert!(said(&refused).contains(&format!("newest token is {second}")), "{}", said(&refused));
-    for (token, flaw) in [("", "is missing"), ("x", "is not a whole number"), ("-1", "is not a")] {
-        let refused = run(&ask(token));
-        assert_eq!(refused.status.code(), Some(2), "{token}");
-        let why = said(&refused);
-        assert!(why.contains(flaw) && why.contains(&format!("newest is {second}")), "{why}");
+    let rejected = script.wait_with_output().expect("it ends");
+    assert_eq!(rejected.status.code(), Some(1));
+    assert!(
+        combined_output(&rejected).contains(&format!("newest token is {second}")),
+        "{}",
+        combined_output(&rejected)
+    );
+    for (token, problem) in [("", "is missing"), ("x", "is not a whole number"), ("-1", "is not a")]
+    {
+        let rejected = run(&fence(token));
+        assert_eq!(rejected.status.code(), Some(2), "{token}");
+        let why = combined_output(&rejected);
+        assert!(why.contains(problem) && why.contains(&format!("newest is {second}")), "{why}");
     }
 }
 
@@ -151,17 +160,21 @@ fn claim(target: &str, token: &str) -> Vec<String> {
 
 /// Asserts that token 4 is rejected after the next holder has claimed the target with token 5, even
 /// though that holder has not written yet.
-fn refuses_the_former_holder_after_a_claim(target: &str) {
+fn assert_rejects_former_holder(target: &str) {
     for late in [fenced_write(target, "4"), claim(target, "4")] {
-        let refused = run(&late);
-        assert_eq!(refused.status.code(), Some(1), "{}", said(&refused));
-        assert!(said(&refused).contains("is stale, the newest is 5"), "{}", said(&refused));
+        let rejected = run(&late);
+        assert_eq!(rejected.status.code(), Some(1), "{}", combined_output(&rejected));
+        assert!(
+            combined_output(&rejected).contains("is stale, the newest is 5"),
+            "{}",
+            combined_output(&rejected)
+        );
     }
 }
 
 #[test]
 fn file_claim_records_token_and_keeps_content() {
-    if lacks(&[BASH, FLOCK]) {
+    if is_missing(&[BASH, FLOCK]) {
         return;
     }
     let directory = tempfile::tempdir().expect("a directory");
@@ -171,37 +184,43 @@ fn file_claim_records_token_and_keeps_content() {
     assert!(!path.exists(), "a claim makes no file");
     assert!(run(&fenced_write(&target, "3")).status.success());
     assert!(run(&claim(&target, "5")).status.success());
-    refuses_the_former_holder_after_a_claim(&target);
+    assert_rejects_former_holder(&target);
     assert_eq!(fs::read_to_string(&path).expect("a file"), "by 3\n");
     assert!(run(&fenced_write(&target, "5")).status.success());
 }
 
 #[test]
 fn fenced_file_rejects_paused_holder() {
-    if lacks(&[BASH, FLOCK]) {
+    if is_missing(&[BASH, FLOCK]) {
         return;
     }
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("the report.csv");
     let target = path.display().to_string();
-    let (refused, second) =
-        refusal_of_a_woken_holder(|token| fenced_write(&target, &token.to_string()));
-    assert_eq!(refused.status.code(), Some(1));
-    refuses_bad_tokens(&target, second);
+    let (rejected, second) = run_stale_writer(|token| fenced_write(&target, &token.to_string()));
+    assert_eq!(rejected.status.code(), Some(1));
+    assert_rejects_bad_tokens(&target, second);
     assert_eq!(fs::read_to_string(&path).expect("a file"), format!("by {second}\n"));
     let left = fs::read_dir(directory.path()).expect("a directory").count();
     assert_eq!(left, 2, "only the file and its token stay");
     for bad in [path.join("below/a/file"), directory.path().to_owned()] {
-        let refused = run(&fenced_write(&bad.display().to_string(), "9"));
-        assert_eq!(refused.status.code(), Some(2), "{}: {}", bad.display(), said(&refused));
+        let rejected = run(&fenced_write(&bad.display().to_string(), "9"));
+        assert_eq!(
+            rejected.status.code(),
+            Some(2),
+            "{}: {}",
+            bad.display(),
+            combined_output(&rejected)
+        );
     }
 }
 
-fn refuses_bad_tokens(target: &str, newest: u64) {
-    for (token, flaw) in [("", "missing"), ("x", "malformed"), ("9007199254740992", "malformed")] {
-        let refused = run(&fenced_write(target, token));
-        let why = said(&refused);
-        assert_eq!(refused.status.code(), Some(2), "{why}");
-        assert!(why.contains(flaw) && why.contains(&format!("is {newest}")), "{why}");
+fn assert_rejects_bad_tokens(target: &str, newest: u64) {
+    for (token, problem) in [("", "missing"), ("x", "malformed"), ("9007199254740992", "malformed")]
+    {
+        let rejected = run(&fenced_write(target, token));
+        let why = combined_output(&rejected);
+        assert_eq!(rejected.status.code(), Some(2), "{why}");
+        assert!(why.contains(problem) && why.contains(&format!("is {newest}")), "{why}");
     }
 }

@@ -3,10 +3,12 @@
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
-use crate::protocols::compatibility::{ALL, Client, Lockgate, TIMEOUT, Terraform, Tracker};
+use crate::protocols::compatibility::{
+    ALL_PROTOCOLS, Client, Lockgate, TIMEOUT, Terraform, Tracker,
+};
 use crate::support::cluster::{Cluster, eventually, free_ports};
-use crate::support::http::ask;
-use crate::support::requires::{HAPROXY, lacks};
+use crate::support::http::send_request;
+use crate::support::requires::{HAPROXY, is_missing};
 
 /// An HAProxy process, which is killed on drop.
 struct Balancer(Child);
@@ -39,14 +41,15 @@ fn balance(cluster: &Cluster, port: u16) -> Balancer {
 
 #[test]
 fn clients_behind_load_balancer_keep_locks_when_node_dies() {
-    if lacks(&[HAPROXY]) {
+    if is_missing(&[HAPROXY]) {
         return;
     }
-    let mut cluster = Cluster::with(ALL);
+    let mut cluster = Cluster::with(ALL_PROTOCOLS);
     let port = free_ports(1)[0];
     let _balancer = balance(&cluster, port);
     let address = format!("127.0.0.1:{port}");
-    let ready = || ask(&address, "GET", "/readyz", "", TIMEOUT).ok().filter(|it| it.status == 200);
+    let ready =
+        || send_request(&address, "GET", "/readyz", "", TIMEOUT).ok().filter(|it| it.status == 200);
     eventually("the balancer finds a node", ready);
     let systems: [&dyn Client; 3] = [&Lockgate, &Terraform, &Tracker];
     for id in 1..=3 {

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::{fs, thread};
 
-use crate::support::requires::{PYTHON, SIGNALS, lacks};
+use crate::support::requires::{PYTHON, SIGNALS, is_missing};
 
 #[test]
 fn python_client_test_suite_passes() -> Result<(), &'static str> {
-    if lacks(&[PYTHON, SIGNALS]) {
+    if is_missing(&[PYTHON, SIGNALS]) {
         return Ok(());
     }
     let client = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/python");

@@ -6,9 +6,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
-use crate::support::cluster::{Cluster, PATIENCE, eventually};
-use crate::support::http::{ask, ask_and_hang_up};
-use crate::support::requires::{CURL, lacks};
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually};
+use crate::support::http::{send, send_and_half_close};
+use crate::support::requires::{CURL, is_missing};
 
 /// A `curl -N` process whose output is read line by line. Dropping it kills the process.
 struct Curl {
@@ -39,7 +39,7 @@ impl Curl {
 
     /// Reads until a line contains the text.
     fn line(&self, text: &str) -> String {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         loop {
             let left = until.saturating_duration_since(Instant::now());
             let line = self.lines.recv_timeout(left).unwrap_or_else(|_| panic!("no line: {text}"));
@@ -69,7 +69,7 @@ fn follower(cluster: &Cluster) -> (u64, u64) {
 
 #[test]
 fn watch_at_follower_sees_grant_at_leader() {
-    if lacks(&[CURL]) {
+    if is_missing(&[CURL]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -79,8 +79,8 @@ fn watch_at_follower_sees_grant_at_leader() {
     watch.line(": ping");
     let body = r#"{"owner":"me","ttl_ms":60000}"#;
     let path = "/v1/locks/streams/seen";
-    let answer = ask(cluster.api(leader), "POST", path, body, Duration::from_secs(30));
-    let lease = answer.expect("an answer");
+    let respond = send(cluster.api(leader), "POST", path, body, Duration::from_secs(30));
+    let lease = respond.expect("a response");
     assert_eq!(lease.status, 200);
     watch.line("event: granted");
     let data = watch.line("data: ");
@@ -90,7 +90,7 @@ fn watch_at_follower_sees_grant_at_leader() {
 
 #[test]
 fn streamed_wait_at_follower_is_queued_then_granted() {
-    if lacks(&[CURL]) {
+    if is_missing(&[CURL]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -106,14 +106,14 @@ fn streamed_wait_at_follower_is_queued_then_granted() {
     wait.line("event: queued");
     assert!(wait.line("data: ").contains("\"position\":1"));
     let path = format!("/v1/leases/{}", lease.text("lease_id"));
-    assert_eq!(cluster.insist("DELETE", &path, "").status, 200);
+    assert_eq!(cluster.retry_request("DELETE", &path, "").status, 200);
     wait.line("event: granted");
     assert!(wait.line("data: ").contains("\"owner\":\"you\""));
 }
 
 #[test]
 fn hold_of_killed_client_is_released_within_grace() {
-    if lacks(&[CURL]) {
+    if is_missing(&[CURL]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -126,11 +126,12 @@ fn hold_of_killed_client_is_released_within_grace() {
     hold.line("event: granted");
     // Five pings take longer than one TTL, so the lease must have been renewed.
     (0..5).for_each(|_| drop(hold.line(": ping")));
-    assert_eq!(cluster.insist("GET", "/v1/locks/streams/held", "").body["held"], true);
+    assert_eq!(cluster.retry_request("GET", "/v1/locks/streams/held", "").body["held"], true);
     hold.kill();
     let killed = Instant::now();
     eventually("the lock is free", || {
-        (cluster.insist("GET", "/v1/locks/streams/held", "").body["held"] == false).then_some(())
+        (cluster.retry_request("GET", "/v1/locks/streams/held", "").body["held"] == false)
+            .then_some(())
     });
     // Allow for the 3 s grace period, the 200 ms of guarantee P4, and a margin for a busy host.
     assert!(killed.elapsed() < Duration::from_secs(5), "{:?}", killed.elapsed());
@@ -142,22 +143,22 @@ fn half_closed_client_gets_response_unless_queued() {
     let (leader, follower) = follower(&cluster);
     for (node, name) in [(leader, "streams/leader"), (follower, "streams/follower")] {
         let path = format!("/v1/locks/{name}");
-        let ask = |body: &str| {
-            ask_and_hang_up(cluster.api(node), "POST", &path, body, Duration::from_mins(1))
+        let send = |body: &str| {
+            send_and_half_close(cluster.api(node), "POST", &path, body, Duration::from_mins(1))
         };
         // A node that was briefly starved of CPU treats a half-closed client as disconnected, so
         // retry.
-        let answer = |body: &str| {
-            eventually("an answer", || ask(body).ok().filter(|answer| answer.status != 503))
+        let respond = |body: &str| {
+            eventually("a response", || send(body).ok().filter(|respond| respond.status != 503))
         };
-        let lease = answer(r#"{"owner":"me","ttl_ms":600000,"wait_ms":600000}"#);
+        let lease = respond(r#"{"owner":"me","ttl_ms":600000,"wait_ms":600000}"#);
         assert_eq!(lease.status, 200, "{lease:?}");
-        let refused = answer(r#"{"owner":"you","ttl_ms":600000}"#);
-        assert_eq!(refused.status, 409, "{refused:?}");
-        let queued = ask(r#"{"owner":"you","ttl_ms":600000,"wait_ms":600000,"grace_ms":0}"#);
+        let rejected = respond(r#"{"owner":"you","ttl_ms":600000}"#);
+        assert_eq!(rejected.status, 409, "{rejected:?}");
+        let queued = send(r#"{"owner":"you","ttl_ms":600000,"wait_ms":600000,"grace_ms":0}"#);
         assert!(queued.is_err(), "{queued:?}");
         eventually("the queue is empty", || {
-            (cluster.insist("GET", &path, "").number("queue_length") == 0).then_some(())
+            (cluster.retry_request("GET", &path, "").number("queue_length") == 0).then_some(())
         });
     }
 }

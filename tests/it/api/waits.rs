@@ -13,9 +13,9 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::support::cluster::{Cluster, PATIENCE, eventually};
-use crate::support::http::{ask, page};
-use crate::support::requires::{SIGNALS, lacks};
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually};
+use crate::support::http::{get_text, send_request};
+use crate::support::requires::{SIGNALS, is_missing};
 
 fn endpoints(cluster: &Cluster) -> Vec<String> {
     cluster.nodes.iter().map(|node| node.api.clone()).collect()
@@ -37,8 +37,8 @@ fn signalled(child: Child, signal: &str) -> Output {
 ///
 /// Task 0 sometimes holds the lock for longer than a wait may last on a multiplexed connection.
 /// Every fourth task also cancels a wait in each round.
-async fn take_turns(client: Client, task: u64, tokens: Arc<Mutex<Vec<u64>>>) {
-    let turn = || client.lock("waits/turns").ttl(10 * PATIENCE).wait(PATIENCE).acquire();
+async fn acquire_repeatedly(client: Client, task: u64, tokens: Arc<Mutex<Vec<u64>>>) {
+    let turn = || client.lock("waits/turns").ttl(10 * WAIT_TIMEOUT).wait(WAIT_TIMEOUT).acquire();
     for round in 0..5 {
         if task % 4 == 1 {
             drop(timeout(Duration::from_millis(round), turn()).await);
@@ -61,13 +61,14 @@ fn tasks_sharing_a_client_exclude_each_other_and_leak_no_waiter() {
         let client = Client::new(Options { endpoints: vec![endpoint], ..Options::default() });
         let tokens = Arc::<Mutex<Vec<u64>>>::default();
         Runtime::new().expect("a runtime").block_on(async {
-            let tasks = (0..16).map(|task| take_turns(client.clone(), task, Arc::clone(&tokens)));
+            let tasks =
+                (0..16).map(|task| acquire_repeatedly(client.clone(), task, Arc::clone(&tokens)));
             tasks.collect::<JoinSet<_>>().join_all().await;
             client.given_back().await;
         });
         let tokens = tokens.lock().expect("no panic");
         assert!(tokens.len() == 2 * 16 * 5 && tokens.is_sorted(), "{tokens:?}");
-        let lock = cluster.insist("GET", "/v1/locks/waits/turns", "");
+        let lock = cluster.retry_request("GET", "/v1/locks/waits/turns", "");
         assert!(lock.body["held"] == false && lock.number("queue_length") == 0, "{}", lock.body);
     }
 }
@@ -77,7 +78,8 @@ fn waiting_acquire_keeps_its_session_alive() {
     let cluster = Cluster::shared();
     let held = cluster.acquire("waits/session", r#"{"owner":"one","ttl_ms":3000}"#);
     assert_eq!(held.status, 200);
-    let session = cluster.insist("POST", "/v1/sessions", r#"{"owner":"run 18","ttl_ms":1000}"#);
+    let session =
+        cluster.retry_request("POST", "/v1/sessions", r#"{"owner":"run 18","ttl_ms":1000}"#);
     let arguments = ["waits/session", "--session", &session.text("session_id"), "--wait", "1m"];
     let output = acquire(&endpoints(&cluster), &arguments).wait_with_output().expect("it ends");
     assert!(output.status.success(), "{output:?}");
@@ -85,13 +87,13 @@ fn waiting_acquire_keeps_its_session_alive() {
 
 #[test]
 fn signal_dequeues_waiting_acquire_immediately() {
-    if lacks(&[SIGNALS]) {
+    if is_missing(&[SIGNALS]) {
         return;
     }
     let cluster = Cluster::shared();
     let held = cluster.acquire("waits/busy", r#"{"owner":"one","ttl_ms":600000}"#);
     assert_eq!(held.status, 200);
-    let length = || cluster.insist("GET", "/v1/locks/waits/busy", "").number("queue_length");
+    let length = || cluster.retry_request("GET", "/v1/locks/waits/busy", "").number("queue_length");
     // With this grace period, the waiter would outlive the test unless the signal handler cancels
     // it.
     let waits = ["--wait", "1h", "--grace", "5m"];
@@ -107,16 +109,17 @@ fn signal_dequeues_waiting_acquire_immediately() {
         assert!(output.stdout.is_empty(), "{output:?}");
         assert_eq!(length(), 0, "{signal} leaves the queue");
     }
-    let released = cluster.insist("DELETE", &format!("/v1/leases/{}", held.text("lease_id")), "");
+    let released =
+        cluster.retry_request("DELETE", &format!("/v1/leases/{}", held.text("lease_id")), "");
     assert_eq!(released.status, 200);
-    assert_eq!(cluster.insist("GET", "/v1/locks/waits/busy", "").body["held"], false);
+    assert_eq!(cluster.retry_request("GET", "/v1/locks/waits/busy", "").body["held"], false);
 }
 
 #[test]
 fn acquire_with_unknown_outcome_prints_retry_arguments() {
     // This listener accepts connections and never replies.
-    let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = silent.local_addr().expect("an address").to_string();
+    let unresponsive = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = unresponsive.local_addr().expect("an address").to_string();
     for names in [["a"].as_slice(), ["a", "b"].as_slice()] {
         let id = "7f2c1d8e-0b1a-4c7d-9e55-1a2b3c4d5e6f";
         for given in [[].as_slice(), ["--request-id", id].as_slice()] {
@@ -149,7 +152,8 @@ fn rejected_acquire_is_not_granted_when_paused_node_resumes() {
     let client = client_of(&cluster, follower);
     let runtime = Runtime::new().expect("a runtime");
     let held = r#"{"owner":"one","ttl_ms":600000}"#;
-    let held = ask(cluster.api(leader), "POST", "/v1/locks/a", held, PATIENCE).expect("granted");
+    let held = send_request(cluster.api(leader), "POST", "/v1/locks/a", held, WAIT_TIMEOUT)
+        .expect("granted");
     cluster.signal(follower, "-STOP");
     let request = r#"{"owner":"two","ttl_ms":600000}"#;
     let request: AcquireRequest = serde_json::from_str(request).expect("a request");
@@ -161,11 +165,11 @@ fn rejected_acquire_is_not_granted_when_paused_node_resumes() {
         client.release(&held.text("lease_id")).await.expect("released");
     });
     cluster.signal(follower, "-CONT");
-    eventually("the follower answers the request that it had", || {
-        let metrics = page(cluster.api(follower), "/metrics", PATIENCE).ok()?;
+    eventually("the follower handles the buffered request", || {
+        let metrics = get_text(cluster.api(follower), "/metrics", WAIT_TIMEOUT).ok()?;
         metrics.contains(r#"http_requests_total{route="/v1/locks/{name}""#).then_some(())
     });
-    let lock = cluster.get(leader, "/v1/locks/a").expect("an answer");
+    let lock = cluster.get(leader, "/v1/locks/a").expect("a response");
     assert_eq!(lock.body["held"], false, "{:?}", lock.body);
 }
 

@@ -7,8 +7,8 @@ use std::process::{Command, Output, Stdio};
 use oarlock_jepsen::machine;
 use serde_json::Value;
 
-use crate::support::cluster::{Cluster, PATIENCE, eventually};
-use crate::support::http::page;
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually};
+use crate::support::http::get_text;
 
 fn bench(cluster: &Cluster, arguments: &[&str]) -> Command {
     let endpoints: Vec<&str> = cluster.nodes.iter().map(|node| node.api.as_str()).collect();
@@ -35,15 +35,15 @@ fn report(cluster: &Cluster, arguments: &[&str]) -> (Value, String) {
 }
 
 fn locks(cluster: &Cluster) -> usize {
-    let page = cluster.insist("GET", "/v1/locks?prefix=bench/", "");
+    let page = cluster.retry_request("GET", "/v1/locks?prefix=bench/", "");
     page.body["locks"].as_array().expect("locks").len()
 }
 
 fn sessions(cluster: &Cluster) -> String {
     let leader = cluster.api(cluster.leader(None));
-    let page = page(leader, "/metrics", PATIENCE).expect("the metrics");
+    let page = get_text(leader, "/metrics", WAIT_TIMEOUT).expect("the metrics");
     let line = page.lines().find_map(|line| line.strip_prefix("oarlock_sessions "));
-    line.expect("it is told").to_owned()
+    line.expect("it is reported").to_owned()
 }
 
 #[test]
@@ -118,9 +118,9 @@ fn fixed_rate_is_kept_and_plotted() {
     let all = report["operations"].as_u64().zip(report["missed"].as_u64()).expect("numbers");
     assert_eq!(all.0 + all.1, 50, "half a second: {report}");
     let text = run(&cluster, &[&["-c", "4", "--warmup", "0s"], arguments.as_slice()].concat());
-    let told = String::from_utf8_lossy(&text.stdout).into_owned();
+    let printed = String::from_utf8_lossy(&text.stdout).into_owned();
     for word in ["operations/s", "acquire", "p99.9", "longest gap", "CPU s for 10,000", "synced"] {
-        assert!(told.contains(word), "{word} is not in:\n{told}");
+        assert!(printed.contains(word), "{word} is not in:\n{printed}");
     }
     let picture = fs::read_to_string(svg).expect("a picture");
     assert!(picture.starts_with("<svg") && picture.contains("acquire: p50"), "{picture}");
@@ -141,12 +141,12 @@ fn failover_workload_reports_gap_and_cleans_up() {
     .stderr(fs::File::create(&progress).expect("a file"))
     .spawn()
     .expect("it runs");
-    let said = || fs::read_to_string(&progress).expect("its progress");
-    eventually("it asks for it", || said().contains("kill the leader now").then_some(()));
+    let read_progress = || fs::read_to_string(&progress).expect("its progress");
+    eventually("it asks for it", || read_progress().contains("kill the leader now").then_some(()));
     let leader = cluster.leader(None);
     cluster.kill(leader);
     let output = child.wait_with_output().expect("it ends");
-    assert!(output.status.success(), "{}", said());
+    assert!(output.status.success(), "{}", read_progress());
     let report: Value = serde_json::from_slice(&output.stdout).expect("a report");
     assert!(report["errors"].as_u64() > Some(0), "connections broke: {report}");
     assert!(report["longest_gap_ms"].as_f64() > Some(100.0), "{report}");
@@ -165,11 +165,11 @@ fn interrupted_bench_reports_partial_results_and_cleans_up() {
         .stderr(fs::File::create(&progress).expect("a file"))
         .spawn()
         .expect("it runs");
-    let said = || fs::read_to_string(&progress).expect("its progress");
-    eventually("a second of work", || said().contains("1 of 600 s").then_some(()));
+    let read_progress = || fs::read_to_string(&progress).expect("its progress");
+    eventually("a second of work", || read_progress().contains("1 of 600 s").then_some(()));
     machine::signal(child.id(), "INT").expect("it runs");
     let output = child.wait_with_output().expect("it ends");
-    assert!(output.status.success(), "{}", said());
+    assert!(output.status.success(), "{}", read_progress());
     let report: Value = serde_json::from_slice(&output.stdout).expect("a report");
     assert!(report["operations"].as_u64() > Some(0) && report["seconds"].as_f64() < Some(300.0));
     assert_eq!(locks(&cluster), 0);
@@ -177,7 +177,7 @@ fn interrupted_bench_reports_partial_results_and_cleans_up() {
 
 #[test]
 fn invalid_bench_arguments_are_rejected() {
-    let refused = |arguments: &[&str], code: i32, word: &str| {
+    let assert_fails = |arguments: &[&str], code: i32, word: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.arg("bench").args(arguments).args(["--timeout", "1s"]);
         // No process listens on this port.
@@ -186,15 +186,15 @@ fn invalid_bench_arguments_are_rejected() {
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {why}");
         assert!(why.contains(word), "{word} is not in: {why}");
     };
-    refused(&["--duration", "1h"], 2, "10 minutes");
-    refused(&["--duration", "soon"], 2, "--duration");
-    refused(&["--clients", "0"], 2, "1..=8192");
-    refused(&["--live", "9000000"], 2, "--live");
-    refused(&["--live-in-sessions"], 2, "--live");
-    refused(&["--rate", "0"], 2, "--rate");
-    refused(&["--workload", "idle", "--rate", "5"], 2, "idle");
-    refused(&["--workload", "tea"], 2, "contended");
-    refused(&["--operations", "5", "--duration", "5s"], 2, "cannot be used with");
-    refused(&["--svg", "/nonexistent/a.svg"], 2, "/nonexistent/a.svg");
-    refused(&[], 3, "no node could answer");
+    assert_fails(&["--duration", "1h"], 2, "10 minutes");
+    assert_fails(&["--duration", "soon"], 2, "--duration");
+    assert_fails(&["--clients", "0"], 2, "1..=8192");
+    assert_fails(&["--live", "9000000"], 2, "--live");
+    assert_fails(&["--live-in-sessions"], 2, "--live");
+    assert_fails(&["--rate", "0"], 2, "--rate");
+    assert_fails(&["--workload", "idle", "--rate", "5"], 2, "idle");
+    assert_fails(&["--workload", "tea"], 2, "contended");
+    assert_fails(&["--operations", "5", "--duration", "5s"], 2, "cannot be used with");
+    assert_fails(&["--svg", "/nonexistent/a.svg"], 2, "/nonexistent/a.svg");
+    assert_fails(&[], 3, "no node could answer");
 }

@@ -19,7 +19,7 @@ fn run_with(variables: &[(&str, &str)], arguments: &[&str]) -> Output {
 }
 
 /// Returns the exit code, standard output and standard error.
-fn told(output: &Output) -> (Option<i32>, String, String) {
+fn code_and_streams(output: &Output) -> (Option<i32>, String, String) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
@@ -45,9 +45,9 @@ fn basic_commands_return_text_json_and_exit_codes() {
     let lease = json(&to, &["acquire", "commands/prod", "--ttl", "10m", "--owner", "one"]);
     let id = lease["lease_id"].as_str().expect("a lease id").to_owned();
     let token = lease["token"].to_string();
-    let refused = run(&to, &["acquire", "commands/prod", "--owner", "two"]);
-    assert_eq!(refused.status.code(), Some(1));
-    let why = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let rejected = run(&to, &["acquire", "commands/prod", "--owner", "two"]);
+    assert_eq!(rejected.status.code(), Some(1));
+    let why = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(why.contains("one") && !why.contains(&id), "it names the holder, not its right: {why}");
     assert!(text(&run(&to, &["renew", &id])).contains("is yours"));
     assert!(text(&run(&to, &["inspect", "commands/prod"])).contains("holder  one"));
@@ -91,8 +91,8 @@ fn multi_lock_acquire_is_atomic_and_hand_over_replaces_lease() {
         (&leases[0]["lock"], &leases[1]["lock"]),
         (&"together/db".into(), &"together/cache".into())
     );
-    let refused = run(&to, &["acquire", "together/queue", "together/cache", "--owner", "blue"]);
-    assert_eq!(refused.status.code(), Some(1));
+    let rejected = run(&to, &["acquire", "together/queue", "together/cache", "--owner", "blue"]);
+    assert_eq!(rejected.status.code(), Some(1));
     assert_eq!(json(&to, &["inspect", "together/queue"])["held"], false, "all or nothing");
     let alone = json(&to, &["acquire", "handed-over", "--ttl", "10m", "--owner", "green"]);
     let id = alone["lease_id"].as_str().expect("a lease id");
@@ -124,7 +124,7 @@ fn failed_commands_suggest_a_fix_with_the_right_exit_code() {
         (&["members", "remove", "3"], 1, "--force"),
         (&["members", "remove", "9"], 2, "members list"),
     ] {
-        let (ended, _, why) = told(&run(&to, arguments));
+        let (ended, _, why) = code_and_streams(&run(&to, arguments));
         assert!(ended == Some(code) && why.contains(word), "{arguments:?}: {ended:?} {why}");
         assert!(!why.contains("_ms"), "it speaks of flags, not of fields: {why}");
     }
@@ -145,7 +145,8 @@ fn failure_prints_json_problem_and_text_message() {
         (&closed, &["inspect", "problems", "--timeout", "1s"], "unreachable"),
         (&closed, &["status"], "unreachable"),
     ] {
-        let (code, out, why) = told(&run(to, &[arguments, &["--output", "json"]].concat()));
+        let (code, out, why) =
+            code_and_streams(&run(to, &[arguments, &["--output", "json"]].concat()));
         let problem: Value = serde_json::from_str(&out).expect("one problem and nothing else");
         assert_eq!(problem["type"], kind, "{arguments:?}: {out}");
         assert!(problem["detail"].is_string() && problem["outcome"] == "not_done", "{out}");
@@ -183,9 +184,10 @@ fn client_variables_may_be_empty_quoted_or_unused() {
     ] {
         text(&run_with(&wrong, alone));
     }
-    let (code, _, why) = told(&run_with(&wrong, &["serve", "--config", "/no/config"]));
+    let (code, _, why) = code_and_streams(&run_with(&wrong, &["serve", "--config", "/no/config"]));
     assert!(code == Some(2) && why.contains("/no/config") && !why.contains("/not/there"), "{why}");
-    let (code, _, why) = told(&run_with(&wrong[..1], &["inspect", "a", "--endpoint", api]));
+    let (code, _, why) =
+        code_and_streams(&run_with(&wrong[..1], &["inspect", "a", "--endpoint", api]));
     assert!(code == Some(2) && why.contains("/not/there"), "{why}");
 }
 
@@ -199,22 +201,22 @@ fn missing_token_and_tls_mismatch_are_explained() {
     text(&run("", &["pki", "node", "1", "--dir", &dir]));
     cluster.start_all();
     let to = endpoints(&cluster);
-    let asks = |to: &str, more: &[&str], word: &str| {
+    let assert_advice = |to: &str, more: &[&str], word: &str| {
         for command in [&["status"][..], &["inspect", "a"], &["acquire", "a"], &["doctor"]] {
-            let (code, out, why) = told(&run(to, &[command, more].concat()));
+            let (code, out, why) = code_and_streams(&run(to, &[command, more].concat()));
             let expected = if command == ["doctor"] { 1 } else { 2 };
             let all = out + &why;
             assert!(code == Some(expected) && all.contains(word), "{command:?}: {code:?} {all}");
         }
     };
-    asks(&to, &["--ca", &ca], "leave out --ca");
+    assert_advice(&to, &["--ca", &ca], "leave out --ca");
     text(&run(cluster.api(1), &["tokens", "init"]));
     eventually("every node asks for a token", || {
         let closed =
             |node: &crate::support::cluster::Node| !run(&node.api, &["status"]).status.success();
         cluster.nodes.iter().all(closed).then_some(())
     });
-    asks(&to, &[], "--token-file");
+    assert_advice(&to, &[], "--token-file");
 
     (1..=3).for_each(|id| cluster.kill(id));
     for id in 1..=3 {
@@ -224,10 +226,10 @@ fn missing_token_and_tls_mismatch_are_explained() {
         cluster.restart(id);
     }
     eventually("the nodes speak TLS", || {
-        let (_, _, why) = told(&run(&to, &["status", "--ca", &ca]));
+        let (_, _, why) = code_and_streams(&run(&to, &["status", "--ca", &ca]));
         why.contains("--token-file").then_some(())
     });
-    asks(&to, &[], "--ca");
+    assert_advice(&to, &[], "--ca");
 }
 
 #[test]
@@ -250,12 +252,12 @@ fn lock_delay_and_member_lag_are_shown() {
 
 #[test]
 fn status_queries_nodes_concurrently_and_lists_unresponsive_ones() {
-    let silent: Vec<TcpListener> =
+    let unresponsive: Vec<TcpListener> =
         (0..8).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
     let address = |it: &TcpListener| it.local_addr().expect("an address").to_string();
-    let all: Vec<String> = silent.iter().map(address).collect();
+    let all: Vec<String> = unresponsive.iter().map(address).collect();
     let began = Instant::now();
-    let (code, _, why) = told(&run(&all.join(", "), &["status"]));
+    let (code, _, why) = code_and_streams(&run(&all.join(", "), &["status"]));
     assert!(code == Some(3) && all.iter().all(|it| why.contains(it)), "{why}");
     // Querying the eight nodes sequentially would exceed this limit, even on a fast host.
     assert!(began.elapsed() < Duration::from_secs(15), "{:?}", began.elapsed());
@@ -293,12 +295,15 @@ fn failed_write_to_stdout_is_an_error() {
 #[test]
 fn unreachable_cluster_fails_within_timeout() {
     // One endpoint accepts connections and never replies; the other one is closed.
-    let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let unresponsive = TcpListener::bind("127.0.0.1:0").expect("a port");
     let gone = TcpListener::bind("127.0.0.1:0").expect("a port");
     let closed = gone.local_addr().expect("an address").to_string();
     drop(gone);
-    let silent = silent.local_addr().map(|address| (address.to_string(), silent)).expect("silent");
-    for (endpoint, code) in [(&closed, 3), (&silent.0, 4)] {
+    let unresponsive = unresponsive
+        .local_addr()
+        .map(|address| (address.to_string(), unresponsive))
+        .expect("silent");
+    for (endpoint, code) in [(&closed, 3), (&unresponsive.0, 4)] {
         let began = Instant::now();
         let output = run(endpoint, &["acquire", "a", "--timeout", "2s"]);
         assert_eq!(output.status.code(), Some(code), "{output:?}");
@@ -334,7 +339,7 @@ fn help_lists_commands_and_exit_codes() {
 #[test]
 fn usage_error_is_json_for_every_form_of_output_flag() {
     for line in ["why -o json", "why -ojson", "-o=json why", "why --output json"] {
-        let (code, problem, _) = told(&run("", &line.split(' ').collect::<Vec<_>>()));
+        let (code, problem, _) = code_and_streams(&run("", &line.split(' ').collect::<Vec<_>>()));
         let problem: Value = serde_json::from_str(&problem).expect(line);
         assert_eq!((code, &problem["type"]), (Some(2), &Value::from("usage")));
     }

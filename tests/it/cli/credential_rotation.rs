@@ -16,15 +16,16 @@ fn oarlock(cluster: &Cluster, token: &str, arguments: &[&str]) -> Command {
 }
 
 /// Runs a command as the administrator. Returns its JSON output, or `None` if it fails.
-fn answer(cluster: &Cluster, arguments: &[&str]) -> Option<Value> {
+fn run_as_admin(cluster: &Cluster, arguments: &[&str]) -> Option<Value> {
     let ran = oarlock(cluster, "admin", &[&["--output", "json"], arguments].concat()).output();
     let Output { status, stdout, .. } = ran.expect("it runs");
     status.success().then(|| serde_json::from_slice(&stdout).expect("JSON"))
 }
 
 /// Creates an access token, writes it to the jobs' token file, and returns its id.
-fn renew(cluster: &Cluster, name: &str) -> String {
-    let made = answer(cluster, &["tokens", "create", name, "--right", "acquire"]).expect("a token");
+fn rotate_token(cluster: &Cluster, name: &str) -> String {
+    let made =
+        run_as_admin(cluster, &["tokens", "create", name, "--right", "acquire"]).expect("a token");
     let text = |field: &str| made[field].as_str().expect("a text").to_owned();
     fs::write(cluster.dir.path().join("job"), text("access_token")).expect("written");
     text("token_id")
@@ -40,19 +41,19 @@ fn token_rotation_keeps_lock_and_queue_position() {
     let cluster = Cluster::start();
     let at = |name: &str| cluster.dir.path().join(name);
     fs::write(at("admin"), "").expect("written");
-    let first = eventually("the first token", || answer(&cluster, &["tokens", "init"]));
+    let first = eventually("the first token", || run_as_admin(&cluster, &["tokens", "init"]));
     fs::write(at("admin"), first["access_token"].as_str().expect("a secret")).expect("written");
-    let old = renew(&cluster, "old");
+    let old = rotate_token(&cluster, "old");
     let work = format!("until [ -e {} ]; do sleep 0.05; done", at("done").display());
     let job = ["run", "web", "--ttl", "3s", "--wait", "1m", "--", "sh", "-c", &work];
-    let lock = || answer(&cluster, &["inspect", "web"]);
+    let lock = || run_as_admin(&cluster, &["inspect", "web"]);
     let holder = oarlock(&cluster, "job", &job).spawn().expect("it runs");
     let held = eventually("the first job works", || lock().filter(|it| it["held"] == true));
     let next = oarlock(&cluster, "job", &job).spawn().expect("it runs");
     eventually("the next one waits", || lock().filter(|it| it["queue_length"] == 1));
 
-    renew(&cluster, "new");
-    answer(&cluster, &["tokens", "revoke", &old]).expect("revoked");
+    rotate_token(&cluster, "new");
+    run_as_admin(&cluster, &["tokens", "revoke", &old]).expect("revoked");
     let outlived = eventually("the lock outlives its last renewal with the old token", || {
         lock().filter(|it| it["holders"][0]["held_ms"].as_u64().is_none_or(|ms| ms > 8_000))
     });

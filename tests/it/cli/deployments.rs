@@ -19,7 +19,7 @@ impl Team {
     }
 
     /// Runs a command, asserts its exit code, and returns its combined output.
-    fn says(&self, code: i32, arguments: &[&str]) -> String {
+    fn run_expecting(&self, code: i32, arguments: &[&str]) -> String {
         let output = self.run(arguments);
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {output:?}");
         let text = [output.stdout, output.stderr].concat();
@@ -30,41 +30,47 @@ impl Team {
 #[test]
 fn freeze_blocks_deployments_until_lifted() {
     let team = Team { cluster: Cluster::start() };
-    team.says(0, &["acquire", "prod/api", "--owner", "build 41", "--reason", "version 1.4"]);
-    let held = team.says(1, &["acquire", "prod/api"]);
+    team.run_expecting(
+        0,
+        &["acquire", "prod/api", "--owner", "build 41", "--reason", "version 1.4"],
+    );
+    let held = team.run_expecting(1, &["acquire", "prod/api"]);
     assert!(held.contains("build 41") && held.contains("version 1.4"), "{held}");
-    let frozen = team.says(0, &["freeze", "prod/", "--for", "2h", "--reason", "migration"]);
+    let frozen =
+        team.run_expecting(0, &["freeze", "prod/", "--for", "2h", "--reason", "migration"]);
     assert!(frozen.contains("still held: prod/api (build 41)"), "{frozen}");
     let lease = frozen.lines().find_map(|line| line.split_once("--lease ")).expect("its lease").1;
 
-    let refused =
-        team.says(75, &["run", "prod/web", "--if-held", "skip", "--", "echo", "deployed"]);
-    assert!(refused.contains("migration") && !refused.contains("deployed"), "{refused}");
+    let rejected =
+        team.run_expecting(75, &["run", "prod/web", "--if-held", "skip", "--", "echo", "deployed"]);
+    assert!(rejected.contains("migration") && !rejected.contains("deployed"), "{rejected}");
     let waited = ["run", "prod/web", "--wait", "1s", "--if-held", "skip", "--", "echo", "deployed"];
-    assert!(team.says(75, &waited).contains("migration"), "nobody else deploys");
-    assert!(team.says(0, &["inspect", "prod/web"]).contains("frozen: "));
+    assert!(team.run_expecting(75, &waited).contains("migration"), "nobody else deploys");
+    assert!(team.run_expecting(0, &["inspect", "prod/web"]).contains("frozen: "));
     let problem = team.run(&["--output", "json", "acquire", "prod/web"]).stdout;
     let problem: serde_json::Value = serde_json::from_slice(&problem).expect("a problem");
     assert_eq!(problem["freezes"][0]["reason"], "migration", "{problem}");
-    let run =
-        |flag, value| team.says(0, &["run", "prod/web", flag, value, "--", "echo", "deployed"]);
+    let run = |flag, value| {
+        team.run_expecting(0, &["run", "prod/web", flag, value, "--", "echo", "deployed"])
+    };
     assert_eq!(run("--under", lease), "deployed\n");
     assert_eq!(run("--override", "INC-42"), "deployed\n");
-    assert!(team.says(0, &["thaw", "--lease", lease]).contains("no longer frozen"));
-    assert_eq!(team.says(0, &["freezes"]), "nothing is frozen\n");
-    team.says(2, &["freeze", "prod/"]);
+    assert!(team.run_expecting(0, &["thaw", "--lease", lease]).contains("no longer frozen"));
+    assert_eq!(team.run_expecting(0, &["freezes"]), "nothing is frozen\n");
+    team.run_expecting(2, &["freeze", "prod/"]);
 }
 
 #[test]
 fn older_build_is_rejected_after_newer_build() {
     let team = Team { cluster: Cluster::start() };
-    team.says(0, &["run", "web", "--build", "12", "--", "true"]);
+    team.run_expecting(0, &["run", "web", "--build", "12", "--", "true"]);
     let old = ["run", "web", "--build", "11", "--", "echo", "deployed"];
-    let refused = team.says(80, &old);
-    assert!(refused.contains("build 12") && !refused.contains("deployed"), "{refused}");
-    let skipped = team.says(0, &[&old[..4], &["--if-superseded", "skip"], &old[4..]].concat());
+    let rejected = team.run_expecting(80, &old);
+    assert!(rejected.contains("build 12") && !rejected.contains("deployed"), "{rejected}");
+    let skipped =
+        team.run_expecting(0, &[&old[..4], &["--if-superseded", "skip"], &old[4..]].concat());
     assert!(skipped.contains("did not run") && !skipped.contains("deployed"), "{skipped}");
-    assert_eq!(team.says(0, &["run", "web", "--", "echo", "rollback"]), "rollback\n");
+    assert_eq!(team.run_expecting(0, &["run", "web", "--", "echo", "rollback"]), "rollback\n");
 }
 
 #[test]
@@ -75,24 +81,26 @@ fn scheduled_freeze_starts_on_time_and_ends_with_its_plan() {
         humantime::format_rfc3339_seconds(at).to_string()
     };
     let (from, until) = (at(3), at(3_600));
-    let planned = team.says(0, &["freeze", "prod/", "--from", &from, "--until", &until]);
+    let planned = team.run_expecting(0, &["freeze", "prod/", "--from", &from, "--until", &until]);
     let plan = planned.lines().find_map(|line| line.split_once("--plan ")).expect("its id").1;
-    assert!(team.says(0, &["freezes"]).contains("prod/  planned by "));
-    let refused = eventually("the freeze begins", || {
+    assert!(team.run_expecting(0, &["freezes"]).contains("prod/  planned by "));
+    let rejected = eventually("the freeze begins", || {
         let output = team.run(&["run", "prod/web", "--", "true"]);
         (output.status.code() == Some(75)).then_some(output.stderr)
     });
-    assert!(String::from_utf8_lossy(&refused).contains("frozen"), "{refused:?}");
-    team.says(0, &["thaw", "--plan", plan]);
-    team.says(0, &["run", "prod/web", "--", "true"]);
-    assert!(team.says(2, &["thaw", "--plan", plan]).contains("plan"));
-    team.says(0, &["freeze", "prod/", "--from", &at(1_800), "--until", &until]);
+    assert!(String::from_utf8_lossy(&rejected).contains("frozen"), "{rejected:?}");
+    team.run_expecting(0, &["thaw", "--plan", plan]);
+    team.run_expecting(0, &["run", "prod/web", "--", "true"]);
+    assert!(team.run_expecting(2, &["thaw", "--plan", plan]).contains("plan"));
+    team.run_expecting(0, &["freeze", "prod/", "--from", &at(1_800), "--until", &until]);
     eventually("a command learns of the next freeze", || {
-        let told = team.says(0, &["run", "prod/web", "--", "sleep", "0.5"]);
-        told.contains("prod/ will be frozen from ").then_some(())
+        let printed = team.run_expecting(0, &["run", "prod/web", "--", "sleep", "0.5"]);
+        printed.contains("prod/ will be frozen from ").then_some(())
     });
-    let zone =
-        team.says(2, &["freeze", "prod/", "--every", "fri 17:00 to mon 08:00", "--zone", "Bonn"]);
+    let zone = team.run_expecting(
+        2,
+        &["freeze", "prod/", "--every", "fri 17:00 to mon 08:00", "--zone", "Bonn"],
+    );
     assert!(zone.contains("Europe/Berlin"), "{zone}");
 }
 
@@ -100,32 +108,32 @@ fn scheduled_freeze_starts_on_time_and_ends_with_its_plan() {
 fn on_failure_keep_retains_lock() {
     let team = Team { cluster: Cluster::start() };
     let fail = ["run", "prod/web", "--on-failure", "keep", "--", "sh", "-c"];
-    assert!(team.says(0, &[&fail[..], &["exit 0"]].concat()).is_empty());
-    let failed = team.says(3, &[&fail[..], &["exit 3"]].concat());
+    assert!(team.run_expecting(0, &[&fail[..], &["exit 0"]].concat()).is_empty());
+    let failed = team.run_expecting(3, &[&fail[..], &["exit 3"]].concat());
     let lease = failed.trim().rsplit_once("oarlock release ").expect("how to release it").1;
-    let why = team.says(1, &["why", "prod/web"]);
+    let why = team.run_expecting(1, &["why", "prod/web"]);
     assert!(why.contains("held: ") && why.contains("exit code 3"), "{why}");
-    team.says(0, &["release", lease]);
-    assert_eq!(team.says(0, &["why", "prod/web"]), "prod/web is free for this request\n");
+    team.run_expecting(0, &["release", lease]);
+    assert_eq!(team.run_expecting(0, &["why", "prod/web"]), "prod/web is free for this request\n");
 
     let deploy = ["--build", "7", "--reason", "version 3", "--", "false"];
-    team.says(1, &[&fail[..4], &deploy].concat());
-    let refused = team.says(1, &["acquire", "prod/web"]);
+    team.run_expecting(1, &[&fail[..4], &deploy].concat());
+    let rejected = team.run_expecting(1, &["acquire", "prod/web"]);
     assert!(
-        refused.contains("version 3; the command failed") && !refused.contains("--wait"),
-        "{refused}"
+        rejected.contains("version 3; the command failed") && !rejected.contains("--wait"),
+        "{rejected}"
     );
     let pool = ["why", "prod/web", "prod/api", "--any"];
-    assert!(team.says(0, &pool).ends_with("1 of 2 free; the request needs 1\n"));
-    team.says(1, &pool[..3]);
-    let advice = refused.split('`').find_map(|part| part.strip_prefix("oarlock release "));
+    assert!(team.run_expecting(0, &pool).ends_with("1 of 2 free; the request needs 1\n"));
+    team.run_expecting(1, &pool[..3]);
+    let advice = rejected.split('`').find_map(|part| part.strip_prefix("oarlock release "));
     let by_name: Vec<_> =
         ["release"].into_iter().chain(advice.expect("how to release it").split(' ')).collect();
-    team.says(0, &by_name);
-    team.says(0, &pool[..3]);
-    let history = team.says(0, &["history", "prod/web"]);
+    team.run_expecting(0, &by_name);
+    team.run_expecting(0, &pool[..3]);
+    let history = team.run_expecting(0, &["history", "prod/web"]);
     assert!(history.lines().next().is_some_and(|head| head.ends_with("ENDED")), "{history}");
-    let history = team.says(0, &["history", "prod/web", "--output", "json"]);
+    let history = team.run_expecting(0, &["history", "prod/web", "--output", "json"]);
     assert!(history.contains("oarlock.build") && history.contains("version 3"), "{history}");
 }
 
@@ -138,45 +146,46 @@ fn give_way_yields_lock_to_waiter() {
             team.run(&holds)
         });
         eventually("the first command has the lock", || {
-            team.says(0, &["inspect", "stage"]).contains("held").then_some(())
+            team.run_expecting(0, &["inspect", "stage"]).contains("held").then_some(())
         });
-        let asks = ["run", "stage", "--wait", "1m", "--reason", "demo", "--", "echo", "mine"];
-        let next = team.says(0, &asks);
+        let waits = ["run", "stage", "--wait", "1m", "--reason", "demo", "--", "echo", "mine"];
+        let next = team.run_expecting(0, &waits);
         (held.join().expect("it ends"), next)
     });
     assert_eq!(next, "mine\n");
-    let told = String::from_utf8_lossy(&held.stderr).into_owned();
-    assert!(told.contains("stage is wanted by ") && told.contains("\"demo\""), "{held:?}");
+    let printed = String::from_utf8_lossy(&held.stderr).into_owned();
+    assert!(printed.contains("stage is wanted by ") && printed.contains("\"demo\""), "{held:?}");
 }
 
 #[test]
 fn drain_waits_until_frozen_locks_are_released() {
     let team = Team { cluster: Cluster::start() };
-    team.says(0, &["acquire", "prod/api", "--owner", "build 41", "--ttl", "2s"]);
+    team.run_expecting(0, &["acquire", "prod/api", "--owner", "build 41", "--ttl", "2s"]);
     let program = env!("CARGO_BIN_EXE_oarlock");
     let migrate = ["run", "migration", "--freeze", "prod/", "--drain", "--wait", "1m", "--"];
-    let told = team.says(0, &[&migrate[..], &[program, "list", "prod/"]].concat());
-    assert!(told.contains("waiting for prod/api (build 41)"), "{told}");
-    assert!(told.contains("no lock"), "the command begins once the lock is free: {told}");
-    assert_eq!(team.says(0, &["freezes"]), "nothing is frozen\n");
+    let printed = team.run_expecting(0, &[&migrate[..], &[program, "list", "prod/"]].concat());
+    assert!(printed.contains("waiting for prod/api (build 41)"), "{printed}");
+    assert!(printed.contains("no lock"), "the command begins once the lock is free: {printed}");
+    assert_eq!(team.run_expecting(0, &["freezes"]), "nothing is frozen\n");
 }
 
 #[test]
 fn drain_is_blocked_by_lock_delay_of_expired_holder() {
     let team = Team { cluster: Cluster::start() };
-    team.says(0, &["acquire", "prod/api", "--ttl", "1s", "--lock-delay", "1h"]);
-    let closed = || team.says(0, &["inspect", "prod/api"]).contains("closed for").then_some(());
+    team.run_expecting(0, &["acquire", "prod/api", "--ttl", "1s", "--lock-delay", "1h"]);
+    let closed =
+        || team.run_expecting(0, &["inspect", "prod/api"]).contains("closed for").then_some(());
     eventually("the holder is lost", closed);
     let migrate = ["run", "migration", "--freeze", "prod/", "--drain", "--", "echo", "migrated"];
-    let refused = team.says(75, &migrate);
-    assert!(refused.contains("prod/api (still closed)"), "{refused}");
+    let rejected = team.run_expecting(75, &migrate);
+    assert!(rejected.contains("prod/api (still closed)"), "{rejected}");
 }
 
 #[test]
 fn max_hold_terminates_only_long_command() {
     let team = Team { cluster: Cluster::start() };
     let held = ["run", "web", "--max-hold", "6s", "--"];
-    assert_eq!(team.says(0, &[&held[..], &["echo", "deployed"]].concat()), "deployed\n");
-    let ended = team.says(79, &[&held[..], &["sleep", "60"]].concat());
+    assert_eq!(team.run_expecting(0, &[&held[..], &["echo", "deployed"]].concat()), "deployed\n");
+    let ended = team.run_expecting(79, &[&held[..], &["sleep", "60"]].concat());
     assert!(ended.contains("--max-hold is over"), "{ended}");
 }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use oarlock_jepsen::machine;
 
 use crate::support::cluster::eventually;
-use crate::support::http::ask;
-use crate::support::requires::{CURL, REDIS_CLI, lacks};
+use crate::support::http::send_request;
+use crate::support::requires::{CURL, REDIS_CLI, is_missing};
 
 struct Dev {
     child: Child,
@@ -75,7 +75,7 @@ fn start_dev() -> Dev {
     Dev { child, port, pids, suggested }
 }
 
-fn runs(pid: u32) -> bool {
+fn is_running(pid: u32) -> bool {
     // A zombie has exited, but its parent has not reaped it yet.
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
@@ -88,9 +88,12 @@ fn dev_exits_with_reason_when_node_cannot_start() {
     let mut dev = oarlock();
     dev.args(["dev", "--port-base", &port, "--data-dir"]).arg(dir.path()).stdin(Stdio::null());
     let output = dev.output().expect("it runs");
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(3), "{said}");
-    assert!(said.contains("node 2 ended (exit status: ") && said.contains("node2"), "{said}");
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(3), "{printed}");
+    assert!(
+        printed.contains("node 2 ended (exit status: ") && printed.contains("node2"),
+        "{printed}"
+    );
 }
 
 #[test]
@@ -98,31 +101,32 @@ fn dev_cluster_serves_locks_and_stops_on_sigterm() {
     let mut dev = start_dev();
     let api = format!("127.0.0.1:{}", dev.port);
     let body = r#"{"owner":"me","ttl_ms":60000}"#;
-    let answer = ask(&api, "POST", "/v1/locks/deploy/prod", body, Duration::from_secs(30));
-    assert_eq!(answer.expect("an answer").status, 200);
+    let response =
+        send_request(&api, "POST", "/v1/locks/deploy/prod", body, Duration::from_secs(30));
+    assert_eq!(response.expect("a response").status, 200);
     let endpoints = format!("{api},127.0.0.1:{}", dev.port + 10);
     let status = oarlock().args(["status", "--endpoint", &endpoints]).output().expect("it runs");
     assert!(status.status.success(), "{status:?}");
-    let refused = oarlock().args(["acquire", "deploy/prod", "--endpoint", &endpoints]).output();
-    let refused = refused.expect("it runs");
-    assert_eq!(refused.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("held by me"));
+    let rejected = oarlock().args(["acquire", "deploy/prod", "--endpoint", &endpoints]).output();
+    let rejected = rejected.expect("it runs");
+    assert_eq!(rejected.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&rejected.stderr).contains("held by me"));
     let began = Instant::now();
     machine::signal(dev.child.id(), "TERM").expect("it runs");
     assert!(dev.child.wait().expect("it ends").success());
     assert!(began.elapsed() < Duration::from_secs(30));
-    assert!(dev.pids.iter().all(|pid| !runs(*pid)));
+    assert!(dev.pids.iter().all(|pid| !is_running(*pid)));
 }
 
 #[test]
 fn suggested_commands_work_in_another_directory() {
     let dev = start_dev();
     let elsewhere = tempfile::tempdir().expect("a directory");
-    let (no_curl, no_redis) = (lacks(&[CURL]), lacks(&[REDIS_CLI]));
-    let lacking = |line: &str| {
+    let (no_curl, no_redis) = (is_missing(&[CURL]), is_missing(&[REDIS_CLI]));
+    let needs_missing_tool = |line: &str| {
         no_curl && line.starts_with("curl") || no_redis && line.starts_with("redis-cli")
     };
-    let pasted = |line: &&String| !lacking(line);
+    let pasted = |line: &&String| !needs_missing_tool(line);
     let lines: Vec<_> = dev.suggested.iter().filter(pasted).map(String::as_str).collect();
     assert!(lines.len() >= 6, "{lines:?}");
     // `set -e` makes the shell stop at the first command that fails.
@@ -130,11 +134,11 @@ fn suggested_commands_work_in_another_directory() {
     let mut shell = Command::new("sh");
     shell.args(["-c", &script]).current_dir(elsewhere.path()).env("OARLOCK_PROOF", "1");
     let output = shell.stdin(Stdio::null()).output().expect("a shell");
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said).into_owned();
-    assert!(output.status.success(), "{script}\n{said}");
-    assert!(said.contains("deploy/prod is yours"), "{said}");
-    assert!(!runs(dev.pids[0]), "a suggested command kills node 1");
+    let printed = [output.stdout, output.stderr].concat();
+    let printed = String::from_utf8_lossy(&printed).into_owned();
+    assert!(output.status.success(), "{script}\n{printed}");
+    assert!(printed.contains("deploy/prod is yours"), "{printed}");
+    assert!(!is_running(dev.pids[0]), "a suggested command kills node 1");
 }
 
 #[test]
@@ -142,7 +146,7 @@ fn nodes_exit_when_dev_is_killed() {
     let mut dev = start_dev();
     dev.child.kill().expect("killed");
     dev.child.wait().expect("gone");
-    eventually("the nodes end", || dev.pids.iter().all(|pid| !runs(*pid)).then_some(()));
+    eventually("the nodes end", || dev.pids.iter().all(|pid| !is_running(*pid)).then_some(()));
 }
 
 #[test]

@@ -105,8 +105,8 @@ fn cluster_check_detects_paused_node_and_quorum_loss() {
     // One endpoint is enough, because that node reports the other members.
     let findings = eventually("all is well", || {
         let (output, findings) = doctor(&["--endpoint", &all[0]]);
-        let well = findings["warnings"] == 0 && output.status.success();
-        well.then_some(findings)
+        let healthy = findings["warnings"] == 0 && output.status.success();
+        healthy.then_some(findings)
     });
     assert!(verdict(&findings, "reachable").1.contains("3 of 3"), "{findings}");
     for check in ["grants", "disks", "date", "limits", "tokens"] {
@@ -128,7 +128,7 @@ fn cluster_check_detects_paused_node_and_quorum_loss() {
 
     // Two of three nodes are down, so there is no quorum.
     (1..=2).for_each(|id| cluster.kill(id));
-    eventually("it is told", || {
+    eventually("it is reported", || {
         let (output, findings) = doctor(&["--endpoint", &all[2]]);
         let lost = verdict(&findings, "leader").0 == "fail" && output.status.code() == Some(1);
         lost.then_some(())
@@ -180,7 +180,7 @@ fn certificate_problems_are_reported() {
     pki(&["node", "2", "--dir", place, "--days", "10"]);
     pki(&["init", "--dir", &other]);
     pki(&["node", "1", "--dir", &other]);
-    let judged = |node: u64, certificate: &str, key: &str, ca: &str| {
+    let examine = |node: u64, certificate: &str, key: &str, ca: &str| {
         let text = format!(
             "node_id = {node}\ndata_dir = \"{0}/data\"\ntls_cert = \"{1}\"\ntls_key = \"{2}\"\n\
              peer_tls_cert = \"{1}\"\npeer_tls_key = \"{2}\"\npeer_tls_ca = \"{3}\"\n",
@@ -192,12 +192,12 @@ fn certificate_problems_are_reported() {
         fs::write(&config, text).expect("written");
         doctor(&["--config", config.to_str().expect("a path")]).1
     };
-    let well = judged(1, "node-1.crt", "node-1.key", "ca.crt");
-    assert_eq!(verdict(&well, "peer cert").0, "pass", "{well}");
-    assert_eq!(verdict(&well, "api cert").0, "pass", "{well}");
+    let healthy = examine(1, "node-1.crt", "node-1.key", "ca.crt");
+    assert_eq!(verdict(&healthy, "peer cert").0, "pass", "{healthy}");
+    assert_eq!(verdict(&healthy, "api cert").0, "pass", "{healthy}");
     // This certificate is short-lived by design, so there is no warning until the last third of its
     // lifetime.
-    let short = judged(2, "node-2.crt", "node-2.key", "ca.crt");
+    let short = examine(2, "node-2.crt", "node-2.key", "ca.crt");
     let (passed, found) = verdict(&short, "peer cert");
     assert!(passed == "pass" && found.contains("days"), "{found}");
     for (node, certificate, key, ca, why) in [
@@ -207,15 +207,15 @@ fn certificate_problems_are_reported() {
         (1, "node-1.crt", "node-1.key", "../other/ca.crt", "peers refuse it"),
         (1, "ca.crt", "ca.key", "ca.crt", "names no node"),
     ] {
-        let findings = judged(node, certificate, key, ca);
+        let findings = examine(node, certificate, key, ca);
         let (failed, found) = verdict(&findings, "peer cert");
         assert!(failed == "fail" && found.contains(why), "{why}: {findings}");
     }
     // A certificate that is valid for zero days has expired.
     pki(&["node", "1", "--dir", place, "--days", "0"]);
-    eventually("it is over", || {
+    eventually("the certificate expires", || {
         let (failed, found) =
-            verdict(&judged(1, "node-1.crt", "node-1.key", "ca.crt"), "peer cert");
+            verdict(&examine(1, "node-1.crt", "node-1.key", "ca.crt"), "peer cert");
         (failed == "fail" && found.contains("expired")).then_some(())
     });
 }

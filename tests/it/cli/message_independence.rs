@@ -14,7 +14,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 /// The human-readable message of the mock node. No release uses this wording.
-const SENTENCE: &str = "the gate is shut for now";
+const MESSAGE: &str = "the gate is shut for now";
 const FREEZE: &str =
     "`prod/` by anna since Thu 2 Jan 2025 03:04 UTC, until it is lifted: \"migration\"";
 const DEADLINE: Duration = Duration::from_mins(1);
@@ -34,11 +34,11 @@ fn holder() -> Value {
 }
 
 fn why() -> Value {
-    json!({ "cause": "held", "text": SENTENCE, "holders": [holder()], "ahead": 0 })
+    json!({ "cause": "held", "text": MESSAGE, "holders": [holder()], "ahead": 0 })
 }
 
 fn problem(kind: &str, status: u16) -> Value {
-    json!({ "type": kind, "title": "No", "status": status, "detail": SENTENCE, "outcome": "not_done" })
+    json!({ "type": kind, "title": "No", "status": status, "detail": MESSAGE, "outcome": "not_done" })
 }
 
 /// Builds a command whose only endpoint is a mock node that sends the same response to every
@@ -47,8 +47,8 @@ async fn command(status: u16, content_type: &'static str, body: String) -> Comma
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind a port");
     let address = listener.local_addr().expect("read the address");
     let status = StatusCode::from_u16(status).expect("a valid status");
-    let answer = (status, [(CONTENT_TYPE, content_type)], body);
-    let node = Router::new().fallback(move |_request: String| async move { answer });
+    let response = (status, [(CONTENT_TYPE, content_type)], body);
+    let node = Router::new().fallback(move |_request: String| async move { response });
     tokio::spawn(async move { axum::serve(listener, node).await });
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     command.env("OARLOCK_ENDPOINTS", address.to_string()).env("TZ", "UTC").kill_on_drop(true);
@@ -57,16 +57,16 @@ async fn command(status: u16, content_type: &'static str, body: String) -> Comma
 
 /// Runs a command against a mock node that returns `response`. Returns standard output and standard
 /// error.
-async fn printed(answer: &Value, arguments: &[&str]) -> (String, String) {
-    let status = answer["status"].as_u64().map_or(200, |status| status as u16);
-    let mut command = command(status, "application/json", answer.to_string()).await;
+async fn printed(response: &Value, arguments: &[&str]) -> (String, String) {
+    let status = response["status"].as_u64().map_or(200, |status| status as u16);
+    let mut command = command(status, "application/json", response.to_string()).await;
     let output = command.args(arguments).output().await.expect("run oarlock");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (text(&output.stdout), text(&output.stderr))
 }
 
 /// Returns the first progress line that `oarlock acquire` logs for this `queued` event.
-async fn line_of_wait(place: &Value) -> String {
+async fn progress_line(place: &Value) -> String {
     let event = format!("event: queued\ndata: {place}\n\n");
     let mut command = command(200, "text/event-stream", event).await;
     command.args(["acquire", "prod/web", "--wait", "5m"]).stderr(Stdio::piped());
@@ -103,7 +103,7 @@ async fn superseded_error_uses_build_field_or_full_message() {
     let arguments = ["acquire", "prod/web", "--build", "41"];
     let mut superseded = problem("superseded", 412);
     let (_, without_field) = printed(&superseded, &arguments).await;
-    assert_eq!(without_field, format!("oarlock: {SENTENCE}\n"));
+    assert_eq!(without_field, format!("oarlock: {MESSAGE}\n"));
     superseded["newer_build"] = 42.into();
     let (_, text) = printed(&superseded, &arguments).await;
     assert!(text.contains("build 42 was granted") && text.contains("--build"), "{text}");
@@ -116,7 +116,7 @@ async fn wait_timeout_shows_full_reason() {
     timed_out["holders"] = json!([holder()]);
     timed_out["why"] = why();
     let (_, text) = printed(&timed_out, &["acquire", "prod/web", "--wait", "1s"]).await;
-    assert!(text.contains(&format!("prod/web was not free within --wait: {SENTENCE}")), "{text}");
+    assert!(text.contains(&format!("prod/web was not free within --wait: {MESSAGE}")), "{text}");
     timed_out["freezes"] = freezes();
     let (_, text) = printed(&timed_out, &["acquire", "prod/web", "--wait", "1s"]).await;
     assert!(text.contains(&format!("--wait: frozen: {FREEZE}; held by ben")), "{text}");
@@ -125,14 +125,14 @@ async fn wait_timeout_shows_full_reason() {
 #[tokio::test]
 async fn overloaded_node_is_not_reported_as_unreachable() {
     let (_, text) = printed(&problem("overloaded", 503), &["list", "--timeout", "2s"]).await;
-    assert!(text.contains(SENTENCE) && text.contains("try again later"), "{text}");
+    assert!(text.contains(MESSAGE) && text.contains("try again later"), "{text}");
     assert!(!text.contains("no node could answer") && !text.contains("--endpoint"), "{text}");
 }
 
 #[tokio::test]
 async fn not_upgraded_error_is_not_reported_as_overload_or_unreachable() {
     let (_, text) = printed(&problem("not-upgraded", 503), &["list", "--timeout", "2s"]).await;
-    assert!(text.contains(SENTENCE) && text.contains("nodes are upgraded"), "{text}");
+    assert!(text.contains(MESSAGE) && text.contains("nodes are upgraded"), "{text}");
     assert!(!text.contains("try again later") && !text.contains("--endpoint"), "{text}");
 }
 
@@ -143,7 +143,7 @@ async fn inspect_shows_freeze_of_held_lock() {
         "queue_length": 0, "last_token": 2, "token_ceiling": 9, "revision": 3, "why": why(),
     });
     let (held, _) = printed(&lock, &["inspect", "prod/web"]).await;
-    assert!(held.contains("holder  ben") && !held.contains(SENTENCE), "{held}");
+    assert!(held.contains("holder  ben") && !held.contains(MESSAGE), "{held}");
     lock["freezes"] = freezes();
     let (frozen, _) = printed(&lock, &["inspect", "prod/web"]).await;
     assert!(frozen.contains(FREEZE) && frozen.contains("holder  ben"), "{frozen}");
@@ -154,7 +154,8 @@ async fn wait_progress_uses_freezes_field_or_full_message() {
     let without_field = json!({ "lock": "prod/web", "position": 1, "why": why() });
     let mut with_field = without_field.clone();
     with_field["freezes"] = freezes();
-    let (earlier, present) = tokio::join!(line_of_wait(&without_field), line_of_wait(&with_field));
-    assert!(earlier.ends_with(&format!("place 1; {SENTENCE}")), "{earlier}");
+    let (earlier, present) =
+        tokio::join!(progress_line(&without_field), progress_line(&with_field));
+    assert!(earlier.ends_with(&format!("place 1; {MESSAGE}")), "{earlier}");
     assert!(present.ends_with(&format!("place 1; frozen: {FREEZE}; held by ben")), "{present}");
 }

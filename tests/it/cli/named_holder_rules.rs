@@ -4,7 +4,9 @@ use std::process::Child;
 
 use serde_json::Value;
 
-use crate::cli::named_holders::{Shell, UNTIL_GO, ended, has, said};
+use crate::cli::named_holders::{
+    Shell, UNTIL_GO, assert_contains, output_expecting, wait_expecting,
+};
 use crate::cli::run::{is_held, signal};
 use crate::support::cluster::{Cluster, eventually};
 
@@ -15,11 +17,12 @@ fn job(name: &str) -> String {
 
 /// Kills a running `oarlock run`, and waits until its lease has expired.
 fn lose(shell: &Shell, mut process: Child, holder: &str) {
-    shell.waits_for_file("began");
+    shell.wait_for_file("began");
     signal(&process, "KILL");
     process.wait().expect("it ends");
     eventually("the lease expires", || {
-        let state = shell.cluster.insist("GET", &format!("/v1/holders?as={holder}"), "").body;
+        let state =
+            shell.cluster.retry_request("GET", &format!("/v1/holders?as={holder}"), "").body;
         state["leases"].as_array()?.iter().all(|lease| lease["inside"] != true).then_some(())
     });
 }
@@ -32,15 +35,15 @@ fn parallel_jobs_with_inherited_names_do_not_deadlock() {
     };
     let web = run("cross-1", &format!("cross/web -- {}", job("web")));
     let db = run("cross-2", &format!("cross/db -- {}", job("db")));
-    shell.waits_for_file("web");
-    shell.waits_for_file("db");
+    shell.wait_for_file("web");
+    shell.wait_for_file("db");
     let next_db = run("cross-1", "cross/db -- true");
-    shell.waits_for_queue("cross/db", 1);
+    shell.wait_for_queue("cross/db", 1);
     let next_web = run("cross-2", "cross/web -- true");
-    shell.waits_for_queue("cross/web", 1);
-    shell.says(0, "touch go");
+    shell.wait_for_queue("cross/web", 1);
+    shell.run_expecting(0, "touch go");
     for process in [web, db, next_db, next_web] {
-        ended(0, process);
+        wait_expecting(0, process);
     }
 }
 
@@ -49,13 +52,13 @@ fn inherited_name_waits_for_parallel_job_in_other_mode() {
     let shell = Shell::new();
     let run = "env OARLOCK_AS=modes oarlock run modes/db";
     let reader = shell.start(&format!("{run} --shared -- {UNTIL_GO}"));
-    shell.waits_for_file("began");
-    shell.says(1, "OARLOCK_AS=modes oarlock why modes/db");
+    shell.wait_for_file("began");
+    shell.run_expecting(1, "OARLOCK_AS=modes oarlock why modes/db");
     let writer = shell.start(&format!("{run} --wait 5m -- test -e go"));
-    shell.waits_for_queue("modes/db", 1);
-    shell.says(0, "touch go");
-    ended(0, reader);
-    ended(0, writer);
+    shell.wait_for_queue("modes/db", 1);
+    shell.run_expecting(0, "touch go");
+    wait_expecting(0, reader);
+    wait_expecting(0, writer);
 }
 
 #[test]
@@ -70,13 +73,13 @@ fn inherited_name_keeps_queue_position_and_gets_new_token() {
         waiters.push(shell.start(&format!(
             "env OARLOCK_AS={holder} oarlock run fair/a --wait 3h -- {nested} {command}"
         )));
-        shell.waits_for_queue("fair/a", position);
+        shell.wait_for_queue("fair/a", position);
     }
-    shell.says(0, &format!("oarlock release {lease}"));
+    shell.run_expecting(0, &format!("oarlock release {lease}"));
     for waiter in waiters {
-        ended(0, waiter);
+        wait_expecting(0, waiter);
     }
-    let order = shell.says(0, "cat order");
+    let order = shell.run_expecting(0, "cat order");
     let numbers: Vec<u64> =
         order.split_whitespace().map(|word| word.parse().expect("a number")).collect();
     assert!(numbers.iter().step_by(2).eq(&[1, 2, 3, 4]), "{order}");
@@ -87,80 +90,83 @@ fn inherited_name_keeps_queue_position_and_gets_new_token() {
 fn why_agrees_with_run_during_parallel_job() {
     let shell = Shell::new();
     let first = shell.start(&format!("env OARLOCK_AS=agree oarlock run agree/a -- {UNTIL_GO}"));
-    shell.waits_for_file("began");
-    shell.says(1, "OARLOCK_AS=agree oarlock why agree/a");
-    shell.says(75, "OARLOCK_AS=agree oarlock run agree/a -- true");
-    shell.says(0, "oarlock why agree/a --as agree");
-    shell.says(0, "OARLOCK_AS=agree oarlock run agree/b -- oarlock why agree/b");
-    shell.says(0, "touch go");
-    ended(0, first);
+    shell.wait_for_file("began");
+    shell.run_expecting(1, "OARLOCK_AS=agree oarlock why agree/a");
+    shell.run_expecting(75, "OARLOCK_AS=agree oarlock run agree/a -- true");
+    shell.run_expecting(0, "oarlock why agree/a --as agree");
+    shell.run_expecting(0, "OARLOCK_AS=agree oarlock run agree/b -- oarlock why agree/b");
+    shell.run_expecting(0, "touch go");
+    wait_expecting(0, first);
 }
 
 #[test]
 fn parallel_and_nested_jobs_get_different_locks_of_a_pool() {
     let shell = Shell::new();
     let pool = "phones/1 phones/2 phones/3 --any";
-    shell.says(0, &format!("oarlock acquire {pool}=2 --as phones"));
+    shell.run_expecting(0, &format!("oarlock acquire {pool}=2 --as phones"));
     let run = format!("env OARLOCK_AS=phones oarlock run {pool} --");
     let shards = ["one", "two"].map(|name| shell.start(&format!("{run} {}", job(name))));
-    assert_ne!(shell.waits_for_file("one"), shell.waits_for_file("two"));
-    shell.says(0, "touch go");
+    assert_ne!(shell.wait_for_file("one"), shell.wait_for_file("two"));
+    shell.run_expecting(0, "touch go");
     for shard in shards {
-        ended(0, shard);
+        wait_expecting(0, shard);
     }
     let nested = format!("{run} sh -c 'echo $OARLOCK_LOCK; {run} printenv OARLOCK_LOCK'");
-    assert_eq!(shell.says(0, &nested), "phones/1\nphones/2\n");
+    assert_eq!(shell.run_expecting(0, &nested), "phones/1\nphones/2\n");
 }
 
 #[test]
 fn join_waits_for_lock_delay_of_killed_job() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire retried/db --as retried --ttl 1h");
+    shell.run_expecting(0, "oarlock acquire retried/db --as retried --ttl 1h");
     let run = "env OARLOCK_AS=retried oarlock run retried/db --ttl 3s --lock-delay 10m --";
     lose(&shell, shell.start(&format!("{run} {UNTIL_GO}")), "retried");
-    shell.says(75, &format!("{run} true"));
-    shell.says(75, "oarlock run retried/db --as retried --if-held skip -- true");
+    shell.run_expecting(75, &format!("{run} true"));
+    shell.run_expecting(75, "oarlock run retried/db --as retried --if-held skip -- true");
     let drain = "oarlock run retried-job --freeze retried/ --drain -- true";
-    has(&shell.says(75, &format!("OARLOCK_AS=retried {drain}")), "retried/db (still closed)");
+    assert_contains(
+        &shell.run_expecting(75, &format!("OARLOCK_AS=retried {drain}")),
+        "retried/db (still closed)",
+    );
 }
 
 #[test]
 fn join_respects_build_order() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire joined/review --as joined --build 20");
-    shell.says(2, "OARLOCK_AS=joined oarlock acquire joined/review --build 19");
-    shell.says(80, "OARLOCK_AS=joined oarlock run joined/review --build 19 -- true");
-    shell.says(0, "OARLOCK_AS=joined oarlock run joined/review --build 20 -- true");
+    shell.run_expecting(0, "oarlock acquire joined/review --as joined --build 20");
+    shell.run_expecting(2, "OARLOCK_AS=joined oarlock acquire joined/review --build 19");
+    shell.run_expecting(80, "OARLOCK_AS=joined oarlock run joined/review --build 19 -- true");
+    shell.run_expecting(0, "OARLOCK_AS=joined oarlock run joined/review --build 20 -- true");
 }
 
 #[test]
 fn max_hold_of_pipeline_ends_hung_job() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire hung/env --as hung --ttl 1h --max-hold 4s");
-    shell.says(79, "oarlock run hung/env --as hung --held --ttl 3s -- sleep 600");
-    shell.says(0, "oarlock run hung/env --wait 1m -- true");
+    shell.run_expecting(0, "oarlock acquire hung/env --as hung --ttl 1h --max-hold 4s");
+    shell.run_expecting(79, "oarlock run hung/env --as hung --held --ttl 3s -- sleep 600");
+    shell.run_expecting(0, "oarlock run hung/env --wait 1m -- true");
 }
 
 #[test]
 fn acquire_gives_no_end_to_freeze_of_same_holder() {
     let shell = Shell::new();
-    shell.says(0, "oarlock freeze incident/prod/ --as incident --until-lifted");
+    shell.run_expecting(0, "oarlock freeze incident/prod/ --as incident --until-lifted");
     for arguments in ["incident/a", "incident/b --ttl 1s"] {
-        shell.says(0, &format!("OARLOCK_AS=incident oarlock acquire {arguments}"));
+        shell.run_expecting(0, &format!("OARLOCK_AS=incident oarlock acquire {arguments}"));
         let freezes = shell.json("freezes incident/prod/");
         assert!(freezes["freezes"][0]["token"].is_u64(), "{freezes}");
         assert_eq!(freezes["freezes"][0]["ends_in_ms"], Value::Null);
     }
-    shell.says(0, "oarlock release --as incident");
+    shell.run_expecting(0, "oarlock release --as incident");
 }
 
 #[test]
 fn lock_keeps_ttl_of_waiting_request_of_same_holder() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire mixed/env --as mixed-blocker");
-    shell.says(0, "oarlock acquire mixed/env --as mixed --ttl 1h --background");
-    shell.says(0, "oarlock lock mixed/other --as mixed --until-unlocked");
-    shell.says(0, "oarlock release --as mixed-blocker");
+    shell.run_expecting(0, "oarlock acquire mixed/env --as mixed-blocker");
+    shell.run_expecting(0, "oarlock acquire mixed/env --as mixed --ttl 1h --background");
+    shell.run_expecting(0, "oarlock lock mixed/other --as mixed --until-unlocked");
+    shell.run_expecting(0, "oarlock release --as mixed-blocker");
     let remaining = |lock: &str| {
         let holder = shell.json(&format!("inspect {lock}"))["holders"][0].clone();
         assert_eq!(holder["metadata"]["oarlock.as"], "mixed");
@@ -173,14 +179,14 @@ fn lock_keeps_ttl_of_waiting_request_of_same_holder() {
 #[test]
 fn short_wait_does_not_end_longer_wait_of_same_holder() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire patient/a patient/b --as patient-blocker");
+    shell.run_expecting(0, "oarlock acquire patient/a patient/b --as patient-blocker");
     let patient = shell.start("oarlock acquire patient/a --as patient --wait 5m");
-    shell.waits_for_queue("patient/a", 1);
-    shell.says(1, "oarlock acquire patient/a --as patient --wait 200ms");
-    shell.says(0, "oarlock lock patient/b --as patient-person --for 1h --background");
-    shell.says(1, "oarlock lock patient/b --as patient-person --for 1h --wait 200ms");
-    shell.says(0, "oarlock release --as patient-blocker");
-    ended(0, patient);
+    shell.wait_for_queue("patient/a", 1);
+    shell.run_expecting(1, "oarlock acquire patient/a --as patient --wait 200ms");
+    shell.run_expecting(0, "oarlock lock patient/b --as patient-person --for 1h --background");
+    shell.run_expecting(1, "oarlock lock patient/b --as patient-person --for 1h --wait 200ms");
+    shell.run_expecting(0, "oarlock release --as patient-blocker");
+    wait_expecting(0, patient);
     assert!(is_held(&shell.cluster, "patient/b"));
 }
 
@@ -191,39 +197,42 @@ fn request_id_of_named_acquire_has_one_effect() {
     let acquire = format!("acquire identified/a --as identified --ttl 1h --request-id {id}");
     let first = shell.json(&acquire);
     assert_eq!(shell.json(&acquire)["token"], first["token"]);
-    shell.says(0, "oarlock release --as identified");
+    shell.run_expecting(0, "oarlock release --as identified");
     assert_eq!(shell.json(&acquire)["type"], "lease-gone");
 }
 
 #[test]
 fn take_over_from_idle_holder_does_not_wait_for_its_ttl() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire idle/review --as idle --ttl 7d");
+    shell.run_expecting(0, "oarlock acquire idle/review --as idle --ttl 7d");
     let rejected = shell.json("lock idle/review --as idle-anna --for 1h --take-over why --wait 1s");
     assert!(rejected["take_over_in_ms"].as_u64().is_some_and(|ms| ms <= 3_600_000), "{rejected}");
-    shell.says(0, "oarlock renew idle/review --as idle");
+    shell.run_expecting(0, "oarlock renew idle/review --as idle");
 }
 
 #[test]
 fn lock_with_override_takes_over_during_freeze() {
     let shell = Shell::new();
-    shell.says(
+    shell.run_expecting(
         0,
         "oarlock lock urgent/web --as urgent-ben --for 1h; oarlock freeze urgent/ --for 1h",
     );
     let lock = "oarlock lock urgent/web --as urgent-anna --for 1h --take-over outage";
-    has(&shell.says(1, &format!("{lock} --wait 0s")), "--override");
-    has(&shell.says(0, &format!("{lock} --override outage")), "locked by urgent-anna");
+    assert_contains(&shell.run_expecting(1, &format!("{lock} --wait 0s")), "--override");
+    assert_contains(
+        &shell.run_expecting(0, &format!("{lock} --override outage")),
+        "locked by urgent-anna",
+    );
 }
 
 #[test]
 fn take_over_with_too_short_wait_advises_now() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire busy/db --ttl 1m --lock-delay 10m");
+    shell.run_expecting(0, "oarlock acquire busy/db --ttl 1m --lock-delay 10m");
     let lock = "oarlock lock busy/db --as busy --for 1h --take-over outage";
-    let rejected = shell.says(1, &format!("{lock} --wait 2m"));
+    let rejected = shell.run_expecting(1, &format!("{lock} --wait 2m"));
     assert!(rejected.contains("--now") && !rejected.contains("--wait 5m"), "{rejected}");
-    shell.says(0, &format!("{lock} --now"));
+    shell.run_expecting(0, &format!("{lock} --now"));
 }
 
 #[test]
@@ -235,7 +244,7 @@ fn release_by_name_is_retried_while_leader_hangs() {
     cluster.signal(leader, "-STOP");
     let mut release = std::process::Command::new(env!("CARGO_BIN_EXE_oarlock"));
     release.args(["release", "--as", "pipeline", "--timeout", "1m", "--endpoint", &followers]);
-    has(&said(0, release.output().expect("it runs")), "env is released");
+    assert_contains(&output_expecting(0, release.output().expect("it runs")), "env is released");
 }
 
 #[test]
@@ -246,8 +255,11 @@ fn drain_does_not_start_after_its_freeze_was_lifted() {
     let drain = "oarlock run thawed/job --ttl 1h --freeze thawed/prod/ --drain --wait 5m";
     let migration = shell.start(&format!("{drain} -- echo migrated"));
     eventually("it freezes", || shell.json("freezes thawed/")["freezes"].get(0).map(drop));
-    shell.says(0, &format!("oarlock thaw thawed/prod/ --reason urgent; oarlock release {lease}"));
-    let printed = ended(75, migration);
+    shell.run_expecting(
+        0,
+        &format!("oarlock thaw thawed/prod/ --reason urgent; oarlock release {lease}"),
+    );
+    let printed = wait_expecting(75, migration);
     assert!(printed.contains("did not run") && !printed.contains("migrated"), "{printed}");
 }
 
@@ -256,85 +268,90 @@ fn drained_command_that_loses_its_freeze_fails() {
     let shell = Shell::new();
     let drain = "oarlock run lifted/job --freeze lifted/prod/ --drain";
     let thaw = "oarlock thaw lifted/prod/ --reason urgent";
-    let printed = shell.says(79, &format!("{drain} --ttl 6s -- sh -c '{thaw}; sleep 600'"));
-    has(&printed, "the freeze is lost, and the command is ended");
-    has(&shell.says(79, &format!("{drain} --ttl 1h -- {thaw}")), "the freeze ended before");
-    shell.says(0, &format!("{drain} --on-lost warn -- {thaw}"));
+    let printed =
+        shell.run_expecting(79, &format!("{drain} --ttl 6s -- sh -c '{thaw}; sleep 600'"));
+    assert_contains(&printed, "the freeze is lost, and the command is ended");
+    assert_contains(
+        &shell.run_expecting(79, &format!("{drain} --ttl 1h -- {thaw}")),
+        "the freeze ended before",
+    );
+    shell.run_expecting(0, &format!("{drain} --on-lost warn -- {thaw}"));
 }
 
 #[test]
 fn drain_waits_for_lock_delay_within_minimum_hold() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire delayed/db --as delayed --ttl 1h --min-hold 1h");
+    shell.run_expecting(0, "oarlock acquire delayed/db --as delayed --ttl 1h --min-hold 1h");
     let run = "oarlock run delayed/db --as delayed --held --ttl 3s --lock-delay 10m";
     lose(&shell, shell.start(&format!("{run} -- {UNTIL_GO}")), "delayed");
-    shell.says(0, "oarlock release --as delayed");
-    shell.says(75, "oarlock run delayed-job --freeze delayed/ --drain -- true");
-    shell.says(75, "oarlock run delayed/db --if-held skip -- true");
+    shell.run_expecting(0, "oarlock release --as delayed");
+    shell.run_expecting(75, "oarlock run delayed-job --freeze delayed/ --drain -- true");
+    shell.run_expecting(75, "oarlock run delayed/db --if-held skip -- true");
 }
 
 #[test]
 fn drain_waits_for_parallel_job_of_own_pipeline() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire sibling/web --as sibling");
+    shell.run_expecting(0, "oarlock acquire sibling/web --as sibling");
     let deploy = shell.start(&format!("oarlock run sibling/web --as sibling -- {UNTIL_GO}"));
-    shell.waits_for_file("began");
+    shell.wait_for_file("began");
     let drain = "oarlock run sibling-job --as sibling --freeze sibling/ --drain -- true";
-    has(&shell.says(75, drain), "sibling/web");
-    shell.says(0, "touch go");
-    ended(0, deploy);
-    shell.says(0, drain);
+    assert_contains(&shell.run_expecting(75, drain), "sibling/web");
+    shell.run_expecting(0, "touch go");
+    wait_expecting(0, deploy);
+    shell.run_expecting(0, drain);
 }
 
 #[test]
 fn skip_reports_who_ran_the_job_and_when() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire skipped/held --owner anna --ttl 1h");
-    shell.says(0, "oarlock run skipped/done --owner ben --min-hold 1h -- true");
-    shell.says(0, "oarlock run skipped/built --owner eve --build 9 -- true");
+    shell.run_expecting(0, "oarlock acquire skipped/held --owner anna --ttl 1h");
+    shell.run_expecting(0, "oarlock run skipped/done --owner ben --min-hold 1h -- true");
+    shell.run_expecting(0, "oarlock run skipped/built --owner eve --build 9 -- true");
     for (arguments, expected) in [
         ("skipped/held --if-held skip", "skipped/held is held by anna since "),
         ("skipped/done --if-held skip", "skipped/done was granted to ben at "),
         ("skipped/built --build 8 --if-superseded skip", "was granted to eve at "),
     ] {
-        let printed = shell.says(0, &format!("oarlock run {arguments} -- echo twice"));
+        let printed = shell.run_expecting(0, &format!("oarlock run {arguments} -- echo twice"));
         assert!(printed.contains("did not run") && printed.lines().count() == 1, "{printed}");
-        has(&printed, expected);
+        assert_contains(&printed, expected);
     }
 }
 
 #[test]
 fn cancelled_acquire_leaves_the_queue() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire abandoned/a --ttl 1h");
+    shell.run_expecting(0, "oarlock acquire abandoned/a --ttl 1h");
     let waiting = shell.start("oarlock acquire abandoned/a --as abandoned --wait 1h --grace 5m");
-    shell.waits_for_queue("abandoned/a", 1);
+    shell.wait_for_queue("abandoned/a", 1);
     signal(&waiting, "TERM");
-    ended(143, waiting);
-    shell.waits_for_queue("abandoned/a", 0);
+    wait_expecting(143, waiting);
+    shell.wait_for_queue("abandoned/a", 0);
 }
 
 #[test]
 fn giving_way_frees_lock_that_pipeline_keeps() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire polite/a --as polite --ttl 1h");
+    shell.run_expecting(0, "oarlock acquire polite/a --as polite --ttl 1h");
     let run = "oarlock run polite/a --as polite --held --ttl 6s --give-way any";
     let polite = shell.start(&format!("{run} -- {UNTIL_GO}"));
-    shell.waits_for_file("began");
-    shell.says(0, "oarlock run polite/a --wait 1m -- true");
+    shell.wait_for_file("began");
+    shell.run_expecting(0, "oarlock run polite/a --wait 1m -- true");
     polite.wait_with_output().expect("it ends");
 }
 
 #[test]
 fn failed_keep_during_parallel_job_does_not_report_a_release() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire unkept/a --as unkept");
+    shell.run_expecting(0, "oarlock acquire unkept/a --as unkept");
     let parallel = shell.start(&format!("oarlock run unkept/a --as unkept -- {UNTIL_GO}"));
-    shell.waits_for_file("began");
-    let printed = shell.says(1, "oarlock run unkept/a --as unkept --on-failure keep -- false");
-    has(&printed, "its holder still uses it");
-    shell.says(0, "touch go");
-    ended(0, parallel);
+    shell.wait_for_file("began");
+    let printed =
+        shell.run_expecting(1, "oarlock run unkept/a --as unkept --on-failure keep -- false");
+    assert_contains(&printed, "its holder still uses it");
+    shell.run_expecting(0, "touch go");
+    wait_expecting(0, parallel);
     assert!(is_held(&shell.cluster, "unkept/a"));
 }
 
@@ -353,10 +370,12 @@ fn same_name_of_other_identity_is_explained() {
     };
     let admin: Value = eventually("the first token", || token(&Value::Null, "init"));
     let team = token(&admin, "create team --right acquire --right inspect").expect("a token");
-    said(0, by(&admin, "acquire env --as run --ttl 100ms"));
-    assert!(!said(0, by(&team, "run env --as run --wait 1m -- true")).contains("had lost"));
-    said(0, by(&admin, "acquire env --as run"));
-    has(&said(0, by(&team, "release --as run")), "access token");
+    output_expecting(0, by(&admin, "acquire env --as run --ttl 100ms"));
+    assert!(
+        !output_expecting(0, by(&team, "run env --as run --wait 1m -- true")).contains("had lost")
+    );
+    output_expecting(0, by(&admin, "acquire env --as run"));
+    assert_contains(&output_expecting(0, by(&team, "release --as run")), "access token");
 }
 
 #[test]
@@ -365,17 +384,20 @@ fn commands_fall_back_on_cluster_at_level_6() {
     let mut cluster = Cluster::of(1, 0, "behaviour_level_max = 6");
     cluster.start_all();
     let old = format!("export OARLOCK_ENDPOINTS={} OARLOCK_AS=pipeline;", cluster.api(1));
-    let says = |code, script: &str| shell.says(code, &format!("{old} {script}"));
-    has(&says(0, "oarlock acquire env --wait 2h"), "for 15 min");
-    says(0, "oarlock acquire cache --ttl 1h; oarlock renew --ttl 2h; oarlock why env");
-    says(0, "oarlock run env --wait 2h -- oarlock acquire env");
-    says(0, "oarlock run other -- oarlock run other -- true");
-    says(75, "oarlock run other -- env -u OARLOCK_ENCLOSING_LEASES oarlock run other -- true");
-    has(&says(2, "oarlock lock stage --for 1h"), "with a TTL");
-    says(0, "oarlock lock stage --for 1h --as anna; oarlock unlock stage --as anna");
+    let run_expecting = |code, script: &str| shell.run_expecting(code, &format!("{old} {script}"));
+    assert_contains(&run_expecting(0, "oarlock acquire env --wait 2h"), "for 15 min");
+    run_expecting(0, "oarlock acquire cache --ttl 1h; oarlock renew --ttl 2h; oarlock why env");
+    run_expecting(0, "oarlock run env --wait 2h -- oarlock acquire env");
+    run_expecting(0, "oarlock run other -- oarlock run other -- true");
+    run_expecting(
+        75,
+        "oarlock run other -- env -u OARLOCK_ENCLOSING_LEASES oarlock run other -- true",
+    );
+    assert_contains(&run_expecting(2, "oarlock lock stage --for 1h"), "with a TTL");
+    run_expecting(0, "oarlock lock stage --for 1h --as anna; oarlock unlock stage --as anna");
     let lease = "$(OARLOCK_AS= oarlock acquire given | sed -n 's/^  lease  //p')";
-    has(&says(0, &format!("oarlock hand-over {lease}")), "pipeline's for 2 h");
-    has(&says(0, "oarlock release"), "env is released");
-    assert_eq!(says(0, "oarlock run tick --once-per 1h -- echo worked"), "worked\n");
-    has(&says(0, "oarlock run tick --once-per 1h -- false"), "did not run");
+    assert_contains(&run_expecting(0, &format!("oarlock hand-over {lease}")), "pipeline's for 2 h");
+    assert_contains(&run_expecting(0, "oarlock release"), "env is released");
+    assert_eq!(run_expecting(0, "oarlock run tick --once-per 1h -- echo worked"), "worked\n");
+    assert_contains(&run_expecting(0, "oarlock run tick --once-per 1h -- false"), "did not run");
 }

@@ -9,12 +9,12 @@ use serde_json::Value;
 
 use crate::cli::run::{is_held, pid, signal, text};
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::shared_cluster::Shared;
+use crate::support::shared_cluster::SharedCluster;
 
 /// Runs shell scripts in a dedicated directory, with `oarlock` on the `PATH` and the shared cluster
 /// as its endpoint. Each script represents a job on a separate host.
 pub(crate) struct Shell {
-    pub(crate) cluster: Shared,
+    pub(crate) cluster: SharedCluster,
 }
 
 impl Shell {
@@ -37,8 +37,8 @@ impl Shell {
     }
 
     /// Runs a script, asserts its exit code, and returns its combined output.
-    pub(crate) fn says(&self, code: i32, script: &str) -> String {
-        said(code, self.command(script).output().expect("it runs"))
+    pub(crate) fn run_expecting(&self, code: i32, script: &str) -> String {
+        output_expecting(code, self.command(script).output().expect("it runs"))
     }
 
     /// Starts a single command with `exec`, so that signals to the child reach the command itself.
@@ -52,29 +52,30 @@ impl Shell {
         serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     }
 
-    pub(crate) fn waits_for_queue(&self, lock: &str, length: u64) {
+    pub(crate) fn wait_for_queue(&self, lock: &str, length: u64) {
         let path = format!("/v1/locks/{lock}");
         eventually("the queue has its length", || {
-            (self.cluster.insist("GET", &path, "").number("queue_length") == length).then_some(())
+            (self.cluster.retry_request("GET", &path, "").number("queue_length") == length)
+                .then_some(())
         });
     }
 
-    pub(crate) fn waits_for_file(&self, name: &str) -> String {
+    pub(crate) fn wait_for_file(&self, name: &str) -> String {
         pid(&self.cluster.dir.path().join(name))
     }
 }
 
-pub(crate) fn said(code: i32, output: Output) -> String {
+pub(crate) fn output_expecting(code: i32, output: Output) -> String {
     assert_eq!(output.status.code(), Some(code), "{output:?}");
     text(&[output.stdout, output.stderr].concat())
 }
 
-pub(crate) fn ended(code: i32, child: Child) -> String {
-    said(code, child.wait_with_output().expect("it ends"))
+pub(crate) fn wait_expecting(code: i32, child: Child) -> String {
+    output_expecting(code, child.wait_with_output().expect("it ends"))
 }
 
 #[track_caller]
-pub(crate) fn has(text: &str, part: &str) {
+pub(crate) fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in: {text}");
 }
 
@@ -94,16 +95,22 @@ fn holder_keeps_locks_across_jobs_and_waiter_outlasts_its_ttl() {
     let again = shell.json(&format!("acquire {all} --as 'tenants 1' --reason 'job 2'"));
     assert_eq!(again["leases"][1]["token"], first["leases"][1]["token"]);
     assert_eq!(again["leases"][1]["ttl_ms"], 3_600_000, "a repeat without --ttl keeps the TTL");
-    has(&shell.says(0, "oarlock renew --as 'tenants 1'"), "holds tenants/c");
+    assert_contains(&shell.run_expecting(0, "oarlock renew --as 'tenants 1'"), "holds tenants/c");
     for command in
         ["list tenants/", "inspect tenants/b", "history tenants/b", "list --graph tenants/"]
     {
-        has(&shell.says(0, &format!("oarlock {command}")), "tenants 1");
+        assert_contains(&shell.run_expecting(0, &format!("oarlock {command}")), "tenants 1");
     }
-    has(&shell.says(1, "oarlock acquire tenants/a"), "tenants 1");
-    has(&shell.says(0, "oarlock release --as 'tenants 1'"), "tenants/c is released");
-    has(&ended(0, next), "tenants/c is held by tenants 2");
-    has(&shell.says(0, "oarlock release --as 'tenants 1'"), "nothing to release");
+    assert_contains(&shell.run_expecting(1, "oarlock acquire tenants/a"), "tenants 1");
+    assert_contains(
+        &shell.run_expecting(0, "oarlock release --as 'tenants 1'"),
+        "tenants/c is released",
+    );
+    assert_contains(&wait_expecting(0, next), "tenants/c is held by tenants 2");
+    assert_contains(
+        &shell.run_expecting(0, "oarlock release --as 'tenants 1'"),
+        "nothing to release",
+    );
 }
 
 #[test]
@@ -112,13 +119,16 @@ fn nested_run_joins_locks_of_its_pipeline() {
     let token = shell.json("acquire inside/a --as inside --ttl 1h")["token"].to_string();
     let nested = "oarlock run inside/b --as inside -- oarlock run inside/b -- oarlock run inside/a -- \
                   oarlock run inside/b inside/a -- sh -c 'echo \"$OARLOCK_TOKENS\" | tail -n 1'";
-    assert_eq!(shell.says(0, nested).trim(), token);
+    assert_eq!(shell.run_expecting(0, nested).trim(), token);
     assert!(is_held(&shell.cluster, "inside/a") && !is_held(&shell.cluster, "inside/b"));
-    shell.says(0, "oarlock why inside/a --as inside");
-    shell.says(0, "OARLOCK_AS=inside oarlock run inside-job --freeze inside/ --drain -- true");
+    shell.run_expecting(0, "oarlock why inside/a --as inside");
+    shell.run_expecting(
+        0,
+        "OARLOCK_AS=inside oarlock run inside-job --freeze inside/ --drain -- true",
+    );
     let lease = shell.json("acquire inside/c")["lease_id"].to_string();
-    has(
-        &shell.says(0, &format!("OARLOCK_AS=inside oarlock release {lease}")),
+    assert_contains(
+        &shell.run_expecting(0, &format!("OARLOCK_AS=inside oarlock release {lease}")),
         "inside/c is released",
     );
     assert!(is_held(&shell.cluster, "inside/a"), "a lease id releases that lease alone");
@@ -129,30 +139,34 @@ fn parallel_commands_with_inherited_name_exclude_each_other() {
     let shell = Shell::new();
     let run = "env OARLOCK_AS=parallel oarlock run parallel/a";
     let first = shell.start(&format!("{run} -- {UNTIL_GO}"));
-    shell.waits_for_file("began");
-    has(&shell.says(75, &format!("{run} -- true")), "parallel");
-    has(&shell.says(0, &format!("{run} --if-held skip --min-hold 1h -- false")), "did not run");
-    assert_eq!(shell.says(0, &format!("{run} --as parallel -- echo shared")), "shared\n");
+    shell.wait_for_file("began");
+    assert_contains(&shell.run_expecting(75, &format!("{run} -- true")), "parallel");
+    assert_contains(
+        &shell.run_expecting(0, &format!("{run} --if-held skip --min-hold 1h -- false")),
+        "did not run",
+    );
+    assert_eq!(shell.run_expecting(0, &format!("{run} --as parallel -- echo shared")), "shared\n");
     let second = shell.start(&format!("{run} --wait 1m -- test -e go"));
-    shell.waits_for_queue("parallel/a", 1);
-    shell.says(0, "touch go");
-    ended(0, first);
-    ended(0, second);
+    shell.wait_for_queue("parallel/a", 1);
+    shell.run_expecting(0, "touch go");
+    wait_expecting(0, first);
+    wait_expecting(0, second);
 }
 
 #[test]
 fn late_job_detects_that_pipeline_lost_lock() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire late/a --as 'late 1' --ttl 100ms");
-    shell.says(0, "oarlock acquire late/a --as 'late 2' --wait 1m");
-    let refused = shell.says(79, "oarlock run late/a --as 'late 1' --held -- echo deployed");
-    assert!(refused.contains("late 2") && !refused.contains("deployed"), "{refused}");
-    has(&shell.says(1, "oarlock renew late/a --as 'late 1'"), "late 2");
-    has(&shell.says(1, "oarlock renew --as 'late 1'"), "has no lock");
+    shell.run_expecting(0, "oarlock acquire late/a --as 'late 1' --ttl 100ms");
+    shell.run_expecting(0, "oarlock acquire late/a --as 'late 2' --wait 1m");
+    let rejected =
+        shell.run_expecting(79, "oarlock run late/a --as 'late 1' --held -- echo deployed");
+    assert!(rejected.contains("late 2") && !rejected.contains("deployed"), "{rejected}");
+    assert_contains(&shell.run_expecting(1, "oarlock renew late/a --as 'late 1'"), "late 2");
+    assert_contains(&shell.run_expecting(1, "oarlock renew --as 'late 1'"), "has no lock");
     assert_eq!(shell.json("acquire late/a --as 'late 1' --held")["type"], "not-held");
-    shell.says(0, "oarlock release late/a --as 'late 2'");
-    has(
-        &shell.says(0, "oarlock run late/a --as 'late 1' -- true"),
+    shell.run_expecting(0, "oarlock release late/a --as 'late 2'");
+    assert_contains(
+        &shell.run_expecting(0, "oarlock run late/a --as 'late 1' -- true"),
         "late 1 had lost late/a (expired)",
     );
 }
@@ -160,37 +174,43 @@ fn late_job_detects_that_pipeline_lost_lock() {
 #[test]
 fn cancelled_or_rejected_acquire_keeps_earlier_locks() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire cancel/a --as cancel; oarlock acquire cancel/b --ttl 1h");
-    shell.says(1, "oarlock acquire cancel/a cancel/b --as cancel");
+    shell.run_expecting(
+        0,
+        "oarlock acquire cancel/a --as cancel; oarlock acquire cancel/b --ttl 1h",
+    );
+    shell.run_expecting(1, "oarlock acquire cancel/a cancel/b --as cancel");
     let repeat = shell.start("oarlock acquire cancel/a cancel/b --as cancel --wait 1h");
-    shell.waits_for_queue("cancel/b", 1);
+    shell.wait_for_queue("cancel/b", 1);
     signal(&repeat, "TERM");
-    has(&ended(143, repeat), "nothing was released");
-    shell.says(0, "oarlock renew cancel/a --as cancel");
+    assert_contains(&wait_expecting(143, repeat), "nothing was released");
+    shell.run_expecting(0, "oarlock renew cancel/a --as cancel");
 }
 
 #[test]
 fn release_by_name_stops_commands_and_cancels_waits() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire ends/b --ttl 1h");
+    shell.run_expecting(0, "oarlock acquire ends/b --ttl 1h");
     let running = shell
         .start(&format!("oarlock run ends/a --as ends --ttl 3s --lock-delay 10m -- {UNTIL_GO}"));
     let waiting = shell.start("oarlock run ends/b --as ends --wait 1h -- true");
-    shell.waits_for_file("began");
-    shell.waits_for_queue("ends/b", 1);
-    let released = shell.says(0, "oarlock release --as ends");
-    has(&released, "ends no longer waits for ends/b");
-    has(&released, "stays closed");
-    has(&shell.says(75, "oarlock run ends/a --if-held skip -- true"), "closed");
-    ended(79, running);
-    ended(75, waiting);
+    shell.wait_for_file("began");
+    shell.wait_for_queue("ends/b", 1);
+    let released = shell.run_expecting(0, "oarlock release --as ends");
+    assert_contains(&released, "ends no longer waits for ends/b");
+    assert_contains(&released, "stays closed");
+    assert_contains(
+        &shell.run_expecting(75, "oarlock run ends/a --if-held skip -- true"),
+        "closed",
+    );
+    wait_expecting(79, running);
+    wait_expecting(75, waiting);
 }
 
 #[test]
 fn acquire_with_inherited_name_does_not_shorten_ttl() {
     let shell = Shell::new();
     let ttl_after = |arguments: &str| {
-        shell.says(0, &format!("OARLOCK_AS=shorter oarlock acquire {arguments}"));
+        shell.run_expecting(0, &format!("OARLOCK_AS=shorter oarlock acquire {arguments}"));
         shell.json("renew --as shorter")["ttl_ms"].clone()
     };
     assert_eq!(ttl_after("shorter/a --ttl 1h"), 3_600_000);
@@ -205,24 +225,25 @@ fn nested_acquire_and_release_keep_lock_of_pipeline() {
     let token = shell.json("acquire script/a --as script --ttl 1h")["token"].clone();
     let run = "oarlock run script/a --as script --held --";
     for term in ["--ttl 10m", "--forever"] {
-        let joined = shell.says(0, &format!("{run} oarlock --output json acquire script/a {term}"));
+        let joined =
+            shell.run_expecting(0, &format!("{run} oarlock --output json acquire script/a {term}"));
         let joined: Value = serde_json::from_str(&joined).expect("a lease");
         assert_eq!(joined["token"], token);
-        shell.says(0, &format!("{run} oarlock release {}", joined["lease_id"]));
+        shell.run_expecting(0, &format!("{run} oarlock release {}", joined["lease_id"]));
     }
-    shell.says(0, &format!("{run} oarlock acquire script/cache --ttl 10m"));
-    shell.says(1, &format!("{run} oarlock acquire script/cache --ttl 10m"));
-    shell.says(0, &format!("{run} oarlock acquire script/a script/b --ttl 10m"));
-    shell.says(1, &format!("{run} oarlock acquire script/a script/b --ttl 10m"));
+    shell.run_expecting(0, &format!("{run} oarlock acquire script/cache --ttl 10m"));
+    shell.run_expecting(1, &format!("{run} oarlock acquire script/cache --ttl 10m"));
+    shell.run_expecting(0, &format!("{run} oarlock acquire script/a script/b --ttl 10m"));
+    shell.run_expecting(1, &format!("{run} oarlock acquire script/a script/b --ttl 10m"));
     let unnamed = "OARLOCK_AS=script oarlock run script/tick --once-per 1h --";
-    shell.says(1, &format!("{unnamed} oarlock acquire script/b"));
+    shell.run_expecting(1, &format!("{unnamed} oarlock acquire script/b"));
     assert_eq!(shell.json("renew script/a --as script")["ttl_ms"], 3_600_000);
 }
 
 #[test]
 fn acquire_without_ttl_does_not_make_lock_permanent() {
     let shell = Shell::new();
-    shell.says(0, "oarlock lock endless/a --for 8h --as endless");
+    shell.run_expecting(0, "oarlock lock endless/a --for 8h --as endless");
     for lock in ["endless/a", "endless/b"] {
         assert!(shell.json(&format!("acquire {lock} --as endless"))["remaining_ms"].is_u64());
     }
@@ -243,9 +264,9 @@ fn rust_client_joins_named_holder_and_acquires_from_pool() {
         let holder = client.holder("in rust");
         let keep = || holder.acquire("in-rust/a", Duration::from_hours(1), Duration::ZERO);
         let kept = keep().await.expect("it is free");
-        assert_eq!(keep().await.expect("a repeat").lease_id, kept.lease_id);
-        let go_on = || client.lock("in-rust/a").holder("in rust").held().acquire();
-        let inside = go_on().await.expect("the holder has it");
+        assert_eq!(keep().await.expect("a retry").lease_id, kept.lease_id);
+        let join = || client.lock("in-rust/a").holder("in rust").held().acquire();
+        let inside = join().await.expect("the holder has it");
         assert_eq!(inside.token(), kept.token);
         inside.release().await.expect("it was held");
 
@@ -254,23 +275,26 @@ fn rust_client_joins_named_holder_and_acquires_from_pool() {
         let taken: Vec<&str> = pool.leases().iter().map(|lease| lease.lock.as_str()).collect();
         assert_eq!(taken, ["in-rust/b", "in-rust/c"]);
 
-        assert_eq!(holder.release(None).await.expect("an answer").running, 0);
-        assert!(matches!(go_on().await, Err(ClientError::Refused(it)) if it.kind == "not-held"));
+        assert_eq!(holder.release(None).await.expect("a response").running, 0);
+        assert!(matches!(join().await, Err(ClientError::Refused(it)) if it.kind == "not-held"));
     });
 }
 
 #[test]
 fn lock_kept_on_failure_survives_release_by_name() {
     let shell = Shell::new();
-    shell.says(0, "oarlock acquire failed/a --as failed");
+    shell.run_expecting(0, "oarlock acquire failed/a --as failed");
     let nested =
         "oarlock run failed/a --as failed -- oarlock run failed/a --on-failure keep -- false";
-    has(&shell.says(2, nested), "put --on-failure keep on the outer `oarlock run`");
-    has(
-        &shell.says(1, "oarlock run failed/a --as failed --on-failure keep -- false"),
+    assert_contains(
+        &shell.run_expecting(2, nested),
+        "put --on-failure keep on the outer `oarlock run`",
+    );
+    assert_contains(
+        &shell.run_expecting(1, "oarlock run failed/a --as failed --on-failure keep -- false"),
         "stays locked",
     );
-    shell.says(0, "oarlock release --as failed");
+    shell.run_expecting(0, "oarlock release --as failed");
     assert!(is_held(&shell.cluster, "failed/a"));
 }
 
@@ -278,25 +302,34 @@ fn lock_kept_on_failure_survives_release_by_name() {
 fn lease_is_handed_over_to_named_holder() {
     let shell = Shell::new();
     let lease = shell.json("acquire handed/a")["lease_id"].to_string();
-    has(&shell.says(0, &format!("oarlock hand-over {lease} --as handed")), "handed's for 15 min");
-    shell.says(0, "oarlock lock handed/b --for 1h --as handed");
+    assert_contains(
+        &shell.run_expecting(0, &format!("oarlock hand-over {lease} --as handed")),
+        "handed's for 15 min",
+    );
+    shell.run_expecting(0, "oarlock lock handed/b --for 1h --as handed");
     assert!(shell.json("inspect handed/a")["holders"][0]["remaining_ms"].is_u64());
-    has(&shell.says(0, "oarlock release --as handed"), "handed/a is released");
+    assert_contains(&shell.run_expecting(0, "oarlock release --as handed"), "handed/a is released");
 }
 
 #[test]
 fn users_can_lock_queue_in_background_and_take_over() {
     let shell = Shell::new();
     let by = |person: &str, code, arguments: &str| {
-        shell.says(code, &format!("OARLOCK_OWNER={person} oarlock {arguments}"))
+        shell.run_expecting(code, &format!("OARLOCK_OWNER={person} oarlock {arguments}"))
     };
-    has(&by("anna", 0, "lock people/web --for 8h --reason demo"), "locked by anna until ");
-    has(&by("anna", 0, "lock people/web --until-unlocked --reason board"), "until you unlock it");
-    has(&by("ben", 1, "lock people/web --for 1h"), "board");
-    has(&by("ben", 0, "unlock people/web"), "anna");
-    has(&by("ben", 0, "lock people/web --for 1h --background"), "place 1");
-    has(&by("eve", 0, "lock people/web --for 1h --take-over outage"), "locked by eve");
-    has(&shell.says(0, "oarlock history people/web"), "forced: outage");
+    assert_contains(
+        &by("anna", 0, "lock people/web --for 8h --reason demo"),
+        "locked by anna until ",
+    );
+    assert_contains(
+        &by("anna", 0, "lock people/web --until-unlocked --reason board"),
+        "until you unlock it",
+    );
+    assert_contains(&by("ben", 1, "lock people/web --for 1h"), "board");
+    assert_contains(&by("ben", 0, "unlock people/web"), "anna");
+    assert_contains(&by("ben", 0, "lock people/web --for 1h --background"), "place 1");
+    assert_contains(&by("eve", 0, "lock people/web --for 1h --take-over outage"), "locked by eve");
+    assert_contains(&shell.run_expecting(0, "oarlock history people/web"), "forced: outage");
     let mut notify = shell.start("oarlock notify people/ --dry-run > notices");
     // `notify` reports only events after its start, and does not signal when it has started. Repeat
     // the scenario until a notification appears.
@@ -316,21 +349,24 @@ fn freeze_is_edited_in_place() {
     let shell = Shell::new();
     let frozen = shell.json("freeze edited/ --for 1h --as editor");
     assert_eq!(shell.json("freeze edited/ --for 2h --as editor")["token"], frozen["token"]);
-    has(
-        &shell.says(0, "oarlock freeze edited/ --edit --as editor --for 30d"),
+    assert_contains(
+        &shell.run_expecting(0, "oarlock freeze edited/ --edit --as editor --for 30d"),
         "edited/ is frozen until ",
     );
-    shell.says(
+    shell.run_expecting(
         0,
         &format!("oarlock freeze edited/ --edit --lease {} --until-lifted", frozen["lease_id"]),
     );
-    has(
-        &shell.says(0, "oarlock freeze edited/ --edit --reason longer"),
+    assert_contains(
+        &shell.run_expecting(0, "oarlock freeze edited/ --edit --reason longer"),
         "until it is lifted: longer",
     );
     assert_eq!(shell.json("freezes edited/")["freezes"][0]["token"], frozen["token"]);
-    has(&shell.says(0, "oarlock thaw edited/ --as editor"), "no longer frozen by editor");
-    shell.says(1, "oarlock freeze edited/ --edit --as editor --for 1h");
+    assert_contains(
+        &shell.run_expecting(0, "oarlock thaw edited/ --as editor"),
+        "no longer frozen by editor",
+    );
+    shell.run_expecting(1, "oarlock freeze edited/ --edit --as editor --for 1h");
 }
 
 #[test]
@@ -348,6 +384,6 @@ fn named_holder_usage_errors_suggest_a_fix() {
         ("oarlock freeze a --edit", "--edit needs"),
         ("oarlock freeze a --for 1h --dry-run", "--dry-run"),
     ] {
-        has(&shell.says(2, script), advice);
+        assert_contains(&shell.run_expecting(2, script), advice);
     }
 }

@@ -16,16 +16,16 @@ const SECRET: &str = "T0/B0/s3cr3t";
 
 /// A scripted fault for one webhook request. When no fault is left, the webhook accepts requests.
 #[derive(Debug, Clone, Copy)]
-enum Turn {
-    Answers(&'static str),
-    HangsUp,
+enum Fault {
+    Respond(&'static str),
+    Disconnect,
     /// Reads the request and sends nothing until the client disconnects.
-    Hangs,
+    Hang,
 }
 
 #[derive(Default)]
-struct Heard {
-    turns: Vec<Turn>,
+struct WebhookState {
+    faults: Vec<Fault>,
     /// The path and text of each request, and whether the webhook accepted it.
     messages: Vec<(String, String, bool)>,
 }
@@ -33,30 +33,33 @@ struct Heard {
 /// A fake webhook that listens on loopback.
 struct Webhook {
     address: String,
-    heard: Arc<Mutex<Heard>>,
+    state: Arc<Mutex<WebhookState>>,
 }
 
 impl Webhook {
-    fn start(turns: &[Turn]) -> Self {
+    fn start(faults: &[Fault]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
-        let heard = Arc::new(Mutex::new(Heard { turns: turns.to_vec(), ..Heard::default() }));
-        let shared = Arc::clone(&heard);
+        let state = Arc::new(Mutex::new(WebhookState {
+            faults: faults.to_vec(),
+            ..WebhookState::default()
+        }));
+        let shared = Arc::clone(&state);
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
-                let heard = Arc::clone(&shared);
-                std::thread::spawn(move || serve(stream, &heard));
+                let state = Arc::clone(&shared);
+                std::thread::spawn(move || serve(stream, &state));
             }
         });
-        Self { address, heard }
+        Self { address, state }
     }
 
     fn messages(&self) -> Vec<(String, String, bool)> {
-        self.heard.lock().expect("no panic").messages.clone()
+        self.state.lock().expect("no panic").messages.clone()
     }
 
     /// Returns the lines of all accepted messages.
-    fn told(&self) -> Vec<String> {
+    fn accepted_lines(&self) -> Vec<String> {
         let accepted = self.messages().into_iter().filter(|(_, _, is_accepted)| *is_accepted);
         accepted
             .flat_map(|(_, text, _)| text.lines().map(str::to_owned).collect::<Vec<_>>())
@@ -64,12 +67,12 @@ impl Webhook {
     }
 
     /// Waits for an accepted line that contains `text`, and returns it.
-    fn hears(&self, text: &str) -> String {
-        eventually(text, || self.told().into_iter().find(|line| line.contains(text)))
+    fn wait_for_line(&self, text: &str) -> String {
+        eventually(text, || self.accepted_lines().into_iter().find(|line| line.contains(text)))
     }
 }
 
-fn serve(stream: TcpStream, heard: &Mutex<Heard>) {
+fn serve(stream: TcpStream, state: &Mutex<WebhookState>) {
     let mut reader = BufReader::new(stream);
     let (mut request, mut length) = (String::new(), 0);
     while !request.ends_with("\r\n\r\n") {
@@ -86,27 +89,27 @@ fn serve(stream: TcpStream, heard: &Mutex<Heard>) {
     reader.read_exact(&mut body).expect("a body");
     let body: Value = serde_json::from_slice(&body).expect("JSON");
     let path = request.split(' ').nth(1).expect("a path").to_owned();
-    let turn = {
-        let mut heard = heard.lock().expect("no panic");
-        let turn = (!heard.turns.is_empty()).then(|| heard.turns.remove(0));
-        heard.messages.push((
+    let fault = {
+        let mut state = state.lock().expect("no panic");
+        let fault = (!state.faults.is_empty()).then(|| state.faults.remove(0));
+        state.messages.push((
             path,
             body["text"].as_str().expect("a text").to_owned(),
-            turn.is_none(),
+            fault.is_none(),
         ));
-        turn
+        fault
     };
-    let answer = match turn {
+    let response = match fault {
         None => "200 OK\r\n",
-        Some(Turn::Answers(answer)) => answer,
-        Some(Turn::HangsUp) => return,
-        Some(Turn::Hangs) => {
+        Some(Fault::Respond(response)) => response,
+        Some(Fault::Disconnect) => return,
+        Some(Fault::Hang) => {
             let _until_the_client_is_gone = reader.read(&mut [0]);
             return;
         }
     };
-    let answer = format!("HTTP/1.1 {answer}content-length: 0\r\nconnection: close\r\n\r\n");
-    let _may_be_gone = reader.get_mut().write_all(answer.as_bytes());
+    let response = format!("HTTP/1.1 {response}content-length: 0\r\nconnection: close\r\n\r\n");
+    let _may_be_gone = reader.get_mut().write_all(response.as_bytes());
 }
 
 /// An `oarlock notify` process, which is killed on drop.
@@ -139,7 +142,7 @@ impl Instance {
         log
     }
 
-    fn says(&self, text: &str) {
+    fn wait_for_log(&self, text: &str) {
         eventually(text, || self.log().contains(text).then_some(()));
     }
 
@@ -167,32 +170,32 @@ fn oarlock(cluster: &Cluster, arguments: &[&str]) {
 fn events_are_delivered_once_across_instance_failover() {
     let cluster = Cluster::start();
     let webhook = Webhook::start(&[]);
-    let look = |path: &str| cluster.insist("GET", path, "").body;
+    let get = |path: &str| cluster.retry_request("GET", path, "").body;
     oarlock(&cluster, &["acquire", "prod/old", "--owner", "build 41", "--ttl", "10m"]);
     eventually("it is held for a second", || {
-        (look("/v1/locks/prod/old")["holders"][0]["held_ms"].as_u64()? > 1_000).then_some(())
+        (get("/v1/locks/prod/old")["holders"][0]["held_ms"].as_u64()? > 1_000).then_some(())
     });
     let options = ["--lock", "chat", "--held", "1s"];
     let mut first = Instance::start(&cluster, &webhook, "first", &options);
-    assert!(webhook.hears("prod/old held for").ends_with("by build 41"));
+    assert!(webhook.wait_for_line("prod/old held for").ends_with("by build 41"));
     let second = Instance::start(&cluster, &webhook, "second", &options[..2]);
-    second.says("this instance waits for chat");
+    second.wait_for_log("this instance waits for chat");
 
     let why = "migration <!channel>";
     let freeze = ["freeze", "prod/", "--for", "2h", "--owner", "anna", "--reason", why];
     oarlock(&cluster, &freeze);
-    let frozen = webhook.hears("frozen");
+    let frozen = webhook.wait_for_line("frozen");
     assert!(
         frozen.starts_with("prod/ frozen by anna for 2 h, until ") && frozen.ends_with(why),
         "{frozen}"
     );
     let urgent = ["acquire", "prod/web", "--owner", "ben", "--ttl", "10m", "--override", "INC-42"];
     oarlock(&cluster, &[&urgent[..], &["--metadata", "job=https://ci/7"]].concat());
-    let told = webhook.hears("override");
-    assert_eq!(told, "prod/web taken by ben with an override: INC-42 https://ci/7");
-    let revision = look("/v1/locks/prod/web")["revision"].as_u64();
+    let accepted = webhook.wait_for_line("override");
+    assert_eq!(accepted, "prod/web taken by ben with an override: INC-42 https://ci/7");
+    let revision = get("/v1/locks/prod/web")["revision"].as_u64();
     eventually("the position is saved", || {
-        let value: Value = serde_json::from_str(look("/v1/values/chat")["value"].as_str()?).ok()?;
+        let value: Value = serde_json::from_str(get("/v1/values/chat")["value"].as_str()?).ok()?;
         (value["revision"].as_u64() >= revision).then_some(())
     });
 
@@ -201,11 +204,15 @@ fn events_are_delivered_once_across_instance_failover() {
     oarlock(&cluster, &["force-release", "prod/web", "--all", "--reason", "it hangs"]);
     // Force-release the lock of the killed instance, instead of waiting for its TTL.
     oarlock(&cluster, &["force-release", "chat", "--all", "--reason", "it was killed"]);
-    assert!(webhook.hears("thawed").ends_with(": done"));
-    assert!(webhook.hears("taken from ben").contains(": it hangs"));
-    let told = webhook.told();
+    assert!(webhook.wait_for_line("thawed").ends_with(": done"));
+    assert!(webhook.wait_for_line("taken from ben").contains(": it hangs"));
+    let accepted = webhook.accepted_lines();
     for word in ["prod/ frozen", "override", "thawed", "taken from"] {
-        assert_eq!(told.iter().filter(|it| it.contains(word)).count(), 1, "{word}: {told:?}");
+        assert_eq!(
+            accepted.iter().filter(|it| it.contains(word)).count(),
+            1,
+            "{word}: {accepted:?}"
+        );
     }
 }
 
@@ -213,36 +220,36 @@ fn events_are_delivered_once_across_instance_failover() {
 fn notifications_are_retried_in_order_after_webhook_errors() {
     let cluster = Cluster::start();
     let busy = "429 Too Many Requests\r\nretry-after: 1\r\n";
-    let webhook = Webhook::start(&[Turn::HangsUp, Turn::Answers(busy)]);
+    let webhook = Webhook::start(&[Fault::Disconnect, Fault::Respond(busy)]);
     let instance = Instance::start(&cluster, &webhook, "notify", &[]);
-    instance.says("this instance posts the notices");
+    instance.wait_for_log("this instance posts the notices");
     for reason in ["one", "two", "three"] {
         oarlock(&cluster, &["freeze", "prod/", "--for", "2h", "--reason", reason]);
     }
-    webhook.hears("three");
-    let told = webhook.told();
-    let ends: Vec<_> = told.iter().filter_map(|line| line.rsplit(' ').next()).collect();
+    webhook.wait_for_line("three");
+    let accepted = webhook.accepted_lines();
+    let ends: Vec<_> = accepted.iter().filter_map(|line| line.rsplit(' ').next()).collect();
     assert_eq!(ends, ["one", "two", "three"]);
-    instance.says("answers 429; trying again in 1 s");
-    instance.says("accepts notices again");
+    instance.wait_for_log("answers 429; trying again in 1 s");
+    instance.wait_for_log("accepts notices again");
 }
 
 #[test]
 fn standby_delivers_notification_after_active_instance_loses_lock() {
     let cluster = Cluster::start();
-    let webhook = Webhook::start(&[Turn::Hangs]);
+    let webhook = Webhook::start(&[Fault::Hang]);
     let lock = ["--lock", "chat"];
     let first = Instance::start(&cluster, &webhook, "first", &lock);
-    first.says("this instance posts the notices");
+    first.wait_for_log("this instance posts the notices");
     let second = Instance::start(&cluster, &webhook, "second", &lock);
-    second.says("this instance waits for chat");
+    second.wait_for_log("this instance waits for chat");
     oarlock(&cluster, &["freeze", "prod/", "--for", "2h", "--reason", "migration"]);
     eventually("the webhook hangs", || (webhook.messages().len() == 1).then_some(()));
     oarlock(&cluster, &["force-release", "chat", "--all", "--reason", "test"]);
-    webhook.hears("migration");
-    first.says("chat is lost");
-    first.says("this instance waits for chat");
-    assert_eq!(webhook.told().len(), 1);
+    webhook.wait_for_line("migration");
+    first.wait_for_log("chat is lost");
+    first.wait_for_log("this instance waits for chat");
+    assert_eq!(webhook.accepted_lines().len(), 1);
 }
 
 #[test]
@@ -252,20 +259,20 @@ fn freeze_of_notify_lock_is_reported_and_stops_no_notification() {
     oarlock(&cluster, &["freeze", "oarlock/notify/", "--until-lifted", "--owner", "eve"]);
     let instances = ["first", "second"].map(|name| {
         let instance = Instance::start(&cluster, &webhook, name, &[]);
-        instance.says("this instance waits for oarlock/notify/");
+        instance.wait_for_log("this instance waits for oarlock/notify/");
         instance
     });
-    assert!(webhook.hears("keeps oarlock notify out").contains("by eve"));
-    instances[0].says("WARNING");
+    assert!(webhook.wait_for_line("keeps oarlock notify out").contains("by eve"));
+    instances[0].wait_for_log("WARNING");
     let freeze = r#"{"name":"prod/","owner":"anna","for_ms":null,"reason":"migration"}"#;
-    let frozen = cluster.insist("POST", "/v1/freezes", freeze).body;
-    webhook.hears("migration");
+    let frozen = cluster.retry_request("POST", "/v1/freezes", freeze).body;
+    webhook.wait_for_line("migration");
 
     oarlock(&cluster, &["thaw", "oarlock/notify/", "--reason", "a mistake"]);
-    instances[0].says("this instance posts the notices");
+    instances[0].wait_for_log("this instance posts the notices");
     let lease = frozen["lease_id"].as_str().expect("a lease id");
     oarlock(&cluster, &["thaw", "--lease", lease, "--reason", "done early"]);
-    assert!(webhook.hears("thawed").ends_with("(frozen by anna): done early"));
+    assert!(webhook.wait_for_line("thawed").ends_with("(frozen by anna): done early"));
     assert!(!instances[1].log().contains("WARNING"));
 }
 
@@ -292,13 +299,13 @@ fn notify_needs_permissions_only_for_its_prefix() {
     };
     let own = ["inspect:prod/", "inspect:oarlock/notify/prod/", "acquire:oarlock/notify/prod/"];
     let narrow = start("narrow", &own);
-    narrow.says("this instance posts the notices, and holds oarlock/notify/prod/");
+    narrow.wait_for_log("this instance posts the notices, and holds oarlock/notify/prod/");
     // A standby instance reports missing permissions at startup, not only when it becomes active.
-    start("blind", &own[1..]).says("inspect");
-    start("lockless", &own[..1]).says("needs the rights acquire:oarlock/notify/prod/ and");
+    start("blind", &own[1..]).wait_for_log("inspect");
+    start("lockless", &own[..1]).wait_for_log("needs the rights acquire:oarlock/notify/prod/ and");
     let wide =
         start("wide", &["inspect:prod/", "inspect:oarlock/notify/", "acquire:oarlock/notify/"]);
-    wide.says("this instance posts the notices");
+    wide.wait_for_log("this instance posts the notices");
     assert!(!wide.log().contains("oarlock/notify/prod/"), "earlier releases take another lock");
 }
 
@@ -307,16 +314,16 @@ fn webhook_redirect_and_404_are_explained_in_log() {
     let cluster = Cluster::start();
     let elsewhere = Webhook::start(&[]);
     let moved = format!("307 Moved\r\nlocation: http://{}/\r\n", elsewhere.address);
-    let gone = Webhook::start(&[Turn::Answers("404 Not Found\r\n")]);
-    let moved = Webhook::start(&[Turn::Answers(moved.leak())]);
+    let gone = Webhook::start(&[Fault::Respond("404 Not Found\r\n")]);
+    let moved = Webhook::start(&[Fault::Respond(moved.leak())]);
     let gone = Instance::start(&cluster, &gone, "gone", &["--format", "slack"]);
     let moved = Instance::start(&cluster, &moved, "moved", &[]);
-    gone.says("this instance posts the notices");
-    moved.says("this instance posts the notices");
+    gone.wait_for_log("this instance posts the notices");
+    moved.wait_for_log("this instance posts the notices");
     oarlock(&cluster, &["freeze", "prod/", "--for", "2h"]);
-    gone.says("answers 404: it knows no such URL");
-    moved.says("answers 307: it redirects");
-    moved.says("trying again in 5 min");
+    gone.wait_for_log("answers 404: it knows no such URL");
+    moved.wait_for_log("answers 307: it redirects");
+    moved.wait_for_log("trying again in 5 min");
     assert!(elsewhere.messages().is_empty());
 }
 

@@ -45,7 +45,7 @@ fn end(child: Child, out: &Path, code: i32) -> Option<Value> {
 }
 
 fn names_below(cluster: &Cluster, prefix: &str) -> usize {
-    let page = cluster.insist("GET", &format!("/v1/locks?prefix={prefix}"), "");
+    let page = cluster.retry_request("GET", &format!("/v1/locks?prefix={prefix}"), "");
     assert_eq!(page.status, 200);
     page.body["locks"].as_array().expect("locks").len()
 }

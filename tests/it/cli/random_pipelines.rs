@@ -14,8 +14,8 @@ use std::fs;
 use std::process::Child;
 use std::thread;
 
-use crate::cli::named_holders::{Shell, ended};
-use crate::cli::run::{is_held, runs, signal, text};
+use crate::cli::named_holders::{Shell, wait_expecting};
+use crate::cli::run::{is_held, is_running, signal, text};
 use crate::support::cluster::eventually;
 
 const TEAMS: u64 = 3;
@@ -61,7 +61,7 @@ struct Pipeline<'a> {
 }
 
 /// A started `oarlock run`.
-struct Started {
+struct Job {
     id: String,
     process: Child,
 }
@@ -76,29 +76,29 @@ impl Pipeline<'_> {
     }
 
     fn succeeds(&self, arguments: &str) {
-        self.shell.says(0, &self.oarlock(arguments));
+        self.shell.run_expecting(0, &self.oarlock(arguments));
     }
 
     /// Starts a job. With `is_joined`, it works under a grant that the pipeline keeps.
-    fn start(&mut self, arguments: &str, is_joined: bool) -> Started {
+    fn start(&mut self, arguments: &str, is_joined: bool) -> Job {
         let steps = 2 + self.random.below(6);
         self.start_for(steps, arguments, is_joined)
     }
 
-    fn start_for(&mut self, steps: u64, arguments: &str, is_joined: bool) -> Started {
+    fn start_for(&mut self, steps: u64, arguments: &str, is_joined: bool) -> Job {
         self.jobs += 1;
         let id = format!("{}.{}", self.name, self.jobs);
         let grant = if is_joined { &self.name } else { &id };
         let line = self.oarlock(&format!("run {arguments} -- sh job.sh {id} {grant} {steps}"));
-        Started { process: self.shell.start(&line), id }
+        Job { process: self.shell.start(&line), id }
     }
 
-    fn completes(&self, job: Started) {
-        ended(COMPLETED, job.process);
+    fn completes(&self, job: Job) {
+        wait_expecting(COMPLETED, job.process);
         assert!(self.shell.cluster.dir.path().join(format!("{}.completed", job.id)).exists());
     }
 
-    fn completes_or_is_lost(job: Started) {
+    fn completes_or_is_lost(job: Job) {
         let output = job.process.wait_with_output().expect("the job ends");
         assert!(matches!(output.status.code(), Some(COMPLETED | LOST)), "{}: {output:?}", job.id);
     }
@@ -146,12 +146,15 @@ impl Pipeline<'_> {
         let victim = self.start_for(40, &format!("{CONTESTED} --ttl 3s --wait 5m"), false);
         self.wait_until_started(&victim);
         let person = format!("{}-person", self.name);
-        self.shell.says(0, &format!("oarlock acquire {MIGRATION} --as {person}-guard --wait 5m"));
-        self.shell.says(0, &format!("oarlock {lock} --as {person}"));
+        self.shell.run_expecting(
+            0,
+            &format!("oarlock acquire {MIGRATION} --as {person}-guard --wait 5m"),
+        );
+        self.shell.run_expecting(0, &format!("oarlock {lock} --as {person}"));
         let job = self.start(&format!("{CONTESTED} --as {person} --held --ttl 3s"), false);
         Self::completes_or_is_lost(job);
-        self.shell.says(0, &format!("oarlock unlock {CONTESTED} --as {person}"));
-        self.shell.says(0, &format!("oarlock release --as {person}-guard"));
+        self.shell.run_expecting(0, &format!("oarlock unlock {CONTESTED} --as {person}"));
+        self.shell.run_expecting(0, &format!("oarlock release --as {person}-guard"));
         Self::completes_or_is_lost(victim);
     }
 
@@ -167,7 +170,7 @@ impl Pipeline<'_> {
         let lock = self.stable_lock();
         self.succeeds(&format!("freeze {PREFIX} --for 5m --as {}-ops", self.name));
         let job = self.start(&format!("{lock} --if-held skip"), false);
-        ended(75, job.process);
+        wait_expecting(75, job.process);
         self.succeeds(&format!("thaw {PREFIX} --as {}-ops", self.name));
     }
 
@@ -178,11 +181,11 @@ impl Pipeline<'_> {
     }
 
     /// Also returns if the job lost its lock before it started.
-    fn wait_until_started(&self, job: &Started) {
+    fn wait_until_started(&self, job: &Job) {
         let first_word = format!("{} ", job.id);
         let pid = job.process.id().to_string();
         eventually("the job starts", || {
-            (work(self.shell).contains(&first_word) || !runs(&pid)).then_some(())
+            (work(self.shell).contains(&first_word) || !is_running(&pid)).then_some(())
         });
     }
 }

@@ -15,8 +15,8 @@ use std::time::Duration;
 use oarlock_jepsen::machine;
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::http::ask;
-use crate::support::requires::{BASH, SCRIPT, SIGNALS, lacks};
+use crate::support::http::send_request;
+use crate::support::requires::{BASH, SCRIPT, SIGNALS, is_missing};
 
 /// Builds `oarlock run ARGUMENTS -- sh -c SCRIPT`, with `node` as the only endpoint.
 pub(crate) fn oarlock_run(node: &str, arguments: &[&str], script: &str) -> Command {
@@ -32,11 +32,11 @@ pub(crate) fn signal(child: &Child, signal: &str) {
 }
 
 pub(crate) fn is_held(cluster: &Cluster, name: &str) -> bool {
-    cluster.insist("GET", &format!("/v1/locks/{name}"), "").body["held"] == true
+    cluster.retry_request("GET", &format!("/v1/locks/{name}"), "").body["held"] == true
 }
 
 fn queue_length(cluster: &Cluster, name: &str) -> u64 {
-    cluster.insist("GET", &format!("/v1/locks/{name}"), "").number("queue_length")
+    cluster.retry_request("GET", &format!("/v1/locks/{name}"), "").number("queue_length")
 }
 
 pub(crate) fn text(bytes: &[u8]) -> String {
@@ -59,7 +59,7 @@ pub(crate) fn pid(file: &Path) -> String {
     })
 }
 
-pub(crate) fn runs(pid: &str) -> bool {
+pub(crate) fn is_running(pid: &str) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with(" Z"))
 }
@@ -71,13 +71,13 @@ pub(crate) fn children(process: u32) -> String {
 }
 
 /// Returns the process id of the wrapper's watchdog.
-pub(crate) fn guard_of(wrapper: &Child) -> u32 {
+pub(crate) fn watchdog_of(wrapper: &Child) -> u32 {
     children(wrapper.id()).parse().expect("one child")
 }
 
 /// Returns a script that ignores termination signals and starts a child that does the same. They
 /// write their process ids to `file` and `file.child`.
-fn stubborn(file: &Path) -> String {
+fn ignores_signals(file: &Path) -> String {
     format!(
         "trap '' TERM HUP INT; sh -c 'while :; do sleep 0.05; done' & echo $! > {0}.child; \
          echo $$ > {0}; while :; do sleep 0.05; done",
@@ -93,10 +93,10 @@ fn command_gets_lock_variables_and_exit_status_is_propagated() {
         "echo $OARLOCK_LOCK $OARLOCK_TOKEN ${#OARLOCK_LEASE}; echo \"$OARLOCK_LOCKS\"; exit 7";
     let output = oarlock_run(node, &["run/prod", "run/db"], script).output().expect("it runs");
     assert_eq!(output.status.code(), Some(7), "{output:?}");
-    let past = cluster.insist("GET", "/v1/history/run/prod", "");
+    let past = cluster.retry_request("GET", "/v1/history/run/prod", "");
     let token = &past.body["grants"][0]["token"];
-    let told = format!("run/prod {token} 32\nrun/prod\nrun/db\n");
-    assert_eq!(text(&output.stdout), told);
+    let printed = format!("run/prod {token} 32\nrun/prod\nrun/db\n");
+    assert_eq!(text(&output.stdout), printed);
     assert!(output.stderr.is_empty(), "{output:?}");
     assert!(!is_held(&cluster, "run/prod") && !is_held(&cluster, "run/db"));
     let (code, _) = code_of(&mut oarlock_run(node, &["run/limit"], "kill -9 $$"));
@@ -146,7 +146,7 @@ fn command_is_killed_before_lost_lock_is_granted_again() {
         // SIGKILL is sent 1/15 of the TTL before the lease expires. Use a TTL that leaves a busy
         // host enough time.
         let arguments = [case, "--ttl", "9s"];
-        let mut wrapper = oarlock_run(cluster.api(follower), &arguments, &stubborn(&file));
+        let mut wrapper = oarlock_run(cluster.api(follower), &arguments, &ignores_signals(&file));
         let mut wrapper = wrapper.spawn().expect("it runs");
         let pids = [pid(&file), pid(&PathBuf::from(format!("{}.child", file.display())))];
         match case {
@@ -156,9 +156,9 @@ fn command_is_killed_before_lost_lock_is_granted_again() {
         }
         let (path, body) =
             (format!("/v1/locks/{case}"), r#"{"owner":"next","ttl_ms":60000,"wait_ms":60000}"#);
-        let next = ask(cluster.api(leader), "POST", &path, body, Duration::from_secs(90));
-        assert!(!pids.iter().any(|pid| runs(pid)), "{case}: it runs without its lock");
-        assert_eq!(next.expect("an answer").status, 200);
+        let next = send_request(cluster.api(leader), "POST", &path, body, Duration::from_secs(90));
+        assert!(!pids.iter().any(|pid| is_running(pid)), "{case}: it runs without its lock");
+        assert_eq!(next.expect("a response").status, 200);
         match case {
             "cut-off" => cluster.signal(follower, "-CONT"),
             "suspended" => signal(&wrapper, "-CONT"),
@@ -176,7 +176,7 @@ fn force_release_terminates_command_or_warns() {
     let force = |name: &str| {
         let path = format!("/v1/locks/{name}?all=true&reason=test");
         eventually("it is held", || is_held(&cluster, name).then_some(()));
-        assert_eq!(cluster.insist("DELETE", &path, "").status, 200);
+        assert_eq!(cluster.retry_request("DELETE", &path, "").status, 200);
     };
     let ended = oarlock_run(cluster.api(1), &["run/ended", "--ttl", "3s"], "exec sleep 60").spawn();
     force("run/ended");
@@ -197,7 +197,7 @@ fn force_release_terminates_command_or_warns() {
 
 #[test]
 fn signal_is_forwarded_and_lock_is_held_until_children_exit() {
-    if lacks(&[SIGNALS]) {
+    if is_missing(&[SIGNALS]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -220,13 +220,13 @@ fn signal_is_forwarded_and_lock_is_held_until_children_exit() {
         let child = pid(&dir.join("pid"));
         signal(&wrapper, name);
         eventually("the child notices", || dir.join("noticed").exists().then_some(()));
-        assert!(is_held(&cluster, &lock) && runs(&child), "{name}");
-        assert_eq!(wrapper.try_wait().expect("it can be asked"), None, "{name}");
+        assert!(is_held(&cluster, &lock) && is_running(&child), "{name}");
+        assert_eq!(wrapper.try_wait().expect("its status"), None, "{name}");
         fs::write(dir.join("go"), "").expect("go");
         // The wrapper must die of the same signal, because a calling shell aborts its script after
         // Ctrl-C only in that case.
         assert_eq!(wrapper.wait().expect("it ends").signal(), Some(number), "{name}");
-        assert!(!is_held(&cluster, &lock) && !runs(&child), "{name}");
+        assert!(!is_held(&cluster, &lock) && !is_running(&child), "{name}");
     }
 }
 
@@ -235,13 +235,13 @@ fn time_limit_kills_command_that_ignores_signals() {
     let cluster = Cluster::shared();
     let file = cluster.dir.path().join("command");
     let arguments = ["run/stubborn", "--ttl", "3s", "--at-most", "2s"];
-    let mut wrapper = oarlock_run(cluster.api(1), &arguments, &stubborn(&file));
+    let mut wrapper = oarlock_run(cluster.api(1), &arguments, &ignores_signals(&file));
     let mut wrapper = wrapper.spawn().expect("it runs");
     let command = pid(&file);
     signal(&wrapper, "-HUP");
-    let code = eventually("it ends", || wrapper.try_wait().expect("it can be asked"));
+    let code = eventually("it ends", || wrapper.try_wait().expect("its status"));
     assert_eq!(code.code(), Some(124));
-    assert!(!runs(&command) && !is_held(&cluster, "run/stubborn"));
+    assert!(!is_running(&command) && !is_held(&cluster, "run/stubborn"));
 }
 
 #[test]
@@ -267,13 +267,13 @@ fn startup_errors_print_one_line_and_acquire_no_lock() {
         let (found, why) = code_of(&mut command);
         assert_eq!((found, why.lines().count()), (Some(code), 1), "{arguments:?}: {why}");
     }
-    let lock = cluster.insist("GET", "/v1/locks/run/refused", "");
+    let lock = cluster.retry_request("GET", "/v1/locks/run/refused", "");
     assert!(lock.body["last_token"].is_null(), "it was never granted: {lock:?}");
 }
 
 #[test]
 fn command_can_read_from_terminal() {
-    if lacks(&[SCRIPT]) {
+    if is_missing(&[SCRIPT]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -297,7 +297,7 @@ fn command_can_read_from_terminal() {
 
 #[test]
 fn service_signals_reach_only_the_command() {
-    if lacks(&[SIGNALS]) {
+    if is_missing(&[SIGNALS]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -317,14 +317,14 @@ fn service_signals_reach_only_the_command() {
     for name in ["HUP", "USR1", "USR2"] {
         signal(&wrapper, &format!("-{name}"));
         signal(&waits, &format!("-{name}"));
-        eventually("the service heeds it", || file(name).exists().then_some(()));
+        eventually("the service handles the signal", || file(name).exists().then_some(()));
     }
     let helper = pid(&file("helper"));
-    assert!(runs(&helper), "a signal for the service reached its helper");
+    assert!(is_running(&helper), "a signal for the service reached its helper");
     fs::write(file("go"), "").expect("go");
     assert_eq!(wrapper.wait().expect("it ends").code(), Some(4));
     assert_eq!(waits.wait().expect("it ends").code(), Some(5), "it kept its place");
-    assert!(runs(&helper), "what a command leaves behind lives on when it ends normally");
+    assert!(is_running(&helper), "what a command leaves behind lives on when it ends normally");
     machine::signal(helper.parse().expect("an id"), "TERM").expect("it runs");
 }
 
@@ -339,7 +339,7 @@ fn orphans_are_reaped_while_command_runs() {
     let mut wrapper =
         oarlock_run(cluster.api(1), &["run/orphans"], &script).spawn().expect("it runs");
     let command = pid(&file);
-    let guard = guard_of(&wrapper);
+    let guard = watchdog_of(&wrapper);
     eventually("only the command is left", || (children(guard) == command).then_some(()));
     signal(&wrapper, "-TERM");
     assert_eq!(wrapper.wait().expect("it ends").signal(), Some(15));
@@ -361,18 +361,21 @@ fn lock_lost_before_command_exits_is_reported() {
         let wrapper = oarlock_run(cluster.api(1), &arguments, &script).spawn().expect("it runs");
         pid(&file("pid"));
         let path = format!("/v1/locks/{lock}?all=true&lock_delay_ms=0&reason=maintenance");
-        assert_eq!(cluster.insist("DELETE", &path, "").status, 200);
+        assert_eq!(cluster.retry_request("DELETE", &path, "").status, 200);
         fs::write(file("go"), "").expect("go");
         let output = wrapper.wait_with_output().expect("it ends");
         assert_eq!(output.status.code(), Some(code), "{output:?}");
-        let said = text(&output.stderr);
-        assert!(said.contains("lost before the command had ended") && said.contains("maintenance"));
+        let printed = text(&output.stderr);
+        assert!(
+            printed.contains("lost before the command had ended")
+                && printed.contains("maintenance")
+        );
     }
 }
 
 #[test]
 fn maximum_durations_do_not_overflow() {
-    if lacks(&[SIGNALS]) {
+    if is_missing(&[SIGNALS]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -380,8 +383,8 @@ fn maximum_durations_do_not_overflow() {
     let arguments = ["run/forever", "--at-most", forever, "--at-least", forever];
     let mut wrapper = oarlock_run(cluster.api(1), &arguments, "echo done; exit 3");
     let mut wrapper = wrapper.spawn().expect("it runs");
-    let mut said = String::new();
-    BufReader::new(wrapper.stdout.take().expect("a pipe")).read_line(&mut said).expect("a line");
+    let mut printed = String::new();
+    BufReader::new(wrapper.stdout.take().expect("a pipe")).read_line(&mut printed).expect("a line");
     eventually("the command has ended", || children(wrapper.id()).is_empty().then_some(()));
     assert!(is_held(&cluster, "run/forever"));
     signal(&wrapper, "-TERM");
@@ -393,7 +396,7 @@ fn maximum_durations_do_not_overflow() {
 fn lock_delay_fails_instead_of_skipping() {
     let cluster = Cluster::shared();
     cluster.acquire("run/closed", r#"{"owner":"first","ttl_ms":600000}"#);
-    assert_eq!(cluster.insist("DELETE", "/v1/locks/run/closed?all=true", "").status, 200);
+    assert_eq!(cluster.retry_request("DELETE", "/v1/locks/run/closed?all=true", "").status, 200);
     let (code, why) =
         code_of(&mut oarlock_run(cluster.api(1), &["run/closed", "--if-held", "skip"], "true"));
     assert_eq!((code, why.lines().count()), (Some(75), 1), "{why}");
@@ -407,7 +410,7 @@ fn job_is_skipped_during_minimum_hold() {
         let (code, why) = code_of(&mut oarlock_run(cluster.api(1), &job, "true"));
         assert_eq!(code, Some(0), "{why}");
     }
-    let history = cluster.insist("GET", "/v1/history/run/nightly", "").body;
+    let history = cluster.retry_request("GET", "/v1/history/run/nightly", "").body;
     assert_eq!(history["grants"].as_array().map(Vec::len), Some(1), "it ran once: {history}");
 }
 
@@ -426,7 +429,7 @@ fn long_wait_logs_each_holder() {
     let mut line = || lines.next().expect("a line").expect("a text");
     assert_eq!(line(), "oarlock: waiting for run/long-wait: place 2; held by ann");
     let path = format!("/v1/leases/{}", first.text("lease_id"));
-    assert_eq!(cluster.insist("DELETE", &path, "").status, 200);
+    assert_eq!(cluster.retry_request("DELETE", &path, "").status, 200);
     let next = line();
     assert!(next.contains("place 1") && next.ends_with("held by bob"), "{next}");
     fs::write(go, "").expect("go");
@@ -435,7 +438,7 @@ fn long_wait_logs_each_holder() {
 
 #[test]
 fn ctrl_c_aborts_calling_script() {
-    if lacks(&[BASH, SCRIPT, SIGNALS]) {
+    if is_missing(&[BASH, SCRIPT, SIGNALS]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -493,7 +496,7 @@ fn blocked_stderr_does_not_stop_renewals() {
     // A waiter makes the wrapper log a message, which blocks on the full pipe.
     let waiter = oarlock_run(cluster.api(1), &["run/unheard", "--wait", "1m"], "true").spawn();
     eventually("it has outlived its TTL", || {
-        let lock = cluster.insist("GET", "/v1/locks/run/unheard", "").body;
+        let lock = cluster.retry_request("GET", "/v1/locks/run/unheard", "").body;
         assert_eq!(run.try_wait().expect("a status"), None, "it lost the lock");
         (lock["queue_length"] == 1 && lock["holders"][0]["held_ms"].as_u64() > Some(7_000))
             .then_some(())

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use oarlock_jepsen::machine;
 
-use crate::cli::run::{code_of, guard_of, is_held, oarlock_run, pid, runs, signal, text};
+use crate::cli::run::{code_of, is_held, is_running, oarlock_run, pid, signal, text, watchdog_of};
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::http::ask;
-use crate::support::requires::{SIGNALS, lacks};
+use crate::support::http::send_request;
+use crate::support::requires::{SIGNALS, is_missing};
 
 /// Ways to run `$WORK` outside of the command's process group, where a signal to that group does
 /// not reach it.
-const ELSEWHERE: [&str; 5] = [
+const ESCAPES: [&str; 5] = [
     r#"timeout 60 sh -c "$WORK""#,
     r#"setsid --fork --wait sh -c "$WORK"; true"#,
     r#"set -m; sh -c "$WORK" & wait"#,
@@ -25,14 +25,14 @@ const ELSEWHERE: [&str; 5] = [
 ];
 
 /// Runs `work` through `ESCAPES[number]`. Returns the wrapper and the id of the worker process.
-fn elsewhere(
+fn start_escaped(
     node: &str,
     arguments: &[&str],
     number: usize,
     work: &str,
     file: &Path,
 ) -> (Child, String) {
-    let mut wrapper = oarlock_run(node, arguments, ELSEWHERE[number]);
+    let mut wrapper = oarlock_run(node, arguments, ESCAPES[number]);
     wrapper.env("OARLOCK", env!("CARGO_BIN_EXE_oarlock"));
     wrapper.env("WORK", format!("echo $$ > {}; {work}", file.display()));
     (wrapper.spawn().expect("it runs"), pid(file))
@@ -42,14 +42,14 @@ fn elsewhere(
 fn process_tree_exits_before_lock_is_granted_again() {
     let cluster = Cluster::shared();
     thread::scope(|scope| {
-        for (number, command) in ELSEWHERE.iter().enumerate() {
+        for (number, command) in ESCAPES.iter().enumerate() {
             let cluster = &cluster;
             scope.spawn(move || {
                 for how in ["forced", "wrapper-killed", "guard-killed"] {
                     // A 6 s TTL gives SIGKILL 0.4 s to take effect, which a busy host can exceed.
                     // Confirm a failure with a 30 s TTL, which gives it 2 s.
-                    if works_without_its_lock(cluster, number, how, "6s").0 {
-                        let (works, stderr) = works_without_its_lock(cluster, number, how, "30s");
+                    if outlives_lock(cluster, number, how, "6s").0 {
+                        let (works, stderr) = outlives_lock(cluster, number, how, "30s");
                         assert!(!works, "{how}: {command} works on without its lock: {stderr}");
                     }
                 }
@@ -60,38 +60,35 @@ fn process_tree_exits_before_lock_is_granted_again() {
 
 /// Returns whether the worker is still running when the lock is granted again, and the standard
 /// error of `oarlock run`.
-fn works_without_its_lock(
-    cluster: &Cluster,
-    number: usize,
-    how: &str,
-    ttl: &str,
-) -> (bool, String) {
+fn outlives_lock(cluster: &Cluster, number: usize, how: &str, ttl: &str) -> (bool, String) {
     let stubborn = "trap '' TERM; while :; do sleep 0.05; done";
     let lock = format!("{how}-{number}-{ttl}");
     let file = cluster.dir.path().join(&lock);
     let (wrapper, work) =
-        elsewhere(cluster.api(1), &[&lock, "--ttl", ttl], number, stubborn, &file);
+        start_escaped(cluster.api(1), &[&lock, "--ttl", ttl], number, stubborn, &file);
     match how {
-        "forced" => drop(cluster.insist("DELETE", &format!("/v1/locks/{lock}?all=true"), "")),
+        "forced" => {
+            drop(cluster.retry_request("DELETE", &format!("/v1/locks/{lock}?all=true"), ""))
+        }
         "wrapper-killed" => signal(&wrapper, "-KILL"),
-        _ => machine::signal(guard_of(&wrapper), "KILL").expect("it runs"),
+        _ => machine::signal(watchdog_of(&wrapper), "KILL").expect("it runs"),
     }
     let body = r#"{"owner":"next","ttl_ms":60000,"wait_ms":60000}"#;
     let path = format!("/v1/locks/{lock}");
-    let next = ask(cluster.api(1), "POST", &path, body, Duration::from_secs(90));
-    let works = runs(&work);
-    assert_eq!(next.expect("an answer").status, 200);
+    let next = send_request(cluster.api(1), "POST", &path, body, Duration::from_secs(90));
+    let works = is_running(&work);
+    assert_eq!(next.expect("a response").status, 200);
     let output = wrapper.wait_with_output().expect("it ends");
     (works, text(&output.stderr))
 }
 
 #[test]
 fn sigterm_reaches_escaped_worker_once() {
-    if lacks(&[SIGNALS]) {
+    if is_missing(&[SIGNALS]) {
         return;
     }
     let cluster = Cluster::shared();
-    for (number, command) in ELSEWHERE.iter().enumerate() {
+    for (number, command) in ESCAPES.iter().enumerate() {
         let file = cluster.dir.path().join(number.to_string());
         // The worker delays its exit after SIGTERM. The lock must stay held in the meantime.
         let work = format!(
@@ -100,15 +97,15 @@ fn sigterm_reaches_escaped_worker_once() {
             file.display()
         );
         let lock = format!("cancelled-{number}");
-        let (mut wrapper, process) = elsewhere(cluster.api(1), &[&lock], number, &work, &file);
+        let (mut wrapper, process) = start_escaped(cluster.api(1), &[&lock], number, &work, &file);
         signal(&wrapper, "-TERM");
-        let told = file.with_extension("told");
-        eventually("the work is told", || told.exists().then_some(()));
-        assert!(is_held(&cluster, &lock) && runs(&process), "{command}");
+        let signalled = file.with_extension("told");
+        eventually("the worker is signalled", || signalled.exists().then_some(()));
+        assert!(is_held(&cluster, &lock) && is_running(&process), "{command}");
         fs::write(file.with_extension("go"), "").expect("go");
         wrapper.wait().expect("it ends");
-        assert!(!is_held(&cluster, &lock) && !runs(&process), "{command}");
-        let times = fs::read_to_string(&told).expect("a file").lines().count();
+        assert!(!is_held(&cluster, &lock) && !is_running(&process), "{command}");
+        let times = fs::read_to_string(&signalled).expect("a file").lines().count();
         assert!(times == 1 || command.starts_with("timeout"), "{command} was told {times} times");
     }
 }
@@ -139,7 +136,7 @@ fn kill_guard_at_start(cluster: &Cluster, lock: &str) {
     // A surviving command would keep the pipes open.
     command.stdout(Stdio::null()).stderr(Stdio::null());
     assert!(!command.status().expect("it runs").success());
-    assert!(!runs(&pid(&file)), "the command works on without its lock");
+    assert!(!is_running(&pid(&file)), "the command works on without its lock");
     assert!(!is_held(cluster, lock));
 }
 
@@ -151,5 +148,5 @@ fn children_of_crashed_command_exit_before_release() {
     let (code, why) = code_of(&mut oarlock_run(cluster.api(1), &["run/crashed"], &script));
     assert_eq!(code, Some(139));
     assert!(why.contains("signal 11 ended the command"), "{why}");
-    assert!(!runs(&pid(&file)) && !is_held(&cluster, "run/crashed"));
+    assert!(!is_running(&pid(&file)) && !is_held(&cluster, "run/crashed"));
 }

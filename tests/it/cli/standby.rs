@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Child;
 
-use crate::cli::named_holders::{Shell, ended, has};
+use crate::cli::named_holders::{Shell, assert_contains, wait_expecting};
 use crate::cli::run::signal;
 use crate::support::cluster::{eventually, free_ports};
 use crate::support::yaml;
@@ -37,9 +37,9 @@ impl Instance {
     fn status(&self, path: &str) -> Option<u16> {
         let mut stream = TcpStream::connect(&self.address).ok()?;
         write!(stream, "GET {path} HTTP/1.1\r\nhost: a\r\n\r\n").ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).ok()?;
-        answer.split(' ').nth(1)?.parse().ok()
+        let mut response = String::new();
+        stream.read_to_string(&mut response).ok()?;
+        response.split(' ').nth(1)?.parse().ok()
     }
 
     fn becomes(&self, ready: u16, leader: u16) {
@@ -93,11 +93,11 @@ fn sidecar_reports_leadership_and_requeues_after_loss() {
     let sidecar = || Instance::start(&shell, "sidecar.yaml", &[("15s", "3s --ready-file up")]);
     let first = sidecar();
     first.becomes(503, 200);
-    shell.says(0, "touch up");
+    shell.run_expecting(0, "touch up");
     first.becomes(200, 200);
     let second = sidecar();
     second.becomes(200, 503);
-    shell.says(0, "oarlock force-release app/leader --all --reason test");
+    shell.run_expecting(0, "oarlock force-release app/leader --all --reason test");
     second.becomes(200, 200);
     first.becomes(200, 503);
     second.stop();
@@ -113,11 +113,11 @@ fn standby_is_not_ready_while_its_lock_is_frozen() {
     leader.becomes(200, 200);
     let standby = sidecar("frozen-app/leader");
     standby.becomes(200, 503);
-    shell.says(0, "oarlock freeze frozen-app/ --for 1h");
+    shell.run_expecting(0, "oarlock freeze frozen-app/ --for 1h");
     standby.becomes(503, 503);
     leader.becomes(200, 200);
     sidecar("frozen-app/leader --override urgent").becomes(200, 503);
-    shell.says(0, "oarlock thaw frozen-app/ --reason done");
+    shell.run_expecting(0, "oarlock thaw frozen-app/ --reason done");
     standby.becomes(200, 503);
 }
 
@@ -125,11 +125,14 @@ fn standby_is_not_ready_while_its_lock_is_frozen() {
 fn pool_acquire_holds_no_lock_while_waiting() {
     let shell = Shell::new();
     let two = "oarlock run --any 2 pool/a pool/b pool/c";
-    shell.says(0, "oarlock acquire pool/a pool/b --as pool");
-    has(&shell.says(75, &format!("{two} -- true")), "fewer than 2 of the 3 locks are free");
+    shell.run_expecting(0, "oarlock acquire pool/a pool/b --as pool");
+    assert_contains(
+        &shell.run_expecting(75, &format!("{two} -- true")),
+        "fewer than 2 of the 3 locks are free",
+    );
     let waiting = shell.start(&format!("{two} --wait 1m -- sh -c 'echo $OARLOCK_LOCKS'"));
-    shell.waits_for_queue("pool/c", 1);
+    shell.wait_for_queue("pool/c", 1);
     assert_eq!(shell.json("inspect pool/c")["held"], false);
-    shell.says(0, "oarlock release pool/b --as pool");
-    has(&ended(0, waiting), "pool/b pool/c\n");
+    shell.run_expecting(0, "oarlock release pool/b --as pool");
+    assert_contains(&wait_expecting(0, waiting), "pool/b pool/c\n");
 }

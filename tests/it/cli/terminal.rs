@@ -6,14 +6,14 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::requires::{BASH, SHELLS, TMUX, lacks};
-use crate::support::shared_cluster::Shared;
+use crate::support::requires::{BASH, SHELLS, TMUX, is_missing};
+use crate::support::shared_cluster::SharedCluster;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_oarlock");
 
 /// An 80-column window in a dedicated tmux server.
 struct Window {
-    cluster: Shared,
+    cluster: SharedCluster,
     socket: PathBuf,
 }
 
@@ -66,7 +66,7 @@ impl Drop for Window {
 
 #[test]
 fn terminal_gets_live_table_and_pipe_gets_plain_lines() {
-    if lacks(&[TMUX]) {
+    if is_missing(&[TMUX]) {
         return;
     }
     let window = Window::new();
@@ -103,7 +103,7 @@ fn terminal_gets_live_table_and_pipe_gets_plain_lines() {
 
 #[test]
 fn shells_complete_lock_names_without_expanding_them() {
-    if lacks(&[TMUX, BASH, SHELLS]) {
+    if is_missing(&[TMUX, BASH, SHELLS]) {
         return;
     }
     let window = Window::new();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use oarlock_client::{Client, Options, blocking, tick_of_now};
 
-use crate::cli::named_holders::{Shell, UNTIL_GO, ended, has};
+use crate::cli::named_holders::{Shell, UNTIL_GO, assert_contains, wait_expecting};
 
 const HOUR: Duration = Duration::from_hours(1);
 /// Starts that are less than 10 % of a period apart always belong to one tick, even at midnight.
@@ -23,40 +23,43 @@ fn tick_runs_on_one_host_and_others_report_which() {
     let job =
         format!("env OARLOCK_AS=once oarlock run ticks/job {DAILY} --owner vm -- echo worked");
     let machines: Vec<Child> = (0..4).map(|_| shell.start(&job)).collect();
-    let mut printed: Vec<String> = machines.into_iter().map(|machine| ended(0, machine)).collect();
-    printed.push(shell.says(0, &job));
+    let mut printed: Vec<String> =
+        machines.into_iter().map(|machine| wait_expecting(0, machine)).collect();
+    printed.push(shell.run_expecting(0, &job));
     printed.retain(|text| text != "worked\n");
     assert_eq!(printed.len(), 4, "{printed:?}");
     for line in printed {
         assert!(line.contains("did not run: vm ") && line.lines().count() == 1, "{line}");
     }
-    shell.says(2, "oarlock run ticks/job --once-per 1h --wait 1m -- true");
-    has(&shell.says(2, "oarlock run ticks/job"), "COMMAND");
+    shell.run_expecting(2, "oarlock run ticks/job --once-per 1h --wait 1m -- true");
+    assert_contains(&shell.run_expecting(2, "oarlock run ticks/job"), "COMMAND");
 }
 
 #[test]
 fn manual_run_reruns_failed_tick_and_is_no_tick_itself() {
     let shell = Shell::new();
-    shell.says(0, "oarlock run ticks/manual -- true");
-    shell.says(3, &format!("oarlock run ticks/manual {DAILY} -- sh -c 'exit 3'"));
-    has(
-        &shell.says(0, &format!("oarlock run ticks/manual {DAILY} -- false")),
+    shell.run_expecting(0, "oarlock run ticks/manual -- true");
+    shell.run_expecting(3, &format!("oarlock run ticks/manual {DAILY} -- sh -c 'exit 3'"));
+    assert_contains(
+        &shell.run_expecting(0, &format!("oarlock run ticks/manual {DAILY} -- false")),
         "leave out --once-per",
     );
-    assert_eq!(shell.says(0, "oarlock run ticks/manual -- echo again"), "again\n");
+    assert_eq!(shell.run_expecting(0, "oarlock run ticks/manual -- echo again"), "again\n");
 }
 
 #[test]
 fn tick_that_nobody_runs_is_an_error() {
     let shell = Shell::new();
-    let job = |code, lock: &str| shell.says(code, &format!("oarlock run {lock} {DAILY} -- true"));
-    shell.says(0, "oarlock lock ticks/reserved --until-unlocked --as ticks-anna");
-    has(&job(75, "ticks/reserved"), "ticks-anna");
-    shell.says(0, "oarlock freeze ticks/frozen --for 1h");
-    has(&job(75, "ticks/frozen"), "frozen");
+    let job = |code, lock: &str| {
+        shell.run_expecting(code, &format!("oarlock run {lock} {DAILY} -- true"))
+    };
+    shell.run_expecting(0, "oarlock lock ticks/reserved --until-unlocked --as ticks-anna");
+    assert_contains(&job(75, "ticks/reserved"), "ticks-anna");
+    shell.run_expecting(0, "oarlock freeze ticks/frozen --for 1h");
+    assert_contains(&job(75, "ticks/frozen"), "frozen");
     let force = "oarlock force-release ticks/forced --all --reason test --lock-delay 0s";
-    shell.says(79, &format!("oarlock run ticks/forced {DAILY} -- {force}"));
-    has(&job(75, "ticks/forced"), "leave out --once-per");
+    shell.run_expecting(79, &format!("oarlock run ticks/forced {DAILY} -- {force}"));
+    assert_contains(&job(75, "ticks/forced"), "leave out --once-per");
     for lock in ["ticks/reserved", "ticks/frozen", "ticks/forced"] {
         assert!(blocking::wait(client(&shell).once(lock, 24 * HOUR)).is_err(), "{lock}");
     }
@@ -76,10 +79,10 @@ fn next_tick_waits_for_previous_run_that_still_holds_the_lock() {
     let mut line = String::new();
     let mut errors = BufReader::new(next.stderr.as_mut().expect("a pipe"));
     errors.read_line(&mut line).expect("a line");
-    has(&line, "for the run of the previous tick");
-    shell.says(0, &format!("oarlock release {}; touch go", previous.text("lease_id")));
+    assert_contains(&line, "for the run of the previous tick");
+    shell.run_expecting(0, &format!("oarlock release {}; touch go", previous.text("lease_id")));
     // On a slow machine, the release can come after the start has given up.
-    let printed = ended(0, next);
+    let printed = wait_expecting(0, next);
     let has_run = shell.cluster.dir.path().join("began").exists();
     assert!(has_run || printed.contains("slow started the previous tick"), "{printed}");
 }

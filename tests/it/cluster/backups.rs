@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::support::cluster::{Cluster, eventually, free_ports};
-use crate::support::requires::{ROOT, lacks};
+use crate::support::requires::{ROOT, is_missing};
 
 fn oarlock(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
@@ -20,12 +20,12 @@ fn path(path: &Path) -> &str {
     path.to_str().expect("a path in UTF-8")
 }
 
-fn shown(output: &Output) -> Value {
+fn json_of(output: &Output) -> Value {
     assert!(output.status.success(), "{output:?}");
     serde_json::from_slice(&output.stdout).expect("JSON and nothing else")
 }
 
-fn refused(output: &Output) -> String {
+fn stderr_of_failure(output: &Output) -> String {
     assert!(!output.status.success(), "it is refused: {output:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
@@ -34,7 +34,7 @@ fn back_up(cluster: &Cluster, node: u64) -> PathBuf {
     let file = cluster.dir.path().join("locks.backup");
     let endpoint = cluster.api(node);
     let done = oarlock(&["backup", path(&file), "--endpoint", endpoint, "--output", "json"]);
-    assert!(shown(&done)["locks"].as_u64() > Some(0), "{done:?}");
+    assert!(json_of(&done)["locks"].as_u64() > Some(0), "{done:?}");
     let mode = file.metadata().expect("it is there").permissions().mode();
     assert_eq!(mode & 0o777, 0o600, "a lease id in it is the right to release a lock");
     file
@@ -43,7 +43,7 @@ fn back_up(cluster: &Cluster, node: u64) -> PathBuf {
 /// Like [`restored_with`], but returns the cluster and the lower bound of its new fencing tokens.
 pub(crate) fn restored(arguments: &[&str]) -> (Cluster, u64) {
     let (cluster, shown) = restored_with(arguments);
-    (cluster, shown["tokens_go_on_above"].as_u64().expect("it says where tokens go on"))
+    (cluster, shown["tokens_go_on_above"].as_u64().expect("the output has the token floor"))
 }
 
 /// Runs `oarlock restore` with the given arguments and starts the new cluster. Returns the cluster
@@ -52,15 +52,15 @@ pub(crate) fn restored_with(arguments: &[&str]) -> (Cluster, Value) {
     let mut cluster = Cluster::configured(0, "");
     let config = cluster.config(1);
     let command = [&["restore", "--config", path(&config), "--output", "json"], arguments];
-    let shown = shown(&oarlock(&command.concat()));
+    let shown = json_of(&oarlock(&command.concat()));
     cluster.start_all();
     (cluster, shown)
 }
 
 fn take(cluster: &Cluster, name: &str) -> (u64, String) {
-    let answer = cluster.acquire(name, r#"{"owner":"me","ttl_ms":3600000}"#);
-    assert_eq!(answer.status, 200, "{answer:?}");
-    (answer.number("token"), answer.text("lease_id"))
+    let response = cluster.acquire(name, r#"{"owner":"me","ttl_ms":3600000}"#);
+    assert_eq!(response.status, 200, "{response:?}");
+    (response.number("token"), response.text("lease_id"))
 }
 
 #[test]
@@ -68,9 +68,9 @@ fn restore_keeps_locks_and_never_reissues_tokens() {
     let mut old = Cluster::start();
     let (first, lease) = take(&old, "deploy/prod");
     let set = format!(r#"{{"lease_id":"{lease}","value":"version 7"}}"#);
-    assert_eq!(old.insist("PUT", "/v1/values/deploy/prod", &set).status, 200);
+    assert_eq!(old.retry_request("PUT", "/v1/values/deploy/prod", &set).status, 200);
     let (_, released) = take(&old, "batch/nightly");
-    assert_eq!(old.insist("DELETE", &format!("/v1/leases/{released}"), "").status, 200);
+    assert_eq!(old.retry_request("DELETE", &format!("/v1/leases/{released}"), "").status, 200);
     let follower = (1..=3).find(|id| *id != old.leader(None)).expect("two of them");
     let backup = back_up(&old, follower);
     // The restore loses all grants after the backup, but clients have seen their tokens. The new
@@ -82,17 +82,17 @@ fn restore_keeps_locks_and_never_reissues_tokens() {
     let (mut once, above) = restored(&[path(&backup), "--token-above", &seen.to_string()]);
     assert!((seen + (1 << 40)..1 << 52).contains(&above), "{above}");
     for id in 1..=3 {
-        let lock = once.get(id, "/v1/locks/deploy/prod").expect("an answer");
+        let lock = once.get(id, "/v1/locks/deploy/prod").expect("a response");
         assert_eq!(lock.body["holders"][0]["token"].as_u64(), Some(first), "{lock:?}");
     }
-    let value = once.insist("GET", "/v1/values/deploy/prod", "");
+    let value = once.retry_request("GET", "/v1/values/deploy/prod", "");
     assert_eq!(value.text("value"), "version 7");
     assert_eq!(
-        once.get(1, "/v1/locks/later/1").expect("an answer").body["holders"],
+        once.get(1, "/v1/locks/later/1").expect("a response").body["holders"],
         Value::Array(vec![])
     );
     assert_eq!(
-        once.insist("DELETE", &format!("/v1/leases/{lease}"), "").status,
+        once.retry_request("DELETE", &format!("/v1/leases/{lease}"), "").status,
         200,
         "still its right"
     );
@@ -130,31 +130,36 @@ fn backup_retention_keeps_latest_backups_and_unrelated_files() {
         fs::write(dir.path().join(name), "").expect("written");
     }
     let files = || {
-        let entries = fs::read_dir(dir.path()).expect("a folder");
+        let entries = fs::read_dir(dir.path()).expect("a directory");
         entries.map(|entry| entry.expect("an entry").path()).collect::<Vec<_>>()
     };
     let into = |folder: &Path, endpoint: &str, more: &[&str]| {
         oarlock(&[&["backup", path(folder), "--endpoint", endpoint], more].concat())
     };
     let endpoint = cluster.api(1);
-    assert!(refused(&into(dir.path(), endpoint, &[])).contains("add --keep"));
+    assert!(stderr_of_failure(&into(dir.path(), endpoint, &[])).contains("add --keep"));
     let missing = dir.path().join("missing");
-    assert!(refused(&into(&missing, endpoint, &["--keep", "1"])).contains("needs a folder"));
+    assert!(
+        stderr_of_failure(&into(&missing, endpoint, &["--keep", "1"])).contains("needs a folder")
+    );
     let closed = format!("127.0.0.1:{}", free_ports(1)[0]);
     let failed = into(dir.path(), &closed, &["--keep", "1", "--timeout", "100ms"]);
     assert_eq!((failed.status.success(), files().len()), (false, 5), "a failure deletes nothing");
 
-    shown(&into(dir.path(), endpoint, &["--keep", "3", "--output", "json"]));
+    json_of(&into(dir.path(), endpoint, &["--keep", "3", "--output", "json"]));
     let (old, new): (Vec<_>, Vec<_>) =
         files().into_iter().partition(|file| staying.iter().any(|name| file.ends_with(name)));
     assert_eq!((old.len(), new.len()), (3, 1), "{old:?} {new:?}");
-    let held = shown(&oarlock(&["restore", path(&new[0]), "--inspect", "--output", "json"]));
+    let held = json_of(&oarlock(&["restore", path(&new[0]), "--inspect", "--output", "json"]));
     assert_eq!(held["locks"], 1);
-    assert!(refused(&oarlock(&["restore", path(dir.path()), "--inspect"])).contains(path(&new[0])));
+    assert!(
+        stderr_of_failure(&oarlock(&["restore", path(dir.path()), "--inspect"]))
+            .contains(path(&new[0]))
+    );
 
     let running = fs::File::create(dir.path().join(going[1])).expect("a part");
     running.lock().expect("locked as by a backup that runs");
-    shown(&into(dir.path(), endpoint, &["--keep", "1", "--output", "json"]));
+    json_of(&into(dir.path(), endpoint, &["--keep", "1", "--output", "json"]));
     assert_eq!(files().len(), 3, "{:?}", files());
     assert!(dir.path().join(going[1]).exists(), "the part of a running backup stays");
     assert!(!dir.path().join(staying[1]).exists(), "a wrong date does not displace the new backup");
@@ -186,9 +191,11 @@ fn restore_keeps_permissions_quotas_and_expiry_of_access_tokens() {
     eventually("node 2 knows the token", || {
         run(&new, &ci, "acquire ci/2 --ttl 1h").status.success().then_some(())
     });
-    assert!(refused(&run(&new, &ci, "acquire ci/3 --ttl 1h --timeout 2s")).contains("quota"));
-    assert!(refused(&run(&new, &ci, "acquire other --ttl 1h")).contains("right"));
-    assert!(refused(&run(&new, &job, "acquire other --ttl 1h")).contains("expired"));
+    assert!(
+        stderr_of_failure(&run(&new, &ci, "acquire ci/3 --ttl 1h --timeout 2s")).contains("quota")
+    );
+    assert!(stderr_of_failure(&run(&new, &ci, "acquire other --ttl 1h")).contains("right"));
+    assert!(stderr_of_failure(&run(&new, &job, "acquire other --ttl 1h")).contains("expired"));
 }
 
 #[test]
@@ -199,13 +206,13 @@ fn corrupt_or_truncated_backup_is_rejected() {
     let good = fs::read(&backup).expect("the backup");
     let bad = backup.with_extension("bad");
     let inspect = |file: &Path| oarlock(&["restore", path(file), "--inspect", "--output", "json"]);
-    assert_eq!(shown(&inspect(&backup))["locks"], 40);
+    assert_eq!(json_of(&inspect(&backup))["locks"], 40);
     for part in 0..16 {
         let mut bytes = good.clone();
         let at = part * (good.len() - 1) / 15;
         bytes[at] ^= 1 << (part % 8);
         fs::write(&bad, &bytes).expect("written");
-        let why = refused(&inspect(&bad));
+        let why = stderr_of_failure(&inspect(&bad));
         assert!(
             why.contains("cannot be used") || why.contains("newer oarlock"),
             "byte {at}: {why}"
@@ -213,10 +220,10 @@ fn corrupt_or_truncated_backup_is_rejected() {
     }
     for length in [0, 1, good.len() / 2, good.len() - 1] {
         fs::write(&bad, &good[..length]).expect("written");
-        assert!(refused(&inspect(&bad)).contains("cannot be used"), "{length} bytes");
+        assert!(stderr_of_failure(&inspect(&bad)).contains("cannot be used"), "{length} bytes");
     }
     let missing = inspect(&backup.with_extension("nowhere"));
-    assert!(refused(&missing).contains("No such file"));
+    assert!(stderr_of_failure(&missing).contains("No such file"));
 }
 
 #[test]
@@ -229,20 +236,26 @@ fn unsafe_restore_is_rejected_with_advice() {
         oarlock(&[&["restore", path(&backup), "--config", path(config)], more].concat())
     };
     let config = fresh.config(1);
-    assert!(refused(&restore(&config, &[])).contains("--token-above"), "it asks for the tokens");
+    assert!(
+        stderr_of_failure(&restore(&config, &[])).contains("--token-above"),
+        "it asks for the tokens"
+    );
     let both = restore(&config, &["--token-above", "7", "--first-restore"]);
-    assert!(refused(&both).contains("cannot be used with"));
+    assert!(stderr_of_failure(&both).contains("cannot be used with"));
     let huge = (1_u64 << 53).to_string();
-    assert!(refused(&restore(&config, &["--token-above", &huge])).contains("2^53"));
-    let elsewhere = refused(&restore(&fresh.config(2), &["--first-restore"]));
+    assert!(stderr_of_failure(&restore(&config, &["--token-above", &huge])).contains("2^53"));
+    let elsewhere = stderr_of_failure(&restore(&fresh.config(2), &["--first-restore"]));
     assert!(elsewhere.contains("restore on node 1"), "{elsewhere}");
-    let running = refused(&restore(&cluster.config(1), &["--first-restore"]));
+    let running = stderr_of_failure(&restore(&cluster.config(1), &["--first-restore"]));
     assert!(running.contains("another oarlock process"), "{running}");
     let twice = [restore(&config, &["--first-restore"]), restore(&config, &["--first-restore"])];
     assert!(twice[0].status.success(), "{twice:?}");
-    assert!(refused(&twice[1]).contains("holds a restored state already"));
+    assert!(stderr_of_failure(&twice[1]).contains("holds a restored state already"));
     let existing = oarlock(&["backup", path(&backup), "--endpoint", cluster.api(1)]);
-    assert!(refused(&existing).contains("--replace"), "a backup is not overwritten by accident");
+    assert!(
+        stderr_of_failure(&existing).contains("--replace"),
+        "a backup is not overwritten by accident"
+    );
 }
 
 #[test]
@@ -252,7 +265,7 @@ fn restore_over_existing_data_is_rejected() {
     let backup = back_up(&cluster, 1);
     (1..=3).for_each(|id| cluster.kill(id));
     let config = cluster.config(1);
-    let why = refused(&oarlock(&[
+    let why = stderr_of_failure(&oarlock(&[
         "restore",
         path(&backup),
         "--config",
@@ -262,7 +275,7 @@ fn restore_over_existing_data_is_rejected() {
     assert!(why.contains("is in use"), "{why}");
     cluster.restart(1);
     cluster.restart(2);
-    eventually("the old cluster goes on untouched", || {
+    eventually("the old cluster still has its lock", || {
         let lock = cluster.get(1, "/v1/locks/deploy/prod").ok()?;
         (lock.body["holders"][0]["owner"] == "me").then_some(())
     });
@@ -270,7 +283,7 @@ fn restore_over_existing_data_is_rejected() {
 
 #[test]
 fn restore_as_root_keeps_directory_owner() {
-    if lacks(&[ROOT]) {
+    if is_missing(&[ROOT]) {
         return;
     }
     let cluster = Cluster::start();
@@ -281,7 +294,7 @@ fn restore_as_root_keeps_directory_owner() {
     chown(&data, Some(65_534), Some(65_534)).expect("root may");
     let config = cluster.config(1);
     let restore = ["restore", path(&backup), "--config", path(&config), "--data-dir", path(&data)];
-    shown(&oarlock(&[&restore[..], &["--first-restore", "--output", "json"]].concat()));
+    json_of(&oarlock(&[&restore[..], &["--first-restore", "--output", "json"]].concat()));
     for file in ["LOCK", "restore", "restore/seed.osnap"] {
         let owner = fs::metadata(data.join(file)).expect(file).uid();
         assert_eq!(owner, 65_534, "{file}");
@@ -294,10 +307,10 @@ fn restore_reports_missing_flags_before_writing() {
     let config = dir.path().join("node.toml");
     fs::write(&config, "node_id = 1").expect("written");
     let restore = ["restore", "none.backup", "--config", path(&config)];
-    let told = refused(&oarlock(&restore));
-    assert!(told.contains("--token-above") && told.contains("--first-restore"), "{told}");
+    let printed = stderr_of_failure(&oarlock(&restore));
+    assert!(printed.contains("--token-above") && printed.contains("--first-restore"), "{printed}");
     // The restore requires an explicit data directory. The service might use a different default,
     // and would then start without the restored state.
-    let told = refused(&oarlock(&[&restore[..], &["--first-restore"]].concat()));
-    assert!(told.contains("--data-dir"), "{told}");
+    let printed = stderr_of_failure(&oarlock(&[&restore[..], &["--first-restore"]].concat()));
+    assert!(printed.contains("--data-dir"), "{printed}");
 }

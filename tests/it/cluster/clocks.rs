@@ -3,21 +3,21 @@
 use serde_json::Value;
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::requires::{TIME_NAMESPACES, lacks};
+use crate::support::requires::{TIME_NAMESPACES, is_missing};
 
 const TTL_MS: u64 = 700;
 
 /// Returns the grant history of a lock from one node's local state.
 fn past(cluster: &Cluster, node: u64, lock: &str) -> Option<Value> {
-    let answer = cluster.get(node, &format!("/v1/history/{lock}?consistency=stale")).ok()?;
-    (answer.status == 200).then(|| answer.body["grants"].clone())
+    let response = cluster.get(node, &format!("/v1/history/{lock}?consistency=stale")).ok()?;
+    (response.status == 200).then(|| response.body["grants"].clone())
 }
 
 /// Expiry is decided through the log, not by each node's clock, so all nodes record the same expiry
 /// time.
 #[test]
 fn nodes_with_clock_offsets_agree_on_every_expiry() {
-    if lacks(&[TIME_NAMESPACES]) {
+    if is_missing(&[TIME_NAMESPACES]) {
         return;
     }
     let cluster = Cluster::with_clocks_apart(7, "");
@@ -33,7 +33,7 @@ fn nodes_with_clock_offsets_agree_on_every_expiry() {
     take(0, 6);
     // The next leader's clock is hours ahead or behind.
     let leader = cluster.leader(None);
-    cluster.insist("POST", "/v1/locks/clocks-live", r#"{"owner":"me","ttl_ms":600000}"#);
+    cluster.retry_request("POST", "/v1/locks/clocks-live", r#"{"owner":"me","ttl_ms":600000}"#);
     cluster.signal(leader, "-STOP");
     cluster.leader(Some(leader));
     take(6, 12);
@@ -48,6 +48,6 @@ fn nodes_with_clock_offsets_agree_on_every_expiry() {
         assert!(held_ms >= TTL_MS, "{lock} expired early: {held_ms}");
         assert!(held_ms < TTL_MS + 3_600_000, "{lock} lived by another clock: {held_ms}");
     }
-    let live = cluster.insist("GET", "/v1/locks/clocks-live", "");
+    let live = cluster.retry_request("GET", "/v1/locks/clocks-live", "");
     assert_eq!(live.body["held"], true, "no other clock ended it");
 }

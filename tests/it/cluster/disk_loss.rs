@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use crate::monitoring::alerts::slow_disk;
 use crate::support::cluster::{Cluster, SMALL_RESERVE, eventually};
-use crate::support::requires::{BTRFS, CC, lacks};
+use crate::support::requires::{BTRFS, CC, is_missing};
 use crate::support::small_disks::SmallDisks;
 
 /// No disk has this much free space, so a node with it considers its disk nearly full.
@@ -31,8 +31,8 @@ fn length_in_use(path: &PathBuf) -> u64 {
 
 fn fill(cluster: &Cluster, numbers: Range<usize>) {
     for n in numbers {
-        let answer = cluster.acquire(&format!("filled/{n}"), r#"{"owner":"f","ttl_ms":600000}"#);
-        assert_eq!(answer.status, 200);
+        let response = cluster.acquire(&format!("filled/{n}"), r#"{"owner":"f","ttl_ms":600000}"#);
+        assert_eq!(response.status, 200);
     }
 }
 
@@ -54,7 +54,7 @@ fn follower_behind_purged_log_catches_up_by_snapshot() {
             cluster.get(follower, "/v1/locks?prefix=filled/&limit=1000&consistency=stale").ok()?;
         (page.body["locks"].as_array()?.len() == 150).then_some(())
     });
-    let status = cluster.get(follower, "/v1/cluster").expect("an answer");
+    let status = cluster.get(follower, "/v1/cluster").expect("a response");
     assert!(status.number("snapshot_index") > 0, "it came by snapshot: {status:?}");
 }
 
@@ -67,7 +67,7 @@ fn deleted_state_store_is_rebuilt() {
         fs::remove_dir_all(cluster.data(id).join("state")).expect("the view is removed");
         cluster.restart(id);
         cluster.wait_ready(id);
-        let page = cluster.insist("GET", "/v1/locks?prefix=filled/&limit=1000", "");
+        let page = cluster.retry_request("GET", "/v1/locks?prefix=filled/&limit=1000", "");
         assert_eq!(page.body["locks"].as_array().map(Vec::len), Some(50));
     }
     for id in 1..=3 {
@@ -188,7 +188,7 @@ fn cloned_node_exits_and_original_continues() {
     let mut cluster = Cluster::start();
     let follower = cluster.leader(None) % 3 + 1;
     cluster.kill(follower);
-    let twin = cluster.one_more(follower);
+    let twin = cluster.add_host(follower);
     copy(&cluster.data(follower), &cluster.data(twin));
     cluster.restart(follower);
     cluster.wait_ready(follower);
@@ -238,7 +238,7 @@ fn leader_with_full_disk_transfers_to_node_with_space() {
     (1..=3).for_each(|id| cluster.wait_ready(id));
     for full in [1, 2] {
         let body = format!(r#"{{"node_id":{full}}}"#);
-        let moved = cluster.insist("POST", "/v1/cluster/leader", &body);
+        let moved = cluster.retry_request("POST", "/v1/cluster/leader", &body);
         assert_eq!(moved.status, 200, "{moved:?}");
         eventually("node 3 leads again", || (cluster.leader(None) == 3).then_some(()));
         let taken = cluster.acquire(&format!("after/{full}"), r#"{"owner":"me","ttl_ms":9000}"#);
@@ -264,23 +264,24 @@ fn full_disk_allows_releases_but_rejects_new_locks() {
     };
     restart_all(&mut cluster, &|text| text.replace(SMALL_RESERVE, HUGE_RESERVE));
     let path = "/v1/locks/new";
-    let refused = eventually("a refusal that says why", || {
+    let rejected = eventually("a rejection that gives the reason", || {
         let body = r#"{"owner":"n","ttl_ms":1000}"#;
-        let answer = crate::support::http::ask(
+        let response = crate::support::http::send_request(
             cluster.api(1),
             "POST",
             path,
             body,
-            crate::support::cluster::PATIENCE,
+            crate::support::cluster::WAIT_TIMEOUT,
         )
         .ok()?;
-        assert_ne!(answer.status, 200, "{answer:?}");
-        answer.text("detail").contains("disk").then_some(answer)
+        assert_ne!(response.status, 200, "{response:?}");
+        response.text("detail").contains("disk").then_some(response)
     });
-    assert_eq!((refused.status, refused.text("outcome").as_str()), (503, "not_done"));
+    assert_eq!((rejected.status, rejected.text("outcome").as_str()), (503, "not_done"));
     let repeated = cluster.acquire("held", known);
     assert_eq!(repeated.number("token"), held.number("token"), "a repeat is told what was done");
-    let released = cluster.insist("DELETE", &format!("/v1/leases/{}", held.text("lease_id")), "");
+    let released =
+        cluster.retry_request("DELETE", &format!("/v1/leases/{}", held.text("lease_id")), "");
     assert_eq!(released.status, 200);
     restart_all(&mut cluster, &|text| text.replace(HUGE_RESERVE, SMALL_RESERVE));
     assert_eq!(cluster.acquire("new", r#"{"owner":"n","ttl_ms":1000}"#).status, 200);
@@ -288,13 +289,13 @@ fn full_disk_allows_releases_but_rejects_new_locks() {
 
 #[test]
 fn locks_can_be_released_on_full_btrfs_disk() {
-    if lacks(&[BTRFS]) {
+    if is_missing(&[BTRFS]) {
         return;
     }
     let mut cluster = Cluster::configured(0, "");
     let dirs: Vec<PathBuf> = (1..=3).map(|id| cluster.data(id)).collect();
     let disks = SmallDisks::btrfs(&dirs, 256);
-    cluster.inside = Some(disks.namespace());
+    cluster.mount_namespace = Some(disks.namespace());
     (1..=3).for_each(|id| cluster.restart(id));
     (1..=3).for_each(|id| cluster.wait_ready(id));
     let take = |n| cluster.acquire(&format!("held/{n}"), r#"{"owner":"me","ttl_ms":600000}"#);
@@ -303,7 +304,7 @@ fn locks_can_be_released_on_full_btrfs_disk() {
         for dir in &dirs {
             disks.fill_up(dir);
         }
-        let released = cluster.insist("DELETE", &format!("/v1/leases/{lease_id}"), "");
+        let released = cluster.retry_request("DELETE", &format!("/v1/leases/{lease_id}"), "");
         assert_eq!(released.status, 200, "{released:?}");
     }
     (1..=3).for_each(|id| cluster.kill(id));
@@ -313,7 +314,7 @@ fn locks_can_be_released_on_full_btrfs_disk() {
 
 #[test]
 fn node_with_hung_disk_serves_stale_reads_and_shuts_down() {
-    if lacks(&[CC]) {
+    if is_missing(&[CC]) {
         return;
     }
     // Closing the log blocks one worker.
@@ -330,7 +331,7 @@ fn hang_and_stop(settings: &str) {
     fill(&cluster, 0..3);
     fs::write(dir.path().join("sync_ms"), "1000000000").expect("written");
     fill(&cluster, 3..6);
-    let read = cluster.get(3, "/v1/locks/filled/0?consistency=stale").expect("an answer");
+    let read = cluster.get(3, "/v1/locks/filled/0?consistency=stale").expect("a response");
     assert_eq!(read.status, 200, "{read:?}");
     cluster.signal(3, "-TERM");
     assert_eq!(cluster.wait_exit(3), 70, "{}", cluster.log(3));

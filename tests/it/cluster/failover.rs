@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use oarlock_jepsen::machine::{self, Machine};
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::http::{ask, page};
-use crate::support::stop_guard::Stop;
+use crate::support::http::{get_text, send_request};
+use crate::support::stop_guard::StopGuard;
 
 #[test]
 fn resumed_old_leader_serves_no_stale_read() {
@@ -18,28 +18,28 @@ fn resumed_old_leader_serves_no_stale_read() {
     let leader = cluster.leader(None);
     cluster.signal(leader, "-STOP");
     let next = cluster.leader(Some(leader));
-    let released = ask(
+    let released = send_request(
         cluster.api(next),
         "DELETE",
         &format!("/v1/leases/{}", old.text("lease_id")),
         "",
         Duration::from_secs(30),
     );
-    assert_eq!(released.expect("an answer").status, 200);
-    let taken = ask(
+    assert_eq!(released.expect("a response").status, 200);
+    let taken = send_request(
         cluster.api(next),
         "POST",
         "/v1/locks/watched",
         r#"{"owner":"new","ttl_ms":600000}"#,
         Duration::from_secs(30),
     );
-    assert_eq!(taken.expect("an answer").status, 200);
+    assert_eq!(taken.expect("a response").status, 200);
     std::thread::scope(|scope| {
         // Send the reads while the old leader is paused. It processes them as soon as it resumes.
         let reads: Vec<_> = (0..8)
             .map(|_| {
                 scope.spawn(|| {
-                    ask(
+                    send_request(
                         cluster.api(leader),
                         "GET",
                         "/v1/locks/watched",
@@ -54,15 +54,15 @@ fn resumed_old_leader_serves_no_stale_read() {
         });
         cluster.signal(leader, "-CONT");
         for read in reads {
-            let answer = read.join().expect("no panic").expect("an answer");
-            if answer.status == 200 {
-                assert_eq!(answer.body["holders"][0]["owner"], "new", "a stale answer");
+            let response = read.join().expect("no panic").expect("a response");
+            if response.status == 200 {
+                assert_eq!(response.body["holders"][0]["owner"], "new", "a stale answer");
             }
         }
     });
     eventually("it follows", || {
-        let answer = cluster.get(leader, "/v1/locks/watched").ok()?;
-        (answer.status == 200 && answer.body["holders"][0]["owner"] == "new").then_some(())
+        let response = cluster.get(leader, "/v1/locks/watched").ok()?;
+        (response.status == 200 && response.body["holders"][0]["owner"] == "new").then_some(())
     });
 }
 
@@ -85,7 +85,7 @@ const REWIND_MS_MAX: u64 = 2_000;
 
 /// Remaining time of the lease that holds a lock; zero if the lock is free.
 fn remaining_ms(cluster: &Cluster, lock: &str) -> u64 {
-    let lock = cluster.insist("GET", &format!("/v1/locks/{lock}"), "");
+    let lock = cluster.retry_request("GET", &format!("/v1/locks/{lock}"), "");
     lock.body["holders"][0]["remaining_ms"].as_u64().unwrap_or_default()
 }
 
@@ -100,20 +100,24 @@ fn repeated_failovers_keep_renewed_lease_and_expire_abandoned_lease() {
     let renew = format!("/v1/leases/{}/renew", live.text("lease_id"));
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let mut turn = 0;
+            let mut attempt = 0;
             while !stop.load(Ordering::Relaxed) {
-                turn += 1;
-                if let Ok(answer) =
-                    ask(&apis[turn % 3], "POST", &renew, "{}", Duration::from_millis(1500))
-                {
-                    assert_ne!(answer.status, 410, "the live holder lost its lock: {answer:?}");
-                    assert_ne!(answer.status, 404, "the live holder lost its lock: {answer:?}");
-                    renewals.fetch_add(usize::from(answer.status == 200), Ordering::Relaxed);
+                attempt += 1;
+                if let Ok(response) = send_request(
+                    &apis[attempt % 3],
+                    "POST",
+                    &renew,
+                    "{}",
+                    Duration::from_millis(1500),
+                ) {
+                    assert_ne!(response.status, 410, "the live holder lost its lock: {response:?}");
+                    assert_ne!(response.status, 404, "the live holder lost its lock: {response:?}");
+                    renewals.fetch_add(usize::from(response.status == 200), Ordering::Relaxed);
                 }
                 std::thread::sleep(Duration::from_millis(100));
             }
         });
-        let _stop_guard = Stop(&stop);
+        let _stop_guard = StopGuard(&stop);
         let mut left_ms = eventually("three seconds are over", || {
             let left_ms = remaining_ms(&cluster, "dead");
             (left_ms < 17_000).then_some(left_ms)
@@ -129,13 +133,13 @@ fn repeated_failovers_keep_renewed_lease_and_expire_abandoned_lease() {
         }
         let bound = Duration::from_secs(20) + 20 * Duration::from_secs(2) + began.elapsed();
         eventually("the dead holder's lock is free", || {
-            let lock = cluster.insist("GET", "/v1/locks/dead", "");
+            let lock = cluster.retry_request("GET", "/v1/locks/dead", "");
             (lock.body["held"] == false).then_some(())
         });
         assert!(began.elapsed() < bound, "freed after {:?}", began.elapsed());
     });
     assert!(renewals.load(Ordering::Relaxed) > 20);
-    let lock = cluster.insist("GET", "/v1/locks/live", "");
+    let lock = cluster.retry_request("GET", "/v1/locks/live", "");
     assert_eq!(lock.body["holders"][0]["token"], live.number("token"));
     let next = cluster.acquire("dead", r#"{"owner":"next","ttl_ms":1000}"#);
     assert!(next.number("token") > dead.number("token"));
@@ -151,7 +155,8 @@ fn waiter_without_request_id_survives_failover() {
     std::thread::scope(|scope| {
         let waiter = scope.spawn(move || {
             let body = r#"{"owner":"two","ttl_ms":60000,"wait_ms":50000,"grace_ms":20000}"#;
-            ask(&api, "POST", "/v1/locks/queue", body, Duration::from_secs(70)).expect("an answer")
+            send_request(&api, "POST", "/v1/locks/queue", body, Duration::from_secs(70))
+                .expect("a response")
         });
         eventually("it waits", || {
             (cluster.get(follower, "/v1/locks/queue").ok()?.number("queue_length") == 1)
@@ -159,7 +164,7 @@ fn waiter_without_request_id_survives_failover() {
         });
         cluster.kill(leader);
         let path = format!("/v1/leases/{}", held.text("lease_id"));
-        assert_eq!(cluster.insist("DELETE", &path, "").status, 200);
+        assert_eq!(cluster.retry_request("DELETE", &path, "").status, 200);
         let granted = waiter.join().expect("no panic");
         assert_eq!((granted.status, granted.text("owner").as_str()), (200, "two"), "{granted:?}");
     });
@@ -172,11 +177,11 @@ fn leadership_transfer_succeeds_or_keeps_leader() {
     let first = cluster.leader(None);
     let others: Vec<u64> = (1..=3).filter(|id| *id != first).collect();
     let transfer = |cluster: &Cluster, to: &str| {
-        cluster.insist("POST", "/v1/cluster/leader", &format!("{{{to}}}"))
+        cluster.retry_request("POST", "/v1/cluster/leader", &format!("{{{to}}}"))
     };
     let to = |id: u64| format!("\"node_id\":{id}");
-    let answer = transfer(&cluster, &to(others[0]));
-    assert_eq!((answer.status, answer.number("leader_id")), (200, others[0]), "{answer:?}");
+    let response = transfer(&cluster, &to(others[0]));
+    assert_eq!((response.status, response.number("leader_id")), (200, others[0]), "{response:?}");
     let again = transfer(&cluster, &to(others[0]));
     assert_eq!((again.status, again.number("leader_id")), (200, others[0]), "it leads already");
     assert_eq!(transfer(&cluster, &to(9)).status, 404);
@@ -189,12 +194,13 @@ fn leadership_transfer_succeeds_or_keeps_leader() {
     let body = format!("{{{}}}", to(down));
     let (mut leaders, api) = (0, cluster.api(leader).to_owned());
     eventually("it is known to be gone", || {
-        let refused = ask(&api, "POST", "/v1/cluster/leader", &body, Duration::from_secs(30));
-        let refused = refused.expect("an answer");
-        let refusal = (refused.status, refused.text("type"));
-        assert_eq!(refusal, (409, "not-transferred".to_owned()), "{refused:?}");
+        let rejected =
+            send_request(&api, "POST", "/v1/cluster/leader", &body, Duration::from_secs(30));
+        let rejected = rejected.expect("a response");
+        let rejection = (rejected.status, rejected.text("type"));
+        assert_eq!(rejection, (409, "not-transferred".to_owned()), "{rejected:?}");
         leaders += 1;
-        (refused.text("outcome") == "not_done").then_some(())
+        (rejected.text("outcome") == "not_done").then_some(())
     });
     assert!(leaders <= 3, "whoever leads hears nothing from it");
     // The CLI reports the rejection and does not retry at another node.
@@ -202,28 +208,28 @@ fn leadership_transfer_succeeds_or_keeps_leader() {
         .args(["transfer", &down.to_string(), "--endpoint", &api])
         .output()
         .expect("it runs");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains("the leader keeps its role"), "{said}");
+    let printed = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && printed.contains("the leader keeps its role"), "{printed}");
     let renew = format!("/v1/leases/{}/renew", held.text("lease_id"));
-    assert_eq!(cluster.insist("POST", &renew, "").status, 200);
+    assert_eq!(cluster.retry_request("POST", &renew, "").status, 200);
 }
 
 const MANY: usize = 20_000;
 /// The maximum number of locks in one acquire request.
-const AT_ONCE: usize = 64;
+const LOCKS_PER_REQUEST: usize = 64;
 
 /// Acquires the locks with these numbers in one request, with a TTL that ends at `due`.
 fn take_until(cluster: &Cluster, numbers: std::ops::Range<usize>, due: Instant) {
     let locks: Vec<String> = numbers.map(|it| format!(r#"{{"name":"many/{it:05}"}}"#)).collect();
     let ttl_ms = due.saturating_duration_since(Instant::now()).as_millis();
     let body = format!(r#"{{"owner":"many","ttl_ms":{ttl_ms},"locks":[{}]}}"#, locks.join(","));
-    let taken = cluster.insist("POST", "/v1/locks", &body);
+    let taken = cluster.retry_request("POST", "/v1/locks", &body);
     assert_eq!(taken.status, 200, "{taken:?}");
 }
 
 /// Number of held leases, as this node reports it.
 fn held(cluster: &Cluster, node: u64) -> Option<usize> {
-    let metrics = page(cluster.api(node), "/metrics", Duration::from_secs(10)).ok()?;
+    let metrics = get_text(cluster.api(node), "/metrics", Duration::from_secs(10)).ok()?;
     let line = metrics.lines().find_map(|line| line.strip_prefix("oarlock_leases_held "))?;
     line.trim().parse().ok()
 }
@@ -234,22 +240,24 @@ fn failover_keeps_20000_leases_until_they_expire() {
     // The first 5 % of the locks get a long TTL and must survive. The time to acquire them also
     // predicts how long this host needs for the rest.
     let begun = Instant::now();
-    let kept = MANY / 20 / AT_ONCE * AT_ONCE;
+    let kept = MANY / 20 / LOCKS_PER_REQUEST * LOCKS_PER_REQUEST;
     let hour = begun + Duration::from_hours(1);
-    (0..kept / AT_ONCE).for_each(|it| take_until(&cluster, it * AT_ONCE..(it + 1) * AT_ONCE, hour));
+    (0..kept / LOCKS_PER_REQUEST).for_each(|it| {
+        take_until(&cluster, it * LOCKS_PER_REQUEST..(it + 1) * LOCKS_PER_REQUEST, hour)
+    });
     let due = Instant::now() + 30 * begun.elapsed() + Duration::from_secs(5);
-    for first in (kept..MANY).step_by(AT_ONCE) {
-        take_until(&cluster, first..MANY.min(first + AT_ONCE), due);
+    for first in (kept..MANY).step_by(LOCKS_PER_REQUEST) {
+        take_until(&cluster, first..MANY.min(first + LOCKS_PER_REQUEST), due);
     }
     let leader = cluster.leader(None);
     cluster.kill(leader);
     let next = cluster.leader(Some(leader));
     // The new leader responds to this read only after it has applied every entry that its
     // predecessor acknowledged.
-    assert_eq!(cluster.insist("GET", "/v1/locks/many/00000", "").status, 200);
+    assert_eq!(cluster.retry_request("GET", "/v1/locks/many/00000", "").status, 200);
     let earliest = due.checked_sub(Duration::from_millis(10)).expect("after the boot");
     let mut early = 0;
-    eventually("all that fell due are over", || {
+    eventually("all short leases have expired", || {
         let now_held = held(&cluster, next)?;
         if Instant::now() < earliest {
             assert_eq!(now_held, MANY, "a lease ended before it was due");
@@ -260,9 +268,9 @@ fn failover_keeps_20000_leases_until_they_expire() {
     // The delay of the last expiry depends on the host, so it is only printed.
     // `oarlock-jepsen drain` measures it.
     eprintln!("looked {early} times before; the last one ended {:?} late", due.elapsed());
-    let lock = cluster.insist("GET", "/v1/locks/many/00000", "");
+    let lock = cluster.retry_request("GET", "/v1/locks/many/00000", "");
     assert_eq!(lock.body["held"], true, "{lock:?}");
-    let lock = cluster.insist("GET", &format!("/v1/locks/many/{:05}", MANY - 1), "");
+    let lock = cluster.retry_request("GET", &format!("/v1/locks/many/{:05}", MANY - 1), "");
     assert_eq!(lock.body["held"], false, "{lock:?}");
 }
 
@@ -277,7 +285,7 @@ fn node_with_unwritable_stderr_can_lead_and_shut_down() {
     program.args(["-c", r#"exec "$0" "$@" 2>/dev/full"#, env!("CARGO_BIN_EXE_oarlock")]);
     node.start(program, &[]).expect("it starts");
     eventually("it leads", || {
-        cluster.insist("POST", "/v1/cluster/leader", r#"{"node_id":1}"#);
+        cluster.retry_request("POST", "/v1/cluster/leader", r#"{"node_id":1}"#);
         (cluster.leader(None) == 1).then_some(())
     });
     cluster.acquire("after/it/leads", r#"{"owner":"me","ttl_ms":60000}"#);

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::http::ask;
+use crate::support::http::send_request;
 
 fn status(cluster: &Cluster) -> String {
     let endpoints = [1, 2, 3].map(|id| cluster.api(id)).join(",");
@@ -23,8 +23,9 @@ fn pin_holds_feature_level_but_never_lowers_it() {
     assert_eq!(cluster.acquire("plain", r#"{"owner":"me","ttl_ms":60000}"#).status, 200);
     let line = "behaviour level 5 of 7, held by `behaviour_level_max` of node 3";
     eventually("status shows it", || status(&cluster).contains(line).then_some(()));
-    let refused = ask(cluster.api(1), "POST", "/v1/locks/new", named, Duration::from_secs(30));
-    assert!(refused.expect("an answer").text("detail").contains("behaviour_level_max"));
+    let rejected =
+        send_request(cluster.api(1), "POST", "/v1/locks/new", named, Duration::from_secs(30));
+    assert!(rejected.expect("a response").text("detail").contains("behaviour_level_max"));
 
     for variables in [Vec::new(), holding] {
         cluster.kill(3);

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::http::ask;
-use crate::support::stop_guard::Stop;
+use crate::support::http::send_request;
+use crate::support::stop_guard::StopGuard;
 
 #[test]
 fn leader_kills_under_load_never_duplicate_a_token() {
@@ -16,7 +16,7 @@ fn leader_kills_under_load_never_duplicate_a_token() {
     let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
     let grants = Mutex::new(BTreeMap::<u64, (Instant, Instant)>::new());
     std::thread::scope(|scope| {
-        let _stop_guard = Stop(&stop);
+        let _stop_guard = StopGuard(&stop);
         for client in 0..32_usize {
             let (apis, stop, done, grants) = (&apis, &stop, &done, &grants);
             scope.spawn(move || {
@@ -26,22 +26,22 @@ fn leader_kills_under_load_never_duplicate_a_token() {
                     let request = format!("00000000-0000-4000-8000-{client:04x}{round:08x}");
                     let path = format!("/v1/locks/shared/{}", client % 4);
                     let body = format!(r#"{{"owner":"c{client}","ttl_ms":60000,"wait_ms":20000,"request_id":"{request}"}}"#);
-                    let mut turn = client;
-                    let answer = eventually("it is granted", || {
-                        turn += 1;
-                        let answer = ask(&apis[turn % 3], "POST", &path, &body, Duration::from_secs(40)).ok()?;
-                        (answer.status == 200).then_some(answer)
+                    let mut attempt = client;
+                    let response = eventually("it is granted", || {
+                        attempt += 1;
+                        let response = send_request(&apis[attempt % 3], "POST", &path, &body, Duration::from_secs(40)).ok()?;
+                        (response.status == 200).then_some(response)
                     });
                     let from = Instant::now();
-                    let token = answer.number("token");
+                    let token = response.number("token");
                     let to = Instant::now();
                     let twice = grants.lock().expect("lock").insert(token, (from, to));
                     assert!(twice.is_none(), "token {token} was given twice");
-                    let lease = format!("/v1/leases/{}", answer.text("lease_id"));
+                    let lease = format!("/v1/leases/{}", response.text("lease_id"));
                     eventually("it is released", || {
-                        turn += 1;
-                        let answer = ask(&apis[turn % 3], "DELETE", &lease, "", Duration::from_secs(40)).ok()?;
-                        (answer.status == 200).then_some(())
+                        attempt += 1;
+                        let response = send_request(&apis[attempt % 3], "DELETE", &lease, "", Duration::from_secs(40)).ok()?;
+                        (response.status == 200).then_some(())
                     });
                     done.fetch_add(1, Ordering::Relaxed);
                 }
@@ -49,7 +49,9 @@ fn leader_kills_under_load_never_duplicate_a_token() {
         }
         let progress = |more: usize| {
             let target = done.load(Ordering::Relaxed) + more;
-            eventually("clients go on", || (done.load(Ordering::Relaxed) >= target).then_some(()));
+            eventually("clients make progress", || {
+                (done.load(Ordering::Relaxed) >= target).then_some(())
+            });
         };
         progress(100);
         for _ in 0..2 {
@@ -68,18 +70,19 @@ fn killing_all_nodes_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start();
     let mut held = Vec::new();
     for n in 0..20 {
-        let answer = cluster.acquire(&format!("kept/{n}"), r#"{"owner":"keeper","ttl_ms":600000}"#);
-        assert_eq!(answer.status, 200);
-        held.push(answer);
+        let response =
+            cluster.acquire(&format!("kept/{n}"), r#"{"owner":"keeper","ttl_ms":600000}"#);
+        assert_eq!(response.status, 200);
+        held.push(response);
     }
     let released =
-        cluster.insist("DELETE", &format!("/v1/leases/{}", held[7].text("lease_id")), "");
+        cluster.retry_request("DELETE", &format!("/v1/leases/{}", held[7].text("lease_id")), "");
     assert_eq!(released.status, 200);
     (1..=3).for_each(|id| cluster.kill(id));
     (1..=3).for_each(|id| cluster.restart(id));
     (1..=3).for_each(|id| cluster.wait_ready(id));
     for (n, lease) in held.iter().enumerate() {
-        let lock = cluster.insist("GET", &format!("/v1/locks/kept/{n}"), "");
+        let lock = cluster.retry_request("GET", &format!("/v1/locks/kept/{n}"), "");
         let expected = if n == 7 { 0 } else { lease.number("token") };
         assert_eq!(lock.body["holders"][0]["token"].as_u64().unwrap_or(0), expected, "{lock:?}");
     }
@@ -108,7 +111,7 @@ fn sighup_does_not_stop_node_without_tls() {
     for id in 1..=3 {
         cluster.signal(id, "-HUP");
         // The signal is delivered before the node responds to this request.
-        let lives = cluster.get(id, "/livez").expect("it answers");
+        let lives = cluster.get(id, "/livez").expect("it responds");
         assert_eq!(lives.status, 200, "{lives:?}");
     }
     let taken = cluster.acquire("after", r#"{"owner":"me","ttl_ms":60000}"#);
@@ -129,19 +132,19 @@ fn member_outage_and_recovery_do_not_flood_the_log() {
         });
         new.flatten().collect()
     };
-    let says = |cluster: &Cluster, text: &str| {
+    let wait_for_log = |cluster: &Cluster, text: &str| {
         let is_there = || logged(cluster).iter().any(|line| line.contains(text)).then_some(());
         eventually(text, is_there);
     };
     cluster.kill(lost);
-    says(&cluster, &format!("node {lost} is lost"));
+    wait_for_log(&cluster, &format!("node {lost} is lost"));
     // Replication of each of these entries to the stopped node fails. This must not flood the log.
     for n in 0..50 {
         let lock = format!("while-away/{n}");
         assert_eq!(cluster.acquire(&lock, r#"{"owner":"me","ttl_ms":60000}"#).status, 200);
     }
     cluster.restart(lost);
-    says(&cluster, &format!("node {lost} is back after"));
+    wait_for_log(&cluster, &format!("node {lost} is back after"));
     // Expect two lines, but allow for a leader change on a slow host.
     let lines = logged(&cluster);
     assert!(lines.len() < 10, "{lines:#?}");

@@ -2,7 +2,7 @@
 //! docs/failure-modes.md.
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::http::ask;
+use crate::support::http::send_request;
 use std::time::Duration;
 
 const LONG: Duration = Duration::from_mins(1);
@@ -19,8 +19,9 @@ fn node_without_quorum_never_grants() {
         for n in 0..5 {
             scope.spawn(move || {
                 let path = format!("/v1/locks/cut/{n}");
-                let answer = ask(api, "POST", &path, r#"{"owner":"a","ttl_ms":1000}"#, LONG);
-                let status = answer.expect("it does not hang").status;
+                let response =
+                    send_request(api, "POST", &path, r#"{"owner":"a","ttl_ms":1000}"#, LONG);
+                let status = response.expect("it does not hang").status;
                 assert!(status == 503 || status == 504, "{status}");
             });
         }
@@ -42,21 +43,21 @@ fn release_requires_lease_id_or_force() {
     let cluster = Cluster::shared();
     let held = cluster.acquire("mine", r#"{"owner":"me","ttl_ms":600000}"#);
     let lease = format!("/v1/leases/{}", held.text("lease_id"));
-    assert_eq!(cluster.insist("GET", &lease, "").status, 200);
-    assert_eq!(cluster.insist("DELETE", "/v1/locks/mine", "").status, 400);
+    assert_eq!(cluster.retry_request("GET", &lease, "").status, 200);
+    assert_eq!(cluster.retry_request("DELETE", "/v1/locks/mine", "").status, 400);
     let unknown = "/v1/leases/00000000000000000000000000000000";
-    assert_eq!(cluster.insist("DELETE", unknown, "").status, 404);
-    let look = cluster.insist("GET", "/v1/locks/mine", "");
-    assert_eq!(look.body["holders"][0]["owner"], "me");
+    assert_eq!(cluster.retry_request("DELETE", unknown, "").status, 404);
+    let lock = cluster.retry_request("GET", "/v1/locks/mine", "");
+    assert_eq!(lock.body["holders"][0]["owner"], "me");
     // An operator can force-release the lock without the lease id. The reason is recorded.
     let force = format!("/v1/locks/mine?token={}&reason=the+job+hung", held.number("token"));
-    assert_eq!(cluster.insist("DELETE", &force.replace('+', "%20"), "").status, 200);
-    let told = (1..=3).any(|id| {
+    assert_eq!(cluster.retry_request("DELETE", &force.replace('+', "%20"), "").status, 200);
+    let is_logged = (1..=3).any(|id| {
         let audited = |line: &str| line.contains("force release") && line.contains("the job hung");
         cluster.log(id).lines().any(audited)
     });
-    assert!(told, "no log tells of it");
-    let past = cluster.insist("GET", "/v1/history/mine", "");
+    assert!(is_logged, "no log tells of it");
+    let past = cluster.retry_request("GET", "/v1/history/mine", "");
     assert_eq!(past.body["grants"][0]["reason"], "the job hung");
 }
 
@@ -75,7 +76,7 @@ fn queue_skips_disconnected_waiters() {
         (lock.number("queue_length") == 3).then_some(())
     });
     drop(dead);
-    cluster.insist("DELETE", &format!("/v1/leases/{}", held.text("lease_id")), "");
+    cluster.retry_request("DELETE", &format!("/v1/leases/{}", held.text("lease_id")), "");
     let next =
         cluster.acquire("dead-waiters", r#"{"owner":"alive","ttl_ms":60000,"wait_ms":30000}"#);
     assert_eq!(next.status, 200, "{next:?}");
@@ -86,12 +87,16 @@ fn rejection_names_holder_not_requester() {
     let cluster = Cluster::shared();
     cluster.acquire("taken", r#"{"owner":"holder","ttl_ms":600000}"#);
     for id in 1..=3 {
-        let asking = r#"{"owner":"asker","ttl_ms":1000}"#;
-        let refused = ask(cluster.api(id), "POST", "/v1/locks/taken", asking, LONG);
-        let refused = refused.expect("an answer");
-        assert_eq!((refused.status, &refused.body["holders"][0]["owner"]), (409, &"holder".into()));
+        let body = r#"{"owner":"asker","ttl_ms":1000}"#;
+        let rejected = send_request(cluster.api(id), "POST", "/v1/locks/taken", body, LONG);
+        let rejected = rejected.expect("a response");
+        assert_eq!(
+            (rejected.status, &rejected.body["holders"][0]["owner"]),
+            (409, &"holder".into())
+        );
         assert!(
-            refused.text("detail").contains("holder") && !refused.text("detail").contains("asker")
+            rejected.text("detail").contains("holder")
+                && !rejected.text("detail").contains("asker")
         );
     }
 }

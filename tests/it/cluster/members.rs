@@ -7,16 +7,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::http::{Answer, ask};
-use crate::support::stop_guard::Stop;
+use crate::support::http::{Response, send_request};
+use crate::support::stop_guard::StopGuard;
 
-fn invite(cluster: &Cluster, body: &str) -> Answer {
-    cluster.insist("POST", "/v1/members", body)
+fn invite(cluster: &Cluster, body: &str) -> Response {
+    cluster.retry_request("POST", "/v1/members", body)
 }
 
 fn roles(cluster: &Cluster) -> Vec<(u64, bool)> {
-    let answer = cluster.insist("GET", "/v1/members", "");
-    let members = answer.body["members"].as_array().expect("members").iter();
+    let response = cluster.retry_request("GET", "/v1/members", "");
+    let members = response.body["members"].as_array().expect("members").iter();
     let role = |it: &serde_json::Value| Some((it["id"].as_u64()?, it["voter"].as_bool()?));
     members.map(|it| role(it).expect("a member")).collect()
 }
@@ -29,17 +29,17 @@ fn wait_roles(cluster: &Cluster, expected: &[(u64, bool)]) {
 }
 
 /// Joins a new host and waits until it is ready. Returns its node id and join token.
-fn let_in(cluster: &mut Cluster) -> (u64, String) {
+fn join_host(cluster: &mut Cluster) -> (u64, String) {
     let invitation = invite(cluster, "{}");
     assert_eq!(invitation.status, 200, "{invitation:?}");
     let (id, token) = (invitation.number("node_id"), invitation.text("join_token"));
-    assert_eq!(cluster.one_more(id), id);
+    assert_eq!(cluster.add_host(id), id);
     cluster.restart_with(id, &token);
     cluster.wait_ready(id);
     (id, token)
 }
 
-fn is_refused(cluster: &mut Cluster, id: u64, why: &str) {
+fn assert_exits_with(cluster: &mut Cluster, id: u64, why: &str) {
     assert_eq!(cluster.wait_exit(id), 2, "{}", cluster.log(id));
     assert!(cluster.log(id).contains(why), "{}", cluster.log(id));
 }
@@ -47,12 +47,12 @@ fn is_refused(cluster: &mut Cluster, id: u64, why: &str) {
 /// Repeatedly acquires and releases one lock, rotating through the nodes. Asserts that tokens
 /// increase, and that requests fail only in ways that a leader change explains.
 fn work(apis: &[String], stop: &AtomicBool, done: &AtomicU64) {
-    let (mut turn, mut last) = (0, 0);
+    let (mut attempt, mut last) = (0, 0);
     while !stop.load(Ordering::Relaxed) {
-        turn += 1;
-        let api = &apis[turn % apis.len()];
+        attempt += 1;
+        let api = &apis[attempt % apis.len()];
         let body = r#"{"owner":"worker","ttl_ms":5000,"wait_ms":5000}"#;
-        let granted = ask(api, "POST", "/v1/locks/load", body, Duration::from_secs(20));
+        let granted = send_request(api, "POST", "/v1/locks/load", body, Duration::from_secs(20));
         // A removed or killed node does not respond.
         let Ok(granted) = granted else { continue };
         match granted.status {
@@ -66,7 +66,7 @@ fn work(apis: &[String], stop: &AtomicBool, done: &AtomicU64) {
         last = token;
         let path = format!("/v1/leases/{}", granted.text("lease_id"));
         for api in apis.iter().cycle().take(20 * apis.len()) {
-            match ask(api, "DELETE", &path, "", Duration::from_secs(20)) {
+            match send_request(api, "DELETE", &path, "", Duration::from_secs(20)) {
                 Ok(released) if released.status == 200 => break,
                 Ok(released) if matches!(released.status, 503 | 504) => {}
                 Ok(released) => panic!("{released:?}"),
@@ -85,18 +85,18 @@ fn member_joins_and_leader_is_removed_under_load() {
     let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| work(&apis, &stop, &done));
-        let _stop_guard = Stop(&stop);
-        let (id, token) = let_in(&mut cluster);
+        let _stop_guard = StopGuard(&stop);
+        let (id, token) = join_host(&mut cluster);
         assert_eq!(id, 4);
         wait_roles(&cluster, &[(1, true), (2, true), (3, true), (4, false)]);
-        let promoted = cluster.insist("POST", "/v1/members/4/promote", "");
+        let promoted = cluster.retry_request("POST", "/v1/members/4/promote", "");
         assert_eq!(promoted.status, 200, "{promoted:?}");
         assert_eq!(promoted.text("is_now"), "voter");
 
         // The token is rejected on another disk, and the id cannot be invited again.
-        let twin = cluster.one_more(4);
+        let twin = cluster.add_host(4);
         cluster.restart_with(twin, &token);
-        is_refused(&mut cluster, twin, "was used by another machine");
+        assert_exits_with(&mut cluster, twin, "was used by another machine");
         let again = invite(&cluster, r#"{"node_id":4}"#);
         assert_eq!(
             (again.status, again.text("type").as_str()),
@@ -108,31 +108,33 @@ fn member_joins_and_leader_is_removed_under_load() {
         assert_eq!((last.status, last.text("type").as_str()), (400, "bad-request"), "{last:?}");
 
         let leader = cluster.leader(None);
-        let removed = cluster.insist("DELETE", &format!("/v1/members/{leader}"), "");
+        let removed = cluster.retry_request("DELETE", &format!("/v1/members/{leader}"), "");
         assert_eq!(removed.status, 200, "{removed:?}");
-        is_refused(&mut cluster, leader, "it was removed from this cluster");
+        assert_exits_with(&mut cluster, leader, "it was removed from this cluster");
         let next = cluster.leader(Some(leader));
         let left: Vec<_> = (1..=4).filter(|id| *id != leader).map(|id| (id, true)).collect();
         wait_roles(&cluster, &left);
         cluster.restart(leader);
-        is_refused(&mut cluster, leader, "let it join under a new id");
+        assert_exits_with(&mut cluster, leader, "let it join under a new id");
 
         let second = (1..=4).find(|id| *id != leader && *id != next).expect("another");
         let path = format!("/v1/members/{second}");
-        let refused = cluster.insist("DELETE", &path, "");
+        let rejected = cluster.retry_request("DELETE", &path, "");
         assert_eq!(
-            (refused.status, refused.text("type").as_str()),
+            (rejected.status, rejected.text("type").as_str()),
             (409, "quorum-at-risk"),
-            "{refused:?}"
+            "{rejected:?}"
         );
         let before = done.load(Ordering::Relaxed);
-        eventually("work goes on", || (done.load(Ordering::Relaxed) > before + 20).then_some(()));
-        let forced = cluster.insist("DELETE", &format!("{path}?force=true"), "");
+        eventually("the client makes progress", || {
+            (done.load(Ordering::Relaxed) > before + 20).then_some(())
+        });
+        let forced = cluster.retry_request("DELETE", &format!("{path}?force=true"), "");
         assert_eq!(forced.status, 200, "{forced:?}");
-        is_refused(&mut cluster, second, "it was removed from this cluster");
+        assert_exits_with(&mut cluster, second, "it was removed from this cluster");
     });
     assert!(done.load(Ordering::Relaxed) > 20);
-    let lock = cluster.insist("GET", "/v1/locks/kept", "");
+    let lock = cluster.retry_request("GET", "/v1/locks/kept", "");
     assert_eq!(lock.body["holders"][0]["token"], kept.number("token"));
     assert_eq!(invite(&cluster, "{}").number("node_id"), 5);
     // A member needs no join token to restart.
@@ -151,12 +153,12 @@ fn expired_or_foreign_join_tokens_are_rejected() {
     // Use a lease as a timer, because it runs on the same clock as the join token.
     cluster.acquire("second", r#"{"owner":"me","ttl_ms":1100}"#);
     eventually("a second has passed", || {
-        (cluster.insist("GET", "/v1/locks/second", "").body["held"] == false).then_some(())
+        (cluster.retry_request("GET", "/v1/locks/second", "").body["held"] == false).then_some(())
     });
     let word = invitation.text("join_token");
-    assert_eq!(cluster.one_more(4), 4);
+    assert_eq!(cluster.add_host(4), 4);
     cluster.restart_with(4, &word);
-    is_refused(&mut cluster, 4, "the join token has expired");
+    assert_exits_with(&mut cluster, 4, "the join token has expired");
     for (token, why) in [
         ("hello", "this is not a join token"),
         (&word.replace("-4-", "-5-"), "node 5 is not let in: the cluster knows no such join token"),
@@ -166,14 +168,14 @@ fn expired_or_foreign_join_tokens_are_rejected() {
         ),
     ] {
         cluster.restart_with(4, token);
-        is_refused(&mut cluster, 4, why);
+        assert_exits_with(&mut cluster, 4, why);
     }
     let (secret_at, digit) = (word.len() - 1, if word.ends_with('0') { "1" } else { "0" });
     cluster.restart_with(4, &format!("{}{digit}", &word[..secret_at]));
-    is_refused(&mut cluster, 4, "the cluster knows no such join token");
+    assert_exits_with(&mut cluster, 4, "the cluster knows no such join token");
     // Without a join token, the host neither bootstraps a cluster nor joins one.
     cluster.restart(4);
-    is_refused(&mut cluster, 4, "start it with a token of `oarlock members add`");
+    assert_exits_with(&mut cluster, 4, "start it with a token of `oarlock members add`");
     assert_eq!(roles(&cluster).len(), 3);
     let log = cluster.log(4);
     assert!(!log.contains(&word[word.len() - 32..]), "the secret is in the log");
@@ -188,12 +190,12 @@ fn expired_or_foreign_join_tokens_are_rejected() {
 fn join_with_unreachable_address_is_rejected() {
     let mut cluster = Cluster::start();
     let token = invite(&cluster, "{}").text("join_token");
-    assert_eq!(cluster.one_more(4), 4);
+    assert_eq!(cluster.add_host(4), 4);
     let right = std::fs::read_to_string(cluster.config(4)).expect("a config");
     let wrong = format!("{right}advertise_peer_address = \"224.0.0.1:80\"\n");
     std::fs::write(cluster.config(4), wrong).expect("a config");
     cluster.restart_with(4, &token);
-    is_refused(&mut cluster, 4, "no member can reach it at 224.0.0.1:80");
+    assert_exits_with(&mut cluster, 4, "no member can reach it at 224.0.0.1:80");
     assert_eq!(roles(&cluster).len(), 3);
     // With a correct address, the same join token works.
     std::fs::write(cluster.config(4), right).expect("a config");
@@ -206,20 +208,21 @@ fn join_with_unreachable_address_is_rejected() {
 fn member_is_replaced_in_one_request() {
     let mut cluster = Cluster::start();
     let leader = cluster.leader(None);
-    let (new, _) = let_in(&mut cluster);
-    let unknown = cluster.insist("POST", &format!("/v1/members/{leader}/replace"), r#"{"with":9}"#);
+    let (new, _) = join_host(&mut cluster);
+    let unknown =
+        cluster.retry_request("POST", &format!("/v1/members/{leader}/replace"), r#"{"with":9}"#);
     assert_eq!(
         (unknown.status, unknown.text("type").as_str()),
         (404, "member-unknown"),
         "{unknown:?}"
     );
-    let replaced = cluster.insist(
+    let replaced = cluster.retry_request(
         "POST",
         &format!("/v1/members/{leader}/replace"),
         &format!(r#"{{"with":{new}}}"#),
     );
     assert_eq!(replaced.status, 200, "{replaced:?}");
-    is_refused(&mut cluster, leader, "it was removed from this cluster");
+    assert_exits_with(&mut cluster, leader, "it was removed from this cluster");
     let expected: Vec<(u64, bool)> =
         (1..=new).filter(|id| *id != leader).map(|id| (id, true)).collect();
     wait_roles(&cluster, &expected);
@@ -237,7 +240,7 @@ fn lose_disks(cluster: &mut Cluster, ids: &[u64]) {
 
 /// Deletes the data of member `old` on host `machine`, and replaces it with a new member on the
 /// same host with the same configuration. Returns the new node id.
-fn come_back(cluster: &mut Cluster, machine: u64, old: u64) -> u64 {
+fn rejoin_after_disk_loss(cluster: &mut Cluster, machine: u64, old: u64) -> u64 {
     lose_disks(cluster, &[machine]);
     cluster.restart(machine);
     assert_ne!(cluster.wait_exit(machine), 0);
@@ -252,14 +255,14 @@ fn come_back(cluster: &mut Cluster, machine: u64, old: u64) -> u64 {
     let (path, with) = (format!("/v1/members/{old}/replace"), format!(r#"{{"with":{new}}}"#));
     // On a busy host the request may need a retry while the first attempt is still in progress.
     eventually("the member is replaced", || {
-        (cluster.insist("POST", &path, &with).status == 200).then_some(())
+        (cluster.retry_request("POST", &path, &with).status == 200).then_some(())
     });
     // Once it has joined, the node restarts without a join token.
     cluster.kill(machine);
     cluster.restart(machine);
     cluster.wait_ready(machine);
-    let answer = cluster.get(machine, "/v1/cluster").expect("an answer");
-    assert_eq!(answer.number("node_id"), new);
+    let response = cluster.get(machine, "/v1/cluster").expect("a response");
+    assert_eq!(response.number("node_id"), new);
     new
 }
 
@@ -267,14 +270,14 @@ fn come_back(cluster: &mut Cluster, machine: u64, old: u64) -> u64 {
 fn host_with_fixed_node_id_rejoins_after_each_disk_loss() {
     let mut cluster = Cluster::start();
     let kept = cluster.acquire("kept", r#"{"owner":"me","ttl_ms":600000}"#);
-    assert_eq!(come_back(&mut cluster, 2, 2), 4);
-    assert_eq!(come_back(&mut cluster, 2, 4), 5);
-    assert_eq!(come_back(&mut cluster, 1, 1), 6);
-    assert_eq!(come_back(&mut cluster, 3, 3), 7);
+    assert_eq!(rejoin_after_disk_loss(&mut cluster, 2, 2), 4);
+    assert_eq!(rejoin_after_disk_loss(&mut cluster, 2, 4), 5);
+    assert_eq!(rejoin_after_disk_loss(&mut cluster, 1, 1), 6);
+    assert_eq!(rejoin_after_disk_loss(&mut cluster, 3, 3), 7);
     // By now no member has an id that the configurations list.
-    assert_eq!(come_back(&mut cluster, 1, 6), 8);
+    assert_eq!(rejoin_after_disk_loss(&mut cluster, 1, 6), 8);
     wait_roles(&cluster, &[(5, true), (7, true), (8, true)]);
-    let lock = cluster.insist("GET", "/v1/locks/kept", "");
+    let lock = cluster.retry_request("GET", "/v1/locks/kept", "");
     assert_eq!(lock.body["holders"][0]["token"], kept.number("token"));
     for id in 1..=3 {
         assert!(!cluster.log(id).contains("lacks members"), "its machines are listed");
@@ -285,21 +288,23 @@ fn host_with_fixed_node_id_rejoins_after_each_disk_loss() {
 fn rejoined_hosts_do_not_bootstrap_after_disk_loss() {
     let mut cluster = Cluster::start();
     for _ in 0..2 {
-        let (id, _) = let_in(&mut cluster);
+        let (id, _) = join_host(&mut cluster);
         let path = format!("/v1/members/{id}/promote");
-        assert_eq!(cluster.insist("POST", &path, "").status, 200);
+        assert_eq!(cluster.retry_request("POST", &path, "").status, 200);
     }
-    (1..=3).for_each(|machine| assert_eq!(come_back(&mut cluster, machine, machine), machine + 5));
+    (1..=3).for_each(|machine| {
+        assert_eq!(rejoin_after_disk_loss(&mut cluster, machine, machine), machine + 5)
+    });
     // Nodes 4 and 5 keep running. Their membership lists these hosts as nodes 6 to 8.
     lose_disks(&mut cluster, &[1, 2, 3]);
     (1..=3).for_each(|id| cluster.restart(id));
-    wait_unformed(&cluster, &[1, 2, 3]);
+    wait_not_bootstrapped(&cluster, &[1, 2, 3]);
 }
 
 #[test]
 fn data_directory_of_another_node_is_rejected() {
     let mut cluster = Cluster::start();
-    assert_eq!(come_back(&mut cluster, 2, 2), 4);
+    assert_eq!(rejoin_after_disk_loss(&mut cluster, 2, 2), 4);
     let swap = |cluster: &mut Cluster| {
         let aside = cluster.dir.path().join("aside");
         let (two, three) = (cluster.data(2), cluster.data(3));
@@ -330,24 +335,24 @@ fn join_with_address_of_live_member_is_rejected() {
     let mut cluster = Cluster::start();
     let token = invite(&cluster, "{}").text("join_token");
     // The configuration is a copy of node 2's, except for the listen addresses.
-    assert_eq!(cluster.one_more(2), 4);
+    assert_eq!(cluster.add_host(2), 4);
     cluster.restart_with(4, &token);
-    is_refused(&mut cluster, 4, "node 2 answers there: set node_id = 4");
+    assert_exits_with(&mut cluster, 4, "node 2 answers there: set node_id = 4");
     assert_eq!(roles(&cluster).len(), 3);
 }
 
 #[test]
 fn removed_node_explains_how_to_rejoin() {
     let mut cluster = Cluster::start();
-    let forced = cluster.insist("DELETE", "/v1/members/2?force=true", "");
+    let forced = cluster.retry_request("DELETE", "/v1/members/2?force=true", "");
     assert_eq!(forced.status, 200, "{forced:?}");
-    is_refused(&mut cluster, 2, "it was removed from this cluster");
+    assert_exits_with(&mut cluster, 2, "it was removed from this cluster");
     let token = invite(&cluster, "{}").text("join_token");
     cluster.restart_with(2, &token);
-    is_refused(&mut cluster, 2, "empty the directory");
+    assert_exits_with(&mut cluster, 2, "empty the directory");
     lose_disks(&mut cluster, &[2]);
     cluster.restart(2);
-    is_refused(&mut cluster, 2, "start it with a token of `oarlock members add`");
+    assert_exits_with(&mut cluster, 2, "start it with a token of `oarlock members add`");
     cluster.restart_with(2, &token);
     cluster.wait_ready(2);
     wait_roles(&cluster, &[(1, true), (3, true), (4, false)]);
@@ -355,9 +360,9 @@ fn removed_node_explains_how_to_rejoin() {
 
 /// Waits until each node logs that it will not bootstrap, and asserts that it has no cluster
 /// identity.
-fn wait_unformed(cluster: &Cluster, ids: &[u64]) {
+fn wait_not_bootstrapped(cluster: &Cluster, ids: &[u64]) {
     for id in ids {
-        eventually("it says why no cluster is formed", || {
+        eventually("it logs why it does not bootstrap", || {
             cluster.log(*id).contains("NO CLUSTER IS FORMED").then_some(())
         });
         assert!(!cluster.data(*id).join("identity").exists(), "node {id} is part of a cluster");
@@ -368,15 +373,15 @@ fn wait_unformed(cluster: &Cluster, ids: &[u64]) {
 fn initial_members_keep_no_second_cluster_after_disk_loss() {
     let mut cluster = Cluster::start();
     for _ in 0..2 {
-        let (id, _) = let_in(&mut cluster);
+        let (id, _) = join_host(&mut cluster);
         let path = format!("/v1/members/{id}/promote");
-        assert_eq!(cluster.insist("POST", &path, "").status, 200);
+        assert_eq!(cluster.retry_request("POST", &path, "").status, 200);
     }
-    let lacks = "lacks members of the cluster";
-    eventually("node 1 warns of its list", || cluster.log(1).contains(lacks).then_some(()));
+    let warning = "lacks members of the cluster";
+    eventually("node 1 warns of its list", || cluster.log(1).contains(warning).then_some(()));
     lose_disks(&mut cluster, &[1, 2, 3]);
     (1..=3).for_each(|id| cluster.restart(id));
-    wait_unformed(&cluster, &[1, 2, 3]);
+    wait_not_bootstrapped(&cluster, &[1, 2, 3]);
     // With nodes 4 and 5 down, nothing prevents a second cluster from bootstrapping. Its nodes must
     // exit when the older cluster returns.
     lose_disks(&mut cluster, &[1, 2, 3]);
@@ -385,12 +390,12 @@ fn initial_members_keep_no_second_cluster_after_disk_loss() {
     (1..=3).for_each(|id| cluster.wait_ready(id));
     assert!(cluster.log(2).contains("A NEW CLUSTER BEGINS"), "{}", cluster.log(2));
     (4..=5).for_each(|id| cluster.restart(id));
-    (1..=3).for_each(|id| is_refused(&mut cluster, id, "an older cluster is back"));
+    (1..=3).for_each(|id| assert_exits_with(&mut cluster, id, "an older cluster is back"));
 }
 
 /// Writes the current member list into the configuration files of the given nodes.
 fn list_members(cluster: &Cluster, of: &[u64]) {
-    let members = cluster.insist("GET", "/v1/members", "");
+    let members = cluster.retry_request("GET", "/v1/members", "");
     let member = |it: &serde_json::Value| {
         let (id, peer, api) = (&it["id"], &it["peer_address"], &it["api_address"]);
         format!("{{ id = {id}, peer_address = {peer}, api_address = {api} }}")
@@ -412,13 +417,13 @@ fn list_members(cluster: &Cluster, of: &[u64]) {
 fn hosts_of_replaced_members_do_not_bootstrap() {
     let mut cluster = Cluster::start();
     for old in 1..=3 {
-        let (new, _) = let_in(&mut cluster);
+        let (new, _) = join_host(&mut cluster);
         let (path, with) = (format!("/v1/members/{old}/replace"), format!(r#"{{"with":{new}}}"#));
         // On a busy host the request may need a retry while the first attempt is still in progress.
         eventually("the member is replaced", || {
-            (cluster.insist("POST", &path, &with).status == 200).then_some(())
+            (cluster.retry_request("POST", &path, &with).status == 200).then_some(())
         });
-        is_refused(&mut cluster, old, "it was removed from this cluster");
+        assert_exits_with(&mut cluster, old, "it was removed from this cluster");
     }
     list_members(&cluster, &[4, 5, 6]);
     for id in 4..=6 {
@@ -428,16 +433,17 @@ fn hosts_of_replaced_members_do_not_bootstrap() {
     }
     lose_disks(&mut cluster, &[1, 2, 3]);
     (1..=3).for_each(|id| cluster.restart(id));
-    wait_unformed(&cluster, &[1, 2, 3]);
+    wait_not_bootstrapped(&cluster, &[1, 2, 3]);
     // The cluster of the replacement nodes still serves requests.
     let wanted = r#"{"owner":"me","ttl_ms":1000}"#;
-    let answer = ask(cluster.api(4), "POST", "/v1/locks/still", wanted, Duration::from_secs(30));
-    assert_eq!(answer.expect("an answer").status, 200);
+    let response =
+        send_request(cluster.api(4), "POST", "/v1/locks/still", wanted, Duration::from_secs(30));
+    assert_eq!(response.expect("a response").status, 200);
 }
 
 /// Assigns new peer ports to the nodes `moved`, but updates only the configuration files of the
 /// nodes `updated`.
-fn give_ports(cluster: &Cluster, moved: &[u64], told: &[u64]) {
+fn assign_peer_ports(cluster: &Cluster, moved: &[u64], updated: &[u64]) {
     let text = std::fs::read_to_string(cluster.config(1)).expect("a config");
     let peer = |id: u64| {
         let entry = text.split(&format!("{{ id = {id}, peer_address = \"")).nth(1);
@@ -449,7 +455,7 @@ fn give_ports(cluster: &Cluster, moved: &[u64], told: &[u64]) {
         .zip(ports)
         .map(|(id, port)| (peer(*id), format!("127.0.0.1:{port}")))
         .collect();
-    for id in told {
+    for id in updated {
         let mut text = std::fs::read_to_string(cluster.config(*id)).expect("a config");
         for (from, to) in &changes {
             text = text.replace(from, to);
@@ -459,11 +465,11 @@ fn give_ports(cluster: &Cluster, moved: &[u64], told: &[u64]) {
 }
 
 /// Waits until the peer address of every member matches the configuration file of node `updated`.
-fn wait_moved(cluster: &Cluster, told: u64) {
-    let text = std::fs::read_to_string(cluster.config(told)).expect("a config");
+fn wait_moved(cluster: &Cluster, updated: u64) {
+    let text = std::fs::read_to_string(cluster.config(updated)).expect("a config");
     eventually("the membership has the new addresses", || {
-        let answer = cluster.insist("GET", "/v1/members", "");
-        let members = answer.body["members"].as_array()?;
+        let response = cluster.retry_request("GET", "/v1/members", "");
+        let members = response.body["members"].as_array()?;
         let is_there = |it: &serde_json::Value| {
             it["peer_address"].as_str().is_some_and(|address| text.contains(address))
         };
@@ -476,17 +482,17 @@ fn cluster_recovers_after_all_peer_addresses_change() {
     let mut cluster = Cluster::start();
     let kept = cluster.acquire("kept", r#"{"owner":"me","ttl_ms":600000}"#);
     (1..=3).for_each(|id| cluster.kill(id));
-    give_ports(&cluster, &[1, 2, 3], &[1, 2, 3]);
+    assign_peer_ports(&cluster, &[1, 2, 3], &[1, 2, 3]);
     (1..=3).for_each(|id| cluster.restart(id));
     (1..=3).for_each(|id| cluster.wait_ready(id));
-    let lock = cluster.insist("GET", "/v1/locks/kept", "");
+    let lock = cluster.retry_request("GET", "/v1/locks/kept", "");
     assert_eq!(lock.body["holders"][0]["token"], kept.number("token"));
     wait_moved(&cluster, 1);
 
     // One node changes its address, and only its own configuration is updated.
     let moved = cluster.leader(None) % 3 + 1;
     cluster.kill(moved);
-    give_ports(&cluster, &[moved], &[moved]);
+    assign_peer_ports(&cluster, &[moved], &[moved]);
     cluster.restart(moved);
     cluster.wait_ready(moved);
     wait_moved(&cluster, moved);

@@ -17,11 +17,11 @@ use serde_json::Value;
 use crate::support::cluster::{Cluster, eventually};
 
 const NAMES: u64 = 5_000;
-const PARTS: u64 = 10;
+const PHASES: u64 = 10;
 /// Number of warm-up phases, in which caches and buffers reach their limits. Later phases must not
 /// need more. The test compares the peaks of the two groups, because the log grows between
 /// snapshots and single phases are not comparable.
-const FILLING: usize = 6;
+const WARM_UP_PHASES: usize = 6;
 const MIB: u64 = 1024 * 1024;
 
 /// The number of locks to acquire in a burst, and the memory limit per lock and node. The limit
@@ -52,7 +52,7 @@ fn resident_bytes(pid: u32) -> u64 {
 
 /// Acquires and releases this many locks with new names. Returns the memory and disk space of all
 /// nodes afterwards.
-fn part(cluster: &Cluster, names: u64) -> Footprint {
+fn run_phase(cluster: &Cluster, names: u64) -> Footprint {
     let endpoints: Vec<&str> = cluster.nodes.iter().map(|node| node.api.as_str()).collect();
     let output = Command::new(env!("CARGO_BIN_EXE_oarlock"))
         .args(["bench", "--workload", "names", "--clients", "64", "--leader-only"])
@@ -73,16 +73,16 @@ fn released_names_leak_no_memory_or_disk_space() {
         std::env::var("OARLOCK_NAMES").map_or(NAMES, |text| text.parse().expect("a number"));
     let cluster = Cluster::with("worker_threads = 1\n");
     let before = cluster.acquire("again", r#"{"owner":"me","ttl_ms":60000}"#);
-    cluster.insist("DELETE", &format!("/v1/leases/{}", before.text("lease_id")), "");
+    cluster.retry_request("DELETE", &format!("/v1/leases/{}", before.text("lease_id")), "");
     let mut footprints = Vec::new();
-    for number in 1..=PARTS {
-        let footprint = part(&cluster, names / PARTS);
-        eprintln!("{} names: {footprint:?} of three nodes", number * names / PARTS);
+    for number in 1..=PHASES {
+        let footprint = run_phase(&cluster, names / PHASES);
+        eprintln!("{} names: {footprint:?} of three nodes", number * names / PHASES);
         footprints.push(footprint);
     }
-    let (filling, after) = footprints.split_at(FILLING);
+    let (warm_up, after) = footprints.split_at(WARM_UP_PHASES);
     let flat = |size: fn(&Footprint) -> u64| {
-        let (full, later) = (filling.iter().map(size).max(), after.iter().map(size).max());
+        let (full, later) = (warm_up.iter().map(size).max(), after.iter().map(size).max());
         // Allows for the allocator and for partly filled segments.
         full.zip(later).is_some_and(|(full, later)| later <= full + full / 8 + 64)
     };
@@ -93,7 +93,7 @@ fn released_names_leak_no_memory_or_disk_space() {
         page.body["locks"].as_array().is_some_and(Vec::is_empty).then_some(())
     });
     let after = cluster.acquire("again", r#"{"owner":"me","ttl_ms":60000}"#);
-    assert_eq!(after.number("token"), before.number("token") + PARTS * (names / PARTS) + 1);
+    assert_eq!(after.number("token"), before.number("token") + PHASES * (names / PHASES) + 1);
 }
 
 #[test]
@@ -108,8 +108,8 @@ fn memory_per_held_lock_is_bounded() {
                 names.iter().map(|number| format!(r#"{{"name":"many/{number:06}"}}"#)).collect();
             let body =
                 format!(r#"{{"owner":"me","ttl_ms":600000,"locks":[{}]}}"#, claims.join(","));
-            let answer = cluster.insist("POST", "/v1/locks", &body);
-            assert_eq!(answer.status, 200, "{}", answer.body);
+            let response = cluster.retry_request("POST", "/v1/locks", &body);
+            assert_eq!(response.status, 200, "{}", response.body);
         }
     };
     std::thread::scope(|scope| {

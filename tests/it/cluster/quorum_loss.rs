@@ -13,9 +13,9 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::http::ask;
-use crate::support::requires::{BASH, MOUNTS, ROOT, lacks};
-use crate::support::stop_guard::Stop;
+use crate::support::http::send_request;
+use crate::support::requires::{BASH, MOUNTS, ROOT, is_missing};
+use crate::support::stop_guard::StopGuard;
 
 /// Settings for frequent snapshots and log purges, so that the survivor's state is split between a
 /// snapshot and the log.
@@ -23,7 +23,7 @@ const SETTINGS: &str = "snapshot_log_entries = 40\nlog_segment_bytes = 65536";
 
 /// The last outcome that a client observed for a lock.
 #[derive(Debug, Clone, PartialEq)]
-enum Told {
+enum Outcome {
     Held {
         token: u64,
         lease: String,
@@ -37,13 +37,13 @@ enum Told {
     },
 }
 
-type Answers = BTreeMap<String, Told>;
+type Outcomes = BTreeMap<String, Outcome>;
 
 /// Acquires new locks until `stop` is set, releases every third one, and records the outcomes.
 fn take_locks(
     client: usize,
     apis: &[String],
-    answers: &Mutex<Answers>,
+    outcomes: &Mutex<Outcomes>,
     stop: &AtomicBool,
     count: &AtomicUsize,
 ) {
@@ -53,18 +53,21 @@ fn take_locks(
         }
         let call = |method, path: &str, body| {
             let api = &apis[(client + round) % apis.len()];
-            ask(api, method, path, body, Duration::from_secs(5)).ok().filter(|it| it.status == 200)
+            send_request(api, method, path, body, Duration::from_secs(5))
+                .ok()
+                .filter(|it| it.status == 200)
         };
         let name = format!("held/{client}/{round}");
         let body = r#"{"owner":"me","ttl_ms":3600000}"#;
         let Some(grant) = call("POST", &format!("/v1/locks/{name}"), body) else { continue };
         let (token, lease) = (grant.number("token"), grant.text("lease_id"));
-        let note = |told| drop(answers.lock().expect("no panic").insert(name.clone(), told));
+        let note =
+            |observed| drop(outcomes.lock().expect("no panic").insert(name.clone(), observed));
         if round % 3 == 0 {
             let released = call("DELETE", &format!("/v1/leases/{lease}"), "").is_some();
-            note(if released { Told::Released { token } } else { Told::Unknown { token } });
+            note(if released { Outcome::Released { token } } else { Outcome::Unknown { token } });
         } else {
-            note(Told::Held { token, lease });
+            note(Outcome::Held { token, lease });
         }
         count.fetch_add(1, Relaxed);
     }
@@ -72,18 +75,18 @@ fn take_locks(
 
 /// Kills a follower and then the leader, under load. Returns the surviving follower and the
 /// outcomes that clients observed.
-fn lose_majority(cluster: &mut Cluster) -> (u64, Answers) {
+fn lose_quorum(cluster: &mut Cluster) -> (u64, Outcomes) {
     let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
-    let (answers, stop, count) = (Mutex::default(), AtomicBool::new(false), AtomicUsize::new(0));
-    let left = std::thread::scope(|scope| {
-        let _stop_guard = Stop(&stop);
+    let (outcomes, stop, count) = (Mutex::default(), AtomicBool::new(false), AtomicUsize::new(0));
+    let survivor = std::thread::scope(|scope| {
+        let _stop_guard = StopGuard(&stop);
         for client in 0..8 {
-            let (apis, answers, stop, count) = (&apis, &answers, &stop, &count);
-            scope.spawn(move || take_locks(client, apis, answers, stop, count));
+            let (apis, outcomes, stop, count) = (&apis, &outcomes, &stop, &count);
+            scope.spawn(move || take_locks(client, apis, outcomes, stop, count));
         }
         let progress = || {
             let target = count.load(Relaxed) + 200;
-            eventually("clients go on", || (count.load(Relaxed) >= target).then_some(()));
+            eventually("clients make progress", || (count.load(Relaxed) >= target).then_some(()));
         };
         progress();
         let leader = cluster.leader(None);
@@ -92,9 +95,9 @@ fn lose_majority(cluster: &mut Cluster) -> (u64, Answers) {
         progress();
         let leader = cluster.leader(None);
         cluster.kill(leader);
-        cluster.nodes.iter().map(|node| node.id).find(|id| *id != leader && cluster.runs(*id))
+        cluster.nodes.iter().map(|node| node.id).find(|id| *id != leader && cluster.is_running(*id))
     });
-    (left.expect("one runs"), answers.into_inner().expect("no panic"))
+    (survivor.expect("one runs"), outcomes.into_inner().expect("no panic"))
 }
 
 /// Returns the `sh` blocks of the section "Lost majority" in docs/backup.md.
@@ -122,7 +125,7 @@ fn run(cluster: &Cluster, id: u64, commands: &str) -> String {
 }
 
 /// Removes all other nodes from `members` in this node's configuration.
-fn forget_the_others(cluster: &Cluster, id: u64) {
+fn remove_other_members(cluster: &Cluster, id: u64) {
     let text = fs::read_to_string(cluster.config(id)).expect("a configuration");
     let lines = text.lines().map(|line| match line.strip_prefix("members = ") {
         Some(members) => {
@@ -138,48 +141,48 @@ fn forget_the_others(cluster: &Cluster, id: u64) {
 
 #[test]
 fn documented_recovery_keeps_acknowledged_locks_and_token_order() {
-    if lacks(&[BASH]) {
+    if is_missing(&[BASH]) {
         return;
     }
     let mut cluster = Cluster::with(SETTINGS);
-    let (left, answers) = lose_majority(&mut cluster);
+    let (survivor, outcomes) = lose_quorum(&mut cluster);
     let steps = steps();
     assert!(steps.len() == 2 && steps[0].starts_with("systemctl stop oarlock\n"), "{steps:?}");
     assert!(steps[1].ends_with("&&\nsystemctl start oarlock"), "{steps:?}");
 
-    cluster.signal(left, "-TERM");
-    cluster.wait_exit(left);
-    let told = run(&cluster, left, &steps[0]);
-    assert!(told.contains("newest entry: term ") && told.contains(" ago\n"), "{told}");
-    forget_the_others(&cluster, left);
-    run(&cluster, left, &steps[1]);
-    cluster.restart(left);
-    cluster.wait_ready(left);
+    cluster.signal(survivor, "-TERM");
+    cluster.wait_exit(survivor);
+    let observed = run(&cluster, survivor, &steps[0]);
+    assert!(observed.contains("newest entry: term ") && observed.contains(" ago\n"), "{observed}");
+    remove_other_members(&cluster, survivor);
+    run(&cluster, survivor, &steps[1]);
+    cluster.restart(survivor);
+    cluster.wait_ready(survivor);
 
     let next = cluster.acquire("next", r#"{"owner":"me","ttl_ms":60000}"#).number("token");
-    for (name, told) in &answers {
-        let lock = cluster.insist("GET", &format!("/v1/locks/{name}"), "");
+    for (name, observed) in &outcomes {
+        let lock = cluster.retry_request("GET", &format!("/v1/locks/{name}"), "");
         let holder = lock.body["holders"][0]["token"].as_u64();
-        let (token, is_right) = match told {
-            Told::Held { token, .. } => (token, holder == Some(*token)),
-            Told::Released { token } => (token, holder.is_none()),
-            Told::Unknown { token } => (token, holder.is_none_or(|it| it == *token)),
+        let (token, is_right) = match observed {
+            Outcome::Held { token, .. } => (token, holder == Some(*token)),
+            Outcome::Released { token } => (token, holder.is_none()),
+            Outcome::Unknown { token } => (token, holder.is_none_or(|it| it == *token)),
         };
-        assert!(is_right, "{name} was {told:?}, and is {lock:?}");
-        assert!(next > *token, "{name}: {told:?}");
+        assert!(is_right, "{name} was {observed:?}, and is {lock:?}");
+        assert!(next > *token, "{name}: {observed:?}");
     }
-    let held = answers.values().find_map(|told| match told {
-        Told::Held { lease, .. } => Some(lease),
-        Told::Released { .. } | Told::Unknown { .. } => None,
+    let held = outcomes.values().find_map(|observed| match observed {
+        Outcome::Held { lease, .. } => Some(lease),
+        Outcome::Released { .. } | Outcome::Unknown { .. } => None,
     });
     let path = format!("/v1/leases/{}", held.expect("one is held"));
-    assert_eq!(cluster.insist("DELETE", &path, "").status, 200, "still its right");
+    assert_eq!(cluster.retry_request("DELETE", &path, "").status, 200, "still its right");
 }
 
 /// Stops node 3, and starts a single-node cluster with its state at its address.
 fn restore_on_node_3(cluster: &mut Cluster, flag: &str) {
     cluster.kill(3);
-    forget_the_others(cluster, 3);
+    remove_other_members(cluster, 3);
     let commands = format!(
         "mv -T /var/lib/oarlock /var/lib/oarlock.old
          oarlock restore --from-node /var/lib/oarlock.old --config /etc/oarlock/oarlock.toml {flag}"
@@ -198,14 +201,15 @@ fn assert_old_cluster_serves(cluster: &Cluster) {
     }
     eventually("the old cluster grants a lock", || {
         let body = r#"{"owner":"me","ttl_ms":1000,"wait_ms":2000}"#;
-        let grant = ask(cluster.api(1), "POST", "/v1/locks/old", body, Duration::from_secs(20));
+        let grant =
+            send_request(cluster.api(1), "POST", "/v1/locks/old", body, Duration::from_secs(20));
         grant.ok().filter(|grant| grant.status == 200)
     });
 }
 
 #[test]
 fn lost_nodes_that_return_after_a_restore_exit_and_stay_down() {
-    if lacks(&[BASH]) {
+    if is_missing(&[BASH]) {
         return;
     }
     let mut cluster = Cluster::start();
@@ -224,7 +228,7 @@ fn lost_nodes_that_return_after_a_restore_exit_and_stay_down() {
 
 #[test]
 fn drill_does_not_stop_old_nodes_that_return() {
-    if lacks(&[BASH]) {
+    if is_missing(&[BASH]) {
         return;
     }
     let mut cluster = Cluster::start();
@@ -236,7 +240,7 @@ fn drill_does_not_stop_old_nodes_that_return() {
 
 #[test]
 fn restore_without_the_drill_flag_does_not_stop_a_running_cluster() {
-    if lacks(&[BASH]) {
+    if is_missing(&[BASH]) {
         return;
     }
     let mut cluster = Cluster::start();
@@ -252,7 +256,7 @@ fn restore(arguments: &[&str]) -> Output {
     command.arg("restore").args(arguments).output().expect("it runs")
 }
 
-fn refused(output: &Output) -> String {
+fn stderr_of_failure(output: &Output) -> String {
     assert!(!output.status.success(), "it is refused: {output:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
@@ -266,18 +270,21 @@ fn unsafe_restore_from_node_is_rejected_with_advice() {
     let (data, config) = (data.to_str().expect("text"), config.to_str().expect("text"));
     let from = ["--from-node", data, "--config", config];
     let with = |more: &[&str]| restore(&[&from[..], more].concat());
-    let why = refused(&with(&["--first-restore"]));
+    let why = stderr_of_failure(&with(&["--first-restore"]));
     assert!(why.contains("still runs: stop it first"), "{why}");
     cluster.kill(3);
-    let why = refused(&with(&[]));
+    let why = stderr_of_failure(&with(&[]));
     assert!(why.contains("--first-restore") && why.contains("--token-above"), "{why}");
-    let why = refused(&with(&["--first-restore", "--data-dir", data]));
+    let why = stderr_of_failure(&with(&["--first-restore", "--data-dir", data]));
     assert!(why.contains(&format!("mv -T {data} {data}.old")), "{why}");
-    let why =
-        refused(&restore(&["--from-node", fresh.dir.path().to_str().expect("text"), "--inspect"]));
+    let why = stderr_of_failure(&restore(&[
+        "--from-node",
+        fresh.dir.path().to_str().expect("text"),
+        "--inspect",
+    ]));
     assert!(why.contains("not the data directory of a node"), "{why}");
     let config = cluster.config(2);
-    let why = refused(&restore(&[
+    let why = stderr_of_failure(&restore(&[
         "--from-node",
         data,
         "--first-restore",
@@ -294,7 +301,7 @@ fn unsafe_restore_from_node_is_rejected_with_advice() {
 /// the new files must belong to the service user.
 #[test]
 fn restore_from_read_only_disk_keeps_owner() {
-    if lacks(&[ROOT, MOUNTS]) {
+    if is_missing(&[ROOT, MOUNTS]) {
         return;
     }
     let mut cluster = Cluster::start();
@@ -314,8 +321,8 @@ fn restore_from_read_only_disk_keeps_owner() {
         .output()
         .expect("it runs");
     assert!(output.status.success(), "{output:?}");
-    let told: Value = serde_json::from_slice(&output.stdout).expect("JSON and nothing else");
-    assert_eq!((&told["node_id"], &told["locks"]), (&1.into(), &1.into()), "{told}");
+    let observed: Value = serde_json::from_slice(&output.stdout).expect("JSON and nothing else");
+    assert_eq!((&observed["node_id"], &observed["locks"]), (&1.into(), &1.into()), "{observed}");
     for file in ["", "LOCK", "restore", "restore/seed.osnap"] {
         let found = fs::metadata(fresh.data(1).join(file)).expect(file);
         assert_eq!(found.uid(), 65_534, "{file}");

@@ -181,7 +181,7 @@ fn metadata_json(metadata: &Metadata) -> Value {
 fn with_mode(mode: Mode, mut object: Value) -> Value {
     object["mode"] = match mode {
         Mode::Exclusive => json!("exclusive"),
-        Mode::Shared => json!("shared"),
+        Mode::SharedCluster => json!("shared"),
         Mode::Permits(permits) => {
             object["permits"] = json!(permits.count());
             object["limit"] = json!(permits.limit());
@@ -344,7 +344,7 @@ fn assert_restores(recording: &Recording, source: &[&str]) {
     }
     responses.insert("/v1/locks".to_owned(), recording.response("locks.json"));
     for (path, recorded) in &responses {
-        let actual = cluster.insist("GET", path, "").body;
+        let actual = cluster.retry_request("GET", path, "").body;
         assert_restored(&actual, recorded, &format!("{} {source:?}: {path} ", recording.commit));
     }
     let grant = cluster.acquire("new", r#"{"owner":"upgraded","ttl_ms":60000}"#);
@@ -459,6 +459,6 @@ fn released_backup_keeps_access_tokens_with_keep_access() {
         let backup = recording.path("backup.oarlock").display().to_string();
         let (cluster, output) = restored_with(&[&backup, "--first-restore", "--keep-access"]);
         assert_eq!(ids(&output["credentials"]), ids(&recording.response("tokens.json")["tokens"]));
-        assert_eq!(cluster.insist("GET", "/v1/locks/kept/forever", "").status, 401);
+        assert_eq!(cluster.retry_request("GET", "/v1/locks/kept/forever", "").status, 401);
     }
 }

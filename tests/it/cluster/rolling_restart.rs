@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::http::{Answer, ask};
-use crate::support::stop_guard::Stop;
+use crate::support::http::{Response, send_request};
+use crate::support::stop_guard::StopGuard;
 
 const CLIENTS: usize = 8;
 /// The number of grants to wait for before, between and after the restarts.
@@ -17,16 +17,20 @@ const DEADLINE: Duration = Duration::from_secs(40);
 
 /// Sends a request, retrying at the next node until it succeeds. A node that is down or shutting
 /// down refuses the connection or returns 503 or 504. Any other error status fails the test.
-fn retried(apis: &[String], turn: &mut usize, (method, path, body): (&str, &str, &str)) -> Answer {
+fn send_with_retries(
+    apis: &[String],
+    attempt: &mut usize,
+    (method, path, body): (&str, &str, &str),
+) -> Response {
     eventually(&format!("{method} {path}"), || {
-        let answer = ask(&apis[*turn % apis.len()], method, path, body, DEADLINE);
-        if let Ok(answer) = answer
-            && !matches!(answer.status, 503 | 504)
+        let response = send_request(&apis[*attempt % apis.len()], method, path, body, DEADLINE);
+        if let Ok(response) = response
+            && !matches!(response.status, 503 | 504)
         {
-            assert_eq!(answer.status, 200, "{method} {path}: {answer:?}");
-            return Some(answer);
+            assert_eq!(response.status, 200, "{method} {path}: {response:?}");
+            return Some(response);
         }
-        *turn += 1;
+        *attempt += 1;
         None
     })
 }
@@ -39,11 +43,11 @@ fn rolling_restart_under_load_needs_only_retries() {
     let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
     let tokens = Mutex::new(BTreeSet::new());
     std::thread::scope(|scope| {
-        let _stop_guard = Stop(&stop);
+        let _stop_guard = StopGuard(&stop);
         for client in 0..CLIENTS {
             let (apis, stop, done, tokens) = (&apis, &stop, &done, &tokens);
             scope.spawn(move || {
-                let (mut turn, mut round, mut last) = (client, 0, 0);
+                let (mut attempt, mut round, mut last) = (client, 0, 0);
                 while !stop.load(Ordering::Relaxed) {
                     round += 1;
                     let body = format!(
@@ -51,20 +55,22 @@ fn rolling_restart_under_load_needs_only_retries() {
                     );
                     // Two clients share a lock, so that one of them waits when a node stops.
                     let path = format!("/v1/locks/rolling/{}", client / 2);
-                    let granted = retried(apis, &mut turn, ("POST", &path, &body));
+                    let granted = send_with_retries(apis, &mut attempt, ("POST", &path, &body));
                     let token = granted.number("token");
                     assert!(token > last, "{token} after {last}");
                     last = token;
                     assert!(tokens.lock().expect("lock").insert(token), "{token} was given twice");
                     let lease = format!("/v1/leases/{}", granted.text("lease_id"));
-                    retried(apis, &mut turn, ("DELETE", &lease, ""));
+                    send_with_retries(apis, &mut attempt, ("DELETE", &lease, ""));
                     done.fetch_add(1, Ordering::Relaxed);
                 }
             });
         }
         let progress = || {
             let target = done.load(Ordering::Relaxed) + GRANTS;
-            eventually("clients go on", || (done.load(Ordering::Relaxed) >= target).then_some(()));
+            eventually("clients make progress", || {
+                (done.load(Ordering::Relaxed) >= target).then_some(())
+            });
         };
         progress();
         let mut order: Vec<u64> = (1..=3).collect();
@@ -80,7 +86,7 @@ fn rolling_restart_under_load_needs_only_retries() {
         }
     });
     let renew = format!("/v1/leases/{}/renew", kept.text("lease_id"));
-    assert_eq!(cluster.insist("POST", &renew, "").status, 200, "nobody lost a lock");
+    assert_eq!(cluster.retry_request("POST", &renew, "").status, 200, "nobody lost a lock");
     let next = cluster.acquire("next", r#"{"owner":"next","ttl_ms":1000}"#);
     assert!(next.number("token") > *tokens.lock().expect("lock").last().expect("grants"));
 }

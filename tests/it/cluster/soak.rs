@@ -16,12 +16,12 @@ use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::cluster::{Cluster, PATIENCE, eventually, free_ports};
-use crate::support::http::ask;
-use crate::support::prometheus::{self, Scrape, State, scrape};
-use crate::support::requires::{MOUNTS, PROMTOOL, lacks};
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually, free_ports};
+use crate::support::http::send_request;
+use crate::support::prometheus::{self, Scenario, Scrape, scrape};
+use crate::support::requires::{MOUNTS, PROMTOOL, is_missing};
 use crate::support::small_disks::SmallDisks;
-use crate::support::stop_guard::Stop;
+use crate::support::stop_guard::StopGuard;
 
 /// Environment variable for the duration in minutes. Without it, the test runs one round.
 const MINUTES: &str = "OARLOCK_YEAR_MINUTES";
@@ -57,7 +57,7 @@ fn audit_file(cluster: &Cluster, id: u64) -> PathBuf {
 
 /// Returns pairs of log messages for the start and the end of a condition. Within one run of a
 /// node, the two messages must alternate.
-fn pairs() -> Vec<(String, String)> {
+fn message_pairs() -> Vec<(String, String)> {
     let of_node = |id| (format!("node {id} is lost"), format!("node {id} is back"));
     let mut pairs: Vec<_> = (1..=3).map(of_node).collect();
     pairs.push(("the disk is nearly full".to_owned(), "the disk has room again".to_owned()));
@@ -66,16 +66,16 @@ fn pairs() -> Vec<(String, String)> {
     pairs
 }
 
-struct Year {
+struct Soak {
     cluster: Cluster,
     disks: SmallDisks,
     redis: Vec<String>,
     /// For each node and log message, the number of occurrences at the last check.
-    heard: BTreeMap<(u64, String), usize>,
-    states: Vec<State>,
+    log_counts: BTreeMap<(u64, String), usize>,
+    scenarios: Vec<Scenario>,
 }
 
-impl Year {
+impl Soak {
     fn begin() -> Self {
         let mut cluster = Cluster::configured(0, SETTINGS);
         let redis: Vec<_> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
@@ -90,18 +90,18 @@ impl Year {
         }
         let dirs: Vec<_> = (1..=3).map(|id| cluster.data(id)).collect();
         let disks = SmallDisks::mount(&dirs, DISK_MIB);
-        cluster.inside = Some(disks.namespace());
+        cluster.mount_namespace = Some(disks.namespace());
         (1..=3).for_each(|id| cluster.restart(id));
         (1..=3).for_each(|id| cluster.wait_ready(id));
-        Self { cluster, disks, redis, heard: BTreeMap::new(), states: Vec::new() }
+        Self { cluster, disks, redis, log_counts: BTreeMap::new(), scenarios: Vec::new() }
     }
 
     /// Waits until the node's log contains `text` more often than at the previous call.
-    fn says(&mut self, id: u64, text: &str) {
-        let heard = self.heard.entry((id, text.to_owned())).or_default();
-        *heard = eventually(&format!("node {id} says: {text}"), || {
+    fn wait_for_log(&mut self, id: u64, text: &str) {
+        let log_counts = self.log_counts.entry((id, text.to_owned())).or_default();
+        *log_counts = eventually(&format!("node {id} says: {text}"), || {
             let count = self.cluster.log(id).matches(text).count();
-            (count > *heard).then_some(count)
+            (count > *log_counts).then_some(count)
         });
     }
 
@@ -119,15 +119,15 @@ impl Year {
             let mut all = moment.iter().filter(|(it, _)| it.starts_with("oarlock_is_leader{"));
             all.find(|(_, value)| **value > 0.5).map(|(series, _)| series.clone())
         };
-        let (begins, goes_on) = eventually(&format!("this lasts: {name}"), || {
-            let begins = scrape(&self.cluster);
+        let (before, after) = eventually(&format!("this lasts: {name}"), || {
+            let before = scrape(&self.cluster);
             work(self);
-            let goes_on = scrape(&self.cluster);
-            let has_one_leader = leader(&begins).is_some() && leader(&begins) == leader(&goes_on);
-            let is_steady = lasts(&begins) && lasts(&goes_on) && (may_differ || has_one_leader);
-            is_steady.then_some((begins, goes_on))
+            let after = scrape(&self.cluster);
+            let has_one_leader = leader(&before).is_some() && leader(&before) == leader(&after);
+            let is_steady = lasts(&before) && lasts(&after) && (may_differ || has_one_leader);
+            is_steady.then_some((before, after))
         });
-        self.states.push(State { name, begins, goes_on, minutes: 20, fires });
+        self.scenarios.push(Scenario { name, before, after, minutes: 20, fires });
     }
 
     /// Tries to acquire a new lock at node `id`, and returns the HTTP status.
@@ -135,25 +135,25 @@ impl Year {
         static TRIED: AtomicU32 = AtomicU32::new(0);
         let path = format!("/v1/locks/tried/{}", TRIED.fetch_add(1, Ordering::Relaxed));
         let body = r#"{"owner":"me","ttl_ms":1000}"#;
-        let answer = ask(self.cluster.api(id), "POST", &path, body, PATIENCE);
-        answer.expect("an answer").status
+        let response = send_request(self.cluster.api(id), "POST", &path, body, WAIT_TIMEOUT);
+        response.expect("a response").status
     }
 
     /// Restarts each node gracefully, under load.
     fn planned_restarts(&mut self) {
         let apis: Vec<String> = self.cluster.nodes.iter().map(|node| node.api.clone()).collect();
-        let is_over = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             for client in 0..4 {
-                let (apis, is_over) = (&apis, &is_over);
+                let (apis, stop) = (&apis, &stop);
                 scope.spawn(move || {
                     for turn in 0.. {
-                        if is_over.load(Ordering::Relaxed) {
+                        if stop.load(Ordering::Relaxed) {
                             return;
                         }
                         let path = format!("/v1/locks/work/{client}-{turn}");
                         let body = r#"{"owner":"work","ttl_ms":500}"#;
-                        let _node_may_be_down = ask(
+                        let _node_may_be_down = send_request(
                             &apis[(client + turn) % 3],
                             "POST",
                             &path,
@@ -163,14 +163,14 @@ impl Year {
                     }
                 });
             }
-            let _stop_guard = Stop(&is_over);
+            let _stop_guard = StopGuard(&stop);
             for id in 1..=3 {
                 let leads = self.cluster.leader(None) == id;
                 self.cluster.signal(id, "-TERM");
                 assert_eq!(self.cluster.wait_exit(id), 0, "{}", self.cluster.log(id));
-                self.says(id, "stopping");
+                self.wait_for_log(id, "stopping");
                 if leads {
-                    self.says(id, "this node hands leadership over: it stops");
+                    self.wait_for_log(id, "this node hands leadership over: it stops");
                 }
                 self.cluster.restart(id);
                 self.cluster.wait_ready(id);
@@ -182,43 +182,43 @@ impl Year {
     fn full_disks(&mut self) {
         let leader = self.cluster.leader(None);
         self.disks.fill(&self.cluster.data(leader));
-        self.says(leader, "the disk is nearly full");
-        self.says(leader, "this node hands leadership over: its disk is nearly full");
+        self.wait_for_log(leader, "the disk is nearly full");
+        self.wait_for_log(leader, "this node hands leadership over: its disk is nearly full");
         let next = self.cluster.leader(Some(leader));
         self.cluster.wait_ready(leader);
-        self.record("one disk is full", &["OarlockDiskFull"], |year| {
-            assert_eq!(year.try_lock(next), 200, "the others have room");
+        self.record("one disk is full", &["OarlockDiskFull"], |soak| {
+            assert_eq!(soak.try_lock(next), 200, "the others have room");
         });
         let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
         for id in &others {
             self.disks.fill(&self.cluster.data(*id));
-            self.says(*id, "the disk is nearly full");
+            self.wait_for_log(*id, "the disk is nearly full");
         }
         eventually("no node grants a lock", || {
             (1..=3).all(|id| self.try_lock(id) == 503).then_some(())
         });
         let fires = &["OarlockDiskFull", "OarlockLeaderDiskFull", "OarlockServerErrors"];
-        self.record("all disks are full", fires, |year| assert_eq!(year.try_lock(next), 503));
+        self.record("all disks are full", fires, |soak| assert_eq!(soak.try_lock(next), 503));
         for id in 1..=3 {
-            self.refuses_to_grant(id, true);
+            self.wait_for_disk_alarm(id, true);
         }
         for id in 1..=3 {
             self.disks.clear(&self.cluster.data(id));
-            self.says(id, "the disk has room again");
+            self.wait_for_log(id, "the disk has room again");
         }
         assert_eq!(self.cluster.acquire("after", r#"{"owner":"me","ttl_ms":1000}"#).status, 200);
-        self.refuses_to_grant(leader, false);
+        self.wait_for_disk_alarm(leader, false);
     }
 
     /// Waits until `status` and `doctor` at this node report a full leader disk if `is_full`, or
     /// succeed otherwise.
-    fn refuses_to_grant(&self, id: u64, refuses: bool) {
+    fn wait_for_disk_alarm(&self, id: u64, is_full: bool) {
         for command in ["status", "doctor"] {
-            eventually(&format!("{command} at node {id} fails: {refuses}"), || {
+            eventually(&format!("{command} at node {id} fails: {is_full}"), || {
                 let done = oarlock(&[command, "--endpoint", self.cluster.api(id)]);
                 let shown = String::from_utf8_lossy(&done.stdout);
                 let names_disk = shown.contains("the disk of the leader is nearly full");
-                (done.status.code() == Some(refuses.into()) && names_disk == refuses).then_some(())
+                (done.status.code() == Some(is_full.into()) && names_disk == is_full).then_some(())
             });
         }
     }
@@ -247,12 +247,12 @@ impl Year {
         let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
         let lost = format!("node {} is lost", others[0]);
         self.cluster.kill(others[0]);
-        self.says(leader, &lost);
-        self.record("a machine is dead", &["OarlockNodeDown"], |year| {
-            assert_eq!(year.try_lock(leader), 200, "the others are a majority");
+        self.wait_for_log(leader, &lost);
+        self.record("a machine is dead", &["OarlockNodeDown"], |soak| {
+            assert_eq!(soak.try_lock(leader), 200, "the others are a majority");
         });
         self.cluster.kill(others[1]);
-        self.says(leader, "no leader with a majority is in reach");
+        self.wait_for_log(leader, "no leader with a majority is in reach");
         eventually("the leader is not ready", || {
             (self.cluster.get(leader, "/readyz").ok()?.status == 503).then_some(())
         });
@@ -263,12 +263,12 @@ impl Year {
             "OarlockRedisUnavailable",
             "OarlockServerErrors",
         ];
-        self.record("the leader has lost its majority", fires, |year| {
-            assert!(year.try_lock(leader) >= 500);
+        self.record("the leader has lost its majority", fires, |soak| {
+            assert!(soak.try_lock(leader) >= 500);
             // Retry, because a command that the leader has already tried to replicate gets an
             // unknown outcome instead.
-            eventually("the leader refuses commands of Redis", || {
-                let mut redis = TcpStream::connect(&year.redis[leader as usize - 1]).ok()?;
+            eventually("the leader rejects Redis commands", || {
+                let mut redis = TcpStream::connect(&soak.redis[leader as usize - 1]).ok()?;
                 redis.write_all(b"SET tried me NX PX 1000\r\n").ok()?;
                 let mut reply = [0; 8];
                 redis.read_exact(&mut reply).ok()?;
@@ -276,8 +276,8 @@ impl Year {
             });
         });
         let members = oarlock(&["members", "list", "--endpoint", self.cluster.api(leader)]);
-        let said = String::from_utf8_lossy(&members.stderr).into_owned();
-        assert!(said.contains("no leader with a majority"), "{said}");
+        let printed = String::from_utf8_lossy(&members.stderr).into_owned();
+        assert!(printed.contains("no leader with a majority"), "{printed}");
         assert!(!String::from_utf8_lossy(&members.stdout).contains("leader"), "{members:?}");
         for id in &others {
             self.cluster.restart(*id);
@@ -285,12 +285,12 @@ impl Year {
         for id in &others {
             self.cluster.wait_ready(*id);
         }
-        self.says(leader, "a leader with a majority is in reach again");
-        self.says(leader, &format!("node {} is back", others[0]));
+        self.wait_for_log(leader, "a leader with a majority is in reach again");
+        self.wait_for_log(leader, &format!("node {} is back", others[0]));
     }
 
     /// Asserts that a node logged no unexpected error and no event twice.
-    fn judge(&self, id: u64) {
+    fn check_log(&self, id: u64) {
         let log = self.cluster.log(id);
         let mut begun = BTreeSet::new();
         let mut leaders = BTreeSet::new();
@@ -303,11 +303,11 @@ impl Year {
             if let Some((_, leader)) = line.split_once(" leads: ") {
                 assert!(leaders.insert(leader), "node {id} says twice: {line}");
             }
-            for (begins, ends) in pairs() {
-                if line.contains(&begins) {
-                    assert!(begun.insert(begins), "node {id} says it again: {line}");
-                } else if line.contains(&ends) {
-                    assert!(begun.remove(&begins), "node {id} says it without need: {line}");
+            for (start, end) in message_pairs() {
+                if line.contains(&start) {
+                    assert!(begun.insert(start), "node {id} says it again: {line}");
+                } else if line.contains(&end) {
+                    assert!(begun.remove(&start), "node {id} says it without need: {line}");
                 }
             }
         }
@@ -317,22 +317,22 @@ impl Year {
 
 #[test]
 fn simulated_year_has_expected_logs_and_alerts() {
-    if lacks(&[MOUNTS, PROMTOOL]) {
+    if is_missing(&[MOUNTS, PROMTOOL]) {
         return;
     }
     let minutes = std::env::var(MINUTES).map_or(0, |it| it.parse().expect("a number of minutes"));
     let until = Instant::now() + Duration::from_mins(minutes);
-    let mut year = Year::begin();
-    year.record("nothing is wrong", &[], |year| assert_eq!(year.try_lock(1), 200));
+    let mut soak = Soak::begin();
+    soak.record("nothing is wrong", &[], |soak| assert_eq!(soak.try_lock(1), 200));
     let mut fired = BTreeSet::new();
     for round in 1.. {
-        year.planned_restarts();
-        year.full_disks();
-        year.dead_machines();
-        year.audit_rotations();
-        year.states.extend(dates::states());
-        (1..=3).for_each(|id| year.judge(id));
-        fired.extend(prometheus::check(&std::mem::take(&mut year.states)));
+        soak.planned_restarts();
+        soak.full_disks();
+        soak.dead_machines();
+        soak.audit_rotations();
+        soak.scenarios.extend(dates::scenarios());
+        (1..=3).for_each(|id| soak.check_log(id));
+        fired.extend(prometheus::check(&std::mem::take(&mut soak.scenarios)));
         eprintln!("round {round} is over");
         if Instant::now() >= until {
             break;

@@ -11,8 +11,8 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use crate::support::cluster::{eventually, free_ports};
-use crate::support::http::{Answer, ask};
-use crate::support::requires::{COMPOSE, DOCKER, lacks};
+use crate::support::http::{Response, send_request};
+use crate::support::requires::{COMPOSE, DOCKER, is_missing};
 use crate::support::yaml;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -22,7 +22,7 @@ const RUNTIME_STAGE: &str = "FROM scratch\n";
 const COMMAND_S: &str = "300";
 
 /// Runs a command and returns its standard output. Panics with the output if the command fails.
-fn told(command: &mut Command) -> String {
+fn stdout_of(command: &mut Command) -> String {
     let output = run(command);
     let (out, err) = (text(&output.stdout), text(&output.stderr));
     assert!(output.status.success(), "{command:?}: {}\n{out}{err}", output.status);
@@ -69,11 +69,11 @@ fn runtime_stage() -> String {
 fn fill(image: &Path, program: &Path) {
     let put = |from: &Path, to: &Path| {
         let to = image.join(to.strip_prefix("/").expect("an absolute path"));
-        fs::create_dir_all(to.parent().expect("inside the image")).expect("a folder");
+        fs::create_dir_all(to.parent().expect("inside the image")).expect("a directory");
         fs::copy(from, to).unwrap_or_else(|error| panic!("copy {}: {error}", from.display()));
     };
     put(program, Path::new("/usr/bin/oarlock"));
-    let listing = told(Command::new("ldd").arg(program));
+    let listing = stdout_of(Command::new("ldd").arg(program));
     let paths = listing.split_whitespace().filter(|word| word.starts_with('/'));
     let libraries: Vec<PathBuf> = paths.map(PathBuf::from).collect();
     assert!(!libraries.is_empty(), "{listing}");
@@ -96,7 +96,7 @@ impl Containers {
         let context = tempfile::tempdir().expect("a temporary directory");
         fill(&context.path().join("image"), Path::new(env!("CARGO_BIN_EXE_oarlock")));
         let data = context.path().join("data/oarlock");
-        fs::create_dir_all(&data).expect("a folder");
+        fs::create_dir_all(&data).expect("a directory");
         fs::set_permissions(data, fs::Permissions::from_mode(0o700)).expect("its mode is set");
         let label = format!("LABEL test={project}\n");
         let builder = format!("FROM scratch AS builder\n{label}COPY . /\n");
@@ -104,7 +104,7 @@ impl Containers {
         let last = format!("{label}ENV OARLOCK_PROOF=1\n");
         let file = format!("{builder}{}{last}", runtime_stage());
         let cluster = context.path().join("cluster");
-        fs::create_dir_all(&cluster).expect("a folder");
+        fs::create_dir_all(&cluster).expect("a directory");
         fs::write(cluster.join("Dockerfile"), file).expect("written");
         fs::copy(Path::new(ROOT).join("cluster/compose.toml"), cluster.join("compose.toml"))
             .expect("copied");
@@ -133,13 +133,13 @@ impl Containers {
     }
 
     fn up(&self, options: &[&str]) {
-        told(self.compose().args(["up", "--detach"]).args(options));
+        stdout_of(self.compose().args(["up", "--detach"]).args(options));
         (1..=3).for_each(|id| self.wait_healthy(id));
     }
 
     /// Id of the container of a node.
     fn container(&self, id: u64) -> String {
-        let listed = told(docker().args(["ps", "--all", "--quiet"]).args([
+        let listed = stdout_of(docker().args(["ps", "--all", "--quiet"]).args([
             "--filter",
             &format!("label=com.docker.compose.project={}", self.project),
             "--filter",
@@ -150,7 +150,7 @@ impl Containers {
 
     fn inspect(&self, id: u64, format: &str) -> String {
         let container = self.container(id);
-        told(docker().args(["inspect", "--format", format, &container])).trim().to_owned()
+        stdout_of(docker().args(["inspect", "--format", format, &container])).trim().to_owned()
     }
 
     /// Waits until the health check of the image passes.
@@ -160,41 +160,48 @@ impl Containers {
         });
     }
 
-    fn ask(&self, id: u64, method: &str, path: &str, body: &str) -> std::io::Result<Answer> {
+    fn send_request(
+        &self,
+        id: u64,
+        method: &str,
+        path: &str,
+        body: &str,
+    ) -> std::io::Result<Response> {
         let address = format!("127.0.0.1:{}", self.ports[id as usize - 1]);
-        ask(&address, method, path, body, Duration::from_secs(30))
+        send_request(&address, method, path, body, Duration::from_secs(30))
     }
 
     /// Sends a request, retrying at the given nodes until the status is neither 503 nor 504.
-    fn insist(&self, ids: &[u64], method: &str, path: &str, body: &str) -> Answer {
-        let mut turn = 0;
+    fn retry_request(&self, ids: &[u64], method: &str, path: &str, body: &str) -> Response {
+        let mut attempt = 0;
         eventually(&format!("{method} {path}"), || {
-            turn += 1;
-            let answer = self.ask(ids[turn % ids.len()], method, path, body).ok()?;
-            (answer.status != 503 && answer.status != 504).then_some(answer)
+            attempt += 1;
+            let response = self.send_request(ids[attempt % ids.len()], method, path, body).ok()?;
+            (response.status != 503 && response.status != 504).then_some(response)
         })
     }
 
     /// Acquires a lock for an hour.
-    fn acquire(&self, ids: &[u64], name: &str) -> Answer {
+    fn acquire(&self, ids: &[u64], name: &str) -> Response {
         let body = format!(
             r#"{{"owner":"test","ttl_ms":3600000,"request_id":"00000000-0000-4000-8000-{:012x}"}}"#,
             name.bytes().fold(7_u64, |sum, byte| (sum * 31 + u64::from(byte)) % (1 << 48))
         );
-        let answer = self.insist(ids, "POST", &format!("/v1/locks/{name}"), &body);
-        assert_eq!(answer.status, 200, "{answer:?}");
-        answer
+        let response = self.retry_request(ids, "POST", &format!("/v1/locks/{name}"), &body);
+        assert_eq!(response.status, 200, "{response:?}");
+        response
     }
 
     fn leader(&self, ids: &[u64]) -> u64 {
-        eventually("somebody leads", || {
-            let cluster = ids.iter().find_map(|id| self.ask(*id, "GET", "/v1/cluster", "").ok())?;
+        eventually("a leader is elected", || {
+            let cluster =
+                ids.iter().find_map(|id| self.send_request(*id, "GET", "/v1/cluster", "").ok())?;
             cluster.body["leader_id"].as_u64().filter(|leader| ids.contains(leader))
         })
     }
 
     /// Runs `oarlock` with these arguments inside the container of a node.
-    fn inside(&self, id: u64, arguments: &[&str]) -> Output {
+    fn exec(&self, id: u64, arguments: &[&str]) -> Output {
         run(docker().args(["exec", &self.container(id), "/usr/bin/oarlock"]).args(arguments))
     }
 }
@@ -219,7 +226,7 @@ fn others(except: u64) -> Vec<u64> {
 
 #[test]
 fn compose_cluster_survives_stop_partition_and_recreation() {
-    if lacks(&[DOCKER, COMPOSE]) {
+    if is_missing(&[DOCKER, COMPOSE]) {
         return;
     }
     let cluster = Containers::start();
@@ -227,31 +234,31 @@ fn compose_cluster_survives_stop_partition_and_recreation() {
     let mut leases = vec![("before", cluster.acquire(&all, "before"))];
     assert_eq!(cluster.inspect(1, "{{.Config.User}}"), "65532:65532");
     assert_eq!(cluster.inspect(1, "{{index .Config.Healthcheck.Test 0}}"), "CMD", "exec form");
-    let examined = cluster.inside(1, &["doctor", "--config", "/etc/oarlock/oarlock.toml"]);
+    let examined = cluster.exec(1, &["doctor", "--config", "/etc/oarlock/oarlock.toml"]);
     assert!(text(&examined.stdout).contains("pass  permissions"), "{examined:?}");
 
     // Compose stops the leader with SIGTERM, so it transfers leadership and exits cleanly.
     let stopped = cluster.leader(&all);
-    told(cluster.compose().args(["stop", &format!("node{stopped}")]));
+    stdout_of(cluster.compose().args(["stop", &format!("node{stopped}")]));
     assert_eq!(cluster.inspect(stopped, "{{.State.ExitCode}}"), "0", "it ended by itself");
     leases.push(("stopped", cluster.acquire(&others(stopped), "stopped")));
-    told(cluster.compose().args(["start", &format!("node{stopped}")]));
+    stdout_of(cluster.compose().args(["start", &format!("node{stopped}")]));
     cluster.wait_healthy(stopped);
 
     // The leader loses its network but keeps running.
     let cut = cluster.leader(&all);
     let (network, container) = (format!("{}_locks", cluster.project), cluster.container(cut));
-    told(docker().args(["network", "disconnect", &network, &container]));
+    stdout_of(docker().args(["network", "disconnect", &network, &container]));
     leases.push(("cut", cluster.acquire(&others(cut), "cut")));
-    let alone = cluster.inside(cut, &["acquire", "alone", "--ttl", "1m", "--timeout", "3s"]);
+    let alone = cluster.exec(cut, &["acquire", "alone", "--ttl", "1m", "--timeout", "3s"]);
     assert!(matches!(alone.status.code(), Some(3 | 4)), "it grants nothing by itself: {alone:?}");
     let alias = format!("node{cut}");
-    told(docker().args(["network", "connect", "--alias", &alias, &network, &container]));
+    stdout_of(docker().args(["network", "connect", "--alias", &alias, &network, &container]));
     cluster.wait_healthy(cut);
     leases.push(("healed", cluster.acquire(&all, "healed")));
 
     // All containers are removed, and the volumes stay.
-    told(cluster.compose().args(["down", "--timeout", "20"]));
+    stdout_of(cluster.compose().args(["down", "--timeout", "20"]));
     cluster.up(&["--build"]);
     leases.push(("again", cluster.acquire(&all, "again")));
 
@@ -259,22 +266,22 @@ fn compose_cluster_survives_stop_partition_and_recreation() {
     assert!(tokens.is_sorted_by(|a, b| a < b), "tokens only grow: {tokens:?}");
     for (name, lease) in &leases {
         for id in all {
-            let lock = cluster.insist(&[id], "GET", &format!("/v1/locks/{name}"), "");
+            let lock = cluster.retry_request(&[id], "GET", &format!("/v1/locks/{name}"), "");
             let holder = &lock.body["holders"][0];
             assert_eq!(holder["token"], lease.body["token"], "{name} at node {id}: {lock:?}");
         }
         let renew = format!("/v1/leases/{}/renew", lease.text("lease_id"));
-        assert_eq!(cluster.insist(&all, "POST", &renew, "").status, 200, "{name}");
+        assert_eq!(cluster.retry_request(&all, "POST", &renew, "").status, 200, "{name}");
     }
 }
 
 #[test]
 fn compose_file_is_valid_with_and_without_metrics() {
-    if lacks(&[COMPOSE]) {
+    if is_missing(&[COMPOSE]) {
         return;
     }
     for profile in [&[][..], &["--profile", "metrics"]] {
-        let shown = told(compose().args(profile).arg("config"));
+        let shown = stdout_of(compose().args(profile).arg("config"));
         for part in ["node1:", "node2:", "node3:", "locks:"] {
             assert!(shown.contains(part), "{part} is missing:\n{shown}");
         }

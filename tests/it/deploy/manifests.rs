@@ -11,7 +11,7 @@ use oarlock_node::config::Config;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{eventually, free_ports};
-use crate::support::requires::{SYSTEMD, lacks};
+use crate::support::requires::{SYSTEMD, is_missing};
 use crate::support::yaml;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -56,7 +56,7 @@ fn accepted(text: &str, variables: &[(&str, String)]) -> Config {
 
 #[test]
 fn systemd_unit_is_valid_and_hardened() {
-    if lacks(&[SYSTEMD]) {
+    if is_missing(&[SYSTEMD]) {
         return;
     }
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -70,18 +70,18 @@ fn systemd_unit_is_valid_and_hardened() {
     for arguments in [&["verify"][..], &["security", "--offline=true", &threshold]] {
         let output = Command::new("systemd-analyze").args(arguments).arg(&unit).output();
         let output = output.expect("systemd-analyze of the package systemd is needed");
-        let said = [output.stdout, output.stderr].concat();
-        let said = String::from_utf8_lossy(&said).into_owned();
-        assert!(output.status.success(), "{arguments:?}: {said}");
-        assert!(arguments[0] != "verify" || said.is_empty(), "it is not quite right: {said}");
+        let printed = [output.stdout, output.stderr].concat();
+        let printed = String::from_utf8_lossy(&printed).into_owned();
+        assert!(output.status.success(), "{arguments:?}: {printed}");
+        assert!(arguments[0] != "verify" || printed.is_empty(), "it is not quite right: {printed}");
     }
     let line = |name: &str| shipped.lines().find_map(|line| line.strip_prefix(name));
     // The program accepts the command line, and fails only because the configuration file is
     // missing.
     let started = line("ExecStart=/usr/bin/oarlock ").expect("a command");
     let output = Command::new(program).args(started.split(' ')).output().expect("it runs");
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.code() == Some(2) && said.contains("cannot read /etc/"), "{said}");
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.code() == Some(2) && printed.contains("cannot read /etc/"), "{printed}");
     assert_eq!((line("StateDirectory="), line("Environment=")), (Some("oarlock"), None));
     assert_eq!((line("Type="), line("TimeoutStartSec=")), (Some("notify"), Some("infinity")));
     assert!(line("ExecReload=").is_some_and(|it| it.contains("kill -HUP")));
@@ -117,7 +117,7 @@ fn shipped_configurations_are_valid() {
 /// the components.
 fn manifests() -> Vec<Value> {
     let folder = Path::new(ROOT).join("cluster/kubernetes");
-    let names = fs::read_dir(folder).expect("the folder is there");
+    let names = fs::read_dir(folder).expect("the directory exists");
     let names = names.map(|entry| entry.expect("an entry").file_name().into_string());
     let mut names: Vec<String> = names.map(|name| name.expect("a name")).collect();
     let is_read = |end: &OsStr| ["json", "yaml", "yml"].iter().any(|known| end == *known);
@@ -215,8 +215,8 @@ fn manifests_are_consistent_with_configuration() {
     for (probe, path) in
         [("startupProbe", "/livez"), ("livenessProbe", "/livez"), ("readinessProbe", "/readyz")]
     {
-        let asks = &container[probe]["httpGet"];
-        assert_eq!((&asks["path"], &asks["port"]), (&path.into(), &"api".into()));
+        let http_get = &container[probe]["httpGet"];
+        assert_eq!((&http_get["path"], &http_get["port"]), (&path.into(), &"api".into()));
         assert!(!described["paths"][path].is_null(), "the program answers {path}");
     }
 
@@ -288,14 +288,14 @@ fn probes_and_grace_period_tolerate_busy_or_stopping_pod() {
     let pause_s = number(&container["lifecycle"]["preStop"]["sleep"]["seconds"]);
     let grace_s = number(&pod["terminationGracePeriodSeconds"]);
     assert!(pause_s >= 5 && grace_s >= pause_s + 2 * STOP_S, "{pause_s} s of {grace_s} s");
-    for (probe, patience_s) in
+    for (probe, minimum_s) in
         [("startupProbe", 600), ("livenessProbe", 120), ("readinessProbe", 10)]
     {
         let probe = &container[probe];
         // The default timeout is one second, which a busy host sometimes exceeds.
         assert!(number(&probe["timeoutSeconds"]) >= 5, "{probe}");
-        let patient_s = number(&probe["periodSeconds"]) * number(&probe["failureThreshold"]);
-        assert!(patient_s >= patience_s, "{probe}");
+        let tolerated_s = number(&probe["periodSeconds"]) * number(&probe["failureThreshold"]);
+        assert!(tolerated_s >= minimum_s, "{probe}");
     }
 }
 

@@ -6,11 +6,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::requires::{DPKG, lacks};
+use crate::support::requires::{DPKG, is_missing};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
-fn told(command: &mut Command) -> String {
+fn stdout_of(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     assert!(output.status.success(), "{command:?}: {}", text(&output.stderr));
@@ -19,7 +19,7 @@ fn told(command: &mut Command) -> String {
 
 #[test]
 fn packages_contain_all_required_files() {
-    if lacks(&[DPKG]) {
+    if is_missing(&[DPKG]) {
         return;
     }
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -29,22 +29,22 @@ fn packages_contain_all_required_files() {
     fs::write(&program, script).expect("written");
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("its mode is set");
     let build = Path::new(ROOT).join("cluster/package/build");
-    let paths = told(Command::new(build).arg(&program).arg(dir.path()));
+    let paths = stdout_of(Command::new(build).arg(&program).arg(dir.path()));
     let paths: Vec<&Path> = paths.lines().map(Path::new).collect();
     let [package, archive] = paths[..] else { panic!("a package and an archive: {paths:?}") };
-    let field = |name| told(Command::new("dpkg-deb").arg("--field").arg(package).arg(name));
+    let field = |name| stdout_of(Command::new("dpkg-deb").arg("--field").arg(package).arg(name));
     assert_eq!(field("Version").trim(), env!("CARGO_PKG_VERSION"));
 
     let root = dir.path().join("root");
-    told(Command::new("dpkg-deb").arg("--raw-extract").arg(package).arg(&root));
+    stdout_of(Command::new("dpkg-deb").arg("--raw-extract").arg(package).arg(&root));
     let text = |path: &str| fs::read_to_string(root.join(path)).expect(path);
     let unit = text("usr/lib/systemd/system/oarlock.service");
     let started =
         unit.lines().find_map(|line| line.strip_prefix("ExecStart=/")).expect("a command");
     let installed = root.join(started.split(' ').next().expect("a path"));
-    assert!(told(Command::new(installed).arg("--version")).starts_with("oarlock "));
+    assert!(stdout_of(Command::new(installed).arg("--version")).starts_with("oarlock "));
     for script in ["postinst", "prerm", "postrm"] {
-        told(Command::new("sh").arg("-n").arg(root.join("DEBIAN").join(script)));
+        stdout_of(Command::new("sh").arg("-n").arg(root.join("DEBIAN").join(script)));
     }
     let completions = [
         ("usr/share/bash-completion/completions/oarlock", "complete"),
@@ -55,11 +55,12 @@ fn packages_contain_all_required_files() {
     for (path, part) in completions {
         assert!(text(path).contains(part), "{path}");
     }
-    let page =
-        told(Command::new("gzip").arg("-dc").arg(root.join("usr/share/man/man1/oarlock.1.gz")));
+    let page = stdout_of(
+        Command::new("gzip").arg("-dc").arg(root.join("usr/share/man/man1/oarlock.1.gz")),
+    );
     assert!(page.contains("oarlock"), "{page}");
 
-    let listed = told(Command::new("tar").arg("-tzf").arg(archive));
+    let listed = stdout_of(Command::new("tar").arg("-tzf").arg(archive));
     for file in ["bin/oarlock", "share/man/man1/oarlock.1.gz", "examples/oarlock.service"] {
         assert!(listed.lines().any(|line| line.ends_with(file)), "{file} in {listed}");
     }

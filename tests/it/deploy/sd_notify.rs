@@ -2,7 +2,7 @@
 
 use std::os::unix::net::UnixDatagram;
 
-use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT};
 
 /// Reads notifications until one contains `words`, and returns it. Fails if an earlier one contains
 /// `READY=1`.
@@ -27,7 +27,7 @@ fn ready_is_sent_when_caught_up_or_peers_are_down() {
     let listen = |cluster: &mut Cluster, name: &str| {
         let path = cluster.dir.path().join(name);
         let systemd = UnixDatagram::bind(&path).expect("a socket");
-        systemd.set_read_timeout(Some(PATIENCE)).expect("a deadline");
+        systemd.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a deadline");
         cluster.variables =
             vec![(1, vec![("NOTIFY_SOCKET".to_owned(), path.display().to_string())])];
         cluster.restart(1);

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 
 use crate::support::cluster::Cluster;
-use crate::support::requires::{BASH, CURL, JQ, lacks};
+use crate::support::requires::{BASH, CURL, JQ, is_missing};
 
 const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/api");
 
@@ -125,7 +125,7 @@ fn run(page: &str, example: &Example, variables: &mut BTreeMap<String, String>) 
 
 #[test]
 fn api_examples_return_documented_responses() {
-    if lacks(&[BASH, CURL, JQ]) {
+    if is_missing(&[BASH, CURL, JQ]) {
         return;
     }
     let cluster = Cluster::start();

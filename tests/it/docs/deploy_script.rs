@@ -12,10 +12,10 @@ use std::time::Instant;
 
 use oarlock_jepsen::machine;
 
-use crate::support::cluster::{Cluster, PATIENCE, eventually};
-use crate::support::http::ask;
-use crate::support::requires::{BASH, CURL, JQ, SCRIPT, SIGNALS, lacks};
-use crate::support::shared_cluster::Shared;
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually};
+use crate::support::http::send_request;
+use crate::support::requires::{BASH, CURL, JQ, SCRIPT, SIGNALS, is_missing};
+use crate::support::shared_cluster::SharedCluster;
 
 /// The number of SIGTERM.
 const SIGTERM: i32 = 15;
@@ -37,7 +37,7 @@ fn run_script(script: &Path, node: &str, lock: &str, command: &str) -> Command {
 
 /// Like [`deploy`], but with the script's timeouts cut to a third, for tests in which the lock is
 /// lost.
-fn deploy_quickly(cluster: &Shared, lock: &str, command: &str) -> Command {
+fn deploy_quickly(cluster: &SharedCluster, lock: &str, command: &str) -> Command {
     let script = fs::read_to_string(DEPLOY).expect("the script");
     let replaced = |script: String, (time, less): (&str, &str)| {
         assert!(script.contains(time), "{time} is in the script");
@@ -58,23 +58,23 @@ fn exists(path: &Path) -> Option<()> {
 
 fn is_held(cluster: &Cluster, lock: &str) -> bool {
     let path = format!("/v1/locks/{lock}");
-    cluster.insist("GET", &path, "").body["held"].as_bool().expect("a truth value")
+    cluster.retry_request("GET", &path, "").body["held"].as_bool().expect("a truth value")
 }
 
 /// Reads the script's standard error until it contains `text`, and returns what was read.
-fn says(process: &mut Child, text: &str) -> String {
-    let mut said = String::new();
+fn read_until(process: &mut Child, text: &str) -> String {
+    let mut printed = String::new();
     let mut lines = BufReader::new(process.stderr.as_mut().expect("it is piped"));
-    while !said.contains(text) {
-        let read = lines.read_line(&mut said).expect("a line");
-        assert!(read > 0, "it never says {text:?}: {said}");
+    while !printed.contains(text) {
+        let read = lines.read_line(&mut printed).expect("a line");
+        assert!(read > 0, "it never says {text:?}: {printed}");
     }
-    said
+    printed
 }
 
 #[test]
 fn second_pipeline_waits_and_failed_pipeline_releases() {
-    if lacks(&[BASH, CURL, JQ]) {
+    if is_missing(&[BASH, CURL, JQ]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -104,7 +104,7 @@ fn second_pipeline_waits_and_failed_pipeline_releases() {
 
 #[test]
 fn special_characters_in_lock_name_are_preserved() {
-    if lacks(&[BASH, CURL, JQ]) {
+    if is_missing(&[BASH, CURL, JQ]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -130,15 +130,15 @@ fn special_characters_in_lock_name_are_preserved() {
         );
     }
     for (lock, why) in [("a/../b", "segment"), ("", "usage")] {
-        let refused = deploy(cluster.api(1), lock, "true").output().expect("it runs");
-        let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-        assert!(refused.status.code() == Some(2) && said.contains(why), "{lock}: {refused:?}");
+        let rejected = deploy(cluster.api(1), lock, "true").output().expect("it runs");
+        let printed = String::from_utf8_lossy(&rejected.stderr).into_owned();
+        assert!(rejected.status.code() == Some(2) && printed.contains(why), "{lock}: {rejected:?}");
     }
 }
 
 #[test]
 fn script_forwards_signal_and_holds_lock_until_children_exit() {
-    if lacks(&[BASH, CURL, JQ, SIGNALS]) {
+    if is_missing(&[BASH, CURL, JQ, SIGNALS]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -157,7 +157,7 @@ fn script_forwards_signal_and_holds_lock_until_children_exit() {
         eventually("the command runs", || exists(&at("began")));
         machine::signal(script.id(), name).expect("it runs");
         eventually("the child got the signal", || exists(&at("ending")));
-        says(&mut script, "left behind");
+        read_until(&mut script, "left behind");
         assert!(is_held(&cluster, "pipelines/kept"), "the child still runs");
         fs::write(at("go"), "").expect("go");
         let status = script.wait().expect("it ends");
@@ -171,7 +171,7 @@ fn script_forwards_signal_and_holds_lock_until_children_exit() {
 
 #[test]
 fn cancelled_wait_leaves_queue_immediately() {
-    if lacks(&[BASH, CURL, JQ]) {
+    if is_missing(&[BASH, CURL, JQ]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -186,13 +186,13 @@ fn cancelled_wait_leaves_queue_immediately() {
     assert_eq!(script.wait().expect("it ends").signal(), Some(SIGTERM));
     eventually("its place is gone", || queue(0));
     let release = format!("/v1/leases/{}", lease.text("lease_id"));
-    assert_eq!(cluster.insist("DELETE", &release, "").status, 200);
+    assert_eq!(cluster.retry_request("DELETE", &release, "").status, 200);
     assert!(!is_held(&cluster, "pipelines/busy"), "it was granted to a script that is gone");
 }
 
 #[test]
 fn killing_script_kills_command_and_closes_pipes() {
-    if lacks(&[BASH, CURL, JQ]) {
+    if is_missing(&[BASH, CURL, JQ]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -205,12 +205,12 @@ fn killing_script_kills_command_and_closes_pipes() {
     script.kill().expect("killed");
     // The pipes close only when both the command and the renewal process have exited.
     let output = script.wait_with_output().expect("it ends");
-    assert!(killed.elapsed() < PATIENCE, "{output:?}");
+    assert!(killed.elapsed() < WAIT_TIMEOUT, "{output:?}");
 }
 
 #[test]
 fn force_release_stops_command() {
-    if lacks(&[BASH, CURL, JQ]) {
+    if is_missing(&[BASH, CURL, JQ]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -219,20 +219,23 @@ fn force_release_stops_command() {
     let mut script =
         deploy_quickly(&cluster, "pipelines/forced", &command).spawn().expect("it starts");
     eventually("the command runs", || exists(&began));
-    assert_eq!(cluster.insist("DELETE", "/v1/locks/pipelines/forced?all=true", "").status, 200);
-    says(&mut script, "the lock pipelines/forced is lost");
+    assert_eq!(
+        cluster.retry_request("DELETE", "/v1/locks/pipelines/forced?all=true", "").status,
+        200
+    );
+    read_until(&mut script, "the lock pipelines/forced is lost");
     assert_eq!(script.wait().expect("it ends").code(), Some(128 + SIGTERM));
 }
 
 #[test]
 fn command_reads_terminal_and_receives_ctrl_c() {
-    if lacks(&[BASH, CURL, JQ, SIGNALS, SCRIPT]) {
+    if is_missing(&[BASH, CURL, JQ, SIGNALS, SCRIPT]) {
         return;
     }
     let cluster = Cluster::shared();
     // `script` runs the command in a terminal and types its own input there.
-    let asks = r#"read -p "who? " who; echo "hello $who"; read -p "sure? " sure; echo never"#;
-    let at_terminal = format!("bash {DEPLOY} pipelines/asked bash -c '{asks}'");
+    let prompts = r#"read -p "who? " who; echo "hello $who"; read -p "sure? " sure; echo never"#;
+    let at_terminal = format!("bash {DEPLOY} pipelines/asked bash -c '{prompts}'");
     let mut run = Command::new("script")
         .args(["--quiet", "--return", "--command", &at_terminal, "/dev/null"])
         .env("OARLOCK_URL", format!("http://{}", cluster.api(1)))
@@ -257,7 +260,7 @@ fn command_reads_terminal_and_receives_ctrl_c() {
 
 /// Reads one request, headers and body.
 fn request(stream: &mut TcpStream) -> String {
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout");
     let (mut text, mut byte) = (String::new(), [0]);
     while !text.ends_with("\r\n\r\n") && stream.read(&mut byte).expect("a byte") == 1 {
         text.push(char::from(byte[0]));
@@ -271,24 +274,24 @@ fn request(stream: &mut TcpStream) -> String {
 
 /// Sends the given responses in order, one per connection. The thread returns the requests that it
 /// received.
-fn answer(
+fn serve_responses(
     listener: TcpListener,
-    answers: &'static [&'static str],
+    responses: &'static [&'static str],
 ) -> thread::JoinHandle<Vec<String>> {
     thread::spawn(move || {
-        let answered = answers.iter().map(|answer| {
+        let requests = responses.iter().map(|response| {
             let (mut stream, _) = listener.accept().expect("a connection");
-            let asked = request(&mut stream);
+            let received = request(&mut stream);
             // Command lines are readable by all users, so the access token must not appear in any.
             for process in fs::read_dir("/proc").expect("processes").flatten() {
                 let arguments = fs::read(process.path().join("cmdline")).unwrap_or_default();
                 let arguments = String::from_utf8_lossy(&arguments).into_owned();
                 assert!(!arguments.contains("secret-token"), "{arguments}");
             }
-            stream.write_all(answer.as_bytes()).expect("written");
-            asked
+            stream.write_all(response.as_bytes()).expect("written");
+            received
         });
-        answered.collect()
+        requests.collect()
     })
 }
 
@@ -304,28 +307,31 @@ const HELD: &str = "HTTP/1.1 409 Conflict\r\nconnection: close\r\n\r\n\
 
 #[test]
 fn transient_errors_are_retried_until_a_rejection() {
-    if lacks(&[BASH, CURL, JQ]) {
+    if is_missing(&[BASH, CURL, JQ]) {
         return;
     }
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
-    let answering = answer(listener, &["", PAGE, EMPTY, BUSY, HELD]);
+    let server = serve_responses(listener, &["", PAGE, EMPTY, BUSY, HELD]);
     let mut run = deploy(&address, "proxied", "true");
     let output = run.env("OARLOCK_ACCESS_TOKEN", "secret-token").output().expect("it runs");
     assert_eq!(output.status.code(), Some(75), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("held by me"), "{output:?}");
-    let asked = answering.join().expect("it answered all");
+    let received = server.join().expect("the server sent all responses");
     let path = |request: &String| request.lines().next().map(str::to_owned).unwrap_or_default();
-    let first = path(&asked[0]);
+    let first = path(&received[0]);
     assert!(first.starts_with("GET /v1/hold/proxied?owner=pipeline&"), "{first}");
     assert!(first.contains("&wait_ms=300000&request_id="), "{first}");
-    assert!(asked.iter().all(|it| path(it) == first), "one request id: {asked:?}");
-    assert!(asked.iter().all(|it| it.contains("Authorization: Bearer secret-token")), "{asked:?}");
+    assert!(received.iter().all(|it| path(it) == first), "one request id: {received:?}");
+    assert!(
+        received.iter().all(|it| it.contains("Authorization: Bearer secret-token")),
+        "{received:?}"
+    );
 }
 
 #[test]
 fn lost_lock_kills_detached_work_and_fails_script() {
-    if lacks(&[BASH, CURL, JQ]) {
+    if is_missing(&[BASH, CURL, JQ]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -337,11 +343,20 @@ fn lost_lock_kills_detached_work_and_fails_script() {
     let pid = eventually("the command runs", || {
         fs::read_to_string(at("pid")).ok().filter(|text| text.ends_with('\n'))
     });
-    assert_eq!(cluster.insist("DELETE", "/v1/locks/pipelines/detached?all=true", "").status, 200);
+    assert_eq!(
+        cluster.retry_request("DELETE", "/v1/locks/pipelines/detached?all=true", "").status,
+        200
+    );
     let body = r#"{"owner":"next","ttl_ms":60000,"wait_ms":90000}"#;
-    let next = ask(cluster.api(2), "POST", "/v1/locks/pipelines/detached", body, PATIENCE * 2);
+    let next = send_request(
+        cluster.api(2),
+        "POST",
+        "/v1/locks/pipelines/detached",
+        body,
+        WAIT_TIMEOUT * 2,
+    );
     let stat = fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
     assert!(stat.is_empty() || stat.contains(") Z"), "it works beside the next holder: {stat}");
-    assert_eq!(next.expect("an answer").status, 200);
+    assert_eq!(next.expect("a response").status, 200);
     assert_ne!(script.wait().expect("it ends").code(), Some(0));
 }

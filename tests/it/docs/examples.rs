@@ -81,7 +81,7 @@ fn migration_runs_once_across_instances() {
         instances.into_iter().map(|it| it.join().expect("no panic")).collect()
     });
     assert_eq!(done.iter().filter(|is_mine| **is_mine).count(), 1);
-    let lock = cluster.insist("GET", "/v1/locks/db/schema", "");
+    let lock = cluster.retry_request("GET", "/v1/locks/db/schema", "");
     assert_eq!(lock.body["held"], false, "a guard that is dropped waits for its release");
 }
 

@@ -8,10 +8,10 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::cli::named_holders::{Shell, ended, has, said};
+use crate::cli::named_holders::{Shell, assert_contains, output_expecting, wait_expecting};
 use crate::cli::run::is_held;
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::requires::{TERRAFORM, lacks};
+use crate::support::requires::{TERRAFORM, is_missing};
 use crate::support::yaml;
 
 fn recipe(name: &str) -> String {
@@ -69,14 +69,16 @@ fn pipeline_holds_one_lock_from_first_to_last_job() {
     for commands in [github_commands(github, &jobs), of_gitlab.into(), of_jenkins] {
         let job = |command: &String| {
             let mut job = shell.command(command);
-            let printed =
-                said(0, job.env("OARLOCK_AS", "acme/shop run 17").output().expect("it runs"));
+            let printed = output_expecting(
+                0,
+                job.env("OARLOCK_AS", "acme/shop run 17").output().expect("it runs"),
+            );
             (printed, is_held(&shell.cluster, "deploy/staging"))
         };
         let (printed, held): (Vec<String>, Vec<bool>) = commands.iter().map(job).unzip();
         assert_eq!(held, [true, true, true, false], "{commands:?}");
         assert_eq!(printed[1], printed[2], "both jobs work under one token");
-        has(&printed[0], &printed[1].replace("ran", "token "));
+        assert_contains(&printed[0], &printed[1].replace("ran", "token "));
     }
 }
 
@@ -87,7 +89,7 @@ fn pull_request_holds_environment_and_title_is_not_executed() {
     let run = |code, job: &str, number: u32, title: &str| {
         let mut command = shell.command(&github_commands(workflow, &[job]).join("\n"));
         command.env("OARLOCK_AS", format!("acme/shop PR {number}")).env("TITLE", title);
-        said(code, command.output().expect("it runs"))
+        output_expecting(code, command.output().expect("it runs"))
     };
     // GitHub sends no `pull_request` event when a pull request with a conflict is closed.
     assert_eq!(workflow["on"]["pull_request_target"]["types"][0], "closed");
@@ -95,7 +97,7 @@ fn pull_request_holds_environment_and_title_is_not_executed() {
     let first = run(0, "deploy", 12, "first title");
     assert_eq!(run(0, "deploy", 12, title).lines().last(), first.lines().last(), "the same token");
     assert_eq!(shell.json("inspect review/web")["holders"][0]["metadata"]["reason"], title);
-    has(&run(1, "deploy", 13, "another"), "acme/shop PR 12");
+    assert_contains(&run(1, "deploy", 13, "another"), "acme/shop PR 12");
     run(0, "unlock", 12, title);
     run(0, "deploy", 13, "another");
     assert!(!shell.cluster.dir.path().join("ran-as-a-command").exists());
@@ -109,24 +111,24 @@ fn next_host_reboots_after_previous_is_healthy() {
     let on = |machine: &str, block: &str| {
         shell.command(block).env("MACHINE", machine).spawn().expect("it runs")
     };
-    has(&ended(0, on("web-1", before)), "ran");
+    assert_contains(&wait_expecting(0, on("web-1", before)), "ran");
     let next = on("web-2", before);
-    shell.waits_for_queue("reboot", 1);
-    ended(0, on("web-1", after));
-    has(&ended(0, next), "reboot is held by web-2");
+    shell.wait_for_queue("reboot", 1);
+    wait_expecting(0, on("web-1", after));
+    assert_contains(&wait_expecting(0, next), "reboot is held by web-2");
 }
 
 #[test]
 fn user_is_same_holder_in_every_terminal() {
     let shell = Shell::new();
     for (line, is_locked) in blocks("A person")[0].lines().zip([true, false]) {
-        shell.says(0, line);
+        shell.run_expecting(0, line);
         assert_eq!(is_held(&shell.cluster, "stage/web"), is_locked, "{line}");
     }
 }
 
 /// A configuration whose first apply kills Terraform.
-const DYING: &str = r#"
+const SELF_KILLING_CONFIG: &str = r#"
 terraform {
   backend "http" {}
 }
@@ -139,20 +141,20 @@ resource "terraform_data" "one" {
 
 #[test]
 fn killed_terraform_run_releases_state_lock() {
-    if lacks(&[TERRAFORM]) {
+    if is_missing(&[TERRAFORM]) {
         return;
     }
     let shell = Shell::new();
-    write(&shell, "main.tf", DYING);
+    write(&shell, "main.tf", SELF_KILLING_CONFIG);
     let block = blocks("A Terraform run").concat().replace("prod/network", "holders/network");
     let run = |code, id: &str| {
         let mut command = shell.command(&block);
         command.env("NODE", format!("http://{}", shell.cluster.api(1))).env("RUN_ID", id);
         // Disable Terraform's online version check.
-        said(code, command.env("CHECKPOINT_DISABLE", "1").output().expect("it runs"))
+        output_expecting(code, command.env("CHECKPOINT_DISABLE", "1").output().expect("it runs"))
     };
     run(137, "1");
-    has(&run(0, "2"), "Apply complete");
+    assert_contains(&run(0, "2"), "Apply complete");
 }
 
 #[test]
@@ -161,7 +163,7 @@ fn freeze_apply_makes_cluster_match_file() {
     let file = recipe("jobs/freezes.toml").replace("prod/", "applied/").replace("2027", "2127");
     let apply = |code, text: &str, flag: &str| {
         write(&shell, "freezes.toml", text);
-        shell.says(code, &format!("oarlock freeze --apply freezes.toml {flag}"))
+        shell.run_expecting(code, &format!("oarlock freeze --apply freezes.toml {flag}"))
     };
     let in_cluster = || {
         let all = shell.json("freezes applied/");
@@ -174,8 +176,8 @@ fn freeze_apply_makes_cluster_match_file() {
         };
         (of("plans", "plan"), of("freezes", "token"))
     };
-    has(&apply(0, &file, "--dry-run"), "planned  applied/  (shop: weekend)");
-    has(
+    assert_contains(&apply(0, &file, "--dry-run"), "planned  applied/  (shop: weekend)");
+    assert_contains(
         &apply(2, &format!("{file}\n[freeze.z]\nname = 'applied/z'\nfor = '1h'"), ""),
         "[freeze.z]",
     );
@@ -185,8 +187,8 @@ fn freeze_apply_makes_cluster_match_file() {
     assert_eq!((first.0.len(), first.1.len()), (2, 1));
     apply(0, &file, "");
     assert_eq!(in_cluster(), first);
-    has(&apply(2, "", ""), "`as` is missing");
-    has(&apply(0, "as = 'shop'", ""), "lifted   applied/billing-v1");
+    assert_contains(&apply(2, "", ""), "`as` is missing");
+    assert_contains(&apply(0, "as = 'shop'", ""), "lifted   applied/billing-v1");
     assert_eq!(in_cluster(), (vec![], vec![]));
 }
 
@@ -200,8 +202,8 @@ fn freeze_apply_ignores_same_name_of_other_identity() {
         command.env("OARLOCK_ENDPOINTS", cluster.api(1));
         command.env("OARLOCK_ACCESS_TOKEN", token["access_token"].as_str().unwrap_or_default());
         let output = command.output().expect("it runs");
-        let answer = || serde_json::from_slice::<Value>(&output.stdout).expect("JSON");
-        output.status.success().then(answer)
+        let parse = || serde_json::from_slice::<Value>(&output.stdout).expect("JSON");
+        output.status.success().then(parse)
     };
     let admin = eventually("the first token", || by(&Value::Null, "tokens init"));
     let team = by(&admin, "tokens create team --right acquire --right inspect").expect("a token");

@@ -15,29 +15,29 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use crate::support::cluster::eventually;
-use crate::support::requires::{CURL, MACHINES, lacks};
+use crate::support::requires::{CURL, MACHINES, is_missing};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
-const OWN: &str = "10.0.0.254";
+const WORKSTATION: &str = "10.0.0.254";
 const NODES: [&str; 3] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
-const KEEPER: &str = "10.0.0.9";
+const MONITOR: &str = "10.0.0.9";
 
 /// A simulated host: a process in dedicated namespaces, which are destroyed when it exits.
 struct Machine {
     address: &'static str,
-    folder: PathBuf,
+    directory: PathBuf,
     holder: Child,
     /// The id of the process inside the namespaces, for `nsenter --target`.
     pid: String,
 }
 
 impl Machine {
-    fn new(address: &'static str, folder: PathBuf) -> Self {
-        fs::create_dir_all(folder.join("over")).expect("a folder");
+    fn new(address: &'static str, directory: PathBuf) -> Self {
+        fs::create_dir_all(directory.join("over")).expect("a directory");
         let mut holder = Command::new("unshare")
             .args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--"])
             .arg(Path::new(ROOT).join("tests/it/docs/install/machine.sh"))
-            .args([folder.as_os_str(), env!("CARGO_BIN_EXE_oarlock").as_ref()])
+            .args([directory.as_os_str(), env!("CARGO_BIN_EXE_oarlock").as_ref()])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
@@ -49,8 +49,8 @@ impl Machine {
         let outer = holder.id();
         let inner = fs::read_to_string(format!("/proc/{outer}/task/{outer}/children"));
         let pid = inner.expect("its child").trim().to_owned();
-        fs::write(folder.join("pid"), &pid).expect("written");
-        Self { address, folder, holder, pid }
+        fs::write(directory.join("pid"), &pid).expect("written");
+        Self { address, directory, holder, pid }
     }
 
     /// Runs `ip` in the network namespace of this host.
@@ -67,7 +67,7 @@ impl Machine {
         let path = std::env::var("PATH").unwrap_or_default();
         let mut shell = Command::new("nsenter");
         shell.args(["--target", &self.pid, "--net", "--mount"]);
-        if self.address != OWN {
+        if self.address != WORKSTATION {
             // The workstation stays in the outer PID namespace, because the fake ssh and scp must
             // reach the other hosts.
             shell.arg("--pid");
@@ -78,17 +78,22 @@ impl Machine {
             }
         }
         let output = shell
-            .args(["--", "bash", "-euxc", &format!("cd '{}'\n{commands}", self.folder.display())])
+            .args([
+                "--",
+                "bash",
+                "-euxc",
+                &format!("cd '{}'\n{commands}", self.directory.display()),
+            ])
             .env("PATH", format!("{programs}/instead:/usr/bin:{path}:{programs}/if-missing"))
-            .env("MACHINES", self.folder.parent().expect("the folder of all machines"))
+            .env("MACHINES", self.directory.parent().expect("the folder of all machines"))
             // A fault injection build serves only if this variable is set.
             .env("OARLOCK_PROOF", "1")
             .stdin(Stdio::null())
             .output()
             .expect("it runs");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let (out, said) = (text(&output.stdout), text(&output.stderr));
-        if output.status.success() { Ok(out) } else { Err(format!("{out}{said}")) }
+        let (out, printed) = (text(&output.stdout), text(&output.stderr));
+        if output.status.success() { Ok(out) } else { Err(format!("{out}{printed}")) }
     }
 }
 
@@ -100,16 +105,17 @@ impl Drop for Machine {
 }
 
 /// Creates all hosts and connects them with a bridge. The workstation is the first element.
-fn machines(folder: &Path) -> Vec<Machine> {
-    let addresses = [OWN].into_iter().chain(NODES).chain([KEEPER]);
-    let machines: Vec<_> = addresses.map(|it| Machine::new(it, folder.join(it))).collect();
-    let own = &machines[0];
-    own.ip("link add br0 type bridge");
-    own.ip(&format!("addr add {OWN}/24 dev br0"));
-    own.ip("link set br0 up");
+fn machines(directory: &Path) -> Vec<Machine> {
+    let addresses = [WORKSTATION].into_iter().chain(NODES).chain([MONITOR]);
+    let machines: Vec<_> = addresses.map(|it| Machine::new(it, directory.join(it))).collect();
+    let workstation = &machines[0];
+    workstation.ip("link add br0 type bridge");
+    workstation.ip(&format!("addr add {WORKSTATION}/24 dev br0"));
+    workstation.ip("link set br0 up");
     for (number, machine) in machines.iter().enumerate().skip(1) {
-        own.ip(&format!("link add p{number} type veth peer name eth0 netns {}", machine.pid));
-        own.ip(&format!("link set p{number} master br0 up"));
+        workstation
+            .ip(&format!("link add p{number} type veth peer name eth0 netns {}", machine.pid));
+        workstation.ip(&format!("link set p{number} master br0 up"));
         machine.ip(&format!("addr add {}/24 dev eth0", machine.address));
         machine.ip("link set eth0 up");
     }
@@ -130,34 +136,35 @@ fn blocks() -> Vec<(Vec<String>, String)> {
 }
 
 /// Extracts the `export` and `umask` lines, which later blocks in the same shell depend on.
-fn kept(commands: &str) -> String {
+fn shell_settings(commands: &str) -> String {
     let is_kept = |line: &&str| line.starts_with("export ") || line.starts_with("umask ");
     commands.split_inclusive('\n').filter(is_kept).collect()
 }
 
 #[test]
 fn documented_installation_creates_working_cluster() {
-    if lacks(&[MACHINES, CURL]) {
+    if is_missing(&[MACHINES, CURL]) {
         return;
     }
     let dir = tempfile::tempdir().expect("a temporary directory");
     let machines = machines(dir.path());
-    let own = &machines[0];
-    own.run(&format!("ln -s {ROOT}/cluster .; cp {ROOT}/tests/it/docs/install/oarlock /usr/bin/"))
+    let workstation = &machines[0];
+    workstation
+        .run(&format!("ln -s {ROOT}/cluster .; cp {ROOT}/tests/it/docs/install/oarlock /usr/bin/"))
         .expect("it has both");
     let mut settings = String::new();
-    let mut told = Vec::new();
+    let mut outputs = Vec::new();
     for (at, commands) in blocks() {
         let is_there = |machine: &&Machine| at.iter().any(|address| address == machine.address);
         for machine in machines.iter().filter(is_there) {
-            let before = if at == [OWN] { settings.as_str() } else { "" };
+            let before = if at == [WORKSTATION] { settings.as_str() } else { "" };
             let ran = machine.run(&format!("{before}{commands}"));
-            told.push(ran.unwrap_or_else(|error| {
+            outputs.push(ran.unwrap_or_else(|error| {
                 panic!("{}: {error}\n{}", machine.address, logs(&machines))
             }));
         }
-        if at == [OWN] {
-            settings.push_str(&kept(&commands));
+        if at == [WORKSTATION] {
+            settings.push_str(&shell_settings(&commands));
         } else if at == NODES {
             for node in machines.iter().filter(is_there) {
                 let ready = "oarlock ready --config /etc/oarlock/oarlock.toml";
@@ -165,12 +172,12 @@ fn documented_installation_creates_working_cluster() {
             }
         }
     }
-    assert!(told.iter().any(|it| it.contains("This runs under a lock.")), "{told:?}");
-    let keeper = machines.last().expect("the last one");
-    keeper.run("oarlock restore --inspect /var/backups/oarlock-*.backup").expect("a backup");
+    assert!(outputs.iter().any(|it| it.contains("This runs under a lock.")), "{outputs:?}");
+    let monitor = machines.last().expect("the last one");
+    monitor.run("oarlock restore --inspect /var/backups/oarlock-*.backup").expect("a backup");
 
     let pipeline =
-        |command: &str| own.run(&format!("{settings}OARLOCK_TOKEN_FILE=ci.txt {command}"));
+        |command: &str| workstation.run(&format!("{settings}OARLOCK_TOKEN_FILE=ci.txt {command}"));
     let lease =
         pipeline("oarlock acquire deploy/prod --owner ci --ttl 10m").expect("a lock over TLS");
     assert!(lease.contains("deploy/prod"), "{lease}");
@@ -178,15 +185,17 @@ fn documented_installation_creates_working_cluster() {
         .expect_err("the token has no right to it");
     let metrics = "curl --silent --fail --cacert pki/ca.crt --oauth2-bearer \"$(cat prometheus.txt)\" \
                    https://10.0.0.2:7400/metrics";
-    assert!(own.run(metrics).expect("Prometheus may read them").contains("oarlock_ready 1"));
+    assert!(
+        workstation.run(metrics).expect("Prometheus may read them").contains("oarlock_ready 1")
+    );
     let again = "oarlock tokens init --config /etc/oarlock/oarlock.toml";
-    let refused = machines[2].run(again).expect_err("there is an administrator");
-    assert!(refused.contains("administrator"), "{refused}");
+    let rejected = machines[2].run(again).expect_err("there is an administrator");
+    assert!(rejected.contains("administrator"), "{rejected}");
 }
 
 fn logs(machines: &[Machine]) -> String {
     let log =
-        |machine: &Machine| fs::read_to_string(machine.folder.join("log")).unwrap_or_default();
+        |machine: &Machine| fs::read_to_string(machine.directory.join("log")).unwrap_or_default();
     let all = machines.iter().map(|machine| format!("--- {}\n{}", machine.address, log(machine)));
     all.collect::<Vec<_>>().concat()
 }

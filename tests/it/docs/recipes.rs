@@ -9,8 +9,8 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::support::cluster::Cluster;
-use crate::support::requires::{BASH, SYSTEMD, lacks};
-use crate::support::shared_cluster::Shared;
+use crate::support::requires::{BASH, SYSTEMD, is_missing};
+use crate::support::shared_cluster::SharedCluster;
 use crate::support::yaml;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_oarlock");
@@ -22,7 +22,7 @@ fn text(name: &str) -> String {
 
 /// A host with `oarlock` and with fake jobs that record their lock and fencing token.
 struct Machine {
-    cluster: Shared,
+    cluster: SharedCluster,
 }
 
 impl Machine {
@@ -75,7 +75,7 @@ impl Machine {
 
 #[test]
 fn pipelines_deploy_under_the_lock() {
-    if lacks(&[BASH]) {
+    if is_missing(&[BASH]) {
         return;
     }
     let machine = Machine::new();
@@ -119,7 +119,7 @@ fn nightly_jobs_run_under_the_lock() {
 
 #[test]
 fn nightly_systemd_units_are_valid() {
-    if lacks(&[SYSTEMD]) {
+    if is_missing(&[SYSTEMD]) {
         return;
     }
     let dir = tempfile::tempdir().expect("a temporary directory");

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::cluster::{Cluster, PATIENCE};
-use crate::support::requires::{BASH, CURL, FLOCK, lacks};
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT};
+use crate::support::requires::{BASH, CURL, FLOCK, is_missing};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -22,7 +22,7 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const DEV_ADDRESS: &str = "127.0.0.1:7400";
 
 /// The working directory as it appears in the tour.
-const TOUR_FOLDER: &str = "/tmp/tour";
+const TOUR_DIRECTORY: &str = "/tmp/tour";
 
 const UNITS: &[&str] = &["ms", "s", "m", "min", "h"];
 
@@ -35,14 +35,14 @@ struct Terminal {
 }
 
 impl Terminal {
-    fn open(cluster: &Cluster, folder: &Path, name: &str) -> Self {
-        let screen = folder.join(format!("{name}.screen"));
+    fn open(cluster: &Cluster, directory: &Path, name: &str) -> Self {
+        let screen = directory.join(format!("{name}.screen"));
         let output = File::create(&screen).expect("create the screen");
         let program = Path::new(env!("CARGO_BIN_EXE_oarlock"));
         let programs = program.parent().expect("the folder of the program").display();
         let path = std::env::var("PATH").expect("read PATH");
         let shell = Command::new("bash")
-            .current_dir(folder)
+            .current_dir(directory)
             .env("PATH", format!("{programs}:{ROOT}/clients/shell:{path}"))
             .env("OARLOCK_ENDPOINTS", cluster.api(1))
             .process_group(0)
@@ -60,12 +60,12 @@ impl Terminal {
 
     /// Waits until the real output matches the documented output.
     fn expect_shown(&self, page: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let real = fs::read_to_string(&self.screen).expect("read the screen");
-            let folder = self.screen.parent().expect("the folder of the screen");
-            let real = real.replace(&folder.display().to_string(), TOUR_FOLDER);
-            if stable(&real) == stable(&self.shown) {
+            let directory = self.screen.parent().expect("the folder of the screen");
+            let real = real.replace(&directory.display().to_string(), TOUR_DIRECTORY);
+            if normalize(&real) == normalize(&self.shown) {
                 return;
             }
             let shown = &self.shown;
@@ -92,7 +92,7 @@ impl Drop for Terminal {
 
 /// Normalizes output for comparison. Splits it into words, and replaces each run of ids, numbers,
 /// times and durations, such as `1 h 30 min`, with one `#`.
-fn stable(text: &str) -> Vec<&str> {
+fn normalize(text: &str) -> Vec<&str> {
     let mut words = Vec::new();
     for word in text.split(|c: char| !c.is_alphanumeric() && c != '_') {
         let varies = word.contains(|c: char| c.is_ascii_digit());
@@ -107,13 +107,13 @@ fn stable(text: &str) -> Vec<&str> {
 /// Runs and checks all `console` blocks of a document. Returns the number of commands.
 fn type_page(cluster: &Cluster, page: &str) -> usize {
     let text = fs::read_to_string(Path::new(ROOT).join(page)).expect("read the page");
-    let folder = tempfile::tempdir().expect("make a temporary directory");
+    let directory = tempfile::tempdir().expect("make a temporary directory");
     let mut terminals = BTreeMap::new();
     let mut commands = 0;
     for rest in text.split("```console").skip(1) {
         let (block, _) = rest.split_once("```").expect("the end of the block");
         let (name, lines) = block.split_once('\n').expect("the lines of the block");
-        let open = || Terminal::open(cluster, folder.path(), name.trim());
+        let open = || Terminal::open(cluster, directory.path(), name.trim());
         let terminal = terminals.entry(name).or_insert_with(open);
         for line in lines.lines() {
             if let Some(command) = line.strip_prefix("$ ") {
@@ -133,7 +133,7 @@ fn type_page(cluster: &Cluster, page: &str) -> usize {
 
 #[test]
 fn readme_and_tour_match_real_output() {
-    if lacks(&[BASH, CURL, FLOCK]) {
+    if is_missing(&[BASH, CURL, FLOCK]) {
         return;
     }
     let cluster = Cluster::start();
@@ -143,7 +143,7 @@ fn readme_and_tour_match_real_output() {
 
 #[test]
 fn normalization_ignores_numbers_but_not_words() {
-    assert_eq!(stable("token 7, for 1 h"), stable("token 12, for 59 min 58 s"));
-    assert_ne!(stable("token 7 holds"), stable("token 7 is stale"));
-    assert_ne!(stable("token 7 holds"), stable("token holds"));
+    assert_eq!(normalize("token 7, for 1 h"), normalize("token 12, for 59 min 58 s"));
+    assert_ne!(normalize("token 7 holds"), normalize("token 7 is stale"));
+    assert_ne!(normalize("token 7 holds"), normalize("token holds"));
 }

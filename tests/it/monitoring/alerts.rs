@@ -14,15 +14,15 @@ use serde_json::json;
 
 use crate::cluster::soak;
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::prometheus::{self, Scrape, State, scrape, value};
-use crate::support::requires::{CC, MOUNTS, PROMTOOL, lacks};
+use crate::support::prometheus::{self, Scenario, Scrape, scrape, value};
+use crate::support::requires::{CC, MOUNTS, PROMTOOL, is_missing};
 use crate::support::small_disks::SmallDisks;
 use crate::support::yaml;
 
 /// Equals `limits::LEASES_PER_SESSION_MAX`, which is the easiest limit to reach.
 const LEASES_PER_SESSION_MAX: usize = 1_000;
 /// The number of locks per acquire request.
-const AT_ONCE: usize = 64;
+const LOCKS_PER_REQUEST: usize = 64;
 
 /// C source of a preload library that delays each `fdatasync`. The file at `$SYNC_MS` holds the
 /// delay in milliseconds, and can be changed during a delay.
@@ -69,13 +69,14 @@ fn write_entries(cluster: &Cluster, count: usize) {
 
 /// Opens a session with the maximum number of leases, and returns its id.
 fn full_session(cluster: &Cluster) -> String {
-    let session = cluster.insist("POST", "/v1/sessions", r#"{"owner":"me","ttl_ms":600000}"#);
+    let session =
+        cluster.retry_request("POST", "/v1/sessions", r#"{"owner":"me","ttl_ms":600000}"#);
     let session = session.text("session_id");
     let names: Vec<_> =
         (0..LEASES_PER_SESSION_MAX).map(|n| json!({ "name": format!("full/{n}") })).collect();
-    for locks in names.chunks(AT_ONCE) {
+    for locks in names.chunks(LOCKS_PER_REQUEST) {
         let body = json!({ "session_id": session, "locks": locks }).to_string();
-        let taken = cluster.insist("POST", "/v1/locks", &body);
+        let taken = cluster.retry_request("POST", "/v1/locks", &body);
         assert_eq!(taken.status, 200, "{taken:?}");
     }
     session
@@ -90,7 +91,7 @@ fn with(scrape: &Scrape, name: &str, label: &str, value: f64) -> Scrape {
 
 /// Isolates a node from its peers while it still serves clients, by enabling peer TLS on that node
 /// only.
-fn set_apart(cluster: &mut Cluster, id: u64) {
+fn isolate(cluster: &mut Cluster, id: u64) {
     let pki = cluster.dir.path().join("pki").display().to_string();
     for arguments in [&["pki", "init"][..], &["pki", "node", "3"]] {
         let mut program = Command::new(env!("CARGO_BIN_EXE_oarlock"));
@@ -104,7 +105,7 @@ fn set_apart(cluster: &mut Cluster, id: u64) {
     fs::write(cluster.config(id), config + &tls).expect("a config");
     cluster.kill(id);
     cluster.restart(id);
-    eventually("it is out of touch", || {
+    eventually("the node is not ready", || {
         (cluster.get(id, "/readyz").ok()?.status == 503).then_some(())
     });
 }
@@ -116,7 +117,7 @@ fn start(dir: &Path) -> (Cluster, SmallDisks) {
     let config = fs::read_to_string(cluster.config(1)).expect("a config");
     let file = audits.join("audit.log").display().to_string();
     fs::write(cluster.config(1), format!("{config}audit_file = \"{file}\"\n")).expect("a config");
-    cluster.inside = Some(disks.namespace());
+    cluster.mount_namespace = Some(disks.namespace());
     // The disk of node 3 has no delay until the test writes `sync_ms`.
     cluster.variables = vec![(3, slow_disk(dir))];
     cluster.start_all();
@@ -125,28 +126,28 @@ fn start(dir: &Path) -> (Cluster, SmallDisks) {
 
 #[test]
 fn every_alert_fires_only_in_its_scenario() {
-    if lacks(&[CC, MOUNTS, PROMTOOL]) {
+    if is_missing(&[CC, MOUNTS, PROMTOOL]) {
         return;
     }
     let dir = tempfile::tempdir().expect("a directory");
     let (cluster, disks) = start(dir.path());
-    let mut states = Vec::new();
+    let mut scenarios = Vec::new();
     let mut record = |name, fires, minutes, work: &dyn Fn()| {
-        let begins = scrape(&cluster);
+        let before = scrape(&cluster);
         work();
-        let goes_on = scrape(&cluster);
-        states.push(State { name, begins, goes_on, minutes, fires });
+        let after = scrape(&cluster);
+        scenarios.push(Scenario { name, before, after, minutes, fires });
     };
 
     let session = full_session(&cluster);
     record("a client takes locks without end", &["OarlockFull"], 20, &|| {
         let body = json!({ "session_id": session }).to_string();
-        let refused = cluster.acquire("full/one-more", &body);
-        assert_eq!(refused.text("type"), "session-leases-full", "{refused:?}");
+        let rejected = cluster.acquire("full/one-more", &body);
+        assert_eq!(rejected.text("type"), "session-leases-full", "{rejected:?}");
     });
     record("the leader changes again and again", &["OarlockElections"], 20, &|| {
         for _ in 0..2 {
-            let moved = cluster.insist("POST", "/v1/cluster/leader", "{}");
+            let moved = cluster.retry_request("POST", "/v1/cluster/leader", "{}");
             assert_eq!(moved.status, 200, "{moved:?}");
         }
     });
@@ -164,7 +165,7 @@ fn every_alert_fires_only_in_its_scenario() {
     });
     disks.clear(&audits);
 
-    let moved = cluster.insist("POST", "/v1/cluster/leader", r#"{"node_id":1}"#);
+    let moved = cluster.retry_request("POST", "/v1/cluster/leader", r#"{"node_id":1}"#);
     assert_eq!(moved.status, 200, "{moved:?}");
     let sync_ms = dir.path().join("sync_ms");
     let grows = |name: &str, more: f64| {
@@ -184,30 +185,30 @@ fn every_alert_fires_only_in_its_scenario() {
     let now = scrape(&cluster);
 
     let mut cluster = cluster;
-    set_apart(&mut cluster, 3);
-    let begins = scrape(&cluster);
+    isolate(&mut cluster, 3);
+    let before = scrape(&cluster);
     write_entries(&cluster, 50);
-    states.push(State {
+    scenarios.push(Scenario {
         name: "a node is cut off",
-        begins,
-        goes_on: scrape(&cluster),
+        before,
+        after: scrape(&cluster),
         minutes: 400,
         fires: &["OarlockFarBehind", "OarlockNotReady"],
     });
 
     let start_time = "process_start_time_seconds{job=\"oarlock\",instance=\"node3\"}";
-    let mut goes_on = now.clone();
-    goes_on.insert(start_time.to_owned(), scrape(&cluster)[start_time]);
-    states.push(State {
+    let mut after = now.clone();
+    after.insert(start_time.to_owned(), scrape(&cluster)[start_time]);
+    scenarios.push(Scenario {
         name: "a node crashes",
-        begins: now.clone(),
-        goes_on,
+        before: now.clone(),
+        after,
         minutes: 20,
         fires: &["OarlockRestarts"],
     });
-    states.extend(written_by_hand(&now));
+    scenarios.extend(synthetic_scenarios(&now));
 
-    let mut fired = prometheus::check(&states);
+    let mut fired = prometheus::check(&scenarios);
     fired.extend(soak::ALERTS);
     let rules = &yaml::read("cluster/alerts.yml")[0]["groups"][0]["rules"];
     let all = rules.as_array().expect("rules").iter().filter_map(|rule| rule["alert"].as_str());
@@ -215,7 +216,7 @@ fn every_alert_fires_only_in_its_scenario() {
 }
 
 /// Returns synthetic scenarios, each of which changes a few series of a healthy scrape.
-fn written_by_hand(now: &Scrape) -> Vec<State> {
+fn synthetic_scenarios(now: &Scrape) -> Vec<Scenario> {
     const DAY: f64 = 86_400.0;
     let certificate = |of: &str, left: f64, life: f64| {
         let of = format!(",of=\"{of}\"");
@@ -251,10 +252,10 @@ fn written_by_hand(now: &Scrape) -> Vec<State> {
         ("a planned freeze does not begin", &["OarlockFreezeMissing"], 20, missing),
         ("a node makes no snapshot", &["OarlockNoSnapshot"], 20, grows),
     ];
-    let state = |(name, fires, minutes, scrape): (_, _, _, Scrape)| State {
+    let state = |(name, fires, minutes, scrape): (_, _, _, Scrape)| Scenario {
         name,
-        begins: scrape.clone(),
-        goes_on: scrape,
+        before: scrape.clone(),
+        after: scrape,
         minutes,
         fires,
     };

@@ -8,12 +8,12 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::support::cluster::Cluster;
-use crate::support::http::page;
+use crate::support::http::get_text;
 use crate::support::yaml;
 
 /// The exported series by name, each with its label names. Includes the names of series that have
 /// no value yet.
-fn shown(page: &str) -> BTreeMap<String, BTreeSet<String>> {
+fn exported_series(page: &str) -> BTreeMap<String, BTreeSet<String>> {
     let mut series: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for line in page.lines() {
         if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|it| it.split_once(' ')) {
@@ -36,7 +36,7 @@ fn shown(page: &str) -> BTreeMap<String, BTreeSet<String>> {
 }
 
 /// The metrics of oarlock in an expression, each with the labels in the braces after it.
-fn named(expression: &str) -> Vec<(String, Vec<String>)> {
+fn referenced_metrics(expression: &str) -> Vec<(String, Vec<String>)> {
     let mut found = Vec::new();
     for (at, _) in expression.match_indices("oarlock_") {
         let rest = &expression[at..];
@@ -56,7 +56,7 @@ const ADDED: &[&str] = &["job", "instance", "le"];
 fn check(series: &BTreeMap<String, BTreeSet<String>>, expression: &str) -> usize {
     let opened = |c: char| expression.matches(c).count();
     assert_eq!((opened('('), opened('{')), (opened(')'), opened('}')), "{expression}");
-    let names = named(expression);
+    let names = referenced_metrics(expression);
     for (name, labels) in &names {
         let known = series.get(name);
         let known = known.unwrap_or_else(|| panic!("no node shows {name}: {expression}"));
@@ -81,11 +81,11 @@ fn dashboard_and_alerts_reference_only_exported_metrics() {
     let waits = r#"{"owner":"you","ttl_ms":60000,"wait_ms":50}"#;
     assert_eq!(cluster.acquire("board", waits).status, 409);
     let release = format!("/v1/leases/{}", lease.text("lease_id"));
-    assert_eq!(cluster.insist("DELETE", &release, "").status, 200);
+    assert_eq!(cluster.retry_request("DELETE", &release, "").status, 200);
     let mut series = BTreeMap::new();
     for node in &cluster.nodes {
-        let page = page(&node.api, "/metrics", Duration::from_secs(30)).expect("a page");
-        for (name, labels) in shown(&page) {
+        let page = get_text(&node.api, "/metrics", Duration::from_secs(30)).expect("a page");
+        for (name, labels) in exported_series(&page) {
             series.entry(name).or_insert_with(BTreeSet::new).extend(labels);
         }
     }
@@ -109,8 +109,8 @@ fn dashboard_and_alerts_reference_only_exported_metrics() {
 
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/grafana.json");
     let text = fs::read_to_string(path).expect("the board is there");
-    let board: Value = serde_json::from_str(&text).expect("JSON");
-    let panels = board["panels"].as_array().expect("panels");
+    let dashboard: Value = serde_json::from_str(&text).expect("JSON");
+    let panels = dashboard["panels"].as_array().expect("panels");
     let mut used = 0;
     for panel in panels {
         for target in panel["targets"].as_array().expect("targets") {
@@ -147,7 +147,7 @@ fn dashboard_and_alerts_reference_only_exported_metrics() {
 #[test]
 fn unknown_metric_or_label_is_detected() {
     let page = "# TYPE oarlock_a counter\noarlock_a_total{how=\"x\"} 1\n# TYPE oarlock_b gauge\n";
-    let series = shown(page);
+    let series = exported_series(page);
     check(
         &series,
         "sum by (how) (rate(oarlock_a_total{job=\"oarlock\",how=~\"x.*\"}[5m])) > oarlock_b",
@@ -155,7 +155,7 @@ fn unknown_metric_or_label_is_detected() {
     for wrong in
         ["oarlock_a", "oarlock_c_total", "oarlock_a_total{why=\"x\"}", "sum by (why) (oarlock_b)"]
     {
-        let judged = std::panic::catch_unwind(|| check(&series, wrong));
-        assert!(judged.is_err(), "{wrong}");
+        let result = std::panic::catch_unwind(|| check(&series, wrong));
+        assert!(result.is_err(), "{wrong}");
     }
 }

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use self::collector::{Collector, Span};
-use crate::support::cluster::{Cluster, PATIENCE, eventually};
-use crate::support::http::answer;
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually};
+use crate::support::http::read_response;
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const CALLER: &str = "00f067aa0ba902b7";
@@ -65,7 +65,7 @@ fn stop(mut cluster: Cluster) {
     }
 }
 
-fn ask(node: &str, method: &str, path: &str, headers: &str, body: &str) -> (u16, Value) {
+fn send_request(node: &str, method: &str, path: &str, headers: &str, body: &str) -> (u16, Value) {
     let mut stream = TcpStream::connect(node).expect("a connection");
     let length = body.len();
     let head = format!(
@@ -73,8 +73,8 @@ fn ask(node: &str, method: &str, path: &str, headers: &str, body: &str) -> (u16,
          {headers}connection: close\r\n\r\n"
     );
     stream.write_all((head + body).as_bytes()).expect("it is sent");
-    let answer = answer(stream, PATIENCE).expect("an answer");
-    (answer.status, answer.body)
+    let response = read_response(stream, WAIT_TIMEOUT).expect("a response");
+    (response.status, response.body)
 }
 
 #[test]
@@ -88,25 +88,28 @@ fn trace_covers_forwarded_request_and_contains_no_secret() {
         r#"{{"owner":"{OWNER}","ttl_ms":60000,"request_id":"{REQUEST_ID}","metadata":{{"k":"{OWNER}"}}}}"#
     );
     let sampled = traceparent(TRACE, "01");
-    let (status, lease) = ask(at_follower, "POST", "/v1/locks/traced/one", &sampled, &body);
+    let (status, lease) =
+        send_request(at_follower, "POST", "/v1/locks/traced/one", &sampled, &body);
     assert_eq!(status, 200, "{lease}");
     let unsampled = traceparent(UNSAMPLED, "00");
-    let (status, _) = ask(at_follower, "GET", "/v1/locks/traced/one", &unsampled, "");
+    let (status, _) = send_request(at_follower, "GET", "/v1/locks/traced/one", &unsampled, "");
     assert_eq!(status, 200);
     // A second request waits at the leader until the first lease is released at the follower.
     let waiting = {
         let (address, sampled) = (at_leader.clone(), sampled.clone());
         let body = format!(r#"{{"owner":"{OWNER}","ttl_ms":60000,"wait_ms":50000}}"#);
-        std::thread::spawn(move || ask(&address, "POST", "/v1/locks/traced/one", &sampled, &body))
+        std::thread::spawn(move || {
+            send_request(&address, "POST", "/v1/locks/traced/one", &sampled, &body)
+        })
     };
     eventually("it waits", || {
-        let lock = ask(&at_leader, "GET", "/v1/locks/traced/one", &unsampled, "").1;
+        let lock = send_request(&at_leader, "GET", "/v1/locks/traced/one", &unsampled, "").1;
         (lock["queue_length"] == 1).then_some(())
     });
     let lease_id = lease["lease_id"].as_str().expect("a lease").to_owned();
     let path = format!("/v1/leases/{lease_id}");
-    assert_eq!(ask(at_follower, "DELETE", &path, &sampled, "").0, 200);
-    let (status, second) = waiting.join().expect("an answer");
+    assert_eq!(send_request(at_follower, "DELETE", &path, &sampled, "").0, 200);
+    let (status, second) = waiting.join().expect("a response");
     assert_eq!(status, 200, "{second}");
     let second_id = second["lease_id"].as_str().expect("a lease").to_owned();
 
@@ -118,7 +121,7 @@ fn trace_covers_forwarded_request_and_contains_no_secret() {
     });
     check_the_request(&spans, (leader, follower));
     check_the_wait(&spans, leader);
-    let answered = eventually("the leader tells of the follower's call", || {
+    let proposal = eventually("the leader traces the forwarded request", || {
         let spans = collector.spans();
         let is_root = |span: &&Span| span.name == "answer a follower" && span.parent.is_empty();
         let roots: Vec<&Span> = spans.iter().filter(is_root).collect();
@@ -129,7 +132,7 @@ fn trace_covers_forwarded_request_and_contains_no_secret() {
         };
         spans.iter().find(is_acquire).cloned()
     });
-    has(&answered, &[("oarlock.lock", "traced/one"), ("oarlock.outcome", "granted")]);
+    has(&proposal, &[("oarlock.lock", "traced/one"), ("oarlock.outcome", "granted")]);
     assert!(collector.spans().iter().all(|span| span.trace != UNSAMPLED), "it was not sampled");
     // Stopping the nodes sends the remaining spans, which must not contain secrets either.
     stop(cluster);
@@ -211,16 +214,19 @@ fn unavailable_collector_is_harmless_and_logged_once() {
         for lock in 0..100 {
             let began = Instant::now();
             let path = format!("/v1/locks/away/{lock}");
-            assert_eq!(ask(cluster.api(1), "POST", &path, &traceparent(TRACE, "01"), &body).0, 200);
+            assert_eq!(
+                send_request(cluster.api(1), "POST", &path, &traceparent(TRACE, "01"), &body).0,
+                200
+            );
             assert!(began.elapsed() < Duration::from_secs(5), "it waited for the collector");
         }
         let complaint = "traces do not reach the collector";
         if timeout_ms != "30000" {
-            eventually("it is told", || cluster.log(1).contains(complaint).then_some(()));
+            eventually("it is reported", || cluster.log(1).contains(complaint).then_some(()));
             // Even after several failed batches, the node logs the problem only once.
             let from = Instant::now();
             while from.elapsed() < Duration::from_secs(1) {
-                assert_eq!(ask(cluster.api(1), "GET", "/v1/cluster", "", "").0, 200);
+                assert_eq!(send_request(cluster.api(1), "GET", "/v1/cluster", "", "").0, 200);
             }
         }
         let log = cluster.log(1);
@@ -237,7 +243,7 @@ fn queued_spans_are_flushed_on_shutdown() {
     let collector = Collector::start();
     let more = [("OTEL_BSP_SCHEDULE_DELAY", "600000"), ("OTEL_TRACES_SAMPLER", "always_on")];
     let cluster = start(1, &collector.url, &more);
-    assert_eq!(ask(cluster.api(1), "GET", "/v1/cluster", "", "").0, 200);
+    assert_eq!(send_request(cluster.api(1), "GET", "/v1/cluster", "", "").0, 200);
     assert!(collector.spans().is_empty(), "the delay is long");
     stop(cluster);
     assert!(collector.spans().iter().any(|span| span.name == "GET /v1/cluster"));
@@ -248,7 +254,7 @@ fn unsupported_tracing_settings_are_rejected_at_startup() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = dir.path().join("node.toml");
     std::fs::write(&config, format!("data_dir = {:?}\n", dir.path().join("data"))).expect("a file");
-    for (name, value, told) in [
+    for (name, value, expected) in [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", "https://127.0.0.1:4318", "http://host:port"),
         ("OARLOCK_TRACES_ENDPOINT", "https://127.0.0.1:4318", "http://host:port"),
         ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc", "http/protobuf"),
@@ -257,12 +263,12 @@ fn unsupported_tracing_settings_are_rejected_at_startup() {
         ("OTEL_PROPAGATORS", "b3", "tracecontext"),
         ("OTEL_EXPORTER_OTLP_TIMEOUT", "10s", "milliseconds"),
     ] {
-        assert!(refusal(&config, (name, value)).contains(told), "{name}");
+        assert!(startup_error(&config, (name, value)).contains(expected), "{name}");
     }
 }
 
 /// Runs `serve` with an invalid variable, asserts exit code 2, and returns the error message.
-fn refusal(config: &Path, variable: (&str, &str)) -> String {
+fn startup_error(config: &Path, variable: (&str, &str)) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_oarlock"))
         .args(["serve", "--exit-with-stdin", "--config"])
         .arg(config)

@@ -4,13 +4,13 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::protocols::compatibility::ALL;
+use crate::protocols::compatibility::ALL_PROTOCOLS;
 use crate::support::cluster::{Cluster, free_ports};
-use crate::support::requires::{CHROMIUM, PYTHON, SIGNALS, lacks};
+use crate::support::requires::{CHROMIUM, PYTHON, SIGNALS, is_missing};
 
 /// Runs one Python test class against a dedicated cluster.
 fn passes(class: &str) {
-    if !lacks(&[CHROMIUM, PYTHON, SIGNALS]) {
+    if !is_missing(&[CHROMIUM, PYTHON, SIGNALS]) {
         let cluster = Cluster::start();
         passes_at(cluster.api(cluster.leader(None)), class, &[]);
     }
@@ -53,7 +53,7 @@ fn web_ui_is_accessible_and_responsive() {
 
 #[test]
 fn web_ui_reports_quorum_loss() {
-    if lacks(&[CHROMIUM, PYTHON, SIGNALS]) {
+    if is_missing(&[CHROMIUM, PYTHON, SIGNALS]) {
         return;
     }
     let cluster = Cluster::start();
@@ -65,10 +65,10 @@ fn web_ui_reports_quorum_loss() {
 
 #[test]
 fn cross_site_page_cannot_read_or_write() {
-    if lacks(&[CHROMIUM, PYTHON, SIGNALS]) {
+    if is_missing(&[CHROMIUM, PYTHON, SIGNALS]) {
         return;
     }
-    let mut cluster = Cluster::configured(0, ALL);
+    let mut cluster = Cluster::configured(0, ALL_PROTOCOLS);
     let redis = format!("127.0.0.1:{}", free_ports(1)[0]);
     let config = fs::read_to_string(cluster.config(1)).expect("it is there");
     let config = format!("{config}redis_address = \"{redis}\"\n");

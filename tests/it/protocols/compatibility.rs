@@ -10,10 +10,10 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::http::{Answer, ask};
-use crate::support::requires::{BASH, CURL, JQ, TERRAFORM, lacks};
+use crate::support::http::{Response, send_request};
+use crate::support::requires::{BASH, CURL, JQ, TERRAFORM, is_missing};
 
-pub(crate) const ALL: &str = r#"surfaces = ["lockgate", "werf", "tracker", "terraform"]"#;
+pub(crate) const ALL_PROTOCOLS: &str = r#"surfaces = ["lockgate", "werf", "tracker", "terraform"]"#;
 
 /// Creates a Terraform project that stores its state in the cluster. An apply creates the file
 /// `began` and blocks until the file `go` exists.
@@ -72,7 +72,7 @@ const APPLY: [&str; 5] =
 
 #[test]
 fn terraform_locks_and_stores_state() {
-    if lacks(&[TERRAFORM]) {
+    if is_missing(&[TERRAFORM]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -82,25 +82,28 @@ fn terraform_locks_and_stores_state() {
     }
     let applying = terraform(one.path(), &APPLY).spawn().expect("it runs");
     eventually("the first apply has the lock", || one.path().join("began").exists().then_some(()));
-    let refused = terraform(two.path(), &APPLY).output().expect("it runs");
-    let told = text(&refused);
-    assert!(!refused.status.success() && told.contains("Error acquiring the state lock"), "{told}");
-    let who = cluster.insist("GET", "/v1/locks/terraform/prod/a", "");
+    let rejected = terraform(two.path(), &APPLY).output().expect("it runs");
+    let printed = text(&rejected);
+    assert!(
+        !rejected.status.success() && printed.contains("Error acquiring the state lock"),
+        "{printed}"
+    );
+    let who = cluster.retry_request("GET", "/v1/locks/terraform/prod/a", "");
     let who = who.body["holders"][0]["owner"].as_str().expect("a holder").to_owned();
-    assert!(told.contains(&who), "{told} names {who}");
+    assert!(printed.contains(&who), "{printed} names {who}");
     fs::write(one.path().join("go"), "").expect("a file");
     let applied = applying.wait_with_output().expect("it ends");
     assert!(applied.status.success(), "{}", text(&applied));
     assert!(run(two.path(), &["state", "pull"]).contains("\"input\""));
     let listed = run(two.path(), &["state", "list", "-no-color"]);
     assert!(listed.contains("terraform_data.one"), "{listed}");
-    let free = cluster.insist("GET", "/v1/locks/terraform/prod/a", "");
+    let free = cluster.retry_request("GET", "/v1/locks/terraform/prod/a", "");
     assert_eq!(free.body["held"], false, "{free:?}");
 }
 
 #[test]
 fn terraform_cannot_write_state_after_force_unlock() {
-    if lacks(&[TERRAFORM]) {
+    if is_missing(&[TERRAFORM]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -108,8 +111,8 @@ fn terraform_cannot_write_state_after_force_unlock() {
     run(dir.path(), &["init", "-no-color", "-input=false"]);
     let applying = terraform(dir.path(), &APPLY).spawn().expect("it runs");
     eventually("the apply has the lock", || dir.path().join("began").exists().then_some(()));
-    let taken = ask(cluster.api(1), "LOCK", "/terraform/forced", r#"{"ID":"x"}"#, TIMEOUT);
-    let id = taken.expect("an answer").text("ID");
+    let taken = send_request(cluster.api(1), "LOCK", "/terraform/forced", r#"{"ID":"x"}"#, TIMEOUT);
+    let id = taken.expect("a response").text("ID");
     run(dir.path(), &["force-unlock", "-force", "-no-color", &id]);
     fs::write(dir.path().join("go"), "").expect("a file");
     let ended = applying.wait_with_output().expect("it ends");
@@ -119,7 +122,7 @@ fn terraform_cannot_write_state_after_force_unlock() {
 
 #[test]
 fn tracker_scripts_run_unmodified() {
-    if lacks(&[BASH, CURL, JQ]) {
+    if is_missing(&[BASH, CURL, JQ]) {
         return;
     }
     let cluster = Cluster::shared();
@@ -135,8 +138,12 @@ fn disabled_protocols_return_404() {
     let cluster = Cluster::start();
     for path in ["/lockgate/a/acquire", "/werf/health", "/terraform/a", "/api/v1alpha1/locks/list"]
     {
-        let refused = cluster.get(1, path).expect("an answer");
-        assert_eq!((refused.status, refused.text("type")), (404, "not-found".to_owned()), "{path}");
+        let rejected = cluster.get(1, path).expect("a response");
+        assert_eq!(
+            (rejected.status, rejected.text("type")),
+            (404, "not-found".to_owned()),
+            "{path}"
+        );
     }
 }
 
@@ -162,9 +169,9 @@ pub(crate) struct Lockgate;
 impl Lockgate {
     fn post(node: &str, call: &str, body: &Value) -> Option<Value> {
         let path = format!("/lockgate/ci/{call}");
-        let answer = ask(node, "POST", &path, &body.to_string(), TIMEOUT).ok()?;
-        assert_eq!(answer.status, 200, "{answer:?}");
-        Some(answer.body)
+        let response = send_request(node, "POST", &path, &body.to_string(), TIMEOUT).ok()?;
+        assert_eq!(response.status, 200, "{response:?}");
+        Some(response.body)
     }
 }
 
@@ -175,12 +182,12 @@ impl Client for Lockgate {
 
     fn acquire(&self, node: &str, me: &str) -> Option<String> {
         let body = json!({ "lockName": "shared", "opts": { "shared": false, "acquirerId": me } });
-        let answer = Self::post(node, "acquire", &body)?;
-        if answer["err"] == "should wait" {
+        let response = Self::post(node, "acquire", &body)?;
+        if response["err"] == "should wait" {
             return None;
         }
-        assert_eq!(answer["err"], "");
-        answer["lockHandle"]["uuid"].as_str().map(str::to_owned)
+        assert_eq!(response["err"], "");
+        response["lockHandle"]["uuid"].as_str().map(str::to_owned)
     }
 
     fn release(&self, node: &str, held: &str) -> Option<()> {
@@ -197,10 +204,10 @@ pub(crate) struct Terraform;
 
 impl Terraform {
     /// Returns `None` for any 5xx status, which the real client retries.
-    fn send(node: &str, method: &str, id: &str) -> Option<Answer> {
+    fn send(node: &str, method: &str, id: &str) -> Option<Response> {
         let info = json!({ "ID": id, "Who": id, "Created": "2026-12-01T10:00:00Z" }).to_string();
-        let answer = ask(node, method, "/terraform/shared", &info, TIMEOUT).ok()?;
-        (answer.status < 500).then_some(answer)
+        let response = send_request(node, method, "/terraform/shared", &info, TIMEOUT).ok()?;
+        (response.status < 500).then_some(response)
     }
 }
 
@@ -210,16 +217,16 @@ impl Client for Terraform {
     }
 
     fn acquire(&self, node: &str, me: &str) -> Option<String> {
-        let answer = Self::send(node, "LOCK", me)?;
-        assert!(matches!(answer.status, 200 | 423), "{answer:?}");
-        (answer.status == 200).then(|| me.to_owned())
+        let response = Self::send(node, "LOCK", me)?;
+        assert!(matches!(response.status, 200 | 423), "{response:?}");
+        (response.status == 200).then(|| me.to_owned())
     }
 
     fn release(&self, node: &str, held: &str) -> Option<()> {
-        let answer = Self::send(node, "UNLOCK", held)?;
+        let response = Self::send(node, "UNLOCK", held)?;
         // A retried unlock gets 423 if the first response was lost and another client has the lock
         // by now.
-        assert!(answer.status == 200 || answer.text("ID") != held, "{answer:?}");
+        assert!(response.status == 200 || response.text("ID") != held, "{response:?}");
         Some(())
     }
 }
@@ -232,22 +239,22 @@ impl Client for Tracker {
     }
 
     fn acquire(&self, node: &str, me: &str) -> Option<String> {
-        let wish = json!({ "service": "shared", "who": me }).to_string();
-        let answer = ask(node, "POST", "/api/v1alpha1/lock", &wish, TIMEOUT).ok()?;
-        let existing = &answer.body["existingLock"];
-        match (answer.status, answer.body["code"].as_u64()) {
-            (200, None) => Some(answer.text("id")),
+        let body = json!({ "service": "shared", "who": me }).to_string();
+        let response = send_request(node, "POST", "/api/v1alpha1/lock", &body, TIMEOUT).ok()?;
+        let existing = &response.body["existingLock"];
+        match (response.status, response.body["code"].as_u64()) {
+            (200, None) => Some(response.text("id")),
             // An earlier attempt succeeded, but its response was lost.
             (500, Some(2)) if existing["who"] == me => existing["id"].as_str().map(str::to_owned),
             (500, Some(2)) | (503, Some(14)) | (504, Some(4)) => None,
-            _ => panic!("{answer:?}"),
+            _ => panic!("{response:?}"),
         }
     }
 
     fn release(&self, node: &str, held: &str) -> Option<()> {
         let path = format!("/api/v1alpha1/unlock/{held}");
-        let answer = ask(node, "GET", &path, "", TIMEOUT).ok()?;
+        let response = send_request(node, "GET", &path, "", TIMEOUT).ok()?;
         // A retried unlock gets 500 for an unknown id if the first response was lost.
-        matches!(answer.status, 200 | 500).then_some(())
+        matches!(response.status, 200 | 500).then_some(())
     }
 }

@@ -4,10 +4,12 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::protocols::compatibility::{ALL, Client, Lockgate, TIMEOUT, Terraform, Tracker};
+use crate::protocols::compatibility::{
+    ALL_PROTOCOLS, Client, Lockgate, TIMEOUT, Terraform, Tracker,
+};
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::http::ask;
-use crate::support::stop_guard::Stop;
+use crate::support::http::send_request;
+use crate::support::stop_guard::StopGuard;
 
 /// Interval between kills when `OARLOCK_SURFACE_KILLS` requests a long run. The default run kills a
 /// leader as soon as all protocols make progress.
@@ -21,7 +23,7 @@ const CLIENTS: usize = 16;
 struct Resource {
     is_used: AtomicBool,
     last_token: Mutex<u64>,
-    turns: AtomicUsize,
+    uses: AtomicUsize,
 }
 
 impl Resource {
@@ -30,7 +32,7 @@ impl Resource {
         let mut last = self.last_token.lock().expect("no client panicked");
         assert!(token > *last, "{who} has token {token} after {last}");
         *last = token;
-        self.turns.fetch_add(1, Ordering::Relaxed);
+        self.uses.fetch_add(1, Ordering::Relaxed);
         drop(last);
         std::thread::sleep(Duration::from_millis(1));
         self.is_used.store(false, Ordering::SeqCst);
@@ -45,10 +47,10 @@ fn client(
     resource: &Resource,
     stop: &AtomicBool,
 ) {
-    let (mut turn, mut round) = (number, 0);
+    let (mut attempt, mut round) = (number, 0);
     let mut next = || {
-        turn += 1;
-        nodes[turn % nodes.len()].as_str()
+        attempt += 1;
+        nodes[attempt % nodes.len()].as_str()
     };
     while !stop.load(Ordering::Relaxed) {
         round += 1;
@@ -63,8 +65,8 @@ fn client(
             std::thread::sleep(Duration::from_millis(50));
         };
         let path = format!("/v1/locks/{}", system.lock());
-        let token = eventually("a node tells the token", || {
-            let lock = ask(next(), "GET", &path, "", TIMEOUT).ok()?;
+        let token = eventually("a node returns the token", || {
+            let lock = send_request(next(), "GET", &path, "", TIMEOUT).ok()?;
             (lock.status == 200).then(|| lock.body["holders"][0]["token"].as_u64()).flatten()
         });
         resource.used_with(token, &me);
@@ -75,40 +77,40 @@ fn client(
 #[test]
 fn compatibility_clients_exclude_each_other_during_failover() {
     let kills = std::env::var("OARLOCK_SURFACE_KILLS").ok().map(|it| it.parse().expect("a number"));
-    let mut cluster = Cluster::with(ALL);
+    let mut cluster = Cluster::with(ALL_PROTOCOLS);
     let nodes: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
     let systems: [&dyn Client; 3] = [&Lockgate, &Terraform, &Tracker];
     let resources: [Resource; 3] = Default::default();
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _stop_guard = Stop(&stop);
+        let _stop_guard = StopGuard(&stop);
         for (system, resource) in systems.into_iter().zip(&resources) {
             for number in 0..CLIENTS {
                 let (nodes, stop) = (&nodes, &stop);
                 scope.spawn(move || client(system, nodes, number, resource, stop));
             }
         }
-        let all_go_on = || {
-            let turns = |resource: &Resource| resource.turns.load(Ordering::Relaxed);
-            let before = resources.each_ref().map(turns);
-            eventually("all systems go on", || {
+        let wait_for_progress = || {
+            let uses = |resource: &Resource| resource.uses.load(Ordering::Relaxed);
+            let before = resources.each_ref().map(uses);
+            eventually("all protocols make progress", || {
                 let mut both = resources.iter().zip(before);
-                both.all(|(resource, before)| turns(resource) > before + 5).then_some(())
+                both.all(|(resource, before)| uses(resource) > before + 5).then_some(())
             });
         };
         for _ in 0..kills.unwrap_or(2) {
-            all_go_on();
+            wait_for_progress();
             if kills.is_some() {
                 std::thread::sleep(KILL_EVERY);
             }
             let leader = cluster.leader(None);
             cluster.kill(leader);
-            all_go_on();
+            wait_for_progress();
             cluster.restart(leader);
             cluster.wait_ready(leader);
         }
     });
     for (system, resource) in systems.into_iter().zip(&resources) {
-        println!("{}: {} turns", system.lock(), resource.turns.load(Ordering::Relaxed));
+        println!("{}: {} turns", system.lock(), resource.uses.load(Ordering::Relaxed));
     }
 }

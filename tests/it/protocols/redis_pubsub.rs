@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::api::disconnects::cluster_of_all;
+use crate::api::disconnects::cluster_with_all_protocols;
 use crate::support::cluster::eventually;
 
 /// A raw Redis connection to one node.
@@ -19,22 +19,24 @@ impl Client {
     }
 
     /// Sends `commands`, and returns the received data up to and including `end`.
-    fn ask(&mut self, commands: &str, end: &str) -> String {
+    fn exchange(&mut self, commands: &str, end: &str) -> String {
         self.0.write_all(commands.as_bytes()).expect("it is sent");
-        let mut told = String::new();
-        while !told.ends_with(end) {
+        let mut received = String::new();
+        while !received.ends_with(end) {
             let mut byte = [0];
-            self.0.read_exact(&mut byte).unwrap_or_else(|error| panic!("after {told:?}: {error}"));
-            told.push(char::from(byte[0]));
+            self.0
+                .read_exact(&mut byte)
+                .unwrap_or_else(|error| panic!("after {received:?}: {error}"));
+            received.push(char::from(byte[0]));
         }
-        told
+        received
     }
 
     /// Sends one command and returns its reply.
     fn reply(&mut self, command: &str) -> String {
         let end = "$3\r\nend\r\n";
-        let told = self.ask(&format!("{command}\r\nPING end\r\n"), end);
-        told.trim_end_matches(end).to_owned()
+        let received = self.exchange(&format!("{command}\r\nPING end\r\n"), end);
+        received.trim_end_matches(end).to_owned()
     }
 
     /// Retries a command until it returns `reply`. A single count may omit a node that is slow to
@@ -46,19 +48,19 @@ impl Client {
 
 #[test]
 fn subscriber_counts_cover_all_nodes() {
-    let (cluster, nodes) = cluster_of_all();
+    let (cluster, nodes) = cluster_with_all_protocols();
     let mut clients: Vec<Client> = nodes.iter().map(|node| Client::of(&node.redis)).collect();
-    clients[1].ask("SUBSCRIBE turn\r\n", ":1\r\n");
-    clients[2].ask("PSUBSCRIBE tur*\r\n", ":1\r\n");
+    clients[1].exchange("SUBSCRIBE turn\r\n", ":1\r\n");
+    clients[2].exchange("PSUBSCRIBE tur*\r\n", ":1\r\n");
     let counted = "*2\r\n$4\r\nturn\r\n:1\r\n";
     clients[0].until("PUBSUB NUMSUB turn", counted);
     // `PUBLISH` also counts the pattern subscriber.
     clients[0].until("PUBLISH turn one", ":2\r\n");
-    clients[1].ask("", "$3\r\none\r\n");
+    clients[1].exchange("", "$3\r\none\r\n");
     let follower = [2, 3].into_iter().find(|id| *id != cluster.leader(None)).expect("a follower");
     cluster.signal(follower, "-STOP");
-    let refused = clients[0].reply("PUBSUB NUMSUB turn");
-    assert!(refused.starts_with('-'), "a node may have subscribers, and says nothing: {refused}");
+    let rejected = clients[0].reply("PUBSUB NUMSUB turn");
+    assert!(rejected.starts_with('-'), "a node may have subscribers, and says nothing: {rejected}");
     // Publishing still works while a node is unresponsive.
     clients[0].until("PUBLISH turn two", ":1\r\n");
     cluster.signal(follower, "-CONT");

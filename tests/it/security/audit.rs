@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::http::page;
+use crate::support::http::get_text;
 
 fn path(cluster: &Cluster, id: u64) -> PathBuf {
     cluster.dir.path().join(format!("node{id}.audit"))
@@ -43,7 +43,7 @@ fn lines(path: &Path) -> Vec<Value> {
 }
 
 /// Returns the audit events in a file, without the node-specific lines and hash chain fields.
-fn story(path: &Path) -> Vec<Value> {
+fn events(path: &Path) -> Vec<Value> {
     let mut all = lines(path);
     all.retain(|line| !matches!(line["action"].as_str(), Some("began" | "stopped" | "gap")));
     for line in &mut all {
@@ -55,19 +55,19 @@ fn story(path: &Path) -> Vec<Value> {
     all
 }
 
-fn has(story: &[Value], action: &str, lock: &str) -> bool {
-    story.iter().any(|line| line["action"] == action && line["lock"] == lock)
+fn has(events: &[Value], action: &str, lock: &str) -> bool {
+    events.iter().any(|line| line["action"] == action && line["lock"] == lock)
 }
 
 #[test]
 fn all_nodes_record_same_events_despite_kill_and_rotation() {
     let mut cluster = audited("");
     let lease = cluster.acquire("audit/a", r#"{"owner":"ann","ttl_ms":600000}"#);
-    let refused = cluster.acquire("audit/a", r#"{"owner":"bob","ttl_ms":600000}"#);
-    assert_eq!(refused.status, 409);
+    let rejected = cluster.acquire("audit/a", r#"{"owner":"bob","ttl_ms":600000}"#);
+    assert_eq!(rejected.status, 409);
     let force = "/v1/locks/audit/a?all=true&reason=she%20left&lock_delay_ms=0";
-    assert_eq!(cluster.insist("DELETE", force, "").status, 200);
-    assert_eq!(cluster.insist("POST", "/v1/members", r#"{"ttl_ms":60000}"#).status, 200);
+    assert_eq!(cluster.retry_request("DELETE", force, "").status, 200);
+    assert_eq!(cluster.retry_request("POST", "/v1/members", r#"{"ttl_ms":60000}"#).status, 200);
 
     // The leader is killed and restarted. Meanwhile another node's file is rotated.
     let leader = cluster.leader(None);
@@ -80,11 +80,11 @@ fn all_nodes_record_same_events_despite_kill_and_rotation() {
     cluster.wait_ready(leader);
     assert_eq!(cluster.acquire("audit/c", r#"{"owner":"dan","ttl_ms":600000}"#).status, 200);
     eventually("all have written", || {
-        (1..=3).all(|id| has(&story(&path(&cluster, id)), "granted", "audit/c")).then_some(())
+        (1..=3).all(|id| has(&events(&path(&cluster, id)), "granted", "audit/c")).then_some(())
     });
 
     let third = path(&cluster, other % 3 + 1);
-    let whole = story(&third);
+    let whole = events(&third);
     for (action, field, value) in [
         ("granted", "actor", "ann"),
         ("refused", "actor", "bob"),
@@ -92,12 +92,12 @@ fn all_nodes_record_same_events_despite_kill_and_rotation() {
         ("ended", "detail", "forced"),
         ("record", "detail", "invite/4 written"),
     ] {
-        let told = whole.iter().any(|line| line["action"] == action && line[field] == value);
-        assert!(told, "{action} {value} is not in {whole:?}");
+        let recorded = whole.iter().any(|line| line["action"] == action && line[field] == value);
+        assert!(recorded, "{action} {value} is not in {whole:?}");
     }
     assert!(!format!("{whole:?}").contains(&lease.text("lease_id")));
 
-    let mut stories = Vec::new();
+    let mut all_events = Vec::new();
     for id in 1..=3 {
         let file = path(&cluster, id);
         let mut files = vec![file.as_path()];
@@ -106,31 +106,34 @@ fn all_nodes_record_same_events_despite_kill_and_rotation() {
         }
         let verified = verify(&files);
         assert!(verified.status.success(), "node {id}: {verified:?}");
-        let mut told: Vec<Value> = files.iter().flat_map(|file| story(file)).collect();
+        let mut recorded: Vec<Value> = files.iter().flat_map(|file| events(file)).collect();
         // The nodes may have applied different numbers of entries, so only the events of this test
         // are compared.
-        told.retain(|line| {
+        recorded.retain(|line| {
             let is_start = line["detail"].as_str().is_some_and(|it| it.starts_with("started/"));
             !is_start && line["lock"].as_str().is_none_or(|it| it.starts_with("audit/"))
         });
-        stories.push(told);
+        all_events.push(recorded);
     }
     // The killed node may lack lines, and must then record a gap.
-    let killed = &stories[leader as usize - 1];
+    let killed = &all_events[leader as usize - 1];
     let rest: Vec<&Vec<Value>> =
-        (1..=3).filter(|id| *id != leader).map(|id| &stories[id as usize - 1]).collect();
+        (1..=3).filter(|id| *id != leader).map(|id| &all_events[id as usize - 1]).collect();
     assert_eq!(rest[0], rest[1]);
     assert!(killed.iter().all(|line| rest[0].contains(line)), "{killed:?}");
-    let says_so = lines(&path(&cluster, leader)).iter().any(|line| line["action"] == "gap");
-    assert!(says_so || killed == rest[0], "{killed:?}");
+    let has_gap = lines(&path(&cluster, leader)).iter().any(|line| line["action"] == "gap");
+    assert!(has_gap || killed == rest[0], "{killed:?}");
 
     // The verification finds a changed line.
     let changed = cluster.dir.path().join("changed");
     let text = fs::read_to_string(third).expect("it is there");
     fs::write(&changed, text.replacen("she left", "he  left", 1)).expect("written");
     let broken = verify(&[&changed]);
-    let said = String::from_utf8_lossy(&broken.stderr).into_owned();
-    assert!(broken.status.code() == Some(1) && said.contains("first that is broken"), "{said}");
+    let printed = String::from_utf8_lossy(&broken.stderr).into_owned();
+    assert!(
+        broken.status.code() == Some(1) && printed.contains("first that is broken"),
+        "{printed}"
+    );
 }
 
 #[test]
@@ -148,17 +151,18 @@ fn gateway_node_records_caller_identity_and_denials() {
         let made = serde_json::from_slice::<Value>(&output.stdout).ok();
         made.filter(|_| output.status.success())
     };
-    let word = |made: &Value| made["access_token"].as_str().expect("a secret").to_owned();
+    let secret_of = |made: &Value| made["access_token"].as_str().expect("a secret").to_owned();
     let id_of = |made: &Value| made["token_id"].as_str().expect("an id").to_owned();
     let root = eventually("a first token", || at(1, "", &["tokens", "init"]));
     let create = ["tokens", "create", "ci", "--right", "acquire:ci/"];
-    let ci = eventually("another one", || at(1, &word(&root), &create));
-    let acquire = |name| at(2, &word(&ci), &["acquire", name, "--owner", "me", "--ttl", "10m"]);
+    let ci = eventually("another one", || at(1, &secret_of(&root), &create));
+    let acquire =
+        |name| at(2, &secret_of(&ci), &["acquire", name, "--owner", "me", "--ttl", "10m"]);
     let lease = eventually("a lock", || acquire("ci/a"));
     assert!(acquire("other").is_none(), "no right");
     let lease_id = lease["lease_id"].as_str().expect("an id");
-    at(2, &word(&ci), &["renew", lease_id]).expect("renewed");
-    at(2, &word(&ci), &["release", lease_id]).expect("released");
+    at(2, &secret_of(&ci), &["renew", lease_id]).expect("renewed");
+    at(2, &secret_of(&ci), &["release", lease_id]).expect("released");
     assert!(at(2, "oarkey1-0-0", &["inspect", "ci/a"]).is_none(), "nobody");
 
     let identity = format!("ci/{}", id_of(&ci));
@@ -168,18 +172,18 @@ fn gateway_node_records_caller_identity_and_denials() {
     };
     let by_it = eventually("it is written", || {
         let mut all = of_calls(2);
-        let strange = all.iter().any(|line| line["identity"] == "an unknown token");
+        let has_unknown = all.iter().any(|line| line["identity"] == "an unknown token");
         all.retain(|line| line["identity"] == identity.as_str());
-        (strange && all.len() >= 3).then_some(all)
+        (has_unknown && all.len() >= 3).then_some(all)
     });
-    let told: Vec<_> = by_it
+    let recorded: Vec<_> = by_it
         .iter()
         .map(|line| ["action", "detail", "lock"].map(|field| line[field].as_str().unwrap_or("")))
         .collect();
-    assert!(told.contains(&["called", "acquire: granted", "ci/a"]), "{told:?}");
-    assert!(told.contains(&["denied", "acquire: forbidden", "other"]), "{told:?}");
-    assert!(told.contains(&["called", "release: released", "ci/a"]), "{told:?}");
-    assert!(!told.iter().any(|line| line[1].starts_with("renew")), "{told:?}");
+    assert!(recorded.contains(&["called", "acquire: granted", "ci/a"]), "{recorded:?}");
+    assert!(recorded.contains(&["denied", "acquire: forbidden", "other"]), "{recorded:?}");
+    assert!(recorded.contains(&["called", "release: released", "ci/a"]), "{recorded:?}");
+    assert!(!recorded.iter().any(|line| line[1].starts_with("renew")), "{recorded:?}");
     let granted = by_it.iter().find(|line| line["detail"] == "acquire: granted");
     let granted = granted.expect("it is there");
     assert_eq!(granted["token"], lease["token"], "the token leads to what every node wrote");
@@ -192,7 +196,7 @@ fn gateway_node_records_caller_identity_and_denials() {
         let file = path(&cluster, id);
         assert!(verify(&[&file]).status.success(), "node {id}");
         let text = fs::read_to_string(file).expect("it is there");
-        for secret in [lease_id, &word(&root), &word(&ci)] {
+        for secret in [lease_id, &secret_of(&root), &secret_of(&ci)] {
             assert!(!text.contains(secret), "a secret is in the audit of node {id}");
         }
     }
@@ -216,7 +220,8 @@ fn stored(dir: &Path, found: &mut Vec<PathBuf>) {
 fn secrets_appear_in_no_output_or_auxiliary_file() {
     let mut cluster = audited("log_level = \"debug\"\nreserve_bytes = 1048576");
     let mut secrets = Vec::new();
-    let session = cluster.insist("POST", "/v1/sessions", r#"{"owner":"ann","ttl_ms":60000}"#);
+    let session =
+        cluster.retry_request("POST", "/v1/sessions", r#"{"owner":"ann","ttl_ms":60000}"#);
     secrets.push(session.text("session_id"));
     let in_session = format!(r#"{{"session_id":"{}"}}"#, session.text("session_id"));
     secrets.push(cluster.acquire("secret/session", &in_session).text("lease_id"));
@@ -228,20 +233,20 @@ fn secrets_appear_in_no_output_or_auxiliary_file() {
     }
     let many =
         r#"{"owner":"cid","ttl_ms":60000,"locks":[{"name":"secret/x"},{"name":"secret/y"}]}"#;
-    let many = cluster.insist("POST", "/v1/locks", many);
+    let many = cluster.retry_request("POST", "/v1/locks", many);
     let leases = many.body["leases"].as_array().expect("leases").iter();
     secrets.extend(leases.map(|lease| lease["lease_id"].as_str().expect("an id").to_owned()));
-    let invited = cluster.insist("POST", "/v1/members", r#"{"ttl_ms":60000}"#);
+    let invited = cluster.retry_request("POST", "/v1/members", r#"{"ttl_ms":60000}"#);
     secrets.push(invited.text("join_token"));
     // Rejections, renewals, a release, an expiry, a force release, and the loss of a leader.
-    let mut answers = vec![cluster.acquire("secret/a", r#"{"owner":"dan","ttl_ms":1000}"#)];
+    let mut responses = vec![cluster.acquire("secret/a", r#"{"owner":"dan","ttl_ms":1000}"#)];
     let lease = |secret: &str, rest: &str| format!("/v1/leases/{secret}{rest}");
-    assert_eq!(cluster.insist("POST", &lease(&secrets[2], "/renew"), "").status, 200);
-    assert_eq!(cluster.insist("DELETE", &lease(&secrets[3], ""), "").status, 200);
+    assert_eq!(cluster.retry_request("POST", &lease(&secrets[2], "/renew"), "").status, 200);
+    assert_eq!(cluster.retry_request("DELETE", &lease(&secrets[3], ""), "").status, 200);
     let force = "/v1/locks/secret/a?all=true&reason=test";
-    answers.push(cluster.insist("DELETE", force, ""));
+    responses.push(cluster.retry_request("DELETE", force, ""));
     eventually("it expires", || {
-        (cluster.insist("GET", "/v1/locks/secret/c", "").body["held"] == false).then_some(())
+        (cluster.retry_request("GET", "/v1/locks/secret/c", "").body["held"] == false).then_some(())
     });
     let leader = cluster.leader(None);
     cluster.kill(leader);
@@ -251,15 +256,15 @@ fn secrets_appear_in_no_output_or_auxiliary_file() {
     for path in
         ["/v1/locks?prefix=secret", "/v1/locks/secret/x", "/v1/history/secret/a", "/v1/cluster"]
     {
-        answers.push(cluster.insist("GET", path, ""));
+        responses.push(cluster.retry_request("GET", path, ""));
     }
 
-    let mut texts: Vec<(String, String)> = answers
+    let mut texts: Vec<(String, String)> = responses
         .into_iter()
         .map(|it| ("an answer to others".to_owned(), it.body.to_string()))
         .collect();
     for node in &cluster.nodes {
-        let metrics = page(&node.api, "/metrics", Duration::from_secs(30)).expect("a page");
+        let metrics = get_text(&node.api, "/metrics", Duration::from_secs(30)).expect("a page");
         texts.push((format!("metrics of {}", node.id), metrics));
     }
     for arguments in [&["list"][..], &["list", "--graph"], &["status"], &["doctor"]] {
@@ -268,8 +273,8 @@ fn secrets_appear_in_no_output_or_auxiliary_file() {
             .args(["--endpoint", cluster.api(1)])
             .output()
             .expect("it runs");
-        let said = [output.stdout, output.stderr].concat();
-        texts.push((arguments.join(" "), String::from_utf8_lossy(&said).into_owned()));
+        let printed = [output.stdout, output.stderr].concat();
+        texts.push((arguments.join(" "), String::from_utf8_lossy(&printed).into_owned()));
     }
     let seen = cluster.dir.path().join("watched");
     let out = fs::File::create(&seen).expect("a file");

@@ -12,7 +12,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType}
 use serde_json::Value;
 
 use crate::support::cluster::{Cluster, eventually, free_ports};
-use crate::support::requires::{BASH, CURL, JQ, lacks};
+use crate::support::requires::{BASH, CURL, JQ, is_missing};
 
 const DAY: i64 = 86_400;
 
@@ -70,12 +70,12 @@ impl Pki {
     }
 }
 
-struct Secured {
+struct SecuredCluster {
     cluster: Cluster,
     pki: Pki,
 }
 
-impl Secured {
+impl SecuredCluster {
     /// Configures three nodes without starting them.
     fn configured() -> Self {
         let cluster = Cluster::configured(0, "");
@@ -101,7 +101,7 @@ impl Secured {
         oarlock(&[&target, more, command].concat())
     }
 
-    fn insist(&self, id: u64, more: &[&str], command: &[&str]) -> Value {
+    fn retry_command(&self, id: u64, more: &[&str], command: &[&str]) -> Value {
         let text =
             eventually(&format!("{command:?} at node {id}"), || self.at(id, more, command).ok());
         serde_json::from_str(&text).expect("JSON")
@@ -124,7 +124,7 @@ impl Secured {
     }
 
     /// Starts three nodes that use a certificate revocation list (CRL).
-    fn start_with_lists() -> Self {
+    fn start_with_crl() -> Self {
         let mut secured = Self::configured();
         secured.pki.make(&["revoke"]);
         let list = secured.pki.file("ca.crl");
@@ -147,29 +147,30 @@ impl Secured {
 
 #[test]
 fn certificates_authenticate_and_rotate_while_locks_are_held() {
-    let secured = Secured::start();
-    let in_clear = secured.cluster.get(1, "/readyz").expect("a refusal in clear text");
-    assert_eq!((in_clear.status, in_clear.text("type")), (400, "tls-required".to_owned()));
-    let init = secured.insist(1, &[], &["tokens", "init"]);
+    let secured = SecuredCluster::start();
+    let plaintext = secured.cluster.get(1, "/readyz").expect("a plaintext rejection");
+    assert_eq!((plaintext.status, plaintext.text("type")), (400, "tls-required".to_owned()));
+    let init = secured.retry_command(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
     fs::write(&admin, init["access_token"].as_str().expect("a secret")).expect("written");
     let admin = ["--token-file", admin.as_str()];
     // The token works at every node as soon as the node has applied its entry.
-    (1..=3).for_each(|id| drop(secured.insist(id, &admin, &["tokens", "list"])));
-    let refused = secured.at(2, &[], &["inspect", "a"]).expect_err("nobody asks");
-    assert!(refused.contains("--token-file"), "{refused}");
+    (1..=3).for_each(|id| drop(secured.retry_command(id, &admin, &["tokens", "list"])));
+    let rejected =
+        secured.at(2, &[], &["inspect", "a"]).expect_err("a request without a token is rejected");
+    assert!(rejected.contains("--token-file"), "{rejected}");
 
     // A client certificate has exactly the permissions that were granted to its name.
     secured.pki.make(&["client", "ci"]);
     let create = ["tokens", "create", "ci", "--certificate", "--right", "acquire:ci/"];
-    secured.insist(3, &admin, &create);
+    secured.retry_command(3, &admin, &create);
     let (crt, key) = (secured.pki.file("client-ci.crt"), secured.pki.file("client-ci.key"));
     let ci = ["--cert", crt.as_str(), "--key", key.as_str()];
     let acquire =
         |name: &str| secured.at(2, &ci, &["acquire", name, "--owner", "ci", "--ttl", "10m"]);
     let lease = eventually("the certificate is known", || acquire("ci/a").ok());
     let lease: Value = serde_json::from_str(&lease).expect("JSON");
-    assert!(acquire("other").expect_err("no right").contains("acquire over `other`"));
+    assert!(acquire("other").expect_err("permission is denied").contains("acquire over `other`"));
 
     // All nodes get new certificates and use them without a restart, while the lock is held.
     for id in 1..=3_u64 {
@@ -181,7 +182,7 @@ fn certificates_authenticate_and_rotate_while_locks_are_held() {
     }
     let lease_id = lease["lease_id"].as_str().expect("an id");
     for id in 1..=3 {
-        let renewed = secured.insist(id, &ci, &["renew", lease_id]);
+        let renewed = secured.retry_command(id, &ci, &["renew", lease_id]);
         assert_eq!(renewed["token"], lease["token"], "nothing was lost");
     }
     eventually("the doctor knows the end of the client's certificate", || {
@@ -203,12 +204,12 @@ fn certificates_authenticate_and_rotate_while_locks_are_held() {
 #[test]
 fn revoked_certificate_is_rejected_and_disconnected() {
     let began = Instant::now();
-    let secured = Secured::start_with_lists();
-    let init = secured.insist(1, &[], &["tokens", "init"]);
+    let secured = SecuredCluster::start_with_crl();
+    let init = secured.retry_command(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
     fs::write(&admin, init["access_token"].as_str().expect("a secret")).expect("written");
     let create = ["tokens", "create", "ci", "--certificate", "--right", "inspect"];
-    secured.insist(1, &["--token-file", &admin], &create);
+    secured.retry_command(1, &["--token-file", &admin], &create);
     secured.pki.make(&["client", "ci"]);
     let (crt, key) = (secured.pki.file("stolen.crt"), secured.pki.file("stolen.key"));
     fs::copy(secured.pki.file("client-ci.crt"), &crt).expect("copied");
@@ -220,10 +221,10 @@ fn revoked_certificate_is_rejected_and_disconnected() {
     let seen = fs::File::create(secured.pki.file("seen")).expect("a file");
     let mut watch = command.args(stolen).arg("watch").stdout(seen).spawn().expect("it runs");
     let ca = secured.pki.file("ca.crt");
-    let look = |certified: &[&str]| {
+    let inspect = |certified: &[&str]| {
         oarlock(&[&["--endpoint", &endpoint, "--ca", &ca], certified, &["inspect", "a"]].concat())
     };
-    eventually("it is let in", || look(&stolen).ok());
+    eventually("it is accepted", || inspect(&stolen).ok());
     eventually("and watches", || {
         let take = ["acquire", "a", "--owner", "me", "--ttl", "1s"];
         drop(secured.at(1, &["--token-file", &admin], &take));
@@ -237,7 +238,7 @@ fn revoked_certificate_is_rejected_and_disconnected() {
     secured.cluster.signal(1, "-HUP");
     secured.wait_log(1, "changed certificates cannot be used");
     fs::write(&list, good).expect("written");
-    assert!(look(&stolen).is_ok());
+    assert!(inspect(&stolen).is_ok());
 
     let other = tempfile::tempdir().expect("a directory");
     let other = other.path().display().to_string();
@@ -254,9 +255,9 @@ fn revoked_certificate_is_rejected_and_disconnected() {
     secured.wait_log(1, "a client's certificate was revoked: its connection ends");
     assert!(!watch.wait().expect("it ended").success());
     // The client fails at its first attempt, and the node logs at most one line per minute.
-    let refused = look(&stolen).expect_err("it is revoked");
-    assert!(refused.contains("the client certificate was revoked"), "{refused}");
-    assert!((0..3).all(|_| look(&stolen).is_err()));
+    let rejected = inspect(&stolen).expect_err("it is revoked");
+    assert!(rejected.contains("the client certificate was revoked"), "{rejected}");
+    assert!((0..3).all(|_| inspect(&stolen).is_err()));
     secured.wait_log(1, "its certificate was revoked");
     let log = secured.cluster.log(1);
     let of_client =
@@ -266,14 +267,14 @@ fn revoked_certificate_is_rejected_and_disconnected() {
     // The client is still rejected if the CRL file disappears.
     fs::remove_file(&list).expect("removed");
     secured.cluster.signal(1, "-HUP");
-    assert!(look(&stolen).is_err());
+    assert!(inspect(&stolen).is_err());
     secured.pki.make(&["revoke"]);
     // A new certificate has its own key and does not depend on the revoked one.
     secured.pki.make(&["client", "ci"]);
     let (crt, key) = (secured.pki.file("client-ci.crt"), secured.pki.file("client-ci.key"));
     let fresh = ["--cert", crt.as_str(), "--key", key.as_str()];
-    eventually("the new one is good", || look(&fresh).ok());
-    assert!(look(&stolen).is_err(), "the list is extended, not begun anew");
+    eventually("the new one is good", || inspect(&fresh).ok());
+    assert!(inspect(&stolen).is_err(), "the list is extended, not begun anew");
 
     // The certificate of a peer is revoked, too.
     secured.pki.make(&["revoke", "node-3"]);
@@ -282,13 +283,13 @@ fn revoked_certificate_is_rejected_and_disconnected() {
     eventually("the others end its connections", || {
         let ended = "the certificate of the other end was revoked";
         let again = "its certificate was revoked: if it should be let in, give it a new one";
-        let told = |log: String| log.contains(ended) || log.contains(again);
-        (1..=2).any(|id| told(secured.cluster.log(id))).then_some(())
+        let printed = |log: String| log.contains(ended) || log.contains(again);
+        (1..=2).any(|id| printed(secured.cluster.log(id))).then_some(())
     });
-    eventually("and take no other", || {
-        let refused = "a peer was refused at the TLS handshake";
+    eventually("the peers reject new connections", || {
+        let rejected = "a peer was refused at the TLS handshake";
         let why = "its certificate was revoked";
-        let both = |line: &str| line.contains(refused) && line.contains(why);
+        let both = |line: &str| line.contains(rejected) && line.contains(why);
         (1..=2).any(|id| secured.cluster.log(id).lines().any(both)).then_some(())
     });
 }
@@ -332,7 +333,7 @@ fn foreign(pki: &Pki, seconds: std::ops::Range<i64>, own: bool, name: &str, file
 
 #[test]
 fn peer_with_invalid_certificate_is_rejected_with_reason() {
-    let mut secured = Secured::start();
+    let mut secured = SecuredCluster::start();
     secured.cluster.kill(3);
     let pki = &secured.pki;
     foreign(pki, -9 * DAY..9 * DAY, false, "node-3.test.oarlock", "foreign");
@@ -354,23 +355,23 @@ fn peer_with_invalid_certificate_is_rejected_with_reason() {
         });
         secured.cluster.kill(3);
     }
-    let taken = secured.insist(1, &[], &["acquire", "a", "--owner", "me", "--ttl", "10m"]);
+    let taken = secured.retry_command(1, &[], &["acquire", "a", "--owner", "me", "--ttl", "10m"]);
     assert!(taken["token"].as_u64().is_some(), "{taken}");
     // With its own certificate the node is a member again.
     secured.set(3, &secured.pki.settings("node-3"));
     secured.cluster.restart(3);
     secured.wait_ready();
-    let seen = secured.insist(3, &[], &["inspect", "a"]);
+    let seen = secured.retry_command(3, &[], &["inspect", "a"]);
     assert_eq!(seen["holders"][0]["token"], taken["token"], "{seen}");
 }
 
 #[test]
 fn host_rejoins_with_certificate_for_new_node_id() {
-    let mut secured = Secured::start();
+    let mut secured = SecuredCluster::start();
     // After the third loss no member has an id that the configurations list.
     for (machine, old, new) in [(2, 2, 4), (1, 1, 5), (3, 3, 6), (2, 4, 7)] {
         let other = machine % 3 + 1;
-        let invited = secured.insist(other, &[], &["members", "add"]);
+        let invited = secured.retry_command(other, &[], &["members", "add"]);
         assert_eq!(invited["node_id"], new);
         let token = invited["join_token"].as_str().expect("a token");
         secured.cluster.kill(machine);
@@ -384,13 +385,13 @@ fn host_rejoins_with_certificate_for_new_node_id() {
         secured.cluster.restart_with(machine, token);
         secured.wait_ready();
         let replace = ["members", "replace", &old.to_string(), &new.to_string()];
-        secured.insist(other, &[], &replace);
+        secured.retry_command(other, &[], &replace);
     }
 }
 
 #[test]
 fn untrusted_certificates_and_plaintext_are_rejected() {
-    let mut secured = Secured::configured();
+    let mut secured = SecuredCluster::configured();
     (1..=3).for_each(|id| secured.cluster.restart(id));
     secured.wait_ready();
     foreign(&secured.pki, -9 * DAY..9 * DAY, false, "somebody", "foreign");
@@ -410,7 +411,7 @@ fn untrusted_certificates_and_plaintext_are_rejected() {
 
 #[test]
 fn run_with_expired_certificate_does_not_start_command() {
-    let secured = Secured::start();
+    let secured = SecuredCluster::start();
     foreign(&secured.pki, -9 * DAY..-DAY, true, "oarlock:client/ci", "old");
     let mut run = Command::new(env!("CARGO_BIN_EXE_oarlock"));
     run.args(["run", "a", "--timeout", "3s", "--", "echo", "it runs"]);
@@ -418,19 +419,19 @@ fn run_with_expired_certificate_does_not_start_command() {
         .env("OARLOCK_CA", secured.pki.file("ca.crt"));
     run.env("OARLOCK_CERT", secured.pki.file("old.crt"));
     let output = run.env("OARLOCK_KEY", secured.pki.file("old.key")).output().expect("it ends");
-    let said = String::from_utf8_lossy(&output.stderr);
+    let printed = String::from_utf8_lossy(&output.stderr);
     assert!(output.stdout.is_empty() && output.status.code() == Some(2), "{output:?}");
-    assert!(said.lines().count() == 1 && said.contains("certificate"), "{said}");
+    assert!(printed.lines().count() == 1 && printed.contains("certificate"), "{printed}");
 }
 
 #[test]
 fn client_connection_closes_when_certificate_expires() {
-    let secured = Secured::start();
-    let init = secured.insist(1, &[], &["tokens", "init"]);
+    let secured = SecuredCluster::start();
+    let init = secured.retry_command(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
     fs::write(&admin, init["access_token"].as_str().expect("a secret")).expect("written");
     let create = ["tokens", "create", "ci", "--certificate", "--right", "inspect"];
-    secured.insist(1, &["--token-file", &admin], &create);
+    secured.retry_command(1, &["--token-file", &admin], &create);
     // The handshake may take longer than a short validity, so the test tries longer ones.
     for life in [4, 16, 64] {
         foreign(&secured.pki, -DAY..life, true, "oarlock:client/ci", "short");
@@ -452,7 +453,7 @@ fn client_connection_closes_when_certificate_expires() {
 
 #[test]
 fn peer_connection_closes_on_expiry_and_recovers_after_renewal() {
-    let mut secured = Secured::start();
+    let mut secured = SecuredCluster::start();
     secured.cluster.kill(3);
     secured.set(3, &secured.pki.settings("short"));
     let ended = |cluster: &Cluster| {
@@ -473,7 +474,7 @@ fn peer_connection_closes_on_expiry_and_recovers_after_renewal() {
     }
     assert!(ended(&secured.cluster), "connections outlived a certificate");
     secured.wait_log(3, "this certificate runs out soon");
-    eventually("and take no other", || {
+    eventually("the peers reject new connections", || {
         let over = "its certificate has expired";
         (1..=2).any(|id| secured.cluster.log(id).contains(over)).then_some(())
     });
@@ -506,23 +507,24 @@ fn break_glass_token_restores_access_and_is_audited() {
     drop(eventually("the first token, which is lost", || at(1, "", &["tokens", "init"]).ok()));
     let made = Command::new(env!("CARGO_BIN_EXE_oarlock")).args(["tokens", "break-glass"]).output();
     let made = made.expect("it runs");
-    let word = String::from_utf8(made.stdout).expect("a word");
-    let told = String::from_utf8(made.stderr).expect("a line");
-    let line = told.lines().find(|line| line.starts_with("break_glass_hash")).expect("a line");
-    eventually("the cluster is closed", || at(2, &word, &["tokens", "list"]).err());
+    let access_token = String::from_utf8(made.stdout).expect("a word");
+    let printed = String::from_utf8(made.stderr).expect("a line");
+    let line = printed.lines().find(|line| line.starts_with("break_glass_hash")).expect("a line");
+    eventually("the cluster requires a token", || at(2, &access_token, &["tokens", "list"]).err());
 
     let text = fs::read_to_string(&path).expect("a config");
     fs::write(&path, format!("{line}\n{text}")).expect("written");
     cluster.signal(2, "-HUP");
     let create = ["tokens", "create", "admin-2", "--right", "admin"];
-    let fresh = eventually("the node lets it in", || at(2, &word, &create).ok());
+    let fresh =
+        eventually("the node accepts the break-glass token", || at(2, &access_token, &create).ok());
     let fresh: Value = serde_json::from_str(&fresh).expect("JSON");
     let fresh = fresh["access_token"].as_str().expect("a secret");
-    assert!(at(1, &word, &["tokens", "list"]).is_err(), "that node has no such line");
+    assert!(at(1, &access_token, &["tokens", "list"]).is_err(), "that node has no such line");
     eventually("the new token works", || at(1, fresh, &["tokens", "list"]).ok());
     let log = cluster.log(2);
     assert!(log.contains("BREAK-GLASS TOKEN OF THIS NODE WAS USED"), "{log}");
-    assert!(!log.contains(word.trim()), "no secret is in a log");
+    assert!(!log.contains(access_token.trim()), "no secret is in a log");
     eventually("it is in the audit", || {
         let lines = fs::read_to_string(&audit).ok()?;
         (lines.contains("\"break-glass\"") && lines.contains("POST /v1/tokens")).then_some(())
@@ -531,7 +533,9 @@ fn break_glass_token_restores_access_and_is_audited() {
 
     fs::write(&path, text).expect("written");
     cluster.signal(2, "-HUP");
-    eventually("without the line it is over", || at(2, &word, &["tokens", "list"]).err());
+    eventually("the removed break-glass token is rejected", || {
+        at(2, &access_token, &["tokens", "list"]).err()
+    });
 }
 
 #[test]
@@ -553,7 +557,7 @@ fn access_token_expires_at_every_node_of_idle_cluster() {
     // Each node serves stale reads from its local state. The token must expire at every node
     // although no client writes.
     for id in 1..=3 {
-        eventually("it runs out", || {
+        eventually("the token expires", || {
             at(id, &short, &["inspect", "a", "--stale"]).err().filter(|it| it.contains("expired"))
         });
     }
@@ -561,8 +565,8 @@ fn access_token_expires_at_every_node_of_idle_cluster() {
 
 #[test]
 fn bench_and_prove_support_tls_and_tokens() {
-    let secured = Secured::start();
-    let init = secured.insist(1, &[], &["tokens", "init"]);
+    let secured = SecuredCluster::start();
+    let init = secured.retry_command(1, &[], &["tokens", "init"]);
     let admin = secured.pki.file("admin.token");
     fs::write(&admin, init["access_token"].as_str().expect("a secret")).expect("written");
     let endpoints: Vec<String> =
@@ -572,18 +576,19 @@ fn bench_and_prove_support_tls_and_tokens() {
     let target = ["--endpoint", &endpoints, "--ca", &ca, "--output", "json", "--timeout", "60s"];
     let token = ["--token-file", admin.as_str()];
     let bench = ["bench", "--operations", "40", "-c", "4"];
-    let refused = oarlock(&[&target[..], &bench].concat()).expect_err("nobody asks");
-    assert!(refused.contains("--token-file"), "{refused}");
+    let rejected = oarlock(&[&target[..], &bench].concat())
+        .expect_err("a request without a token is rejected");
+    assert!(rejected.contains("--token-file"), "{rejected}");
     // Wait until every node has applied the new token.
-    (1..=3).for_each(|id| drop(secured.insist(id, &token, &["tokens", "list"])));
+    (1..=3).for_each(|id| drop(secured.retry_command(id, &token, &["tokens", "list"])));
     let report = oarlock(&[&target[..], &token, &bench].concat()).expect("measured");
     let report: Value = serde_json::from_str(&report).expect("JSON");
     assert_eq!((report["operations"].as_u64(), report["errors"].as_u64()), (Some(40), Some(0)));
     let out = secured.cluster.dir.path().join("report").display().to_string();
     let prove = ["prove", "--for", "2s", "--clients", "6", "--out", &out];
-    let judged = oarlock(&[&target[..], &token, &prove].concat()).expect("judged");
-    let judged: Value = serde_json::from_str(&judged).expect("JSON");
-    assert_eq!(judged["verdict"], "ok", "{judged}");
+    let verdict = oarlock(&[&target[..], &token, &prove].concat()).expect("judged");
+    let verdict: Value = serde_json::from_str(&verdict).expect("JSON");
+    assert_eq!(verdict["verdict"], "ok", "{verdict}");
 }
 
 #[test]
@@ -594,27 +599,27 @@ fn admin_api_can_use_dedicated_listener() {
     let text = fs::read_to_string(&path).expect("a config");
     fs::write(&path, format!("admin_address = \"{admin}\"\n{text}")).expect("written");
     cluster.start_all();
-    let elsewhere = cluster.get(1, "/v1/tokens").expect("an answer");
+    let elsewhere = cluster.get(1, "/v1/tokens").expect("a response");
     assert_eq!((elsewhere.status, elsewhere.text("type")), (421, "other-listener".to_owned()));
-    assert_eq!(cluster.get(1, "/v1/locks").expect("an answer").status, 200);
+    assert_eq!(cluster.get(1, "/v1/locks").expect("a response").status, 200);
     let at = |endpoint: &str, command: &[&str]| {
         oarlock(&[&["--endpoint", endpoint, "--output", "json"], command].concat())
     };
-    let refused = at(cluster.api(1), &["tokens", "init"]).expect_err("not there");
-    assert!(refused.contains("admin_address"), "{refused}");
+    let rejected = at(cluster.api(1), &["tokens", "init"]).expect_err("not there");
+    assert!(rejected.contains("admin_address"), "{rejected}");
     at(&admin, &["inspect", "a"]).expect("it serves everything");
     at(&admin, &["tokens", "init"]).expect("the first token");
-    assert_eq!(cluster.get(1, "/metrics").expect("an answer").status, 421, "whoever asks");
+    assert_eq!(cluster.get(1, "/metrics").expect("a response").status, 421, "whoever asks");
 }
 
 #[test]
 fn ready_and_deploy_script_support_tls_and_tokens() {
-    if lacks(&[BASH, CURL, JQ]) {
+    if is_missing(&[BASH, CURL, JQ]) {
         return;
     }
-    let mut secured = Secured::start();
-    let init = secured.insist(1, &[], &["tokens", "init"]);
-    let word = init["access_token"].as_str().expect("a token");
+    let mut secured = SecuredCluster::start();
+    let init = secured.retry_command(1, &[], &["tokens", "init"]);
+    let access_token = init["access_token"].as_str().expect("a token");
     let config = secured.cluster.config(1).display().to_string();
     let ready = || oarlock(&["ready", "--config", &config]);
     ready().expect("a health check needs neither an authority nor a token");
@@ -624,7 +629,7 @@ fn ready_and_deploy_script_support_tls_and_tokens() {
         .args([script, "deploy/prod", "true"])
         .env("OARLOCK_URL", format!("https://{}", secured.cluster.api(1)))
         .env("OARLOCK_CA", secured.pki.file("ca.crt"))
-        .env("OARLOCK_ACCESS_TOKEN", word)
+        .env("OARLOCK_ACCESS_TOKEN", access_token)
         .output()
         .expect("it runs");
     assert!(deployed.status.success(), "{deployed:?}");

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use oarlock_jepsen::machine::{self, Machine};
 
-use crate::support::http::{Answer, ask};
+use crate::support::http::{Response, send_request};
 
 /// Timeout for conditions that a test waits for. It is generous enough for slow hosts, and only
 /// prevents a failing test from hanging.
-pub(crate) const PATIENCE: Duration = Duration::from_mins(1);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Setting for a small disk reserve. Each node writes its reserve at first start, and the default
 /// size would dominate the startup time.
@@ -34,7 +34,7 @@ pub(crate) struct Cluster {
     /// The clock offset between consecutive nodes, in hours.
     hours_apart: u64,
     /// Path of a mount namespace to start the nodes in.
-    pub(crate) inside: Option<String>,
+    pub(crate) mount_namespace: Option<String>,
     /// Additional environment variables, by node id.
     pub(crate) variables: Vec<(u64, Vec<(String, String)>)>,
 }
@@ -42,12 +42,12 @@ pub(crate) struct Cluster {
 /// Polls `condition` until it returns a value. Panics after [`WAIT_TIMEOUT`], with `what` in the
 /// message.
 pub(crate) fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         if let Some(value) = condition() {
             return value;
         }
-        assert!(Instant::now() < until, "waited in vain: {what}");
+        assert!(Instant::now() < until, "timed out waiting until: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -112,7 +112,7 @@ impl Cluster {
             fs::write(machine.config(), text).expect("a config");
             nodes.push(Node { id, api: format!("127.0.0.1:{api}"), machine });
         }
-        Self { dir, nodes, hours_apart, inside: None, variables: Vec::new() }
+        Self { dir, nodes, hours_apart, mount_namespace: None, variables: Vec::new() }
     }
 
     pub(crate) fn api(&self, id: u64) -> &str {
@@ -158,7 +158,7 @@ impl Cluster {
 
     /// Configures an additional host with an empty disk, the given `node_id`, and the member list
     /// of node 1. Returns the host's number, which the other methods take as `id`.
-    pub(crate) fn one_more(&mut self, node_id: u64) -> u64 {
+    pub(crate) fn add_host(&mut self, node_id: u64) -> u64 {
         let id = self.nodes.len() as u64 + 1;
         let ports = free_ports(2);
         let text = fs::read_to_string(self.config(1)).expect("a config");
@@ -178,7 +178,7 @@ impl Cluster {
 
     fn program(&self, id: u64) -> Command {
         let binary = env!("CARGO_BIN_EXE_oarlock");
-        if let Some(namespace) = &self.inside {
+        if let Some(namespace) = &self.mount_namespace {
             let mut command = Command::new("nsenter");
             command.arg(format!("--mount={namespace}")).args(["--", binary]);
             return command;
@@ -198,7 +198,7 @@ impl Cluster {
         self.nodes.iter().filter_map(|node| node.machine.process()).collect()
     }
 
-    pub(crate) fn runs(&self, id: u64) -> bool {
+    pub(crate) fn is_running(&self, id: u64) -> bool {
         self.nodes[id as usize - 1].machine.process().is_some()
     }
 
@@ -238,7 +238,7 @@ impl Cluster {
 
     /// Waits until a node exits on its own, and returns its exit code, or -1 if a signal killed it.
     pub(crate) fn wait_exit(&mut self, id: u64) -> i32 {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         loop {
             if let Some(status) = self.machine(id).exit() {
                 self.kill(id);
@@ -249,35 +249,37 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn get(&self, id: u64, path: &str) -> io::Result<Answer> {
-        ask(self.api(id), "GET", path, "", Duration::from_secs(20))
+    pub(crate) fn get(&self, id: u64, path: &str) -> io::Result<Response> {
+        send_request(self.api(id), "GET", path, "", Duration::from_secs(20))
     }
 
     /// Sends a request, retrying at the running nodes in rotation until the status is neither 503
     /// nor 504.
-    pub(crate) fn insist(&self, method: &str, path: &str, body: &str) -> Answer {
-        let mut turn = 0;
+    pub(crate) fn retry_request(&self, method: &str, path: &str, body: &str) -> Response {
+        let mut attempt = 0;
         eventually(&format!("{method} {path} {body}"), || {
-            turn += 1;
-            let node = &self.nodes[turn % self.nodes.len()];
+            attempt += 1;
+            let node = &self.nodes[attempt % self.nodes.len()];
             node.machine.process()?;
-            let answer = ask(&node.api, method, path, body, Duration::from_secs(30)).ok()?;
-            (answer.status != 503 && answer.status != 504).then_some(answer)
+            let response =
+                send_request(&node.api, method, path, body, Duration::from_secs(30)).ok()?;
+            (response.status != 503 && response.status != 504).then_some(response)
         })
     }
 
-    pub(crate) fn acquire(&self, name: &str, body: &str) -> Answer {
-        self.insist("POST", &format!("/v1/locks/{name}"), body)
+    pub(crate) fn acquire(&self, name: &str, body: &str) -> Response {
+        self.retry_request("POST", &format!("/v1/locks/{name}"), body)
     }
 
     /// Waits until a node reports a leader, and returns its id. The node `except` is neither
     /// queried nor accepted as the leader.
     pub(crate) fn leader(&self, except: Option<u64>) -> u64 {
-        eventually("somebody leads", || {
+        eventually("a leader is elected", || {
             let runs = |node: &&Node| node.machine.process().is_some() && Some(node.id) != except;
             self.nodes.iter().filter(runs).map(|node| node.id).find_map(|id| {
                 let leader =
-                    ask(self.api(id), "GET", "/v1/cluster", "", Duration::from_secs(2)).ok()?;
+                    send_request(self.api(id), "GET", "/v1/cluster", "", Duration::from_secs(2))
+                        .ok()?;
                 leader.body["leader_id"].as_u64().filter(|leader| Some(*leader) != except)
             })
         })

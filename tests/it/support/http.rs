@@ -9,12 +9,12 @@ use serde_json::Value;
 
 /// Status and JSON body of a response. The body is null if it is not JSON.
 #[derive(Debug, Clone)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: u16,
     pub(crate) body: Value,
 }
 
-impl Answer {
+impl Response {
     pub(crate) fn text(&self, field: &str) -> String {
         self.body[field].as_str().unwrap_or_default().to_owned()
     }
@@ -41,49 +41,49 @@ pub(crate) fn send_only(
 }
 
 /// Returns the body of a response that is not JSON.
-pub(crate) fn page(address: &str, path: &str, deadline: Duration) -> std::io::Result<String> {
-    let text = whole(send_only(address, "GET", path, "")?, deadline)?;
+pub(crate) fn get_text(address: &str, path: &str, deadline: Duration) -> std::io::Result<String> {
+    let text = read_to_end(send_only(address, "GET", path, "")?, deadline)?;
     let (_, body) = text.split_once("\r\n\r\n").ok_or(std::io::ErrorKind::UnexpectedEof)?;
     Ok(body.to_owned())
 }
 
 /// Sends one request. Fails if the connection fails or breaks, or if there is no response within
 /// the deadline.
-pub(crate) fn ask(
+pub(crate) fn send_request(
     address: &str,
     method: &str,
     path: &str,
     body: &str,
     deadline: Duration,
-) -> std::io::Result<Answer> {
-    answer(send_only(address, method, path, body)?, deadline)
+) -> std::io::Result<Response> {
+    read_response(send_only(address, method, path, body)?, deadline)
 }
 
 /// Reads the response to a request.
-pub(crate) fn answer(stream: TcpStream, deadline: Duration) -> std::io::Result<Answer> {
-    let text = whole(stream, deadline)?;
+pub(crate) fn read_response(stream: TcpStream, deadline: Duration) -> std::io::Result<Response> {
+    let text = read_to_end(stream, deadline)?;
     let (head, body) = text.split_once("\r\n\r\n").ok_or(std::io::ErrorKind::UnexpectedEof)?;
     let status = head.get(9..12).and_then(|code| code.parse().ok());
     let status = status.ok_or(std::io::ErrorKind::InvalidData)?;
-    Ok(Answer { status, body: serde_json::from_str(body).unwrap_or(Value::Null) })
+    Ok(Response { status, body: serde_json::from_str(body).unwrap_or(Value::Null) })
 }
 
 /// Sends a request, half-closes the connection as `nc -N` does, and reads the response. Also fails
 /// if the node closes the connection without responding.
-pub(crate) fn ask_and_hang_up(
+pub(crate) fn send_and_half_close(
     address: &str,
     method: &str,
     path: &str,
     body: &str,
     deadline: Duration,
-) -> std::io::Result<Answer> {
+) -> std::io::Result<Response> {
     let stream = send_only(address, method, path, body)?;
     stream.shutdown(Shutdown::Write)?;
-    answer(stream, deadline)
+    read_response(stream, deadline)
 }
 
 /// Reads until the connection ends.
-fn whole(mut stream: TcpStream, deadline: Duration) -> std::io::Result<String> {
+fn read_to_end(mut stream: TcpStream, deadline: Duration) -> std::io::Result<String> {
     let until = Instant::now() + deadline;
     let mut bytes = Vec::new();
     let mut part = [0; 16 * 1024];

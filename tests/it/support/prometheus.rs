@@ -29,10 +29,10 @@ pub(crate) fn value(cluster: &Cluster, id: u64, name: &str) -> f64 {
 pub(crate) type Scrape = BTreeMap<String, f64>;
 
 /// A cluster condition, given as two scrapes, and the alerts that must fire if it persists.
-pub(crate) struct State {
+pub(crate) struct Scenario {
     pub(crate) name: &'static str,
-    pub(crate) begins: Scrape,
-    pub(crate) goes_on: Scrape,
+    pub(crate) before: Scrape,
+    pub(crate) after: Scrape,
     /// The simulated duration of the condition.
     pub(crate) minutes: u32,
     /// The alerts that must be firing at the end. No other alert may fire.
@@ -48,16 +48,17 @@ fn rules() -> String {
 fn target(address: &str, path: &str, token: Option<&str>) -> Option<String> {
     let mut stream = TcpStream::connect(address).ok()?;
     stream.set_read_timeout(Some(SCRAPE_TIMEOUT)).ok()?;
-    let proof = token.map(|it| format!("authorization: Bearer {it}\r\n")).unwrap_or_default();
+    let authorization =
+        token.map(|it| format!("authorization: Bearer {it}\r\n")).unwrap_or_default();
     let accept =
         "accept: application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5";
     let head = format!(
-        "GET {path} HTTP/1.1\r\nhost: {address}\r\n{accept}\r\n{proof}connection: close\r\n\r\n"
+        "GET {path} HTTP/1.1\r\nhost: {address}\r\n{accept}\r\n{authorization}connection: close\r\n\r\n"
     );
     stream.write_all(head.as_bytes()).ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    let (head, page) = answer.split_once("\r\n\r\n")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    let (head, page) = response.split_once("\r\n\r\n")?;
     (head.starts_with("HTTP/1.1 200 ") && page.ends_with("# EOF\n")).then(|| page.to_owned())
 }
 
@@ -92,19 +93,19 @@ pub(crate) fn scrape_as(cluster: &Cluster, token: Option<&str>) -> Scrape {
     found
 }
 
-impl State {
+impl Scenario {
     /// Builds the input series for `promtool`. The two scrapes are treated as one minute apart, and
     /// extrapolated linearly.
     fn series(&self) -> Vec<Value> {
         let minutes = self.minutes + 1;
         // The disk of a busy host can be slow too. Include the fsync histogram only in scenarios
         // that slow the disk on purpose.
-        let judges_disk = self.fires.contains(&"OarlockSlowSync");
-        let is_judged =
-            |name: &&String| judges_disk || !name.starts_with("oarlock_fsync_seconds_bucket");
-        let names = self.begins.keys().chain(self.goes_on.keys()).filter(is_judged);
+        let checks_disk = self.fires.contains(&"OarlockSlowSync");
+        let is_included =
+            |name: &&String| checks_disk || !name.starts_with("oarlock_fsync_seconds_bucket");
+        let names = self.before.keys().chain(self.after.keys()).filter(is_included);
         let names: BTreeSet<&String> = names.collect();
-        let value = |name: &String| match (self.begins.get(name), self.goes_on.get(name)) {
+        let value = |name: &String| match (self.before.get(name), self.after.get(name)) {
             (Some(first), Some(next)) => format!("{first}{:+}x{minutes}", next - first),
             // A labelled counter does not exist before its first increment.
             (None, Some(next)) => format!("_ {next}+{next}x{minutes}"),
@@ -131,17 +132,17 @@ impl State {
 }
 
 /// Asserts that each scenario fires exactly its expected alerts. Returns all alerts that fired.
-pub(crate) fn check(states: &[State]) -> BTreeSet<&'static str> {
+pub(crate) fn check(scenarios: &[Scenario]) -> BTreeSet<&'static str> {
     let dir = tempfile::tempdir().expect("a directory");
     fs::write(dir.path().join("alerts.yml"), rules()).expect("written");
-    let tests: Vec<Value> = states.iter().map(State::test).collect();
+    let tests: Vec<Value> = scenarios.iter().map(Scenario::test).collect();
     let file = dir.path().join("tests.yml");
     let text = json!({ "rule_files": ["alerts.yml"], "evaluation_interval": "5m", "tests": tests });
     // JSON is valid YAML.
     fs::write(&file, text.to_string()).expect("written");
     let output = Command::new("promtool").args(["test", "rules"]).arg(&file).output();
     let output = output.expect("promtool runs");
-    let said = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&said));
-    states.iter().flat_map(|state| state.fires.iter().copied()).collect()
+    let printed = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&printed));
+    scenarios.iter().flat_map(|state| state.fires.iter().copied()).collect()
 }

@@ -9,13 +9,13 @@ use std::process::{Command, Stdio};
 const COMPLETE: &str = "OARLOCK_TESTS_COMPLETE";
 
 /// A program, service or privilege, with a probe command that succeeds if it is available.
-pub(crate) struct Part {
+pub(crate) struct Prerequisite {
     name: &'static str,
     probe: &'static [&'static str],
 }
 
-pub(crate) const BASH: Part = Part { name: "bash", probe: &["bash", "--version"] };
-pub(crate) const BTRFS: Part = Part {
+pub(crate) const BASH: Prerequisite = Prerequisite { name: "bash", probe: &["bash", "--version"] };
+pub(crate) const BTRFS: Prerequisite = Prerequisite {
     name: "mkfs.btrfs, or the right to mount btrfs from a file",
     probe: &[
         "unshare",
@@ -26,22 +26,25 @@ pub(crate) const BTRFS: Part = Part {
         "image=$(mktemp); trap 'rm $image' EXIT; truncate --size 128M $image; mkfs.btrfs $image; mount -o loop $image /mnt",
     ],
 };
-pub(crate) const CC: Part = Part { name: "the compiler cc", probe: &["cc", "--version"] };
-pub(crate) const CHROMIUM: Part =
-    Part { name: "the browser chromium", probe: &["chromium", "--version"] };
-pub(crate) const COMPOSE: Part = Part {
+pub(crate) const CC: Prerequisite =
+    Prerequisite { name: "the compiler cc", probe: &["cc", "--version"] };
+pub(crate) const CHROMIUM: Prerequisite =
+    Prerequisite { name: "the browser chromium", probe: &["chromium", "--version"] };
+pub(crate) const COMPOSE: Prerequisite = Prerequisite {
     name: "Docker Compose",
     probe: &["sh", "-c", "docker compose version || docker-compose version"],
 };
-pub(crate) const CURL: Part = Part { name: "curl", probe: &["curl", "--version"] };
-pub(crate) const DOCKER: Part =
-    Part { name: "a Docker daemon that this user may use", probe: &["docker", "info"] };
-pub(crate) const DPKG: Part = Part { name: "dpkg-deb", probe: &["dpkg-deb", "--version"] };
-pub(crate) const FLOCK: Part = Part { name: "flock", probe: &["flock", "--version"] };
-pub(crate) const HAPROXY: Part =
-    Part { name: "the load balancer haproxy", probe: &["haproxy", "-v"] };
-pub(crate) const JQ: Part = Part { name: "jq", probe: &["jq", "--version"] };
-pub(crate) const MACHINES: Part = Part {
+pub(crate) const CURL: Prerequisite = Prerequisite { name: "curl", probe: &["curl", "--version"] };
+pub(crate) const DOCKER: Prerequisite =
+    Prerequisite { name: "a Docker daemon that this user may use", probe: &["docker", "info"] };
+pub(crate) const DPKG: Prerequisite =
+    Prerequisite { name: "dpkg-deb", probe: &["dpkg-deb", "--version"] };
+pub(crate) const FLOCK: Prerequisite =
+    Prerequisite { name: "flock", probe: &["flock", "--version"] };
+pub(crate) const HAPROXY: Prerequisite =
+    Prerequisite { name: "the load balancer haproxy", probe: &["haproxy", "-v"] };
+pub(crate) const JQ: Prerequisite = Prerequisite { name: "jq", probe: &["jq", "--version"] };
+pub(crate) const MACHINES: Prerequisite = Prerequisite {
     name: "the right to make namespaces with files of their own, or ip, nsenter, runuser, setpriv and useradd",
     probe: &[
         "unshare",
@@ -57,11 +60,11 @@ pub(crate) const MACHINES: Part = Part {
          mkdir /mnt/new /mnt/work; mount -t overlay probe -o lowerdir=/etc,upperdir=/mnt/new,workdir=/mnt/work /etc",
     ],
 };
-pub(crate) const MOUNTS: Part = Part {
+pub(crate) const MOUNTS: Prerequisite = Prerequisite {
     name: "the right to mount file systems in a namespace",
     probe: &["unshare", "--mount", "--", "mount", "-t", "tmpfs", "none", "/mnt"],
 };
-pub(crate) const POSTGRESQL: Part = Part {
+pub(crate) const POSTGRESQL: Prerequisite = Prerequisite {
     name: "a PostgreSQL server, and a user `postgres` if the tests run as root",
     probe: &[
         "sh",
@@ -70,21 +73,23 @@ pub(crate) const POSTGRESQL: Part = Part {
          { [ $(id -u) -ne 0 ] || id postgres; }",
     ],
 };
-pub(crate) const PROMTOOL: Part =
-    Part { name: "promtool of Prometheus", probe: &["promtool", "--version"] };
-pub(crate) const PYTHON: Part = Part {
+pub(crate) const PROMTOOL: Prerequisite =
+    Prerequisite { name: "promtool of Prometheus", probe: &["promtool", "--version"] };
+pub(crate) const PYTHON: Prerequisite = Prerequisite {
     name: "Python 3.9 or newer",
     probe: &["python3", "-c", "import sys; sys.exit(sys.version_info < (3, 9))"],
 };
-pub(crate) const REDIS_CLI: Part = Part { name: "redis-cli", probe: &["redis-cli", "--version"] };
-pub(crate) const ROOT: Part = Part { name: "root", probe: &["sh", "-c", "[ $(id -u) -eq 0 ]"] };
-pub(crate) const SCRIPT: Part =
-    Part { name: "script(1) of util-linux", probe: &["script", "--version"] };
-pub(crate) const SQLITE3: Part =
-    Part { name: "the program sqlite3", probe: &["sqlite3", "--version"] };
+pub(crate) const REDIS_CLI: Prerequisite =
+    Prerequisite { name: "redis-cli", probe: &["redis-cli", "--version"] };
+pub(crate) const ROOT: Prerequisite =
+    Prerequisite { name: "root", probe: &["sh", "-c", "[ $(id -u) -eq 0 ]"] };
+pub(crate) const SCRIPT: Prerequisite =
+    Prerequisite { name: "script(1) of util-linux", probe: &["script", "--version"] };
+pub(crate) const SQLITE3: Prerequisite =
+    Prerequisite { name: "the program sqlite3", probe: &["sqlite3", "--version"] };
 /// A shell starts background jobs with SIGINT and SIGQUIT ignored, and `nohup` also ignores SIGHUP.
 /// Child processes inherit this, so tests that send these signals would not work.
-pub(crate) const SIGNALS: Part = Part {
+pub(crate) const SIGNALS: Prerequisite = Prerequisite {
     name: "signals that are not ignored: start the tests in the foreground",
     probe: &[
         "sh",
@@ -92,21 +97,22 @@ pub(crate) const SIGNALS: Part = Part {
         "[ $((0x$(sed -n 's/^SigIgn:[^0-9a-f]*//p' /proc/self/status) & 0x4007)) -eq 0 ]",
     ],
 };
-pub(crate) const SHELLS: Part = Part {
+pub(crate) const SHELLS: Prerequisite = Prerequisite {
     name: "the shells zsh and fish",
     probe: &["sh", "-c", "zsh --version && fish --version"],
 };
-pub(crate) const TMUX: Part = Part { name: "tmux", probe: &["tmux", "-V"] };
-pub(crate) const SYSTEMD: Part =
-    Part { name: "systemd-analyze", probe: &["systemd-analyze", "--version"] };
-pub(crate) const TERRAFORM: Part = Part { name: "terraform", probe: &["terraform", "version"] };
-pub(crate) const TIME_NAMESPACES: Part = Part {
+pub(crate) const TMUX: Prerequisite = Prerequisite { name: "tmux", probe: &["tmux", "-V"] };
+pub(crate) const SYSTEMD: Prerequisite =
+    Prerequisite { name: "systemd-analyze", probe: &["systemd-analyze", "--version"] };
+pub(crate) const TERRAFORM: Prerequisite =
+    Prerequisite { name: "terraform", probe: &["terraform", "version"] };
+pub(crate) const TIME_NAMESPACES: Prerequisite = Prerequisite {
     name: "the right to create time namespaces",
     probe: &["unshare", "--time", "--monotonic", "3600", "--fork", "--", "true"],
 };
 
-impl Part {
-    fn works(&self) -> bool {
+impl Prerequisite {
+    fn is_available(&self) -> bool {
         let [program, arguments @ ..] = self.probe else { return false };
         let mut probe = Command::new(program);
         probe.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -117,8 +123,12 @@ impl Part {
 /// Returns `true` if a prerequisite is missing, in which case the calling test must return. Prints
 /// the missing ones.
 #[must_use]
-pub(crate) fn lacks(parts: &[Part]) -> bool {
-    let missing: Vec<_> = parts.iter().filter(|part| !part.works()).map(|part| part.name).collect();
+pub(crate) fn is_missing(prerequisites: &[Prerequisite]) -> bool {
+    let missing: Vec<_> = prerequisites
+        .iter()
+        .filter(|prerequisite| !prerequisite.is_available())
+        .map(|prerequisite| prerequisite.name)
+        .collect();
     if missing.is_empty() {
         return false;
     }

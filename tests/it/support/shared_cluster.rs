@@ -11,7 +11,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 
-use crate::protocols::compatibility::ALL;
+use crate::protocols::compatibility::ALL_PROTOCOLS;
 use crate::support::cluster::{Cluster, eventually};
 
 /// A script that waits for the test process to exit, then kills the nodes and deletes their
@@ -20,7 +20,7 @@ use crate::support::cluster::{Cluster, eventually};
 const CLEAN_UP: &str = r#"read -r _; kill -KILL "$@"; rm -rf "$0" || rm -rf "$0""#;
 
 /// One test's handle to the shared cluster.
-pub(crate) struct Shared {
+pub(crate) struct SharedCluster {
     /// A temporary directory that is private to this test.
     pub(crate) dir: tempfile::TempDir,
     cluster: &'static Cluster,
@@ -29,10 +29,10 @@ pub(crate) struct Shared {
 impl Cluster {
     /// Returns the shared cluster, once all its nodes are ready. Panics if a node has exited during
     /// an earlier test.
-    pub(crate) fn shared() -> Shared {
+    pub(crate) fn shared() -> SharedCluster {
         static STARTED: OnceLock<(Cluster, Child)> = OnceLock::new();
         let (cluster, _) = STARTED.get_or_init(|| {
-            let cluster = Cluster::with(ALL);
+            let cluster = Cluster::with(ALL_PROTOCOLS);
             let cleaner = clean_up_after(&cluster);
             (cluster, cleaner)
         });
@@ -41,14 +41,14 @@ impl Cluster {
                 Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
                     panic!("node {id} of the shared cluster has ended during an earlier test")
                 }
-                answer => (answer.ok()?.status == 200).then_some(()),
+                response => (response.ok()?.status == 200).then_some(()),
             });
         }
-        Shared { dir: tempfile::tempdir().expect("a directory"), cluster }
+        SharedCluster { dir: tempfile::tempdir().expect("a directory"), cluster }
     }
 }
 
-impl Deref for Shared {
+impl Deref for SharedCluster {
     type Target = Cluster;
 
     fn deref(&self) -> &Cluster {
@@ -56,7 +56,7 @@ impl Deref for Shared {
     }
 }
 
-impl Drop for Shared {
+impl Drop for SharedCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.cluster.show_logs();

@@ -21,33 +21,33 @@ pub(crate) struct SmallDisks(Child);
 impl SmallDisks {
     /// Mounts a tmpfs of `mib` MiB on each directory.
     pub(crate) fn mount(dirs: &[PathBuf], mib: u32) -> Self {
-        Self::made_by(IN_MEMORY, dirs, mib)
+        Self::mount_with(IN_MEMORY, dirs, mib)
     }
 
     /// Mounts a btrfs file system of `mib` MiB on each directory.
     pub(crate) fn btrfs(dirs: &[PathBuf], mib: u32) -> Self {
-        Self::made_by(BTRFS, dirs, mib)
+        Self::mount_with(BTRFS, dirs, mib)
     }
 
-    fn made_by(make: &str, dirs: &[PathBuf], mib: u32) -> Self {
+    fn mount_with(make: &str, dirs: &[PathBuf], mib: u32) -> Self {
         for dir in dirs {
             fs::create_dir_all(dir).expect("a directory");
         }
         // `cat` exits when its standard input closes, which unmounts the file systems.
         let keep =
             format!("size=$1; shift; for dir do {make} || exit; done; echo mounted; exec cat");
-        let mut keeper = Command::new("unshare")
+        let mut child = Command::new("unshare")
             .args(["--mount", "--", "sh", "-c", &keep, "sh", &format!("{mib}M")])
             .args(dirs)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .expect("a mount namespace");
-        let mut said = String::new();
-        let output = keeper.stdout.take().expect("it is piped");
-        BufReader::new(output).read_line(&mut said).expect("it is read");
-        assert_eq!(said, "mounted\n");
-        Self(keeper)
+        let mut printed = String::new();
+        let output = child.stdout.take().expect("it is piped");
+        BufReader::new(output).read_line(&mut printed).expect("it is read");
+        assert_eq!(printed, "mounted\n");
+        Self(child)
     }
 
     /// Returns the path of the mount namespace, for nsenter(1).

@@ -8,8 +8,8 @@ use yaml_rust2::{Yaml, YamlLoader};
 
 /// Parses all YAML documents in a file. `path` is relative to the repository root.
 pub(crate) fn read(path: &str) -> Vec<Value> {
-    let whole = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
-    let text = fs::read_to_string(whole).unwrap_or_else(|error| panic!("{path}: {error}"));
+    let absolute = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
+    let text = fs::read_to_string(absolute).unwrap_or_else(|error| panic!("{path}: {error}"));
     let documents = YamlLoader::load_from_str(&text);
     let documents = documents.unwrap_or_else(|error| panic!("{path}: {error}"));
     documents.iter().map(value).collect()

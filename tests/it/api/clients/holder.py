@@ -1,9 +1,10 @@
-"""Takes a lock again and again, and notes from when to when it believed that it held the lock.
+"""Repeatedly acquires a lock, and records the intervals in which the client reported it as held.
 
 Usage: holder.py threads|asyncio|signals|forks ENDPOINTS LOCK TTL UNTIL
 
-Nobody reads its log. UNTIL is a time since boot, in seconds. Each line of the output has the begin and the end of a
-belief in milliseconds since boot, and the fencing token.
+UNTIL is the time to stop, in seconds since boot. Each output line has the start and end of one
+interval, in milliseconds since boot, and the fencing token. Standard error is a full pipe, to check
+that blocked logging does not affect the client.
 """
 
 from __future__ import annotations
@@ -20,24 +21,24 @@ import traceback
 
 from oarlock import AsyncClient, AsyncLock, Client, Lock, OarlockError
 
-WAY, ENDPOINTS, NAME = sys.argv[1:4]
+MODE, ENDPOINTS, NAME = sys.argv[1:4]
 TTL, UNTIL = map(float, sys.argv[4:])
-#: How often a program asks whether it still holds the lock, in seconds.
-LOOK_EVERY = 0.05
+#: Interval at which the program checks whether it still holds the lock, in seconds.
+POLL_INTERVAL = 0.05
 
 
 class Interrupted(Exception):
-    """What the signal handler raises."""
+    """Raised by the signal handler."""
 
 
 def now() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-class Belief:
-    """The time in which the client says that the lock is held.
+class HoldInterval:
+    """An interval in which the client reports the lock as held.
 
-    Each moment is read before the client is asked, so that a program that gets no processor claims nothing.
+    The clock is read before the client is queried, so a scheduling delay cannot extend it.
     """
 
     def __init__(self, lock: Lock | AsyncLock) -> None:
@@ -47,15 +48,15 @@ class Belief:
         self._ended: float | None = None
 
     def holds(self) -> bool:
-        """Asks the client once more."""
+        """Queries the client, and extends the interval if the lock is still held."""
         moment = now()
         if not self._lock.remaining():
             return False
         self._ended = moment
         return True
 
-    def note(self) -> None:
-        """Writes one line at once, so that a signal or a second process cannot tear it."""
+    def record(self) -> None:
+        """Prints the interval in one write, which a signal or another process cannot split."""
         if self._ended is not None:
             begun, ended = int(self._begun * 1000), int(self._ended * 1000)
             os.write(1, f"{begun} {ended} {self._token}\n".encode())
@@ -73,37 +74,37 @@ def block_the_log() -> None:
     os.dup2(pipe, 2)
 
 
-def terms() -> dict[str, float]:
+def lock_options() -> dict[str, float]:
     return {"ttl": TTL, "wait": min(10.0, max(UNTIL - now(), 0.1))}
 
 
-def span() -> float:
-    """How long to work: mostly for a moment, and sometimes for longer than the TTL."""
+def hold_time() -> float:
+    """Returns a random hold time, which is usually brief but sometimes exceeds the TTL."""
     return 2 * TTL * random.random() ** 6
 
 
 def threads() -> None:
-    with Client(ENDPOINTS).lock(NAME, **terms()) as lock:
-        belief, until = Belief(lock), now() + span()
-        while belief.holds() and now() < until:
-            lock.lost.wait(LOOK_EVERY)
-        belief.note()
+    with Client(ENDPOINTS).lock(NAME, **lock_options()) as lock:
+        interval, until = HoldInterval(lock), now() + hold_time()
+        while interval.holds() and now() < until:
+            lock.lost.wait(POLL_INTERVAL)
+        interval.record()
 
 
 async def in_loop() -> None:
-    told = asyncio.Event()
-    async with AsyncClient(ENDPOINTS).lock(NAME, on_lost=told.set, **terms()) as lock:
-        belief, until = Belief(lock), now() + span()
-        while belief.holds() and now() < until:
-            news = random.choice([told.wait, lock.lost.wait])()
+    lost = asyncio.Event()
+    async with AsyncClient(ENDPOINTS).lock(NAME, on_lost=lost.set, **lock_options()) as lock:
+        interval, until = HoldInterval(lock), now() + hold_time()
+        while interval.holds() and now() < until:
+            signalled = random.choice([lost.wait, lock.lost.wait])()
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(news, LOOK_EVERY)
-        belief.note()
+                await asyncio.wait_for(signalled, POLL_INTERVAL)
+        interval.record()
 
 
 def signals() -> None:
-    """A handler releases the lock or raises an error, while it is held or waited for."""
-    lock = Client(ENDPOINTS).lock(NAME, **terms())
+    """A signal handler releases the lock or raises an exception, during a hold or a wait."""
+    lock = Client(ENDPOINTS).lock(NAME, **lock_options())
 
     def handle(*_: object) -> None:
         if random.random() < 0.5:
@@ -114,41 +115,41 @@ def signals() -> None:
     signal.setitimer(signal.ITIMER_REAL, random.uniform(0.001, 4 * TTL))
     try:
         with lock:
-            belief, until = Belief(lock), now() + span()
+            interval, until = HoldInterval(lock), now() + hold_time()
             try:
-                while belief.holds() and now() < until:
-                    lock.lost.wait(LOOK_EVERY)
+                while interval.holds() and now() < until:
+                    lock.lost.wait(POLL_INTERVAL)
             finally:
-                belief.note()
+                interval.record()
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
 
 
 def forks() -> None:
-    """A child that outlives the block works on if it believes that it holds the lock."""
+    """A forked child outlives the block, and records an interval if its client reports a hold."""
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-    with Client(ENDPOINTS).lock(NAME, **terms()) as lock:
-        belief, until = Belief(lock), now() + span()
+    with Client(ENDPOINTS).lock(NAME, **lock_options()) as lock:
+        interval, until = HoldInterval(lock), now() + hold_time()
         if os.fork() == 0:
             while now() < until + TTL:
-                if belief.holds():
-                    belief.note()
-                time.sleep(LOOK_EVERY)
+                if interval.holds():
+                    interval.record()
+                time.sleep(POLL_INTERVAL)
             os._exit(0)
-        while belief.holds() and now() < until:
-            lock.lost.wait(LOOK_EVERY)
-        belief.note()
+        while interval.holds() and now() < until:
+            lock.lost.wait(POLL_INTERVAL)
+        interval.record()
 
 
 def main() -> None:
-    ways = {"threads": threads, "signals": signals, "forks": forks}
-    way = ways.get(WAY, lambda: asyncio.run(in_loop()))
+    modes = {"threads": threads, "signals": signals, "forks": forks}
+    mode = modes.get(MODE, lambda: asyncio.run(in_loop()))
     while now() < UNTIL:
-        # The signal may also come between two turns.
+        # The signal can also arrive between two iterations.
         with contextlib.suppress(Interrupted):
             while now() < UNTIL:
                 with contextlib.suppress(OarlockError):
-                    way()
+                    mode()
 
 
 block_the_log()
@@ -157,5 +158,5 @@ try:
 except BaseException:  # noqa: BLE001
     os.write(1, traceback.format_exc().encode())
     os._exit(1)
-# The exit of Python waits for the log.
+# A normal exit would block while flushing standard error.
 os._exit(0)

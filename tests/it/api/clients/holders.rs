@@ -22,29 +22,29 @@ use tokio::time::{sleep, timeout};
 
 use super::links::{Fault, Links};
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::requires::{PYTHON, lacks};
+use crate::support::requires::{PYTHON, is_missing};
 
 const HOLDERS_EACH: usize = 12;
 const LOCK: &str = "turns";
 const TTL: Duration = Duration::from_secs(3);
 /// Interval at which a program checks whether it still holds the lock.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time limit for the client to signal the loss of a lock. The signal normally comes much earlier.
-const NEWS_MAX: Duration = Duration::from_secs(30);
+const LOSS_SIGNAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The modes of `holder.py`. Each Python program uses one of them.
-const WAYS: [&str; 4] = ["threads", "asyncio", "signals", "forks"];
+const PYTHON_MODES: [&str; 4] = ["threads", "asyncio", "signals", "forks"];
 
 /// An interval in which a client reported its lock as held, in milliseconds since boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Belief {
-    begun_ms: u128,
-    ended_ms: u128,
+struct HoldInterval {
+    start_ms: u128,
+    end_ms: u128,
     token: u64,
 }
 
 #[test]
 fn rust_and_python_holders_never_overlap_on_faulty_links() {
-    if lacks(&[PYTHON]) {
+    if is_missing(&[PYTHON]) {
         return;
     }
     let seconds =
@@ -55,7 +55,7 @@ fn rust_and_python_holders_never_overlap_on_faulty_links() {
     // Python programs start more slowly and queue behind the Rust programs. On a slow host they may
     // not get the lock in the first round, so run longer rounds until both have held it.
     for round in 1.. {
-        let (more_rust, more_python) = take_turns(&cluster, &runtime, round * seconds);
+        let (more_rust, more_python) = run_round(&cluster, &runtime, round * seconds);
         rust.extend(more_rust);
         python.extend(more_python);
         if !rust.is_empty() && !python.is_empty() {
@@ -63,14 +63,14 @@ fn rust_and_python_holders_never_overlap_on_faulty_links() {
         }
         assert!(round < 5, "only one of both had the lock: {rust:?} {python:?}");
     }
-    let is_long = |it: &&Belief| it.ended_ms - it.begun_ms > TTL.as_millis() / 2;
+    let is_long = |it: &&HoldInterval| it.end_ms - it.start_ms > TTL.as_millis() / 2;
     let long = rust.iter().chain(&python).filter(is_long).count();
     eprintln!(
         "{} grants to Rust, {} to Python, {long} for more than half of the TTL",
         rust.len(),
         python.len()
     );
-    judge([rust, python].concat());
+    assert_no_overlap([rust, python].concat());
     eventually("no lock is left behind", || {
         (cluster.get(1, &format!("/v1/locks/{LOCK}")).ok()?.body["held"] == false).then_some(())
     });
@@ -78,13 +78,17 @@ fn rust_and_python_holders_never_overlap_on_faulty_links() {
 
 /// Runs all programs for `seconds`. Returns the hold intervals of the Rust programs and those of
 /// the Python programs.
-fn take_turns(cluster: &Cluster, runtime: &Runtime, seconds: u64) -> (Vec<Belief>, Vec<Belief>) {
+fn run_round(
+    cluster: &Cluster,
+    runtime: &Runtime,
+    seconds: u64,
+) -> (Vec<HoldInterval>, Vec<HoldInterval>) {
     let until = since_boot() + Duration::from_secs(seconds);
     let nodes: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
     let links: Vec<_> =
         (0..2 * HOLDERS_EACH).map(|_| Arc::new(runtime.block_on(Links::start(&nodes)))).collect();
     for (number, links) in links.iter().enumerate() {
-        runtime.spawn(disturb(Arc::clone(links), Rng::new(number as u64 + 1), until));
+        runtime.spawn(inject_faults(Arc::clone(links), Rng::new(number as u64 + 1), until));
     }
     let (for_rust, for_python) = links.split_at(HOLDERS_EACH);
     let python: Vec<_> = for_python
@@ -93,7 +97,7 @@ fn take_turns(cluster: &Cluster, runtime: &Runtime, seconds: u64) -> (Vec<Belief
         .map(|(number, links)| start_python(cluster, number, &links.endpoints, until))
         .collect();
     let other = runtime.handle();
-    let rust: Vec<Belief> = std::thread::scope(|scope| {
+    let rust: Vec<HoldInterval> = std::thread::scope(|scope| {
         let holders: Vec<_> = for_rust
             .iter()
             .enumerate()
@@ -103,31 +107,31 @@ fn take_turns(cluster: &Cluster, runtime: &Runtime, seconds: u64) -> (Vec<Belief
             .collect();
         holders.into_iter().flat_map(|holder| holder.join().expect("no panic")).collect()
     });
-    (rust, python.into_iter().flat_map(|(child, path)| ended(child, &path)).collect())
+    (rust, python.into_iter().flat_map(|(child, path)| read_intervals(child, &path)).collect())
 }
 
 /// Asserts that no two intervals overlap and that fencing tokens increase from one to the next.
-fn judge(mut beliefs: Vec<Belief>) {
-    beliefs.sort();
-    for pair in beliefs.windows(2) {
+fn assert_no_overlap(mut intervals: Vec<HoldInterval>) {
+    intervals.sort();
+    for pair in intervals.windows(2) {
         let [one, next] = pair else { continue };
         assert!(
-            one.ended_ms <= next.begun_ms && one.token < next.token,
+            one.end_ms <= next.start_ms && one.token < next.token,
             "at once: {one:?} and {next:?}"
         );
     }
 }
 
 /// Injects random faults into the links of one program until the deadline.
-async fn disturb(links: Arc<Links>, mut chance: Rng, until: Duration) {
+async fn inject_faults(links: Arc<Links>, mut rng: Rng, until: Duration) {
     while since_boot() < until {
-        sleep(Duration::from_millis(chance.below(20_000))).await;
-        links.set(match chance.below(3) {
-            0 => Fault::Delay(Duration::from_millis(chance.below(800))),
-            1 => Fault::Silence,
+        sleep(Duration::from_millis(rng.below(20_000))).await;
+        links.set(match rng.below(3) {
+            0 => Fault::Delay(Duration::from_millis(rng.below(800))),
+            1 => Fault::Stall,
             _ => Fault::Cut,
         });
-        sleep(Duration::from_millis(chance.below(4_000))).await;
+        sleep(Duration::from_millis(rng.below(4_000))).await;
         links.set(Fault::None);
     }
 }
@@ -136,11 +140,11 @@ async fn disturb(links: Arc<Links>, mut chance: Rng, until: Duration) {
 ///
 /// Programs with an odd `number` do their work on the runtime `other`. This stalls the runtime that
 /// renews the lease, and the client must still signal the loss.
-fn hold(number: usize, endpoints: &[String], until: Duration, other: &Handle) -> Vec<Belief> {
+fn hold(number: usize, endpoints: &[String], until: Duration, other: &Handle) -> Vec<HoldInterval> {
     let client = Client::new(Options { endpoints: endpoints.to_vec(), ..Options::default() });
     let own = Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let mut chance = Rng::new(number as u64 + 1);
-    let mut beliefs = Vec::new();
+    let mut rng = Rng::new(number as u64 + 1);
+    let mut intervals = Vec::new();
     while since_boot() < until {
         let wait = until.saturating_sub(since_boot()).min(Duration::from_secs(10));
         let Ok(lock) = own.block_on(client.lock(LOCK).ttl(TTL).wait(wait).acquire()) else {
@@ -148,39 +152,38 @@ fn hold(number: usize, endpoints: &[String], until: Duration, other: &Handle) ->
         };
         // Most holds are brief, but some last longer than the TTL.
         let longest_ms = 2 * TTL.as_millis() as u64;
-        let span =
-            Duration::from_millis(longest_ms * chance.below(1_000).pow(5) / 1_000_u64.pow(5));
-        let work = believe(&lock, span);
-        let belief =
+        let span = Duration::from_millis(longest_ms * rng.below(1_000).pow(5) / 1_000_u64.pow(5));
+        let work = work_under_lock(&lock, span);
+        let interval =
             if number.is_multiple_of(2) { own.block_on(work) } else { other.block_on(work) };
-        beliefs.extend(belief);
+        intervals.extend(interval);
         let _lost_before = own.block_on(lock.release());
     }
-    beliefs
+    intervals
 }
 
 /// Simulates work for `span`, or until the lock is lost. Returns `None` if the lock was already
 /// lost at the first check.
-async fn believe(lock: &LockGuard, span: Duration) -> Option<Belief> {
-    let (begun, lost) = (since_boot(), lock.lost());
+async fn work_under_lock(lock: &LockGuard, span: Duration) -> Option<HoldInterval> {
+    let (start, lost) = (since_boot(), lock.lost());
     let mut ended = None;
     loop {
         let moment = since_boot();
         if !lock.is_held() {
-            timeout(NEWS_MAX, lost).await.expect("the program learns of the loss");
+            timeout(LOSS_SIGNAL_TIMEOUT, lost).await.expect("the client signals the loss");
             break;
         }
         ended = Some(moment);
-        if moment >= begun + span {
+        if moment >= start + span {
             break;
         }
         tokio::select! {
             _ = lost.clone() => {}
-            () = sleep(LOOK_EVERY) => {}
+            () = sleep(POLL_INTERVAL) => {}
         }
     }
-    let (begun_ms, token) = (begun.as_millis(), lock.token());
-    ended.map(|ended| Belief { begun_ms, ended_ms: ended.as_millis(), token })
+    let (start_ms, token) = (start.as_millis(), lock.token());
+    ended.map(|ended| HoldInterval { start_ms, end_ms: ended.as_millis(), token })
 }
 
 fn start_python(
@@ -193,7 +196,7 @@ fn start_python(
     let path = cluster.dir.path().join(format!("holder{number}"));
     let child = Command::new("python3")
         .arg(format!("{root}/tests/it/api/clients/holder.py"))
-        .args([WAYS[number % WAYS.len()], &endpoints.join(","), LOCK])
+        .args([PYTHON_MODES[number % PYTHON_MODES.len()], &endpoints.join(","), LOCK])
         .args([TTL.as_secs().to_string(), until.as_secs().to_string()])
         .env("PYTHONPATH", format!("{root}/clients/python/src"))
         .env("PYTHONDONTWRITEBYTECODE", "1")
@@ -205,15 +208,15 @@ fn start_python(
 }
 
 /// Waits for a Python program to exit and parses the intervals that it recorded.
-fn ended(mut child: Child, path: &std::path::Path) -> Vec<Belief> {
+fn read_intervals(mut child: Child, path: &std::path::Path) -> Vec<HoldInterval> {
     let status = child.wait().expect("it ends");
     let text = fs::read_to_string(path).expect("its notes");
     fs::remove_file(path).expect("its notes");
     assert!(status.success(), "{status}: {text}");
-    let belief = |line: &str| {
+    let interval = |line: &str| {
         let mut numbers = line.split(' ').map(|it| it.parse::<u64>().expect("a number"));
         let mut next = || numbers.next().expect("three numbers");
-        Belief { begun_ms: next().into(), ended_ms: next().into(), token: next() }
+        HoldInterval { start_ms: next().into(), end_ms: next().into(), token: next() }
     };
-    text.lines().map(belief).collect()
+    text.lines().map(interval).collect()
 }

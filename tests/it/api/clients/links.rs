@@ -13,7 +13,7 @@ pub(super) enum Fault {
     None,
     Delay(Duration),
     /// Connections stay open, but no data is forwarded.
-    Silence,
+    Stall,
     /// Existing connections are closed, and new ones are closed immediately.
     Cut,
 }
@@ -56,10 +56,10 @@ async fn serve(listener: TcpListener, node: String, rule: watch::Receiver<Fault>
 async fn connect(client: TcpStream, node: &str, rule: watch::Receiver<Fault>) {
     let Ok(node) = TcpStream::connect(node).await else { return };
     let ((from_client, to_client), (from_node, to_node)) = (client.into_split(), node.into_split());
-    tokio::join!(carry(from_client, to_node, rule.clone()), carry(from_node, to_client, rule));
+    tokio::join!(forward(from_client, to_node, rule.clone()), forward(from_node, to_client, rule));
 }
 
-async fn carry(
+async fn forward(
     mut input: impl AsyncRead + Unpin,
     mut output: impl AsyncWrite + Unpin,
     mut rule: watch::Receiver<Fault>,
@@ -70,7 +70,7 @@ async fn carry(
         if let Fault::Delay(delay) = fault {
             sleep(delay).await;
         }
-        drop(rule.wait_for(|fault| *fault != Fault::Silence).await);
+        drop(rule.wait_for(|fault| *fault != Fault::Stall).await);
         if output.write_all(&bytes[..count]).await.is_err() {
             return;
         }

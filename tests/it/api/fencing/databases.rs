@@ -8,9 +8,9 @@ use std::process::{Child, Command, Output, Stdio};
 
 use oarlock_jepsen::machine;
 
-use super::{refusal_of_a_woken_holder, run, said, words};
+use super::{combined_output, run, run_stale_writer, words};
 use crate::support::cluster::eventually;
-use crate::support::requires::{POSTGRESQL, PYTHON, SQLITE3, lacks};
+use crate::support::requires::{POSTGRESQL, PYTHON, SQLITE3, is_missing};
 
 const SQL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/sql");
 
@@ -60,7 +60,7 @@ impl Postgres {
             .args(["--no-sync", "--auth=trust", "--username=test", "--locale=C", "--encoding=UTF8"])
             .output()
             .expect("initdb runs");
-        assert!(made.status.success(), "{}", said(&made));
+        assert!(made.status.success(), "{}", combined_output(&made));
         let server = command("postgres")
             .args(["-c", "listen_addresses=", "-c", "fsync=off", "-k"])
             .arg(directory.path())
@@ -68,7 +68,7 @@ impl Postgres {
             .spawn()
             .expect("postgres runs");
         let postgres = Self { directory, server };
-        eventually("the database answers", || {
+        eventually("the database accepts queries", || {
             run(&postgres.line(&["SELECT 1"])).status.success().then_some(())
         });
         postgres
@@ -83,7 +83,7 @@ impl Postgres {
         line
     }
 
-    fn ask(&self, statement: &str) -> Output {
+    fn query(&self, statement: &str) -> Output {
         run(&self.line(&[statement]))
     }
 }
@@ -99,24 +99,28 @@ impl Drop for Postgres {
 
 #[test]
 fn postgresql_rejects_paused_holder() {
-    if lacks(&[POSTGRESQL]) {
+    if is_missing(&[POSTGRESQL]) {
         return;
     }
     let database = Postgres::start();
     let definition = fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file");
     for _ in 0..2 {
-        let made = database.ask(&definition);
-        assert!(made.status.success(), "it may run twice: {}", said(&made));
+        let made = database.query(&definition);
+        assert!(made.status.success(), "it may run twice: {}", combined_output(&made));
     }
-    database.ask("CREATE TABLE ledger AS SELECT 0::bigint AS writer");
-    let (refused, second) = refusal_of_a_woken_holder(|token| {
+    database.query("CREATE TABLE ledger AS SELECT 0::bigint AS writer");
+    let (rejected, second) = run_stale_writer(|token| {
         let fence = format!("SELECT oarlock_fence('ledger', {token})");
         database.line(&[&fence, &format!("UPDATE ledger SET writer = {token}")])
     });
-    assert!(said(&refused).contains("OL001"), "{}", said(&refused));
-    assert_eq!(said(&database.ask("SELECT writer FROM ledger")), format!("{second}\n"));
+    assert!(combined_output(&rejected).contains("OL001"), "{}", combined_output(&rejected));
+    assert_eq!(
+        combined_output(&database.query("SELECT writer FROM ledger")),
+        format!("{second}\n")
+    );
     for bad in ["NULL", "''", "'x'", "'1.5'", "0", "-1", "9007199254740992", "NULL::bigint"] {
-        let why = said(&database.ask(&format!("SELECT oarlock_fence('ledger', {bad})")));
+        let why =
+            combined_output(&database.query(&format!("SELECT oarlock_fence('ledger', {bad})")));
         assert!(why.contains("OL002") && why.contains(&format!("newest is {second}")), "{why}");
     }
 }
@@ -124,12 +128,12 @@ fn postgresql_rejects_paused_holder() {
 /// Two transactions must not both pass the fencing check and then write in the wrong order.
 #[test]
 fn postgresql_newer_holder_waits_for_older_transaction() {
-    if lacks(&[POSTGRESQL]) {
+    if is_missing(&[POSTGRESQL]) {
         return;
     }
     let database = Postgres::start();
-    database.ask(&fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file"));
-    database.ask("CREATE TABLE ledger AS SELECT 0 AS writer");
+    database.query(&fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file"));
+    database.query("CREATE TABLE ledger AS SELECT 0 AS writer");
     let writes = |token: u32, between: &str| {
         let fence = format!("SELECT oarlock_fence('ledger', {token})");
         database.line(&[&fence, between, &format!("UPDATE ledger SET writer = {token}")])
@@ -138,12 +142,12 @@ fn postgresql_newer_holder_waits_for_older_transaction() {
         let former = scope.spawn(|| run(&writes(1, "SELECT pg_sleep(1)")));
         eventually("the former holder is inside", || {
             let inside = "SELECT 1 FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(1)'";
-            (said(&database.ask(inside)) == "1\n").then_some(())
+            (combined_output(&database.query(inside)) == "1\n").then_some(())
         });
         assert!(run(&writes(2, "SELECT 1")).status.success());
         assert!(former.join().expect("no panic").status.success());
     });
-    assert_eq!(said(&database.ask("SELECT writer FROM ledger")), "2\n");
+    assert_eq!(combined_output(&database.query("SELECT writer FROM ledger")), "2\n");
 }
 
 /// At these isolation levels, the newer holder's transaction fails after waiting for the older one.
@@ -151,57 +155,61 @@ fn postgresql_newer_holder_waits_for_older_transaction() {
 /// token.
 #[test]
 fn postgresql_newer_holder_gets_retryable_error_under_strict_isolation() {
-    if lacks(&[POSTGRESQL]) {
+    if is_missing(&[POSTGRESQL]) {
         return;
     }
     let database = Postgres::start();
-    database.ask(&fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file"));
+    database.query(&fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file"));
     for (level, former) in [("REPEATABLE READ", 1), ("SERIALIZABLE", 3)] {
         let level = format!("SET TRANSACTION ISOLATION LEVEL {level}");
-        let shows = |token: u32, then: &str| {
+        let present = |token: u32, then: &str| {
             let fence = format!("SELECT oarlock_fence('ledger', {token})");
             database.line(&[&level, &fence, then])
         };
         std::thread::scope(|scope| {
-            let inside = scope.spawn(|| run(&shows(former, "SELECT pg_sleep(1)")));
+            let inside = scope.spawn(|| run(&present(former, "SELECT pg_sleep(1)")));
             eventually("the former holder is inside", || {
                 let inside = "SELECT 1 FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(1)'";
-                (said(&database.ask(inside)) == "1\n").then_some(())
+                (combined_output(&database.query(inside)) == "1\n").then_some(())
             });
-            let newer = run(&shows(former + 1, "SELECT 1"));
-            assert!(said(&newer).contains("40001"), "{}", said(&newer));
+            let newer = run(&present(former + 1, "SELECT 1"));
+            assert!(combined_output(&newer).contains("40001"), "{}", combined_output(&newer));
             assert!(inside.join().expect("no panic").status.success());
         });
-        assert!(run(&shows(former + 1, "SELECT 1")).status.success(), "the repeat succeeds");
-        let stale = run(&shows(former, "SELECT 1"));
-        assert!(said(&stale).contains("OL001"), "{}", said(&stale));
+        assert!(run(&present(former + 1, "SELECT 1")).status.success(), "the repeat succeeds");
+        let stale = run(&present(former, "SELECT 1"));
+        assert!(combined_output(&stale).contains("OL001"), "{}", combined_output(&stale));
     }
 }
 
 #[test]
 fn postgresql_fence_table_is_independent_of_search_path_and_role() {
-    if lacks(&[POSTGRESQL]) {
+    if is_missing(&[POSTGRESQL]) {
         return;
     }
     let database = Postgres::start();
     let definition = fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file");
-    database.ask(&definition);
-    database.ask("CREATE SCHEMA \"My app\"");
-    database.ask(&format!("SET search_path = \"My app\"; {definition}"));
-    let granted = database.ask(
+    database.query(&definition);
+    database.query("CREATE SCHEMA \"My app\"");
+    database.query(&format!("SET search_path = \"My app\"; {definition}"));
+    let granted = database.query(
         "CREATE ROLE writer; GRANT USAGE ON SCHEMA \"My app\" TO writer; \
          GRANT SELECT, INSERT, UPDATE ON \"My app\".oarlock_fences TO writer",
     );
-    assert!(granted.status.success(), "{}", said(&granted));
-    let shows = |path: &str, token: u32| {
+    assert!(granted.status.success(), "{}", combined_output(&granted));
+    let present = |path: &str, token: u32| {
         let fence = format!("SELECT \"My app\".oarlock_fence('ledger', {token})");
         run(&database.line(&["SET ROLE writer", &format!("SET search_path = {path}"), &fence]))
     };
-    let accepted = shows("\"My app\", public", 9);
-    assert!(accepted.status.success(), "{}", said(&accepted));
+    let accepted = present("\"My app\", public", 9);
+    assert!(accepted.status.success(), "{}", combined_output(&accepted));
     for path in ["public, \"My app\"", "''"] {
-        let refused = shows(path, 5);
-        assert!(said(&refused).contains("the newest is 9"), "{path}: {}", said(&refused));
+        let rejected = present(path, 5);
+        assert!(
+            combined_output(&rejected).contains("the newest is 9"),
+            "{path}: {}",
+            combined_output(&rejected)
+        );
     }
 }
 
@@ -217,7 +225,7 @@ with sqlite3.connect(sys.argv[1]) as database:
 
 #[test]
 fn sqlite_rejects_paused_holder() {
-    if lacks(&[PYTHON]) {
+    if is_missing(&[PYTHON]) {
         return;
     }
     let directory = tempfile::tempdir().expect("a directory");
@@ -227,21 +235,24 @@ fn sqlite_rejects_paused_holder() {
     let table = "CREATE TABLE IF NOT EXISTS ledger AS SELECT 0 AS writer;";
     for _ in 0..2 {
         let made = run(&words(&["python3", "-c", setup, &path, &(definition.clone() + table)]));
-        assert!(made.status.success(), "it may run twice: {}", said(&made));
+        assert!(made.status.success(), "it may run twice: {}", combined_output(&made));
     }
     let line =
         |statements: &str, value: &str| words(&["python3", "-c", SQLITE, &path, statements, value]);
     let fence = "INSERT INTO oarlock_fence VALUES ('ledger', :token)";
-    let (refused, second) = refusal_of_a_woken_holder(|token| {
+    let (rejected, second) = run_stale_writer(|token| {
         let write = format!("{fence}; UPDATE ledger SET writer = :token");
         line(&write, &format!("{{\"token\": {token}}}"))
     });
-    assert!(said(&refused).contains("is stale"), "{}", said(&refused));
-    assert_eq!(said(&run(&line("SELECT writer FROM ledger", "{}"))), format!("({second},)\n"));
+    assert!(combined_output(&rejected).contains("is stale"), "{}", combined_output(&rejected));
+    assert_eq!(
+        combined_output(&run(&line("SELECT writer FROM ledger", "{}"))),
+        format!("({second},)\n")
+    );
     for bad in ["null", "\"\"", "\"x\"", "1.5", "0", "-1", "9007199254740992"] {
-        let why = said(&run(&line(fence, &format!("{{\"token\": {bad}}}"))));
-        let flaw = if matches!(bad, "null" | "\"\"") { "missing" } else { "malformed" };
-        assert!(why.contains(flaw) && why.contains(&format!("newest is {second}")), "{why}");
+        let why = combined_output(&run(&line(fence, &format!("{{\"token\": {bad}}}"))));
+        let problem = if matches!(bad, "null" | "\"\"") { "missing" } else { "malformed" };
+        assert!(why.contains(problem) && why.contains(&format!("newest is {second}")), "{why}");
     }
 }
 
@@ -249,7 +260,7 @@ fn sqlite_rejects_paused_holder() {
 /// prevent the write that follows a failed check.
 #[test]
 fn sqlite_shell_aborts_script_with_stale_token() {
-    if lacks(&[SQLITE3]) {
+    if is_missing(&[SQLITE3]) {
         return;
     }
     let directory = tempfile::tempdir().expect("a directory");
@@ -266,13 +277,17 @@ fn sqlite_shell_aborts_script_with_stale_token() {
     };
     let definition = fs::read_to_string(Path::new(SQL).join("sqlite.sql")).expect("a file");
     let made = pipe(&(definition + "CREATE TABLE ledger AS SELECT 0 AS writer;"));
-    assert!(made.status.success(), "{}", said(&made));
+    assert!(made.status.success(), "{}", combined_output(&made));
     let writes = |token: u32| {
         let fence = format!("INSERT INTO oarlock_fence VALUES ('ledger', {token});");
         pipe(&format!("BEGIN;\n{fence}\nUPDATE ledger SET writer = {token};\nCOMMIT;"))
     };
     assert!(writes(42).status.success());
-    let refused = writes(41);
-    assert!(!refused.status.success() && said(&refused).contains("is stale"), "{}", said(&refused));
-    assert_eq!(said(&pipe("SELECT writer FROM ledger;")), "42\n");
+    let rejected = writes(41);
+    assert!(
+        !rejected.status.success() && combined_output(&rejected).contains("is stale"),
+        "{}",
+        combined_output(&rejected)
+    );
+    assert_eq!(combined_output(&pipe("SELECT writer FROM ledger;")), "42\n");
 }

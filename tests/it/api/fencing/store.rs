@@ -13,10 +13,10 @@ use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 
 use super::{
-    claim, fenced_write, refusal_of_a_woken_holder, refuses_bad_tokens,
-    refuses_the_former_holder_after_a_claim, run, said, serve,
+    assert_rejects_bad_tokens, assert_rejects_former_holder, claim, combined_output, fenced_write,
+    run, run_stale_writer, serve,
 };
-use crate::support::requires::{BASH, CURL, lacks};
+use crate::support::requires::{BASH, CURL, is_missing};
 
 const TOKEN: &str = "x-amz-meta-oarlock-token";
 const GOOGLE_TOKEN: &str = "x-goog-meta-oarlock-token";
@@ -31,9 +31,9 @@ struct Store {
     deletes: Mutex<bool>,
     /// If set, the next read captures the object, signals `read_started`, and delays its response
     /// until `resume` is signalled.
-    holds_a_look: Mutex<bool>,
-    looked: Notify,
-    go_on: Notify,
+    delays_next_read: Mutex<bool>,
+    read_started: Notify,
+    resume: Notify,
 }
 
 #[derive(Default)]
@@ -52,7 +52,7 @@ impl Object {
 }
 
 /// Handles `GET` and `HEAD`.
-async fn look(State(store): State<Arc<Store>>) -> (StatusCode, HeaderMap, String) {
+async fn read_object(State(store): State<Arc<Store>>) -> (StatusCode, HeaderMap, String) {
     let mut headers = HeaderMap::new();
     let (status, text) = {
         let object = store.object.lock().expect("no panic");
@@ -74,10 +74,10 @@ async fn look(State(store): State<Arc<Store>>) -> (StatusCode, HeaderMap, String
         let status = if object.writes > 0 { StatusCode::OK } else { StatusCode::NOT_FOUND };
         (status, object.text.clone())
     };
-    let is_held = std::mem::take(&mut *store.holds_a_look.lock().expect("no panic"));
+    let is_held = std::mem::take(&mut *store.delays_next_read.lock().expect("no panic"));
     if is_held {
-        store.looked.notify_one();
-        store.go_on.notified().await;
+        store.read_started.notify_one();
+        store.resume.notified().await;
     }
     (status, headers, text)
 }
@@ -114,56 +114,59 @@ async fn write(State(store): State<Arc<Store>>, headers: HeaderMap, text: String
 
 fn started(runtime: &Runtime, is_google: bool) -> (Arc<Store>, String) {
     let store = Arc::new(Store { is_google, ..Store::default() });
-    let service = Router::new().route("/report", get(look).put(write));
+    let service = Router::new().route("/report", get(read_object).put(write));
     let address = serve(runtime, service.with_state(Arc::clone(&store)));
     (store, format!("http://{address}/report"))
 }
 
 #[test]
 fn object_store_rejects_paused_holder() {
-    if lacks(&[BASH, CURL]) {
+    if is_missing(&[BASH, CURL]) {
         return;
     }
     let runtime = Runtime::new().expect("a runtime");
     let (store, url) = started(&runtime, false);
-    let (refused, second) =
-        refusal_of_a_woken_holder(|token| fenced_write(&url, &token.to_string()));
-    assert_eq!(refused.status.code(), Some(1));
-    refuses_bad_tokens(&url, second);
+    let (rejected, second) = run_stale_writer(|token| fenced_write(&url, &token.to_string()));
+    assert_eq!(rejected.status.code(), Some(1));
+    assert_rejects_bad_tokens(&url, second);
     assert_eq!(store.object.lock().expect("no panic").text, format!("by {second}\n"));
 }
 
 /// Checking the token before the write would miss this race. Only a conditional write catches it.
 #[test]
 fn object_store_rejects_holder_paused_between_read_and_write() {
-    if lacks(&[BASH, CURL]) {
+    if is_missing(&[BASH, CURL]) {
         return;
     }
     let runtime = Runtime::new().expect("a runtime");
     for is_google in [false, true] {
         let (store, url) = started(&runtime, is_google);
-        refuses_between_look_and_write(&runtime, &store, &url);
+        assert_rejects_write_after_stale_read(&runtime, &store, &url);
     }
 }
 
-fn refuses_between_look_and_write(runtime: &Runtime, store: &Store, url: &str) {
+fn assert_rejects_write_after_stale_read(runtime: &Runtime, store: &Store, url: &str) {
     assert!(run(&fenced_write(url, "3")).status.success());
-    *store.holds_a_look.lock().expect("no panic") = true;
-    let refused = std::thread::scope(|scope| {
+    *store.delays_next_read.lock().expect("no panic") = true;
+    let rejected = std::thread::scope(|scope| {
         let late = scope.spawn(|| run(&fenced_write(url, "4")));
-        runtime.block_on(store.looked.notified());
+        runtime.block_on(store.read_started.notified());
         assert!(run(&fenced_write(url, "5")).status.success());
-        store.go_on.notify_one();
+        store.resume.notify_one();
         late.join().expect("no panic")
     });
-    assert_eq!(refused.status.code(), Some(1), "{}", said(&refused));
-    assert!(said(&refused).contains("is stale, the newest is 5"), "{}", said(&refused));
+    assert_eq!(rejected.status.code(), Some(1), "{}", combined_output(&rejected));
+    assert!(
+        combined_output(&rejected).contains("is stale, the newest is 5"),
+        "{}",
+        combined_output(&rejected)
+    );
     assert_eq!(store.object.lock().expect("no panic").text, "by 5\n");
 }
 
 #[test]
 fn object_deleted_between_read_and_write_is_recreated() {
-    if lacks(&[BASH, CURL]) {
+    if is_missing(&[BASH, CURL]) {
         return;
     }
     let runtime = Runtime::new().expect("a runtime");
@@ -172,14 +175,14 @@ fn object_deleted_between_read_and_write_is_recreated() {
         assert!(run(&fenced_write(&url, "3")).status.success());
         *store.deletes.lock().expect("no panic") = true;
         let written = run(&fenced_write(&url, "4"));
-        assert!(written.status.success(), "{}", said(&written));
+        assert!(written.status.success(), "{}", combined_output(&written));
         assert_eq!(store.object.lock().expect("no panic").text, "by 4\n");
     }
 }
 
 #[test]
 fn object_claim_records_token_and_keeps_content() {
-    if lacks(&[BASH, CURL]) {
+    if is_missing(&[BASH, CURL]) {
         return;
     }
     let runtime = Runtime::new().expect("a runtime");
@@ -190,9 +193,9 @@ fn object_claim_records_token_and_keeps_content() {
         store.object.lock().expect("no panic").content_type = Some(HeaderValue::from_static("a/b"));
         for _ in 0..2 {
             let claimed = run(&claim(&url, "5"));
-            assert!(claimed.status.success(), "{}", said(&claimed));
+            assert!(claimed.status.success(), "{}", combined_output(&claimed));
         }
-        refuses_the_former_holder_after_a_claim(&url);
+        assert_rejects_former_holder(&url);
         let object = store.object.lock().expect("no panic");
         assert_eq!((object.text.as_str(), object.writes), ("by 3\n", 3), "one claim writes once");
         assert_eq!(object.content_type.as_ref().expect("it is kept"), "a/b");

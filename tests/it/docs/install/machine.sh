@@ -1,6 +1,7 @@
 #!/bin/sh
-# Becomes a machine: what it writes below /etc, /usr/bin, /usr/lib and /var is seen by its own processes alone. The arguments
-# are a folder for it and the program under test. It lives until it is killed, and its processes end with it.
+# Sets up a simulated host in the current namespaces. Overlay mounts keep its changes to /etc,
+# /usr/bin, /usr/lib and /var private. The arguments are a directory for the host and the binary
+# under test. The script runs until it is killed, which also kills all processes of the host.
 set -eu
 folder=$1 program=$2
 mount -t tmpfs machine "$folder/over"
@@ -12,7 +13,7 @@ done
 touch /usr/bin/oarlock-under-test
 mount --bind "$program" /usr/bin/oarlock-under-test
 
-# An empty machine, and what the packages of cron and Prometheus leave there.
+# Remove any existing installation, and create what the cron and Prometheus packages provide.
 if id oarlock >/dev/null 2>&1; then userdel oarlock; fi
 rm -rf /etc/oarlock /var/lib/oarlock /var/log/oarlock
 mkdir -p /etc/cron.daily /etc/prometheus /usr/lib/systemd/system /var/backups

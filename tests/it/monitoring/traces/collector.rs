@@ -161,7 +161,7 @@ fn span(bytes: &[u8], service: &str) -> Span {
         Value::Number(kind) if number == 6 => Some(kind),
         Value::Bytes(_) | Value::Number(_) => None,
     });
-    let told = under(bytes, 9);
+    let pairs = under(bytes, 9);
     Span {
         service: service.to_owned(),
         trace: hex(one(1)),
@@ -169,8 +169,8 @@ fn span(bytes: &[u8], service: &str) -> Span {
         parent: hex(one(4)),
         name: text(one(5)),
         kind: kind.unwrap_or_default(),
-        attributes: attributes(&told),
-        attribute_count: told.len(),
+        attributes: attributes(&pairs),
+        attribute_count: pairs.len(),
     }
 }
 
