@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually};
-use crate::support::http::{send, send_and_half_close};
+use crate::support::http::{send_and_half_close, send_request};
 use crate::support::requires::{CURL, is_missing};
 
 /// A `curl -N` process whose output is read line by line. Dropping it kills the process.
@@ -79,8 +79,8 @@ fn watch_at_follower_sees_grant_at_leader() {
     watch.line(": ping");
     let body = r#"{"owner":"me","ttl_ms":60000}"#;
     let path = "/v1/locks/streams/seen";
-    let respond = send(cluster.api(leader), "POST", path, body, Duration::from_secs(30));
-    let lease = respond.expect("a response");
+    let response = send_request(cluster.api(leader), "POST", path, body, Duration::from_secs(30));
+    let lease = response.expect("a response");
     assert_eq!(lease.status, 200);
     watch.line("event: granted");
     let data = watch.line("data: ");
@@ -148,12 +148,12 @@ fn half_closed_client_gets_response_unless_queued() {
         };
         // A node that was briefly starved of CPU treats a half-closed client as disconnected, so
         // retry.
-        let respond = |body: &str| {
-            eventually("a response", || send(body).ok().filter(|respond| respond.status != 503))
+        let send_until_response = |body: &str| {
+            eventually("a response", || send(body).ok().filter(|response| response.status != 503))
         };
-        let lease = respond(r#"{"owner":"me","ttl_ms":600000,"wait_ms":600000}"#);
+        let lease = send_until_response(r#"{"owner":"me","ttl_ms":600000,"wait_ms":600000}"#);
         assert_eq!(lease.status, 200, "{lease:?}");
-        let rejected = respond(r#"{"owner":"you","ttl_ms":600000}"#);
+        let rejected = send_until_response(r#"{"owner":"you","ttl_ms":600000}"#);
         assert_eq!(rejected.status, 409, "{rejected:?}");
         let queued = send(r#"{"owner":"you","ttl_ms":600000,"wait_ms":600000,"grace_ms":0}"#);
         assert!(queued.is_err(), "{queued:?}");

@@ -283,8 +283,8 @@ fn revoked_certificate_is_rejected_and_disconnected() {
     eventually("the others end its connections", || {
         let ended = "the certificate of the other end was revoked";
         let again = "its certificate was revoked: if it should be let in, give it a new one";
-        let printed = |log: String| log.contains(ended) || log.contains(again);
-        (1..=2).any(|id| printed(secured.cluster.log(id))).then_some(())
+        let is_logged = |log: String| log.contains(ended) || log.contains(again);
+        (1..=2).any(|id| is_logged(secured.cluster.log(id))).then_some(())
     });
     eventually("the peers reject new connections", || {
         let rejected = "a peer was refused at the TLS handshake";
