@@ -230,6 +230,8 @@ pub(crate) fn test_names(files: &[File]) -> BTreeSet<String> {
             tests.extend(tests_of(file));
         } else if file.path.contains("tests/") {
             tests.extend(file.path.rsplit('/').next().map(str::to_owned));
+            // A golden script is referenced with its feature directory: `queue/a.txt`.
+            tests.extend(file.path.split_once("tests/scripts/").map(|(_, path)| path.to_owned()));
         }
     }
     tests
@@ -251,9 +253,8 @@ pub(crate) fn tests_of(file: &File) -> Vec<String> {
 /// files.
 fn rows_with_tests(files: &[File]) -> Vec<String> {
     let (tests, all_paths) = (test_names(files), all_paths(files));
-    let exists = |name: &str| {
-        if name.contains('/') { all_paths.contains(name) } else { tests.contains(name) }
-    };
+    let exists =
+        |name: &str| tests.contains(name) || (name.contains('/') && all_paths.contains(name));
     let mut violations = Vec::new();
     let mut count = 0;
     for page in pages(files) {

@@ -1,19 +1,23 @@
-//! Random commands against the naive model: every outcome, every event and every view must agree
-//! after every command. Few names, ids and profiles make commands meet; small bounds make them
-//! reach every refusal.
+//! Property tests that compare the state machine with the reference model.
 //!
-//! The seed is fixed, so a run repeats itself; `PROPTEST_RNG_SEED=…` and `PROPTEST_CASES=…` choose
-//! other and more sequences.
+//! Both apply the same random commands. After every command their outcomes, events and query
+//! results must be equal. The commands use few lock names, ids and request profiles, so that they
+//! often conflict, and the limits are small, so that they reach the rejections. Named holders and
+//! ticks have a separate model in `named`.
+//!
+//! The seed is fixed, so runs are reproducible. Set `PROPTEST_RNG_SEED` for other sequences and
+//! `PROPTEST_CASES` for more of them.
 
-mod naive;
+mod reference_model;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
+use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
 use oarlock_core::command::{
-    self, Account, Acquire, AcquireAs, AcquireMany, Change, Chargeable, Claim, Command, Entry,
-    Expect, Expected, ForceTarget, HandOver, LEVEL, LEVEL_OF_TERMS, LeaseTerm, Message, Mode,
-    NewTtl, OpenSession, Put, Transact,
+    self, Account, Acquire, AcquireMany, AcquireWithOptions, Chargeable, Claim, Command, Entry,
+    ForceTarget, HandOver, LEVEL, LEVEL_OF_TERMS, LeaseLifetime, Message, Mode, Mutation, NewTtl,
+    OpenSession, Precondition, Put, RecordPrecondition, Txn,
 };
 use oarlock_core::event::EventKind;
 use oarlock_core::history::HistoryPage;
@@ -21,25 +25,25 @@ use oarlock_core::ids::{
     AccountId, LeaseId, LockName, Metadata, Owner, Payload, Permits, Reason, RecordKey,
     RecordValue, RequestId, Revision, SessionId, Token, Value,
 };
-use oarlock_core::image::{Row, RowKey};
 use oarlock_core::limits::Limits;
-use oarlock_core::listing::Listing;
-use oarlock_core::machine::{Applied, Machine, UnknownLevel};
+use oarlock_core::machine::{ApplyResult, Machine, UnknownLevelError};
 use oarlock_core::outcome::Outcome;
 use oarlock_core::query::LockView;
-use oarlock_core::search::{HistorySearch, TokenSearch};
-use oarlock_core::terms::{Passes, Terms};
+use oarlock_core::query::history_search::{HistorySearch, TokenSearch};
+use oarlock_core::query::listing::PageBuilder;
+use oarlock_core::snapshot::{Row, RowKey};
 use oarlock_core::time::{Grace, LeaseTime, LockDelay, MaxHold, MinHold, PayloadTtl, Ttl, Wait};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::{RngSeed, TestCaseResult, TestRunner};
 
-use naive::Naive;
+use reference_model::ReferenceModel;
 
 const NAMES: [&str; 3] = ["a", "b", "b/c"];
-/// What is frozen.
+/// The lock names and prefixes that freezes cover.
 const COVERED: [&str; 3] = ["/", "b/", "a"];
-/// Lease ids in a generated command say how far back to look: see [`aim`].
+/// A generated lease id is an offset back from the most recently issued id. See
+/// [`resolve_lease_ids`].
 const LEASE_IDS: u128 = 14;
 const SESSION_IDS: u128 = 4;
 const REQUEST_IDS: u128 = 12;
@@ -87,14 +91,14 @@ fn lock_name(index: usize) -> LockName {
     LockName::new(NAMES[index % NAMES.len()]).expect("a valid name")
 }
 
-/// A request from a few profiles, so that random repeats are likely. Its ids and its wait are
-/// separate.
+/// Builds an acquire from one of a few profiles, so that random duplicates are likely. The profile
+/// determines everything except the ids and the wait.
 fn acquire(profile: u8, id: u128, request: Option<u128>, wait_ms: u64) -> Command {
     let number = u64::from(profile);
     let term = match profile % 5 {
-        0 | 1 => LeaseTerm::Ttl(Ttl::new(200 + 100 * number).expect("a valid TTL")),
-        2 => LeaseTerm::Forever,
-        _ => LeaseTerm::Session(SessionId(u128::from(profile / 9))),
+        0 | 1 => LeaseLifetime::Ttl(Ttl::new(200 + 100 * number).expect("a valid TTL")),
+        2 => LeaseLifetime::Forever,
+        _ => LeaseLifetime::Session(SessionId(u128::from(profile / 9))),
     };
     let metadata: BTreeMap<String, String> =
         (0..number % 2).map(|_| ("profile".to_string(), profile.to_string())).collect();
@@ -103,7 +107,7 @@ fn acquire(profile: u8, id: u128, request: Option<u128>, wait_ms: u64) -> Comman
         name: lock_name(usize::from(profile)),
         owner: Owner::new(&format!("owner-{}", profile % 2)).expect("a valid owner"),
         mode: match profile {
-            // Two limits for the same name, so that they meet.
+            // Two different permit limits on the same lock, so that they conflict.
             12.. => Mode::Permits(permits(1 + number % 2, 2 + number / 15)),
             _ if profile % 4 < 2 => Mode::Shared,
             _ => Mode::Exclusive,
@@ -125,7 +129,7 @@ fn permits(count: u64, limit: u64) -> Permits {
 fn any_acquire() -> impl Strategy<Value = Command> {
     let wait = prop_oneof![Just(0), Just(300), Just(2_000)];
     let request = prop::option::of(0..REQUEST_IDS);
-    // Most requests with an id take their profile from it, as a repeat would.
+    // Most requests with an id derive their profile from it, so that they look like retries.
     let profile = prop_oneof![3 => 0..12_u8, 1 => 12..18_u8];
     (profile, 0..LEASE_IDS, request, wait, 0..4_u8).prop_map(|(any, id, request, wait, stray)| {
         let usual = request.and_then(|request| u8::try_from(request).ok());
@@ -134,8 +138,8 @@ fn any_acquire() -> impl Strategy<Value = Command> {
     })
 }
 
-/// Few enough sessions and names that a session takes its own lock again.
-fn again() -> impl Strategy<Value = Command> {
+/// Uses so few sessions and locks that a session often reacquires its own lock.
+fn any_reacquire() -> impl Strategy<Value = Command> {
     let profile = prop_oneof![Just(3_u8), Just(8_u8)];
     (profile, 2..LEASE_IDS).prop_map(|(profile, id)| acquire(profile, id, None, 0))
 }
@@ -177,7 +181,7 @@ fn any_many() -> impl Strategy<Value = Command> {
             let Command::Acquire(one) = acquire(profile, 0, request, wait_ms) else {
                 unreachable!("an acquire")
             };
-            // The last name may come a second time, which is refused.
+            // The last lock may be listed twice, which is rejected.
             let claims = (0..count).map(|index| Claim {
                 lease_id: LeaseId(0),
                 name: lock_name((first + index.min(usize::from(profile % 5))) % NAMES.len()),
@@ -197,17 +201,17 @@ fn any_many() -> impl Strategy<Value = Command> {
     )
 }
 
-/// Few builds, so that one often replaces another.
-fn any_terms() -> impl Strategy<Value = Terms> {
+/// Uses few build numbers, so that one build often supersedes another.
+fn any_options() -> impl Strategy<Value = AcquireOptions> {
     let hold = (prop::option::weighted(0.2, Just(1_000)), prop::option::weighted(0.2, Just(400)));
     let build = prop::option::weighted(0.5, 1..4_u64);
     let passes = prop_oneof![
         4 => Just(None),
-        1 => (0..4_u128).prop_map(|id| Some(Passes::Under(LeaseId(id)))),
-        1 => Just(Some(Passes::All(Reason::new("urgent").expect("a reason")))),
+        1 => (0..4_u128).prop_map(|id| Some(FreezeBypass::Under(LeaseId(id)))),
+        1 => Just(Some(FreezeBypass::All(Reason::new("urgent").expect("a reason")))),
     ];
     (hold, build, prop_oneof![2 => Just(0_u8), 1 => 1..3_u8], prop::bool::weighted(0.3), passes)
-        .prop_map(|((max, min), build, priority, is_any, passes)| Terms {
+        .prop_map(|((max, min), build, priority, is_any, passes)| AcquireOptions {
             max_hold: max.map(|ms| MaxHold::new(ms).expect("a maximum")),
             min_hold: min.map(|ms| MinHold::new(ms).expect("a minimum")),
             build: build.filter(|_| !is_any),
@@ -219,16 +223,17 @@ fn any_terms() -> impl Strategy<Value = Terms> {
 }
 
 fn any_acquire_as() -> impl Strategy<Value = Command> {
-    (any_many(), any_terms(), 0..8_u8).prop_map(|(many, terms, stray)| {
+    (any_many(), any_options(), 0..8_u8).prop_map(|(many, terms, stray)| {
         let Command::AcquireMany(mut request) = many else { unreachable!("several locks") };
-        // Most terms make sense only for exclusive claims, and a build for one.
+        // Pools and builds require the exclusive mode, and a build requires a single lock. One
+        // request in eight is left unadjusted.
         if stray > 0 && (terms.is_any || terms.build.is_some()) {
             request.claims.iter_mut().for_each(|claim| claim.mode = Mode::Exclusive);
         }
         if stray > 0 && terms.build.is_some() {
             request.claims.truncate(1);
         }
-        Command::AcquireAs(Box::new(AcquireAs { request, terms }))
+        Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, terms }))
     })
 }
 
@@ -254,12 +259,12 @@ fn any_freeze() -> impl Strategy<Value = Command> {
             request_id: None,
             metadata: one.metadata,
         };
-        let terms = Terms {
+        let terms = AcquireOptions {
             max_hold: max.map(|ms| MaxHold::new(ms).expect("a maximum")),
             except: except.map(lock_name).into_iter().collect(),
-            ..Terms::default()
+            ..AcquireOptions::default()
         };
-        Command::AcquireAs(Box::new(AcquireAs { request, terms }))
+        Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, terms }))
     })
 }
 
@@ -289,7 +294,7 @@ fn any_value() -> impl Strategy<Value = Command> {
     })
 }
 
-/// Few and short, so that equal ones meet.
+/// Uses few, short payloads, so that equal payloads are common.
 fn any_payload() -> impl Strategy<Value = Payload> {
     (0..4_usize).prop_map(|length| Payload::new(&b"xyz"[..length]).expect("a valid payload"))
 }
@@ -302,31 +307,31 @@ fn any_new_ttl() -> impl Strategy<Value = NewTtl> {
     ]
 }
 
-fn any_expect() -> impl Strategy<Value = Expect> {
+fn any_expect() -> impl Strategy<Value = Precondition> {
     let seen = (1..12_u64, 0..4_u32);
     prop_oneof![
-        4 => Just(Expect::Anything),
-        2 => Just(Expect::Free),
-        2 => Just(Expect::Held),
-        1 => any_payload().prop_map(Expect::Is),
-        1 => any_payload().prop_map(Expect::IsNot),
-        1 => seen.prop_map(|(token, version)| Expect::Seen { token: Token(token), version }),
-        1 => Just(Expect::Other),
+        4 => Just(Precondition::Anything),
+        2 => Just(Precondition::Free),
+        2 => Just(Precondition::Held),
+        1 => any_payload().prop_map(Precondition::Is),
+        1 => any_payload().prop_map(Precondition::IsNot),
+        1 => seen.prop_map(|(token, version)| Precondition::Seen { token: Token(token), version }),
+        1 => Just(Precondition::Other),
     ]
 }
 
-fn any_change() -> impl Strategy<Value = Change> {
+fn any_change() -> impl Strategy<Value = Mutation> {
     let put = (0..LEASE_IDS, 0..2_u8, any_payload(), any_new_ttl());
     let put = put.prop_map(|(id, owner, payload, ttl)| {
         let owner = Owner::new(&format!("owner-{owner}")).expect("a valid owner");
-        Change::Put(Put { lease_id: LeaseId(id), owner, payload, ttl })
+        Mutation::Put(Put { lease_id: LeaseId(id), owner, payload, ttl })
     });
     let write = (prop::option::of(any_payload()), any_new_ttl());
     prop_oneof![
-        1 => Just(Change::Nothing),
+        1 => Just(Mutation::Nothing),
         5 => put,
-        2 => write.prop_map(|(payload, ttl)| Change::Write { payload, ttl }),
-        2 => Just(Change::Release),
+        2 => write.prop_map(|(payload, ttl)| Mutation::Write { payload, ttl }),
+        2 => Just(Mutation::Release),
     ]
 }
 
@@ -335,15 +340,15 @@ fn any_transact() -> impl Strategy<Value = Command> {
     let message = (any_payload(), any_payload());
     let message = message.prop_map(|(channel, text)| Message { channel, text });
     let messages = prop::collection::vec(message, 0..2);
-    // One after the other from the first on; some name a lock twice, which is refused.
+    // The operations use consecutive locks. Some transactions list a lock twice, which is rejected.
     (steps, messages, 0..NAMES.len(), 0..9_usize).prop_map(|(steps, messages, first, twice)| {
-        let step = |(index, (expect, change)): (usize, _)| command::Step {
+        let step = |(index, (expect, change)): (usize, _)| command::TxnOp {
             name: lock_name(first + if index == twice { 0 } else { index }),
             expect,
             change,
         };
         let steps = steps.into_iter().enumerate().map(step).collect();
-        Command::Transact(Transact { steps, messages })
+        Command::Transact(Txn { steps, messages })
     })
 }
 
@@ -352,9 +357,9 @@ const KEYS: [&str; 4] = ["a", "b", "b/c", "c"];
 fn any_record() -> impl Strategy<Value = Command> {
     let value = prop::option::of(0..9_u8);
     let expected = prop_oneof![
-        2 => Just(Expected::Anything),
-        2 => Just(Expected::Absent),
-        3 => (0..9_u64).prop_map(|revision| Expected::At(Revision(revision))),
+        2 => Just(RecordPrecondition::Anything),
+        2 => Just(RecordPrecondition::Absent),
+        3 => (0..9_u64).prop_map(|revision| RecordPrecondition::At(Revision(revision))),
     ];
     (0..KEYS.len(), value, expected).prop_map(|(key, value, expected)| Command::PutRecord {
         key: RecordKey::new(KEYS[key]).expect("a valid key"),
@@ -368,7 +373,7 @@ fn any_command() -> impl Strategy<Value = Command> {
     let session = || (0..SESSION_IDS).prop_map(SessionId);
     prop_oneof![
         14 => any_acquire(),
-        6 => again(),
+        6 => any_reacquire(),
         3 => lease().prop_map(|lease_id| Command::Release { lease_id }),
         3 => lease().prop_map(|lease_id| Command::Renew { lease_id }),
         2 => lease().prop_map(|lease_id| Command::Attach { lease_id }),
@@ -390,9 +395,9 @@ fn any_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Gives most acquires a new lease id, and lets most other commands name one of the newest leases:
-/// random ids would seldom match.
-fn aim(mut command: Command, issued: &mut Vec<LeaseId>) -> Command {
+/// Replaces the generated offsets with real lease ids. Most acquires get a new id, and most other
+/// commands refer to a recent lease. Independent random ids would rarely match.
+fn resolve_lease_ids(mut command: Command, issued: &mut Vec<LeaseId>) -> Command {
     let newest = |number: u128| {
         let back = usize::try_from(number).ok()?;
         issued.len().checked_sub(back + 1).and_then(|index| issued.get(index)).copied()
@@ -412,11 +417,11 @@ fn aim(mut command: Command, issued: &mut Vec<LeaseId>) -> Command {
                 issued.push(claim.lease_id);
             }
         }
-        Command::AcquireAs(asked) => {
-            if let Some(Passes::Under(lease_id)) = asked.terms.passes.as_deref_mut() {
+        Command::AcquireWithOptions(acquire) => {
+            if let Some(FreezeBypass::Under(lease_id)) = acquire.terms.passes.as_deref_mut() {
                 *lease_id = newest(lease_id.0).unwrap_or(*lease_id);
             }
-            for claim in &mut asked.request.claims {
+            for claim in &mut acquire.request.claims {
                 claim.lease_id = LeaseId(LEASE_IDS + issued.len() as u128);
                 issued.push(claim.lease_id);
             }
@@ -428,7 +433,7 @@ fn aim(mut command: Command, issued: &mut Vec<LeaseId>) -> Command {
         }
         Command::Transact(transact) => {
             for step in &mut transact.steps {
-                if let Change::Put(put) = &mut step.change {
+                if let Mutation::Put(put) = &mut step.change {
                     let known = issued.last().copied().filter(|_| put.lease_id.0 == 0);
                     let fresh = LeaseId(LEASE_IDS + issued.len() as u128);
                     put.lease_id = known.unwrap_or(fresh);
@@ -445,7 +450,7 @@ fn aim(mut command: Command, issued: &mut Vec<LeaseId>) -> Command {
         | Command::SetValue { lease_id, .. } => *lease_id = newest(lease_id.0).unwrap_or(*lease_id),
         Command::Advance
         | Command::DetachAll
-        | Command::AcquireWith(_)
+        | Command::AcquireExtended(_)
         | Command::HandOverTo(_)
         | Command::TransactAs(_)
         | Command::RenewHolder(_)
@@ -472,15 +477,15 @@ fn any_account() -> impl Strategy<Value = Option<Account>> {
     prop::option::weighted(0.3, account)
 }
 
-/// A command with its stamp, which may lie before the last one, and the level of its entry; and
-/// whether it begins a new entry and is followed by a drain of the changes.
+/// One generated command. Its timestamp may be earlier than the previous one. `begins_entry` starts
+/// a new log entry with it, and `flushes` takes the dirty rows after it.
 #[derive(Debug, Clone)]
 struct Step {
     command: Command,
     level: u16,
     at: LeaseTime,
     begins_entry: bool,
-    drains: bool,
+    flushes: bool,
 }
 
 fn any_steps(max: usize) -> impl Strategy<Value = Vec<Step>> {
@@ -491,33 +496,33 @@ fn any_steps(max: usize) -> impl Strategy<Value = Vec<Step>> {
         1 => -50_000..0_i64,
     ];
     let step = (any_command(), any_account(), delta_us, any::<bool>(), any::<bool>());
-    // The log rises from some level to the newest somewhere, in most sequences soon.
+    // Each sequence upgrades from an older feature level to the latest, usually right at the start.
     let rises = (1..LEVEL, prop_oneof![2 => Just(0), 1 => 0..max]);
     (prop::collection::vec(step, 1..max), rises).prop_map(|(steps, (from, rises_at))| {
         let mut now_us = 1_000_000_u64;
         let mut issued = Vec::new();
-        let step = |(index, (command, account, delta_us, begins_entry, drains))| {
+        let step = |(index, (command, account, delta_us, begins_entry, flushes))| {
             now_us = now_us.saturating_add_signed(delta_us);
-            let command = aim(command, &mut issued);
+            let command = resolve_lease_ids(command, &mut issued);
             let command = match account {
                 Some(account) => command.charged_to(account),
                 None => command,
             };
             let level = if index < rises_at { from } else { LEVEL };
-            // No entry carries a command that its level does not know.
-            let is_unknown = level < LEVEL_OF_TERMS && has_terms(&command);
+            // An entry never contains a command that its feature level does not support.
+            let is_unknown = level < LEVEL_OF_TERMS && has_options(&command);
             let command = if is_unknown { Command::Advance } else { command };
             let begins_entry = begins_entry || index == rises_at;
-            Step { command, level, at: LeaseTime(now_us), begins_entry, drains }
+            Step { command, level, at: LeaseTime(now_us), begins_entry, flushes }
         };
         steps.into_iter().enumerate().map(step).collect()
     })
 }
 
-fn has_terms(command: &Command) -> bool {
+fn has_options(command: &Command) -> bool {
     match command {
-        Command::AcquireAs(_) => true,
-        Command::Charged(charged) => matches!(charged.request, Chargeable::AcquireAs(_)),
+        Command::AcquireWithOptions(_) => true,
+        Command::Charged(charged) => matches!(charged.request, Chargeable::AcquireWithOptions(_)),
         _ => false,
     }
 }
@@ -533,7 +538,7 @@ fn config(cases: u32) -> ProptestConfig {
     }
 }
 
-/// One entry; all steps are of the level of the first.
+/// Builds one log entry, at the feature level of the first step.
 fn entry(steps: &[Step]) -> Entry {
     let commands = steps.iter().map(|step| (step.at, step.command.clone())).collect();
     let level = steps.first().map_or(LEVEL, |step| step.level);
@@ -549,64 +554,64 @@ fn store(stored: &mut BTreeMap<RowKey, Row>, machine: &mut Machine) {
     }
 }
 
-/// The answer to a question that is asked in the smallest parts.
-fn whole<T>(mut part: impl FnMut() -> ControlFlow<T>) -> T {
+/// Runs an incremental query until it completes.
+fn complete<T>(mut part: impl FnMut() -> ControlFlow<T>) -> T {
     loop {
-        if let ControlFlow::Break(whole) = part() {
-            return whole;
+        if let ControlFlow::Break(complete) = part() {
+            return complete;
         }
     }
 }
 
 fn history(machine: &Machine, name: &LockName, before: Option<Token>, limit: usize) -> HistoryPage {
     let mut search = HistorySearch::new(name.clone(), before, limit);
-    whole(|| machine.search_history(&mut search, 1))
+    complete(|| machine.search_history(&mut search, 1))
 }
 
-fn agree(machine: &Machine, naive: &Naive) -> TestCaseResult {
+fn assert_same_views(machine: &Machine, model: &ReferenceModel) -> TestCaseResult {
     for index in 0..NAMES.len() {
         let name = lock_name(index);
-        prop_assert_eq!(machine.lock(&name, 9, 9), naive.lock(&name, 9, 9));
-        prop_assert_eq!(machine.lock(&name, 1, 1), naive.lock(&name, 1, 1));
-        prop_assert_eq!(machine.value(&name), naive.value(&name));
+        prop_assert_eq!(machine.lock(&name, 9, 9), model.lock(&name, 9, 9));
+        prop_assert_eq!(machine.lock(&name, 1, 1), model.lock(&name, 1, 1));
+        prop_assert_eq!(machine.value(&name), model.value(&name));
         prop_assert_eq!(
             machine.keys([&name].into_iter(), machine.now()).remove(0),
-            naive.key(&name)
+            model.key(&name)
         );
-        prop_assert_eq!(history(machine, &name, None, 9), naive.history(&name, None, 9));
+        prop_assert_eq!(history(machine, &name, None, 9), model.history(&name, None, 9));
         let before = Some(Token(5));
-        prop_assert_eq!(history(machine, &name, before, 1), naive.history(&name, before, 1));
+        prop_assert_eq!(history(machine, &name, before, 1), model.history(&name, before, 1));
         for token in 0..=small_limits().token_max {
             let mut search = TokenSearch::new(Token(token));
-            let found = whole(|| machine.search_token(&mut search, 1));
-            prop_assert_eq!(found, naive.grant_of_token(Token(token)));
+            let found = complete(|| machine.search_token(&mut search, 1));
+            prop_assert_eq!(found, model.grant_of_token(Token(token)));
             let fenced = machine.fence(&name, Token(token)).ok();
-            prop_assert_eq!(fenced, naive.fence(&name, Token(token)));
+            prop_assert_eq!(fenced, model.fence(&name, Token(token)));
         }
     }
-    let mut listing = Listing::new("", None, 9);
-    let listed = whole(|| machine.list_locks(&mut listing, 1)).locks;
+    let mut listing = PageBuilder::new("", None, 9);
+    let listed = complete(|| machine.list_locks(&mut listing, 1)).locks;
     let expected: Vec<_> = (0..NAMES.len())
-        .map(|index| LockView { value: None, ..naive.lock(&lock_name(index), 10, 10) })
+        .map(|index| LockView { value: None, ..model.lock(&lock_name(index), 10, 10) })
         .filter(|view| view.revision.is_some())
         .collect();
     let keys: Vec<_> =
-        expected.iter().map(|view| (view.name.clone(), naive.key(&view.name))).collect();
-    let mut listing = Listing::new("", None, 9);
-    prop_assert_eq!(whole(|| machine.list_keys(&mut listing, 1)).keys, keys);
+        expected.iter().map(|view| (view.name.clone(), model.key(&view.name))).collect();
+    let mut listing = PageBuilder::new("", None, 9);
+    prop_assert_eq!(complete(|| machine.list_keys(&mut listing, 1)).keys, keys);
     prop_assert_eq!(listed, expected);
     for id in 0..LEASE_IDS + 240 {
-        prop_assert_eq!(machine.lease(LeaseId(id)), naive.lease(LeaseId(id)));
+        prop_assert_eq!(machine.lease(LeaseId(id)), model.lease(LeaseId(id)));
     }
     for id in 0..SESSION_IDS {
-        prop_assert_eq!(machine.session(SessionId(id)), naive.session(SessionId(id)));
+        prop_assert_eq!(machine.session(SessionId(id)), model.session(SessionId(id)));
     }
-    prop_assert_eq!(machine.freezes(""), naive.freezes());
-    prop_assert!(machine.cluster_records("").eq(naive.records("")));
-    prop_assert!(machine.cluster_records("b").eq(naive.records("b")));
-    prop_assert_eq!(machine.totals(), naive.totals());
-    prop_assert_eq!(machine.next_due(), naive.next_due());
-    prop_assert_eq!(machine.has_pending(), naive.has_pending());
+    prop_assert_eq!(machine.freezes(""), model.freezes());
+    prop_assert!(machine.cluster_records("").eq(model.records("")));
+    prop_assert!(machine.cluster_records("b").eq(model.records("b")));
+    prop_assert_eq!(machine.totals(), model.totals());
+    prop_assert_eq!(machine.next_due(), model.next_due());
+    prop_assert_eq!(machine.has_pending(), model.has_pending());
     Ok(())
 }
 
@@ -614,21 +619,21 @@ proptest! {
     #![proptest_config(config(2_000))]
 
     #[test]
-    fn the_machine_does_what_the_naive_model_does(steps in any_steps(80)) {
+    fn state_machine_matches_reference_model(steps in any_steps(80)) {
         let mut machine = Machine::with_limits(small_limits());
-        let mut naive = Naive::new(small_limits());
+        let mut model = ReferenceModel::new(small_limits());
         let mut stored = BTreeMap::new();
         store(&mut stored, &mut machine);
         for step in &steps {
             let entry = entry(std::slice::from_ref(step));
             let applied = machine.apply(&entry).expect("a known level");
-            let (outcome, events) = naive.apply((entry.level, entry.wall_ms), step.at, &step.command);
-            prop_assert_eq!(applied, Applied { outcomes: vec![outcome], events });
+            let (outcome, events) = model.apply((entry.level, entry.wall_ms), step.at, &step.command);
+            prop_assert_eq!(applied, ApplyResult { outcomes: vec![outcome], events });
             prop_assert_eq!(machine.check(), Ok(()));
-            agree(&machine, &naive)?;
-            if step.drains {
+            assert_same_views(&machine, &model)?;
+            if step.flushes {
                 store(&mut stored, &mut machine);
-                prop_assert!(machine.rows().eq(stored.clone()), "changes are not the image");
+                prop_assert!(machine.rows().eq(stored.clone()), "the flushed rows differ from the state");
             }
         }
     }
@@ -638,16 +643,16 @@ proptest! {
     #![proptest_config(config(1_000))]
 
     #[test]
-    fn how_commands_are_split_over_entries_makes_no_difference(steps in any_steps(80)) {
+    fn batching_commands_into_entries_changes_no_result(steps in any_steps(80)) {
         let mut one_by_one = Machine::with_limits(small_limits());
-        let mut expected = Applied::default();
+        let mut expected = ApplyResult::default();
         for step in &steps {
             let applied = one_by_one.apply(&entry(std::slice::from_ref(step))).expect("known");
             expected.outcomes.extend(applied.outcomes);
             expected.events.extend(applied.events);
         }
         let mut grouped = Machine::with_limits(small_limits());
-        let mut found = Applied::default();
+        let mut found = ApplyResult::default();
         for group in steps.chunk_by(|_, next| !next.begins_entry) {
             let applied = grouped.apply(&entry(group)).expect("known");
             found.outcomes.extend(applied.outcomes);
@@ -658,18 +663,18 @@ proptest! {
     }
 
     #[test]
-    fn a_machine_made_of_rows_goes_on_like_the_one_that_wrote_them(steps in any_steps(80)) {
+    fn state_machine_rebuilt_from_rows_matches_original(steps in any_steps(80)) {
         let mut machine = Machine::with_limits(small_limits());
         let mut restored = Machine::with_limits(small_limits());
         for step in &steps {
             let entry = entry(std::slice::from_ref(step));
             prop_assert_eq!(restored.apply(&entry), machine.apply(&entry));
             prop_assert!(restored.rows().eq(machine.rows()));
-            if step.drains {
+            if step.flushes {
                 let rows: Vec<(RowKey, Row)> = machine.rows().collect();
-                // A store may keep its rows in any order.
+                // A state store may return its rows in any order.
                 let again = Machine::from_rows_with_limits(rows.into_iter().rev(), small_limits());
-                restored = again.expect("a valid image");
+                restored = again.expect("valid rows");
                 prop_assert_eq!(restored.check(), Ok(()));
                 prop_assert_eq!(restored.take_changes(), vec![]);
             }
@@ -679,11 +684,12 @@ proptest! {
 
 const SEQUENCES: u32 = 3_000;
 
-/// A model that no sequence drives into a corner proves nothing about it.
+/// Checks the coverage of the generator: the comparison proves nothing about a case that no
+/// sequence reaches.
 #[test]
-fn the_random_commands_reach_every_refusal_and_every_end() {
+fn random_commands_cover_rejections_and_end_reasons() {
     let mut runner = TestRunner::new(config(SEQUENCES));
-    let mut refusals = BTreeSet::new();
+    let mut rejections = BTreeSet::new();
     let mut ends = BTreeSet::new();
     let mut opened = BTreeSet::new();
     for _ in 0..SEQUENCES {
@@ -693,9 +699,9 @@ fn the_random_commands_reach_every_refusal_and_every_end() {
         }
         let mut machine = Machine::with_limits(small_limits());
         let applied = machine.apply(&entry(&steps)).expect("a known level");
-        refusals.extend(applied.outcomes.iter().filter_map(|outcome| match outcome {
+        rejections.extend(applied.outcomes.iter().filter_map(|outcome| match outcome {
             Outcome::Rejected(rejection) => {
-                // The name alone: refusals differ in their details.
+                // Keep only the variant name, because the details differ.
                 format!("{rejection:?}").split([' ', '(']).next().map(str::to_string)
             }
             _ => None,
@@ -705,15 +711,16 @@ fn the_random_commands_reach_every_refusal_and_every_end() {
             _ => None,
         }));
     }
-    assert_eq!(refusals.len(), 29, "a refusal is out of reach: {refusals:?}");
-    assert_eq!(ends.len(), 10, "an end is out of reach: {ends:?}");
+    assert_eq!(rejections.len(), 29, "a rejection is never generated: {rejections:?}");
+    assert_eq!(ends.len(), 10, "an end reason is never generated: {ends:?}");
     let all = (1..=LEVEL).flat_map(|level| [(level, false), (level, true)]);
     let all = all.filter(|at| *at != (1, true));
     let message = "a closed lock is forced at each level, and opens from level 2 on";
     assert_eq!(opened, all.collect(), "{message}");
 }
 
-/// Whether force releases at that level opened the closed locks without holders that they met.
+/// Replays the steps at `level`. For the force releases that found a lock in lock-delay without
+/// holders, returns the distinct results: `true` if the delay was cleared.
 fn opened_by_force(steps: &[Step], level: u16) -> impl Iterator<Item = bool> {
     let mut machine = Machine::with_limits(small_limits());
     let mut seen = BTreeSet::new();
@@ -734,18 +741,18 @@ fn opened_by_force(steps: &[Step], level: u16) -> impl Iterator<Item = bool> {
 }
 
 #[test]
-fn an_entry_of_an_unknown_level_is_refused_and_changes_nothing() {
+fn entry_of_unknown_feature_level_is_rejected() {
     let mut machine = Machine::new();
     for found in [0, LEVEL + 1] {
         let commands = vec![(LeaseTime(5), Command::Advance)];
-        let refused = machine.apply(&Entry { level: found, wall_ms: 0, commands });
-        assert_eq!(refused, Err(UnknownLevel { found, known: LEVEL }));
+        let result = machine.apply(&Entry { level: found, wall_ms: 0, commands });
+        assert_eq!(result, Err(UnknownLevelError { found, known: LEVEL }));
     }
     assert!(machine.rows().eq(Machine::new().rows()));
 }
 
 #[test]
-fn the_end_of_time_is_survived() {
+fn maximum_timestamp_preserves_invariants() {
     let mut machine = Machine::new();
     let steps = [
         (u64::MAX - 1, acquire(0, 1, Some(1), 2_000)),

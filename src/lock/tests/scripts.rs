@@ -1,38 +1,68 @@
-//! Golden scripts: one scenario a file, named as the sentence that it proves.
+//! Golden script tests of the lock state machine.
 //!
-//! A line `@1000 acquire db id=1` is an entry with one command at 1000 ms of lease time. A line
-//! that begins with `+@` adds a command to the entry above it. `? lock db` is a question,
-//! `limits …` begins with a new machine and smaller limits, and `level 1` sets the behaviour level
-//! of the entries that follow. Indented lines are the machine's answers: `->` outcomes, `*` events,
-//! `=` answers to questions. `OARLOCK_REGENERATE=1 cargo test -p oarlock-core` rewrites them; read
-//! the difference before accepting it.
+//! Each file under `tests/scripts/<feature>/` is one scenario, named by subject, condition and
+//! result. It starts with a comment that states the rule, followed by commands and their recorded
+//! output. The runner discards the recorded output, runs the commands, and fails if the result
+//! differs from the file.
 //!
-//! After every entry the invariants are checked, and the machine is compared with one rebuilt from
-//! the rows that were drained so far, which then runs the next entry beside it.
+//! ```text
+//! # A release grants the lock to the next waiter.
+//! @1000 acquire db id=1
+//!   -> granted lease 1: db exclusive by client-1, token 1, …
+//!   * r1 granted at once, attached: …
+//! ? queue db
+//!   = leases []
+//! ```
+//!
+//! | line | meaning |
+//! |---|---|
+//! | `@1000 COMMAND` | a log entry with one command, at 1000 ms of lease time |
+//! | `+@1100 COMMAND` | another command in the entry above |
+//! | `? QUERY` | a read-only query, such as `? lock db` |
+//! | `limits NAME=N …` | continues with an empty state machine that has these limits |
+//! | `level N` | sets the feature level of the following entries |
+//! | `# …` | a comment, copied to the output unchanged |
+//! | `->`, `*`, `=` (indented) | recorded outcomes, events and query results |
+//!
+//! `script_syntax::parse` defines the commands, and `script_syntax::show` the queries and the
+//! output. `OARLOCK_REGENERATE=1 cargo test -p oarlock-core` rewrites the recorded output. Review
+//! the diff before you accept it.
+//!
+//! Every script also tests persistence. After each entry the runner checks the invariants and
+//! flushes the dirty rows. It rebuilds a second state machine from those rows, as a restarted node
+//! would, and that replica must apply the next entry with the same result.
 
-mod language;
 mod named;
+mod script_syntax;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use oarlock_core::command::{Entry, LEVEL};
-use oarlock_core::image::{Row, RowKey};
 use oarlock_core::limits::Limits;
 use oarlock_core::machine::Machine;
+use oarlock_core::snapshot::{Row, RowKey};
 
-use language::{parse, show};
+use script_syntax::{parse, show};
 
+/// Returns the paths of all scripts, sorted.
 fn scripts() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let entries = fs::read_dir(folder).expect("the scripts' folder");
-    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("a script").path()).collect();
+    let mut paths = files_under(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts"));
     paths.sort();
     paths
 }
 
-/// The machine of a script, its rows as a store would have them, and a machine made of those.
+/// Returns every file under `path`, at any depth, so that a misplaced script still runs.
+fn files_under(path: &Path) -> Vec<PathBuf> {
+    if !path.is_dir() {
+        return vec![path.to_owned()];
+    }
+    let entries = fs::read_dir(path).expect("a readable directory");
+    entries.flat_map(|entry| files_under(&entry.expect("a directory entry").path())).collect()
+}
+
+/// The state machine of a running script, and the rows that a state store would hold for it.
 struct Run {
     machine: Machine,
     stored: BTreeMap<RowKey, Row>,
@@ -44,17 +74,21 @@ impl Run {
         Self { machine: Machine::with_limits(limits), stored: BTreeMap::new(), limits }
     }
 
+    /// Applies an entry, checks the invariants and the rows, and returns the output lines.
     fn apply(&mut self, entry: &Entry) -> Vec<String> {
-        let mut twin = self.rebuilt();
+        let mut replica = self.rebuilt();
         let applied = self.machine.apply(entry).expect("a known level");
-        if let Some(twin) = &mut twin {
-            let again = twin.apply(entry).expect("a known level");
-            assert_eq!(applied, again, "a machine made of rows behaves otherwise");
-            assert!(twin.rows().eq(self.machine.rows()), "it has other rows afterwards");
+        if let Some(replica) = &mut replica {
+            let again = replica.apply(entry).expect("a known level");
+            assert_eq!(applied, again, "the rebuilt replica has a different result");
+            assert!(
+                replica.rows().eq(self.machine.rows()),
+                "the rebuilt replica has different rows"
+            );
         }
         let marked = self.machine.changed_row_count();
         let early = self.machine.take_some_changes(2);
-        assert_eq!(early.len(), marked.min(2), "it takes as many rows as it may");
+        assert_eq!(early.len(), marked.min(2), "a partial flush takes up to its limit");
         assert_eq!(self.machine.changed_row_count(), marked - early.len());
         for (key, row) in early.into_iter().chain(self.machine.take_changes()) {
             match row {
@@ -65,7 +99,7 @@ impl Run {
         self.machine.check().unwrap_or_else(|broken| panic!("broken invariant: {broken}"));
         assert!(
             self.machine.rows().eq(self.stored.clone()),
-            "the drained changes do not add up to the image"
+            "the flushed rows differ from the state"
         );
         let outcomes = applied.outcomes.iter().map(show::outcome);
         let events = applied.events.iter().map(show::event);
@@ -73,18 +107,21 @@ impl Run {
         outcomes.chain(events.map(|line| format!("  * {line}"))).collect()
     }
 
+    /// Rebuilds a state machine from the flushed rows, in reverse order. Returns `None` before the
+    /// first flush.
     fn rebuilt(&self) -> Option<Machine> {
         if self.stored.is_empty() {
             return None;
         }
         let rows = self.stored.clone().into_iter().rev();
-        let twin = Machine::from_rows_with_limits(rows, self.limits).expect("a valid image");
-        twin.check().unwrap_or_else(|broken| panic!("broken after a rebuild: {broken}"));
-        Some(twin)
+        let replica = Machine::from_rows_with_limits(rows, self.limits).expect("valid rows");
+        replica.check().unwrap_or_else(|broken| panic!("broken after a rebuild: {broken}"));
+        Some(replica)
     }
 }
 
-/// Runs a script and gives it back with the answers of today. `wall_ms` is asked for each entry.
+/// Runs a script and returns its text with freshly computed output. `wall_ms` supplies the
+/// wall-clock time of each entry.
 fn run(text: &str, mut wall_ms: impl FnMut() -> u64) -> String {
     let mut lines = text.lines().filter(|line| !line.starts_with("  ")).peekable();
     let mut output: Vec<String> = Vec::new();
@@ -100,9 +137,9 @@ fn run(text: &str, mut wall_ms: impl FnMut() -> u64) -> String {
             }
             let entry = Entry { level, wall_ms: wall_ms(), commands };
             output.extend(run.apply(&entry));
-        } else if let Some(question) = line.strip_prefix("? ") {
-            let answers = show::answer(&run.machine, question);
-            output.extend(answers.into_iter().map(|line| format!("  = {line}")));
+        } else if let Some(query) = line.strip_prefix("? ") {
+            let output_lines = show::run_query(&run.machine, query);
+            output.extend(output_lines.into_iter().map(|line| format!("  = {line}")));
         } else if let Some(number) = line.strip_prefix("level ") {
             level = parse::number(number);
         } else if line.starts_with("limits") {
@@ -115,17 +152,17 @@ fn run(text: &str, mut wall_ms: impl FnMut() -> u64) -> String {
 }
 
 #[test]
-fn every_script_gives_its_recorded_answers() {
+fn golden_scripts_match_recorded_output() {
     let regenerate = std::env::var_os("OARLOCK_REGENERATE").is_some();
     let mut wrong = Vec::new();
     for path in scripts() {
         let recorded = fs::read_to_string(&path).expect("a readable script");
         let ran = std::panic::catch_unwind(|| run(&recorded, || 0));
         match ran {
-            Ok(today) if today == recorded => {}
-            Ok(today) if regenerate => fs::write(&path, today).expect("a writable script"),
-            Ok(today) => {
-                wrong.push(format!("{}\n{}", path.display(), difference(&recorded, &today)));
+            Ok(actual) if actual == recorded => {}
+            Ok(actual) if regenerate => fs::write(&path, actual).expect("a writable script"),
+            Ok(actual) => {
+                wrong.push(format!("{}\n{}", path.display(), difference(&recorded, &actual)));
             }
             Err(_) => wrong.push(format!("{}\n  panicked, see above", path.display())),
         }
@@ -134,43 +171,43 @@ fn every_script_gives_its_recorded_answers() {
 }
 
 #[test]
-fn a_wall_clock_that_jumps_by_years_changes_no_answer() {
+fn wall_clock_jumps_change_no_script_output() {
     let jumps = [0, u64::MAX, 1_767_225_600_000, 1, 4_000_000_000_000];
     for path in scripts() {
         let recorded = fs::read_to_string(&path).expect("a readable script");
         let mut jumps = jumps.iter().cycle().copied();
-        let today = run(&recorded, || jumps.next().unwrap_or_default());
-        assert!(today == recorded, "{}\n{}", path.display(), difference(&recorded, &today));
+        let actual = run(&recorded, || jumps.next().unwrap_or_default());
+        assert!(actual == recorded, "{}\n{}", path.display(), difference(&recorded, &actual));
     }
 }
 
-/// The first line that differs.
-fn difference(recorded: &str, today: &str) -> String {
-    let pairs = recorded.lines().zip(today.lines());
+/// Describes the first line that differs.
+fn difference(recorded: &str, actual: &str) -> String {
+    let pairs = recorded.lines().zip(actual.lines());
     let first = pairs.enumerate().find(|(_, (a, b))| a != b);
-    first.map_or("  one of them is longer".to_string(), |(number, (recorded, today))| {
-        format!("  line {}:\n  recorded {recorded}\n  today    {today}", number + 1)
+    first.map_or("  one of them is longer".to_string(), |(number, (recorded, actual))| {
+        format!("  line {}:\n  recorded {recorded}\n  actual   {actual}", number + 1)
     })
 }
 
 #[test]
-fn every_rejection_and_every_end_appears_in_some_script() {
+fn scripts_cover_every_rejection_and_end_reason() {
     let texts: Vec<String> =
         scripts().iter().map(|path| fs::read_to_string(path).expect("a readable script")).collect();
-    let answers: Vec<&str> =
+    let output_lines: Vec<&str> =
         texts.iter().flat_map(|text| text.lines()).filter(|line| line.starts_with("  ")).collect();
     for name in show::REJECTIONS {
         let shown = format!("  -> rejected {name}");
-        assert!(answers.iter().any(|line| line.starts_with(&shown)), "no script shows {name}");
+        assert!(output_lines.iter().any(|line| line.starts_with(&shown)), "no script shows {name}");
     }
     for how in show::END_REASONS {
         let shown = format!(" {how} @");
         let ended = |line: &&&str| line.starts_with("  * ") && line.contains(&shown);
-        assert!(answers.iter().any(|line| ended(&line)), "no script shows {how}");
+        assert!(output_lines.iter().any(|line| ended(&line)), "no script shows {how}");
     }
 }
 
 #[test]
-fn there_is_a_script_for_every_rule() {
-    assert!(scripts().len() >= 50, "only {} scripts", scripts().len());
+fn runner_finds_scripts_in_feature_directories() {
+    assert!(scripts().len() >= 300, "only {} scripts", scripts().len());
 }

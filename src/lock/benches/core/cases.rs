@@ -1,28 +1,28 @@
-//! The cases. Each prepares, then hands over what is measured and how many operations that is.
+//! The benchmark cases. Each prepares its state and then passes only the work to the measurement.
 
 use std::hint::black_box;
 
 use oarlock_core::command::{Command, Entry};
-use oarlock_core::image::{Row, RowKey};
 use oarlock_core::limits::EXPIRIES_PER_ADVANCE_MAX;
 use oarlock_core::machine::Machine;
+use oarlock_core::snapshot::{Row, RowKey};
 use oarlock_core::time::LeaseTime;
 
 use crate::codec;
-use crate::world::{
+use crate::workload::{
     COMMANDS_PER_ENTRY, acquire, acquires, apply_all, entries, holding, lease_id, open, own_ttl,
     session_id,
 };
 
 const FEW: u64 = 1_000;
 const MANY: u64 = 1_000_000;
-/// Locks of the machine whose image is built and loaded.
+/// The number of locks in the snapshot cases.
 const IMAGE: u64 = 20_000;
-/// Commands that are measured; a thousand and more make the rare costs visible.
+/// The number of measured commands. With thousands of them, the average includes infrequent costs.
 const COMMANDS: u64 = 6_400;
-/// Waiters in line while a lock is handed over.
+/// The queue length in the case that passes a lock from waiter to waiter.
 const WAITING: u64 = 5_000;
-/// Beyond all numbers that a machine of a case holds.
+/// A lease number that is higher than any in the prepared state.
 const FRESH: u64 = 10_000_000;
 
 pub(crate) struct Case<'a> {
@@ -32,7 +32,8 @@ pub(crate) struct Case<'a> {
     pub(crate) work: &'a mut dyn FnMut(),
 }
 
-/// Names and numbers of operations, in the order of the cases.
+/// The name and the operation count of each case, in execution order. The names are the keys of
+/// `baseline.txt`.
 pub(crate) const NAMES: &[(&str, u64)] = &[
     ("acquire beside 1,000 locks", COMMANDS),
     ("renew a lease beside 1,000 locks", COMMANDS),
@@ -49,7 +50,7 @@ pub(crate) const NAMES: &[(&str, u64)] = &[
     ("renew a session beside 1,000,000 sessions", COMMANDS),
 ];
 
-/// Runs all of them in their order.
+/// Runs all cases in the order of [`NAMES`].
 pub(crate) fn all(mut measure: impl FnMut(Case<'_>)) {
     let mut names = NAMES.iter();
     let mut run = |work: &mut dyn FnMut()| {
@@ -73,7 +74,7 @@ pub(crate) fn all(mut measure: impl FnMut(Case<'_>)) {
     assert!(names.next().is_none(), "each name has a case");
 }
 
-/// Some of so many, from the first to the last.
+/// Returns [`COMMANDS`] numbers that are scattered over `0..count`.
 fn spread_over(count: u64) -> impl Iterator<Item = u64> {
     (0..COMMANDS).map(move |number| number * 7_919 % count)
 }
@@ -102,7 +103,7 @@ fn queue_case(run: &mut impl FnMut(&mut dyn FnMut())) {
 
 fn expiry_case(run: &mut impl FnMut(&mut dyn FnMut())) {
     let mut machine = holding(1_024);
-    // Each ends as many as one may.
+    // Each `Advance` expires as many leases as its budget allows.
     let advances = (0..1_024_usize.div_ceil(EXPIRIES_PER_ADVANCE_MAX)).map(|_| Command::Advance);
     let mut advance = entries(advances, 1);
     for entry in &mut advance {

@@ -1,4 +1,4 @@
-//! Counts of instructions: runs the cases once under callgrind and compares with the baseline.
+//! Instruction counts: runs each case once under callgrind and compares it with the baseline.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -7,15 +7,16 @@ use std::process::{Command, ExitCode, Stdio};
 
 use crate::cases::NAMES;
 
-/// Above this ratio something became slower. With one compiler on one kind of processor counts stay
-/// within one per cent; another one of either moves them further.
-const WORSE: f64 = 1.05;
+/// A ratio to the baseline above this value is a regression. With the same compiler and processor
+/// type, counts vary by less than 1 %. A different compiler or processor changes them more.
+const REGRESSION_RATIO: f64 = 1.05;
 
 fn baseline_path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/core/baseline.txt")
 }
 
-/// Prints what each operation costs, and its ratio to the baseline; or writes that.
+/// Prints the instructions per operation and their ratio to the baseline. With `save`, also writes
+/// a new baseline.
 pub(crate) fn compare(save: bool) -> ExitCode {
     let counts = match count() {
         Ok(counts) => counts,
@@ -25,7 +26,7 @@ pub(crate) fn compare(save: bool) -> ExitCode {
         }
     };
     let path = baseline_path();
-    // Without a baseline everything is new.
+    // Without a baseline file, every case is reported as new.
     let text = std::fs::read_to_string(&path).unwrap_or_default();
     let before = read(&text);
     let mut is_worse = false;
@@ -33,7 +34,7 @@ pub(crate) fn compare(save: bool) -> ExitCode {
     for ((name, _), now) in NAMES.iter().zip(&counts) {
         let then = before.get(*name).copied();
         let ratio = then.map(|then| ratio(*now, then));
-        let worse = ratio.is_some_and(|ratio| ratio > WORSE);
+        let worse = ratio.is_some_and(|ratio| ratio > REGRESSION_RATIO);
         is_worse |= worse;
         let then = then.map_or_else(|| "-".to_owned(), |then| then.to_string());
         let ratio = ratio.map_or_else(|| "new".to_owned(), |ratio| format!("{ratio:.3}"));
@@ -56,7 +57,7 @@ fn ratio(now: u64, then: u64) -> f64 {
     now as f64 / then.max(1) as f64
 }
 
-/// `name: count`, and comments.
+/// Parses the `name: count` lines of a baseline, and skips comments.
 fn read(text: &str) -> BTreeMap<&str, u64> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     lines
@@ -75,13 +76,14 @@ fn written(counts: &[u64]) -> String {
     text
 }
 
-/// For one operation of each case, in their order.
+/// Returns the instructions per operation of each case, in the order of [`NAMES`].
 fn count() -> Result<Vec<u64>, String> {
     let program = std::env::current_exe().map_err(|error| format!("find this program: {error}"))?;
-    let folder = program.with_file_name(format!("callgrind-{}", std::process::id()));
-    std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-    let counted = run(&program, &folder);
-    let _left_in_the_target_folder = std::fs::remove_dir_all(&folder);
+    let directory = program.with_file_name(format!("callgrind-{}", std::process::id()));
+    std::fs::create_dir_all(&directory)
+        .map_err(|error| format!("{}: {error}", directory.display()))?;
+    let counted = run(&program, &directory);
+    let _left_in_the_target_folder = std::fs::remove_dir_all(&directory);
     let totals = counted?;
     if totals.len() != NAMES.len() {
         return Err(format!("callgrind told {} cases of {}", totals.len(), NAMES.len()));
@@ -89,14 +91,14 @@ fn count() -> Result<Vec<u64>, String> {
     Ok(NAMES.iter().zip(totals).map(|((_, operations), total)| total / operations).collect())
 }
 
-/// The counts of each call of `measured`: callgrind collects nothing outside of it, and writes a
-/// file after each.
-fn run(program: &Path, folder: &Path) -> Result<Vec<u64>, String> {
+/// Runs this binary under callgrind, and returns the instruction count of each call of `measured`.
+/// Callgrind counts only inside that function, and writes one file per call.
+fn run(program: &Path, directory: &Path) -> Result<Vec<u64>, String> {
     eprintln!("counting instructions; this takes some minutes");
     let status = Command::new("valgrind")
         .args(["--tool=callgrind", "--quiet", "--combine-dumps=no"])
         .args(["--toggle-collect=core::measured", "--dump-after=core::measured"])
-        .arg(format!("--callgrind-out-file={}", folder.join("out").display()))
+        .arg(format!("--callgrind-out-file={}", directory.join("out").display()))
         .arg(program)
         .arg("--once")
         .stdin(Stdio::null())
@@ -107,7 +109,7 @@ fn run(program: &Path, folder: &Path) -> Result<Vec<u64>, String> {
     }
     let mut totals = Vec::new();
     for number in 1.. {
-        let path = folder.join(format!("out.{number}"));
+        let path = directory.join(format!("out.{number}"));
         let Ok(text) = std::fs::read_to_string(path) else { break };
         if text.contains("Trigger: --dump-after") {
             let total = text.lines().find_map(|line| line.strip_prefix("totals: "));

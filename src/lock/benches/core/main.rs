@@ -1,11 +1,16 @@
-//! Benches of the core and its bytes: what a command, a row and an entry cost.
+//! Benchmarks of the lock state machine and of the encoding of its entries and rows.
 //!
-//! `cargo bench -p oarlock-core` prints times, for orientation. Regressions are judged by counts of
-//! instructions under callgrind, as ratios to the committed `baseline.txt`. The counts repeat
-//! exactly with one binary, and to within one per cent after a rebuild. `-- --counts` compares,
-//! `-- --save` writes a new baseline. `-- --scale` prints the cost of a million sessions
-//! (`docs/scaling.md`), `-- --held` that of a held lock. `-- --steps` prints the longest single command
-//! beside ten million leases, or beside as many as the next argument says.
+//! `cargo bench -p oarlock-core` prints times, which are only a rough guide. Regressions are
+//! detected by instruction counts under callgrind, relative to the committed `baseline.txt`. The
+//! counts are exactly reproducible with one binary, and within 1 % after a rebuild.
+//!
+//! | argument after `--` | effect |
+//! |---|---|
+//! | `--counts` | compares the instruction counts with the baseline |
+//! | `--save` | writes a new baseline |
+//! | `--scale` | prints the cost of a million sessions (`docs/scaling.md`) |
+//! | `--held` | prints the memory of a held lock |
+//! | `--steps [N]` | prints the longest single command with N leases (default: ten million) |
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "its figures are for who runs it")]
 
@@ -20,9 +25,9 @@ mod codec;
 
 mod cases;
 mod counts;
+mod longest_command;
 mod scale;
-mod steps;
-mod world;
+mod workload;
 
 use std::process::ExitCode;
 
@@ -39,19 +44,19 @@ fn main() -> ExitCode {
         return counts::compare(has("--save"));
     }
     if has("--scale") {
-        scale::tell();
+        scale::report();
         return ExitCode::SUCCESS;
     }
     if has("--steps") {
         let leases = arguments.iter().find_map(|argument| argument.parse().ok());
-        return ExitCode::from(u8::from(!steps::tell(leases)));
+        return ExitCode::from(u8::from(!longest_command::report(leases)));
     }
     if has("--held") {
-        scale::tell_held();
+        scale::report_held();
         return ExitCode::SUCCESS;
     }
     if !has("--bench") {
-        // As a test it would only take time: no figure can fail it.
+        // Under `cargo test` there is nothing to check, so skip the measurements.
         return ExitCode::SUCCESS;
     }
     println!("times on this machine; `-- --counts` is what repeats");
@@ -71,7 +76,8 @@ fn timed(Case { name, operations, work }: Case<'_>) {
     println!("{name:<44} {nanos:>8} ns");
 }
 
-/// What callgrind counts, found by its name: nothing of the preparation.
+/// Runs the measured work. Callgrind finds this function by name and counts only inside it, which
+/// excludes the preparation.
 #[inline(never)]
 fn measured(work: &mut dyn FnMut()) {
     work();

@@ -1,16 +1,16 @@
-//! What a million clients cost one group: bytes of log, entries, rows and memory, with the real core.
+//! Measures the cost of a million clients for one Raft group: memory, log bytes, entries and rows.
 
-use oarlock_core::command::{Command, LeaseTerm};
+use oarlock_core::command::{Command, LeaseLifetime};
 use oarlock_core::limits::{COMMANDS_PER_ENTRY_MAX, SESSIONS_MAX};
 use oarlock_core::machine::Machine;
 
 use crate::codec;
-use crate::world::{acquire, apply_all, entries, holding, lease_id, name, open, session_id};
+use crate::workload::{acquire, apply_all, entries, holding, lease_id, name, open, session_id};
 
 const PORTION: u64 = 10_000;
 
-/// Prints all of it. Everything but memory follows from the code alone.
-pub(crate) fn tell() {
+/// Prints the cost of a million sessions. All figures except memory are deterministic.
+pub(crate) fn report() {
     let clients = SESSIONS_MAX as u64;
     let mut machine = Machine::new();
     let empty = resident_bytes();
@@ -22,7 +22,7 @@ pub(crate) fn tell() {
         (with_sessions - empty) / clients
     );
     for first in (0..clients).step_by(10_000) {
-        let claim = |n| acquire(n, &name(n), 0, LeaseTerm::Session(session_id(n)));
+        let claim = |n| acquire(n, &name(n), 0, LeaseLifetime::Session(session_id(n)));
         apply_all(&mut machine, &entries((first..first + PORTION).map(claim), 64));
     }
     let with_leases = resident_bytes();
@@ -47,9 +47,9 @@ pub(crate) fn tell() {
     }
 }
 
-/// Prints what a lock costs that is held by a lease with a TTL of its own. In a process of its own:
-/// one that freed memory before would fill that first.
-pub(crate) fn tell_held() {
+/// Prints the memory of a lock that is held by a lease with a TTL. This needs a fresh process,
+/// because the allocator would reuse memory that earlier cases freed.
+pub(crate) fn report_held() {
     let locks = SESSIONS_MAX as u64;
     let empty = resident_bytes();
     let machine = holding(locks);
@@ -64,7 +64,7 @@ struct Cost {
     row_bytes: u64,
 }
 
-/// One renewal for each, in entries that are as full as they may be.
+/// Applies one renewal per client, in entries of the maximum size, and returns their total cost.
 fn renewals(machine: &mut Machine, clients: u64, command: impl Fn(u64) -> Command) -> Cost {
     let mut cost = Cost { log_bytes: 0, row_bytes: 0 };
     for first in (0..clients).step_by(COMMANDS_PER_ENTRY_MAX) {
@@ -81,7 +81,7 @@ fn renewals(machine: &mut Machine, clients: u64, command: impl Fn(u64) -> Comman
     cost
 }
 
-/// Of this process, as the kernel counts it.
+/// Returns the resident memory of this process, as the kernel reports it.
 fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

@@ -1,11 +1,13 @@
-//! Random scripts with named holders and ticks. Each step is checked like a step of a golden script:
-//! all invariants, the rows, and a state machine rebuilt from them. A failure prints its script.
+//! Randomly generated scripts with named holders and ticks.
 //!
-//! `OARLOCK_RUNS=2000 cargo test -p oarlock-core --release --test scripts` makes more of them.
+//! Each step gets the checks of a golden script: the invariants, the flushed rows, and a state
+//! machine rebuilt from those rows. A failure prints the script that caused it.
+//!
+//! `OARLOCK_RUNS=2000 cargo test -p oarlock-core --release --test scripts` runs more seeds.
 
-mod naive;
+mod encoding;
 mod pool;
-mod stored;
+mod reference_model;
 mod ticks;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,15 +19,15 @@ use proptest::prelude::Rng as _;
 use proptest::test_runner::{RngAlgorithm, TestRng};
 
 use crate::Run;
-use crate::language::parse;
-use naive::Naive;
+use crate::script_syntax::parse;
+use reference_model::ReferenceModel;
 
 const LOCKS: [&str; 3] = ["a", "b", "c"];
 const HOLDERS: [&str; 3] = ["ann", "7/ann", "bob"];
 const STEPS: usize = 120;
 
-/// Writes a script line by line, and runs it.
-struct Author {
+/// Generates a random script and runs each line as it is generated.
+struct ScriptGenerator {
     random: TestRng,
     run: Run,
     lines: Vec<String>,
@@ -35,7 +37,7 @@ struct Author {
     retried: Option<(String, u64)>,
 }
 
-impl Author {
+impl ScriptGenerator {
     fn below(&mut self, end: u64) -> u64 {
         self.random.next_u64() % end
     }
@@ -44,7 +46,7 @@ impl Author {
         words[usize::try_from(self.random.next_u32()).expect("32 bits") % words.len()]
     }
 
-    /// The word in one of `n` cases, else nothing.
+    /// Returns one of `words` with a probability of 1 in `n`, and otherwise an empty string.
     fn rarely<'a>(&mut self, n: u64, words: &[&'a str]) -> &'a str {
         if self.below(n) == 0 { self.pick(words) } else { "" }
     }
@@ -59,20 +61,21 @@ impl Author {
         self.last_id.saturating_sub(back)
     }
 
-    /// Runs a command a little later than the last one. Returns it, and the first line of its answer.
-    fn write(&mut self, line: &str) -> (Command, String) {
+    /// Advances the time by a random amount and runs the line. Returns the command and its outcome
+    /// line.
+    fn run_line(&mut self, line: &str) -> (Command, String) {
         let pause_max = if self.below(8) == 0 { 4_000 } else { 300 };
         self.now_ms += 1 + self.below(pause_max);
         let line = format!("{} {line}", self.now_ms);
         self.lines.push(format!("@{line}"));
         let (at, command) = parse::command(&line);
         let entry = Entry { level: LEVEL, wall_ms: 0, commands: vec![(at, command.clone())] };
-        let answer = self.run.apply(&entry);
-        self.lines.extend(answer.iter().cloned());
-        (command, answer[0].clone())
+        let output = self.run.apply(&entry);
+        self.lines.extend(output.iter().cloned());
+        (command, output[0].clone())
     }
 
-    /// The kind of a request for these claims, and its holder.
+    /// Generates the start of a request for `claims`: its lease kind and its holder.
     fn kind(&mut self, claims: &str, may_keep: bool) -> String {
         let holder = self.pick(&HOLDERS);
         let held = self.rarely(6, &["held=yes"]);
@@ -93,7 +96,8 @@ impl Author {
         }
     }
 
-    /// A request for these claims. It takes the lock over, or has one of the options in `instead`.
+    /// Generates a request for `claims`. It may be a take-over, or else have one of the options in
+    /// `instead`.
     fn request(&mut self, claims: &str, instead: &[&str]) -> String {
         let take_over = self.rarely(8, &["take-over=why", "take-over=why now=yes"]);
         let options = [
@@ -105,7 +109,7 @@ impl Author {
         format!("{} {}", self.kind(claims, true), options.join(" "))
     }
 
-    /// An operation by name, which may be the retry of an earlier one.
+    /// Generates a renewal or release by name, which may be a retry of an earlier one.
     fn by_name(&mut self, holder: &str) -> String {
         let recent = self.retried.clone().filter(|(_, at_ms)| self.now_ms < at_ms + 30_000);
         if let Some((line, _)) = recent.filter(|_| self.below(4) == 0) {
@@ -131,8 +135,8 @@ impl Author {
         format!("{lock}:{}{mode}", self.new_id())
     }
 
-    /// A command that the reference model knows.
-    fn simple(&mut self) -> String {
+    /// Generates a command that the reference model supports.
+    fn modelled_command(&mut self) -> String {
         let lock = self.pick(&LOCKS);
         let holder = self.pick(&HOLDERS);
         match self.below(31) {
@@ -164,13 +168,13 @@ impl Author {
         }
     }
 
-    /// Any command that can meet a holder.
-    fn wild(&mut self) -> String {
+    /// Generates any command that can interact with a named holder.
+    fn any_command(&mut self) -> String {
         let lock = self.pick(&LOCKS);
         let holder = self.pick(&HOLDERS);
         let covered = self.pick(&["/", "a", "b"]);
         match self.below(20) {
-            0..6 => self.wild_request(lock),
+            0..6 => self.any_request(lock),
             6 => {
                 let except = self.rarely(2, &["except=a", "except=c"]);
                 format!("keep freeze:{covered}:{} as={holder} ttl=3s {except}", self.new_id())
@@ -183,16 +187,16 @@ impl Author {
                 _ => format!("as {lock}:{} session={} wait=9s", self.new_id(), self.recent_id()),
             },
             10 => "advance".to_owned(),
-            _ => self.simple(),
+            _ => self.modelled_command(),
         }
     }
 
-    fn wild_request(&mut self, lock: &str) -> String {
+    fn any_request(&mut self, lock: &str) -> String {
         let any = self.rarely(3, &["any=yes", "any=yes count=2"]);
-        let claim = |author: &mut Self, lock: &str| match (any, author.below(6)) {
-            ("", 0) => format!("{lock}:{}:{}", author.new_id(), author.pick(&["1/1", "2/5"])),
-            ("", _) => author.claim(lock),
-            _ => format!("{lock}:{}", author.new_id()),
+        let claim = |script: &mut Self, lock: &str| match (any, script.below(6)) {
+            ("", 0) => format!("{lock}:{}:{}", script.new_id(), script.pick(&["1/1", "2/5"])),
+            ("", _) => script.claim(lock),
+            _ => format!("{lock}:{}", script.new_id()),
         };
         let mut claims = claim(self, lock);
         for other in LOCKS {
@@ -215,10 +219,10 @@ impl Author {
     }
 }
 
-fn for_each_seed(limits: &str, test: impl Fn(&mut Author)) {
+fn for_each_seed(limits: &str, test: impl Fn(&mut ScriptGenerator)) {
     let runs = std::env::var("OARLOCK_RUNS").map_or(30, |runs| parse::number::<u64>(&runs));
     for seed in 0..runs {
-        let mut author = Author {
+        let mut script = ScriptGenerator {
             random: TestRng::from_seed(RngAlgorithm::ChaCha, &seed.to_le_bytes().repeat(4)),
             run: Run::new(parse::limits(limits)),
             lines: vec![limits.to_owned()],
@@ -226,30 +230,30 @@ fn for_each_seed(limits: &str, test: impl Fn(&mut Author)) {
             last_id: 0,
             retried: None,
         };
-        let ran = catch_unwind(AssertUnwindSafe(|| test(&mut author)));
-        assert!(ran.is_ok(), "seed {seed}:\n{}", author.lines.join("\n"));
+        let ran = catch_unwind(AssertUnwindSafe(|| test(&mut script)));
+        assert!(ran.is_ok(), "seed {seed}:\n{}", script.lines.join("\n"));
     }
 }
 
-/// Keeps the rows few, because each step compares them all.
-const FORGETFUL: &str = "limits history_max=4 recent_ends_max=8 answers_per_chunk=2";
+/// Limits that keep the number of rows small, because each step compares all rows.
+const SMALL_RETENTION: &str = "limits history_max=4 recent_ends_max=8 answers_per_chunk=2";
 
 #[test]
 fn state_machine_agrees_with_reference_model_of_holders() {
     let limits = format!(
-        "{FORGETFUL} expiries_per_command_max=64 grants_per_command_max=128 deadlock_walk_max=0"
+        "{SMALL_RETENTION} expiries_per_command_max=64 grants_per_command_max=128 deadlock_walk_max=0"
     );
-    for_each_seed(&limits, |author| {
-        let mut naive = Naive::default();
+    for_each_seed(&limits, |script| {
+        let mut model = ReferenceModel::default();
         for _ in 0..STEPS {
-            let line = author.simple();
-            let (command, answer) = author.write(&line);
-            let is_accepted = naive.apply(LeaseTime::default().plus_ms(author.now_ms), &command);
+            let line = script.modelled_command();
+            let (command, output) = script.run_line(&line);
+            let is_accepted = model.apply(LeaseTime::default().plus_ms(script.now_ms), &command);
             // A retried release succeeds only while the lease's tombstone is retained.
             if !line.starts_with("release ") {
-                assert_eq!(!answer.contains("-> rejected"), is_accepted, "{answer}");
+                assert_eq!(!output.contains("-> rejected"), is_accepted, "{output}");
             }
-            naive.assert_equals(&author.run.machine, &LOCKS, &HOLDERS.map(parse::holder_id));
+            model.assert_equals(&script.run.machine, &LOCKS, &HOLDERS.map(parse::holder_id));
         }
     });
 }
@@ -257,22 +261,22 @@ fn state_machine_agrees_with_reference_model_of_holders() {
 #[test]
 fn holders_preserve_invariants_under_all_other_rules() {
     let limits = format!(
-        "{FORGETFUL} expiries_per_command_max=2 grants_per_command_max=2 grants_per_advance_max=3 \
+        "{SMALL_RETENTION} expiries_per_command_max=2 grants_per_command_max=2 grants_per_advance_max=3 \
          leases_per_session_max=8 queue_length_max=8 sessions_max=4 forced_per_command_max=2"
     );
-    for_each_seed(&limits, |author| {
+    for_each_seed(&limits, |script| {
         for step in 0..STEPS {
-            let line = author.wild();
-            author.write(&line);
+            let line = script.any_command();
+            script.run_line(&line);
             if step == STEPS / 2 {
-                author.run.machine.restored(Token(0)).expect("tokens are left");
-                author.run.stored.clear();
-                author.run.machine.mark_all();
+                script.run.machine.restored(Token(0)).expect("tokens are left");
+                script.run.stored.clear();
+                script.run.machine.mark_all();
             }
         }
         for holder in HOLDERS {
-            author.write(&format!("release-holder as={holder}"));
-            assert_eq!(author.run.machine.named_holder(&parse::holder_id(holder)), None);
+            script.run_line(&format!("release-holder as={holder}"));
+            assert_eq!(script.run.machine.named_holder(&parse::holder_id(holder)), None);
         }
     });
 }

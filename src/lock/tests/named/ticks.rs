@@ -1,4 +1,4 @@
-//! Which starts of a scheduled job belong to the same tick.
+//! Tests of the rule that decides which starts of a scheduled job belong to the same tick.
 
 use oarlock_core::command::JobStart;
 use oarlock_core::time::Period;
@@ -7,7 +7,7 @@ const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 
-/// The starts that run, if each finds the lock free.
+/// Returns the starts that run, assuming that each finds the lock free.
 fn runs(period_ms: u64, starts: &[u64]) -> Vec<u64> {
     let period = Period::new(period_ms).expect("a period");
     let mut ran: Vec<u64> = Vec::new();

@@ -1,0 +1,434 @@
+//! Measures the longest single command in a state machine with millions of leases.
+//!
+//! All nodes apply the same commands and serve no client meanwhile, so this is how long one client
+//! can stall the others. Each command is measured in CPU time, which other processes do not
+//! inflate. Each case is at or near the worst that the limits allow.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use oarlock_core::acquire_options::AcquireOptions;
+use oarlock_core::command::{
+    AcquireMany, AcquireWithOptions, Claim, Command, Entry, ForceTarget, LEVEL, LeaseLifetime,
+    Mode, Mutation, NewTtl, OpenSession, Precondition, Put, Txn, TxnOp,
+};
+use oarlock_core::ids::{LockName, Metadata, Owner, Payload, Reason, RequestId, SessionId};
+use oarlock_core::limits::{
+    BUILDS_WAITING_MAX, EXCEPTIONS_MAX, FREEZES_MAX, HOLDERS_MAX, LEASES_PER_SESSION_MAX,
+    LOCKS_PER_ACQUIRE_MAX, STEPS_PER_TRANSACT_MAX_AT_LEVEL_5,
+};
+use oarlock_core::machine::Machine;
+use oarlock_core::outcome::{Outcome, Rejection};
+use oarlock_core::time::{Grace, LeaseTime, LockDelay, Ttl, Wait};
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::workload::{acquire, lease_id, name, own_ttl, session_id};
+
+/// The default and maximum number of leases in the state machine.
+const LEASES: u64 = 10_000_000;
+/// The target for the longest command.
+const GOAL: Duration = Duration::from_millis(5);
+const HOUR_MS: u64 = 3_600_000;
+/// The grace period of waiters, and the TTL of the sessions that must expire.
+const SHORT_MS: u64 = 5_000;
+/// The number of 64-lock requests that one release unblocks.
+const GROUPS: u64 = 5_000;
+/// The number of 64-lock requests that a freeze blocks.
+const BLOCKED_REQUESTS: u64 = 500;
+/// The number of deduplication entries, each of which is retained for a minute.
+const DEDUP_ENTRIES: u64 = 200_000;
+/// The number of sessions in a chain of waits. Together they have more leases than deadlock
+/// detection may visit.
+const WAITING_SESSIONS: u64 = 10;
+
+struct Bench {
+    machine: Machine,
+    now: LeaseTime,
+    /// The last lease number that was issued.
+    fresh: u64,
+    longest: BTreeMap<&'static str, (Duration, u64)>,
+}
+
+fn cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}
+
+fn lock(text: &str) -> LockName {
+    LockName::new(text).expect("a name")
+}
+
+fn owner() -> Owner {
+    Owner::new("runner-7").expect("an owner")
+}
+
+fn day() -> LeaseLifetime {
+    LeaseLifetime::Ttl(Ttl::new(24 * HOUR_MS).expect("a TTL"))
+}
+
+fn in_mode(mode: Mode, mut command: Command) -> Command {
+    if let Command::Acquire(acquire) = &mut command {
+        acquire.mode = mode;
+    }
+    command
+}
+
+fn force(name: &str) -> Command {
+    Command::ForceRelease {
+        name: lock(name),
+        target: ForceTarget::All,
+        reason: Reason::new("a bench").expect("a reason"),
+        lock_delay: Some(LockDelay::NONE),
+    }
+}
+
+impl Bench {
+    fn apply(&mut self, what: &'static str, command: Command) -> Outcome {
+        let commands = vec![(self.now, command)];
+        let entry = Entry { level: LEVEL, wall_ms: 1_700_000_000_000, commands };
+        let began = cpu_time();
+        let applied = self.machine.apply(&entry).expect("a known level");
+        let took = cpu_time().saturating_sub(began);
+        let (longest, count) = self.longest.entry(what).or_default();
+        (*longest, *count) = ((*longest).max(took), *count + 1);
+        // The state store flushes rows in separate batches, so this is not measured.
+        if self.machine.changed_row_count() > 4_096 {
+            std::hint::black_box(self.machine.take_changes());
+        }
+        applied.outcomes.into_iter().next().expect("an outcome")
+    }
+
+    /// Applies `Advance` until nothing is due, as the leader does.
+    fn advance_while_due(&mut self, what: &'static str) {
+        while self.machine.next_due().is_some_and(|due| due <= self.now) {
+            self.now = LeaseTime(self.now.0 + 1);
+            self.apply(what, Command::Advance);
+        }
+    }
+
+    fn number(&mut self) -> u64 {
+        self.fresh += 1;
+        self.fresh
+    }
+
+    fn take(&mut self, what: &'static str, name: &str, wait_ms: u64, term: LeaseLifetime) -> u64 {
+        self.take_as(what, Mode::Exclusive, name, wait_ms, term)
+    }
+
+    fn take_as(
+        &mut self,
+        what: &'static str,
+        mode: Mode,
+        name: &str,
+        wait_ms: u64,
+        term: LeaseLifetime,
+    ) -> u64 {
+        let number = self.number();
+        let outcome = self.apply(what, in_mode(mode, acquire(number, name, wait_ms, term)));
+        assert!(matches!(outcome, Outcome::Granted(_) | Outcome::Queued(_)), "{outcome:?}");
+        number
+    }
+
+    fn open(&mut self, ttl_ms: u64) -> SessionId {
+        let session_id = session_id(self.number());
+        self.apply(
+            "open a session",
+            Command::OpenSession(OpenSession {
+                session_id,
+                owner: owner(),
+                ttl: Ttl::new(ttl_ms).expect("a TTL"),
+                request_id: None,
+                metadata: Metadata::default(),
+            }),
+        );
+        session_id
+    }
+
+    fn release(&mut self, what: &'static str, number: u64) {
+        let outcome = self.apply(what, Command::Release { lease_id: lease_id(number) });
+        assert!(matches!(outcome, Outcome::Released(_)), "{outcome:?}");
+    }
+
+    fn ordinary(&mut self, leases: u64) {
+        for number in 0..leases {
+            let outcome = self.apply("acquire", acquire(number, &name(number), 0, day()));
+            assert!(matches!(outcome, Outcome::Granted(_)), "{outcome:?}");
+        }
+        for number in (0..leases).step_by(97) {
+            self.apply("renew", Command::Renew { lease_id: lease_id(number) });
+        }
+        for number in (0..leases).step_by(101) {
+            self.release("release", number);
+        }
+    }
+
+    fn one_lock_for_many(&mut self) {
+        let holder = self.take("acquire", "shared", 0, day());
+        for _ in 0..HOLDERS_MAX {
+            self.take_as("join a queue", Mode::Shared, "shared", HOUR_MS, day());
+        }
+        self.release("release a lock for which 100,000 readers wait", holder);
+        self.advance_while_due("let in readers");
+        while let Outcome::ForceReleased(ended) =
+            self.apply("force a lock from 100,000 readers", force("shared"))
+        {
+            if ended.is_empty() {
+                break;
+            }
+        }
+    }
+
+    fn many_locks_for_many(&mut self) {
+        let holder = self.take("acquire", "gate", 0, day());
+        let names: Vec<LockName> = (1..LOCKS_PER_ACQUIRE_MAX)
+            .map(|number| lock(&format!("gate-{number}")))
+            .chain([lock("gate")])
+            .collect();
+        for _ in 0..GROUPS {
+            let claims = names.iter().map(|name| Claim {
+                lease_id: lease_id(self.number()),
+                name: name.clone(),
+                mode: Mode::Shared,
+                lock_delay: LockDelay::NONE,
+            });
+            let claims = claims.collect();
+            let outcome = self.apply(
+                "wait for 64 locks",
+                Command::AcquireMany(AcquireMany {
+                    claims,
+                    owner: owner(),
+                    term: day(),
+                    wait: Wait::new(HOUR_MS).expect("a wait"),
+                    grace: Grace::new(SHORT_MS).expect("a grace"),
+                    request_id: None,
+                    metadata: Metadata::default(),
+                }),
+            );
+            assert!(matches!(outcome, Outcome::QueuedMany(_)), "{outcome:?}");
+        }
+        while self.apply("detach all waiters", Command::DetachAll) == Outcome::DetachedSome {}
+        self.release("release a lock for which 5,000 requests for 64 locks wait", holder);
+        self.advance_while_due("let in requests for 64 locks");
+        self.now = self.now.plus_ms(SHORT_MS);
+        self.advance_while_due("end unclaimed grants");
+    }
+
+    fn sessions(&mut self) {
+        for expires in [false, true] {
+            let session = self.open(SHORT_MS);
+            for number in 0..LEASES_PER_SESSION_MAX {
+                // Scatter the names, because the locks of one client need not be adjacent.
+                let name = format!("deploy/service-{}/{expires}", number * 9_973);
+                self.take("acquire", &name, 0, LeaseLifetime::Session(session));
+                self.take("join a queue", &name, HOUR_MS, day());
+            }
+            if expires {
+                self.now = self.now.plus_ms(SHORT_MS);
+                self.advance_while_due("expire a session of 1,000 locks");
+            } else {
+                let what = "close a session of 1,000 locks";
+                self.apply(what, Command::CloseSession { session_id: session });
+                self.advance_while_due("let in waiters for 1,000 locks");
+            }
+        }
+    }
+
+    fn deadlock_search(&mut self) {
+        let sessions: Vec<SessionId> = (0..=WAITING_SESSIONS).map(|_| self.open(HOUR_MS)).collect();
+        for (index, session) in sessions.iter().enumerate() {
+            self.take("acquire", &format!("circle-{index}"), 0, LeaseLifetime::Session(*session));
+        }
+        for (index, session) in sessions.iter().enumerate().skip(1) {
+            for number in 1..LEASES_PER_SESSION_MAX - 1 {
+                let name = format!("deploy/service-{}/{index}", number * 9_967);
+                self.take("acquire", &name, 0, day());
+                self.take("acquire in a session", &name, HOUR_MS, LeaseLifetime::Session(*session));
+            }
+            if index < sessions.len() - 1 {
+                let name = format!("circle-{}", index + 1);
+                self.take("acquire in a session", &name, HOUR_MS, LeaseLifetime::Session(*session));
+            }
+        }
+        // The session's own lock has a waiter, so deadlock detection cannot be skipped.
+        self.take("join a queue", "circle-0", HOUR_MS, day());
+        let what = "search for a deadlock";
+        self.take(what, "circle-1", HOUR_MS, LeaseLifetime::Session(sessions[0]));
+    }
+
+    /// Puts `keys` keys under a prefix in one transaction, each with a new payload.
+    fn put(&mut self, what: &'static str, prefix: &str, keys: usize) {
+        let puts = (0..keys).map(|key| {
+            let number = self.number();
+            let payload = Payload::new(&number.to_le_bytes()).expect("a payload");
+            let (lease_id, owner, ttl) = (lease_id(number), owner(), NewTtl::Never);
+            let change = Mutation::Put(Put { lease_id, owner, payload, ttl });
+            TxnOp { name: lock(&format!("{prefix}{key}")), expect: Precondition::Anything, change }
+        });
+        let puts = Txn { steps: puts.collect(), messages: Vec::new() };
+        let outcome = self.apply(what, Command::Transact(puts));
+        assert!(matches!(outcome, Outcome::Transacted(_)), "{outcome:?}");
+    }
+
+    fn transactions(&mut self) {
+        let payload = Payload::new(&[7; 4 * 1024]).expect("a payload");
+        let step = |number: usize, change| TxnOp {
+            name: lock(&format!("deploy/service-{}/key", number * 99_991)),
+            expect: Precondition::Anything,
+            change,
+        };
+        for _ in 0..20 {
+            let puts = (0..STEPS_PER_TRANSACT_MAX_AT_LEVEL_5).map(|number| {
+                let lease_id = lease_id(self.number());
+                let (owner, payload, ttl) = (owner(), payload.clone(), NewTtl::Never);
+                step(number, Mutation::Put(Put { lease_id, owner, payload, ttl }))
+            });
+            let puts = Txn { steps: puts.collect(), messages: Vec::new() };
+            self.apply("put 256 keys", Command::Transact(puts));
+            let steps = (0..STEPS_PER_TRANSACT_MAX_AT_LEVEL_5)
+                .map(|number| step(number, Mutation::Release));
+            let deletes = Txn { steps: steps.collect(), messages: Vec::new() };
+            self.apply("delete 256 keys", Command::Transact(deletes));
+        }
+    }
+
+    /// Requests locks in one mode, with acquire options.
+    fn take_with(
+        &mut self,
+        what: &'static str,
+        names: &[LockName],
+        (mode, wait_ms): (Mode, u64),
+        terms: AcquireOptions,
+    ) -> (u64, Outcome) {
+        let first = self.fresh + 1;
+        let claims = names.iter().map(|name| Claim {
+            lease_id: lease_id(self.number()),
+            name: name.clone(),
+            mode,
+            lock_delay: LockDelay::NONE,
+        });
+        let request = AcquireMany {
+            claims: claims.collect(),
+            owner: owner(),
+            term: LeaseLifetime::Forever,
+            wait: Wait::new(wait_ms).expect("a wait"),
+            grace: Grace::new(SHORT_MS).expect("a grace"),
+            request_id: None,
+            metadata: Metadata::default(),
+        };
+        (
+            first,
+            self.apply(
+                what,
+                Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, terms })),
+            ),
+        )
+    }
+
+    fn freeze(&mut self, what: &'static str, covered: &str, except: Vec<LockName>) -> u64 {
+        let (terms, names) =
+            (AcquireOptions { except, ..AcquireOptions::default() }, [lock(covered).of_freeze()]);
+        let (number, outcome) = self.take_with(what, &names, (Mode::Shared, 0), terms);
+        assert!(matches!(outcome, Outcome::Granted(_)), "{outcome:?}");
+        number
+    }
+
+    /// Creates the maximum number of freezes, each with the maximum number of exceptions to check.
+    fn freezes(&mut self) {
+        let one = self.take("acquire", "cold/web", 0, day());
+        let mut names: Vec<LockName> =
+            (1..LOCKS_PER_ACQUIRE_MAX).map(|number| lock(&format!("warm/{number}"))).collect();
+        names.push(lock("cold/web"));
+        for _ in 0..BLOCKED_REQUESTS {
+            let wait = (Mode::Exclusive, HOUR_MS);
+            self.take_with("wait for 64 locks", &names, wait, AcquireOptions::default());
+        }
+        let half = STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 / 2;
+        self.put("put 128 keys", "cold/keys/", half);
+        let except = |number: usize| {
+            let others = 1..EXCEPTIONS_MAX;
+            let others = others.map(|other| lock(&format!("cold/service-{number}/{other}")));
+            others.chain([lock("cold/open/")]).collect::<Vec<LockName>>()
+        };
+        let mut freezes =
+            vec![self.freeze("freeze what requests for 64 locks wait for", "cold/", except(0))];
+        for number in 1..FREEZES_MAX {
+            freezes.push(self.freeze("freeze", "cold/", except(number)));
+        }
+        for number in 0..1_000 {
+            let name = format!("cold/open/{number}");
+            self.take("acquire what 1,000 freezes leave out", &name, 0, day());
+            let command = acquire(self.number(), &format!("cold/{number}"), 0, day());
+            let outcome = self.apply("be refused by 1,000 freezes", command);
+            assert!(matches!(outcome, Outcome::Rejected(Rejection::Frozen(_))), "{outcome:?}");
+            self.take(
+                "acquire behind requests for 64 locks",
+                &format!("warm/{}", number % 64),
+                HOUR_MS,
+                day(),
+            );
+        }
+        self.put("put 256 keys under 1,000 freezes, and hold 128", "cold/keys/", 2 * half);
+        self.release("release a frozen lock for which 500 requests wait", one);
+        for freeze in freezes {
+            self.release("lift a freeze", freeze);
+        }
+        self.advance_while_due("go on after a freeze");
+    }
+
+    fn builds(&mut self) {
+        let names = [lock("built")];
+        let holder = self.take("acquire", "built", 0, day());
+        let with = |build| AcquireOptions { build: Some(build), ..AcquireOptions::default() };
+        for _ in 0..BUILDS_WAITING_MAX {
+            self.take_with("wait with a build", &names, (Mode::Exclusive, HOUR_MS), with(1));
+        }
+        let what = "take the place of 256 builds";
+        self.take_with(what, &names, (Mode::Exclusive, HOUR_MS), with(2));
+        self.release("release", holder);
+    }
+
+    /// Expires many leases together, and a minute later their deduplication entries.
+    fn expiries(&mut self) {
+        for _ in 0..DEDUP_ENTRIES {
+            let number = self.number();
+            let mut command = acquire(number, &format!("once-{number}"), 0, own_ttl());
+            if let Command::Acquire(acquire) = &mut command {
+                acquire.request_id = Some(RequestId(u128::from(number)));
+                acquire.lock_delay = LockDelay::new(1_000).expect("a lock-delay");
+            }
+            self.apply("acquire with a request id", command);
+            if number.is_multiple_of(2) {
+                self.release("release with a request id", number);
+            }
+        }
+        self.now = self.now.plus_ms(61_000);
+        self.advance_while_due("expire leases");
+        self.now = self.now.plus_ms(61_000);
+        while self.machine.next_eviction_at().is_some_and(|at| at <= self.now) {
+            self.apply("forget answers", Command::Advance);
+        }
+    }
+}
+
+/// Prints the longest command of each kind. Returns whether all of them meet [`GOAL`].
+pub(crate) fn report(leases: Option<u64>) -> bool {
+    let leases = leases.unwrap_or(LEASES).min(LEASES);
+    let (machine, now, longest) = (Machine::new(), LeaseTime(1_000_000), BTreeMap::new());
+    let mut bench = Bench { machine, now, fresh: LEASES, longest };
+    // Leave capacity for the several hundred thousand leases that the cases create.
+    bench.ordinary(leases - leases / 10);
+    bench.expiries();
+    bench.transactions();
+    bench.one_lock_for_many();
+    bench.many_locks_for_many();
+    bench.deadlock_search();
+    bench.sessions();
+    bench.freezes();
+    bench.builds();
+    let mut all: Vec<_> = bench.longest.iter().collect();
+    all.sort_unstable_by_key(|(_, (longest, _))| std::cmp::Reverse(*longest));
+    println!("longest command beside {leases} leases, in CPU time");
+    for (what, (longest, count)) in &all {
+        println!("{what:<64} {:>9.3} ms of {count:>8}", longest.as_secs_f64() * 1_000.0);
+    }
+    all.iter().all(|(_, (longest, _))| *longest <= GOAL)
+}

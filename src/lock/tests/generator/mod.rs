@@ -1,0 +1,335 @@
+//! A seeded generator of the commands that the clients of a busy cluster send, with acquire
+//! options, freezes and retries.
+//!
+//! The checksums of the released feature levels in `random_runs.rs` depend on the exact command
+//! sequence of each seed. The generator therefore has its own random number generator, which no
+//! dependency update can change. Do not add, remove or reorder its random draws.
+
+pub(crate) mod oracle;
+
+use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
+use oarlock_core::command::{
+    Account, Acquire, AcquireMany, AcquireWithOptions, Chargeable, Claim, Command, ForceTarget,
+    HandOver, LeaseLifetime, Mode, Mutation, NewTtl, OpenSession, Precondition, Put, Txn, TxnOp,
+};
+use oarlock_core::ids::{
+    AccountId, LeaseId, LockName, Metadata, Owner, Payload, Permits, Reason, RequestId, SessionId,
+    Token, Value,
+};
+use oarlock_core::time::{Grace, LeaseTime, LockDelay, MaxHold, MinHold, PayloadTtl, Ttl, Wait};
+
+pub(crate) const NAMES: [&str; 9] =
+    ["prod/web", "prod/api", "prod/db/x", "prod/db/y", "tools/a", "tools/b", "x", "prod", "pool"];
+/// The lock names and prefixes that freezes cover.
+const COVERED: [&str; 6] = ["/", "prod/", "prod/web", "prod/db/", "tools/", "x"];
+/// The number of recent leases and requests that a new command can refer to or retry.
+const RECENT: usize = 60;
+
+pub(crate) fn name(text: &str) -> LockName {
+    LockName::new(text).expect("a name")
+}
+
+/// The `SplitMix64` pseudo-random number generator.
+pub(crate) struct SplitMix64(pub(crate) u64);
+
+impl SplitMix64 {
+    fn next(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ (mixed >> 31)
+    }
+
+    pub(crate) fn below(&mut self, end: u64) -> u64 {
+        self.next() % end
+    }
+
+    pub(crate) fn one_in(&mut self, count: u64) -> bool {
+        self.below(count) == 0
+    }
+
+    fn pick<T: Clone>(&mut self, all: &[T]) -> T {
+        let index = usize::try_from(self.below(all.len() as u64)).expect("an index");
+        all[index].clone()
+    }
+}
+
+/// Generates commands. It tracks the recent leases, sessions and requests, so that later commands
+/// can refer to them.
+pub(crate) struct CommandGenerator {
+    pub(crate) rng: SplitMix64,
+    pub(crate) now: LeaseTime,
+    issued: u128,
+    recent: Vec<LeaseId>,
+    pub(crate) sessions: Vec<SessionId>,
+    sent: Vec<Command>,
+}
+
+fn push_bounded<T>(all: &mut Vec<T>, one: T, most: usize) {
+    all.push(one);
+    if all.len() > most {
+        all.remove(0);
+    }
+}
+
+impl CommandGenerator {
+    pub(crate) fn new(seed: u64) -> Self {
+        let (rng, now) = (SplitMix64(seed), LeaseTime(1_000_000));
+        let (recent, sessions, sent) = (Vec::new(), Vec::new(), Vec::new());
+        Self { rng, now, issued: 0, recent, sessions, sent }
+    }
+
+    /// Returns the timestamped commands of the next entry. Commands above `level` are replaced with
+    /// `Advance`. A transaction always gets a separate entry.
+    pub(crate) fn commands(&mut self, level: u16) -> Vec<(LeaseTime, Command)> {
+        let pause_us = match self.rng.below(40) {
+            0 => 3_000_000,
+            1 => 600_000,
+            2 => 5_000_000,
+            short => short * 700,
+        };
+        self.now = LeaseTime(self.now.0 + pause_us);
+        let mut commands = Vec::new();
+        for _ in 0..=self.rng.below(3) {
+            let mut command = self.command();
+            if self.rng.one_in(5) {
+                let id = AccountId(u128::from(self.rng.below(3)));
+                let leases_max = u32::try_from(3 + self.rng.below(5)).ok();
+                command = command.charged_to(Account { id, leases_max, sessions_max: Some(2) });
+            }
+            if command.level() > level {
+                command = Command::Advance;
+            }
+            if self.rng.one_in(4) {
+                push_bounded(&mut self.sent, command.clone(), RECENT);
+            }
+            self.now = LeaseTime(self.now.0 + self.rng.below(300));
+            commands.push((self.now, command));
+        }
+        let alone = commands.iter().position(|(_, command)| match command {
+            Command::Transact(_) => true,
+            Command::Charged(it) => matches!(it.request, Chargeable::Transact(_)),
+            _ => false,
+        });
+        alone.map_or(commands.clone(), |index| vec![commands[index].clone()])
+    }
+
+    fn number(&mut self) -> u128 {
+        self.issued += 1;
+        self.issued
+    }
+
+    fn new_lease(&mut self) -> LeaseId {
+        // Scatter the ids like real random ids.
+        let id = self.number().wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
+        push_bounded(&mut self.recent, LeaseId(id), RECENT);
+        LeaseId(id)
+    }
+
+    fn known_lease(&mut self) -> LeaseId {
+        if self.recent.is_empty() { LeaseId(1) } else { self.rng.pick(&self.recent) }
+    }
+
+    fn term(&mut self) -> LeaseLifetime {
+        match self.rng.below(8) {
+            0 | 1 if !self.sessions.is_empty() => {
+                LeaseLifetime::Session(self.rng.pick(&self.sessions))
+            }
+            2 => LeaseLifetime::Forever,
+            it => LeaseLifetime::Ttl(Ttl::new(100 + 300 * it * it).expect("a TTL")),
+        }
+    }
+
+    fn mode(&mut self, lock: &str) -> Mode {
+        if lock == "pool" {
+            return Mode::Permits(Permits::new(1 + self.rng.below(3), 4).expect("permits"));
+        }
+        if self.rng.one_in(4) { Mode::Shared } else { Mode::Exclusive }
+    }
+
+    fn request_id(&mut self) -> Option<RequestId> {
+        self.rng.one_in(3).then(|| RequestId(self.number()))
+    }
+
+    fn many(&mut self, size: u64, is_exclusive: bool) -> AcquireMany {
+        let mut names = NAMES.to_vec();
+        let mut claims = Vec::new();
+        for _ in 0..size {
+            let lock = self.rng.pick(&names);
+            names.retain(|name| *name != lock);
+            let mode = if is_exclusive { Mode::Exclusive } else { self.mode(lock) };
+            let delay_ms = if self.rng.one_in(4) { 700 } else { 0 };
+            let lock_delay = LockDelay::new(delay_ms).expect("a lock-delay");
+            claims.push(Claim { lease_id: self.new_lease(), name: name(lock), mode, lock_delay });
+        }
+        let wait_ms = self.rng.pick(&[0, 0, 500, 5_000, 60_000, 3_600_000]);
+        AcquireMany {
+            claims,
+            owner: Owner::new("client").expect("an owner"),
+            term: self.term(),
+            wait: Wait::new(wait_ms).expect("a wait"),
+            grace: Grace::new(self.rng.pick(&[0, 300, 5_000])).expect("a grace"),
+            request_id: self.request_id(),
+            metadata: Metadata::default(),
+        }
+    }
+
+    fn acquire(&mut self) -> Command {
+        let many = self.many(1, false);
+        let claim = many.claims[0].clone();
+        Command::Acquire(Acquire {
+            lease_id: claim.lease_id,
+            name: claim.name,
+            owner: many.owner,
+            mode: claim.mode,
+            term: many.term,
+            wait: many.wait,
+            grace: many.grace,
+            request_id: many.request_id,
+            metadata: many.metadata,
+            lock_delay: claim.lock_delay,
+        })
+    }
+
+    fn acquire_as(&mut self) -> Command {
+        let under = self.known_lease();
+        let is_any = self.rng.one_in(4);
+        let build = (!is_any && self.rng.one_in(3)).then(|| self.rng.below(12));
+        let max_hold = self.rng.one_in(6).then(|| 1_000 + self.rng.below(4_000));
+        let min_hold = self.rng.one_in(6).then(|| self.rng.below(3_000));
+        let priority = if self.rng.one_in(3) { self.rng.below(10) } else { 0 };
+        let passes = match self.rng.below(8) {
+            0 => Some(FreezeBypass::All(Reason::new("urgent").expect("a reason"))),
+            1 | 2 => Some(FreezeBypass::Under(under)),
+            _ => None,
+        };
+        let terms = AcquireOptions {
+            max_hold: max_hold.map(|ms| MaxHold::new(ms).expect("a maximum")),
+            min_hold: min_hold.map(|ms| MinHold::new(ms).expect("a minimum")),
+            build,
+            priority: u8::try_from(priority).expect("small").try_into().expect("a priority"),
+            is_any,
+            passes: passes.map(Box::new),
+            except: Vec::new(),
+        };
+        let size = if build.is_some() { 1 } else { 1 + self.rng.below(4) };
+        let request = self.many(size, is_any || build.is_some());
+        Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, terms }))
+    }
+
+    fn freeze(&mut self) -> Command {
+        let covered = self.rng.pick(&COVERED);
+        let mut request = self.many(1, false);
+        request.claims[0].name = name(covered).of_freeze();
+        request.claims[0].mode = Mode::Shared;
+        request.claims[0].lock_delay = LockDelay::NONE;
+        request.wait = Wait::NONE;
+        if matches!(request.term, LeaseLifetime::Session(_)) {
+            request.term = LeaseLifetime::Forever;
+        }
+        let max_hold = self.rng.one_in(2).then(|| 1_000 + self.rng.below(9_000));
+        let except = self.rng.one_in(3).then(|| name(self.rng.pick(&NAMES)));
+        let terms = AcquireOptions {
+            max_hold: max_hold.map(|ms| MaxHold::new(ms).expect("a maximum")),
+            except: except.into_iter().collect(),
+            ..AcquireOptions::default()
+        };
+        Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, terms }))
+    }
+
+    fn transact(&mut self) -> Command {
+        let mut names = NAMES.to_vec();
+        let mut steps = Vec::new();
+        for _ in 0..=self.rng.below(3) {
+            let lock = self.rng.pick(&names);
+            names.retain(|name| *name != lock);
+            let ttl_ms = PayloadTtl::new(1 + self.rng.below(3_000)).expect("a TTL");
+            let ttl = if self.rng.one_in(3) { NewTtl::Never } else { NewTtl::Ms(ttl_ms) };
+            let put = Put {
+                lease_id: self.new_lease(),
+                owner: Owner::new(self.rng.pick(&["p", "q"])).expect("an owner"),
+                payload: Payload::new(b"xy").expect("a payload"),
+                ttl,
+            };
+            let change = match self.rng.below(5) {
+                0 => Mutation::Release,
+                1 => Mutation::Write { payload: None, ttl },
+                2 => Mutation::Nothing,
+                _ => Mutation::Put(put),
+            };
+            let expect = self.rng.pick(&[
+                Precondition::Free,
+                Precondition::Anything,
+                Precondition::Anything,
+            ]);
+            steps.push(TxnOp { name: name(lock), expect, change });
+        }
+        Command::Transact(Txn { steps, messages: Vec::new() })
+    }
+
+    fn force(&mut self) -> Command {
+        let lock = name(self.rng.pick(&NAMES));
+        let freeze = name(self.rng.pick(&COVERED)).of_freeze();
+        let token = Token(self.rng.below(5_000));
+        let delay = LockDelay::new(self.rng.pick(&[0, 0, 900])).expect("a lock-delay");
+        Command::ForceRelease {
+            name: if self.rng.one_in(4) { freeze } else { lock },
+            target: if self.rng.one_in(3) { ForceTarget::Token(token) } else { ForceTarget::All },
+            reason: Reason::new("test").expect("a reason"),
+            lock_delay: self.rng.one_in(2).then_some(delay),
+        }
+    }
+
+    fn open(&mut self) -> Command {
+        let session_id = SessionId(self.number());
+        push_bounded(&mut self.sessions, session_id, 6);
+        Command::OpenSession(OpenSession {
+            session_id,
+            owner: Owner::new("worker").expect("an owner"),
+            ttl: Ttl::new(500 + self.rng.below(6_000)).expect("a TTL"),
+            request_id: self.request_id(),
+            metadata: Metadata::default(),
+        })
+    }
+
+    fn command(&mut self) -> Command {
+        let lease_id = self.known_lease();
+        match self.rng.below(100) {
+            0..18 => self.acquire(),
+            18..24 => {
+                let size = 1 + self.rng.below(4);
+                Command::AcquireMany(self.many(size, false))
+            }
+            24..44 => self.acquire_as(),
+            44..49 => self.freeze(),
+            49..63 => Command::Release { lease_id },
+            63..69 => Command::Renew { lease_id },
+            69..72 => Command::Attach { lease_id },
+            72..76 => Command::Detach { lease_id },
+            76 => Command::DetachAll,
+            77..80 => Command::HandOver(HandOver {
+                lease_id,
+                new_lease_id: self.new_lease(),
+                owner: Owner::new("heir").expect("an owner"),
+                term: self.term(),
+                request_id: self.request_id(),
+                metadata: Metadata::default(),
+            }),
+            80..84 => self.force(),
+            84..90 => self.transact(),
+            90..92 => {
+                let value = Some(Value::new("v").expect("a value"));
+                Command::SetValue { name: name(self.rng.pick(&NAMES)), lease_id, value }
+            }
+            92..95 => self.open(),
+            95 if !self.sessions.is_empty() => {
+                Command::CloseSession { session_id: self.rng.pick(&self.sessions) }
+            }
+            96 if !self.sessions.is_empty() => {
+                Command::RenewSession { session_id: self.rng.pick(&self.sessions) }
+            }
+            _ if !self.sent.is_empty() => self.rng.pick(&self.sent),
+            _ => Command::Advance,
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Tests that a listing ends its page early when the locks have large metadata or payloads.
+
+use std::collections::BTreeMap;
+
+use oarlock_core::command::{
+    Acquire, Command, Entry, LEVEL, LeaseLifetime, Mode, Mutation, NewTtl, Precondition, Put, Txn,
+    TxnOp,
+};
+use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Payload};
+use oarlock_core::limits::{METADATA_BYTES_MAX, PAGE_BYTES_MAX, PAYLOAD_BYTES_MAX};
+use oarlock_core::machine::Machine;
+use oarlock_core::query::KeyPage;
+use oarlock_core::query::listing::PageBuilder;
+use oarlock_core::time::{Grace, LeaseTime, LockDelay, Wait};
+
+/// Builds an acquire with metadata of the maximum size.
+fn heavy(number: usize) -> Command {
+    let text = BTreeMap::from([("k".to_owned(), "v".repeat(METADATA_BYTES_MAX - 1))]);
+    Command::Acquire(Acquire {
+        lease_id: LeaseId(number as u128 + 1),
+        name: LockName::new(&format!("heavy/{number:04}")).expect("a name"),
+        owner: Owner::new("me").expect("an owner"),
+        mode: Mode::Exclusive,
+        term: LeaseLifetime::Forever,
+        wait: Wait::new(0).expect("a wait"),
+        grace: Grace::new(0).expect("a grace"),
+        request_id: None,
+        metadata: Metadata::try_from(text).expect("metadata"),
+        lock_delay: LockDelay::new(0).expect("a lock-delay"),
+    })
+}
+
+/// Returns one complete page of the key listing, which shows locks by name and payload.
+fn keys(machine: &Machine, prefix: &str, after: Option<&str>) -> KeyPage {
+    let mut listing = PageBuilder::new(prefix, after, 1_000);
+    machine.list_keys(&mut listing, usize::MAX).break_value().expect("a whole page")
+}
+
+/// Follows the cursors of `page` to the end. Returns all names and the number of pages.
+fn walk(page: impl Fn(Option<&str>) -> (Vec<LockName>, Option<LockName>)) -> (Vec<String>, usize) {
+    let (mut seen, mut pages) = (Vec::new(), 0);
+    let mut after: Option<LockName> = None;
+    loop {
+        let (names, next) = page(after.as_ref().map(LockName::as_str));
+        seen.extend(names.iter().map(LockName::to_string));
+        pages += 1;
+        if next.is_none() {
+            return (seen, pages);
+        }
+        after = next;
+    }
+}
+
+#[test]
+fn page_with_large_metadata_ends_early_and_resumes() {
+    let mut machine = Machine::new();
+    let count = 600;
+    let commands = (0..count).map(|number| (LeaseTime(1), heavy(number))).collect();
+    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
+    let all: Vec<String> = (0..count).map(|number| format!("heavy/{number:04}")).collect();
+    let locks = walk(|after| {
+        let mut listing = PageBuilder::new("heavy/", after, 1_000);
+        let page = machine.list_locks(&mut listing, usize::MAX).break_value().expect("a page");
+        assert!(page.locks.len() * METADATA_BYTES_MAX <= PAGE_BYTES_MAX + METADATA_BYTES_MAX);
+        (page.locks.into_iter().map(|lock| lock.name).collect(), page.next)
+    });
+    assert_eq!(locks, (all.clone(), 3));
+    let keys = walk(|after| {
+        let page = keys(&machine, "heavy/", after);
+        (page.keys.into_iter().map(|(name, _)| name).collect(), page.next)
+    });
+    assert_eq!(keys, (all, 3));
+}
+
+#[test]
+fn page_with_large_payloads_ends_early() {
+    let mut machine = Machine::new();
+    let put = |number: usize| {
+        let put = Put {
+            lease_id: LeaseId(number as u128 + 1),
+            owner: Owner::new("me").expect("an owner"),
+            payload: Payload::new(&vec![7; PAYLOAD_BYTES_MAX]).expect("a payload"),
+            ttl: NewTtl::Never,
+        };
+        let name = LockName::new(&format!("{number:04}")).expect("a name");
+        let steps = vec![TxnOp { name, expect: Precondition::Free, change: Mutation::Put(put) }];
+        (LeaseTime(1), Command::Transact(Txn { steps, messages: Vec::new() }))
+    };
+    let commands = (0..40).map(put).collect();
+    machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
+    assert_eq!(keys(&machine, "", None).keys.len(), PAGE_BYTES_MAX / PAYLOAD_BYTES_MAX);
+}

@@ -1,0 +1,146 @@
+//! Parses the commands for named holders, take-overs, edits and ticks.
+
+use oarlock_core::command::{AcquireOnce, AcquireWithOptions, Command, JobStart, LeaseLifetime};
+use oarlock_core::ids::{AccountId, HolderName, LeaseId, Reason, RequestId, Token};
+use oarlock_core::named::{
+    AcquireExtended, AsHolder, Edit, EditTarget, HandOverTo, HolderAction, HolderId, HolderRequest,
+    LeaseKind, NewEnd, NewHolderTtl, ReleaseHolder, RenewHolder, TakeOver, TransactAs,
+};
+use oarlock_core::time::{HolderTtl, MaxHold, Period};
+
+use super::{Words, duration_ms, hand_over, many, name, number, terms, transact};
+
+/// Parses a command that the parent module does not handle.
+///
+/// `keep db:1 as=run` requests a persistent lease, `inside db:2 as=run` a command-scoped lease, and
+/// `inherit db:3 as=run in=2` a command-scoped lease under an inherited name. `with db:4` and `once
+/// db:5 period=10s at=12s` have no named holder. All five accept the options of `as`.
+pub(super) fn command(words: &mut Words) -> Command {
+    match words.plain(0) {
+        "keep" | "inside" | "inherit" | "with" => {
+            Command::AcquireExtended(Box::new(acquire_with(words)))
+        }
+        "once" => {
+            let mut ms = |name| duration_ms(words.take(name).expect("a period and a start"));
+            let start = JobStart {
+                period: Period::new(ms("period")).expect("a period"),
+                wall_ms: ms("at"),
+            };
+            let asked = AcquireWithOptions { terms: terms(words), request: many(words) };
+            Command::AcquireOnce(Box::new(AcquireOnce { asked, start }))
+        }
+        "hand-over-to" => {
+            let ttl = holder_ttl(words.take("ttl").unwrap_or("10s"));
+            let mut hand_over = hand_over(words);
+            hand_over.term = LeaseLifetime::Forever;
+            Command::HandOverTo(Box::new(HandOverTo { hand_over, holder: holder(words), ttl }))
+        }
+        "bind" => Command::TransactAs(Box::new(TransactAs {
+            transact: transact(words),
+            holder: holder(words),
+        })),
+        "renew-holder" => {
+            let ttl = holder_ttl(words.take("ttl").unwrap_or("keep"));
+            let renew =
+                RenewHolder { holder: holder(words), ttl, lock: words.take("lock").map(name) };
+            match words.take("request") {
+                Some(id) => with_id(id, HolderAction::Renew(renew)),
+                None => Command::RenewHolder(Box::new(renew)),
+            }
+        }
+        "release-holder" => {
+            let release =
+                ReleaseHolder { holder: holder(words), lock: words.take("lock").map(name) };
+            match (words.take("request"), words.take("abandoned")) {
+                (Some(id), None) => with_id(id, HolderAction::Release(release)),
+                (Some(id), Some(_)) => with_id(id, HolderAction::ReleaseAbandoned(release)),
+                (None, _) => Command::ReleaseHolder(Box::new(release)),
+            }
+        }
+        "edit" => Command::Edit(Box::new(edit(words))),
+        other => panic!("unknown command {other}: {}", words.line),
+    }
+}
+
+fn with_id(id: &str, action: HolderAction) -> Command {
+    Command::HolderRequest(Box::new(HolderRequest { request_id: RequestId(number(id)), action }))
+}
+
+/// Parses a holder id: `run` without access control, or `7/run` for identity 7.
+pub(crate) fn holder_id(text: &str) -> HolderId {
+    let (identity, name) = match text.split_once('/') {
+        Some((identity, name)) => (Some(AccountId(number(identity))), name),
+        None => (None, text),
+    };
+    HolderId { identity, name: HolderName::new(name).expect("a valid name") }
+}
+
+fn holder(words: &mut Words) -> HolderId {
+    holder_id(words.take("as").expect("a holder"))
+}
+
+/// Parses a holder TTL. `5s` and `none` set the TTL of the entire holder, while `5s+` and `exempt`
+/// apply to the requested locks.
+fn holder_ttl(text: &str) -> NewHolderTtl {
+    let ttl = |text| HolderTtl::new(duration_ms(text)).expect("a valid TTL");
+    match (text, text.strip_suffix('+')) {
+        ("keep", _) => NewHolderTtl::Keep,
+        ("none", _) => NewHolderTtl::Never,
+        ("default", _) => NewHolderTtl::Default,
+        ("exempt", _) => NewHolderTtl::Exempt,
+        (_, Some(least)) => NewHolderTtl::AtLeast(ttl(least)),
+        (_, None) => NewHolderTtl::Ms(ttl(text)),
+    }
+}
+
+fn reason(text: &str) -> Reason {
+    Reason::new(text).expect("a reason")
+}
+
+/// Parses an extended acquire, with the options `held=yes background=yes take-over=why now=yes
+/// count=2`.
+fn acquire_with(words: &mut Words) -> AcquireExtended {
+    let kind = match words.plain(0) {
+        "keep" => Some(LeaseKind::Kept {
+            ttl: holder_ttl(words.take("ttl").unwrap_or("10s")),
+            is_background: words.take("background").is_some(),
+        }),
+        "inside" => Some(LeaseKind::Inside),
+        "inherit" => {
+            let ids = words.take("in").into_iter().flat_map(|ids| ids.split(','));
+            Some(LeaseKind::Inherited { enclosing: ids.map(|id| LeaseId(number(id))).collect() })
+        }
+        _ => None,
+    };
+    let mut asked = AcquireWithOptions { terms: terms(words), request: many(words) };
+    if matches!(kind, Some(LeaseKind::Kept { .. })) {
+        asked.request.term = LeaseLifetime::Forever;
+    }
+    let only_if_held = words.take("held").is_some();
+    let is_now = words.take("now").is_some();
+    AcquireExtended {
+        asked,
+        any_count: words.take("count").map(number),
+        holder: kind.map(|kind| AsHolder { id: holder(words), kind, only_if_held }),
+        take_over: words.take("take-over").map(|why| TakeOver { reason: reason(why), is_now }),
+    }
+}
+
+/// Parses `edit 1 for=1h reason=why` for a lease, or `edit freeze:prod/ token=1 for=none` for a
+/// freeze.
+fn edit(words: &mut Words) -> Edit {
+    Edit {
+        target: match words.take("token") {
+            Some(token) => {
+                EditTarget::Freeze { name: name(words.plain(1)), token: Token(number(token)) }
+            }
+            None => EditTarget::Lease(LeaseId(number(words.plain(1)))),
+        },
+        end: match words.take("for") {
+            None => NewEnd::Keep,
+            Some("none") => NewEnd::Never,
+            Some(time) => NewEnd::After(MaxHold::new(duration_ms(time)).expect("a maximum")),
+        },
+        reason: words.take("reason").map(reason),
+    }
+}

@@ -1,0 +1,94 @@
+//! Tests of the size limits of a transaction, which are too large for golden scripts, and of the
+//! rule that payloads never appear in debug output or lease events.
+
+use oarlock_core::command::{
+    Command, Entry, LEVEL, Message, Mutation, NewTtl, Precondition, Put, Txn, TxnOp,
+};
+use oarlock_core::ids::{LeaseId, LockName, Owner, Payload};
+use oarlock_core::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_TTL_MS_MAX, TRANSACT_BYTES_MAX};
+use oarlock_core::machine::{ApplyResult, Machine};
+use oarlock_core::outcome::{Outcome, Rejection};
+use oarlock_core::time::{LeaseTime, PayloadTtl};
+
+fn payload(bytes: &[u8]) -> Payload {
+    Payload::new(bytes).expect("a payload")
+}
+
+fn put(number: usize, payload: &Payload) -> TxnOp {
+    let put = Put {
+        lease_id: LeaseId(number as u128),
+        owner: Owner::new("me").expect("an owner"),
+        payload: payload.clone(),
+        ttl: NewTtl::Never,
+    };
+    let name = LockName::new(&number.to_string()).expect("a name");
+    TxnOp { name, expect: Precondition::Anything, change: Mutation::Put(put) }
+}
+
+fn apply(machine: &mut Machine, transact: Txn) -> ApplyResult {
+    let commands = vec![(LeaseTime(0), Command::Transact(transact))];
+    let applied = machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
+    machine.check().expect("every invariant holds");
+    applied.expect("a known level")
+}
+
+/// Returns whether one transaction may put `steps` keys with this payload.
+fn is_accepted(steps: usize, payload: &Payload, messages: Vec<Message>) -> bool {
+    let steps = (0..steps).map(|number| put(number, payload)).collect();
+    match &apply(&mut Machine::new(), Txn { steps, messages }).outcomes[..] {
+        [Outcome::Transacted(_)] => true,
+        [Outcome::Rejected(Rejection::TransactInvalid)] => false,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn transaction_over_op_or_byte_limit_is_rejected() {
+    let short = payload(b"x");
+    assert!(is_accepted(256, &short, vec![]));
+    assert!(!is_accepted(257, &short, vec![]));
+
+    let longest = payload(&vec![7; PAYLOAD_BYTES_MAX]);
+    let fit = TRANSACT_BYTES_MAX / PAYLOAD_BYTES_MAX;
+    assert!(is_accepted(fit, &longest, vec![]));
+    let message = Message { channel: payload(b""), text: payload(b"1") };
+    assert!(!is_accepted(fit, &longest, vec![message]), "messages count");
+    let mut steps: Vec<TxnOp> = (0..fit).map(|number| put(number, &longest)).collect();
+    steps[0].expect = Precondition::IsNot(payload(b"1"));
+    let rejected = apply(&mut Machine::new(), Txn { steps, messages: vec![] });
+    let invalid = Outcome::Rejected(Rejection::TransactInvalid);
+    assert_eq!(rejected.outcomes, [invalid], "what is expected counts");
+}
+
+#[test]
+fn payload_size_and_ttl_are_bounded() {
+    assert!(Payload::new(&vec![0; PAYLOAD_BYTES_MAX + 1]).is_err());
+    assert!(PayloadTtl::new(0).is_err());
+    assert!(PayloadTtl::new(1).is_ok() && PayloadTtl::new(PAYLOAD_TTL_MS_MAX).is_ok());
+    assert!(PayloadTtl::new(PAYLOAD_TTL_MS_MAX + 1).is_err());
+}
+
+#[test]
+fn payload_is_absent_from_debug_output_and_events() {
+    let secret = payload(b"secret");
+    let mut machine = Machine::new();
+    let transact = Txn { steps: vec![put(1, &secret)], messages: vec![] };
+    let requested = format!("{transact:?}");
+    let applied = apply(&mut machine, transact);
+    let name = LockName::new("1").expect("a name");
+    let texts = [
+        requested,
+        format!("{applied:?}"),
+        format!("{machine:?}"),
+        format!("{:?}", machine.keys([&name].into_iter(), machine.now())),
+    ];
+    let bytes = format!("{:?}", b"secret");
+    let inner = bytes.trim_matches(['[', ']']);
+    for text in texts {
+        assert!(!text.contains("secret") && !text.contains(inner), "{text}");
+    }
+    // Debug output hides payloads, so the events are searched in their encoded form.
+    let events = bincode::serde::encode_to_vec(&applied.events, bincode::config::standard());
+    let events = events.expect("encodable");
+    assert!(!events.is_empty() && !events.windows(6).any(|part| part == b"secret"));
+}
