@@ -13,8 +13,8 @@ use super::{Words, duration_ms, hand_over, many, name, number, terms, transact};
 /// Parses a command that the parent module does not handle.
 ///
 /// `keep db:1 as=run` requests a persistent lease, `inside db:2 as=run` a command-scoped lease, and
-/// `inherit db:3 as=run in=2` a command-scoped lease under an inherited name. `with db:4` and `once
-/// db:5 period=10s at=12s` have no named holder. All five accept the options of `as`.
+/// `inherit db:3 as=run in=2` a command-scoped lease under an inherited name. `with db:4` and
+/// `once db:5 period=10s at=12s` have no named holder. All five accept the options of `as`.
 pub(super) fn command(words: &mut Words) -> Command {
     match words.plain(0) {
         "keep" | "inside" | "inherit" | "with" => {
