@@ -1,87 +1,96 @@
-//! The machine: the replicated state, and the only way to change it.
+//! The lock state machine: the replicated state and the only way to change it.
 //!
-//! `apply` takes one log entry. For each of its commands it moves the lease clock, ends what is
-//! due, then runs the command. It is total and deterministic: the same commands give the same
-//! outcomes, events and rows on every node, also on a node that started from rows instead of an
-//! empty log.
+//! [`Machine::apply`] takes one committed log entry. For each command in the entry it advances the
+//! lease clock to the command's timestamp, expires whatever has passed its deadline, and then runs
+//! the command. The same log produces the same outcomes, events and rows on every node, including a
+//! node that started from a snapshot.
+//!
+//! A node serves no client while it applies a command, so the work per command is bounded. Expiries
+//! and grants beyond the budget are left to [`Command::Advance`], which the leader proposes
+//! whenever [`Machine::next_due`] has passed.
+//!
+//! This file defines the state and dispatches commands. The rules themselves are further
+//! `impl Machine` blocks in `rules/`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::fmt;
 
-use crate::changes::Changes;
-use crate::command::named::HolderId;
-use crate::command::{Command, Entry};
-use crate::deadlines::{Deadlines, Due};
-use crate::event::{Event, EventKind};
-use crate::history::EndedGrants;
-use crate::holder_table::NamedHolder;
-use crate::ids::{LockName, Revision, Token};
-use crate::lease::{Lease, LeaseState, More, earlier};
-use crate::level::{LEVEL, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_TURNS};
-use crate::limits::{CHUNKS_FORGOTTEN_MAX_AT_LEVEL_5, Limits};
-use crate::outcome::{EndReason, Outcome};
-use crate::records::Records;
-use crate::requests::Memory;
-use crate::session_table::Sessions;
-use crate::table::Table;
-use crate::thaws::Thaws;
-use crate::time::LeaseTime;
-use crate::usage::Accounts;
+use crate::state::deadlines::{DeadlineKind, Deadlines};
+use crate::state::dedup::DedupTable;
+use crate::state::dirty_rows::DirtyRows;
+use crate::state::history::EndedGrants;
+use crate::state::lease::{Lease, LeaseExtras, LeaseState, earlier};
+use crate::state::named_holder_table::NamedHolder;
+use crate::state::quota_usage::Accounts;
+use crate::state::session_table::Sessions;
+use crate::state::system_records::SystemRecords;
+use crate::state::tables::Tables;
+use crate::state::thaw_queue::ThawQueue;
+use crate::types::command::named::HolderId;
+use crate::types::command::{Command, Entry};
+use crate::types::event::{Event, EventKind};
+use crate::types::feature_level::{LEVEL, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_SKIPPED_WAITERS};
+use crate::types::ids::{LockName, Revision, Token};
+use crate::types::limits::{CHUNKS_FORGOTTEN_MAX_AT_LEVEL_5, Limits};
+use crate::types::outcome::{EndReason, Outcome};
+use crate::types::time::LeaseTime;
 
-pub use crate::thaws::Thaw;
+pub use crate::state::thaw_queue::PendingThaw;
 
-/// The replicated state.
+/// The replicated state of the lock service: locks, leases, sessions, the deduplication table and
+/// their indexes. Every node holds one and applies the Raft log to it.
 #[derive(Debug, Clone, Default)]
 pub struct Machine {
     pub(crate) limits: Limits,
     pub(crate) clock: LeaseTime,
-    /// The highest level of any entry applied.
+    /// The highest feature level of any applied entry.
     pub(crate) level: u16,
     pub(crate) token_last: Token,
     pub(crate) revision: Revision,
-    pub(crate) table: Table,
+    pub(crate) table: Tables,
     pub(crate) sessions: Sessions,
     pub(crate) deadlines: Deadlines,
-    pub(crate) memory: Memory,
+    pub(crate) dedup: DedupTable,
     pub(crate) history: EndedGrants,
-    pub(crate) records: Records,
+    pub(crate) records: SystemRecords,
     pub(crate) accounts: Accounts,
     pub(crate) value_count: usize,
-    /// Locks that a lock-delay keeps closed.
+    /// The number of locks that a lock-delay or a minimum hold keeps closed.
     pub(crate) closed_count: usize,
-    /// Locks that remember a build.
+    /// The number of locks that store their latest build number.
     pub(crate) build_count: usize,
-    /// Locks that remember a tick.
+    /// The number of locks that store a tick.
     pub(crate) tick_count: usize,
-    pub(crate) thaws: Thaws,
-    /// The holders and locks whose leases the present command has changed. Empty between commands.
-    pub(crate) untended: BTreeSet<(HolderId, LockName)>,
-    /// Those of them at which a held lease has ended.
+    pub(crate) thaws: ThawQueue,
+    /// Pairs of named holder and lock whose leases the current command has changed.
+    /// `reconcile_holders` drains the set, so it is empty between commands.
+    pub(crate) pending_holders: BTreeSet<(HolderId, LockName)>,
+    /// The subset of `pending_holders` in which a held lease has ended.
     pub(crate) vacated: BTreeSet<(HolderId, LockName)>,
-    pub(crate) changes: Changes,
+    pub(crate) dirty: DirtyRows,
 }
 
-/// What one entry did.
+/// The outcomes and events produced by applying one log entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Applied {
+pub struct ApplyResult {
     /// One for each command, in the order of the commands.
     pub outcomes: Vec<Outcome>,
     /// In revision order.
     pub events: Vec<Event>,
 }
 
-/// The entry needs newer rules than this build has. The node must halt: if it guessed, its state
-/// would differ from that of the others.
+/// A log entry has a feature level that this binary does not support. The node must halt: applying
+/// the entry under other rules would make its state diverge from the other replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UnknownLevel {
+pub struct UnknownLevelError {
     /// The level of the entry.
     pub found: u16,
-    /// The newest level that this build knows.
+    /// The highest level that this binary supports.
     pub known: u16,
 }
 
-impl fmt::Display for UnknownLevel {
+impl fmt::Display for UnknownLevelError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -91,110 +100,125 @@ impl fmt::Display for UnknownLevel {
     }
 }
 
-impl core::error::Error for UnknownLevel {}
+impl core::error::Error for UnknownLevelError {}
 
-/// What the commands of one entry share.
-pub(crate) struct ApplyStep {
-    /// The behaviour level of the entry. Its commands run by the rules of that level.
+/// State shared by the commands of one log entry while it is being applied.
+pub(crate) struct ApplyContext {
+    /// The feature level of the entry, which selects the rules for its commands.
     pub(crate) level: u16,
     pub(crate) wall_ms: u64,
     pub(crate) events: Vec<Event>,
-    /// How many waiters the present command may still let in.
-    pub(crate) room: Room,
+    /// Reset before each command.
+    pub(crate) grant_budget: GrantBudget,
 }
 
-/// How many waiters one command may still let in.
+/// The number of waiters that the current command may still grant.
+///
+/// One release can unblock thousands of waiters, and the node serves no client while it applies a
+/// command. A command therefore gets a budget of 8 grants, or 128 for `Advance`. Grants beyond the
+/// budget are deferred to the next `Advance`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Room {
+pub(crate) struct GrantBudget {
     left: usize,
-    /// Whether the next request fits whatever its size. So every `Advance` makes progress.
-    takes_any: bool,
-    /// Whether a waiter was put off.
-    pub(crate) is_used_up: bool,
+    /// Admits the next request even if it exceeds the budget. This guarantees that every `Advance`
+    /// makes progress.
+    allows_oversized: bool,
+    /// Set once a waiter has been deferred.
+    pub(crate) is_exhausted: bool,
 }
 
-impl ApplyStep {
+impl ApplyContext {
     pub(crate) fn new(level: u16, wall_ms: u64) -> Self {
-        Self { level, wall_ms, events: Vec::new(), room: Room::UNBOUNDED }
+        Self { level, wall_ms, events: Vec::new(), grant_budget: GrantBudget::UNBOUNDED }
     }
 }
 
-impl Room {
-    /// Below the level that bounds it.
+impl GrantBudget {
+    /// The budget below `LEVEL_OF_BOUNDED_STEPS`.
     pub(crate) const UNBOUNDED: Self =
-        Self { left: usize::MAX, takes_any: true, is_used_up: false };
+        Self { left: usize::MAX, allows_oversized: true, is_exhausted: false };
 
     pub(crate) fn of(command: &Command, limits: &Limits) -> Self {
-        let takes_any = matches!(command, Command::Advance);
-        let left =
-            if takes_any { limits.grants_per_advance_max } else { limits.grants_per_command_max };
-        Self { left, takes_any, is_used_up: false }
+        let allows_oversized = matches!(command, Command::Advance);
+        let left = if allows_oversized {
+            limits.grants_per_advance_max
+        } else {
+            limits.grants_per_command_max
+        };
+        Self { left, allows_oversized, is_exhausted: false }
     }
 
-    /// Takes the room of `waiters` waiters for other work of the command.
+    /// Charges other work of the command against the budget, as the equivalent of `waiters` grants.
     pub(crate) fn reduce(&mut self, waiters: usize) {
         self.left = self.left.saturating_sub(waiters);
     }
 
-    /// Takes room for a request with this number of locks, whether or not it can be granted: to find that out
-    /// costs about as much. Returns `false` if there is not enough.
+    /// Charges a request for `locks` locks against the budget. Returns `false` if the budget is too
+    /// small. The charge applies even if the request turns out not to be grantable, because
+    /// checking that costs about as much as granting.
     pub(crate) fn take(&mut self, locks: usize) -> bool {
-        let fits = core::mem::take(&mut self.takes_any) || locks <= self.left;
+        let fits = core::mem::take(&mut self.allows_oversized) || locks <= self.left;
         if fits {
             self.left = self.left.saturating_sub(locks);
         } else {
-            self.is_used_up = true;
+            self.is_exhausted = true;
         }
         fits
     }
 }
 
 impl Machine {
-    /// The state of a new cluster.
+    /// Creates the empty state of a new cluster.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A machine with other limits, for tests that cannot reach the real ones.
+    /// Creates an empty state with custom limits, for tests that cannot reach the real ones.
     pub fn with_limits(limits: Limits) -> Self {
         Self { limits, ..Self::default() }
     }
 
-    /// Applies one entry. For each command the clock moves to the command's stamp, never backwards,
-    /// then the command runs.
-    pub fn apply(&mut self, entry: &Entry) -> Result<Applied, UnknownLevel> {
+    /// Applies one log entry. Before each command the lease clock advances to the command's
+    /// timestamp; it never moves backwards.
+    ///
+    /// A rejected command is an ordinary [`Outcome`]. The only error is an unsupported feature
+    /// level, in which case the state is unchanged.
+    pub fn apply(&mut self, entry: &Entry) -> Result<ApplyResult, UnknownLevelError> {
         if !(1..=LEVEL).contains(&entry.level) {
-            return Err(UnknownLevel { found: entry.level, known: LEVEL });
+            return Err(UnknownLevelError { found: entry.level, known: LEVEL });
         }
         if entry.level > self.level {
-            self.rise_to(entry.level);
+            self.raise_level(entry.level);
         }
         let level = entry.level;
-        let mut step = ApplyStep::new(level, entry.wall_ms);
-        step.events.reserve_exact(entry.commands.len());
+        let mut ctx = ApplyContext::new(level, entry.wall_ms);
+        ctx.events.reserve_exact(entry.commands.len());
         let mut outcomes = Vec::with_capacity(entry.commands.len());
         for (at, command) in &entry.commands {
             if level >= LEVEL_OF_BOUNDED_STEPS {
-                step.room = Room::of(command, &self.limits);
+                ctx.grant_budget = GrantBudget::of(command, &self.limits);
             }
-            self.advance(*at, command, &mut step);
-            outcomes.push(self.run(command, &mut step));
-            if !self.untended.is_empty() {
-                self.tend_holders(&mut step);
+            self.advance(*at, command, &mut ctx);
+            outcomes.push(self.run(command, &mut ctx));
+            if !self.pending_holders.is_empty() {
+                self.reconcile_holders(&mut ctx);
             }
         }
-        Ok(Applied { outcomes, events: step.events })
+        Ok(ApplyResult { outcomes, events: ctx.events })
     }
 
-    /// Brings the state under the rules of the entry's level, once the log has risen to it.
-    fn rise_to(&mut self, level: u16) {
-        if self.level < LEVEL_OF_TURNS && level >= LEVEL_OF_TURNS && self.table.locks.freezes > 0 {
-            // Waiters may pass others from now on, at any lock.
+    /// Migrates the state when the log reaches a higher feature level.
+    fn raise_level(&mut self, level: u16) {
+        if self.level < LEVEL_OF_SKIPPED_WAITERS
+            && level >= LEVEL_OF_SKIPPED_WAITERS
+            && self.table.locks.freezes > 0
+        {
+            // The new level lets waiters skip blocked ones, so every queue needs a rescan.
             self.thaw("/");
         }
         self.level = level;
-        // Those that waited below level 6 were not counted.
-        self.forget_oldest_builds();
+        // Builds that were waiting below level 6 did not count towards the limit.
+        self.evict_oldest_builds();
     }
 
     /// The lease clock.
@@ -202,90 +226,93 @@ impl Machine {
         self.clock
     }
 
-    /// The earliest moment at which a lease, a waiter, a session or a lock-delay ends by itself, or
-    /// since when waiters that could hold wait for the next advance. It may be in the past if more
-    /// was due than one advance may do. Remembered answers do not count: see [`Self::forgets_at`].
+    /// Returns the lease time at which the leader should next propose an `Advance`: the earliest
+    /// deadline, or the time at which grants were first deferred. The result is in the past if a
+    /// backlog remains. Tombstones are not considered; see [`Self::next_eviction_at`].
     pub fn next_due(&self) -> Option<LeaseTime> {
         let ends = self.deadlines.earliest();
-        let put_off = self.deadlines.put_off.first().map(|(since, _)| *since);
-        earlier(earlier(ends, put_off), self.thaws.since())
+        let deferred = self.deadlines.deferred.first().map(|(since, _)| *since);
+        earlier(earlier(ends, deferred), self.thaws.since())
     }
 
-    /// When the next advance can forget remembered answers.
-    pub fn forgets_at(&self) -> Option<LeaseTime> {
-        self.memory.forgets_at(&self.limits)
+    /// Returns the earliest lease time at which an `Advance` can evict tombstones.
+    pub fn next_eviction_at(&self) -> Option<LeaseTime> {
+        self.dedup.next_eviction_at(&self.limits)
     }
 
-    /// Whether the clock still has to move: a deadline is ahead, or remembered answers have to be
-    /// forgotten.
+    /// Whether the clock still has to advance, because a deadline is pending or tombstones remain
+    /// to be evicted.
     pub fn has_pending(&self) -> bool {
-        self.next_due().is_some() || !self.memory.is_empty()
+        self.next_due().is_some() || !self.dedup.is_empty()
     }
 
-    /// Whether the clock has to move only because locks remember builds, which takes days.
-    pub fn awaits_only_builds(&self) -> bool {
+    /// Whether the only pending deadlines are those of stored build numbers, which last for days.
+    pub fn has_only_build_deadlines(&self) -> bool {
         self.deadlines.has_only_builds()
-            && self.deadlines.put_off.is_empty()
+            && self.deadlines.deferred.is_empty()
             && self.thaws.is_empty()
-            && self.memory.is_empty()
+            && self.dedup.is_empty()
     }
 
-    /// No token above it was ever granted.
+    /// Returns an upper bound on all fencing tokens granted so far.
     pub fn token_ceiling(&self) -> Token {
         self.token_last
     }
 
-    /// The revision of the newest event.
+    /// Returns the revision of the latest event.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    fn run(&mut self, command: &Command, step: &mut ApplyStep) -> Outcome {
-        let ruling = match command {
+    fn run(&mut self, command: &Command, ctx: &mut ApplyContext) -> Outcome {
+        let command_result = match command {
             Command::Advance => Ok(Outcome::Done),
-            Command::Acquire(acquire) => self.acquire(&acquire.into(), step),
-            Command::AcquireMany(many) => self.acquire(&many.into(), step),
-            Command::AcquireAs(asked) => self.acquire(&asked.as_ref().into(), step),
-            Command::Attach { lease_id } => self.resume(*lease_id, true, step),
+            Command::Acquire(acquire) => self.acquire(&acquire.into(), ctx),
+            Command::AcquireMany(many) => self.acquire(&many.into(), ctx),
+            Command::AcquireWithOptions(asked) => self.acquire(&asked.as_ref().into(), ctx),
+            Command::Attach { lease_id } => self.resume(*lease_id, true, ctx),
             Command::Detach { lease_id } => Ok(self.detach(*lease_id)),
-            Command::DetachAll => Ok(self.detach_all(step)),
-            Command::Renew { lease_id } => self.renew(*lease_id, step),
-            Command::Release { lease_id } => self.release(*lease_id, step),
+            Command::DetachAll => Ok(self.detach_all(ctx)),
+            Command::Renew { lease_id } => self.renew(*lease_id, ctx),
+            Command::Release { lease_id } => self.release(*lease_id, ctx),
             Command::ForceRelease { name, target, reason, lock_delay } => {
-                Ok(self.force_release(name, *target, reason, *lock_delay, step))
+                Ok(self.force_release(name, *target, reason, *lock_delay, ctx))
             }
-            Command::OpenSession(open) => self.open_session(open, step),
+            Command::OpenSession(open) => self.open_session(open, ctx),
             Command::RenewSession { session_id } => self.renew_session(*session_id),
-            Command::CloseSession { session_id } => self.close_session(*session_id, step),
+            Command::CloseSession { session_id } => self.close_session(*session_id, ctx),
             Command::SetValue { name, lease_id, value } => {
-                self.set_value(name, *lease_id, value.as_ref(), step)
+                self.set_value(name, *lease_id, value.as_ref(), ctx)
             }
-            Command::DeleteValue { name } => self.delete_value(name, step),
-            Command::HandOver(hand_over) => self.hand_over(hand_over, None, step),
+            Command::DeleteValue { name } => self.delete_value(name, ctx),
+            Command::HandOver(hand_over) => self.hand_over(hand_over, None, ctx),
             Command::PutRecord { key, value, expected } => {
                 let limit = self.limits.records_max;
-                self.records.put(key, value.as_ref(), *expected, limit, &mut self.changes)
+                self.records.put(key, value.as_ref(), *expected, limit, &mut self.dirty)
             }
-            Command::Transact(transact) => self.transact(transact, None, step),
-            Command::AcquireWith(with) => self.acquire_with(with, step),
-            Command::HandOverTo(to) => self.hand_over(&to.hand_over, Some(to), step),
-            Command::TransactAs(bound) => self.transact_as(bound, step),
+            Command::Transact(transact) => self.transact(transact, None, ctx),
+            Command::AcquireExtended(with) => self.acquire_with(with, ctx),
+            Command::HandOverTo(to) => self.hand_over(&to.hand_over, Some(to), ctx),
+            Command::TransactAs(bound) => self.transact_as(bound, ctx),
             Command::RenewHolder(renew) => self.renew_holder(renew),
-            Command::ReleaseHolder(release) => Ok(self.release_holder(release, step)),
-            Command::Edit(edit) => self.edit(edit, step),
-            Command::HolderRequest(request) => self.holder_request(request, step),
-            Command::AcquireOnce(once) => self.acquire_once(once, step),
-            Command::Charged(charged) => self.charged(charged, step),
+            Command::ReleaseHolder(release) => Ok(self.release_holder(release, ctx)),
+            Command::Edit(edit) => self.edit(edit, ctx),
+            Command::HolderRequest(request) => self.holder_request(request, ctx),
+            Command::AcquireOnce(once) => self.acquire_once(once, ctx),
+            Command::Charged(charged) => self.charged(charged, ctx),
         };
-        ruling.unwrap_or_else(Outcome::Rejected)
+        command_result.unwrap_or_else(Outcome::Rejected)
     }
 
-    /// Moves the clock and ends what is due in (deadline, id) order. The number of ended leases is
-    /// bounded, and the bound is much lower before a client's command than before an `Advance`.
-    /// What exceeds it stays held and can be renewed. A session ends whole, so it waits if the
-    /// remaining budget is too small for it. An `Advance` always ends the first due item, whatever
-    /// it costs, and then lets in waiters that earlier steps put off.
-    fn advance(&mut self, at: LeaseTime, before: &Command, step: &mut ApplyStep) {
+    /// Advances the lease clock and expires everything that has passed its deadline, in (deadline,
+    /// id) order.
+    ///
+    /// The number of expiries is bounded, with a much lower bound before a client's command than
+    /// before an `Advance`. A lease beyond the bound stays held and can still be renewed. A session
+    /// expires atomically, so it is postponed if the remaining budget is too small for its leases.
+    /// An `Advance` always expires the first item, whatever its cost, and then resumes deferred
+    /// grants.
+    fn advance(&mut self, at: LeaseTime, before: &Command, ctx: &mut ApplyContext) {
         self.clock = self.clock.max(at);
         let (budget, mut alone) = match before {
             Command::Advance => (self.limits.expiries_per_advance_max, true),
@@ -296,60 +323,60 @@ impl Machine {
             && let Some((deadline, due)) = self.deadlines.first(&self.table.leases)
         {
             let cost = match &due {
-                Due::Lease(lease_id) => self.waiting_group(*lease_id).map_or(1, Vec::len),
-                Due::Lock(_) | Due::Build(_) | Due::Tick(_) => 1,
-                Due::Session(session_id) => self.session_lease_count(*session_id).max(1),
-                Due::Holder(id) => self.table.named.get(id).map_or(1, NamedHolder::len),
+                DeadlineKind::Lease(lease_id) => self.waiting_group(*lease_id).map_or(1, Vec::len),
+                DeadlineKind::Lock(_) | DeadlineKind::Build(_) | DeadlineKind::Tick(_) => 1,
+                DeadlineKind::Session(session_id) => self.session_lease_count(*session_id).max(1),
+                DeadlineKind::Holder(id) => self.table.named.get(id).map_or(1, NamedHolder::len),
             };
             if !alone && spent.saturating_add(cost) > budget {
                 break;
             }
             alone = false;
             spent = spent.saturating_add(cost);
-            // The deadline is removed first, so that this loop cannot meet it again.
+            // Remove the deadline first, so that the loop cannot visit it again.
             self.deadlines.remove_first(&self.table.leases, deadline, &due);
             match due {
-                Due::Session(session_id) => {
-                    self.end_session(session_id, EndReason::SessionExpired, step);
+                DeadlineKind::Session(session_id) => {
+                    self.end_session(session_id, EndReason::SessionExpired, ctx);
                 }
-                Due::Lease(lease_id) => {
+                DeadlineKind::Lease(lease_id) => {
                     let how = self.table.leases.get(&lease_id).map(|lease| due_reason(lease));
                     if let Some(how) = how {
-                        self.end_and_settle(lease_id, how, step);
+                        self.end_and_grant_waiters(lease_id, how, ctx);
                     }
                 }
-                Due::Lock(name) => self.reopen(&name, step),
-                Due::Build(name) => self.forget_build(&name),
-                Due::Tick(name) => self.expire_tick(&name),
-                Due::Holder(id) => self.expire_holder(&id, step),
+                DeadlineKind::Lock(name) => self.reopen(&name, ctx),
+                DeadlineKind::Build(name) => self.evict_build(&name),
+                DeadlineKind::Tick(name) => self.expire_tick(&name),
+                DeadlineKind::Holder(id) => self.expire_holder(&id, ctx),
             }
-            spent = spent.saturating_add(self.tend_holders(step));
+            spent = spent.saturating_add(self.reconcile_holders(ctx));
         }
         let advances = matches!(before, Command::Advance);
         if advances {
-            self.let_in_put_off(step);
-            self.go_on_thawing(step);
-            self.tend_holders(step);
+            self.grant_deferred(ctx);
+            self.continue_thaws(ctx);
+            self.reconcile_holders(ctx);
         }
         let chunks = self.limits.chunks_forgotten_per_advance_max;
         let has_time = advances && spent <= budget;
-        let chunks = match (step.level >= LEVEL_OF_BOUNDED_STEPS, has_time) {
+        let chunks = match (ctx.level >= LEVEL_OF_BOUNDED_STEPS, has_time) {
             (false, _) => chunks,
             (true, true) => chunks.min(CHUNKS_FORGOTTEN_MAX_AT_LEVEL_5),
-            // A new request id needs room now.
-            (true, false) => usize::from(self.memory.is_full(&self.limits)),
+            // A full table would reject new request ids, so evict one chunk right away.
+            (true, false) => usize::from(self.dedup.is_full(&self.limits)),
         };
-        self.memory.forget(self.clock, chunks, &self.limits, &mut self.changes);
+        self.dedup.forget(self.clock, chunks, &self.limits, &mut self.dirty);
     }
 
-    /// Emits an event under the next revision.
-    pub(crate) fn emit(&mut self, kind: EventKind, step: &mut ApplyStep) -> Revision {
+    /// Emits an event with the next revision.
+    pub(crate) fn emit(&mut self, kind: EventKind, ctx: &mut ApplyContext) -> Revision {
         self.revision = Revision(self.revision.0.saturating_add(1));
-        step.events.push(Event { revision: self.revision, wall_ms: step.wall_ms, kind });
+        ctx.events.push(Event { revision: self.revision, wall_ms: ctx.wall_ms, kind });
         self.revision
     }
 
-    /// The next fencing token (P2), or `None` if none is left. No token is given twice.
+    /// Allocates the next fencing token (P2). Returns `None` if tokens are exhausted.
     pub(crate) fn next_token(&mut self) -> Option<Token> {
         if self.tokens_left() == 0 {
             return None;
@@ -363,14 +390,15 @@ impl Machine {
     }
 }
 
-/// Why a lease ends whose deadline has come: the earlier of its two deadlines decides.
+/// Returns the end reason for a lease that has reached its deadline. A lease can have two
+/// deadlines, and the earlier one determines the reason.
 fn due_reason(lease: &Lease) -> EndReason {
     match &lease.state {
         LeaseState::Waiting(waiting) => match waiting.grace_until {
             Some(grace_until) if grace_until < waiting.wait_until => EndReason::Abandoned,
             Some(_) | None => EndReason::WaitTimeout,
         },
-        LeaseState::Held(_) if lease.more.as_deref() == Some(&More::Placeholder) => {
+        LeaseState::Held(_) if lease.more.as_deref() == Some(&LeaseExtras::Placeholder) => {
             EndReason::Released
         }
         LeaseState::Held(held) => match (held.claim_until.as_deref(), held.expires_at) {

@@ -1,4 +1,4 @@
-//! A queue in blocks that never move, for the reason that [`crate::list`] gives.
+//! A queue in blocks that never move, for the reason that [`crate::collections::block_vec`] gives.
 
 use alloc::collections::VecDeque;
 
@@ -7,18 +7,18 @@ const BLOCK: usize = 4_096;
 
 /// Items in order. All blocks but the first and the last are full.
 #[derive(Debug, Clone)]
-pub(crate) struct Line<T> {
+pub(crate) struct BlockDeque<T> {
     blocks: VecDeque<VecDeque<T>>,
     len: usize,
 }
 
-impl<T> Default for Line<T> {
+impl<T> Default for BlockDeque<T> {
     fn default() -> Self {
         Self { blocks: VecDeque::new(), len: 0 }
     }
 }
 
-impl<T> Line<T> {
+impl<T> BlockDeque<T> {
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -96,9 +96,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_a_queue_across_the_ends_of_blocks() {
-        let (mut line, mut plain) = (Line::default(), VecDeque::new());
-        let agree = |line: &Line<usize>, plain: &VecDeque<usize>| {
+    fn block_deque_matches_vec_deque_across_blocks() {
+        let (mut line, mut plain) = (BlockDeque::default(), VecDeque::new());
+        let agree = |line: &BlockDeque<usize>, plain: &VecDeque<usize>| {
             assert_eq!(line.len(), plain.len());
             assert!(line.iter().eq(plain));
             assert!((0..=plain.len()).all(|index| line.get(index) == plain.get(index)));

@@ -1,16 +1,16 @@
-//! A list in blocks that never move. A `Vec` of ten million items copies all of them when it grows, and
-//! every client would wait for that one command.
+//! A list in blocks that never move. A `Vec` of ten million items copies all of them when it grows,
+//! and every client would wait for that one command.
 
 use alloc::vec::Vec;
 
 /// Items in order, in blocks of 2^`BITS`. Blocks are never freed.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct BlockList<T, const BITS: u32 = 12> {
+pub(crate) struct BlockVec<T, const BITS: u32 = 12> {
     blocks: Vec<Vec<T>>,
     len: usize,
 }
 
-impl<T, const BITS: u32> BlockList<T, BITS> {
+impl<T, const BITS: u32> BlockVec<T, BITS> {
     /// Items in one block.
     const BLOCK: usize = 1 << BITS;
 
@@ -76,10 +76,10 @@ impl<T, const BITS: u32> BlockList<T, BITS> {
     }
 }
 
-impl<T: Clone, const BITS: u32> BlockList<T, BITS> {
+impl<T: Clone, const BITS: u32> BlockVec<T, BITS> {
     /// Appends copies of an item until the list has this index.
     #[inline]
-    pub(crate) fn reach(&mut self, index: usize, item: &T) {
+    pub(crate) fn extend_to(&mut self, index: usize, item: &T) {
         while self.len <= index {
             self.push(item.clone());
         }
@@ -90,11 +90,11 @@ impl<T: Clone, const BITS: u32> BlockList<T, BITS> {
 mod tests {
     use super::*;
 
-    const BLOCK: usize = <BlockList<usize>>::BLOCK;
+    const BLOCK: usize = <BlockVec<usize>>::BLOCK;
 
     #[test]
-    fn it_is_a_list_across_the_ends_of_blocks() {
-        let (mut list, mut plain) = (<BlockList<usize>>::default(), Vec::new());
+    fn block_vec_matches_vec_across_blocks() {
+        let (mut list, mut plain) = (<BlockVec<usize>>::default(), Vec::new());
         for number in 0..3 * BLOCK {
             list.push(number);
             plain.push(number);
@@ -105,7 +105,7 @@ mod tests {
         while plain.len() > BLOCK - 2 {
             assert_eq!(list.pop(), plain.pop());
         }
-        list.reach(BLOCK + 1, &7);
+        list.extend_to(BLOCK + 1, &7);
         plain.resize(BLOCK + 2, 7);
         assert!((0..=plain.len()).all(|index| list.get(index) == plain.get(index)));
         assert_eq!(list.len(), plain.len());

@@ -10,8 +10,8 @@
 use alloc::vec::Vec;
 use core::fmt;
 
-use crate::list::BlockList;
-use crate::slab::{NOWHERE, Place, Slab};
+use crate::collections::block_vec::BlockVec;
+use crate::collections::slab::{NO_SLOT, Slab, SlotId};
 
 /// An id that is random enough for this map.
 pub(crate) trait Id: Copy + Ord {
@@ -23,25 +23,25 @@ pub(crate) trait Id: Copy + Ord {
 struct Node<K, V> {
     id: K,
     /// The next node in the same bucket.
-    next: Place,
+    next: SlotId,
     value: V,
 }
 
 /// Values by their ids.
 #[derive(Clone)]
-pub(crate) struct ById<K, V> {
+pub(crate) struct IdMap<K, V> {
     /// The first node of each bucket. Their number is twice the highest number of nodes so far.
-    buckets: BlockList<Place>,
+    buckets: BlockVec<SlotId>,
     nodes: Slab<Node<K, V>>,
 }
 
-impl<K, V> Default for ById<K, V> {
+impl<K, V> Default for IdMap<K, V> {
     fn default() -> Self {
-        Self { buckets: BlockList::default(), nodes: Slab::default() }
+        Self { buckets: BlockVec::default(), nodes: Slab::default() }
     }
 }
 
-impl<K: Id + fmt::Debug, V: fmt::Debug> fmt::Debug for ById<K, V> {
+impl<K: Id + fmt::Debug, V: fmt::Debug> fmt::Debug for IdMap<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.iter()).finish()
     }
@@ -63,34 +63,34 @@ fn bucket<K: Id>(id: K, buckets: usize) -> usize {
     if wide < buckets { wide } else { mixed & (mask >> 1) }
 }
 
-impl<K: Id, V> ById<K, V> {
+impl<K: Id, V> IdMap<K, V> {
     pub(crate) fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    fn first(&self, bucket: usize) -> Place {
-        self.buckets.get(bucket).copied().unwrap_or(NOWHERE)
+    fn first(&self, bucket: usize) -> SlotId {
+        self.buckets.get(bucket).copied().unwrap_or(NO_SLOT)
     }
 
     /// The place of the value with this id. It stays the same until the value is removed.
     #[inline]
-    pub(crate) fn find(&self, id: K) -> Option<Place> {
-        let mut place = self.first(bucket(id, self.buckets.len()));
+    pub(crate) fn find(&self, id: K) -> Option<SlotId> {
+        let mut slot_id = self.first(bucket(id, self.buckets.len()));
         loop {
-            let node = self.nodes.get(place)?;
+            let node = self.nodes.get(slot_id)?;
             if node.id == id {
-                return Some(place);
+                return Some(slot_id);
             }
-            place = node.next;
+            slot_id = node.next;
         }
     }
 
-    pub(crate) fn at(&self, place: Place) -> Option<&V> {
-        self.nodes.get(place).map(|node| &node.value)
+    pub(crate) fn at(&self, slot_id: SlotId) -> Option<&V> {
+        self.nodes.get(slot_id).map(|node| &node.value)
     }
 
-    pub(crate) fn id_at(&self, place: Place) -> Option<K> {
-        self.nodes.get(place).map(|node| node.id)
+    pub(crate) fn id_at(&self, slot_id: SlotId) -> Option<K> {
+        self.nodes.get(slot_id).map(|node| node.id)
     }
 
     pub(crate) fn contains_key(&self, id: &K) -> bool {
@@ -99,13 +99,13 @@ impl<K: Id, V> ById<K, V> {
 
     #[inline]
     pub(crate) fn get(&self, id: &K) -> Option<&V> {
-        let mut place = self.first(bucket(*id, self.buckets.len()));
+        let mut slot_id = self.first(bucket(*id, self.buckets.len()));
         loop {
-            let node = self.nodes.get(place)?;
+            let node = self.nodes.get(slot_id)?;
             if node.id == *id {
                 return Some(&node.value);
             }
-            place = node.next;
+            slot_id = node.next;
         }
     }
 
@@ -114,8 +114,8 @@ impl<K: Id, V> ById<K, V> {
         self.at_mut(self.find(*id)?)
     }
 
-    pub(crate) fn at_mut(&mut self, place: Place) -> Option<&mut V> {
-        self.nodes.get_mut(place).map(|node| &mut node.value)
+    pub(crate) fn at_mut(&mut self, slot_id: SlotId) -> Option<&mut V> {
+        self.nodes.get_mut(slot_id).map(|node| &mut node.value)
     }
 
     /// Inserts a value and returns the one that it replaces.
@@ -129,25 +129,25 @@ impl<K: Id, V> ById<K, V> {
             self.grow();
         }
         let bucket = bucket(id, self.buckets.len());
-        let place = self.nodes.insert(Node { id, next: self.first(bucket), value });
-        self.buckets.set(bucket, place);
+        let slot_id = self.nodes.insert(Node { id, next: self.first(bucket), value });
+        self.buckets.set(bucket, slot_id);
         None
     }
 
     /// Adds a bucket. Its ids all come from one other bucket.
     fn grow(&mut self) {
         let fresh = self.buckets.len();
-        self.buckets.push(NOWHERE);
+        self.buckets.push(NO_SLOT);
         let buckets = self.buckets.len();
         let other = fresh & (buckets.next_power_of_two() >> 1).saturating_sub(1);
-        let mut place = if other == fresh { NOWHERE } else { self.first(other) };
-        let mut stay = NOWHERE;
-        let mut go = NOWHERE;
-        while let Some(node) = self.nodes.get_mut(place) {
+        let mut slot_id = if other == fresh { NO_SLOT } else { self.first(other) };
+        let mut stay = NO_SLOT;
+        let mut go = NO_SLOT;
+        while let Some(node) = self.nodes.get_mut(slot_id) {
             let next = node.next;
             let end = if bucket(node.id, buckets) == fresh { &mut go } else { &mut stay };
-            node.next = core::mem::replace(end, place);
-            place = next;
+            node.next = core::mem::replace(end, slot_id);
+            slot_id = next;
         }
         if other != fresh {
             self.buckets.set(other, stay);
@@ -158,16 +158,16 @@ impl<K: Id, V> ById<K, V> {
     pub(crate) fn remove(&mut self, id: &K) -> Option<V> {
         let bucket = bucket(*id, self.buckets.len());
         let mut before = None;
-        let mut place = self.first(bucket);
+        let mut slot_id = self.first(bucket);
         loop {
-            let node = self.nodes.get(place)?;
+            let node = self.nodes.get(slot_id)?;
             if node.id == *id {
                 break;
             }
-            before = Some(place);
-            place = node.next;
+            before = Some(slot_id);
+            slot_id = node.next;
         }
-        let node = self.nodes.remove(place)?;
+        let node = self.nodes.remove(slot_id)?;
         match before.and_then(|before| self.nodes.get_mut(before)) {
             Some(before) => before.next = node.next,
             None => self.buckets.set(bucket, node.next),
@@ -210,10 +210,10 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn it_holds_what_an_ordered_map_holds(
+        fn id_map_matches_btree_map(
             steps in prop::collection::vec((any_id(), 0..5_u8), 0..600),
         ) {
-            let mut map = ById::default();
+            let mut map = IdMap::default();
             let mut ordered = BTreeMap::new();
             for (number, (id, what)) in steps.into_iter().enumerate() {
                 match what {

@@ -5,72 +5,72 @@
 //! The numbers depend on the history of the process, not on the replicated state, so none may reach
 //! an outcome, an event or a row.
 
-use crate::list::BlockList;
+use crate::collections::block_vec::BlockVec;
 
 /// The number of an item.
-pub(crate) type Place = u32;
+pub(crate) type SlotId = u32;
 
 /// Stands for no place. The limits of the core keep the number of items far below it.
-pub(crate) const NOWHERE: Place = Place::MAX;
+pub(crate) const NO_SLOT: SlotId = SlotId::MAX;
 
 /// Items by their places. The place that was freed last is reused first.
 #[derive(Debug, Clone)]
 pub(crate) struct Slab<T> {
     /// In small blocks, so that a small machine needs little memory.
-    things: BlockList<Option<T>, 8>,
-    left: BlockList<Place>,
+    items: BlockVec<Option<T>, 8>,
+    left: BlockVec<SlotId>,
 }
 
 impl<T> Default for Slab<T> {
     fn default() -> Self {
-        Self { things: BlockList::default(), left: BlockList::default() }
+        Self { items: BlockVec::default(), left: BlockVec::default() }
     }
 }
 
 /// The place as an index of a list.
-pub(crate) fn index(place: Place) -> usize {
-    usize::try_from(place).unwrap_or(usize::MAX)
+pub(crate) fn index(slot_id: SlotId) -> usize {
+    usize::try_from(slot_id).unwrap_or(usize::MAX)
 }
 
 impl<T> Slab<T> {
     pub(crate) fn len(&self) -> usize {
-        self.things.len().saturating_sub(self.left.len())
+        self.items.len().saturating_sub(self.left.len())
     }
 
     /// The place behind all that were ever taken.
-    pub(crate) fn end(&self) -> Place {
-        Place::try_from(self.things.len()).unwrap_or(NOWHERE)
+    pub(crate) fn end(&self) -> SlotId {
+        SlotId::try_from(self.items.len()).unwrap_or(NO_SLOT)
     }
 
     #[inline]
-    pub(crate) fn get(&self, place: Place) -> Option<&T> {
-        self.things.get(index(place))?.as_ref()
+    pub(crate) fn get(&self, slot_id: SlotId) -> Option<&T> {
+        self.items.get(index(slot_id))?.as_ref()
     }
 
     #[inline]
-    pub(crate) fn get_mut(&mut self, place: Place) -> Option<&mut T> {
-        self.things.get_mut(index(place))?.as_mut()
+    pub(crate) fn get_mut(&mut self, slot_id: SlotId) -> Option<&mut T> {
+        self.items.get_mut(index(slot_id))?.as_mut()
     }
 
-    pub(crate) fn insert(&mut self, thing: T) -> Place {
-        if let Some(place) = self.left.pop() {
-            self.things.set(index(place), Some(thing));
-            return place;
+    pub(crate) fn insert(&mut self, new_item: T) -> SlotId {
+        if let Some(slot_id) = self.left.pop() {
+            self.items.set(index(slot_id), Some(new_item));
+            return slot_id;
         }
-        let place = self.end();
-        self.things.push(Some(thing));
-        place
+        let slot_id = self.end();
+        self.items.push(Some(new_item));
+        slot_id
     }
 
-    pub(crate) fn remove(&mut self, place: Place) -> Option<T> {
-        let thing = self.things.get_mut(index(place))?.take()?;
-        self.left.push(place);
-        Some(thing)
+    pub(crate) fn remove(&mut self, slot_id: SlotId) -> Option<T> {
+        let new_item = self.items.get_mut(index(slot_id))?.take()?;
+        self.left.push(slot_id);
+        Some(new_item)
     }
 
     /// Items in the order of their places, which has no meaning.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
-        self.things.iter().filter_map(Option::as_ref)
+        self.items.iter().filter_map(Option::as_ref)
     }
 }
 
@@ -81,18 +81,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_place_that_was_left_last_is_taken_first_and_the_others_stay() {
+    fn slab_reuses_most_recently_freed_slot() {
         let mut slab = Slab::default();
-        let places: Vec<Place> = (0..1_000).map(|number| slab.insert(number)).collect();
+        let slot_ids: Vec<SlotId> = (0..1_000).map(|number| slab.insert(number)).collect();
         for left in [3, 700, 255, 256] {
-            assert_eq!(slab.remove(places[left]), Some(left));
-            assert_eq!(slab.remove(places[left]), None, "it is gone");
+            assert_eq!(slab.remove(slot_ids[left]), Some(left));
+            assert_eq!(slab.remove(slot_ids[left]), None, "it is gone");
         }
         assert_eq!(slab.len(), 996);
         for taken in [256, 255, 700, 3, 1_000] {
-            assert_eq!(slab.get(places.get(taken).copied().unwrap_or(1_000)), None);
-            let place = slab.insert(taken);
-            assert_eq!(place, places.get(taken).copied().unwrap_or(1_000));
+            assert_eq!(slab.get(slot_ids.get(taken).copied().unwrap_or(1_000)), None);
+            let slot_id = slab.insert(taken);
+            assert_eq!(slot_id, slot_ids.get(taken).copied().unwrap_or(1_000));
         }
         assert!(slab.iter().copied().eq(0..=1_000));
     }

@@ -1,65 +1,64 @@
-//! Searches for grants that are held or remembered.
+//! Searches for current and past grants by lock or by fencing token.
 //!
-//! No log entry can be applied during a search, so callers search part by part.
+//! The searches are incremental, because no log entry can be applied during a query.
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 use core::ops::ControlFlow;
 
-use crate::command::Mode;
-use crate::history::{HistoryPage, PastEnd, PastGrant};
-use crate::ids::{LeaseId, LockName, Token};
-use crate::lease::LeaseState;
+use crate::collections::slab::SlotId;
 use crate::machine::Machine;
-use crate::outcome::EndReason;
-use crate::slab::Place;
+use crate::state::history::{HistoryPage, PastEnd, PastGrant};
+use crate::state::lease::LeaseState;
+use crate::types::command::Mode;
+use crate::types::ids::{LeaseId, LockName, Token};
+use crate::types::outcome::EndReason;
 
-/// A question for the grants of one lock. It is answered part by part, because no log entry can be
-/// applied meanwhile.
+/// The cursor of an incremental search for the grants of one lock.
 #[derive(Debug)]
 pub struct HistorySearch {
     name: LockName,
     before: Option<Token>,
     limit: usize,
     found: Vec<PastGrant>,
-    /// The chunk before which the search continues; `None` before the first part.
+    /// The chunk before which the search continues; `None` before the first call.
     end: Option<u64>,
 }
 
 impl HistorySearch {
-    /// Begins a search for at most `limit` grants with tokens below `before`.
+    /// Starts a search for at most `limit` grants with tokens below `before`.
     pub fn new(name: LockName, before: Option<Token>, limit: usize) -> Self {
         Self { name, before, limit, found: Vec::new(), end: None }
     }
 }
 
-/// A question for the grant with one token. It is answered part by part, like a [`HistorySearch`].
+/// The cursor of an incremental search for the grant with a given fencing token.
 #[derive(Debug)]
 pub struct TokenSearch {
     token: Token,
-    next: Next,
+    next: SearchPhase,
 }
 
-/// Where the search for a token continues.
+/// The phase in which a [`TokenSearch`] resumes.
 #[derive(Debug, Clone, Copy)]
-enum Next {
-    /// The newest ended grants, where most questions end.
+enum SearchPhase {
+    /// The most recently ended grants, where most searches succeed.
     Newest,
-    /// The lock at this place.
-    Locks(Place),
+    /// The held locks, starting at this slot.
+    Locks(SlotId),
     /// All ended grants, before this chunk.
     Ended(Option<u64>),
 }
 
 impl TokenSearch {
-    /// Begins a search among held and ended grants.
+    /// Starts a search among held and ended grants.
     pub fn new(token: Token) -> Self {
-        Self { token, next: Next::Newest }
+        Self { token, next: SearchPhase::Newest }
     }
 
-    /// Begins a search among ended grants alone.
+    /// Starts a search among ended grants only.
     pub fn ended(token: Token) -> Self {
-        Self { token, next: Next::Ended(None) }
+        Self { token, next: SearchPhase::Ended(None) }
     }
 }
 
@@ -70,27 +69,28 @@ impl Machine {
         Some(PastGrant::new(lease, held, self.clock, None, self.level))
     }
 
-    /// Looks at the next `at_most` ended grants. Returns the page, the newest grant first, once all were
-    /// looked at. Grants that end between two calls stay as the first call found them.
+    /// Scans the next `at_most` ended grants. Returns the page, latest grant first, once the whole
+    /// history has been scanned. A grant that ends between two calls is reported as the first call
+    /// found it.
     pub fn search_history(
         &self,
         search: &mut HistorySearch,
         at_most: usize,
     ) -> ControlFlow<HistoryPage> {
         let asked = |token: Token| search.before.is_none_or(|before| token < before);
-        // One more than the page holds, to know whether there are older grants.
+        // Collect one more than the limit, to detect whether older grants exist.
         let enough = search.limit.saturating_add(1);
         let mut found = core::mem::take(&mut search.found);
         if search.end.is_none()
             && let Some(lock) = self.table.locks.get(&search.name)
         {
             let held = lock.holders.iter().rev().filter(|(token, _)| asked(*token)).take(enough);
-            let leases = held.filter_map(|(_, place)| self.table.leases.id_at(place));
+            let leases = held.filter_map(|(_, slot_id)| self.table.leases.id_at(slot_id));
             found.extend(leases.filter_map(|lease_id| self.present_grant(lease_id)));
         }
         let part =
             self.history.part(search.end, at_most, |digest| digest.may_have_name(&search.name));
-        // The archive comes last, because grants move there meanwhile.
+        // Scan the archive last, because grants move into it during the search.
         let archived = part.next.map_or_else(|| self.history.archive.of(&search.name), |_| &[]);
         let ended = part.grants().chain(archived.iter().filter(|grant| !grant.is_exception()));
         let mut matching: Vec<&PastGrant> =
@@ -111,10 +111,10 @@ impl Machine {
         ControlFlow::Break(HistoryPage { grants: found, next })
     }
 
-    /// The last grant of the lock that has ended, if it was forced or expired, so that its end may have closed the
-    /// lock. Searches at most `searched_max` ended grants of all locks.
+    /// Returns the lock's last ended grant if it expired or was force-released, and may thus have
+    /// caused a lock-delay. Scans at most `searched_max` ended grants of all locks.
     pub fn last_loss(&self, name: &LockName, searched_max: usize) -> Option<&PastGrant> {
-        let is_loss = |end: &PastEnd| end.how == EndReason::Forced || end.how.loses_the_holder();
+        let is_loss = |end: &PastEnd| end.how == EndReason::Forced || end.how.is_holder_loss();
         let part = self.history.part(None, searched_max, |_| true);
         let mut newest = part.grants().take(searched_max);
         let last = newest.find(|grant| grant.name == *name)?;
@@ -126,11 +126,11 @@ impl Machine {
         core::iter::once(last).chain(newest).find(was_lost)
     }
 
-    /// Looks for the grant with that token among the next `at_most` ended grants, or four times as many locks: a look
-    /// at a lock costs less. An index of tokens would add a cost to each grant.
+    /// Scans the next `at_most` ended grants, or four times as many locks, which are cheaper to
+    /// check. There is no index by token, because it would slow down every grant.
     ///
-    /// No grant can slip through between two calls: a lock has its place as long as it is held, and a
-    /// grant that ended before its lock was looked at is in the history, which comes last.
+    /// No grant is missed between two calls. A lock keeps its slot while it is held, and a grant
+    /// that ended before its lock was visited is in the history, which is scanned last.
     pub fn search_token(
         &self,
         search: &mut TokenSearch,
@@ -141,26 +141,28 @@ impl Machine {
             return ControlFlow::Break(None);
         }
         let end = match search.next {
-            Next::Newest => None,
-            Next::Locks(from) => {
+            SearchPhase::Newest => None,
+            SearchPhase::Locks(from) => {
                 let (mut locks, next) = self.table.locks.part(from, at_most.saturating_mul(4));
                 let held = locks.find_map(|lock| self.table.holder(lock, token));
                 if let Some(lease_id) = held {
                     return ControlFlow::Break(self.present_grant(lease_id));
                 }
-                search.next = next.map_or(Next::Ended(None), Next::Locks);
+                search.next = next.map_or(SearchPhase::Ended(None), SearchPhase::Locks);
                 return ControlFlow::Continue(());
             }
-            Next::Ended(end) => end,
+            SearchPhase::Ended(end) => end,
         };
         let part = self.history.part(end, at_most, |digest| digest.may_have_token(token));
         if let Some(found) = part.grants().find(|grant| grant.token == token) {
             return ControlFlow::Break(Some(found.clone()));
         }
         search.next = match search.next {
-            Next::Newest => Next::Locks(0),
-            Next::Locks(_) | Next::Ended(_) if part.next.is_some() => Next::Ended(part.next),
-            Next::Locks(_) | Next::Ended(_) => {
+            SearchPhase::Newest => SearchPhase::Locks(0),
+            SearchPhase::Locks(_) | SearchPhase::Ended(_) if part.next.is_some() => {
+                SearchPhase::Ended(part.next)
+            }
+            SearchPhase::Locks(_) | SearchPhase::Ended(_) => {
                 let mut archived = self.history.archive.all().flat_map(|(_, grants)| grants);
                 let found = archived.find(|grant| grant.token == token && !grant.is_exception());
                 return ControlFlow::Break(found.cloned());

@@ -1,35 +1,38 @@
-//! Listings of locks in name order, a page at a time. A page is made part by part, because no log entry
-//! can be applied meanwhile: each lock of a page is as it was when its part was made.
+//! Paginated listing of locks in name order.
+//!
+//! A page is built incrementally, because no log entry can be applied during a query. Each lock
+//! appears as it was when it was visited.
 
 use alloc::borrow::ToOwned;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::{Bound, ControlFlow};
 
-use crate::freezes::FIRST_NAME;
-use crate::ids::{LockName, Metadata, Owner};
-use crate::limits::PAGE_BYTES_MAX;
-use crate::locks::Lock;
 use crate::machine::Machine;
-use crate::outcome::{HOLDERS_SHOWN_MAX, Holder};
 use crate::query::{KeyPage, KeyView, LockPage, LockView};
-use crate::transact::Passed;
+use crate::rules::freezes::FIRST_NAME;
+use crate::rules::txn::BypassedFreezes;
+use crate::state::lock_table::Lock;
+use crate::types::ids::{LockName, Metadata, Owner};
+use crate::types::limits::PAGE_BYTES_MAX;
+use crate::types::outcome::{HOLDERS_SHOWN_MAX, Holder};
 
-/// A page of locks that is being made.
+/// A page of a lock listing that is being built incrementally.
 #[derive(Debug)]
-pub struct Listing<T> {
+pub struct PageBuilder<T> {
     prefix: String,
-    /// The last name that was looked at.
+    /// The last name visited.
     after: Option<String>,
-    /// Locks that the page may still have.
+    /// The remaining number of locks for this page.
     left: usize,
-    /// Bytes of text that it may still have.
+    /// The remaining size budget for this page.
     bytes_left: usize,
     shown: Vec<T>,
 }
 
-impl<T> Listing<T> {
-    /// Begins a page of at most `limit` locks whose names begin with `prefix` and follow `after`.
+impl<T> PageBuilder<T> {
+    /// Starts a page of at most `limit` locks whose names start with `prefix` and sort after
+    /// `after`.
     pub fn new(prefix: &str, after: Option<&str>, limit: usize) -> Self {
         let prefix = prefix.to_owned();
         let after = after.map(ToOwned::to_owned);
@@ -37,7 +40,7 @@ impl<T> Listing<T> {
     }
 }
 
-/// An item of a listing, with what it costs.
+/// An item of a listing, with its cost.
 struct ListedItem<T> {
     item: T,
     bytes: usize,
@@ -55,7 +58,7 @@ fn bytes_of(holders: &[Holder]) -> usize {
 }
 
 impl KeyView {
-    /// The payload and texts that make up most of its size.
+    /// Returns its approximate size: the payload and the strings.
     pub fn bytes(&self) -> usize {
         match self {
             Self::Free => 0,
@@ -68,7 +71,7 @@ impl KeyView {
 }
 
 impl LockView {
-    /// The texts that make up most of its size.
+    /// Returns its approximate size: the total length of its strings.
     pub(crate) fn text_bytes(&self) -> usize {
         let waiters: usize =
             self.waiters.iter().map(|it| text_bytes(&it.owner, &it.metadata)).sum();
@@ -77,11 +80,11 @@ impl LockView {
 }
 
 impl Machine {
-    /// Adds locks to the page until they name `at_most` clients or so. Returns the page once it is
-    /// complete. Free locks are not listed.
+    /// Adds locks to the page until about `at_most` holders and waiters have been copied. Returns
+    /// the page once it is complete. Free locks are not listed.
     pub fn list_locks(
         &self,
-        listing: &mut Listing<LockView>,
+        listing: &mut PageBuilder<LockView>,
         at_most: usize,
     ) -> ControlFlow<LockPage> {
         let shown = HOLDERS_SHOWN_MAX;
@@ -96,15 +99,15 @@ impl Machine {
         ControlFlow::Break(LockPage { locks, next, now: self.now() })
     }
 
-    /// Adds locks, as [`Self::keys`] shows them, to the page until they name `at_most` clients or so.
-    /// Returns the page once it is complete.
+    /// Like [`Self::list_locks`], but lists the views that [`Self::keys`] returns.
     pub fn list_keys(
         &self,
-        listing: &mut Listing<(LockName, KeyView)>,
+        listing: &mut PageBuilder<(LockName, KeyView)>,
         at_most: usize,
     ) -> ControlFlow<KeyPage> {
         let ControlFlow::Break(next) = self.list(listing, at_most, |name, lock| {
-            let view = self.key_view(name, &self.key_of(name, lock, &Passed::None), self.now());
+            let view =
+                self.key_view(name, &self.key_of(name, lock, &BypassedFreezes::None), self.now());
             let clients = match &view {
                 KeyView::Free => 0,
                 KeyView::Held { .. } => 1,
@@ -118,11 +121,11 @@ impl Machine {
         ControlFlow::Break(KeyPage { keys: core::mem::take(&mut listing.shown), next })
     }
 
-    /// Adds items to a page until they name `at_most` clients or so. Once the page is complete, returns
-    /// its last name if more locks follow.
+    /// Adds items to a page until about `at_most` holders and waiters have been copied. Once the
+    /// page is complete, returns its last name if more locks follow.
     fn list<T>(
         &self,
-        listing: &mut Listing<T>,
+        listing: &mut PageBuilder<T>,
         at_most: usize,
         show: impl Fn(&LockName, &Lock) -> ListedItem<T>,
     ) -> ControlFlow<Option<LockName>> {

@@ -1,4 +1,28 @@
-//! Answers to read-only questions about the machine. Sent between nodes when a read is forwarded.
+//! Read-only queries on the state machine.
+//!
+//! Queries take `&self` and never advance the lease clock. The view types are sent between nodes
+//! when a read is forwarded, so their fields and variants must not be reordered.
+//!
+//! This module has the point lookups: one lock, lease, session, token or system record. Views for
+//! other clients never include a lease id, because that id is the capability to renew and release.
+//!
+//! No log entry can be applied while a query runs. A query that may scan much of the state is
+//! therefore incremental: the caller creates a cursor and calls the query repeatedly with a work
+//! limit, until it returns `ControlFlow::Break`. Entries are applied between the calls, so the
+//! result is not a point-in-time snapshot.
+//!
+//! - [`listing`] pages through locks in name order.
+//! - [`overview`] counts locks and selects those that need attention.
+//! - [`history_search`] finds the grants of one lock, or the grant with a given token.
+//! - [`recent_grants`] provides the data for timelines.
+//!
+//! [`utilization`] reports the usage of the cluster-wide limits.
+
+pub mod history_search;
+pub mod listing;
+pub mod overview;
+pub mod recent_grants;
+pub mod utilization;
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -6,43 +30,43 @@ use core::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{LeaseTerm, Mode, Transact};
-use crate::ids::{
+use crate::machine::Machine;
+use crate::rules::next_waiter::NextWaiter;
+use crate::rules::txn::KeyState;
+use crate::state::lease::{Lease, LeaseState, earlier};
+use crate::state::lock_table::Lock;
+use crate::state::system_records::Record;
+use crate::types::command::{LeaseLifetime, Mode, Txn};
+use crate::types::ids::{
     LeaseId, LockName, Metadata, Owner, Payload, RecordKey, RequestId, Revision, SessionId,
     Subject, Token,
 };
-use crate::lease::{Lease, LeaseState, earlier};
-use crate::limits::count;
-use crate::locks::Lock;
-use crate::machine::Machine;
-use crate::outcome::{
-    Contention, EndReason, Ended, Grant, HOLDERS_SHOWN_MAX, Holder, SessionInfo, ValueInfo,
+use crate::types::limits::count;
+use crate::types::outcome::{
+    Contention, EndReason, Grant, HOLDERS_SHOWN_MAX, Holder, LeaseEnd, SessionInfo, ValueInfo,
 };
-use crate::records::Record;
-use crate::time::{HolderTtl, LeaseTime, PayloadTtl};
-use crate::transact::KeyState;
-use crate::turns::Turn;
+use crate::types::time::{HolderTtl, LeaseTime, PayloadTtl};
 
-/// One lock, as every client may see it.
+/// The state of one lock, without lease ids, so that any client may read it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockView {
     /// The lock.
     pub name: LockName,
-    /// In token order, at most the number that was asked for.
+    /// In token order, up to the requested number.
     pub holders: Vec<Holder>,
-    /// All of its holders.
+    /// The total number of holders.
     pub holder_count: u64,
-    /// In queue order, at most the number that was asked for.
+    /// In queue order, up to the requested number.
     pub waiters: Vec<WaiterView>,
-    /// All of its waiters.
+    /// The total number of waiters.
     pub queue_length: u64,
-    /// The lock's newest token while the lock is remembered.
+    /// The lock's latest token, unless the lock was removed as idle.
     pub last_token: Option<Token>,
     /// No token above it was ever granted, to any lock.
     pub token_ceiling: Token,
-    /// The revision of the lock's last change; `None` for a lock that is free and forgotten.
+    /// The revision of the lock's last change; `None` if the lock has no state.
     pub revision: Option<Revision>,
-    /// The lease clock of the answer.
+    /// The lease clock at the time of the query.
     pub now: LeaseTime,
     /// Until when the lock is closed by a lock-delay, if it is.
     pub closed_until: Option<LeaseTime>,
@@ -61,18 +85,18 @@ pub struct WaiterView {
     pub position: u64,
     /// The time since it joined the queue, in lease time.
     pub waiting_ms: u64,
-    /// Whether its connection is not known to be gone, or it waits in the background and needs none.
+    /// Whether it is presumed connected, or waits in the background and needs no connection.
     pub attached: bool,
     /// The metadata of the acquire.
     pub metadata: Metadata,
 }
 
-/// A lease as shown to a client that knows its id.
+/// The state of a lease, for a client that has its id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseView {
     /// It is held.
     Held(Grant),
-    /// It stands in the queue.
+    /// It is queued.
     Waiting {
         /// The lock.
         name: LockName,
@@ -86,25 +110,25 @@ pub enum LeaseView {
         waiting_ms: u64,
     },
     /// It has ended.
-    Ended(Ended),
-    /// No such lease is remembered.
+    Ended(LeaseEnd),
+    /// Neither the lease nor its tombstone exists.
     Unknown,
 }
 
 /// One page of a listing, in name order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockPage {
-    /// At most as many as were asked for; fewer if their texts reach
+    /// Up to the requested number; fewer if their size reaches
     /// [`PAGE_BYTES_MAX`](crate::limits::PAGE_BYTES_MAX).
     pub locks: Vec<LockView>,
     /// The last name of this page if there may be more.
     pub next: Option<LockName>,
-    /// The lease clock of the answer.
+    /// The lease clock at the time of the query.
     pub now: LeaseTime,
 }
 
-/// A lock as a client sees it that knows locks by name and payload. The payload may be the right to
-/// release the lock.
+/// The state of a lock for protocols that identify locks by name and payload. The payload may be
+/// the secret that permits a release.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyView {
     /// An exclusive acquire that does not wait would be granted.
@@ -122,15 +146,17 @@ pub enum KeyView {
         /// The time until the grant ends, in lease time; `None` without expiry.
         remaining_ms: Option<u64>,
     },
-    /// Held without a payload, waited for, closed, or frozen. A free lock that is frozen names the owners of its freezes as holders.
+    /// Held without a payload, waited for, closed, or frozen. A free lock that is frozen names the
+    /// owners of its freezes as holders.
     Other(Box<Contention>),
 }
 
 /// One page of locks as [`KeyView`]s, in name order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyPage {
-    /// At most as many as were asked for; fewer if their payloads and texts reach
-    /// [`PAGE_BYTES_MAX`](crate::limits::PAGE_BYTES_MAX). A lock that only carries a value is listed as free.
+    /// Up to the requested number; fewer if their size reaches
+    /// [`PAGE_BYTES_MAX`](crate::limits::PAGE_BYTES_MAX). A lock that only has a value is listed as
+    /// free.
     pub keys: Vec<(LockName, KeyView)>,
     /// The last name of this page if there may be more.
     pub next: Option<LockName>,
@@ -147,21 +173,21 @@ pub struct Totals {
     pub leases_waiting: u64,
     /// Open sessions and named holders.
     pub sessions: u64,
-    /// Remembered ends of leases and sessions that had a request id.
+    /// Tombstones of leases and sessions that had a request id.
     pub answers: u64,
 }
 
-/// A session as shown to a client that knows its id.
+/// The state of a session, for a client that has its id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionView {
-    /// It lives.
+    /// The session is open.
     Open(SessionInfo),
     /// The session has ended.
     Ended {
         /// `SessionClosed` or `SessionExpired`.
         how: EndReason,
     },
-    /// No such session is remembered.
+    /// Neither the session nor its tombstone exists.
     Unknown,
 }
 
@@ -181,8 +207,9 @@ impl Machine {
         from.take_while(move |(key, _)| key.as_str().starts_with(prefix))
     }
 
-    /// The keys of the records that were written or deleted since [`Self::record_revision`] was `seen`, and perhaps some more.
-    /// `None` if this machine cannot tell, as after a snapshot.
+    /// Returns a superset of the keys of the records that were written or deleted since
+    /// [`Self::record_revision`] was `seen`. Returns `None` if that information is unavailable, for
+    /// example after loading a snapshot.
     pub fn records_changed_since(
         &self,
         seen: Revision,
@@ -190,7 +217,7 @@ impl Machine {
         self.records.changed_since(seen)
     }
 
-    /// The revision of the newest record. As long as it stays, no record was written.
+    /// Returns the revision of the latest record write.
     pub fn record_revision(&self) -> Revision {
         self.records.revision
     }
@@ -204,42 +231,44 @@ impl Machine {
     /// One lock. A free lock has no holders, no waiters and no revision.
     pub fn lock(&self, name: &LockName, holders_max: usize, waiters_max: usize) -> LockView {
         let lock = self.table.locks.get(name);
-        let value = lock.and_then(|lock| lock.rare().value.clone());
+        let value = lock.and_then(|lock| lock.extras().value.clone());
         LockView { value, ..self.lock_view(name, lock, holders_max, waiters_max) }
     }
 
-    /// Whether the first holder of a lock needs no renewals: it keeps the lock until a release, or its longest hold.
+    /// Whether the first holder of the lock needs no renewals, and keeps the lock until a release
+    /// or its maximum hold time.
     pub fn is_reserved(&self, name: &LockName) -> bool {
         let first = self.table.locks.get(name).and_then(|lock| self.table.holders(lock).next());
         let Some(lease) = first.and_then(|(_, id)| self.table.leases.get(&id)) else {
             return false;
         };
-        let lease = self.shown_for(lease);
+        let lease = self.visible_lease(lease);
         let LeaseState::Held(held) = &lease.state else { return false };
-        lease.term == LeaseTerm::Forever
+        lease.term == LeaseLifetime::Forever
             && self.kept_until(lease).is_none()
             && lease.deadline() == lease.terms().and_then(|it| it.latest_end(held.granted_at))
     }
 
     /// The value that a lock carries.
     pub fn value(&self, name: &LockName) -> Option<&ValueInfo> {
-        self.table.locks.get(name)?.rare().value.as_deref()
+        self.table.locks.get(name)?.extras().value.as_deref()
     }
 
-    /// Locks as a client sees them that knows locks by name and payload. If one of them is held, the client may be its
-    /// holder, who does not see the freezes that cover it. `now` may be later than the clock of the log, which stands still between entries.
+    /// Returns the key views of these locks. If one of them is held, the client may be its holder,
+    /// so the freezes that cover it are ignored. `now` may be later than the lease clock, which
+    /// does not advance between entries.
     pub fn keys<'a>(
         &self,
         names: impl Iterator<Item = &'a LockName> + Clone,
         now: LeaseTime,
     ) -> Vec<KeyView> {
-        let passed = self.passed_by_holder(names.clone());
+        let passed = self.bypassed_by_holder(names.clone());
         names.map(|name| self.key_view(name, &self.key_at(name, &passed), now)).collect()
     }
 
-    /// The locks of a transaction as it finds them.
-    pub fn keys_of(&self, transact: &Transact, now: LeaseTime) -> Vec<KeyView> {
-        let passed = self.passed_by(transact, self.level);
+    /// Returns the key views that a transaction would see.
+    pub fn keys_of(&self, transact: &Txn, now: LeaseTime) -> Vec<KeyView> {
+        let passed = self.bypassed_by(transact, self.level);
         let names = transact.steps.iter().map(|step| &step.name);
         names.map(|name| self.key_view(name, &self.key_at(name, &passed), now)).collect()
     }
@@ -264,7 +293,7 @@ impl Machine {
             return LeaseView::Held(*grant);
         }
         let Some(lease) = self.table.leases.get(&lease_id) else {
-            return match self.memory.lease_end(lease_id) {
+            return match self.dedup.lease_end(lease_id) {
                 Some(ended) => LeaseView::Ended(ended.clone()),
                 None => LeaseView::Unknown,
             };
@@ -284,39 +313,39 @@ impl Machine {
         lock.map_or_else(Vec::new, |lock| lock.holders.iter().map(|(token, _)| token).collect())
     }
 
-    /// The waiters of a lock in queue order. For the node's own use: a surface never shows a client
+    /// Returns the waiters of a lock in queue order. For internal use: a protocol must never reveal
     /// the lease id of another client.
     pub fn queue(&self, name: &LockName) -> Vec<LeaseId> {
         self.table.locks.get(name).into_iter().flat_map(|lock| self.line(lock)).collect()
     }
 
-    /// The next request that waits for a lock, how many wait, and the newest build among them. Looks at no request that a
-    /// freeze keeps out; `None` if no other waits.
+    /// Returns the next eligible waiter, the queue length, and the highest waiting build. Waiters
+    /// that a freeze blocks count only towards the length. Returns `None` if no waiter is eligible.
     pub fn wanted(&self, name: &LockName) -> Option<(WaiterView, u64, Option<u64>)> {
         let lock = self.table.locks.get(name)?;
-        let Turn::Waiter(next) = self.turn(lock, None) else { return None };
-        let builds = lock.rare().builds.as_deref();
+        let NextWaiter::Waiter(next) = self.next_waiter(lock, None) else { return None };
+        let builds = lock.extras().builds.as_deref();
         let mut waiting = builds.into_iter().flat_map(|it| it.waiting.iter().rev());
         let first_free = waiting.find(|(_, ticket)| {
-            lock.queue.get(*ticket).is_some_and(|lease_id| !self.is_kept_out(lease_id))
+            lock.queue.get(*ticket).is_some_and(|lease_id| !self.is_blocked(lease_id))
         });
         let position = self.position_of(self.table.leases.get(&next)?);
         let newest = first_free.map(|(build, _)| *build);
         Some((self.waiter(next, position)?, count(lock.queue.len()), newest))
     }
 
-    /// Whether a request with this id would be a repeat.
-    pub fn knows_request(&self, request_id: RequestId) -> bool {
-        self.memory.by_request(Some(request_id)).is_some()
+    /// Whether this request id is in the deduplication table.
+    pub fn is_duplicate_request(&self, request_id: RequestId) -> bool {
+        self.dedup.by_request(Some(request_id)).is_some()
     }
 
     /// The leases that wait under a request id, with their locks: one lease, or all of a request
-    /// for several locks.
+    /// for multiple locks.
     pub fn waiting_of_request(&self, request_id: RequestId) -> Vec<(LockName, LeaseId)> {
         if self.table.waiting_count == 0 {
             return Vec::new();
         }
-        let Some(Subject::Lease(first)) = self.memory.by_request(Some(request_id)) else {
+        let Some(Subject::Lease(first)) = self.dedup.by_request(Some(request_id)) else {
             return Vec::new();
         };
         let alone = [first];
@@ -333,15 +362,15 @@ impl Machine {
     pub fn session(&self, session_id: SessionId) -> SessionView {
         match self.session_info(session_id) {
             Some(info) => SessionView::Open(info),
-            None => match self.memory.session_end(session_id) {
+            None => match self.dedup.session_end(session_id) {
                 Some(how) => SessionView::Ended { how },
                 None => SessionView::Unknown,
             },
         }
     }
 
-    /// Checks a fencing token: returns the holder if a lease holds this lock under the token now,
-    /// else the lock's present state. This says nothing about the next moment (P10).
+    /// Validates a fencing token. Returns the holder if the lock is currently held under the token,
+    /// and otherwise the lock's state. The grant may end immediately afterwards (P10).
     pub fn fence(&self, name: &LockName, token: Token) -> Result<Holder, Box<LockView>> {
         let lock = self.table.locks.get(name);
         let holder = lock
@@ -360,7 +389,7 @@ impl Machine {
             leases_held: count(self.table.leases.len().saturating_sub(waiting)),
             leases_waiting: count(waiting),
             sessions: count(self.session_count()),
-            answers: count(self.memory.answers.len),
+            answers: count(self.dedup.answers.len),
         }
     }
 
@@ -386,7 +415,7 @@ impl Machine {
             token_ceiling: self.token_last,
             revision: lock.map(|lock| lock.revision),
             now: self.clock,
-            closed_until: lock.and_then(|lock| lock.rare().closed_until),
+            closed_until: lock.and_then(|lock| lock.extras().closed_until),
             value: None,
         }
     }
@@ -398,12 +427,12 @@ impl Machine {
     }
 
     pub(crate) fn holder(&self, lease_id: LeaseId) -> Option<Holder> {
-        let lease = self.shown_for(self.table.leases.get(&lease_id)?);
+        let lease = self.visible_lease(self.table.leases.get(&lease_id)?);
         let LeaseState::Held(held) = &lease.state else { return None };
         let session = lease.session_id().and_then(|session_id| self.sessions.get(session_id));
         let session_renewed_at = session.map_or(LeaseTime::default(), |s| s.renewed_at);
         let holder_renewed_at =
-            self.keeper(lease).map_or(LeaseTime::default(), |it| it.row.renewed_at);
+            self.ttl_holder(lease).map_or(LeaseTime::default(), |it| it.row.renewed_at);
         Some(Holder {
             owner: lease.owner.clone(),
             mode: lease.mode,
@@ -431,7 +460,7 @@ impl Machine {
             position,
             waiting_ms: self.clock.ms_since(lease.acquired_at),
             attached: lease.is_background()
-                || self.table.attached.contains(&self.stands_for(lease_id)),
+                || self.table.attached.contains(&self.representative(lease_id)),
             metadata: lease.metadata.clone(),
         })
     }
@@ -450,17 +479,17 @@ impl Machine {
     /// The grant of a lease that holds its lock.
     pub(crate) fn grant_of_lease(&self, lease_id: LeaseId, lease: &Lease) -> Option<Box<Grant>> {
         let LeaseState::Held(held) = &lease.state else { return None };
-        // A lease without a TTL of its own may live with a session or a named holder.
+        // A lease without its own TTL may expire with its session or named holder.
         let (ttl_ms, lives_until) = match lease.term {
-            LeaseTerm::Ttl(ttl) => (Some(ttl.ms()), None),
-            LeaseTerm::Forever => {
+            LeaseLifetime::Ttl(ttl) => (Some(ttl.ms()), None),
+            LeaseLifetime::Forever => {
                 let ttl_ms = match lease.attached() {
                     Some(attached) => attached.ttl.map(PayloadTtl::ms),
                     None => self.holder_ttl(lease).map(HolderTtl::ms),
                 };
                 (ttl_ms, self.kept_until(lease))
             }
-            LeaseTerm::Session(session_id) => {
+            LeaseLifetime::Session(session_id) => {
                 self.sessions.get(session_id).map(|it| (it.ttl.ms(), it.deadline)).unzip()
             }
         };

@@ -1,7 +1,8 @@
-//! An overview of many locks for people: how many are held, how many clients wait, and the locks that need attention first.
+//! An overview of many locks for users: how many are held, how many clients are waiting, and which
+//! locks need attention first.
 //!
-//! The search looks at every lock with the asked names, part by part, because no log entry can be applied meanwhile. Each lock
-//! counts as it was when its part was read.
+//! The scan visits every lock under the requested prefixes. It is incremental, because no log entry
+//! can be applied during a query, so each lock is counted as it was when it was visited.
 
 use alloc::collections::BinaryHeap;
 use alloc::string::String;
@@ -9,40 +10,42 @@ use alloc::vec::Vec;
 use core::mem::take;
 use core::ops::{Bound, ControlFlow};
 
-use crate::freezes::FIRST_NAME;
-use crate::ids::{LeaseId, LockName};
-use crate::lease::Lease;
-use crate::limits::{PAGE_BYTES_MAX, count};
-use crate::locks::Lock;
 use crate::machine::Machine;
-use crate::named::HOLDER_KEY;
-use crate::outcome::HOLDERS_SHOWN_MAX;
 use crate::query::{LockView, WaiterView};
-use crate::time::LeaseTime;
+use crate::rules::freezes::FIRST_NAME;
+use crate::state::lease::Lease;
+use crate::state::lock_table::Lock;
+use crate::types::command::named::HOLDER_KEY;
+use crate::types::ids::{LeaseId, LockName};
+use crate::types::limits::{PAGE_BYTES_MAX, count};
+use crate::types::outcome::HOLDERS_SHOWN_MAX;
+use crate::types::time::LeaseTime;
 
-/// The metadata in which a search looks. Other keys may have texts that nodes show to no client.
+/// The metadata keys that are searched. Other keys may have values that must not be revealed to
+/// clients.
 const SEARCHED_KEYS: [&str; 6] = [HOLDER_KEY, "reason", "job", "url", "pipeline", "build"];
-/// How many looks at locks take as long as one search in the texts of a client, or one copy of them.
-const LOOKS_PER_TEXT: usize = 8;
+/// The cost of searching or copying the strings of one client, relative to visiting a lock.
+const COST_PER_TEXT: usize = 8;
 
-/// What an overview found.
+/// The result of an [`OverviewSearch`]: counts, and one page of the most urgent locks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Overview {
     /// Locks that are held.
     pub held: u64,
     /// Locks with a queue.
     pub queues: u64,
-    /// Places in all queues.
+    /// Waiters in all queues.
     pub waiting: u64,
-    /// The waiter that has waited for longest: when it began, its lock, and the waiter.
+    /// The longest-waiting request: its start time, its lock and its details.
     pub longest: Option<(LeaseTime, LockName, WaiterView)>,
-    /// Locks that have all the words. The numbers above count the others too.
+    /// Locks that match all search words. The counts above are not filtered by those words.
     pub found: u64,
-    /// One page of the found locks: those with a queue, the longest wait first, then closed, held and free ones by name.
+    /// One page of the found locks: those with a queue, the longest wait first, then closed, held
+    /// and free ones by name.
     pub locks: Vec<LockView>,
 }
 
-/// How urgent a lock is; the least comes first.
+/// The sort key of a lock in an overview. Smaller values come first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Urgency {
     WaitedForSince(LeaseTime),
@@ -51,12 +54,12 @@ enum Urgency {
     Free,
 }
 
-/// An overview that is being made.
+/// The cursor of an incremental scan that builds an [`Overview`].
 #[derive(Debug, Default)]
 pub struct OverviewSearch {
-    /// The beginnings of names that are left, the present one last.
+    /// The prefixes still to scan, with the current one last.
     prefixes: Vec<String>,
-    /// The last lock of the present beginning that was looked at.
+    /// The last lock visited under the current prefix.
     after: Option<LockName>,
     /// In lower case.
     words: Vec<String>,
@@ -71,9 +74,10 @@ pub struct OverviewSearch {
 }
 
 impl OverviewSearch {
-    /// Begins an overview of the locks whose names begin with one of `prefixes`, of which none begins with another. Its page has
-    /// at most `limit` locks after the first `skip`. Each word of `find` has to be in the name of such a lock, or in the owner,
-    /// name, reason, job or build of one of its holders or waiters, in any case.
+    /// Starts an overview of the locks under `prefixes`, which must not overlap. The page has at
+    /// most `limit` locks after the first `skip`. Each word of `find` must occur, ignoring case, in
+    /// the lock's name or in the owner, holder name, reason, job or build of one of its holders or
+    /// waiters.
     pub fn new(prefixes: Vec<String>, find: &str, skip: usize, limit: usize) -> Self {
         let words = find.split_whitespace().map(str::to_lowercase).collect();
         Self { prefixes, words, skip, limit, ..Self::default() }
@@ -92,7 +96,8 @@ impl OverviewSearch {
 }
 
 impl Machine {
-    /// Looks at some `at_most` locks more, or at the texts of fewer. Returns the overview once it is complete.
+    /// Visits about `at_most` more locks, or fewer if strings are searched. Returns the overview
+    /// once it is complete.
     pub fn search_overview(
         &self,
         search: &mut OverviewSearch,
@@ -101,7 +106,7 @@ impl Machine {
         let mut effort = 0_usize;
         while let Some(prefix) = search.prefixes.last().cloned() {
             let after = search.after.take();
-            // Freezes come before all locks.
+            // Freezes sort before all locks.
             let first = Bound::Included(prefix.as_str().max(FIRST_NAME));
             let start = after.as_ref().map_or(first, |it| Bound::Excluded(it.as_str()));
             let locks = self.table.locks.range((start, Bound::Unbounded));
@@ -138,7 +143,7 @@ impl Machine {
         }
         let urgency = match oldest {
             Some((since, _)) => Urgency::WaitedForSince(since),
-            None if lock.rare().closed_until.is_some() => Urgency::Closed,
+            None if lock.extras().closed_until.is_some() => Urgency::Closed,
             None if is_held => Urgency::Held,
             None => Urgency::Free,
         };
@@ -146,7 +151,7 @@ impl Machine {
             search.offer(urgency, name);
         }
         let clients = lock.queue.len().saturating_add(lock.holders.len()).max(1);
-        if search.words.is_empty() { clients } else { clients.saturating_mul(LOOKS_PER_TEXT) }
+        if search.words.is_empty() { clients } else { clients.saturating_mul(COST_PER_TEXT) }
     }
 
     fn since(&self, lease_id: LeaseId) -> Option<(LeaseTime, LeaseId)> {
@@ -157,7 +162,7 @@ impl Machine {
         let holders = self.table.holders(lock).map(|(_, lease_id)| lease_id);
         let clients = holders.chain(lock.queue.iter().map(|(_, lease_id)| lease_id));
         let leases = clients.filter_map(|lease_id| self.table.leases.get(&lease_id));
-        let texts = leases.flat_map(|lease| searched_texts(self.shown_for(lease)));
+        let texts = leases.flat_map(|lease| searched_texts(self.visible_lease(lease)));
         let mut missing: Vec<&str> = words.iter().map(String::as_str).collect();
         core::iter::once(name.as_str()).chain(texts).any(|text| {
             let text = text.to_lowercase();
@@ -174,7 +179,7 @@ impl Machine {
             let lock = self.table.locks.get(&name);
             let view = self.lock_view(&name, lock, HOLDERS_SHOWN_MAX, HOLDERS_SHOWN_MAX);
             let clients = view.holders.len().saturating_add(view.waiters.len()).max(1);
-            effort = effort.saturating_add(clients.saturating_mul(LOOKS_PER_TEXT));
+            effort = effort.saturating_add(clients.saturating_mul(COST_PER_TEXT));
             search.page_bytes = search.page_bytes.saturating_add(view.text_bytes());
             search.overview.locks.push(view);
             if effort >= at_most {

@@ -1,35 +1,38 @@
-//! The newest grants of one lock or of all with a prefix, with the freezes over them: for a picture of time. A client
-//! that asks again gets only what ended since, and what is held.
+//! The latest grants of one lock or prefix, with the freezes that covered them, for drawing a
+//! timeline.
+//!
+//! A client that polls receives only the current grants and those that have ended since its last
+//! query.
 
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 use core::ops::{Bound, ControlFlow};
 
-use crate::freezes::FIRST_NAME;
-use crate::history::{Digest, PastGrant};
-use crate::ids::{LockName, covers};
-use crate::listing::text_bytes;
 use crate::machine::Machine;
-use crate::outcome::HOLDERS_SHOWN_MAX;
+use crate::query::listing::text_bytes;
+use crate::rules::freezes::FIRST_NAME;
+use crate::state::history::{ChunkFilter, PastGrant};
+use crate::types::ids::{LockName, covers};
+use crate::types::outcome::HOLDERS_SHOWN_MAX;
 
-/// How many looks at grants take as long as one copy.
-const LOOKS_PER_COPY: usize = 8;
-/// Held grants of one answer. The history follows them, and needs room.
+/// The cost of copying a grant, relative to checking it.
+const COST_PER_COPY: usize = 8;
+/// The maximum number of held grants in one result, which leaves space for ended grants.
 const HELD_MAX: usize = 1_000;
 
-/// Which locks a question is about.
+/// The locks that a history query covers: one lock, or all locks under a prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Asked {
+pub enum HistoryScope {
     /// One lock.
     Lock(LockName),
-    /// All locks whose names begin with this.
+    /// All locks whose names start with this prefix.
     Prefix(String),
 }
 
-impl Asked {
-    /// Whether a chunk of the history may have an entry that concerns the question.
-    fn may_be_in(&self, digest: &Digest) -> bool {
+impl HistoryScope {
+    /// Whether a history chunk may contain an entry in this scope.
+    fn may_be_in(&self, digest: &ChunkFilter) -> bool {
         digest.has_freeze()
             || match self {
                 Self::Lock(name) => digest.may_have_name(name),
@@ -37,7 +40,7 @@ impl Asked {
             }
     }
 
-    /// Whether a grant of this name is asked for, or a freeze that covers such a lock.
+    /// Whether `name` is a lock in this scope, or a freeze that covers such a lock.
     fn concerns(&self, name: &LockName) -> bool {
         let Some(covered) = name.frozen() else {
             return match self {
@@ -52,41 +55,42 @@ impl Asked {
     }
 }
 
-/// What was found.
+/// The result of a [`RecentSearch`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecentGrants {
-    /// Grants that are held, by name, then grants and freezes that ended, the newest end first. Among them are the
-    /// [exceptions](PastGrant::is_exception) of these freezes that concern the question.
+    /// Held grants in name order, then ended grants and freezes, latest end first. Includes the
+    /// [exceptions](PastGrant::is_exception) of those freezes that are in scope.
     pub grants: Vec<PastGrant>,
-    /// The end of the oldest grant of any lock that was looked at in the ring, by the wall clock in milliseconds since 1970:
-    /// no later one is missing. `None` if there was none to look at.
+    /// The wall-clock time, in milliseconds since 1970, from which the result is complete: the end
+    /// of the oldest scanned grant in the ring. `None` if no grant was scanned.
     pub complete_from_wall_ms: Option<u64>,
-    /// Whether older ones were left out for lack of room.
+    /// Whether older grants were omitted because of the size limits.
     pub more: bool,
-    /// Where a later search goes on, see [`RecentSearch::new`].
+    /// The cursor for the next search; see [`RecentSearch::new`].
     pub next: u64,
 }
 
-/// A question for the newest ended grants. It is answered part by part, because no log entry can be applied meanwhile.
+/// The cursor of an incremental search for the held and most recently ended grants in a
+/// [`HistoryScope`].
 #[derive(Debug)]
 pub struct RecentSearch {
-    asked: Asked,
+    asked: HistoryScope,
     after: u64,
     grants_left: usize,
     bytes_left: usize,
     found: RecentGrants,
-    /// The lock after which the search for held grants continues; `None` before the first part.
+    /// The lock after which the search for held grants continues; `None` before the first call.
     lock: Option<LockName>,
     are_held_found: bool,
-    /// The chunk before which the search continues; `None` before the first part.
+    /// The chunk before which the search continues; `None` before the first call.
     end: Option<u64>,
 }
 
 impl RecentSearch {
-    /// Begins a search for what ended since an earlier search returned `after` as its `next`, or with 0 for all that is
-    /// remembered. A few older grants may come again. The answer has at most `grants_max` grants, and their texts about
-    /// `bytes_max` bytes.
-    pub fn new(asked: Asked, after: u64, grants_max: usize, bytes_max: usize) -> Self {
+    /// Starts a search. `after` is the `next` of an earlier result, or 0 for the whole retained
+    /// history; a few grants may be returned again. The result has at most `grants_max` grants and
+    /// about `bytes_max` bytes of strings.
+    pub fn new(asked: HistoryScope, after: u64, grants_max: usize, bytes_max: usize) -> Self {
         Self {
             asked,
             after,
@@ -99,7 +103,7 @@ impl RecentSearch {
         }
     }
 
-    /// Adds a grant if there is room for it.
+    /// Adds a grant to the result if the limits allow it.
     fn add(&mut self, grant: &PastGrant) {
         let texts = text_bytes(&grant.owner, &grant.metadata);
         let bytes = texts.saturating_add(grant.name.as_str().len());
@@ -115,8 +119,8 @@ impl RecentSearch {
 }
 
 impl Machine {
-    /// Looks at some `at_most` grants more, or copies fewer. Returns what was found once the search is over. A grant that
-    /// ends meanwhile may be there twice.
+    /// Scans about `at_most` more grants, or fewer if they are copied. Returns the result once the
+    /// search is complete. A grant that ends during the search may appear twice.
     pub fn search_recent(
         &self,
         search: &mut RecentSearch,
@@ -133,20 +137,20 @@ impl Machine {
             }
             if search.end.is_none() {
                 search.found.next = number;
-                // Numbers begin again with a restored state.
+                // Chunk numbers can restart after a restore, which invalidates the cursor.
                 search.after = if search.after > number { 0 } else { search.after };
             }
             if number < search.after {
                 break;
             }
             search.end = Some(number);
-            // Of a chunk that has nothing of interest, only the oldest end counts.
+            // If the chunk has nothing in scope, only its oldest end time is needed.
             let looked_at = if search.asked.may_be_in(digest) { chunk.len() } else { 1 };
             for grant in chunk.iter().take(looked_at).rev() {
                 effort = effort.saturating_add(1);
                 if search.asked.concerns(&grant.name) {
                     search.add(grant);
-                    effort = effort.saturating_add(LOOKS_PER_COPY);
+                    effort = effort.saturating_add(COST_PER_COPY);
                 }
                 if search.found.more {
                     return ControlFlow::Break(core::mem::take(&mut search.found));
@@ -161,8 +165,8 @@ impl Machine {
         ControlFlow::Break(core::mem::take(&mut search.found))
     }
 
-    /// Adds the newest archived grants for which there is room. They are older than the ring, and others of their time are
-    /// missing.
+    /// Adds the latest archived grants that fit. They are older than the ring, and the history of
+    /// their period is incomplete.
     fn search_archive(&self, search: &mut RecentSearch) {
         let locks = self.history.archive.all().filter(|(name, _)| search.asked.concerns(name));
         let mut grants: Vec<&PastGrant> = locks.flat_map(|(_, grants)| grants).collect();
@@ -178,9 +182,9 @@ impl Machine {
     fn search_held(&self, search: &mut RecentSearch, at_most: usize) {
         let asked = search.asked.clone();
         let first = match &asked {
-            Asked::Lock(name) => name.as_str(),
-            // Freezes come before all locks.
-            Asked::Prefix(prefix) => prefix.as_str().max(FIRST_NAME),
+            HistoryScope::Lock(name) => name.as_str(),
+            // Freezes sort before all locks.
+            HistoryScope::Prefix(prefix) => prefix.as_str().max(FIRST_NAME),
         };
         let after = search.lock.take();
         let start =
@@ -192,7 +196,7 @@ impl Machine {
                 if let Some(grant) = self.present_grant(lease_id) {
                     search.add(&grant);
                 }
-                effort = effort.saturating_add(LOOKS_PER_COPY);
+                effort = effort.saturating_add(COST_PER_COPY);
             }
             effort = effort.saturating_add(1);
             if search.found.grants.len() >= HELD_MAX {
@@ -212,10 +216,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_question_concerns_its_locks_and_the_freezes_over_them() {
+    fn scope_matches_its_locks_and_covering_freezes() {
         let name = |text: &str| LockName::new(text).expect("a name");
-        let lock = Asked::Lock(name("prod/web"));
-        let prefix = Asked::Prefix("prod/w".into());
+        let lock = HistoryScope::Lock(name("prod/web"));
+        let prefix = HistoryScope::Prefix("prod/w".into());
         for (found, by_lock, by_prefix) in [
             (name("prod/web"), true, true),
             (name("prod/web2"), false, true),

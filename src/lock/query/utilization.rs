@@ -1,74 +1,75 @@
-//! How much of each limit of the whole cluster is in use, for operators.
+//! Utilization of the cluster-wide limits, for monitoring.
 //!
-//! A limit counts as reached by the check that rejects a command, so that the two never disagree.
+//! Whether a limit is reached is determined by the same check that rejects commands, so that
+//! metrics and rejections never disagree.
 
-use crate::ids::RequestId;
-use crate::limits::{PAYLOAD_BYTES_MAX, count};
 use crate::machine::Machine;
+use crate::types::ids::RequestId;
+use crate::types::limits::{PAYLOAD_BYTES_MAX, count};
 
-/// The use of one limit.
+/// The current usage of one cluster-wide limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fill {
-    /// What counts against the limit.
+pub struct LimitUsage {
+    /// The amount in use.
     pub used: u64,
     /// The limit.
     pub limit: u64,
-    /// Whether commands are rejected for it.
+    /// Whether commands are being rejected because of this limit.
     pub is_full: bool,
 }
 
-impl Fill {
-    /// The use of a limit that each command takes one of.
+impl LimitUsage {
+    /// Returns the usage of a limit of which a command consumes one unit.
     pub fn of(used: usize, limit: usize) -> Self {
         Self { used: count(used), limit: count(limit), is_full: used >= limit }
     }
 }
 
-/// The use of the limits that all clients share.
+/// The usage of all cluster-wide limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fills {
+pub struct Utilization {
     /// Leases, and locks that a lock-delay keeps closed.
-    pub leases: Fill,
+    pub leases: LimitUsage,
     /// Sessions and named holders.
-    pub sessions: Fill,
-    /// Request ids that are remembered.
-    pub answers: Fill,
+    pub sessions: LimitUsage,
+    /// Request ids in the deduplication table.
+    pub answers: LimitUsage,
     /// Bytes of payloads. Full if the largest payload does not fit.
-    pub payload_bytes: Fill,
+    pub payload_bytes: LimitUsage,
     /// Locks with a value.
-    pub values: Fill,
-    /// Records of the cluster itself.
-    pub records: Fill,
-    /// Whether all fencing tokens are given.
+    pub values: LimitUsage,
+    /// System records.
+    pub records: LimitUsage,
+    /// Whether fencing tokens are exhausted.
     pub lacks_tokens: bool,
 }
 
 impl Machine {
-    /// How much of each limit is in use.
-    pub fn fills(&self) -> Fills {
+    /// Returns the current usage of the cluster-wide limits.
+    pub fn fills(&self) -> Utilization {
         let limits = &self.limits;
         let leases = self.table.leases.len().saturating_add(self.closed_count);
         let payload_bytes = self.table.payload_bytes;
-        Fills {
-            leases: Fill {
-                is_full: self.leases_have_room(1).is_err(),
-                ..Fill::of(leases, limits.leases_max)
+        Utilization {
+            leases: LimitUsage {
+                is_full: self.check_lease_capacity(1).is_err(),
+                ..LimitUsage::of(leases, limits.leases_max)
             },
-            sessions: Fill {
-                is_full: self.sessions_have_room().is_err(),
-                ..Fill::of(self.session_count(), limits.sessions_max)
+            sessions: LimitUsage {
+                is_full: self.check_session_capacity().is_err(),
+                ..LimitUsage::of(self.session_count(), limits.sessions_max)
             },
-            answers: Fill {
-                is_full: self.may_remember(Some(RequestId(0))).is_err(),
-                ..Fill::of(self.memory.request_count(), limits.answers_max)
+            answers: LimitUsage {
+                is_full: self.check_dedup_capacity(Some(RequestId(0))).is_err(),
+                ..LimitUsage::of(self.dedup.request_count(), limits.answers_max)
             },
-            payload_bytes: Fill {
+            payload_bytes: LimitUsage {
                 is_full: payload_bytes.saturating_add(PAYLOAD_BYTES_MAX)
                     > limits.payloads_bytes_max,
-                ..Fill::of(payload_bytes, limits.payloads_bytes_max)
+                ..LimitUsage::of(payload_bytes, limits.payloads_bytes_max)
             },
-            values: Fill::of(self.value_count, limits.values_max),
-            records: Fill::of(self.records.kept.len(), limits.records_max),
+            values: LimitUsage::of(self.value_count, limits.values_max),
+            records: LimitUsage::of(self.records.kept.len(), limits.records_max),
             lacks_tokens: self.tokens_left() == 0,
         }
     }

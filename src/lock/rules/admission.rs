@@ -1,109 +1,118 @@
-//! Decides about a new request for locks, and changes nothing.
+//! Admission: decides whether a new request is granted, queued or rejected.
 //!
-//! A request is granted at once only if it overtakes no waiter (P8). Only a re-acquire passes the queue. This file decides
-//! whether a lock has room for a new request, `settle` whether it has room for a waiter.
+//! Nothing here modifies the state, so a rejection has no side effects and read-only queries can
+//! use the same logic. A request is granted immediately only if it overtakes no waiter (P8); a
+//! re-acquire bypasses the queue. [`super::grant_waiters`] makes the corresponding decision for
+//! requests that are already queued.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-use crate::command::{Acquire, AcquireAs, Claim, LeaseTerm};
-use crate::ids::{LeaseId, LockName, Subject};
-use crate::level::{LEVEL_OF_BOUNDED_QUEUES, LEVEL_OF_NEW_LIMITS, LEVEL_OF_TAKEN_TERMS};
-use crate::limits::count;
-use crate::lock_request::LockRequest;
-use crate::locks::Lock;
+use crate::collections::slab::SlotId;
 use crate::machine::Machine;
-use crate::outcome::{Contention, Frozen, HOLDERS_SHOWN_MAX, Rejection};
-use crate::slab::Place;
-use crate::terms::Terms;
-use crate::turns::Turn;
+use crate::rules::lock_request::LockRequest;
+use crate::rules::next_waiter::NextWaiter;
+use crate::state::lock_table::Lock;
+use crate::types::acquire_options::AcquireOptions;
+use crate::types::command::{Acquire, AcquireWithOptions, Claim, LeaseLifetime};
+use crate::types::feature_level::{
+    LEVEL_OF_BOUNDED_QUEUES, LEVEL_OF_INHERITED_OPTIONS, LEVEL_OF_NEW_LIMITS,
+};
+use crate::types::ids::{LeaseId, LockName, Subject};
+use crate::types::limits::count;
+use crate::types::outcome::{Contention, FrozenLock, HOLDERS_SHOWN_MAX, Rejection};
 
-/// What happens to a request that is not rejected.
+/// The admission decision for a request that is not rejected.
 #[derive(PartialEq, Eq)]
 pub(crate) enum Decision {
     Grant,
-    /// Some of several locks are enough, and those of these claims are free.
+    /// Grants an any-of request these claims, whose locks are available.
     GrantOnly(Vec<Claim>),
     Queue,
-    /// The request adds a lease to the grant that its session holds by this lease.
+    /// Re-acquire: adds a lease to the grant that the session holds through this lease.
     Share(LeaseId),
-    /// The holders end. The request is granted if the lock is open then, and otherwise waits at the front.
+    /// Force-releases the holders. The request is granted if `is_open`, and otherwise queued at the
+    /// front.
     TakeOver {
         is_open: bool,
     },
 }
 
 impl Machine {
-    /// Decides about a new request. `place` is that of its only lock, if the caller knows it.
+    /// Makes the admission decision for a new request. `slot_id` is the slot of its only lock, if
+    /// the caller knows it.
     pub(crate) fn decide(
         &self,
         request: &LockRequest<'_>,
-        place: Option<Place>,
+        slot_id: Option<SlotId>,
     ) -> Result<Decision, Rejection> {
-        self.may_remember(request.request_id)?;
-        if let LeaseTerm::Session(session_id) = request.term {
+        self.check_dedup_capacity(request.request_id)?;
+        if let LeaseLifetime::Session(session_id) = request.term {
             self.known_session(session_id)?;
         }
         if request.only_if_held {
-            self.holds_enough(request)?;
-            self.has_an_end(request)?;
+            self.check_holder_has_locks(request)?;
+            self.check_has_expiry(request)?;
         }
-        let may_share = request.alone().is_some() || self.level >= LEVEL_OF_TAKEN_TERMS;
+        let may_share = request.alone().is_some() || self.level >= LEVEL_OF_INHERITED_OPTIONS;
         let held = match (request.term, request.claims()) {
-            (LeaseTerm::Session(session_id), [claim]) if may_share => {
-                self.held_already(session_id, claim, self.lock_of(claim, place))
+            (LeaseLifetime::Session(session_id), [claim]) if may_share => {
+                self.held_already(session_id, claim, self.lock_of(claim, slot_id))
             }
             _ => None,
         };
         let decision = match held {
             Some(lease_id) => Decision::Share(lease_id),
-            None => self.decide_locks(request, place)?,
+            None => self.decide_locks(request, slot_id)?,
         };
         let is_narrowed = matches!(decision, Decision::GrantOnly(_));
         let leases = if is_narrowed { request.needed() } else { request.claims().len() };
-        if let LeaseTerm::Session(session_id) = request.term {
-            self.session_has_room(session_id, leases)?;
+        if let LeaseLifetime::Session(session_id) = request.term {
+            self.check_session_lease_capacity(session_id, leases)?;
         }
         if let Some(link) = &request.link {
-            self.holder_has_room(&link.holder, leases)?;
+            self.check_holder_capacity(&link.holder, leases)?;
         }
-        self.leases_have_room(leases)?;
+        self.check_lease_capacity(leases)?;
         Ok(decision)
     }
 
-    /// Whether a request is plain, and [`Self::decide`] grants it a lock without holders, waiters or other state.
+    /// Whether the request qualifies for the fast path: it is plain, and [`Self::decide`] would
+    /// grant it a lock that has no state.
     pub(crate) fn takes_unused_lock(&self, request: &LockRequest<'_>) -> bool {
         request.is_plain()
             && self.table.locks.freezes == 0
             && self.tokens_left() > 0
             && self.limits.holders_max > 0
-            && self.may_remember(request.request_id).is_ok()
-            && self.leases_have_room(1).is_ok()
+            && self.check_dedup_capacity(request.request_id).is_ok()
+            && self.check_lease_capacity(1).is_ok()
     }
 
-    /// Decides from the locks whether the request is granted at once or waits.
+    /// Decides from the state of the locks whether the request is granted immediately or queued.
     fn decide_locks(
         &self,
         request: &LockRequest<'_>,
-        place: Option<Place>,
+        slot_id: Option<SlotId>,
     ) -> Result<Decision, Rejection> {
         let claims = request.claims();
         if self.tokens_left() < count(request.needed()) {
             return Err(Rejection::TokensExhausted);
         }
         if request.is_freeze() {
-            self.freezes_have_room()?;
+            self.check_freeze_capacity()?;
         }
-        self.no_recent_tick(request)?;
+        self.check_no_recent_tick(request)?;
         let joins = |claim: &&Claim| self.joined_by(request, claim).is_some();
         if let (Some(take_over), [claim]) = (request.take_over, claims) {
-            return self.decide_take_over(request, take_over, claim, self.lock_of(claim, place));
+            return self.decide_take_over(request, take_over, claim, self.lock_of(claim, slot_id));
         }
-        let decide = |claim: &Claim| self.decide_claim(request, claim, self.lock_of(claim, place));
+        let decide =
+            |claim: &Claim| self.decide_claim(request, claim, self.lock_of(claim, slot_id));
         if request.is_any() {
             let is_free = |claim: &&Claim| !joins(claim) && decide(claim) == Ok(Decision::Grant);
             let free = claims.iter().filter(joins).chain(claims.iter().filter(is_free));
-            // The client knows the request by its first leases, whichever locks these hold.
+            // The client identifies the request by its first lease ids, so the chosen locks are
+            // assigned to those.
             let chosen = claims.iter().take(request.needed()).zip(free);
             let narrowed: Vec<Claim> = chosen
                 .map(|(first, free)| Claim { lease_id: first.lease_id, ..free.clone() })
@@ -117,26 +126,27 @@ impl Machine {
             waits |= matches!(decide(claim)?, Decision::Queue);
         }
         if waits {
-            // The request also waits in the queues of the locks that it could have had at once.
+            // The request also joins the queues of the locks that are available now.
             let checks_all = self.level >= LEVEL_OF_BOUNDED_QUEUES;
             for claim in claims.iter().filter(|claim| checks_all || joins(claim)) {
-                self.queue_has_room(request, claim, self.lock_of(claim, place))?;
+                self.check_queue_capacity(request, claim, self.lock_of(claim, slot_id))?;
             }
         }
-        // A request for any of several locks waits for no single one.
+        // An any-of request does not depend on any single lock.
         if waits && !request.is_any() {
-            self.no_deadlock(request)?;
+            self.check_no_deadlock(request)?;
         }
         Ok(if waits { Decision::Queue } else { Decision::Grant })
     }
 
-    /// The lock of a claim, from its place if that is known.
-    pub(crate) fn lock_of(&self, claim: &Claim, place: Option<Place>) -> &Lock {
-        let place = place.or_else(|| self.table.locks.find(&claim.name));
-        place.and_then(|place| self.table.locks.at(place)).unwrap_or(Lock::free())
+    /// Returns the lock of a claim, using its slot if that is known.
+    pub(crate) fn lock_of(&self, claim: &Claim, slot_id: Option<SlotId>) -> &Lock {
+        let slot_id = slot_id.or_else(|| self.table.locks.find(&claim.name));
+        slot_id.and_then(|slot_id| self.table.locks.at(slot_id)).unwrap_or(Lock::free())
     }
 
-    /// Decides whether a claim is granted or queued, from the holders of its lock, its queue and the freezes that cover it.
+    /// Decides whether a claim is granted or queued, from the holders of its lock, its queue and
+    /// the freezes that cover it.
     fn decide_claim(
         &self,
         request: &LockRequest<'_>,
@@ -149,21 +159,21 @@ impl Machine {
         self.admits(request, claim, lock)?;
         let is_frozen = self.table.is_frozen(&claim.name, request.terms);
         let compatible = !is_frozen
-            && self.turn(lock, None) == Turn::New
-            && lock.rare().closed_until.is_none()
+            && self.next_waiter(lock, None) == NextWaiter::New
+            && lock.extras().closed_until.is_none()
             && lock.other_limit(claim.mode).is_none()
-            && lock.has_room_for(claim.mode);
-        let room = lock.holders.len() < self.limits.holders_max;
-        if compatible && room {
+            && lock.is_compatible(claim.mode);
+        let has_capacity = lock.holders.len() < self.limits.holders_max;
+        if compatible && has_capacity {
             return Ok(Decision::Grant);
         }
         if request.may_wait() {
-            return self.queue_has_room(request, claim, lock).map(|()| Decision::Queue);
+            return self.check_queue_capacity(request, claim, lock).map(|()| Decision::Queue);
         }
         if compatible {
             return Err(Rejection::HoldersFull { limit: count(self.limits.holders_max) });
         }
-        Err(self.not_free(request, claim, lock))
+        Err(self.unavailable(request, claim, lock))
     }
 
     /// Decides whether a claim joins the grant of its holder now, or waits until it can.
@@ -173,18 +183,19 @@ impl Machine {
         claim: &Claim,
         lock: &Lock,
     ) -> Result<Decision, Rejection> {
-        self.join_is_in_order(request, &claim.name)?;
+        self.check_join_build_order(request, &claim.name)?;
         if self.joined_by(request, claim).is_some() {
             return Ok(Decision::Grant);
         }
         // A waiting kept lease has no role that would restrict it to joining.
         if request.may_wait() && !(request.only_if_held && request.is_kept()) {
-            return self.queue_has_room(request, claim, lock).map(|()| Decision::Queue);
+            return self.check_queue_capacity(request, claim, lock).map(|()| Decision::Queue);
         }
         Err(Rejection::LockHeld(Box::new(self.contention(&claim.name, lock))))
     }
 
-    /// Rejects a claim with an older build than its lock has, or with another permit limit if it cannot wait.
+    /// Rejects a claim whose build is superseded, or that specifies a different permit limit and
+    /// cannot wait.
     pub(crate) fn admits(
         &self,
         request: &LockRequest<'_>,
@@ -197,11 +208,11 @@ impl Machine {
         {
             return Err(Rejection::PermitLimitDiffers { limit: u64::from(limit) });
         }
-        request.terms.map_or(Ok(()), |terms| self.no_newer_build(&claim.name, lock, terms))
+        request.terms.map_or(Ok(()), |terms| self.check_no_newer_build(&claim.name, lock, terms))
     }
 
-    /// Rejects a claim that would wait beyond the limits of its queue.
-    pub(crate) fn queue_has_room(
+    /// Rejects a claim if the queue of its lock is full.
+    pub(crate) fn check_queue_capacity(
         &self,
         request: &LockRequest<'_>,
         claim: &Claim,
@@ -210,11 +221,11 @@ impl Machine {
         if lock.queue.len() >= self.limits.queue_length_max {
             return Err(Rejection::QueueFull { limit: count(self.limits.queue_length_max) });
         }
-        request.terms.map_or(Ok(()), |terms| self.builds_have_room(&claim.name, lock, terms))
+        request.terms.map_or(Ok(()), |terms| self.check_build_capacity(&claim.name, lock, terms))
     }
 
-    /// The rejection of a claim that a freeze or other clients keep from its lock.
-    pub(crate) fn not_free(
+    /// Returns the rejection for a claim that is blocked by a freeze or by other clients.
+    pub(crate) fn unavailable(
         &self,
         request: &LockRequest<'_>,
         claim: &Claim,
@@ -223,7 +234,7 @@ impl Machine {
         let others = self.contention(&claim.name, lock);
         if self.table.is_frozen(&claim.name, request.terms) {
             let freezes = self.freezes_over(&claim.name);
-            return Rejection::Frozen(Box::new(Frozen { lock: others, freezes }));
+            return Rejection::Frozen(Box::new(FrozenLock { lock: others, freezes }));
         }
         Rejection::LockHeld(Box::new(others))
     }
@@ -234,35 +245,36 @@ impl Machine {
             holders: self.holders(lock, HOLDERS_SHOWN_MAX),
             holder_count: count(lock.holders.len()),
             queue_length: count(lock.queue.len()),
-            closed_until: lock.rare().closed_until,
+            closed_until: lock.extras().closed_until,
         }
     }
 
-    /// Whether a request would get its locks at this moment.
-    pub fn would_grant(&self, asked: &AcquireAs) -> Result<bool, Rejection> {
+    /// Whether the request would be granted now, without queueing.
+    pub fn would_grant(&self, asked: &AcquireWithOptions) -> Result<bool, Rejection> {
         let request = LockRequest::from(asked);
         Ok(self.decide(&request, None)? != Decision::Queue && request.is_valid())
     }
 
-    /// Returns how many clients wait for the lock, if the request is new and would not get it now. A session may hold the
-    /// lock already, so its requests are not looked at.
+    /// Returns the queue length of the lock if the request is new and would not be granted now.
+    /// Returns `None` for a request of a session, which may already hold the lock.
     pub fn waiters_ahead(&self, acquire: &Acquire) -> Option<usize> {
-        let place = self.table.locks.find(&acquire.name)?;
+        let slot_id = self.table.locks.find(&acquire.name)?;
         let is_known = self.is_known(Subject::Lease(acquire.lease_id))
-            || self.memory.by_request(acquire.request_id).is_some();
+            || self.dedup.by_request(acquire.request_id).is_some();
         if is_known
-            || matches!(acquire.term, LeaseTerm::Session(_))
-            || self.decide(&acquire.into(), Some(place)) == Ok(Decision::Grant)
+            || matches!(acquire.term, LeaseLifetime::Session(_))
+            || self.decide(&acquire.into(), Some(slot_id)) == Ok(Decision::Grant)
         {
             return None;
         }
         self.table.locks.get(&acquire.name).map(|lock| lock.queue.len())
     }
 
-    /// Whether a freeze keeps a request with these terms from a lock, and the newer build that does.
-    pub fn kept_out(&self, name: &LockName, terms: &Terms) -> (bool, Option<u64>) {
+    /// Returns whether a freeze blocks a request with these options, and the newer build that
+    /// supersedes it, if any.
+    pub fn kept_out(&self, name: &LockName, terms: &AcquireOptions) -> (bool, Option<u64>) {
         let lock = self.table.locks.get(name);
-        let newer = lock.and_then(|lock| match self.no_newer_build(name, lock, terms) {
+        let newer = lock.and_then(|lock| match self.check_no_newer_build(name, lock, terms) {
             Err(Rejection::Superseded { build }) => Some(build),
             _ => None,
         });

@@ -1,57 +1,67 @@
-//! Rejects a wait that would close a cycle: sessions that wait for each other would all wait until
-//! one of them times out.
+//! Deadlock detection: rejects a request that would close a cycle in the wait-for graph.
 //!
-//! A session waits for another if one of its claims cannot be granted before a lease of the other
-//! ends. Such a lease is a holder that is incompatible with the claim or with a waiter ahead of it,
-//! or a waiter ahead that is incompatible with the claim or with a waiter between them. A lease
-//! with permits counts only if the claim would not fit even after all other leases had ended. So
-//! waits that merely converge are no cycle. A request for several locks blocks all claims behind
-//! it.
+//! Without it, sessions that wait for each other would all block until one of them times out.
 //!
-//! A named holder counts as a session. It waits for a lock only with its first place in the queue, and not at all if it has the
-//! lock: its other claims join that grant. Its commands are independent processes, so its waits
-//! block only its kept leases. A command with an inherited name is ignored like an anonymous one.
+//! # The graph
 //!
-//! The search is breadth first, so it reports a shortest cycle. It is skipped if no claim can wait
-//! for the session; the common case then costs only a look at the session's own leases. Two limits
-//! bound the search: the places that it visits, and the leases of the sessions that it reaches.
-//! Beyond them the wait is admitted, and ends by its own deadline at the latest. Leases without a
-//! session are ignored, because the cluster cannot tell which of them belong to one client. So are the waiters that a new
-//! claim overtakes by its priority: a cycle that leads through one of them also ends by a deadline.
+//! Nodes are sessions and named holders. A session waits for another session if one of its claims
+//! cannot be granted until a lease of the other ends. That lease is either a holder that is
+//! incompatible with the claim or with a waiter ahead of it, or a waiter ahead that is incompatible
+//! with the claim or with a waiter between the two. A lease with permits counts only if the claim
+//! would not fit even after all other leases had ended, so waits that merely converge do not form a
+//! cycle. A multi-lock request blocks all claims behind it.
+//!
+//! A named holder waits for a lock only with its first queue entry, and not at all if it holds the
+//! lock, because its other claims join that grant. Its commands are independent processes, so its
+//! waits block only its kept leases. A command with an inherited name is ignored, like an anonymous
+//! one.
+//!
+//! # The search
+//!
+//! The search is breadth-first, so it reports a shortest cycle. It is skipped if no claim can be
+//! waiting for the session, so the common case only scans the session's own leases.
+//!
+//! Detection is best-effort. In these cases the request is queued, and a cycle lasts until a wait
+//! times out:
+//!
+//! - The search exceeds its limit on visited queue entries and holders, or on the leases of the
+//!   sessions that it reaches.
+//! - A lease has no session. The cluster cannot tell which such leases belong to one client.
+//! - The cycle passes through a waiter that the new claim overtakes by priority.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use crate::command::named::HolderId;
-use crate::command::{Claim, LeaseTerm, Mode};
-use crate::holder_table::NamedHolder;
-use crate::ids::{LeaseId, LockName, Owner, SessionId};
-use crate::lease::{Lease, LeaseState};
-use crate::level::{LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_INDEPENDENT_COMMANDS};
-use crate::limits::DEADLOCK_WALK_MAX_AT_LEVEL_5;
-use crate::lock_request::LockRequest;
+use crate::collections::slab::SlotId;
 use crate::machine::Machine;
-use crate::outcome::{CycleStep, Rejection};
-use crate::slab::Place;
+use crate::rules::lock_request::LockRequest;
+use crate::state::lease::{Lease, LeaseState};
+use crate::state::named_holder_table::NamedHolder;
+use crate::types::command::named::HolderId;
+use crate::types::command::{Claim, LeaseLifetime, Mode};
+use crate::types::feature_level::{LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_INDEPENDENT_COMMANDS};
+use crate::types::ids::{LeaseId, LockName, Owner, SessionId};
+use crate::types::limits::DEADLOCK_WALK_MAX_AT_LEVEL_5;
+use crate::types::outcome::{CycleStep, Rejection};
 
-/// A client whose leases the cluster knows to belong together.
+/// A node of the wait-for graph: a client whose leases are known to belong together.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Party<'a> {
+pub(crate) enum WaitForNode<'a> {
     Session(SessionId),
     Holder(&'a HolderId),
 }
 
-/// The modes of a claim and of the waiters between it and a place in the queue.
+/// The combined lock modes of a claim and of the waiters between it and an earlier queue position.
 #[derive(Clone, Copy, Default)]
-struct Behind {
+struct QueuedModes {
     exclusive: bool,
     shared: bool,
     permits_max: u32,
-    /// The limit of permits of the lock.
+    /// The permit limit of the lock.
     limit: u32,
 }
 
-impl Behind {
+impl QueuedModes {
     fn and(mut self, mode: Mode) -> Self {
         match mode {
             Mode::Exclusive => self.exclusive = true,
@@ -62,7 +72,7 @@ impl Behind {
     }
 
     /// Whether a lease with this mode has to end before all of these claims can be granted.
-    fn must_see_go(self, mode: Mode) -> bool {
+    fn is_blocked_by(self, mode: Mode) -> bool {
         match mode {
             Mode::Exclusive => true,
             Mode::Shared => self.exclusive || self.permits_max > 0,
@@ -74,85 +84,87 @@ impl Behind {
     }
 }
 
-/// A claim that waits, or would wait.
-struct Want<'a> {
+/// An outgoing edge of the wait-for graph: a claim that is waiting or is about to be queued.
+struct WaitForEdge<'a> {
     owner: &'a Owner,
-    party: Party<'a>,
+    graph_node: WaitForNode<'a>,
     name: &'a LockName,
-    /// The place of its lock, if there is such a lock.
-    lock: Option<Place>,
+    /// The slot of the lock, if the lock exists.
+    lock: Option<SlotId>,
     mode: Mode,
     /// The ticket of the claim; `None` for a new claim at the end of the queue.
     ticket: Option<u64>,
 }
 
-/// A session that the search reached, with the step that led there and the visit that it came from.
+/// A node reached by the search, with the edge that led to it and the index of its predecessor.
 struct Visit<'a> {
-    party: Party<'a>,
+    graph_node: WaitForNode<'a>,
     step: CycleStep,
     from: Option<usize>,
 }
 
-struct Search<'a> {
+struct CycleSearch<'a> {
     machine: &'a Machine,
-    target: Party<'a>,
+    target: WaitForNode<'a>,
     /// A lease that is about to be handed over to the target, and its new owner.
     heir: Option<(LeaseId, &'a Owner)>,
     visits: Vec<Visit<'a>>,
-    seen: BTreeSet<Party<'a>>,
+    seen: BTreeSet<WaitForNode<'a>>,
     edges_left: usize,
     leases_left: usize,
 }
 
 impl Machine {
-    /// Rejects the claims of one request if their wait would close a cycle.
-    pub(crate) fn no_deadlock(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
+    /// Rejects a request if queueing it would close a cycle.
+    pub(crate) fn check_no_deadlock(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
         let target = match (request.term, &request.link) {
-            (LeaseTerm::Session(session_id), _) => Party::Session(session_id),
-            (_, Some(link)) if !link.role.is_inherited() => Party::Holder(&link.holder),
-            (LeaseTerm::Ttl(_) | LeaseTerm::Forever, _) => return Ok(()),
+            (LeaseLifetime::Session(session_id), _) => WaitForNode::Session(session_id),
+            (_, Some(link)) if !link.role.is_inherited() => WaitForNode::Holder(&link.holder),
+            (LeaseLifetime::Ttl(_) | LeaseLifetime::Forever, _) => return Ok(()),
         };
         let claims = request.claims();
-        // The search judges permits by the present limit.
+        // The search evaluates permits against the current limit, so it does not apply to a request
+        // that changes the limit.
         let sets_limit =
             |claim: &Claim| self.lock_of(claim, None).other_limit(claim.mode).is_some();
         if !self.may_be_waited_for(target, claims) || claims.iter().any(sets_limit) {
             return Ok(());
         }
         let rank = request.terms.is_some().then(|| self.rank(request));
-        let wants = claims.iter().map(|claim| {
+        let wait_edges = claims.iter().map(|claim| {
             let lock = self.table.locks.find(&claim.name);
             let queue = lock.and_then(|lock| self.table.locks.at(lock)).map(|lock| &lock.queue);
-            Want {
+            WaitForEdge {
                 owner: request.owner,
-                party: target,
+                graph_node: target,
                 name: &claim.name,
                 lock,
                 mode: claim.mode,
                 ticket: rank.and_then(|rank| Some(queue?.next_ticket(Some(rank)))),
             }
         });
-        Search::new(self, target, None).run(wants)
+        CycleSearch::new(self, target, None).run(wait_edges)
     }
 
     /// Rejects a hand-over after which the new holder would wait for itself.
-    pub(crate) fn no_deadlock_after(
+    pub(crate) fn check_no_deadlock_after_hand_over(
         &self,
         lease_id: LeaseId,
-        party: Party<'_>,
+        graph_node: WaitForNode<'_>,
         owner: &Owner,
     ) -> Result<(), Rejection> {
-        // The waiters of a named holder join the grant that it gets.
+        // The waiters of a named holder will join the grant that it receives.
         let given = self.table.leases.get(&lease_id).map(|lease| lease.lock);
-        let is_session = matches!(party, Party::Session(_));
-        let wants = self.wants_of(party).filter(|want| is_session || want.lock != given);
-        Search::new(self, party, Some((lease_id, owner))).run(wants)
+        let is_session = matches!(graph_node, WaitForNode::Session(_));
+        let wait_edges =
+            self.edges_of(graph_node).filter(|wait_edge| is_session || wait_edge.lock != given);
+        CycleSearch::new(self, graph_node, Some((lease_id, owner))).run(wait_edges)
     }
 
-    /// Whether a lease of this session may block another claim, `claims` included. If not, no cycle
-    /// leads back to the session.
-    fn may_be_waited_for(&self, party: Party<'_>, claims: &[Claim]) -> bool {
-        self.leases_of(party).any(|lease_id| {
+    /// Whether a lease of this node may block another claim, including those in `claims`. If not,
+    /// no cycle can lead back to the node.
+    fn may_be_waited_for(&self, graph_node: WaitForNode<'_>, claims: &[Claim]) -> bool {
+        self.leases_of(graph_node).any(|lease_id| {
             let Some(lease) = self.table.leases.get(&lease_id) else { return false };
             let waiters = self.table.locks.at(lease.lock).map_or(0, |lock| lock.queue.len());
             let itself = usize::from(lease.token().is_none());
@@ -160,42 +172,46 @@ impl Machine {
         })
     }
 
-    /// The party whose waits prevent a lease from ending.
-    fn party_of<'a>(&'a self, lease: &'a Lease) -> Option<Party<'a>> {
+    /// Returns the node whose waits prevent this lease from ending.
+    fn node_of<'a>(&'a self, lease: &'a Lease) -> Option<WaitForNode<'a>> {
         let is_independent =
-            self.level >= LEVEL_OF_INDEPENDENT_COMMANDS && self.shown_for(lease).is_inside();
+            self.level >= LEVEL_OF_INDEPENDENT_COMMANDS && self.visible_lease(lease).is_inside();
         let holder = if is_independent { None } else { lease.holder() };
-        lease.session_id().map(Party::Session).or_else(|| holder.map(Party::Holder))
+        lease.session_id().map(WaitForNode::Session).or_else(|| holder.map(WaitForNode::Holder))
     }
 
-    fn leases_of(&self, party: Party<'_>) -> impl Iterator<Item = LeaseId> + use<'_> {
-        let (session, holder) = match party {
-            Party::Session(session_id) => (self.sessions.open.get(&session_id), None),
-            Party::Holder(id) => (None, self.table.named.get(id)),
+    fn leases_of(&self, graph_node: WaitForNode<'_>) -> impl Iterator<Item = LeaseId> + use<'_> {
+        let (session, holder) = match graph_node {
+            WaitForNode::Session(session_id) => (self.sessions.open.get(&session_id), None),
+            WaitForNode::Holder(id) => (None, self.table.named.get(id)),
         };
         let of_session = session.into_iter().flat_map(|opened| opened.leases.iter().copied());
         of_session.chain(holder.into_iter().flat_map(NamedHolder::leases))
     }
 
-    fn lease_count(&self, party: Party<'_>) -> usize {
-        match party {
-            Party::Session(session_id) => self.session_lease_count(session_id),
-            Party::Holder(id) => self.table.named.get(id).map_or(0, NamedHolder::len),
+    fn lease_count(&self, graph_node: WaitForNode<'_>) -> usize {
+        match graph_node {
+            WaitForNode::Session(session_id) => self.session_lease_count(session_id),
+            WaitForNode::Holder(id) => self.table.named.get(id).map_or(0, NamedHolder::len),
         }
     }
 
-    /// The waiting claims of a session in the order of their lease ids, or of a named holder in the order of their locks.
-    fn wants_of<'a>(&'a self, party: Party<'a>) -> impl Iterator<Item = Want<'a>> {
-        self.leases_of(party).filter_map(move |lease_id| {
+    /// Returns the waiting claims of a session in lease id order, or those of a named holder in
+    /// lock name order.
+    fn edges_of<'a>(
+        &'a self,
+        graph_node: WaitForNode<'a>,
+    ) -> impl Iterator<Item = WaitForEdge<'a>> {
+        self.leases_of(graph_node).filter_map(move |lease_id| {
             let lease = self.table.leases.get(&lease_id)?;
             let LeaseState::Waiting(waiting) = &lease.state else { return None };
-            // A request for any of several locks waits for no single one.
+            // An any-of request does not depend on any single lock.
             if lease.is_any() || lease.is_inherited() {
                 return None;
             }
-            Some(Want {
+            Some(WaitForEdge {
                 owner: &lease.owner,
-                party,
+                graph_node,
                 name: &lease.name,
                 lock: Some(lease.lock),
                 mode: lease.mode,
@@ -205,8 +221,12 @@ impl Machine {
     }
 }
 
-impl<'a> Search<'a> {
-    fn new(machine: &'a Machine, target: Party<'a>, heir: Option<(LeaseId, &'a Owner)>) -> Self {
+impl<'a> CycleSearch<'a> {
+    fn new(
+        machine: &'a Machine,
+        target: WaitForNode<'a>,
+        heir: Option<(LeaseId, &'a Owner)>,
+    ) -> Self {
         let bound = machine.limits.deadlock_walk_max;
         let is_bounded = machine.level() >= LEVEL_OF_BOUNDED_STEPS;
         let bound = if is_bounded { bound.min(DEADLOCK_WALK_MAX_AT_LEVEL_5) } else { bound };
@@ -221,63 +241,72 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn run<'w>(mut self, wants: impl Iterator<Item = Want<'w>>) -> Result<(), Rejection> {
-        for want in wants {
-            self.follow(&want, None)?;
+    fn run<'w>(
+        mut self,
+        wait_edges: impl Iterator<Item = WaitForEdge<'w>>,
+    ) -> Result<(), Rejection> {
+        for wait_edge in wait_edges {
+            self.follow(&wait_edge, None)?;
         }
         let mut next = 0_usize;
         while let Some(visit) = self.visits.get(next) {
             let machine = self.machine;
-            let leases = machine.lease_count(visit.party);
+            let leases = machine.lease_count(visit.graph_node);
             if self.edges_left == 0 || leases > self.leases_left {
                 break;
             }
             self.leases_left = self.leases_left.saturating_sub(leases);
-            for want in machine.wants_of(visit.party) {
-                self.follow(&want, Some(next))?;
+            for wait_edge in machine.edges_of(visit.graph_node) {
+                self.follow(&wait_edge, Some(next))?;
             }
             next = next.saturating_add(1);
         }
         Ok(())
     }
 
-    /// Visits the sessions that a claim waits for. Returns an error if the target is one of them.
-    fn follow(&mut self, want: &Want<'_>, from: Option<usize>) -> Result<(), Rejection> {
-        for lease_id in self.in_the_way(want) {
+    /// Visits the nodes that a claim waits for. Returns `Deadlock` if the target is among them.
+    fn follow(
+        &mut self,
+        wait_edge: &WaitForEdge<'_>,
+        from: Option<usize>,
+    ) -> Result<(), Rejection> {
+        for lease_id in self.blocking_leases(wait_edge) {
             let Some(lease) = self.machine.table.leases.get(&lease_id) else { continue };
             let heir = self.heir.filter(|(given, _)| *given == lease_id);
             let holder =
-                if heir.is_some() { Some(self.target) } else { self.machine.party_of(lease) };
-            let Some(party) = holder else { continue };
-            // A session's own place in the queue does not block it: that claim may be granted and
+                if heir.is_some() { Some(self.target) } else { self.machine.node_of(lease) };
+            let Some(graph_node) = holder else { continue };
+            // A session is not blocked by its own queue entry: that claim may be granted and
             // released first.
-            if party == want.party && lease.token().is_none() {
+            if graph_node == wait_edge.graph_node && lease.token().is_none() {
                 continue;
             }
             let step = CycleStep {
-                owner: want.owner.clone(),
-                waits_for: want.name.clone(),
+                owner: wait_edge.owner.clone(),
+                waits_for: wait_edge.name.clone(),
                 held_by: heir.map_or(&lease.owner, |(_, owner)| owner).clone(),
             };
-            if party == self.target {
-                return Err(Rejection::Deadlock(self.circle(step, from)));
+            if graph_node == self.target {
+                return Err(Rejection::Deadlock(self.cycle(step, from)));
             }
-            if self.seen.insert(party) {
-                self.visits.push(Visit { party, step, from });
+            if self.seen.insert(graph_node) {
+                self.visits.push(Visit { graph_node, step, from });
             }
         }
         Ok(())
     }
 
-    /// The leases that have to end before the claim can be granted: holders in token order, then
-    /// waiters in queue order. Empty once the search has reached its limit.
-    fn in_the_way(&mut self, want: &Want<'_>) -> Vec<LeaseId> {
+    /// Returns the leases that must end before the claim can be granted: holders in token order,
+    /// then waiters in queue order. Returns nothing once the search has reached its limit.
+    fn blocking_leases(&mut self, wait_edge: &WaitForEdge<'_>) -> Vec<LeaseId> {
         let table = &self.machine.table;
-        let Some(lock) = want.lock.and_then(|place| table.locks.at(place)) else {
+        let Some(lock) = wait_edge.lock.and_then(|slot_id| table.locks.at(slot_id)) else {
             return Vec::new();
         };
-        let earlier =
-            lock.queue.iter().take_while(|(ticket, _)| want.ticket.is_none_or(|t| *ticket < t));
+        let earlier = lock
+            .queue
+            .iter()
+            .take_while(|(ticket, _)| wait_edge.ticket.is_none_or(|t| *ticket < t));
         let ahead: Vec<LeaseId> =
             earlier.map(|(_, lease_id)| lease_id).take(self.edges_left.saturating_add(1)).collect();
         let visited = ahead.len().saturating_add(lock.holders.len());
@@ -286,31 +315,33 @@ impl<'a> Search<'a> {
             return Vec::new();
         }
         self.edges_left = self.edges_left.saturating_sub(visited);
-        if let Party::Holder(id) = want.party {
+        if let WaitForNode::Holder(id) = wait_edge.graph_node {
             let is_own =
                 |it: &LeaseId| table.leases.get(it).is_some_and(|it| it.holder() == Some(id));
-            if self.machine.grant_of(id, want.name).is_some() || ahead.iter().any(is_own) {
+            if self.machine.grant_of(id, wait_edge.name).is_some() || ahead.iter().any(is_own) {
                 return Vec::new();
             }
         }
         let mut behind =
-            Behind { limit: lock.permit_limit().unwrap_or(0), ..Behind::default() }.and(want.mode);
+            QueuedModes { limit: lock.permit_limit().unwrap_or(0), ..QueuedModes::default() }
+                .and(wait_edge.mode);
         let mut waiters = Vec::new();
         for lease_id in ahead.into_iter().rev() {
             let Some(lease) = table.leases.get(&lease_id) else { continue };
-            if lease.together().is_some() || behind.must_see_go(lease.mode) {
+            if lease.together().is_some() || behind.is_blocked_by(lease.mode) {
                 waiters.push(lease_id);
             }
             behind = behind.and(lease.mode);
         }
-        let must_go =
-            |id: &LeaseId| table.leases.get(id).is_some_and(|lease| behind.must_see_go(lease.mode));
+        let must_go = |id: &LeaseId| {
+            table.leases.get(id).is_some_and(|lease| behind.is_blocked_by(lease.mode))
+        };
         let holders = table.holders(lock).map(|(_, lease_id)| lease_id).filter(must_go);
         holders.chain(waiters.into_iter().rev()).collect()
     }
 
-    /// The steps of the cycle, from the session that asked to `last`.
-    fn circle(&self, last: CycleStep, from: Option<usize>) -> Vec<CycleStep> {
+    /// Returns the edges of the cycle, from the requesting node to `last`.
+    fn cycle(&self, last: CycleStep, from: Option<usize>) -> Vec<CycleStep> {
         let mut steps = alloc::vec![last];
         let mut at = from;
         while let Some(visit) = at.and_then(|at| self.visits.get(at)) {

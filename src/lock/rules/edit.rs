@@ -1,25 +1,26 @@
-//! Changes a lease in place: its end, its reason, or what a repeated request of its holder states. Its token stays.
+//! Editing a lease in place: its maximum hold time, its reason, or the fields that a duplicate
+//! request of its named holder updates. The fencing token does not change.
 
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use crate::command::named::{Edit, EditTarget, NewEnd};
-use crate::event::{EventKind, Notice, NoticeKind};
-use crate::ids::{LeaseId, LockName};
-use crate::lease::{Lease, LeaseState, More};
-use crate::limits::{METADATA_BYTES_MAX, count};
-use crate::machine::{ApplyStep, Machine};
-use crate::outcome::{Outcome, Rejection, Ruling};
-use crate::time::LeaseTime;
+use crate::machine::{ApplyContext, Machine};
+use crate::state::lease::{Lease, LeaseExtras, LeaseState};
+use crate::types::command::named::{Edit, EditTarget, NewEnd};
+use crate::types::event::{EventKind, Notice, NoticeKind};
+use crate::types::ids::{LeaseId, LockName};
+use crate::types::limits::{METADATA_BYTES_MAX, count};
+use crate::types::outcome::{CommandResult, Outcome, Rejection};
+use crate::types::time::LeaseTime;
 
 impl Machine {
-    pub(crate) fn edit(&mut self, edit: &Edit, step: &mut ApplyStep) -> Ruling {
+    pub(crate) fn edit(&mut self, edit: &Edit, ctx: &mut ApplyContext) -> CommandResult {
         let lease_id = self.edited(&edit.target).ok_or(Rejection::LeaseUnknown)?;
-        let lease = self.table.leases.get(&lease_id).ok_or_else(|| self.gone(lease_id))?;
+        let lease = self.table.leases.get(&lease_id).ok_or_else(|| self.lease_gone(lease_id))?;
         let token = lease.token().ok_or(Rejection::LeaseWaiting)?;
-        // No client knows these by their ids.
-        if matches!(lease.more(), Some(More::Payload(_) | More::Placeholder)) {
+        // The ids of these leases are never given to clients.
+        if matches!(lease.more(), Some(LeaseExtras::Payload(_) | LeaseExtras::Placeholder)) {
             return Err(Rejection::LeaseUnknown);
         }
         let metadata = match &edit.reason {
@@ -27,18 +28,19 @@ impl Machine {
             None => Ok(lease.metadata.clone()),
         }
         .map_err(|_| Rejection::MetadataFull { limit: count(METADATA_BYTES_MAX) })?;
-        // The grant of a session has one longest hold. Each lease of a named holder has its own.
+        // All leases of a session's grant share one maximum hold time, whereas each lease of a
+        // named holder has its own.
         let lock = lease.session_id().and(self.table.locks.at(lease.lock));
         let first = lock.and_then(|lock| self.table.holder(lock, token));
         let all: Vec<LeaseId> =
             first.into_iter().flat_map(|id| self.leases_of_grant(token, id)).collect();
         let clock = self.clock;
         for other in all.into_iter().filter(|other| *other != lease_id) {
-            self.rewrite(other, |lease| lease.end_anew(edit.end, clock));
+            self.rewrite(other, |lease| lease.set_latest_end(edit.end, clock));
         }
-        self.edit_lease(lease_id, step, |lease| {
+        self.edit_lease(lease_id, ctx, |lease| {
             lease.metadata = metadata;
-            lease.end_anew(edit.end, clock);
+            lease.set_latest_end(edit.end, clock);
         });
         Ok(self.grant(lease_id).map_or(Outcome::Done, Outcome::Renewed))
     }
@@ -53,11 +55,12 @@ impl Machine {
         }
     }
 
-    /// Changes a lease and announces that. If a freeze gets other exceptions, the waiters below it are looked at again.
+    /// Modifies a lease and emits an event. If the exceptions of a freeze change, the waiters of
+    /// the covered locks are re-evaluated.
     pub(crate) fn edit_lease(
         &mut self,
         lease_id: LeaseId,
-        step: &mut ApplyStep,
+        ctx: &mut ApplyContext,
         change: impl FnOnce(&mut Lease),
     ) {
         let Some(lease) = self.table.leases.get(&lease_id) else { return };
@@ -66,57 +69,59 @@ impl Machine {
         let shown = |lease: &Lease| (lease.latest_end(), lease.reason().map(String::from));
         let before = lease.held().map(|_| shown(lease));
         self.rewrite(lease_id, change);
-        self.note_use(lease_id);
+        self.record_holder_use(lease_id);
         let after = self.table.leases.get(&lease_id);
         let edited = after.filter(|lease| before.is_some_and(|before| before != shown(lease)));
         let notice = edited.and_then(|lease| {
             let ends_in_ms = lease.latest_end().map(|end| end.ms_since(self.clock));
             lease.notice(NoticeKind::Edited { ends_in_ms })
         });
-        self.announce_change(lease_id, &name, notice, step);
+        self.emit_change(lease_id, &name, notice, ctx);
         if let Some(covered) = name.frozen()
             && self.table.leases.get(&lease_id).is_some_and(|lease| lease.except() != except)
         {
-            self.let_others_pass(covered, step);
-            self.settle(&name, step);
+            self.skip_blocked_requests(covered, ctx);
+            self.grant_waiters(&name, ctx);
         }
     }
 
-    /// Changes a lease, and all indexes with it. The change leaves its lock alone.
+    /// Modifies a lease and updates all indexes. `change` must not move the lease to another lock.
     pub(crate) fn rewrite(&mut self, lease_id: LeaseId, change: impl FnOnce(&mut Lease)) {
-        // The insert reuses the place that the remove frees, so the lease's deadline and mark stay valid.
-        let place = self.table.leases.find(lease_id);
-        let Some(mut seat) = self.table.remove(lease_id) else { return };
-        change(&mut seat.lease);
-        let entered = self.table.insert(lease_id, seat);
-        debug_assert!(entered, "a changed lease found no place in its lock");
-        debug_assert_eq!(self.table.leases.find(lease_id), place, "its deadline would be lost");
+        // The insert reuses the slot that the removal frees, so the lease's entries in the deadline
+        // heap and the dirty set stay valid.
+        let slot_id = self.table.leases.find(lease_id);
+        let Some(mut lease_entry) = self.table.remove(lease_id) else { return };
+        change(&mut lease_entry.lease);
+        let inserted = self.table.insert(lease_id, lease_entry);
+        debug_assert!(inserted, "a changed lease found no place in its lock");
+        debug_assert_eq!(self.table.leases.find(lease_id), slot_id, "its deadline would be lost");
         self.lease_changed(lease_id);
     }
 
-    pub(crate) fn announce_change(
+    pub(crate) fn emit_change(
         &mut self,
         lease_id: LeaseId,
         name: &LockName,
         notice: Option<Box<Notice>>,
-        step: &mut ApplyStep,
+        ctx: &mut ApplyContext,
     ) {
         let changed = EventKind::LeaseChanged { lease_id, name: name.clone(), notice };
-        let revision = self.emit(changed, step);
+        let revision = self.emit(changed, ctx);
         self.touch_lock(name, revision);
     }
 }
 
 impl Lease {
-    /// A notice about a held lease.
+    /// Builds a notification for watchers. Returns `None` unless the lease is held.
     pub(crate) fn notice(&self, kind: NoticeKind) -> Option<Box<Notice>> {
         let owner = self.owner.clone();
         let metadata = self.metadata.clone();
         Some(Box::new(Notice { kind, token: self.token()?, owner, metadata }))
     }
 
-    /// Sets when a held lease ends at the latest, even if that is earlier than before. Its TTL runs on.
-    pub(crate) fn end_anew(&mut self, end: NewEnd, now: LeaseTime) {
+    /// Sets the maximum hold time of a held lease, even if that shortens it. The TTL is not
+    /// restarted.
+    pub(crate) fn set_latest_end(&mut self, end: NewEnd, now: LeaseTime) {
         let Some(held) = self.held() else { return };
         let renewed_at = held.renewed_at;
         let max_hold = match end {

@@ -1,39 +1,44 @@
-//! Freezes: while one covers a lock, no new client gets it. Holders go on, and waiters keep their places.
+//! Freezes: block new grants on a lock or on all locks under a prefix. Current holders are not
+//! affected, and waiters keep their positions.
 //!
-//! A freeze is a shared lease on a name that no client can choose, so it has owner, token, expiry, history and account
-//! like every other lease. [`crate::cover`] finds out whether a lock is covered.
+//! A freeze is implemented as a shared lease on a reserved name (see [`LockName::of_freeze`]), so
+//! it has an owner, a token, an expiry, a history and an account like any other lease.
+//! [`crate::state::freeze_index`] finds the freezes that cover a lock.
+//!
+//! Lifting a prefix freeze can unblock any number of locks. That work, a *thaw*, is queued and done
+//! incrementally by `Advance` commands.
 
 use alloc::vec::Vec;
 use core::ops::Bound;
 
-use crate::command::AcquireMany;
-use crate::ids::{LeaseId, LockName, Subject, covers};
-use crate::level::{LEVEL_OF_COUNTED_THAWS, LEVEL_OF_KEPT_FREEZES};
-use crate::limits::{FREEZES_MAX_BELOW_LEVEL_6, count};
-use crate::locks::Lock;
-use crate::machine::{ApplyStep, Machine};
-use crate::outcome::{Contention, Freeze, HOLDERS_SHOWN_MAX, Rejection};
-use crate::row_key::RowKey;
-use crate::slab::Place;
-use crate::table::Table;
-use crate::terms::{Passes, Terms};
-use crate::thaws::Thaw;
+use crate::collections::slab::SlotId;
+use crate::machine::{ApplyContext, Machine};
+use crate::state::lock_table::Lock;
+use crate::state::row_key::RowKey;
+use crate::state::tables::Tables;
+use crate::state::thaw_queue::PendingThaw;
+use crate::types::acquire_options::{AcquireOptions, FreezeBypass};
+use crate::types::command::AcquireMany;
+use crate::types::feature_level::{LEVEL_OF_COUNTED_THAWS, LEVEL_OF_RESERVED_FREEZES};
+use crate::types::ids::{LeaseId, LockName, Subject, covers};
+use crate::types::limits::{FREEZES_MAX_BELOW_LEVEL_6, count};
+use crate::types::outcome::{Contention, Freeze, HOLDERS_SHOWN_MAX, Rejection};
 
-/// No name of a lock is before it, and all names of freezes are.
+/// The lower bound of all lock names. The reserved names of freezes sort before it.
 pub(crate) const FIRST_NAME: &str = " ";
 
-impl Table {
-    /// Whether a freeze keeps a request with these terms away from the lock.
-    pub(crate) fn is_frozen(&self, name: &LockName, terms: Option<&Terms>) -> bool {
+impl Tables {
+    /// Whether a freeze blocks a request with these options from the lock.
+    pub(crate) fn is_frozen(&self, name: &LockName, terms: Option<&AcquireOptions>) -> bool {
         if self.locks.freezes == 0 || name.frozen().is_some() {
             return false;
         }
         let passed = match terms.and_then(|terms| terms.passes.as_deref()) {
-            Some(Passes::All(_)) => return false,
-            Some(Passes::Under(by)) => usize::from(self.is_covered_by(*by, name)),
+            Some(FreezeBypass::All(_)) => return false,
+            Some(FreezeBypass::Under(by)) => usize::from(self.is_covered_by(*by, name)),
             None => 0,
         };
-        self.cover.count(name) > passed
+        self.freeze_index.count(name) > passed
     }
 
     /// Whether a lease is a freeze that covers the lock.
@@ -47,7 +52,7 @@ impl Table {
 }
 
 impl Machine {
-    /// Freezes in the order of what they cover, from that of `prefix` on.
+    /// Returns the freezes whose covered name starts with `prefix`, in name order.
     pub fn freezes(&self, prefix: &str) -> Vec<Freeze> {
         let names = (Bound::Unbounded, Bound::Excluded(FIRST_NAME));
         let kept = self
@@ -60,16 +65,16 @@ impl Machine {
             .collect()
     }
 
-    /// Whether a request repeats an earlier one that is remembered.
+    /// Whether the request is a duplicate, by request id or lease id.
     pub fn knows(&self, request: &AcquireMany) -> bool {
         let mut claims = request.claims.iter();
-        self.memory.by_request(request.request_id).is_some()
+        self.dedup.by_request(request.request_id).is_some()
             || claims.any(|claim| self.is_known(Subject::Lease(claim.lease_id)))
     }
 
-    /// How many freezes are in force.
+    /// Returns the number of active freezes.
     pub fn freeze_count(&self) -> u64 {
-        count(self.table.cover.len)
+        count(self.table.freeze_index.len)
     }
 
     /// The freezes that cover a lock, the widest first, at most [`HOLDERS_SHOWN_MAX`].
@@ -77,7 +82,8 @@ impl Machine {
         if name.frozen().is_some() {
             return Vec::new();
         }
-        let freezes = self.table.cover.over(name).filter_map(|(_, lease_id)| self.freeze(lease_id));
+        let freezes =
+            self.table.freeze_index.over(name).filter_map(|(_, lease_id)| self.freeze(lease_id));
         freezes.take(HOLDERS_SHOWN_MAX).collect()
     }
 
@@ -90,7 +96,7 @@ impl Machine {
         })
     }
 
-    /// The clients that keep others from a lock: its holders, or the owners of its freezes.
+    /// Describes what blocks a lock: its holders or, if it has none, the owners of its freezes.
     pub(crate) fn obstacles(&self, name: &LockName, lock: Option<&Lock>) -> Contention {
         let mut found = self.contention(name, lock.unwrap_or(Lock::free()));
         if found.holders.is_empty() {
@@ -101,36 +107,37 @@ impl Machine {
     }
 
     /// Rejects a freeze beyond the limit of the cluster.
-    pub(crate) fn freezes_have_room(&self) -> Result<(), Rejection> {
-        let is_kept = self.level >= LEVEL_OF_KEPT_FREEZES;
+    pub(crate) fn check_freeze_capacity(&self) -> Result<(), Rejection> {
+        let is_kept = self.level >= LEVEL_OF_RESERVED_FREEZES;
         let limit_below = if is_kept { usize::MAX } else { FREEZES_MAX_BELOW_LEVEL_6 };
         let limit = self.limits.freezes_max.min(limit_below);
-        if self.table.cover.len >= limit {
+        if self.table.freeze_index.len >= limit {
             return Err(Rejection::FreezesFull { limit: count(limit) });
         }
         Ok(())
     }
 
-    /// Opens what a freeze covered that has ended. Returns the lock if it was only one; the caller settles it. Locks
-    /// below a prefix are left to the next `Advance`.
-    pub(crate) fn thaw(&mut self, covered: &str) -> Option<(Place, LockName)> {
+    /// Unblocks the locks of a freeze that has ended. If it covered a single lock, returns that
+    /// lock for the caller to grant. A prefix is queued for the next `Advance`.
+    pub(crate) fn thaw(&mut self, covered: &str) -> Option<(SlotId, LockName)> {
         let covered = LockName::new(covered).ok()?;
         if !covered.as_str().ends_with('/') {
             return self.table.locks.find(&covered).map(|lock| (lock, covered));
         }
         let key = RowKey::Thaw(covered.clone());
-        if self.thaws.insert(covered, Thaw { since: self.clock, after: None }) {
-            self.changes.created(key);
+        if self.thaws.insert(covered, PendingThaw { since: self.clock, after: None }) {
+            self.dirty.created(key);
         } else {
-            self.changes.changed(key);
+            self.dirty.changed(key);
         }
         None
     }
 
-    /// Lets in waiters of locks that a freeze has left, in the order of their names.
-    pub(crate) fn go_on_thawing(&mut self, step: &mut ApplyStep) {
+    /// Continues the queued thaws: grants the waiters of the affected locks in name order, within
+    /// the budget of one `Advance`.
+    pub(crate) fn continue_thaws(&mut self, ctx: &mut ApplyContext) {
         let mut left = self.limits.thawed_per_advance_max.max(1);
-        while left > 0 && !step.room.is_used_up {
+        while left > 0 && !ctx.grant_budget.is_exhausted {
             let Some((covered, thaw)) = self.thaws.first() else { return };
             let locks = self.covered_after(&covered, thaw.after.as_ref(), left);
             let is_last = locks.len() < left;
@@ -138,38 +145,38 @@ impl Machine {
             let mut is_whole = true;
             let before = left;
             for (lock, name) in locks {
-                // A lock that is put off would cost as much as one that is settled.
-                if step.room.is_used_up {
+                // Stop here, because deferring a lock costs as much as granting it.
+                if ctx.grant_budget.is_exhausted {
                     is_whole = false;
                     break;
                 }
                 left = left.saturating_sub(1);
                 if self.table.is_awaited(lock) {
-                    self.settle_at(lock, &name, step);
+                    self.grant_waiters_at(lock, &name, ctx);
                 }
                 after = Some(name);
             }
-            if left == before && step.level >= LEVEL_OF_COUNTED_THAWS {
+            if left == before && ctx.level >= LEVEL_OF_COUNTED_THAWS {
                 left = left.saturating_sub(1);
             }
             let key = RowKey::Thaw(covered.clone());
             if is_whole && is_last {
                 self.thaws.remove(&covered);
-                self.changes.deleted(key);
+                self.dirty.deleted(key);
             } else {
-                self.thaws.insert(covered, Thaw { after, ..thaw });
-                self.changes.changed(key);
+                self.thaws.insert(covered, PendingThaw { after, ..thaw });
+                self.dirty.changed(key);
             }
         }
     }
 
-    /// Up to `at_most` locks that a prefix covers, in the order of their names.
+    /// Returns up to `at_most` locks under a prefix, in name order, starting after `after`.
     fn covered_after(
         &self,
         covered: &LockName,
         after: Option<&LockName>,
         at_most: usize,
-    ) -> Vec<(Place, LockName)> {
+    ) -> Vec<(SlotId, LockName)> {
         let first = if covered.as_str() == "/" { FIRST_NAME } else { covered.as_str() };
         let start = after.map_or(Bound::Included(first), |after| Bound::Excluded(after.as_str()));
         let locks = self.table.locks.range((start, Bound::Unbounded));
@@ -178,7 +185,7 @@ impl Machine {
         names.filter_map(|name| Some((self.table.locks.find(name)?, name.clone()))).collect()
     }
 
-    /// Whether an `Advance` has yet to look at this lock, because a freeze of it has ended.
+    /// Whether a queued thaw has yet to reach this lock.
     pub(crate) fn is_thawing(&self, name: &LockName) -> bool {
         self.thaws
             .kept

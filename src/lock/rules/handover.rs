@@ -1,37 +1,40 @@
-//! Hand-over: the holder gives its lock to a new lease of another client, without a gap and with a
-//! new token. Waiters are passed over, because the holder decides which client continues its work.
+//! Hand-over: atomically transfers a held lock to a new lease with a new fencing token.
+//!
+//! The queue is bypassed, because the holder chooses which client continues its work.
 
-use crate::command::named::{HandOverTo, HolderId, NewHolderTtl, Role};
-use crate::command::{HandOver, LeaseTerm};
-use crate::deadlock::Party;
-use crate::holder_table::{Link, Standing};
-use crate::ids::LeaseId;
-use crate::lease::{Lease, More};
-use crate::level::LEVEL_OF_TAKEN_TERMS;
-use crate::lock_request::LockRequest;
-use crate::machine::{ApplyStep, Machine};
-use crate::outcome::{EndReason, Outcome, Rejection, Ruling};
-use crate::requests::hand_over_fingerprint;
+use crate::machine::{ApplyContext, Machine};
+use crate::rules::deadlock::WaitForNode;
+use crate::rules::lock_request::LockRequest;
+use crate::state::dedup::hand_over_fingerprint;
+use crate::state::lease::{Lease, LeaseExtras};
+use crate::state::named_holder_table::{HolderLink, LeaseStatus};
+use crate::types::command::named::{HandOverTo, HolderId, HolderRole, NewHolderTtl};
+use crate::types::command::{HandOver, LeaseLifetime};
+use crate::types::feature_level::LEVEL_OF_INHERITED_OPTIONS;
+use crate::types::ids::LeaseId;
+use crate::types::outcome::{CommandResult, EndReason, Outcome, Rejection};
 
 impl Machine {
-    /// `to` names the holder whose kept lease gets the lock.
+    /// Transfers the lock. If `to` is set, the successor is a kept lease of that named holder.
     pub(crate) fn hand_over(
         &mut self,
         hand_over: &HandOver,
         to: Option<&HandOverTo>,
-        step: &mut ApplyStep,
-    ) -> Ruling {
+        ctx: &mut ApplyContext,
+    ) -> CommandResult {
         let holder = to.map(|to| &to.holder);
-        if holder.is_some() && hand_over.term != LeaseTerm::Forever {
+        if holder.is_some() && hand_over.term != LeaseLifetime::Forever {
             return Err(Rejection::ClaimsInvalid);
         }
         let fingerprint = hand_over_fingerprint(hand_over, holder);
         let successor_id = hand_over.new_lease_id;
-        if let Some(outcome) = self.repeat(hand_over.request_id, successor_id, fingerprint, step)? {
+        if let Some(outcome) =
+            self.resolve_duplicate(hand_over.request_id, successor_id, fingerprint, ctx)?
+        {
             return Ok(outcome);
         }
         let Some(lease) = self.table.leases.get(&hand_over.lease_id) else {
-            return Err(self.gone(hand_over.lease_id));
+            return Err(self.lease_gone(hand_over.lease_id));
         };
         let token = lease.token().ok_or(Rejection::LeaseWaiting)?;
         if self.table.shares.contains_key(&token) {
@@ -42,7 +45,10 @@ impl Machine {
             term: hand_over.term,
             grace: lease.grace,
             request_id: hand_over.request_id,
-            link: holder.map(|id| Link { holder: id.clone(), role: Role::kept(is_pinned, false) }),
+            link: holder.map(|id| HolderLink {
+                holder: id.clone(),
+                role: HolderRole::kept(is_pinned, false),
+            }),
             holder_ttl: to.map_or(NewHolderTtl::Keep, |to| to.ttl),
             fingerprint,
             ..LockRequest::plain(
@@ -53,33 +59,38 @@ impl Machine {
         };
         let terms = lease.terms().map(|terms| {
             let begun_ms = lease.held_for_ms(self.clock);
-            terms.inherited(if step.level >= LEVEL_OF_TAKEN_TERMS { begun_ms } else { 0 })
+            terms.inherited(if ctx.level >= LEVEL_OF_INHERITED_OPTIONS { begun_ms } else { 0 })
         });
-        self.may_remember(hand_over.request_id)?;
-        if let LeaseTerm::Session(session_id) = hand_over.term {
+        self.check_dedup_capacity(hand_over.request_id)?;
+        if let LeaseLifetime::Session(session_id) = hand_over.term {
             self.known_session(session_id)?;
-            // Within one session the new lease replaces the old one, so it needs no extra room.
+            // Within one session the new lease replaces the old one and needs no extra capacity.
             let more = usize::from(lease.session_id() != Some(session_id));
-            self.session_has_room(session_id, more)?;
-            self.no_deadlock_after(
+            self.check_session_lease_capacity(session_id, more)?;
+            self.check_no_deadlock_after_hand_over(
                 hand_over.lease_id,
-                Party::Session(session_id),
+                WaitForNode::Session(session_id),
                 &hand_over.owner,
             )?;
         }
         if let Some(id) = holder {
             self.may_inherit(id, hand_over.lease_id, lease)?;
-            self.no_deadlock_after(hand_over.lease_id, Party::Holder(id), &hand_over.owner)?;
+            self.check_no_deadlock_after_hand_over(
+                hand_over.lease_id,
+                WaitForNode::Holder(id),
+                &hand_over.owner,
+            )?;
         }
         let token = self.next_token().ok_or(Rejection::TokensExhausted)?;
-        self.end_lease(hand_over.lease_id, EndReason::HandedOver, None, step);
-        let held = self.fresh_hold(token, hand_over.term, terms.as_ref(), step);
-        let more = terms.map(|terms| More::with(&terms, None));
-        let grant = self.begin_grant(&successor, more, held, false, step);
+        self.end_lease(hand_over.lease_id, EndReason::HandedOver, None, ctx);
+        let held = self.new_grant_state(token, hand_over.term, terms.as_ref(), ctx);
+        let more = terms.map(|terms| LeaseExtras::with(&terms, None));
+        let grant = self.start_grant(&successor, more, held, false, ctx);
         Ok(grant.map_or(Outcome::Done, Outcome::Granted))
     }
 
-    /// Rejects a named holder that would get a second grant or a second mode of the lock, or too many leases.
+    /// Rejects a hand-over that would give a named holder a second grant of the lock, a second
+    /// mode, or too many leases.
     fn may_inherit(
         &self,
         id: &HolderId,
@@ -87,13 +98,13 @@ impl Machine {
         lease: &Lease,
     ) -> Result<(), Rejection> {
         let holder = self.table.named.get(id);
-        let mut held = holder.into_iter().flat_map(|it| it.at(&lease.name, Standing::Holds));
+        let mut held = holder.into_iter().flat_map(|it| it.at(&lease.name, LeaseStatus::Holds));
         if held.any(|other| other != lease_id) {
             return Err(Rejection::GrantShared);
         }
         if let Some(mode) = self.mode_of(id, &lease.name).filter(|mode| *mode != lease.mode) {
             return Err(Rejection::HeldInOtherMode { name: lease.name.clone(), mode });
         }
-        self.holder_has_room(id, usize::from(lease.holder() != Some(id)))
+        self.check_holder_capacity(id, usize::from(lease.holder() != Some(id)))
     }
 }

@@ -1,49 +1,51 @@
-//! A request for locks as the rules see it.
+//! The normalized form of a lock request.
 //!
-//! The log has four forms of an acquire, each with or without an account, and keeps them byte for byte. All become one
-//! [`LockRequest`]. The form then matters only for the fingerprint and for [`LockRequest::alone`].
+//! The log has four acquire commands, each with or without an account, and their encodings cannot
+//! change. All of them are converted to one [`LockRequest`], so that the rules exist only once. The
+//! original form then matters only for the fingerprint and for [`LockRequest::alone`].
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 
-use crate::command::named::{AcquireWith, AsHolder, NewHolderTtl, TakeOver};
-use crate::command::{Acquire, AcquireAs, AcquireMany, Claim, LeaseTerm, Mode};
-use crate::holder_table::Link;
-use crate::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
-use crate::lease::More;
-use crate::limits::{EXCEPTIONS_MAX, LOCKS_PER_ACQUIRE_MAX};
-use crate::outcome::{Grant, Outcome};
-use crate::requests::{
+use crate::state::dedup::{
     acquire_fingerprint, fingerprint_of_named, fingerprint_with, many_fingerprint,
 };
-use crate::terms::Terms;
-use crate::time::{Grace, LeaseTime, Wait};
+use crate::state::lease::LeaseExtras;
+use crate::state::named_holder_table::HolderLink;
+use crate::types::acquire_options::AcquireOptions;
+use crate::types::command::named::{AcquireExtended, AsHolder, NewHolderTtl, TakeOver};
+use crate::types::command::{Acquire, AcquireMany, AcquireWithOptions, Claim, LeaseLifetime, Mode};
+use crate::types::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
+use crate::types::limits::{EXCEPTIONS_MAX, LOCKS_PER_ACQUIRE_MAX};
+use crate::types::outcome::{Grant, Outcome};
+use crate::types::time::{Grace, LeaseTime, Wait};
 
-/// The locks that a client wants, and what their leases have in common. The fields are those of [`AcquireMany`].
+/// A request for one or more locks, normalized from any acquire command. The undocumented fields
+/// correspond to those of [`AcquireMany`].
 pub(crate) struct LockRequest<'a> {
     pub(crate) claims: Claims<'a>,
     pub(crate) owner: &'a Owner,
-    pub(crate) term: LeaseTerm,
+    pub(crate) term: LeaseLifetime,
     pub(crate) wait: Wait,
     pub(crate) grace: Grace,
     pub(crate) request_id: Option<RequestId>,
     pub(crate) metadata: &'a Metadata,
-    pub(crate) terms: Option<&'a Terms>,
+    pub(crate) terms: Option<&'a AcquireOptions>,
     /// The named holder that gets the leases.
-    pub(crate) link: Option<Link>,
+    pub(crate) link: Option<HolderLink>,
     pub(crate) holder_ttl: NewHolderTtl,
     /// For an inherited name: the leases of the enclosing commands.
     pub(crate) enclosing: &'a [LeaseId],
-    /// Whether the holder has to have the locks already.
+    /// Rejects the request unless the named holder already holds the locks.
     pub(crate) only_if_held: bool,
     pub(crate) take_over: Option<&'a TakeOver>,
-    /// How many of the locks are enough, if more than one.
+    /// The number of locks that an any-of request needs, if more than one.
     pub(crate) any_count: Option<u8>,
-    /// Separates a repeat from another request with the same id.
+    /// Distinguishes a retry from a different request that reuses the id.
     pub(crate) fingerprint: u64,
 }
 
-/// The claims of a request, in the form that the log has.
+/// The claims of a request, in the form of the original command.
 pub(crate) enum Claims<'a> {
     One(Claim),
     List(&'a [Claim]),
@@ -81,16 +83,16 @@ impl<'a> From<&'a AcquireMany> for LockRequest<'a> {
     }
 }
 
-impl<'a> From<&'a AcquireAs> for LockRequest<'a> {
-    fn from(asked: &'a AcquireAs) -> Self {
+impl<'a> From<&'a AcquireWithOptions> for LockRequest<'a> {
+    fn from(asked: &'a AcquireWithOptions) -> Self {
         let plain = Self::from(&asked.request);
         let fingerprint = fingerprint_with(plain.fingerprint, asked);
         Self { terms: Some(&asked.terms), fingerprint, ..plain }
     }
 }
 
-impl<'a> From<&'a AcquireWith> for LockRequest<'a> {
-    fn from(with: &'a AcquireWith) -> Self {
+impl<'a> From<&'a AcquireExtended> for LockRequest<'a> {
+    fn from(with: &'a AcquireExtended) -> Self {
         let plain = Self::from(&with.asked);
         Self {
             link: with.holder.as_ref().map(AsHolder::link),
@@ -106,12 +108,12 @@ impl<'a> From<&'a AcquireWith> for LockRequest<'a> {
 }
 
 impl<'a> LockRequest<'a> {
-    /// A request for one lock that does not wait, has no TTL and cannot be repeated.
+    /// Builds a request for one lock without a wait, a TTL or a request id.
     pub(crate) fn plain(claim: Claim, owner: &'a Owner, metadata: &'a Metadata) -> Self {
         Self {
             claims: Claims::One(claim),
             owner,
-            term: LeaseTerm::Forever,
+            term: LeaseLifetime::Forever,
             wait: Wait::NONE,
             grace: Grace::NONE,
             request_id: None,
@@ -127,7 +129,7 @@ impl<'a> LockRequest<'a> {
         }
     }
 
-    /// One claim for each lock. The client knows the request by the lease id of the first.
+    /// Returns one claim per lock. The client identifies the request by the lease id of the first.
     pub(crate) fn claims(&self) -> &[Claim] {
         match &self.claims {
             Claims::One(claim) => core::slice::from_ref(claim),
@@ -135,8 +137,8 @@ impl<'a> LockRequest<'a> {
         }
     }
 
-    /// The only claim, if its lease stands for itself. Otherwise the leases form a group, and the answer is a list. A list
-    /// without terms is a group even if it has one claim.
+    /// Returns the only claim of a single-lock request. Otherwise the leases form a group and the
+    /// outcome is a list. A list without options is a group even if it has only one claim.
     pub(crate) fn alone(&self) -> Option<&Claim> {
         match &self.claims {
             Claims::One(claim) => Some(claim),
@@ -145,21 +147,21 @@ impl<'a> LockRequest<'a> {
         }
     }
 
-    /// Whether it asks for one exclusive lock, without terms, session or named holder.
+    /// Whether the request is for one exclusive lock, without options, session or named holder.
     pub(crate) fn is_plain(&self) -> bool {
         matches!(&self.claims, Claims::One(claim) if claim.mode == Mode::Exclusive)
-            && !matches!(self.term, LeaseTerm::Session(_))
+            && !matches!(self.term, LeaseLifetime::Session(_))
             && self.terms.is_none()
             && self.link.is_none()
             && self.take_over.is_none()
     }
 
-    /// Whether one of the locks is enough, or a number of them.
+    /// Whether this is an any-of request, which needs only one or some of its locks.
     pub(crate) fn is_any(&self) -> bool {
         self.terms.is_some_and(|terms| terms.is_any)
     }
 
-    /// How many of its locks the request needs.
+    /// Returns the number of locks that the request needs.
     pub(crate) fn needed(&self) -> usize {
         if self.is_any() { self.any_count.map_or(1, usize::from) } else { self.claims().len() }
     }
@@ -173,12 +175,12 @@ impl<'a> LockRequest<'a> {
         self.wait.ms() > 0 || self.is_background()
     }
 
-    /// When a wait that begins now runs out.
+    /// Returns the deadline of a wait that starts now.
     pub(crate) fn wait_until(&self, now: LeaseTime) -> LeaseTime {
         if self.is_background() { LeaseTime(u64::MAX) } else { now.plus_ms(self.wait.ms()) }
     }
 
-    /// The answer with these grants.
+    /// Builds the outcome that reports these grants.
     pub(crate) fn granted(&self, mut grants: impl Iterator<Item = Box<Grant>>) -> Outcome {
         if self.alone().is_some() || (self.is_any() && self.any_count.is_none()) {
             return grants.next().map_or(Outcome::Done, Outcome::Granted);
@@ -191,7 +193,8 @@ impl<'a> LockRequest<'a> {
         matches!(self.claims, Claims::List(claims) if has_freeze(claims))
     }
 
-    /// Whether the claims are within their limit, differ in names and lease ids, and suit the terms.
+    /// Whether the claims are within the limit, have distinct names and lease ids, and are
+    /// consistent with the options.
     pub(crate) fn is_valid(&self) -> bool {
         let Claims::List(claims) = self.claims else { return true };
         let names: BTreeSet<&LockName> = claims.iter().map(|claim| &claim.name).collect();
@@ -207,7 +210,7 @@ impl<'a> LockRequest<'a> {
             && (self.take_over.is_none() || (claims.len() == 1 && !self.is_freeze()))
     }
 
-    fn suits(&self, terms: &Terms) -> bool {
+    fn suits(&self, terms: &AcquireOptions) -> bool {
         if self.is_freeze() {
             return self.is_valid_freeze(terms);
         }
@@ -217,21 +220,25 @@ impl<'a> LockRequest<'a> {
             && (terms.build.is_none() || (are_exclusive && self.claims().len() == 1))
     }
 
-    /// A freeze is granted at once, beside others of the same name, and ends without a lock-delay.
-    fn is_valid_freeze(&self, terms: &Terms) -> bool {
+    /// A freeze is shared, never waits, has no session and no lock-delay, and accepts only a
+    /// maximum hold time and exceptions as options.
+    fn is_valid_freeze(&self, terms: &AcquireOptions) -> bool {
         let [claim] = self.claims() else { return false };
-        let plain =
-            Terms { max_hold: terms.max_hold, except: terms.except.clone(), ..Terms::default() };
+        let plain = AcquireOptions {
+            max_hold: terms.max_hold,
+            except: terms.except.clone(),
+            ..AcquireOptions::default()
+        };
         claim.mode == Mode::Shared
             && claim.lock_delay.ms() == 0
             && !self.may_wait()
-            && !matches!(self.term, LeaseTerm::Session(_))
+            && !matches!(self.term, LeaseLifetime::Session(_))
             && *terms == plain
             && terms.except.len() <= EXCEPTIONS_MAX
     }
 }
 
-impl AcquireAs {
+impl AcquireWithOptions {
     /// Whether this request is a freeze.
     pub fn is_freeze(&self) -> bool {
         has_freeze(&self.request.claims)
@@ -242,8 +249,9 @@ fn has_freeze(claims: &[Claim]) -> bool {
     claims.iter().any(|claim| claim.name.frozen().is_some())
 }
 
-impl More {
-    /// What the lease of a claim keeps of its request: the terms, and its group. The first lease lists all of them.
+impl LeaseExtras {
+    /// Builds the extras of a claim's lease: the options of the request and its group membership.
+    /// The first lease lists the whole group.
     pub(crate) fn of(request: &LockRequest<'_>, claim: &Claim) -> Option<Self> {
         let together = match request.claims() {
             all @ [first, ..] if request.alone().is_none() => {

@@ -1,40 +1,43 @@
-//! Minimum holds: what a holder had stays taken until its minimum is over, even if its grant ends before.
+//! Minimum hold time: keeps a lock unavailable until the minimum has elapsed, even if the grant
+//! ends earlier.
 //!
-//! An exclusive holder had the whole lock, so the lock closes. A shared holder or a holder of permits had a part, and others
-//! may use the remainder. That part passes to a *placeholder*: a grant of the same owner and mode, with a new token, which no
-//! client renews. For all other rules it is an ordinary holder.
+//! For an exclusive grant the whole lock is closed. A shared grant or a grant of permits occupies
+//! only part of the lock, and other clients may use the rest. That part is transferred to a
+//! *placeholder*: a grant with the same owner and mode and a new token, which no client renews and
+//! which expires by itself. All other rules treat it as an ordinary holder.
 
 use alloc::collections::BTreeMap;
 
-use crate::command::{Claim, Mode};
-use crate::ids::{AccountId, LeaseId, LockName, Metadata, Subject};
-use crate::lease::{Held, Lease, More};
-use crate::level::LEVEL_OF_KEPT_PARTS;
-use crate::lock_request::LockRequest;
-use crate::locks::Lock;
-use crate::machine::{ApplyStep, Machine};
-use crate::outcome::EndReason;
-use crate::row_key::RowKey;
-use crate::table::Seat;
-use crate::time::{LeaseTime, LockDelay};
-use crate::usage::Counted;
+use crate::machine::{ApplyContext, Machine};
+use crate::rules::lock_request::LockRequest;
+use crate::state::lease::{GrantState, Lease, LeaseExtras};
+use crate::state::lock_table::Lock;
+use crate::state::quota_usage::QuotaItem;
+use crate::state::row_key::RowKey;
+use crate::state::tables::LeaseEntry;
+use crate::types::command::{Claim, Mode};
+use crate::types::feature_level::LEVEL_OF_PLACEHOLDERS;
+use crate::types::ids::{AccountId, LeaseId, LockName, Metadata, Subject};
+use crate::types::outcome::EndReason;
+use crate::types::time::{LeaseTime, LockDelay};
 
-/// What others read as the reason of a placeholder.
+/// The reason shown in the metadata of a placeholder.
 const REASON: &str = "the rest of its minimum hold";
 
 impl LeaseId {
-    /// The id of the placeholder that follows this lease. It is as secret as this one.
+    /// Derives the id of this lease's placeholder. It is as hard to guess as the original id.
     fn of_placeholder(self) -> Self {
         Self(!self.0)
     }
 }
 
 impl Machine {
-    /// Whether a lock is closed at that moment because the minimum hold time of a grant is not
-    /// over, and for no other reason that the lock has stored.
-    pub fn is_in_shortest_hold(&self, name: &LockName, now: LeaseTime) -> bool {
-        let rare = self.table.locks.get(name).map(Lock::rare);
-        rare.is_some_and(|rare| rare.minimum_until > Some(now) && rare.delay_until.is_none())
+    /// Whether the lock is closed at `now` only because of a minimum hold time, and not also
+    /// because of a stored lock-delay.
+    pub fn is_in_min_hold(&self, name: &LockName, now: LeaseTime) -> bool {
+        let extras = self.table.locks.get(name).map(Lock::extras);
+        extras
+            .is_some_and(|extras| extras.minimum_until > Some(now) && extras.delay_until.is_none())
     }
 
     /// Whether the first holder of a lock is within its minimum hold time.
@@ -44,46 +47,48 @@ impl Machine {
         lease.and_then(|it| it.minimum_end(EndReason::Released, self.level)) > Some(self.clock)
     }
 
-    /// Notes that the shortest hold of an ended lease keeps its lock closed until then.
-    pub(crate) fn note_minimum(&mut self, ended: &Seat, until: Option<LeaseTime>) {
+    /// Records that the minimum hold of an ended lease keeps its lock closed until `until`.
+    pub(crate) fn record_min_hold(&mut self, ended: &LeaseEntry, until: Option<LeaseTime>) {
         if let Some(lock) = self.table.locks.at_mut(ended.lock)
-            && until > lock.rare().minimum_until
+            && until > lock.extras().minimum_until
         {
-            lock.change_rare(|rare| rare.minimum_until = until);
-            self.changes.changed(RowKey::Minimum(ended.name.clone()));
+            lock.update_extras(|extras| extras.minimum_until = until);
+            self.dirty.changed(RowKey::Minimum(ended.name.clone()));
         }
     }
 
-    /// Forgets that a shortest hold closed the lock.
-    pub(crate) fn forget_minimum(&mut self, name: &LockName) {
+    /// Removes the stored end of the minimum hold.
+    pub(crate) fn clear_min_hold(&mut self, name: &LockName) {
         if let Some(lock) = self.table.locks.get_mut(name)
-            && lock.change_rare(|rare| rare.minimum_until.take()).is_some()
+            && lock.update_extras(|extras| extras.minimum_until.take()).is_some()
         {
-            self.changes.deleted(RowKey::Minimum(name.clone()));
+            self.dirty.deleted(RowKey::Minimum(name.clone()));
         }
     }
 
-    /// Whether a placeholder keeps the minimum hold of this lease. Otherwise its lock closes.
+    /// Whether the rest of this lease's minimum hold goes to a placeholder. Otherwise the lock is
+    /// closed.
     pub(crate) fn gets_placeholder(
         &self,
         lease_id: LeaseId,
         lease: &Lease,
-        step: &ApplyStep,
+        ctx: &ApplyContext,
     ) -> bool {
-        step.level >= LEVEL_OF_KEPT_PARTS
+        ctx.level >= LEVEL_OF_PLACEHOLDERS
             && lease.mode != Mode::Exclusive
             && self.tokens_left() > 0
             && !self.is_known(Subject::Lease(lease_id.of_placeholder()))
     }
 
-    /// Grants the part of a lease that has just ended to a placeholder, which counts for the same account.
+    /// Transfers the share of a lease that has just ended to a placeholder, charged to the same
+    /// account.
     pub(crate) fn grant_placeholder(
         &mut self,
         ended_id: LeaseId,
         ended: &Lease,
         account: Option<AccountId>,
         until: LeaseTime,
-        step: &mut ApplyStep,
+        ctx: &mut ApplyContext,
     ) {
         let Some(token) = self.next_token() else { return };
         let lease_id = ended_id.of_placeholder();
@@ -91,11 +96,13 @@ impl Machine {
         let metadata = Metadata::try_from(reason).unwrap_or_default();
         let claim = Claim { lock_delay: LockDelay::NONE, ..ended.claim_for(lease_id) };
         let request = LockRequest::plain(claim, &ended.owner, &metadata);
-        let held =
-            Held { expires_at: Some(until), ..self.fresh_hold(token, request.term, None, step) };
-        self.begin_grant(&request, Some(More::Placeholder), held, false, step);
+        let held = GrantState {
+            expires_at: Some(until),
+            ..self.new_grant_state(token, request.term, None, ctx)
+        };
+        self.start_grant(&request, Some(LeaseExtras::Placeholder), held, false, ctx);
         if let Some(account) = account {
-            self.charge(Counted::Lease(lease_id), account);
+            self.charge(QuotaItem::Lease(lease_id), account);
         }
     }
 }

@@ -1,59 +1,66 @@
-//! The leases of a request for several locks: all are granted in the same step, or none.
+//! Multi-lock requests: all locks are granted atomically, or none.
 //!
-//! A request that has to wait joins all queues at one position of the log and never holds some of
-//! its locks while it waits for others. So two requests for the same locks in opposite orders
-//! cannot block each other. In each queue the request keeps its place, and blocks the waiters
-//! behind it, until it is first in all of them. While it waits, its leases act as one: a detach, a
-//! release or an expiry in one queue applies to all. Once granted, they are independent leases.
+//! A request that has to wait joins all its queues at one log position, and never holds some locks
+//! while it waits for others. Two requests for the same locks in opposite orders therefore cannot
+//! deadlock. In each queue the request keeps its position, and blocks the waiters behind it, until
+//! it is first in all of them.
+//!
+//! While the request waits, its leases act as a unit: a detach, release or expiry of one applies to
+//! all. After the grant they are independent.
+//!
+//! An *any-of* request waits in the same way, but needs only one or a given number of its locks.
 
 use alloc::vec::Vec;
 
-use crate::ids::{LeaseId, LockName};
-use crate::lease::{LeaseState, More};
-use crate::level::LEVEL_OF_JOINT_CLAIMS;
-use crate::machine::{ApplyStep, Machine};
-use crate::outcome::{EndReason, Grant, Outcome, Queued, Ruling};
-use crate::slab::Place;
+use crate::collections::slab::SlotId;
+use crate::machine::{ApplyContext, Machine};
+use crate::state::lease::{LeaseExtras, LeaseState};
+use crate::types::feature_level::LEVEL_OF_JOINT_CLAIMS;
+use crate::types::ids::{LeaseId, LockName};
+use crate::types::outcome::{CommandResult, EndReason, Grant, Outcome, QueuePosition};
 
 impl Machine {
-    /// Gives a request for any of several locks as many as it needs, and takes it out of the other queues. `next` is a lease
-    /// whose turn it is. The leases that hold are the first ones of the request, by which its client knows it. Returns the
-    /// other locks; the caller settles those.
+    /// Grants an any-of request as many locks as it needs and removes it from the other queues.
+    /// `next` is one of its leases that is next in line.
+    ///
+    /// The client identifies the request by its first lease ids, so the granted locks are swapped
+    /// to those leases. Returns the other locks, whose waiters the caller must grant.
     pub(crate) fn grant_any(
         &mut self,
         next: LeaseId,
         all: &[LeaseId],
         attached: bool,
-        step: &mut ApplyStep,
-    ) -> Vec<(Place, LockName)> {
+        ctx: &mut ApplyContext,
+    ) -> Vec<(SlotId, LockName)> {
         let needed = self.table.needed_by(next);
         let chosen: Vec<LeaseId> = if needed == 1 { alloc::vec![next] } else { self.ready_of(all) };
         let (kept, spare) = all.split_at(needed.min(all.len()));
-        // Both are in the order of the request, so no swap moves a lease that is chosen later.
+        // Both lists are in request order, so no swap moves a lease that is chosen later.
         for (one, other) in kept.iter().zip(chosen).filter(|(one, other)| *one != other) {
-            self.swap_places(*one, other);
+            self.swap_locks(*one, other);
         }
         let mut left = Vec::new();
         for lease_id in spare {
             let lock = self.table.leases.get(lease_id).map(|lease| lease.lock);
-            let ended = self.end_lease(*lease_id, EndReason::Released, None, step);
+            let ended = self.end_lease(*lease_id, EndReason::Released, None, ctx);
             left.extend(lock.zip(ended).map(|(lock, ended)| (lock, ended.name)));
         }
         if let Some(first) = kept.first().and_then(|first| self.table.leases.get_mut(first))
-            && let Some(More::Terms(with)) =
-                first.lease.more.as_deref_mut().and_then(More::unlinked)
+            && let Some(LeaseExtras::Terms(with)) =
+                first.lease.more.as_deref_mut().and_then(LeaseExtras::unlinked)
         {
             let count = u8::try_from(needed).unwrap_or(u8::MAX);
-            with.together = (needed > 1).then(|| More::FirstOfAny { all: kept.to_vec(), count });
+            with.together =
+                (needed > 1).then(|| LeaseExtras::FirstOfAny { all: kept.to_vec(), count });
         }
         for lease_id in kept {
-            self.grant_waiter(*lease_id, attached, needed > 1, step);
+            self.grant_waiter(*lease_id, attached, needed > 1, ctx);
         }
         left
     }
 
-    /// The leases of a waiting request for a number of locks that could hold now, at most that many and in the order of the
-    /// request. Locks that its holder has count first.
+    /// Returns the leases of a waiting any-of request that could be granted now, up to the number
+    /// needed and in request order. Locks that its named holder already holds are preferred.
     pub(crate) fn ready_of(&self, all: &[LeaseId]) -> Vec<LeaseId> {
         let needed = all.first().map_or(0, |first| self.table.needed_by(*first));
         let mut ready: Vec<(bool, usize, LeaseId)> = Vec::new();
@@ -70,12 +77,12 @@ impl Machine {
         ready.into_iter().map(|(_, _, lease_id)| lease_id).collect()
     }
 
-    /// Exchanges the locks for which two leases of a request wait.
-    fn swap_places(&mut self, one: LeaseId, other: LeaseId) {
+    /// Swaps the locks and queue positions of two waiting leases of one request.
+    fn swap_locks(&mut self, one: LeaseId, other: LeaseId) {
         let [Some(mut first), Some(mut second)] = [one, other].map(|lease_id| {
-            let place = self.table.leases.find(lease_id)?;
-            self.deadlines.forget(&self.table.leases, place);
-            self.changes.leases.deleted(place, &lease_id);
+            let slot_id = self.table.leases.find(lease_id)?;
+            self.deadlines.forget(&self.table.leases, slot_id);
+            self.dirty.leases.deleted(slot_id, &lease_id);
             self.table.remove(lease_id)
         }) else {
             return;
@@ -88,57 +95,59 @@ impl Machine {
         {
             core::mem::swap(&mut first.ticket, &mut second.ticket);
         }
-        for (lease_id, seat) in [(one, first), (other, second)] {
-            let entered = self.table.insert(lease_id, seat);
-            debug_assert!(entered, "the places were free");
-            if let Some(place) = self.table.leases.find(lease_id) {
-                self.deadlines.follow(&self.table.leases, place);
-                self.changes.leases.created(place, &lease_id);
+        for (lease_id, lease_entry) in [(one, first), (other, second)] {
+            let inserted = self.table.insert(lease_id, lease_entry);
+            debug_assert!(inserted, "the positions were free");
+            if let Some(slot_id) = self.table.leases.find(lease_id) {
+                self.deadlines.follow(&self.table.leases, slot_id);
+                self.dirty.leases.created(slot_id, &lease_id);
             }
         }
     }
 
-    /// All leases that wait together with this one, itself included; `None` if it waits alone or
-    /// holds.
+    /// Returns all leases of the waiting multi-lock request that includes this lease. Returns
+    /// `None` if the lease is held or waits on its own.
     pub(crate) fn waiting_group(&self, lease_id: LeaseId) -> Option<&Vec<LeaseId>> {
         let waits = self.table.leases.get(&lease_id)?.token().is_none();
         if waits { self.table.group(lease_id) } else { None }
     }
 
-    /// The lease that represents this one while it waits: itself, or the first of its request.
-    pub(crate) fn stands_for(&self, lease_id: LeaseId) -> LeaseId {
+    /// Returns the lease that represents a waiter: the first lease of its group, or the lease
+    /// itself.
+    pub(crate) fn representative(&self, lease_id: LeaseId) -> LeaseId {
         let first = self.waiting_group(lease_id).and_then(|all| all.first());
         first.copied().unwrap_or(lease_id)
     }
 
-    /// Answers a repeat or an attach from the present state of the lease and of all that were requested with it. If one of
-    /// these has ended, it claims none of the others. `attaches` records that the waiter's connection is there.
+    /// Handles a duplicate or an attach by returning the current state of all leases of the
+    /// request. If any of them has ended, none of the others is claimed. `attaches` marks the
+    /// waiter as connected.
     pub(crate) fn resume(
         &mut self,
         lease_id: LeaseId,
         attaches: bool,
-        step: &mut ApplyStep,
-    ) -> Ruling {
+        ctx: &mut ApplyContext,
+    ) -> CommandResult {
         let Some(all) = self.table.group(lease_id).cloned() else {
-            return self.resume_one(lease_id, attaches, step);
+            return self.resume_one(lease_id, attaches, ctx);
         };
-        if step.level >= LEVEL_OF_JOINT_CLAIMS
+        if ctx.level >= LEVEL_OF_JOINT_CLAIMS
             && let Some(ended) = all.iter().find(|id| !self.table.leases.contains_key(id))
         {
-            return Err(self.gone(*ended));
+            return Err(self.lease_gone(*ended));
         }
         let mut grants: Vec<Grant> = Vec::new();
-        let mut places: Vec<Queued> = Vec::new();
+        let mut positions: Vec<QueuePosition> = Vec::new();
         for lease_id in all {
-            match self.resume_one(lease_id, attaches, step)? {
+            match self.resume_one(lease_id, attaches, ctx)? {
                 Outcome::Granted(grant) => grants.push(*grant),
-                Outcome::Queued(queued) => places.push(queued),
+                Outcome::Queued(queued) => positions.push(queued),
                 other => return Ok(other),
             }
         }
-        if places.is_empty() {
+        if positions.is_empty() {
             return Ok(Outcome::GrantedMany(grants));
         }
-        Ok(Outcome::QueuedMany(places))
+        Ok(Outcome::QueuedMany(positions))
     }
 }

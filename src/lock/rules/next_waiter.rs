@@ -1,79 +1,88 @@
-//! Whose turn it is at a lock: that of the first waiter which no freeze keeps out.
+//! Selects the next eligible waiter of a lock.
 //!
-//! A freeze that covers one lock of a request keeps the request out of all its queues. So requests stand in one order
-//! wherever they meet, and no two of them wait for each other. Those that are kept out keep their places, and others pass
-//! over them. The turns of requests for one of several locks are decided for each lock alone. A request for a number of
-//! them is kept out of all its queues once freezes leave it too few.
+//! Waiters that a freeze blocks are skipped, but keep their queue positions.
+//!
+//! If a freeze covers one lock of a multi-lock request, the request is skipped in all its queues.
+//! Any two requests thus have the same order in every queue that they share, and cannot wait for
+//! each other. A request for any one of multiple locks is evaluated per lock. A request for some
+//! number of them is skipped in all its queues once too few of its locks are unfrozen.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-use crate::ids::{LeaseId, LockName, covers};
-use crate::level::LEVEL_OF_TURNS;
-use crate::limits::{CLAIMS_PASSED_AT_ONCE_MAX, PASSED_OVER_MAX, count};
-use crate::locks::Lock;
-use crate::machine::{ApplyStep, Machine};
-use crate::slab::Place;
-use crate::terms::Terms;
+use crate::collections::slab::SlotId;
+use crate::machine::{ApplyContext, Machine};
+use crate::state::lock_table::Lock;
+use crate::types::acquire_options::AcquireOptions;
+use crate::types::feature_level::LEVEL_OF_SKIPPED_WAITERS;
+use crate::types::ids::{LeaseId, LockName, covers};
+use crate::types::limits::{CLAIMS_PASSED_AT_ONCE_MAX, PASSED_OVER_MAX, count};
 
-/// Who is next at a lock, whether or not the lock has room.
+/// The client that is next in line for a lock, whether or not the lock is available.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Turn {
-    /// A new client: freezes keep out all that wait, if any do.
+pub(crate) enum NextWaiter {
+    /// A new request would be next: the queue is empty, or freezes block all waiters.
     New,
     Waiter(LeaseId),
-    /// More waiters are kept out than one step passes over. Those behind them wait, and so do new clients.
+    /// The scan reached its limit of skipped waiters. The remaining waiters and new requests all
+    /// have to wait.
     Unknown,
 }
 
 impl Machine {
-    /// Who is next at a lock. `sure` is a waiter that no freeze keeps out, as the caller knows.
-    pub(crate) fn turn(&self, lock: &Lock, sure: Option<LeaseId>) -> Turn {
-        let Some(front) = lock.queue.front() else { return Turn::New };
+    /// Returns who is next in line. `known_unblocked` is a waiter that the caller has already
+    /// checked against freezes.
+    pub(crate) fn next_waiter(&self, lock: &Lock, known_unblocked: Option<LeaseId>) -> NextWaiter {
+        let Some(front) = lock.queue.front() else { return NextWaiter::New };
         if self.table.locks.freezes == 0 {
-            return Turn::Waiter(front);
+            return NextWaiter::Waiter(front);
         }
-        let Some(first) = self.table.leases.get(&front) else { return Turn::New };
-        if self.level < LEVEL_OF_TURNS {
+        let Some(first) = self.table.leases.get(&front) else { return NextWaiter::New };
+        if self.level < LEVEL_OF_SKIPPED_WAITERS {
             let is_frozen = self.table.is_frozen(&first.name, first.terms());
-            return if is_frozen { Turn::New } else { Turn::Waiter(front) };
+            return if is_frozen { NextWaiter::New } else { NextWaiter::Waiter(front) };
         }
-        // Thousands may wait for the end of a freeze, so only those are looked at that pass one.
+        // Thousands of waiters may be queued on a frozen lock, so scan only those that can bypass a
+        // freeze.
         if self.table.is_frozen(&first.name, None) {
-            let passing = lock.rare().passing.iter().filter_map(|ticket| lock.queue.get(*ticket));
-            return self.first_let_in(passing, sure);
+            let passing = lock.extras().passing.iter().filter_map(|ticket| lock.queue.get(*ticket));
+            return self.first_unblocked(passing, known_unblocked);
         }
-        self.first_let_in(lock.queue.iter().map(|(_, lease_id)| lease_id), sure)
+        self.first_unblocked(lock.queue.iter().map(|(_, lease_id)| lease_id), known_unblocked)
     }
 
-    /// The first of these waiters that no freeze keeps out.
-    fn first_let_in(&self, waiters: impl Iterator<Item = LeaseId>, sure: Option<LeaseId>) -> Turn {
+    /// Returns the first of these waiters that no freeze blocks.
+    fn first_unblocked(
+        &self,
+        waiters: impl Iterator<Item = LeaseId>,
+        known_unblocked: Option<LeaseId>,
+    ) -> NextWaiter {
         let mut left = PASSED_OVER_MAX;
         for lease_id in waiters {
-            if sure == Some(lease_id) {
-                return Turn::Waiter(lease_id);
+            if known_unblocked == Some(lease_id) {
+                return NextWaiter::Waiter(lease_id);
             }
-            let Some(looks) = self.kept_out_after(lease_id) else {
-                return Turn::Waiter(lease_id);
+            let Some(checks) = self.checks_until_blocked(lease_id) else {
+                return NextWaiter::Waiter(lease_id);
             };
-            if looks > left {
-                return Turn::Unknown;
+            if checks > left {
+                return NextWaiter::Unknown;
             }
-            left = left.saturating_sub(looks);
+            left = left.saturating_sub(checks);
         }
-        Turn::New
+        NextWaiter::New
     }
 
-    /// Whether a freeze keeps a waiter from its lock, or from another one that it needs as well.
-    pub(crate) fn is_kept_out(&self, lease_id: LeaseId) -> bool {
-        self.kept_out_after(lease_id).is_some()
+    /// Whether a freeze blocks a waiter from its lock, or from another lock that it needs.
+    pub(crate) fn is_blocked(&self, lease_id: LeaseId) -> bool {
+        self.checks_until_blocked(lease_id).is_some()
     }
 
-    /// How many locks of the waiter's request one has to look at to find one from which a freeze keeps it; `None` if there is
-    /// no such lock.
-    fn kept_out_after(&self, lease_id: LeaseId) -> Option<usize> {
+    /// If a freeze blocks the waiter, returns how many locks of its request had to be checked to
+    /// find that out. Returns `None` if it is not blocked.
+    fn checks_until_blocked(&self, lease_id: LeaseId) -> Option<usize> {
         let lease = self.table.leases.get(&lease_id)?;
-        if lease.terms().is_some_and(Terms::overrides) {
+        if lease.terms().is_some_and(AcquireOptions::overrides) {
             return None;
         }
         let is_frozen = |id: &LeaseId| {
@@ -93,11 +102,15 @@ impl Machine {
         (all.iter().filter(|id| !is_frozen(id)).count() < needed).then_some(all.len())
     }
 
-    /// The tickets that go before all others, because a freeze covers the lock and their waiters may pass one.
+    /// Returns the tickets that are served first because the lock is frozen and their waiters can
+    /// bypass a freeze.
     fn ahead<'a>(&self, lock: &'a Lock) -> &'a BTreeSet<u64> {
         static NONE: BTreeSet<u64> = BTreeSet::new();
-        let passing = &lock.rare().passing;
-        if passing.is_empty() || self.table.locks.freezes == 0 || self.level < LEVEL_OF_TURNS {
+        let passing = &lock.extras().passing;
+        if passing.is_empty()
+            || self.table.locks.freezes == 0
+            || self.level < LEVEL_OF_SKIPPED_WAITERS
+        {
             return &NONE;
         }
         let first = lock.queue.front().and_then(|first| self.table.leases.get(&first));
@@ -105,7 +118,7 @@ impl Machine {
         if is_frozen { passing } else { &NONE }
     }
 
-    /// The waiters of a lock in the order in which they are served as things are.
+    /// Returns the waiters of a lock in the order in which they would currently be served.
     pub(crate) fn line<'a>(&'a self, lock: &'a Lock) -> impl Iterator<Item = LeaseId> + 'a {
         let ahead = self.ahead(lock);
         let first = ahead.iter().filter_map(|ticket| lock.queue.get(*ticket));
@@ -113,7 +126,7 @@ impl Machine {
         first.chain(others.map(|(_, lease_id)| lease_id))
     }
 
-    /// The position in that order; 1 for the first waiter.
+    /// Returns the 1-based position of a ticket in the order of [`Self::line`].
     pub(crate) fn position(&self, lock: &Lock, ticket: u64) -> u64 {
         let ahead = self.ahead(lock);
         if ahead.contains(&ticket) {
@@ -122,18 +135,26 @@ impl Machine {
         lock.queue.position(ticket).saturating_add(count(ahead.range(ticket..).count()))
     }
 
-    /// The next waiter of this lock, if the lock is open and its holders leave room. `sure` is as in [`Self::turn`].
-    pub(crate) fn next_in_line(&self, lock: Place, sure: Option<LeaseId>) -> Option<LeaseId> {
+    /// Returns the next eligible waiter, if the lock is open and the waiter is compatible with its
+    /// holders. See [`Self::next_waiter`] for `known_unblocked`.
+    pub(crate) fn next_in_line(
+        &self,
+        lock: SlotId,
+        known_unblocked: Option<LeaseId>,
+    ) -> Option<LeaseId> {
         let lock = self.table.locks.at(lock)?;
-        if lock.rare().closed_until.is_some() || lock.holders.len() >= self.limits.holders_max {
+        if lock.extras().closed_until.is_some() || lock.holders.len() >= self.limits.holders_max {
             return None;
         }
-        let Turn::Waiter(lease_id) = self.turn(lock, sure) else { return None };
+        let NextWaiter::Waiter(lease_id) = self.next_waiter(lock, known_unblocked) else {
+            return None;
+        };
         let mode = self.table.leases.get(&lease_id)?.mode;
-        lock.has_room_for(mode).then_some(lease_id)
+        lock.is_compatible(mode).then_some(lease_id)
     }
 
-    /// Whether all these waiters are next at their locks, or their holder has these. No freeze keeps them out.
+    /// Whether each of these waiters is next at its lock or can join its named holder's grant. The
+    /// caller has checked that no freeze blocks them.
     pub(crate) fn are_next(&self, together: &[LeaseId]) -> bool {
         together.iter().all(|id| {
             self.table.leases.get(id).is_some_and(|lease| {
@@ -142,13 +163,15 @@ impl Machine {
         })
     }
 
-    /// The next waiter, if it can be granted. If it needs several locks, it must be next at all of them.
-    pub(crate) fn grantable(&self, lock: Place) -> Option<LeaseId> {
+    /// Returns the next waiter if it can be granted. A multi-lock request must be next at all locks
+    /// that it needs.
+    pub(crate) fn grantable(&self, lock: SlotId) -> Option<LeaseId> {
         let lease_id = self.next_in_line(lock, None)?;
         self.has_enough(lease_id).then_some(lease_id)
     }
 
-    /// Whether the request of a waiter that is next at its lock is next at all others that it needs.
+    /// Given a waiter that is next at its own lock, returns whether its request is next at enough
+    /// other locks.
     pub(crate) fn has_enough(&self, lease_id: LeaseId) -> bool {
         if let Some(all) = self.table.all_of(lease_id) {
             return self.are_next(all);
@@ -158,15 +181,16 @@ impl Machine {
             || self.table.group(lease_id).is_some_and(|all| self.ready_of(all).len() == needed)
     }
 
-    /// Settles the locks of requests for several locks that a new freeze keeps out: others may pass over them now. A waiter
-    /// for one lock stands before no client that the freeze lets in.
-    pub(crate) fn let_others_pass(&mut self, covered: &str, step: &mut ApplyStep) {
+    /// Re-evaluates the queues of the multi-lock requests that a new freeze blocks, because the
+    /// waiters behind them may now skip them. Single-lock waiters need no such pass: they are not
+    /// ahead of any waiter that the freeze lets through.
+    pub(crate) fn skip_blocked_requests(&mut self, covered: &str, ctx: &mut ApplyContext) {
         let mut left = CLAIMS_PASSED_AT_ONCE_MAX;
-        let mut locks: BTreeMap<LockName, Place> = BTreeMap::new();
+        let mut locks: BTreeMap<LockName, SlotId> = BTreeMap::new();
         for first in &self.table.joint {
             let all = self.table.group(*first).map_or(&[][..], Vec::as_slice);
             if all.len() > left {
-                // An `Advance` looks at all locks that are waited for.
+                // Too much work for one command. Let `Advance` rescan all locks with waiters.
                 self.thaw("/");
                 return;
             }
@@ -177,7 +201,7 @@ impl Machine {
             }
         }
         for (name, lock) in locks {
-            self.settle_at(lock, &name, step);
+            self.grant_waiters_at(lock, &name, ctx);
         }
     }
 }

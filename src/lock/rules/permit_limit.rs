@@ -1,35 +1,38 @@
-//! A new limit of permits, since level 6: a request that names another limit and may wait sets it for all.
+//! Changing the permit limit of a lock (since level 6).
 //!
-//! The request joins the queue, and the lock settles under the new limit. No holder ends, so a smaller limit lets no waiter in
-//! until there is room. A waiter for more permits than the new limit has gets them once the lock has no holders.
+//! A request that specifies a different limit and is willing to wait sets that limit for the whole
+//! lock. It joins the queue, and waiters are then granted under the new limit. Holders are never
+//! revoked, so after a decrease no waiter is granted until enough permits are released. A waiter
+//! that needs more permits than the new limit is granted once the lock has no holders.
 
-use crate::command::{Claim, Mode};
-use crate::ids::LockName;
+use crate::collections::slab::SlotId;
 use crate::machine::Machine;
-use crate::row_key::RowKey;
-use crate::slab::Place;
+use crate::state::row_key::RowKey;
+use crate::types::command::{Claim, Mode};
+use crate::types::ids::LockName;
 
 impl Machine {
-    /// Makes the limit of a new claim that of its lock. Returns whether that changed it; the caller then settles the lock.
-    pub(crate) fn set_limit(&mut self, lock: Place, claim: &Claim) -> bool {
+    /// Adopts the permit limit of a new claim. Returns whether the limit changed, in which case the
+    /// caller must call `grant_waiters`.
+    pub(crate) fn set_limit(&mut self, lock: SlotId, claim: &Claim) -> bool {
         let Mode::Permits(permits) = claim.mode else { return false };
         let Some(lock) = self.table.locks.at_mut(lock) else { return false };
         if lock.other_limit(claim.mode).is_none() {
             return false;
         }
-        lock.change_rare(|rare| rare.new_limit = Some(permits.limit()));
-        self.changes.changed(RowKey::PermitLimit(claim.name.clone()));
+        lock.update_extras(|extras| extras.new_limit = Some(permits.limit()));
+        self.dirty.changed(RowKey::PermitLimit(claim.name.clone()));
         true
     }
 
-    /// Forgets a changed limit once the lock has no claim with permits.
-    pub(crate) fn forget_limit(&mut self, lock: Place, name: &LockName) {
+    /// Removes a changed limit once the lock has no more claims with permits.
+    pub(crate) fn clear_permit_limit(&mut self, lock: SlotId, name: &LockName) {
         if let Some(lock) = self.table.locks.at_mut(lock)
-            && lock.rare().new_limit.is_some()
-            && lock.rare().pool.is_none()
+            && lock.extras().new_limit.is_some()
+            && lock.extras().pool.is_none()
         {
-            lock.change_rare(|rare| rare.new_limit = None);
-            self.changes.deleted(RowKey::PermitLimit(name.clone()));
+            lock.update_extras(|extras| extras.new_limit = None);
+            self.dirty.deleted(RowKey::PermitLimit(name.clone()));
         }
     }
 }

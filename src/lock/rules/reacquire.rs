@@ -1,20 +1,22 @@
-//! Re-acquire: a session that holds a lock may take it again in the same mode. The second acquire
-//! is granted at once, past the queue and in spite of a lock-delay. It gets its own lease on the
-//! same grant and token. The grant ends with its last lease. Only that end emits an event, enters
-//! the history and lets waiters in.
+//! Re-acquire: makes locks reentrant within a session.
 //!
-//! A request for permits always gets a grant of its own.
+//! A session that holds a lock may acquire it again in the same mode. The request is granted
+//! immediately, regardless of the queue and of a lock-delay, and gets its own lease on the same
+//! grant and token. The grant ends with its last lease. Only then is an event emitted, the history
+//! updated and the next waiter granted.
+//!
+//! A request for permits always gets a separate grant.
 
-use crate::command::{Claim, Mode};
-use crate::ids::{LeaseId, SessionId, Token};
-use crate::lease::{Held, LeaseState, More};
-use crate::lock_request::LockRequest;
-use crate::locks::{Lock, Named};
-use crate::machine::{ApplyStep, Machine};
-use crate::outcome::{Outcome, Ruling};
+use crate::machine::{ApplyContext, Machine};
+use crate::rules::lock_request::LockRequest;
+use crate::state::lease::{GrantState, LeaseExtras, LeaseState};
+use crate::state::lock_table::{Lock, LockLookup};
+use crate::types::command::{Claim, Mode};
+use crate::types::ids::{LeaseId, SessionId, Token};
+use crate::types::outcome::{CommandResult, Outcome};
 
 impl Machine {
-    /// The lease by which the session already holds the lock of the claim in its mode.
+    /// Returns the lease through which the session already holds the claim's lock in the same mode.
     pub(crate) fn held_already(
         &self,
         session_id: SessionId,
@@ -32,7 +34,8 @@ impl Machine {
                     && lease.mode == claim.mode
             })
         };
-        // Both searches return the lowest lease id, which is the one among the holders.
+        // Scan the shorter list. Both scans find the lowest lease id, which is the one stored in
+        // the holder set.
         let leases = &self.sessions.open.get(&session_id)?.leases;
         if lock.holders.len() < leases.len() {
             self.table.holders(lock).map(|(_, lease_id)| lease_id).filter(holds).min()
@@ -48,31 +51,32 @@ impl Machine {
         &mut self,
         request: &LockRequest<'_>,
         claim: &Claim,
-        named: &Named,
+        named: &LockLookup,
         first: LeaseId,
-        step: &mut ApplyStep,
-    ) -> Ruling {
+        ctx: &mut ApplyContext,
+    ) -> CommandResult {
         let held = match self.table.leases.get(&first).map(|lease| &lease.state) {
             Some(LeaseState::Held(held)) => held.clone(),
-            Some(LeaseState::Waiting(_)) | None => return Err(self.gone(first)),
+            Some(LeaseState::Waiting(_)) | None => return Err(self.lease_gone(first)),
         };
-        // The client works under the grant from now on, also if it never claims the first lease.
+        // The client now works under the grant, even if it never claims the first lease.
         let was_unclaimed = held.claim_until.is_some();
-        let state = LeaseState::Held(Held { renewed_at: self.clock, claim_until: None, ..held });
-        // The grant has one longest and one shortest hold, whichever of its leases is the last.
+        let state =
+            LeaseState::Held(GrantState { renewed_at: self.clock, claim_until: None, ..held });
+        // Copy the options, so that the hold limits apply whichever lease ends last.
         let terms = self.table.leases.get(&first).and_then(|lease| lease.terms());
-        let more = terms.map(|terms| More::with(terms, None));
-        self.enter_at(request, claim, named, more, state);
+        let more = terms.map(|terms| LeaseExtras::with(terms, None));
+        self.insert_claim(request, claim, named, more, state);
         if was_unclaimed {
-            self.note_claimed_build(claim.lease_id, step);
+            self.record_claimed_build(claim.lease_id, ctx);
         }
         if let Some(build) = request.terms.and_then(|terms| terms.build) {
-            self.raise_build(named, build, step);
+            self.raise_build(named, build, ctx);
         }
         Ok(self.grant(claim.lease_id).map_or(Outcome::Done, Outcome::Granted))
     }
 
-    /// All leases of the grant with this token. `first` is the one among the holders.
+    /// Returns all leases of a grant. `first` is the lease stored in the holder set.
     pub(crate) fn leases_of_grant(
         &self,
         token: Token,

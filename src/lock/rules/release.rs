@@ -1,33 +1,35 @@
-//! Renews and ends leases: renew, release, force release, and the one function that ends a lease.
+//! Renewing and ending leases. Release, force release, expiry and all other causes end a lease
+//! through [`Machine::end_lease`].
 
 use alloc::vec::Vec;
 
-use crate::command::{ForceTarget, Mode};
-use crate::event::EventKind;
-use crate::history::{PastEnd, PastGrant};
-use crate::ids::{AccountId, LeaseId, LockName, Reason};
-use crate::lease::{LeaseState, earlier};
-use crate::level::{
-    LEVEL_OF_ARCHIVE, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_CHECKED_JOINS, LEVEL_OF_CHOSEN_CLOSING,
+use crate::machine::{ApplyContext, Machine};
+use crate::state::dedup::{Tombstone, TombstoneKind};
+use crate::state::history::{PastEnd, PastGrant};
+use crate::state::lease::{LeaseState, earlier};
+use crate::state::quota_usage::QuotaItem;
+use crate::state::tables::LeaseEntry;
+use crate::types::command::{ForceTarget, Mode};
+use crate::types::event::EventKind;
+use crate::types::feature_level::{
+    LEVEL_OF_ARCHIVE, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_CHECKED_JOINS, LEVEL_OF_DELAY_OVERRIDE,
     LEVEL_OF_FAIR_QUOTAS, LEVEL_OF_JOINT_CLAIMS, LEVEL_OF_LONG_MINIMUMS, LEVEL_OF_NAMED_OPENING,
     LEVEL_OF_PAST_EXCEPTIONS, LEVEL_OF_WHOLE_QUOTAS,
 };
-use crate::machine::{ApplyStep, Machine};
-use crate::outcome::{EndReason, Ended, Outcome, Rejection, Ruling};
-use crate::requests::{Answer, RememberedEnd};
-use crate::table::Seat;
-use crate::time::{LeaseTime, LockDelay};
-use crate::usage::Counted;
+use crate::types::ids::{AccountId, LeaseId, LockName, Reason};
+use crate::types::outcome::{CommandResult, EndReason, LeaseEnd, Outcome, Rejection};
+use crate::types::time::{LeaseTime, LockDelay};
 
 impl Machine {
-    /// Moves the deadline, never to an earlier moment (P3). A renewal also claims an unclaimed
-    /// grant. It proves that the client is alive, so it renews the lease's session or named holder too.
-    pub(crate) fn renew(&mut self, lease_id: LeaseId, step: &mut ApplyStep) -> Ruling {
+    /// Extends the deadline of a lease; it is never shortened (P3). A renewal also claims an
+    /// unclaimed grant. It proves that the client is alive, so it renews the lease's session or
+    /// named holder too.
+    pub(crate) fn renew(&mut self, lease_id: LeaseId, ctx: &mut ApplyContext) -> CommandResult {
         let clock = self.clock;
-        let place = self.table.leases.find(lease_id).ok_or_else(|| self.gone(lease_id))?;
-        let limit = self.table.leases.at(place).and_then(|lease| self.renewal_limit(lease));
-        let Some(lease) = self.table.leases.at_mut(place) else {
-            return Err(self.gone(lease_id));
+        let slot_id = self.table.leases.find(lease_id).ok_or_else(|| self.lease_gone(lease_id))?;
+        let limit = self.table.leases.at(slot_id).and_then(|lease| self.renewal_limit(lease));
+        let Some(lease) = self.table.leases.at_mut(slot_id) else {
+            return Err(self.lease_gone(lease_id));
         };
         let own_deadline = earlier(lease.own_deadline(clock), limit);
         let session_id = lease.session_id();
@@ -38,41 +40,42 @@ impl Machine {
         let was_unclaimed = held.claim_until.take().is_some();
         held.renewed_at = clock;
         held.expires_at = held.expires_at.max(own_deadline);
-        self.lease_changed_at(place, lease_id);
+        self.lease_changed_at(slot_id, lease_id);
         if was_unclaimed {
-            self.note_claimed_build(lease_id, step);
+            self.record_claimed_build(lease_id, ctx);
         }
         if let Some(session_id) = session_id {
             self.extend_session(session_id);
         }
         if is_named {
-            self.note_use(lease_id);
+            self.record_holder_use(lease_id);
         }
         Ok(self.grant(lease_id).map_or(Outcome::Done, Outcome::Renewed))
     }
 
-    /// Ends a held lease, or leaves the queue. Needs no request id: the lease id is the key, and a
-    /// repeat gets the answer of the first release.
-    pub(crate) fn release(&mut self, lease_id: LeaseId, step: &mut ApplyStep) -> Ruling {
-        // The client gives up a request for several locks, also if they were granted and it has not claimed them.
+    /// Releases a held lease or removes a waiter from its queue. This is idempotent without a
+    /// request id: a retry finds the tombstone of the lease and returns the original outcome.
+    pub(crate) fn release(&mut self, lease_id: LeaseId, ctx: &mut ApplyContext) -> CommandResult {
+        // If a multi-lock request was granted but not yet claimed, the client is cancelling the
+        // whole request.
         let lease = self.table.leases.get(&lease_id);
         let others = match lease.and_then(|lease| lease.together()) {
-            Some(_) if step.level >= LEVEL_OF_JOINT_CLAIMS => self.unclaimed_with(lease_id),
+            Some(_) if ctx.level >= LEVEL_OF_JOINT_CLAIMS => self.unclaimed_with(lease_id),
             Some(_) | None => Vec::new(),
         };
-        if let Some(ended) = self.end_and_settle(lease_id, EndReason::Released, step) {
+        if let Some(ended) = self.end_and_grant_waiters(lease_id, EndReason::Released, ctx) {
             for other in others {
-                self.end_and_settle(other, EndReason::Released, step);
+                self.end_and_grant_waiters(other, EndReason::Released, ctx);
             }
             return Ok(Outcome::Released(ended));
         }
-        match self.memory.lease_end(lease_id) {
+        match self.dedup.lease_end(lease_id) {
             Some(ended) if ended.how == EndReason::Released => Ok(Outcome::Released(ended.clone())),
-            Some(_) | None => Err(self.gone(lease_id)),
+            Some(_) | None => Err(self.lease_gone(lease_id)),
         }
     }
 
-    /// The other grants of the request to which this unclaimed one belongs, as far as they are unclaimed, too.
+    /// If this lease is an unclaimed grant, returns the other unclaimed grants of its request.
     fn unclaimed_with(&self, lease_id: LeaseId) -> Vec<LeaseId> {
         let is_unclaimed = |id: &LeaseId| {
             let state = self.table.leases.get(id).map(|lease| &lease.state);
@@ -86,65 +89,70 @@ impl Machine {
         others.copied().collect()
     }
 
-    /// Ends one grant or all grants of the lock. Then the lock stays closed for the lock-delay that
-    /// the caller chose, or else for what remained of the lease. The queue settles after all grants
-    /// have ended, so that no waiter is granted beside a holder that is about to be removed.
+    /// Revokes one grant or all grants of a lock. The lock is then closed for `lock_delay` or, by
+    /// default, for the remaining validity of the revoked leases. Waiters are granted only after
+    /// all revocations, so that none is granted next to a holder that is about to be removed.
     ///
-    /// A lock-delay for all holders replaces the time for which the lock is already closed, even if
-    /// the lock has no holders: zero opens it. So does one for the newest grant of a lock without
-    /// holders; if another client got the lock meanwhile, nothing changes. A lock that is free and
-    /// open stays open.
+    /// With [`ForceTarget::All`], an explicit `lock_delay` replaces the time for which the lock is
+    /// already closed, even if it has no holders; zero reopens it. The same applies to the latest
+    /// token of a lock without holders, so the command has no effect if another client has acquired
+    /// the lock in the meantime. A lock that is free and open stays open.
     ///
-    /// One command ends a bounded number of leases, the grants with the lowest tokens first.
+    /// One command revokes a bounded number of leases, lowest tokens first.
     pub(crate) fn force_release(
         &mut self,
         name: &LockName,
         target: ForceTarget,
         reason: &Reason,
         lock_delay: Option<LockDelay>,
-        step: &mut ApplyStep,
+        ctx: &mut ApplyContext,
     ) -> Outcome {
-        let replaces = self.decides_alone(name, target, step);
-        let taken = self.forced_out(name, target, step.level);
-        let remained = taken.iter().map(|it| self.relied_on_until(*it, step.level)).max();
+        let replaces = self.replaces_lock_delay(name, target, ctx);
+        let taken = self.force_targets(name, target, ctx.level);
+        let remained = taken.iter().map(|it| self.in_use_until(*it, ctx.level)).max();
         let chosen = lock_delay.map(|delay| self.clock.plus_ms(delay.ms()));
         let closed_until = chosen.or(remained).unwrap_or(self.clock);
-        let charged = |it: &LeaseId| self.accounts.charged.get(&Counted::Lease(*it)).copied();
+        let charged = |it: &LeaseId| self.accounts.charged.get(&QuotaItem::Lease(*it)).copied();
         let account = taken.iter().find_map(charged);
-        let end = |lease_id| self.end_lease(lease_id, EndReason::Forced, Some(reason), step);
-        let mut ended: Vec<Ended> = taken.into_iter().filter_map(end).collect();
-        // Several leases with one token are one grant.
+        let end = |lease_id| self.end_lease(lease_id, EndReason::Forced, Some(reason), ctx);
+        let mut ended: Vec<LeaseEnd> = taken.into_iter().filter_map(end).collect();
+        // Leases with the same token are one grant.
         ended.dedup_by_key(|one| one.token);
         if replaces && let Some(until) = chosen {
-            self.change_closing(name, until, step);
+            self.set_reopen_time(name, until, ctx);
         }
         if !ended.is_empty() {
-            let closes = self.close(name, closed_until) && step.level >= LEVEL_OF_FAIR_QUOTAS;
+            let closes = self.close(name, closed_until) && ctx.level >= LEVEL_OF_FAIR_QUOTAS;
             if closes && let Some(account) = account {
-                self.charge(Counted::Closed(name.clone()), account);
+                self.charge(QuotaItem::Closed(name.clone()), account);
             }
-            self.note_lock_delay(name, closed_until);
-            self.settle(name, step);
+            self.record_lock_delay(name, closed_until);
+            self.grant_waiters(name, ctx);
         }
         Outcome::ForceReleased(ended)
     }
 
     /// Whether the lock-delay of a force release replaces the time for which the lock is closed.
-    fn decides_alone(&self, name: &LockName, target: ForceTarget, step: &ApplyStep) -> bool {
+    fn replaces_lock_delay(
+        &self,
+        name: &LockName,
+        target: ForceTarget,
+        ctx: &ApplyContext,
+    ) -> bool {
         match target {
-            ForceTarget::All => step.level >= LEVEL_OF_CHOSEN_CLOSING,
+            ForceTarget::All => ctx.level >= LEVEL_OF_DELAY_OVERRIDE,
             ForceTarget::Token(token) => {
                 let lock = self.table.locks.get(name);
                 let is_left = lock.is_some_and(|lock| {
                     lock.holders.is_empty() && lock.last_token() == Some(token)
                 });
-                is_left && step.level >= LEVEL_OF_NAMED_OPENING
+                is_left && ctx.level >= LEVEL_OF_NAMED_OPENING
             }
         }
     }
 
     /// The leases that a force release ends, in token order.
-    pub(crate) fn forced_out(
+    pub(crate) fn force_targets(
         &self,
         name: &LockName,
         target: ForceTarget,
@@ -172,49 +180,50 @@ impl Machine {
         leases
     }
 
-    /// Ends the lease and all leases that wait together with it, then grants the locks to the next
+    /// Ends a lease, together with the rest of its waiting group, and grants the locks to the next
     /// waiters.
-    pub(crate) fn end_and_settle(
+    pub(crate) fn end_and_grant_waiters(
         &mut self,
         lease_id: LeaseId,
         how: EndReason,
-        step: &mut ApplyStep,
-    ) -> Option<Ended> {
+        ctx: &mut ApplyContext,
+    ) -> Option<LeaseEnd> {
         let lease = self.table.leases.get(&lease_id)?;
         let lock = lease.lock;
         let group = lease.together().and_then(|_| self.waiting_group(lease_id).cloned());
         let Some(together) = group else {
-            let ended = self.end_lease(lease_id, how, None, step)?;
-            self.settle_at(lock, &ended.name, step);
+            let ended = self.end_lease(lease_id, how, None, ctx)?;
+            self.grant_waiters_at(lock, &ended.name, ctx);
             return Some(ended);
         };
-        let end = |id: &LeaseId| self.end_lease(*id, how, None, step);
-        let ended: Vec<Ended> = together.iter().filter_map(end).collect();
+        let end = |id: &LeaseId| self.end_lease(*id, how, None, ctx);
+        let ended: Vec<LeaseEnd> = together.iter().filter_map(end).collect();
         for one in &ended {
-            self.settle(&one.name, step);
+            self.grant_waiters(&one.name, ctx);
         }
         ended.into_iter().find(|one| one.lease_id == lease_id)
     }
 
-    /// Removes the lease from all indexes and remembers how it ended. The caller settles its lock.
+    /// Removes a lease from all indexes and stores its tombstone. The caller must call
+    /// `grant_waiters` for its lock.
     pub(crate) fn end_lease(
         &mut self,
         lease_id: LeaseId,
         how: EndReason,
         reason: Option<&Reason>,
-        step: &mut ApplyStep,
-    ) -> Option<Ended> {
-        let place = self.table.leases.find(lease_id)?;
-        self.deadlines.forget(&self.table.leases, place);
-        self.changes.leases.deleted(place, &lease_id);
+        ctx: &mut ApplyContext,
+    ) -> Option<LeaseEnd> {
+        let slot_id = self.table.leases.find(lease_id)?;
+        self.deadlines.forget(&self.table.leases, slot_id);
+        self.dirty.leases.deleted(slot_id, &lease_id);
         let lease = self.table.remove(lease_id)?;
-        let account = self.discharge(&Counted::Lease(lease_id));
+        let account = self.discharge(&QuotaItem::Lease(lease_id));
         if let Some(session_id) = lease.session_id() {
             self.sessions.leave(session_id, lease_id);
         }
         let token = lease.token();
         if let Some(link) = lease.link() {
-            self.note_end(link, &lease, how);
+            self.record_holder_lease_end(link, &lease, how);
         }
         let may_share = lease.session_id().is_some() || lease.holder().is_some();
         let goes_on = may_share
@@ -222,75 +231,77 @@ impl Machine {
                 let lock = self.table.locks.at(lease.lock);
                 lock.is_some_and(|lock| lock.holders.get(token).is_some())
             });
-        let placeholder_until = self.close_after(lease_id, &lease, how, goes_on, account, step);
-        let ended = Ended { lease_id, name: lease.name.clone(), token, how, ended_at: self.clock };
-        let answer = Answer {
+        let placeholder_until = self.close_after(lease_id, &lease, how, goes_on, account, ctx);
+        let ended =
+            LeaseEnd { lease_id, name: lease.name.clone(), token, how, ended_at: self.clock };
+        let tombstone = Tombstone {
             request_id: lease.request_id(),
             fingerprint: lease.fingerprint,
-            end: RememberedEnd::Lease(ended.clone()),
+            end: TombstoneKind::Lease(ended.clone()),
         };
-        self.memory.remember(answer, &self.limits, &mut self.changes);
+        self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
         if goes_on {
-            self.leave_grant(lease_id, &lease, how, step);
+            self.leave_grant(lease_id, &lease, how, ctx);
         } else {
             let remark = self.remark_on_release(&lease, how);
-            self.announce_end(&lease, &ended, reason.or(remark.as_ref()), step);
+            self.emit_end(&lease, &ended, reason.or(remark.as_ref()), ctx);
             if token.is_some() {
                 self.end_tick(&lease, how);
-                self.end_stranded_joins(&lease, step);
+                self.end_stranded_joins(&lease, ctx);
             }
             if let Some(until) = placeholder_until {
-                self.grant_placeholder(lease_id, &lease, account, until, step);
+                self.grant_placeholder(lease_id, &lease, account, until, ctx);
             }
         }
         Some(ended)
     }
 
-    /// Closes the lock of a lease that has just ended, for its lock-delay or the rest of its minimum
-    /// hold time. Returns the end of the minimum hold instead if a placeholder has to keep it.
+    /// Closes the lock of a lease that has just ended, for its lock-delay or the rest of its
+    /// minimum hold time. Returns the end of the minimum hold instead if a placeholder has to keep
+    /// it.
     fn close_after(
         &mut self,
         lease_id: LeaseId,
-        lease: &Seat,
+        lease: &LeaseEntry,
         how: EndReason,
         grant_continues: bool,
         account: Option<AccountId>,
-        step: &ApplyStep,
+        ctx: &ApplyContext,
     ) -> Option<LeaseTime> {
-        // The remaining leases of the holder inherit the minimum, which must not block their joins.
+        // The holder's remaining leases inherit the minimum hold, which must not block their joins.
         let is_inherited =
             grant_continues && lease.holder().is_some() && self.level >= LEVEL_OF_CHECKED_JOINS;
-        let minimum_end = lease.minimum_end(how, step.level);
+        let minimum_end = lease.minimum_end(how, ctx.level);
         let (placeholder_until, minimum_until) = match minimum_end {
             Some(end) if end <= self.clock || is_inherited => (None, None),
-            Some(end) if self.gets_placeholder(lease_id, lease, step) => (Some(end), None),
+            Some(end) if self.gets_placeholder(lease_id, lease, ctx) => (Some(end), None),
             end => (None, end),
         };
-        let delay_end = lease.delay_end(how, self.clock, step.level);
+        let delay_end = lease.delay_end(how, self.clock, ctx.level);
         if let Some(until) = delay_end.max(minimum_until)
-            && (!grant_continues || how.loses_the_holder())
+            && (!grant_continues || how.is_holder_loss())
         {
             let closes = self.close(&lease.name, until);
-            if step.level >= LEVEL_OF_LONG_MINIMUMS {
-                self.note_minimum(lease, minimum_until);
+            if ctx.level >= LEVEL_OF_LONG_MINIMUMS {
+                self.record_min_hold(lease, minimum_until);
             }
             if let Some(delay_end) = delay_end {
-                self.note_lock_delay(&lease.name, delay_end);
+                self.record_lock_delay(&lease.name, delay_end);
             }
-            // The closed lock counts for the lease that was lost or released early.
+            // The closed lock is charged in place of the lease that was lost or released early.
             if closes
-                && step.level >= LEVEL_OF_WHOLE_QUOTAS
+                && ctx.level >= LEVEL_OF_WHOLE_QUOTAS
                 && let Some(account) = account
             {
-                self.charge(Counted::Closed(lease.name.clone()), account);
+                self.charge(QuotaItem::Closed(lease.name.clone()), account);
             }
         }
         placeholder_until
     }
 
-    /// The reason that the history shows if a holder releases a lock during its lock-delay. A
-    /// plain release would suggest that all work under the grant has finished.
-    fn remark_on_release(&self, lease: &Seat, how: EndReason) -> Option<Reason> {
+    /// The reason that the history shows if a holder releases a lock during its lock-delay. A plain
+    /// release would suggest that all work under the grant has finished.
+    fn remark_on_release(&self, lease: &LeaseEntry, how: EndReason) -> Option<Reason> {
         let is_release = how == EndReason::Released
             && lease.holder().is_some()
             && lease.held().is_some()
@@ -303,24 +314,23 @@ impl Machine {
 
     fn record_past(&mut self, grant: PastGrant) {
         let token_last = (self.level >= LEVEL_OF_ARCHIVE).then_some(self.token_last);
-        self.history.record(grant, token_last, &self.limits, &mut self.changes);
+        self.history.record(grant, token_last, &self.limits, &mut self.dirty);
     }
 
-    /// Emits the event that a grant or a wait has ended, and enters a grant in the history.
-    fn announce_end(
+    /// Emits the event for an ended grant or wait, and adds an ended grant to the history.
+    fn emit_end(
         &mut self,
-        lease: &Seat,
-        ended: &Ended,
+        lease: &LeaseEntry,
+        ended: &LeaseEnd,
         reason: Option<&Reason>,
-        step: &mut ApplyStep,
+        ctx: &mut ApplyContext,
     ) {
         let held_ms = match &lease.state {
             LeaseState::Waiting(_) => 0,
             LeaseState::Held(held) => {
-                let end =
-                    PastEnd { how: ended.how, wall_ms: step.wall_ms, reason: reason.cloned() };
-                let grant = PastGrant::new(lease, held, self.clock, Some(end), step.level);
-                if lease.except().is_empty() || step.level < LEVEL_OF_PAST_EXCEPTIONS {
+                let end = PastEnd { how: ended.how, wall_ms: ctx.wall_ms, reason: reason.cloned() };
+                let grant = PastGrant::new(lease, held, self.clock, Some(end), ctx.level);
+                if lease.except().is_empty() || ctx.level < LEVEL_OF_PAST_EXCEPTIONS {
                     self.record_past(grant);
                 } else {
                     let exceptions: Vec<_> =
@@ -339,7 +349,7 @@ impl Machine {
             held_ms,
             reason: reason.cloned(),
         };
-        let revision = self.emit(kind, step);
+        let revision = self.emit(kind, ctx);
         self.touch(lease.lock, &ended.name, revision);
     }
 }

@@ -1,20 +1,22 @@
-//! Take-over: in one step a request goes to the front of a queue, and the holders of the lock end as by a force release.
+//! Take-over: atomically force-releases the holders of a lock and puts the request at the front of
+//! the queue.
 //!
-//! All checks come first, so a request that is rejected ends no grant.
+//! All checks run first, so a rejected take-over revokes nothing.
 
 use alloc::boxed::Box;
 
-use crate::command::named::TakeOver;
-use crate::command::{Claim, ForceTarget};
-use crate::decide::Decision;
-use crate::limits::WAIT_MS_MAX;
-use crate::lock_request::LockRequest;
-use crate::locks::{Lock, Named};
-use crate::machine::{ApplyStep, Machine};
-use crate::outcome::{Contention, EndReason, Rejection, Ruling};
+use crate::machine::{ApplyContext, Machine};
+use crate::rules::admission::Decision;
+use crate::rules::lock_request::LockRequest;
+use crate::state::lock_table::{Lock, LockLookup};
+use crate::types::command::named::TakeOver;
+use crate::types::command::{Claim, ForceTarget};
+use crate::types::limits::WAIT_MS_MAX;
+use crate::types::outcome::{CommandResult, Contention, EndReason, Rejection};
 
 impl Machine {
-    /// Decides whether a take-over gets its lock at once, or waits until the former holders can no longer be at work.
+    /// Decides whether a take-over is granted immediately, or waits until the previous holders can
+    /// no longer be working.
     pub(crate) fn decide_take_over(
         &self,
         request: &LockRequest<'_>,
@@ -23,51 +25,52 @@ impl Machine {
         lock: &Lock,
     ) -> Result<Decision, Rejection> {
         self.admits(request, claim, lock)?;
-        let taken = self.forced_out(&claim.name, ForceTarget::All, self.level);
+        let taken = self.force_targets(&claim.name, ForceTarget::All, self.level);
         let last = self.table.holders(lock).next_back().map(|(_, lease_id)| lease_id);
-        // One command ends a bounded number of grants.
+        // One command revokes a bounded number of grants, which may not be all of them.
         let ends_all = last.is_none_or(|last| taken.contains(&last));
         if !ends_all || self.table.is_frozen(&claim.name, request.terms) {
-            return Err(self.not_free(request, claim, lock));
+            return Err(self.unavailable(request, claim, lock));
         }
-        let relied_on = taken.iter().map(|id| self.relied_on_until(*id, self.level)).max();
-        let closed_until = relied_on.max(lock.rare().closed_until);
+        let relied_on = taken.iter().map(|id| self.in_use_until(*id, self.level)).max();
+        let closed_until = relied_on.max(lock.extras().closed_until);
         if take_over.is_now || closed_until <= Some(self.clock) {
             return Ok(Decision::TakeOver { is_open: true });
         }
-        // The holders must not end for a request that cannot get the lock. Clients of earlier
-        // releases split a long wait into requests of exactly one hour.
+        // Do not revoke the holders for a request that would time out before the lock reopens. A
+        // wait of exactly one hour is exempt, because clients of earlier releases split a long wait
+        // into such requests.
         let outwaits = Some(request.wait_until(self.clock)) > closed_until;
         if !outwaits && request.wait.ms() != WAIT_MS_MAX {
             let found = Contention { closed_until, ..self.contention(&claim.name, lock) };
             return Err(Rejection::LockHeld(Box::new(found)));
         }
-        self.queue_has_room(request, claim, lock)?;
+        self.check_queue_capacity(request, claim, lock)?;
         Ok(Decision::TakeOver { is_open: false })
     }
 
-    /// Ends the holders of the lock, and grants it or queues the request.
+    /// Revokes the holders of the lock, then grants or queues the request.
     pub(crate) fn take_over(
         &mut self,
         request: &LockRequest<'_>,
-        named: Option<Named>,
+        named: Option<LockLookup>,
         is_open: bool,
-        step: &mut ApplyStep,
-    ) -> Ruling {
+        ctx: &mut ApplyContext,
+    ) -> CommandResult {
         let (Some(take_over), Some(claim)) = (request.take_over, request.alone()) else {
             return Err(Rejection::ClaimsInvalid);
         };
         if !is_open {
-            self.force_release(&claim.name, ForceTarget::All, &take_over.reason, None, step);
-            return Ok(self.enqueue(request, named, step));
+            self.force_release(&claim.name, ForceTarget::All, &take_over.reason, None, ctx);
+            return Ok(self.enqueue(request, named, ctx));
         }
-        for lease_id in self.forced_out(&claim.name, ForceTarget::All, step.level) {
-            self.end_lease(lease_id, EndReason::Forced, Some(&take_over.reason), step);
+        for lease_id in self.force_targets(&claim.name, ForceTarget::All, ctx.level) {
+            self.end_lease(lease_id, EndReason::Forced, Some(&take_over.reason), ctx);
         }
-        // The grant comes before the lock opens and settles, so no waiter gets in between.
-        let outcome = self.grant_at_once(request, named, step);
-        self.change_closing(&claim.name, self.clock, step);
-        self.settle(&claim.name, step);
+        // Grant before reopening the lock, so that no waiter gets it first.
+        let outcome = self.grant_immediately(request, named, ctx);
+        self.set_reopen_time(&claim.name, self.clock, ctx);
+        self.grant_waiters(&claim.name, ctx);
         Ok(outcome)
     }
 }

@@ -11,17 +11,17 @@
 
 use alloc::boxed::Box;
 
-use crate::command::{AcquireOnce, Claim, JobStart, Mode};
-use crate::deadlines::Due;
-use crate::ids::LockName;
-use crate::limits::count;
-use crate::lock_request::LockRequest;
-use crate::machine::{ApplyStep, Machine};
-use crate::outcome::{Contention, EndReason, Rejection, Ruling, TickRun};
-use crate::row_key::RowKey;
-use crate::table::Seat;
-use crate::time::Wait;
-use crate::usage::Counted;
+use crate::machine::{ApplyContext, Machine};
+use crate::rules::lock_request::LockRequest;
+use crate::state::deadlines::DeadlineKind;
+use crate::state::quota_usage::QuotaItem;
+use crate::state::row_key::RowKey;
+use crate::state::tables::LeaseEntry;
+use crate::types::command::{AcquireOnce, Claim, JobStart, Mode};
+use crate::types::ids::LockName;
+use crate::types::limits::count;
+use crate::types::outcome::{CommandResult, Contention, EndReason, Rejection, TickRun};
+use crate::types::time::Wait;
 
 /// The shortest period for which the hour that daylight saving time skips is not a tick of its own.
 const CLOCK_CHANGE_PERIOD_MS_MIN: u64 = 2 * 3_600_000;
@@ -36,8 +36,8 @@ impl JobStart {
     ///
     /// Periods are aligned to the Unix epoch, as most schedules are. A start in the same period as
     /// the last run is a new tick only if almost a whole period has passed. A start in a later
-    /// period is one unless it follows the last run so closely that both could be starts of one tick
-    /// which lies near the boundary.
+    /// period is one unless it follows the last run so closely that both could be starts of one
+    /// tick which lies near the boundary.
     pub fn is_new_tick(self, last_ms: u64) -> bool {
         let period = self.period.ms();
         let Some(gap) = self.wall_ms.checked_sub(last_ms) else { return false };
@@ -60,7 +60,11 @@ impl JobStart {
 
 impl Machine {
     /// Grants the locks to a start whose tick has not run, and records the run.
-    pub(crate) fn acquire_once(&mut self, once: &AcquireOnce, step: &mut ApplyStep) -> Ruling {
+    pub(crate) fn acquire_once(
+        &mut self,
+        once: &AcquireOnce,
+        ctx: &mut ApplyContext,
+    ) -> CommandResult {
         let request = LockRequest { wait: Wait::NONE, ..LockRequest::from(&once.asked) };
         let is_valid =
             request.claims().iter().all(|claim| claim.mode == Mode::Exclusive) && !request.is_any();
@@ -68,7 +72,9 @@ impl Machine {
             return Err(Rejection::ClaimsInvalid);
         };
         let LockRequest { request_id, fingerprint, .. } = request;
-        if let Some(outcome) = self.repeat(request_id, first.lease_id, fingerprint, step)? {
+        if let Some(outcome) =
+            self.resolve_duplicate(request_id, first.lease_id, fingerprint, ctx)?
+        {
             return Ok(outcome);
         }
         for claim in request.claims() {
@@ -77,24 +83,24 @@ impl Machine {
         if self.tick_count.saturating_add(self.new_ticks(once)) > self.limits.leases_max {
             return Err(Rejection::LeasesFull { limit: count(self.limits.leases_max) });
         }
-        let ruling = self.acquire(&request, step);
-        match &ruling {
-            Ok(_) => request.claims().iter().for_each(|claim| self.begin_tick(claim, once.start)),
+        let command_result = self.acquire(&request, ctx);
+        match &command_result {
+            Ok(_) => request.claims().iter().for_each(|claim| self.start_tick(claim, once.start)),
             // A start never waits. As for any acquire, a wait makes the rejection final: a delayed
             // copy of the request cannot take the lock, and the tick, without its client.
             Err(Rejection::LockHeld(_) | Rejection::Frozen(_))
                 if once.asked.request.wait > Wait::NONE =>
             {
-                self.remember_without_lease(&request, first, EndReason::WaitTimeout);
+                self.record_without_lease(&request, first, EndReason::WaitTimeout);
             }
             Err(_) => {}
         }
-        ruling
+        command_result
     }
 
-    /// The run of the last tick of a lock, while the lock remembers it.
+    /// Returns the run of the lock's last tick, while the lock still stores it.
     pub fn last_tick(&self, name: &LockName) -> Option<&TickRun> {
-        self.table.locks.get(name)?.rare().tick.as_deref()
+        self.table.locks.get(name)?.extras().tick.as_deref()
     }
 
     /// Rejects a start whose tick another start has taken.
@@ -107,7 +113,7 @@ impl Machine {
         }
     }
 
-    /// The number of locks of a request that do not remember a tick yet.
+    /// Returns the number of locks in the request that do not store a tick yet.
     pub(crate) fn new_ticks(&self, once: &AcquireOnce) -> usize {
         let claims = once.asked.request.claims.iter();
         claims.filter(|claim| self.last_tick(&claim.name).is_none()).count()
@@ -116,16 +122,16 @@ impl Machine {
     /// Clients of earlier releases implement a schedule with a minimum hold time. This rejects them
     /// as if the last run had used that minimum too, so that a job does not run twice while its
     /// machines are being upgraded.
-    pub(crate) fn no_recent_tick(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
+    pub(crate) fn check_no_recent_tick(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
         let Some(min_hold) = request.terms.and_then(|terms| terms.min_hold) else { return Ok(()) };
         if request.may_wait() || request.link.is_some() {
             return Ok(());
         }
         for claim in request.claims() {
             let lock = self.lock_of(claim, None);
-            let run = lock.rare().tick.as_deref();
+            let run = lock.extras().tick.as_deref();
             let closed_until = run.map(|run| run.granted_at.plus_ms(min_hold.ms()));
-            let is_available = lock.holders.is_empty() && lock.rare().closed_until.is_none();
+            let is_available = lock.holders.is_empty() && lock.extras().closed_until.is_none();
             if is_available && closed_until > Some(self.clock) {
                 let found = Contention { closed_until, ..self.contention(&claim.name, lock) };
                 return Err(Rejection::LockHeld(Box::new(found)));
@@ -134,7 +140,7 @@ impl Machine {
         Ok(())
     }
 
-    fn begin_tick(&mut self, claim: &Claim, start: JobStart) {
+    fn start_tick(&mut self, claim: &Claim, start: JobStart) {
         let Some(lease) = self.table.leases.get(&claim.lease_id) else { return };
         let Some((token, lock)) = lease.token().zip(self.table.locks.at_mut(lease.lock)) else {
             return;
@@ -148,43 +154,45 @@ impl Machine {
             kept_until,
             how: None,
         };
-        match lock.change_rare(|rare| rare.tick.replace(Box::new(run))) {
-            Some(before) => self.deadlines.remove(before.kept_until, Due::Tick(claim.name.clone())),
+        match lock.update_extras(|extras| extras.tick.replace(Box::new(run))) {
+            Some(before) => {
+                self.deadlines.remove(before.kept_until, DeadlineKind::Tick(claim.name.clone()));
+            }
             None => self.tick_count = self.tick_count.saturating_add(1),
         }
-        self.deadlines.add(kept_until, Due::Tick(claim.name.clone()));
-        self.changes.changed(RowKey::Tick(claim.name.clone()));
+        self.deadlines.add(kept_until, DeadlineKind::Tick(claim.name.clone()));
+        self.dirty.changed(RowKey::Tick(claim.name.clone()));
     }
 
     /// Records how a grant ended, if it was the run of the last tick.
-    pub(crate) fn end_tick(&mut self, ended: &Seat, how: EndReason) {
+    pub(crate) fn end_tick(&mut self, ended: &LeaseEntry, how: EndReason) {
         if let Some(lock) = self.table.locks.at_mut(ended.lock)
-            && lock.rare().tick.as_ref().is_some_and(|run| Some(run.token) == ended.token())
+            && lock.extras().tick.as_ref().is_some_and(|run| Some(run.token) == ended.token())
         {
-            lock.change_rare(|rare| rare.tick.iter_mut().for_each(|run| run.how = Some(how)));
-            self.changes.changed(RowKey::Tick(ended.name.clone()));
+            lock.update_extras(|extras| extras.tick.iter_mut().for_each(|run| run.how = Some(how)));
+            self.dirty.changed(RowKey::Tick(ended.name.clone()));
         }
     }
 
-    /// Forgets the last tick of a lock, unless its run still holds the lock: later starts have to
-    /// learn that it is the previous tick which blocks them. The caller has removed the deadline.
+    /// Removes the lock's last tick, unless that run still holds the lock: later starts must be
+    /// told that the previous tick is what blocks them. The caller has removed the deadline.
     pub(crate) fn expire_tick(&mut self, name: &LockName) {
-        let Some(place) = self.table.locks.find(name) else { return };
-        let Some(lock) = self.table.locks.at_mut(place) else { return };
+        let Some(slot_id) = self.table.locks.find(name) else { return };
+        let Some(lock) = self.table.locks.at_mut(slot_id) else { return };
         let kept_until = self.clock.plus_ms(RUNNING_KEPT_MS);
-        if lock.rare().tick.as_ref().is_some_and(|run| run.how.is_none()) {
-            lock.change_rare(|rare| {
-                rare.tick.iter_mut().for_each(|run| run.kept_until = kept_until);
+        if lock.extras().tick.as_ref().is_some_and(|run| run.how.is_none()) {
+            lock.update_extras(|extras| {
+                extras.tick.iter_mut().for_each(|run| run.kept_until = kept_until);
             });
-            self.deadlines.add(kept_until, Due::Tick(name.clone()));
-            self.changes.changed(RowKey::Tick(name.clone()));
+            self.deadlines.add(kept_until, DeadlineKind::Tick(name.clone()));
+            self.dirty.changed(RowKey::Tick(name.clone()));
             return;
         }
-        if lock.change_rare(|rare| rare.tick.take()).is_some() {
+        if lock.update_extras(|extras| extras.tick.take()).is_some() {
             self.tick_count = self.tick_count.saturating_sub(1);
-            self.changes.deleted(RowKey::Tick(name.clone()));
-            self.discharge(&Counted::Tick(name.clone()));
+            self.dirty.deleted(RowKey::Tick(name.clone()));
+            self.discharge(&QuotaItem::Tick(name.clone()));
         }
-        self.forget_if_idle(place, name);
+        self.remove_if_idle(slot_id, name);
     }
 }

@@ -1,8 +1,4 @@
-//! Converts the whole state to rows. `parts` builds it from them.
-//!
-//! All replicated state has rows. What follows from other rows (queues, holders, deadlines,
-//! indexes) has none and is rebuilt. Rows are persisted and sent in snapshots. Each row carries a
-//! version, and a build rejects versions that it does not know.
+//! Serializes the state as key-value rows, either completely or only the dirty ones.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -11,28 +7,28 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::changes::Changes;
-use crate::end_index::LogKind;
-use crate::history::{ArchiveRow, PastGrant};
-use crate::ids::{AccountId, LockName, Revision, Token};
-use crate::level::LEVEL;
-use crate::locks::{Lock, Newest, Rare};
-use crate::machine::{Machine, Thaw};
-use crate::outcome::{TickRun, ValueInfo};
-use crate::records::Record;
-use crate::time::LeaseTime;
-use crate::usage::Counted;
+use crate::machine::{Machine, PendingThaw};
+use crate::state::dirty_rows::DirtyRows;
+use crate::state::history::{ArchiveRow, PastGrant};
+use crate::state::lock_table::{LatestBuild, Lock, LockExtras};
+use crate::state::quota_usage::QuotaItem;
+use crate::state::system_records::Record;
+use crate::state::tombstone_index::LogKind;
+use crate::types::feature_level::LEVEL;
+use crate::types::ids::{AccountId, LockName, Revision, Token};
+use crate::types::outcome::{TickRun, ValueInfo};
+use crate::types::time::LeaseTime;
 
-pub use crate::holder_table::HolderRow;
-pub use crate::lease::Lease;
-pub use crate::requests::Answer;
-pub use crate::row_key::{Meta, RowKey};
-pub use crate::session_table::Session;
+pub use crate::state::dedup::Tombstone;
+pub use crate::state::lease::Lease;
+pub use crate::state::named_holder_table::HolderRow;
+pub use crate::state::row_key::{Meta, RowKey};
+pub use crate::state::session_table::Session;
 
-/// The version of the rows that this build writes, and the only one that it reads.
+/// The row format version that this binary writes, and the only one that it reads.
 pub const ROW_VERSION: u8 = 1;
 
-/// One row.
+/// The versioned value of one key-value row of the serialized state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
     /// [`ROW_VERSION`]. The first field, so that a reader checks it before it decodes anything
@@ -54,7 +50,7 @@ pub enum RowValue {
     /// Of [`RowKey::Session`].
     Session(Session),
     /// Of [`RowKey::Answers`] and [`RowKey::Recent`].
-    Chunk(Vec<Answer>),
+    Chunk(Vec<Tombstone>),
     /// Of [`RowKey::Value`].
     Value(Box<ValueInfo>),
     /// Of [`RowKey::History`].
@@ -66,12 +62,12 @@ pub enum RowValue {
     /// Of [`RowKey::LeaseAccount`], [`RowKey::SessionAccount`], [`RowKey::ClosedAccount`],
     /// [`RowKey::ValueAccount`], [`RowKey::HolderAccount`] and [`RowKey::TickAccount`].
     Account(AccountId),
-    /// Of [`RowKey::PutOff`]: since when.
+    /// Of [`RowKey::PutOff`]: the time at which the grants were deferred.
     PutOff(LeaseTime),
     /// Of [`RowKey::Build`].
-    Build(Newest),
+    Build(LatestBuild),
     /// Of [`RowKey::Thaw`].
-    Thaw(Thaw),
+    Thaw(PendingThaw),
     /// Of [`RowKey::Holder`].
     Holder(HolderRow),
     /// Of [`RowKey::PermitLimit`].
@@ -86,7 +82,7 @@ pub enum RowValue {
     Tick(Box<TickRun>),
 }
 
-/// The part of a lock that does not follow from its leases. Persisted.
+/// The persisted fields of a lock that cannot be derived from its leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockRow {
     pub(crate) last_token: Option<Token>,
@@ -94,19 +90,20 @@ pub struct LockRow {
     pub(crate) closed_until: Option<LeaseTime>,
 }
 
-/// The rows are not the image of a machine. The text says what is wrong.
+/// The rows do not form a valid state. The string describes the inconsistency.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BadImage(pub String);
+pub struct InvalidSnapshotError(pub String);
 
-impl fmt::Display for BadImage {
+impl fmt::Display for InvalidSnapshotError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the rows are not a valid image: {}", self.0)
     }
 }
 
-impl core::error::Error for BadImage {}
+impl core::error::Error for InvalidSnapshotError {}
 
-/// Whether a newer build wrote some of these rows, so that this one cannot judge them.
+/// Whether any of these rows was written by a newer release, so that this binary cannot validate
+/// them.
 pub fn is_newer(rows: &[(RowKey, Row)]) -> bool {
     rows.iter().any(|(_, row)| match &row.value {
         RowValue::Meta(meta) => meta.level > LEVEL,
@@ -115,63 +112,64 @@ pub fn is_newer(rows: &[(RowKey, Row)]) -> bool {
 }
 
 impl Machine {
-    /// The rows that changed since the last call, in key order. `None` marks a deletion, possibly
-    /// of a row that was never written.
+    /// Drains all dirty rows, in key order. `None` marks a deletion, possibly of a row that was
+    /// never written.
     pub fn take_changes(&mut self) -> Vec<(RowKey, Option<Row>)> {
-        let mut changes = Vec::new();
+        let mut dirty = Vec::new();
         let meta = self.meta();
-        if self.changes.meta.replace(meta) != Some(meta) {
-            changes.push((RowKey::Meta, Some(row(RowValue::Meta(meta)))));
+        if self.dirty.meta.replace(meta) != Some(meta) {
+            dirty.push((RowKey::Meta, Some(row(RowValue::Meta(meta)))));
         }
-        changes.extend(self.take_some_changes(usize::MAX));
-        changes
+        dirty.extend(self.take_some_changes(usize::MAX));
+        dirty
     }
 
-    /// Takes at most `at_most` changed rows, and never the row of the clock. If a store applies the
-    /// results of several such calls in order, and then that of [`Self::take_changes`], it has the
-    /// state at that last call, whatever was applied in between.
+    /// Drains at most `at_most` dirty rows, and never the [`Meta`] row.
+    ///
+    /// Log entries may be applied between calls. A store that writes the results in order, followed
+    /// by the result of [`Self::take_changes`], has exactly the state at that last call.
     pub fn take_some_changes(&mut self, at_most: usize) -> Vec<(RowKey, Option<Row>)> {
-        let locks = self.changes.locks.take(at_most);
+        let locks = self.dirty.locks.take(at_most);
         let left = at_most.saturating_sub(locks.len());
-        let leases = self.changes.leases.take(left);
-        let others = self.changes.take(left.saturating_sub(leases.len()));
-        let locks = locks.into_iter().map(|(name, place)| {
-            let lock = place.and_then(|place| self.table.locks.at(place));
+        let leases = self.dirty.leases.take(left);
+        let others = self.dirty.take(left.saturating_sub(leases.len()));
+        let locks = locks.into_iter().map(|(name, slot_id)| {
+            let lock = slot_id.and_then(|slot_id| self.table.locks.at(slot_id));
             (RowKey::Lock(name), lock.map(|lock| row(lock_row(lock))))
         });
-        let leases = leases.into_iter().map(|(lease_id, place)| {
-            let lease = place.and_then(|place| self.table.leases.at(place));
+        let leases = leases.into_iter().map(|(lease_id, slot_id)| {
+            let lease = slot_id.and_then(|slot_id| self.table.leases.at(slot_id));
             (RowKey::Lease(lease_id), lease.map(|lease| row(lease_row(lease))))
         });
         let others = others.into_iter().map(|key| (key.clone(), self.row_value(&key).map(row)));
         locks.chain(leases).chain(others).collect()
     }
 
-    /// Marks every row as changed, for a store that has to begin anew.
+    /// Marks every row as dirty, to populate an empty store.
     pub fn mark_all(&mut self) {
-        let mut changes = Changes::default();
+        let mut dirty = DirtyRows::default();
         for (name, _) in self.table.locks.iter() {
-            if let Some(place) = self.table.locks.find(name) {
-                changes.locks.changed(place, name);
+            if let Some(slot_id) = self.table.locks.find(name) {
+                dirty.locks.changed(slot_id, name);
             }
         }
         for (lease_id, _) in self.table.leases.iter() {
-            if let Some(place) = self.table.leases.find(lease_id) {
-                changes.leases.changed(place, &lease_id);
+            if let Some(slot_id) = self.table.leases.find(lease_id) {
+                dirty.leases.changed(slot_id, &lease_id);
             }
         }
         for key in self.other_keys() {
-            changes.changed(key);
+            dirty.changed(key);
         }
-        self.changes = changes;
+        self.dirty = dirty;
     }
 
-    /// How many rows the next [`Self::take_changes`] returns, without the clock's.
+    /// Returns the number of dirty rows, excluding the [`Meta`] row.
     pub fn changed_row_count(&self) -> usize {
-        self.changes.len()
+        self.dirty.len()
     }
 
-    /// The rows of the whole state, in key order.
+    /// Returns all rows of the state, in key order.
     pub fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
         let locks = self.table.locks.iter();
         let leases = self.table.leases.iter();
@@ -183,42 +181,43 @@ impl Machine {
             .map(|(key, value)| (key, row(value)))
     }
 
-    /// The keys of all rows but the clock's and those of locks and leases, in order.
+    /// Returns the keys of all rows other than `Meta`, locks and leases, in order.
     fn other_keys(&self) -> impl Iterator<Item = RowKey> {
         let chunks =
-            |kind: LogKind| self.memory.log(kind).numbered().map(move |(no, _)| kind.row_key(no));
+            |kind: LogKind| self.dedup.log(kind).numbered().map(move |(no, _)| kind.row_key(no));
         let sessions = self.sessions.open.keys().copied().map(RowKey::Session);
         let accounts = self.accounts.charged.keys().map(RowKey::account_of);
         let is_of_holder = |key: &RowKey| matches!(key, RowKey::HolderAccount(_));
         let is_of_tick = |key: &RowKey| matches!(key, RowKey::TickAccount(_));
-        let has_build = |rare: &Rare| rare.builds.as_ref().is_some_and(|it| it.newest.is_some());
-        let mut put_off: Vec<LockName> =
-            self.deadlines.put_off.iter().map(|(_, name)| name.clone()).collect();
-        put_off.sort_unstable();
+        let has_build =
+            |extras: &LockExtras| extras.builds.as_ref().is_some_and(|it| it.newest.is_some());
+        let mut deferred: Vec<LockName> =
+            self.deadlines.deferred.iter().map(|(_, name)| name.clone()).collect();
+        deferred.sort_unstable();
         sessions
             .chain(chunks(LogKind::Answers))
             .chain(chunks(LogKind::Recent))
-            .chain(self.names_with(|rare| rare.value.is_some()).map(RowKey::Value))
+            .chain(self.names_with(|extras| extras.value.is_some()).map(RowKey::Value))
             .chain(self.history.ring.numbered().map(|(number, _)| RowKey::History(number)))
             .chain((self.records.revision > Revision(0)).then_some(RowKey::RecordRevision))
             .chain(self.records.kept.keys().cloned().map(RowKey::Record))
             .chain(accounts.clone().filter(move |key| !is_of_holder(key) && !is_of_tick(key)))
-            .chain(put_off.into_iter().map(RowKey::PutOff))
+            .chain(deferred.into_iter().map(RowKey::PutOff))
             .chain(self.names_with(has_build).map(RowKey::Build))
             .chain(self.thaws.kept.keys().cloned().map(RowKey::Thaw))
             .chain(self.table.named.keys().map(|id| RowKey::Holder(id.clone().into())))
             .chain(accounts.clone().filter(is_of_holder))
-            .chain(self.names_with(|rare| rare.new_limit.is_some()).map(RowKey::PermitLimit))
-            .chain(self.names_with(|rare| rare.minimum_until.is_some()).map(RowKey::Minimum))
+            .chain(self.names_with(|extras| extras.new_limit.is_some()).map(RowKey::PermitLimit))
+            .chain(self.names_with(|extras| extras.minimum_until.is_some()).map(RowKey::Minimum))
             .chain(self.history.archive.all().map(|(name, _)| RowKey::Archive(name.clone())))
-            .chain(self.names_with(|rare| rare.delay_until.is_some()).map(RowKey::LockDelay))
-            .chain(self.names_with(|rare| rare.tick.is_some()).map(RowKey::Tick))
+            .chain(self.names_with(|extras| extras.delay_until.is_some()).map(RowKey::LockDelay))
+            .chain(self.names_with(|extras| extras.tick.is_some()).map(RowKey::Tick))
             .chain(accounts.filter(is_of_tick))
     }
 
-    fn names_with(&self, has: fn(&Rare) -> bool) -> impl Iterator<Item = LockName> {
+    fn names_with(&self, has: fn(&LockExtras) -> bool) -> impl Iterator<Item = LockName> {
         let locks = self.table.locks.iter();
-        locks.filter(move |(_, lock)| has(lock.rare())).map(|(name, _)| name.clone())
+        locks.filter(move |(_, lock)| has(lock.extras())).map(|(name, _)| name.clone())
     }
 
     fn meta(&self) -> Meta {
@@ -232,10 +231,11 @@ impl Machine {
 
     fn row_value(&self, key: &RowKey) -> Option<RowValue> {
         let chunk = |kind: LogKind, number| {
-            self.memory.log(kind).chunk(number).cloned().map(RowValue::Chunk)
+            self.dedup.log(kind).chunk(number).cloned().map(RowValue::Chunk)
         };
-        let account =
-            |counted: Counted| self.accounts.charged.get(&counted).copied().map(RowValue::Account);
+        let account = |counted: QuotaItem| {
+            self.accounts.charged.get(&counted).copied().map(RowValue::Account)
+        };
         match key {
             RowKey::Meta => Some(RowValue::Meta(self.meta())),
             RowKey::Lock(name) => self.table.locks.get(name).map(lock_row),
@@ -244,7 +244,7 @@ impl Machine {
             RowKey::Answers(number) => chunk(LogKind::Answers, *number),
             RowKey::Recent(number) => chunk(LogKind::Recent, *number),
             RowKey::Value(name) => {
-                self.table.locks.get(name)?.rare().value.clone().map(RowValue::Value)
+                self.table.locks.get(name)?.extras().value.clone().map(RowValue::Value)
             }
             RowKey::History(number) => {
                 self.history.ring.chunk(*number).cloned().map(RowValue::History)
@@ -257,25 +257,25 @@ impl Machine {
             RowKey::Record(key) => {
                 Some(RowValue::Record(Box::new(self.cluster_record(key)?.clone())))
             }
-            RowKey::LeaseAccount(lease_id) => account(Counted::Lease(*lease_id)),
-            RowKey::SessionAccount(session_id) => account(Counted::Session(*session_id)),
-            RowKey::ClosedAccount(name) => account(Counted::Closed(name.clone())),
-            RowKey::ValueAccount(name) => account(Counted::Value(name.clone())),
-            RowKey::HolderAccount(id) => account(Counted::Holder(id.clone())),
+            RowKey::LeaseAccount(lease_id) => account(QuotaItem::Lease(*lease_id)),
+            RowKey::SessionAccount(session_id) => account(QuotaItem::Session(*session_id)),
+            RowKey::ClosedAccount(name) => account(QuotaItem::Closed(name.clone())),
+            RowKey::ValueAccount(name) => account(QuotaItem::Value(name.clone())),
+            RowKey::HolderAccount(id) => account(QuotaItem::Holder(id.clone())),
             RowKey::Holder(id) => self.table.named.get(id).map(|it| RowValue::Holder(it.row)),
             RowKey::PermitLimit(name) => {
-                self.table.locks.get(name)?.rare().new_limit.map(RowValue::PermitLimit)
+                self.table.locks.get(name)?.extras().new_limit.map(RowValue::PermitLimit)
             }
             RowKey::Minimum(name) => {
-                self.table.locks.get(name)?.rare().minimum_until.map(RowValue::Minimum)
+                self.table.locks.get(name)?.extras().minimum_until.map(RowValue::Minimum)
             }
             RowKey::LockDelay(name) => self.lock_delay_until(name).map(RowValue::LockDelay),
             RowKey::Tick(name) => {
-                self.table.locks.get(name)?.rare().tick.clone().map(RowValue::Tick)
+                self.table.locks.get(name)?.extras().tick.clone().map(RowValue::Tick)
             }
-            RowKey::TickAccount(name) => account(Counted::Tick(name.clone())),
+            RowKey::TickAccount(name) => account(QuotaItem::Tick(name.clone())),
             RowKey::PutOff(name) => {
-                self.table.locks.get(name)?.rare().put_off_at.map(RowValue::PutOff)
+                self.table.locks.get(name)?.extras().deferred_at.map(RowValue::PutOff)
             }
             RowKey::Build(name) => self.table.locks.get(name)?.newest_build().map(RowValue::Build),
             RowKey::Thaw(covered) => self.thaws.kept.get(covered).cloned().map(RowValue::Thaw),
@@ -295,6 +295,6 @@ fn lock_row(lock: &Lock) -> RowValue {
     RowValue::Lock(LockRow {
         last_token: lock.last_token(),
         revision: lock.revision,
-        closed_until: lock.rare().closed_until,
+        closed_until: lock.extras().closed_until,
     })
 }

@@ -1,4 +1,4 @@
-//! Builds the state from its rows, and refuses rows that are no state.
+//! Rebuilds the state and its indexes from rows, and rejects inconsistent rows.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -6,67 +6,71 @@ use alloc::format;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
-use crate::command::named::HolderId;
-use crate::deadlines::Due;
-use crate::end_index::{LogKind, Spot};
-use crate::history::{ArchiveRow, EndedGrants, PastGrant};
-use crate::holder_table::HolderRow;
-use crate::ids::{
+use crate::machine::{Machine, PendingThaw};
+use crate::snapshot::export::{
+    InvalidSnapshotError, Lease, LockRow, Meta, ROW_VERSION, Row, RowKey, RowValue, Session,
+    Tombstone,
+};
+use crate::state::deadlines::DeadlineKind;
+use crate::state::dedup::TombstoneLog;
+use crate::state::history::{ArchiveRow, EndedGrants, PastGrant};
+use crate::state::lock_table::{LatestBuild, LockExtras};
+use crate::state::named_holder_table::HolderRow;
+use crate::state::quota_usage::QuotaItem;
+use crate::state::session_table::OpenedSession;
+use crate::state::system_records::{Record, SystemRecords};
+use crate::state::tables::LeaseEntry;
+use crate::state::thaw_queue::ThawQueue;
+use crate::state::tombstone_index::{LogKind, TombstonePos};
+use crate::types::command::named::HolderId;
+use crate::types::feature_level::LEVEL;
+use crate::types::ids::{
     AccountId, LeaseId, LockName, RecordKey, RequestId, Revision, SessionId, Subject,
 };
-use crate::image::{
-    Answer, BadImage, Lease, LockRow, Meta, ROW_VERSION, Row, RowKey, RowValue, Session,
-};
-use crate::level::LEVEL;
-use crate::limits::Limits;
-use crate::locks::{Newest, Rare};
-use crate::machine::{Machine, Thaw};
-use crate::outcome::{TickRun, ValueInfo};
-use crate::records::{Record, Records};
-use crate::requests::EndLog;
-use crate::session_table::OpenedSession;
-use crate::table::Seat;
-use crate::thaws::Thaws;
-use crate::time::LeaseTime;
-use crate::usage::Counted;
+use crate::types::limits::Limits;
+use crate::types::outcome::{TickRun, ValueInfo};
+use crate::types::time::LeaseTime;
 
 impl Machine {
     /// Builds the machine from its rows, which may come in any order.
-    pub fn from_rows(rows: impl IntoIterator<Item = (RowKey, Row)>) -> Result<Self, BadImage> {
+    pub fn from_rows(
+        rows: impl IntoIterator<Item = (RowKey, Row)>,
+    ) -> Result<Self, InvalidSnapshotError> {
         Self::from_rows_with_limits(rows, Limits::default())
     }
 
-    /// Builds the machine from its rows, with the limits that it ran with.
+    /// Like [`Self::from_rows`], with custom limits. They must be those of the machine that wrote
+    /// the rows.
     pub fn from_rows_with_limits(
         rows: impl IntoIterator<Item = (RowKey, Row)>,
         limits: Limits,
-    ) -> Result<Self, BadImage> {
-        let mut parts = Parts::default();
+    ) -> Result<Self, InvalidSnapshotError> {
+        let mut parts = RowsByKind::default();
         for (key, row) in rows {
-            parts.sort_in(key, row)?;
+            parts.add_row(key, row)?;
         }
         parts.assemble(limits)
     }
 }
 
-/// Rows by kind, before the machine is built from them.
+/// The rows of a snapshot grouped by kind, so that the state can be rebuilt in dependency order.
 #[derive(Default)]
-struct Parts {
+struct RowsByKind {
     meta: Option<Meta>,
     locks: BTreeMap<LockName, LockRow>,
     leases: BTreeMap<LeaseId, Box<Lease>>,
     sessions: BTreeMap<SessionId, Session>,
-    answers: BTreeMap<u64, Vec<Answer>>,
-    recent: BTreeMap<u64, Vec<Answer>>,
+    answers: BTreeMap<u64, Vec<Tombstone>>,
+    recent: BTreeMap<u64, Vec<Tombstone>>,
     values: BTreeMap<LockName, Box<ValueInfo>>,
     history: BTreeMap<u64, Vec<PastGrant>>,
     archive: BTreeMap<LockName, ArchiveRow>,
     record_revision: Option<Revision>,
     records: BTreeMap<RecordKey, Record>,
-    accounts: BTreeMap<Counted, AccountId>,
-    put_off: BTreeMap<LockName, LeaseTime>,
-    builds: BTreeMap<LockName, Newest>,
-    thaws: BTreeMap<LockName, Thaw>,
+    accounts: BTreeMap<QuotaItem, AccountId>,
+    deferred: BTreeMap<LockName, LeaseTime>,
+    builds: BTreeMap<LockName, LatestBuild>,
+    thaws: BTreeMap<LockName, PendingThaw>,
     holders: BTreeMap<HolderId, HolderRow>,
     permit_limits: BTreeMap<LockName, u32>,
     minimums: BTreeMap<LockName, LeaseTime>,
@@ -74,14 +78,14 @@ struct Parts {
     ticks: BTreeMap<LockName, Box<TickRun>>,
 }
 
-fn other_kind(key: &RowKey) -> BadImage {
-    BadImage(format!("{key:?} holds a row of another kind"))
+fn other_kind(key: &RowKey) -> InvalidSnapshotError {
+    InvalidSnapshotError(format!("{key:?} holds a row of another kind"))
 }
 
-impl Parts {
-    fn sort_in(&mut self, key: RowKey, row: Row) -> Result<(), BadImage> {
+impl RowsByKind {
+    fn add_row(&mut self, key: RowKey, row: Row) -> Result<(), InvalidSnapshotError> {
         if row.version != ROW_VERSION {
-            return Err(BadImage(format!(
+            return Err(InvalidSnapshotError(format!(
                 "a row has version {}, this build knows version {ROW_VERSION}",
                 row.version
             )));
@@ -108,7 +112,7 @@ impl Parts {
                 self.accounts.insert(counted, row).is_some()
             }
             (RowKey::PutOff(name), RowValue::PutOff(row)) => {
-                self.put_off.insert(name, row).is_some()
+                self.deferred.insert(name, row).is_some()
             }
             (RowKey::Build(name), RowValue::Build(row)) => self.builds.insert(name, row).is_some(),
             (RowKey::Thaw(name), RowValue::Thaw(row)) => self.thaws.insert(name, row).is_some(),
@@ -128,13 +132,14 @@ impl Parts {
             (RowKey::Tick(name), RowValue::Tick(row)) => self.ticks.insert(name, row).is_some(),
             (key, _) => return Err(other_kind(&key)),
         };
-        if twice { Err(BadImage("a key comes twice".to_string())) } else { Ok(()) }
+        if twice { Err(InvalidSnapshotError("a key comes twice".to_string())) } else { Ok(()) }
     }
 
-    fn assemble(self, limits: Limits) -> Result<Machine, BadImage> {
-        let meta = self.meta.ok_or_else(|| BadImage("the clock is missing".to_string()))?;
+    fn assemble(self, limits: Limits) -> Result<Machine, InvalidSnapshotError> {
+        let meta =
+            self.meta.ok_or_else(|| InvalidSnapshotError("the clock is missing".to_string()))?;
         if meta.level > LEVEL {
-            return Err(BadImage(format!(
+            return Err(InvalidSnapshotError(format!(
                 "it was written at level {}, this build knows levels up to {LEVEL}",
                 meta.level
             )));
@@ -144,46 +149,55 @@ impl Parts {
         machine.clock = meta.clock;
         machine.token_last = meta.token_last;
         machine.revision = meta.revision;
-        machine.changes.meta = Some(meta);
+        machine.dirty.meta = Some(meta);
         for (name, row) in self.locks {
             if let Some(closed_until) = row.closed_until {
-                machine.deadlines.add(closed_until, Due::Lock(name.clone()));
+                machine.deadlines.add(closed_until, DeadlineKind::Lock(name.clone()));
                 machine.closed_count = machine.closed_count.saturating_add(1);
             }
-            let place = machine.table.locks.enter(&name).lock;
-            if let Some(lock) = machine.table.locks.at_mut(place) {
-                lock.note_token(row.last_token);
+            let slot_id = machine.table.locks.find_or_insert(&name).lock;
+            if let Some(lock) = machine.table.locks.at_mut(slot_id) {
+                lock.record_token(row.last_token);
                 lock.revision = row.revision;
-                lock.change_rare(|rare| rare.closed_until = row.closed_until);
+                lock.update_extras(|extras| extras.closed_until = row.closed_until);
             }
         }
-        machine.restore_rare(self.values, self.builds)?;
-        machine.restore_field(self.permit_limits, |rare, limit| rare.new_limit = Some(limit))?;
-        machine.restore_field(self.minimums, |rare, until| rare.minimum_until = Some(until))?;
-        machine.restore_field(self.lock_delays, |rare, until| rare.delay_until = Some(until))?;
+        machine.restore_values_and_builds(self.values, self.builds)?;
+        machine
+            .restore_field(self.permit_limits, |extras, limit| extras.new_limit = Some(limit))?;
+        machine.restore_field(self.minimums, |extras, until| extras.minimum_until = Some(until))?;
+        machine
+            .restore_field(self.lock_delays, |extras, until| extras.delay_until = Some(until))?;
         machine.restore_ticks(self.ticks)?;
-        machine.thaws = Thaws::new(self.thaws);
-        machine.history = EndedGrants::from_rows(self.history, self.archive)
-            .map_err(|number| BadImage(format!("the history is damaged at chunk {number}")))?;
+        machine.thaws = ThawQueue::new(self.thaws);
+        machine.history = EndedGrants::from_rows(self.history, self.archive).map_err(|number| {
+            InvalidSnapshotError(format!("the history is damaged at chunk {number}"))
+        })?;
         let kept = self.records;
         let revision = self.record_revision.unwrap_or_default();
         if let Some((key, _)) = kept.iter().find(|(_, record)| record.revision > revision) {
-            return Err(BadImage(format!("the record {key} has a revision that was never given")));
+            return Err(InvalidSnapshotError(format!(
+                "the record {key} has a revision that was never given"
+            )));
         }
-        machine.records = Records::new(kept, revision);
+        machine.records = SystemRecords::new(kept, revision);
         for (session_id, session) in self.sessions {
             machine.restore_session(session_id, session)?;
         }
         machine.restore_leases(self.holders, self.leases)?;
         for (counted, account) in self.accounts {
             if !machine.exists(&counted) {
-                return Err(BadImage(format!("{counted:?} has an account and does not exist")));
+                return Err(InvalidSnapshotError(format!(
+                    "{counted:?} has an account and does not exist"
+                )));
             }
             machine.accounts.charge(counted, account);
         }
-        machine.restore_put_off(self.put_off)?;
+        machine.restore_deferred(self.deferred)?;
         if let Some((name, _)) = machine.table.locks.iter().find(|(_, lock)| lock.is_idle()) {
-            return Err(BadImage(format!("the lock {name} has nothing to be remembered for")));
+            return Err(InvalidSnapshotError(format!(
+                "the lock {name} has nothing to be remembered for"
+            )));
         }
         machine.restore_log(LogKind::Answers, self.answers)?;
         machine.restore_log(LogKind::Recent, self.recent)?;
@@ -192,66 +206,76 @@ impl Parts {
 }
 
 impl Machine {
-    fn restore_rare(
+    fn restore_values_and_builds(
         &mut self,
         values: BTreeMap<LockName, Box<ValueInfo>>,
-        builds: BTreeMap<LockName, Newest>,
-    ) -> Result<(), BadImage> {
+        builds: BTreeMap<LockName, LatestBuild>,
+    ) -> Result<(), InvalidSnapshotError> {
         self.value_count = values.len();
         self.build_count = builds.len();
         for (name, value) in values {
             let Some(lock) = self.table.locks.get_mut(&name) else {
-                return Err(BadImage(format!("a value has no lock {name}")));
+                return Err(InvalidSnapshotError(format!("a value has no lock {name}")));
             };
-            lock.change_rare(|rare| rare.value = Some(value));
+            lock.update_extras(|extras| extras.value = Some(value));
         }
         for (name, newest) in builds {
             let Some(lock) = self.table.locks.get_mut(&name) else {
-                return Err(BadImage(format!("a build has no lock {name}")));
+                return Err(InvalidSnapshotError(format!("a build has no lock {name}")));
             };
             lock.change_builds(|builds| builds.newest = Some(newest));
-            self.deadlines.add(newest.kept_until, Due::Build(name));
+            self.deadlines.add(newest.kept_until, DeadlineKind::Build(name));
         }
         Ok(())
     }
 
-    fn restore_ticks(&mut self, ticks: BTreeMap<LockName, Box<TickRun>>) -> Result<(), BadImage> {
+    fn restore_ticks(
+        &mut self,
+        ticks: BTreeMap<LockName, Box<TickRun>>,
+    ) -> Result<(), InvalidSnapshotError> {
         self.tick_count = ticks.len();
         for (name, run) in &ticks {
-            self.deadlines.add(run.kept_until, Due::Tick(name.clone()));
+            self.deadlines.add(run.kept_until, DeadlineKind::Tick(name.clone()));
         }
-        self.restore_field(ticks, |rare, run| rare.tick = Some(run))
+        self.restore_field(ticks, |extras, run| extras.tick = Some(run))
     }
 
     /// Sets one field of each lock that has a row for it.
     fn restore_field<T>(
         &mut self,
         rows: BTreeMap<LockName, T>,
-        set: fn(&mut Rare, T),
-    ) -> Result<(), BadImage> {
+        set: fn(&mut LockExtras, T),
+    ) -> Result<(), InvalidSnapshotError> {
         for (name, row) in rows {
             let Some(lock) = self.table.locks.get_mut(&name) else {
-                return Err(BadImage(format!("a row has no lock {name}")));
+                return Err(InvalidSnapshotError(format!("a row has no lock {name}")));
             };
-            lock.change_rare(|rare| set(rare, row));
+            lock.update_extras(|extras| set(extras, row));
         }
         Ok(())
     }
 
-    fn restore_put_off(&mut self, put_off: BTreeMap<LockName, LeaseTime>) -> Result<(), BadImage> {
-        for (name, since) in put_off {
+    fn restore_deferred(
+        &mut self,
+        deferred: BTreeMap<LockName, LeaseTime>,
+    ) -> Result<(), InvalidSnapshotError> {
+        for (name, since) in deferred {
             let Some(lock) = self.table.locks.get_mut(&name) else {
-                return Err(BadImage(format!("waiters of no lock {name} are put off")));
+                return Err(InvalidSnapshotError(format!("waiters of no lock {name} are put off")));
             };
-            lock.change_rare(|rare| rare.put_off_at = Some(since));
-            self.deadlines.put_off.insert((since, name));
+            lock.update_extras(|extras| extras.deferred_at = Some(since));
+            self.deadlines.deferred.insert((since, name));
         }
         Ok(())
     }
 
-    fn restore_session(&mut self, session_id: SessionId, session: Session) -> Result<(), BadImage> {
+    fn restore_session(
+        &mut self,
+        session_id: SessionId,
+        session: Session,
+    ) -> Result<(), InvalidSnapshotError> {
         self.restore_request(session.request_id, Subject::Session(session_id))?;
-        self.deadlines.add(session.deadline, Due::Session(session_id));
+        self.deadlines.add(session.deadline, DeadlineKind::Session(session_id));
         let opened = OpenedSession { session, leases: BTreeSet::new() };
         self.sessions.open.insert(session_id, opened);
         Ok(())
@@ -261,46 +285,57 @@ impl Machine {
         &mut self,
         holders: BTreeMap<HolderId, HolderRow>,
         leases: BTreeMap<LeaseId, Box<Lease>>,
-    ) -> Result<(), BadImage> {
+    ) -> Result<(), InvalidSnapshotError> {
         for (id, row) in &holders {
             self.table.named.entry(id.clone()).or_default().row = *row;
         }
         for (lease_id, lease) in leases {
             if lease.link().is_some_and(|link| !holders.contains_key(&link.holder)) {
-                return Err(BadImage(format!("the lease {lease_id:?} has no holder")));
+                return Err(InvalidSnapshotError(format!("the lease {lease_id:?} has no holder")));
             }
             self.restore_lease(lease_id, *lease)?;
         }
         for id in holders.into_keys() {
             if self.table.named.get(&id).is_none_or(|holder| holder.len() == 0) {
-                return Err(BadImage(format!("the holder {} has no lease", id.name)));
+                return Err(InvalidSnapshotError(format!("the holder {} has no lease", id.name)));
             }
             self.index_holder(&id);
         }
         Ok(())
     }
 
-    fn restore_lease(&mut self, lease_id: LeaseId, mut lease: Lease) -> Result<(), BadImage> {
+    fn restore_lease(
+        &mut self,
+        lease_id: LeaseId,
+        mut lease: Lease,
+    ) -> Result<(), InvalidSnapshotError> {
         // Every lease shares the text of its lock's name.
         if self.table.locks.find(&lease.name).is_none() {
-            return Err(BadImage(format!("the lease {lease_id:?} has no lock {}", lease.name)));
+            return Err(InvalidSnapshotError(format!(
+                "the lease {lease_id:?} has no lock {}",
+                lease.name
+            )));
         }
-        let named = self.table.locks.enter(&lease.name);
+        let named = self.table.locks.find_or_insert(&lease.name);
         lease.name = named.name;
         self.restore_request(lease.request_id(), Subject::Lease(lease_id))?;
         if let Some(session_id) = lease.session_id()
             && !self.sessions.join(session_id, lease_id)
         {
-            return Err(BadImage(format!("the lease {lease_id:?} has no session")));
+            return Err(InvalidSnapshotError(format!("the lease {lease_id:?} has no session")));
         }
         if lease.token() > Some(self.token_last) {
-            return Err(BadImage(format!("the lease {lease_id:?} has a token above the ceiling")));
+            return Err(InvalidSnapshotError(format!(
+                "the lease {lease_id:?} has a token above the ceiling"
+            )));
         }
-        if !self.table.insert(lease_id, Seat { lock: named.lock, lease }) {
-            return Err(BadImage(format!("the lease {lease_id:?} has no place in its lock")));
+        if !self.table.insert(lease_id, LeaseEntry { lock: named.lock, lease }) {
+            return Err(InvalidSnapshotError(format!(
+                "the lease {lease_id:?} has no place in its lock"
+            )));
         }
-        if let Some(place) = self.table.leases.find(lease_id) {
-            self.deadlines.follow(&self.table.leases, place);
+        if let Some(slot_id) = self.table.leases.find(lease_id) {
+            self.deadlines.follow(&self.table.leases, slot_id);
         }
         Ok(())
     }
@@ -309,10 +344,10 @@ impl Machine {
         &mut self,
         request_id: Option<RequestId>,
         subject: Subject,
-    ) -> Result<(), BadImage> {
+    ) -> Result<(), InvalidSnapshotError> {
         let Some(request_id) = request_id else { return Ok(()) };
-        match self.memory.requests.insert(request_id, subject) {
-            Some(_) => Err(BadImage("a request id is known twice".to_string())),
+        match self.dedup.requests.insert(request_id, subject) {
+            Some(_) => Err(InvalidSnapshotError("a request id is known twice".to_string())),
             None => Ok(()),
         }
     }
@@ -320,21 +355,24 @@ impl Machine {
     fn restore_log(
         &mut self,
         kind: LogKind,
-        chunks: BTreeMap<u64, Vec<Answer>>,
-    ) -> Result<(), BadImage> {
-        let log = EndLog::from_rows(chunks)
-            .map_err(|number| BadImage(format!("{kind:?} is damaged at chunk {number}")))?;
+        chunks: BTreeMap<u64, Vec<Tombstone>>,
+    ) -> Result<(), InvalidSnapshotError> {
+        let log = TombstoneLog::from_rows(chunks).map_err(|number| {
+            InvalidSnapshotError(format!("{kind:?} is damaged at chunk {number}"))
+        })?;
         let chunks = (log.first..).take(log.kept.len());
-        *self.memory.log_mut(kind) = log;
+        *self.dedup.log_mut(kind) = log;
         for chunk in chunks {
-            let answers = self.memory.log(kind).chunk(chunk).cloned().unwrap_or_default();
-            for (answer, offset) in answers.iter().zip(0..) {
-                let subject = answer.subject();
-                self.restore_request(answer.request_id, subject)?;
+            let answers = self.dedup.log(kind).chunk(chunk).cloned().unwrap_or_default();
+            for (tombstone, offset) in answers.iter().zip(0..) {
+                let subject = tombstone.subject();
+                self.restore_request(tombstone.request_id, subject)?;
                 if self.is_known(subject) {
-                    return Err(BadImage("an end is remembered twice or too early".to_string()));
+                    return Err(InvalidSnapshotError(
+                        "an end is remembered twice or too early".to_string(),
+                    ));
                 }
-                self.memory.ended.insert(subject, Spot { kind, chunk, offset });
+                self.dedup.ended.insert(subject, TombstonePos { kind, chunk, offset });
             }
         }
         Ok(())

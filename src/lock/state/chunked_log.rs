@@ -3,21 +3,22 @@
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
-use crate::changes::Changes;
-use crate::limits::{ANSWERS_PER_CHUNK, count};
-use crate::row_key::RowKey;
+use crate::state::dirty_rows::DirtyRows;
+use crate::state::row_key::RowKey;
+use crate::types::limits::{TOMBSTONES_PER_CHUNK, count};
 
 /// No cluster lives long enough to reach this chunk number, so a higher one means a damaged row.
 const NUMBER_MAX: u64 = u64::MAX >> 1;
 
-/// Every offset in a chunk fits into 16 bits. The limits keep chunks far smaller, so a larger one means a damaged row.
+/// Every offset in a chunk fits into 16 bits. The limits keep chunks far smaller, so a larger one
+/// means a damaged row.
 const ITEMS_MAX: usize = 1 << 15;
-const _: () = assert!(ANSWERS_PER_CHUNK <= ITEMS_MAX);
+const _: () = assert!(TOMBSTONES_PER_CHUNK <= ITEMS_MAX);
 
 /// Items in the order in which they came. The chunks are numbered without gaps. The numbers start
 /// again at zero when the log is empty, so that they follow from its rows.
 #[derive(Debug, Clone)]
-pub(crate) struct Chunks<T> {
+pub(crate) struct ChunkedLog<T> {
     /// The number of the oldest chunk.
     pub(crate) first: u64,
     pub(crate) kept: VecDeque<Vec<T>>,
@@ -25,13 +26,13 @@ pub(crate) struct Chunks<T> {
     pub(crate) len: usize,
 }
 
-impl<T> Default for Chunks<T> {
+impl<T> Default for ChunkedLog<T> {
     fn default() -> Self {
         Self { first: 0, kept: VecDeque::new(), len: 0 }
     }
 }
 
-impl<T> Chunks<T> {
+impl<T> ChunkedLog<T> {
     pub(crate) fn chunk(&self, number: u64) -> Option<&Vec<T>> {
         let offset = number.checked_sub(self.first)?;
         self.kept.get(usize::try_from(offset).ok()?)
@@ -49,7 +50,7 @@ impl<T> Chunks<T> {
         item: T,
         size: usize,
         row_key: impl Fn(u64) -> RowKey,
-        changes: &mut Changes,
+        dirty: &mut DirtyRows,
     ) -> (u64, u16) {
         let fresh = self.kept.back().is_none_or(|chunk| chunk.len() >= size);
         if fresh {
@@ -66,9 +67,9 @@ impl<T> Chunks<T> {
             self.len = self.len.saturating_add(1);
         }
         if fresh {
-            changes.created(row_key(number));
+            dirty.created(row_key(number));
         } else {
-            changes.changed(row_key(number));
+            dirty.changed(row_key(number));
         }
         (number, offset)
     }
@@ -77,17 +78,17 @@ impl<T> Chunks<T> {
     pub(crate) fn pop(
         &mut self,
         row_key: impl Fn(u64) -> RowKey,
-        changes: &mut Changes,
+        dirty: &mut DirtyRows,
     ) -> Option<Vec<T>> {
         let chunk = self.kept.pop_front()?;
-        changes.deleted(row_key(self.first));
+        dirty.deleted(row_key(self.first));
         self.first = self.first.saturating_add(1);
         self.len = self.len.saturating_sub(chunk.len());
         Some(chunk)
     }
 
-    /// Builds the log from its rows. Returns the number of the first chunk that is empty, too large or does not
-    /// follow the one before it as an error.
+    /// Builds the log from its rows. Returns the number of the first chunk that is empty, too large
+    /// or does not follow the one before it as an error.
     pub(crate) fn from_rows(rows: BTreeMap<u64, Vec<T>>) -> Result<Self, u64> {
         let first = rows.keys().next().copied().unwrap_or_default();
         let mut log = Self { first, ..Self::default() };
@@ -110,10 +111,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_follow_each_other_and_none_is_empty_or_too_large() {
+    fn from_rows_rejects_gaps_and_invalid_chunk_sizes() {
         let read = |rows: &[(u64, usize)]| {
             let rows = rows.iter().map(|(number, len)| (*number, alloc::vec![0; *len]));
-            Chunks::from_rows(rows.collect()).map(|log| log.len)
+            ChunkedLog::from_rows(rows.collect()).map(|log| log.len)
         };
         assert_eq!(read(&[]), Ok(0));
         assert_eq!(read(&[(4, 2), (5, 1)]), Ok(3));

@@ -4,52 +4,52 @@
 //! heap does both at little cost. The caller's `earlier` orders items that are due at the same
 //! moment, so the heap's internal order never shows.
 
-use crate::list::BlockList;
-use crate::slab::{NOWHERE, Place, index};
-use crate::time::LeaseTime;
+use crate::collections::block_vec::BlockVec;
+use crate::collections::slab::{NO_SLOT, SlotId, index};
+use crate::types::time::LeaseTime;
 
 /// Children of each entry. A flat heap touches fewer places in memory.
 const BRANCHES: usize = 4;
 
 /// Deadlines with their places; the earliest is the first.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Heap {
-    entries: BlockList<(LeaseTime, Place)>,
-    /// For each place the index of its entry, or `NOWHERE`.
-    numbers: BlockList<Place>,
+pub(crate) struct DeadlineHeap {
+    entries: BlockVec<(LeaseTime, SlotId)>,
+    /// For each place the index of its entry, or `NO_SLOT`.
+    numbers: BlockVec<SlotId>,
 }
 
-impl Heap {
+impl DeadlineHeap {
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    pub(crate) fn first(&self) -> Option<(LeaseTime, Place)> {
+    pub(crate) fn first(&self) -> Option<(LeaseTime, SlotId)> {
         self.entries.get(0).copied()
     }
 
-    fn number(&self, place: Place) -> Option<usize> {
-        let number = self.numbers.get(index(place)).copied().filter(|it| *it != NOWHERE)?;
+    fn number(&self, slot_id: SlotId) -> Option<usize> {
+        let number = self.numbers.get(index(slot_id)).copied().filter(|it| *it != NO_SLOT)?;
         Some(index(number))
     }
 
-    pub(crate) fn get(&self, place: Place) -> Option<LeaseTime> {
-        self.entries.get(self.number(place)?).map(|(deadline, _)| *deadline)
+    pub(crate) fn get(&self, slot_id: SlotId) -> Option<LeaseTime> {
+        self.entries.get(self.number(slot_id)?).map(|(deadline, _)| *deadline)
     }
 
-    /// Sets, changes or removes the deadline of the item at this place. `earlier` says which of
-    /// two places comes first if both are due at the same moment.
+    /// Sets, changes or removes the deadline of the item at this place. `earlier` says which of two
+    /// places comes first if both are due at the same moment.
     pub(crate) fn set(
         &mut self,
-        place: Place,
+        slot_id: SlotId,
         deadline: Option<LeaseTime>,
-        earlier: impl Fn(Place, Place) -> bool,
+        earlier: impl Fn(SlotId, SlotId) -> bool,
     ) {
-        let number = match (self.number(place), deadline) {
+        let number = match (self.number(slot_id), deadline) {
             (None, None) => return,
             (None, Some(deadline)) => {
-                self.numbers.reach(index(place), &NOWHERE);
-                self.entries.push((deadline, place));
+                self.numbers.extend_to(index(slot_id), &NO_SLOT);
+                self.entries.push((deadline, slot_id));
                 self.entries.len().saturating_sub(1)
             }
             (Some(number), Some(deadline)) => {
@@ -60,23 +60,23 @@ impl Heap {
                 number
             }
             (Some(number), None) => {
-                self.numbers.set(index(place), NOWHERE);
+                self.numbers.set(index(slot_id), NO_SLOT);
                 self.entries.swap_remove(number);
                 number
             }
         };
-        if self.rise(number, &earlier) == number {
-            self.sink(number, &earlier);
+        if self.sift_up(number, &earlier) == number {
+            self.sift_down(number, &earlier);
         }
     }
 
-    fn put(&mut self, number: usize, entry: (LeaseTime, Place)) {
+    fn put(&mut self, number: usize, entry: (LeaseTime, SlotId)) {
         self.entries.set(number, entry);
-        self.numbers.set(index(entry.1), Place::try_from(number).unwrap_or(NOWHERE));
+        self.numbers.set(index(entry.1), SlotId::try_from(number).unwrap_or(NO_SLOT));
     }
 
     /// Moves an entry up past all later ones. Returns its new index.
-    fn rise(&mut self, mut number: usize, earlier: &impl Fn(Place, Place) -> bool) -> usize {
+    fn sift_up(&mut self, mut number: usize, earlier: &impl Fn(SlotId, SlotId) -> bool) -> usize {
         let Some(entry) = self.entries.get(number).copied() else { return number };
         while let Some(above) = number.checked_sub(1).map(|it| it / BRANCHES) {
             let Some(parent) = self.entries.get(above).copied() else { break };
@@ -91,12 +91,12 @@ impl Heap {
     }
 
     /// Moves an entry down past all earlier ones.
-    fn sink(&mut self, mut number: usize, earlier: &impl Fn(Place, Place) -> bool) {
+    fn sift_down(&mut self, mut number: usize, earlier: &impl Fn(SlotId, SlotId) -> bool) {
         let Some(entry) = self.entries.get(number).copied() else { return };
         let mut moved = false;
         loop {
             let first = number.saturating_mul(BRANCHES).saturating_add(1);
-            let mut best: Option<(usize, (LeaseTime, Place))> = None;
+            let mut best: Option<(usize, (LeaseTime, SlotId))> = None;
             for number in first..first.saturating_add(BRANCHES) {
                 let Some(child) = self.entries.get(number).copied() else { break };
                 if best.is_none_or(|(_, best)| is_before(child, best, earlier)) {
@@ -117,9 +117,9 @@ impl Heap {
 }
 
 fn is_before(
-    one: (LeaseTime, Place),
-    other: (LeaseTime, Place),
-    earlier: &impl Fn(Place, Place) -> bool,
+    one: (LeaseTime, SlotId),
+    other: (LeaseTime, SlotId),
+    earlier: &impl Fn(SlotId, SlotId) -> bool,
 ) -> bool {
     one.0 < other.0 || (one.0 == other.0 && earlier(one.1, other.1))
 }
@@ -133,35 +133,35 @@ mod tests {
     use super::*;
 
     /// Orders places differently from their numbers.
-    fn rank(place: Place) -> Place {
-        place.wrapping_mul(37) % 64
+    fn rank(slot_id: SlotId) -> SlotId {
+        slot_id.wrapping_mul(37) % 64
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn its_first_is_the_first_of_an_ordered_set(
+        fn deadline_heap_matches_btree_set(
             steps in prop::collection::vec((0..64_u32, prop::option::of(0..20_u64)), 0..400),
         ) {
-            let mut heap = Heap::default();
+            let mut heap = DeadlineHeap::default();
             let mut ordered = BTreeSet::new();
             let earlier = |one, other| rank(one) < rank(other);
-            for (place, deadline) in steps {
+            for (slot_id, deadline) in steps {
                 let deadline = deadline.map(LeaseTime);
-                if let Some(before) = heap.get(place) {
-                    prop_assert!(ordered.remove(&(before, rank(place), place)));
+                if let Some(before) = heap.get(slot_id) {
+                    prop_assert!(ordered.remove(&(before, rank(slot_id), slot_id)));
                 }
-                heap.set(place, deadline, earlier);
-                ordered.extend(deadline.map(|deadline| (deadline, rank(place), place)));
-                prop_assert_eq!(heap.get(place), deadline);
+                heap.set(slot_id, deadline, earlier);
+                ordered.extend(deadline.map(|deadline| (deadline, rank(slot_id), slot_id)));
+                prop_assert_eq!(heap.get(slot_id), deadline);
                 prop_assert_eq!(heap.len(), ordered.len());
-                let first = ordered.first().map(|(deadline, _, place)| (*deadline, *place));
+                let first = ordered.first().map(|(deadline, _, slot_id)| (*deadline, *slot_id));
                 prop_assert_eq!(heap.first(), first);
             }
-            while let Some((deadline, place)) = heap.first() {
-                prop_assert_eq!(ordered.pop_first(), Some((deadline, rank(place), place)));
-                heap.set(place, None, earlier);
+            while let Some((deadline, slot_id)) = heap.first() {
+                prop_assert_eq!(ordered.pop_first(), Some((deadline, rank(slot_id), slot_id)));
+                heap.set(slot_id, None, earlier);
             }
             prop_assert!(ordered.is_empty());
         }

@@ -12,31 +12,33 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::changes::Changes;
-use crate::chunks::Chunks;
-use crate::command::named::{AcquireWith, HolderAction, HolderId, LeaseKind};
-use crate::command::{Acquire, AcquireAs, AcquireMany, HandOver, LeaseTerm, Mode, OpenSession};
-use crate::end_index::{EndIndex, LogKind, Spot};
-use crate::ids::{LeaseId, Metadata, RequestId, SessionId, Subject};
-use crate::lease::earlier;
-use crate::limits::{Limits, count};
-use crate::outcome::{EndReason, Ended};
-use crate::row_key::RowKey;
-use crate::terms::Passes;
-use crate::time::{LeaseTime, MaxHold, MinHold};
+use crate::state::chunked_log::ChunkedLog;
+use crate::state::dirty_rows::DirtyRows;
+use crate::state::lease::earlier;
+use crate::state::row_key::RowKey;
+use crate::state::tombstone_index::{LogKind, TombstoneIndex, TombstonePos};
+use crate::types::acquire_options::FreezeBypass;
+use crate::types::command::named::{AcquireExtended, HolderAction, HolderId, LeaseKind};
+use crate::types::command::{
+    Acquire, AcquireMany, AcquireWithOptions, HandOver, LeaseLifetime, Mode, OpenSession,
+};
+use crate::types::ids::{LeaseId, Metadata, RequestId, SessionId, Subject};
+use crate::types::limits::{Limits, count};
+use crate::types::outcome::{EndReason, LeaseEnd};
+use crate::types::time::{LeaseTime, MaxHold, MinHold};
 
 /// How a lease or session ended, and the request that had created it. Persisted in chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+pub struct Tombstone {
     pub(crate) request_id: Option<RequestId>,
     pub(crate) fingerprint: u64,
-    pub(crate) end: RememberedEnd,
+    pub(crate) end: TombstoneKind,
 }
 
 /// What ended. Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum RememberedEnd {
-    Lease(Ended),
+pub(crate) enum TombstoneKind {
+    Lease(LeaseEnd),
     Session {
         session_id: SessionId,
         how: EndReason,
@@ -53,24 +55,24 @@ pub(crate) struct HolderResult {
     pub(crate) id: LeaseId,
     pub(crate) applied_at: LeaseTime,
     /// As in `Outcome::HolderReleased`; empty for a renewal.
-    pub(crate) ended: Vec<Ended>,
+    pub(crate) ended: Vec<LeaseEnd>,
     pub(crate) running: u64,
 }
 
-impl Answer {
+impl Tombstone {
     pub(crate) fn subject(&self) -> Subject {
         match &self.end {
-            RememberedEnd::Lease(ended) => Subject::Lease(ended.lease_id),
-            RememberedEnd::Session { session_id, .. } => Subject::Session(*session_id),
-            RememberedEnd::Holder(result) => Subject::Lease(result.id),
+            TombstoneKind::Lease(ended) => Subject::Lease(ended.lease_id),
+            TombstoneKind::Session { session_id, .. } => Subject::Session(*session_id),
+            TombstoneKind::Holder(result) => Subject::Lease(result.id),
         }
     }
 
     pub(crate) fn ended_at(&self) -> LeaseTime {
         match &self.end {
-            RememberedEnd::Lease(ended) => ended.ended_at,
-            RememberedEnd::Session { ended_at, .. } => *ended_at,
-            RememberedEnd::Holder(result) => result.applied_at,
+            TombstoneKind::Lease(ended) => ended.ended_at,
+            TombstoneKind::Session { ended_at, .. } => *ended_at,
+            TombstoneKind::Holder(result) => result.applied_at,
         }
     }
 }
@@ -85,35 +87,35 @@ impl LogKind {
 }
 
 /// Ends in the order in which they happened.
-pub(crate) type EndLog = Chunks<Answer>;
+pub(crate) type TombstoneLog = ChunkedLog<Tombstone>;
 
-impl EndLog {
+impl TombstoneLog {
     /// Until when the oldest chunk is kept.
     fn kept_until(&self, kept_ms: u64) -> Option<LeaseTime> {
         let newest = self.kept.front().and_then(|chunk| chunk.last());
-        newest.map(|answer| answer.ended_at().plus_ms(kept_ms))
+        newest.map(|tombstone| tombstone.ended_at().plus_ms(kept_ms))
     }
 }
 
 /// All known request ids, and all remembered ends.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Memory {
-    pub(crate) answers: EndLog,
-    pub(crate) recent: EndLog,
+pub(crate) struct DedupTable {
+    pub(crate) answers: TombstoneLog,
+    pub(crate) recent: TombstoneLog,
     /// Request ids of live and remembered leases and sessions.
     pub(crate) requests: BTreeMap<RequestId, Subject>,
-    pub(crate) ended: EndIndex,
+    pub(crate) ended: TombstoneIndex,
 }
 
-impl Memory {
-    pub(crate) fn log(&self, kind: LogKind) -> &EndLog {
+impl DedupTable {
+    pub(crate) fn log(&self, kind: LogKind) -> &TombstoneLog {
         match kind {
             LogKind::Answers => &self.answers,
             LogKind::Recent => &self.recent,
         }
     }
 
-    pub(crate) fn log_mut(&mut self, kind: LogKind) -> &mut EndLog {
+    pub(crate) fn log_mut(&mut self, kind: LogKind) -> &mut TombstoneLog {
         match kind {
             LogKind::Answers => &mut self.answers,
             LogKind::Recent => &mut self.recent,
@@ -145,14 +147,21 @@ impl Memory {
         }
     }
 
-    pub(crate) fn answer(&self, subject: Subject) -> Option<&Answer> {
-        let at = |spot: Spot| self.log(spot.kind).chunk(spot.chunk)?.get(usize::from(spot.offset));
-        self.ended.candidates(subject).filter_map(at).find(|answer| answer.subject() == subject)
+    pub(crate) fn tombstone(&self, subject: Subject) -> Option<&Tombstone> {
+        let at = |tombstone_pos: TombstonePos| {
+            self.log(tombstone_pos.kind)
+                .chunk(tombstone_pos.chunk)?
+                .get(usize::from(tombstone_pos.offset))
+        };
+        self.ended
+            .candidates(subject)
+            .filter_map(at)
+            .find(|tombstone| tombstone.subject() == subject)
     }
 
     /// How the lease ended, if that is remembered.
-    pub(crate) fn lease_end(&self, lease_id: LeaseId) -> Option<&Ended> {
-        let RememberedEnd::Lease(ended) = &self.answer(Subject::Lease(lease_id))?.end else {
+    pub(crate) fn lease_end(&self, lease_id: LeaseId) -> Option<&LeaseEnd> {
+        let TombstoneKind::Lease(ended) = &self.tombstone(Subject::Lease(lease_id))?.end else {
             return None;
         };
         Some(ended)
@@ -160,65 +169,71 @@ impl Memory {
 
     /// How the session ended, if that is remembered.
     pub(crate) fn session_end(&self, session_id: SessionId) -> Option<EndReason> {
-        let answer = self.answer(Subject::Session(session_id))?;
-        let RememberedEnd::Session { how, .. } = answer.end else { return None };
+        let tombstone = self.tombstone(Subject::Session(session_id))?;
+        let TombstoneKind::Session { how, .. } = tombstone.end else { return None };
         Some(how)
     }
 
     /// Remembers an end. Its request id stays known.
-    pub(crate) fn remember(&mut self, answer: Answer, limits: &Limits, changes: &mut Changes) {
-        let kind = if answer.request_id.is_some() { LogKind::Answers } else { LogKind::Recent };
+    pub(crate) fn insert_tombstone(
+        &mut self,
+        tombstone: Tombstone,
+        limits: &Limits,
+        dirty: &mut DirtyRows,
+    ) {
+        let kind = if tombstone.request_id.is_some() { LogKind::Answers } else { LogKind::Recent };
         while kind == LogKind::Recent && self.recent.len >= limits.recent_ends_max.max(1) {
-            self.forget_chunk(kind, changes);
+            self.evict_chunk(kind, dirty);
         }
-        let subject = answer.subject();
+        let subject = tombstone.subject();
         let row_key = |chunk| kind.row_key(chunk);
         let log = self.log_mut(kind);
-        let (chunk, offset) = log.push(answer, limits.answers_per_chunk, row_key, changes);
-        self.ended.insert(subject, Spot { kind, chunk, offset });
+        let (chunk, offset) = log.push(tombstone, limits.answers_per_chunk, row_key, dirty);
+        self.ended.insert(subject, TombstonePos { kind, chunk, offset });
     }
 
     /// The first moment at which [`Self::forget`] has something to do.
-    pub(crate) fn forgets_at(&self, limits: &Limits) -> Option<LeaseTime> {
-        let until = |log: &EndLog| log.kept_until(limits.answer_kept_ms);
+    pub(crate) fn next_eviction_at(&self, limits: &Limits) -> Option<LeaseTime> {
+        let until = |log: &TombstoneLog| log.kept_until(limits.answer_kept_ms);
         let first = earlier(until(&self.answers), until(&self.recent));
         first.map(|LeaseTime(until)| LeaseTime(until.saturating_add(1)))
     }
 
-    /// Forgets at most `chunks` chunks whose newest end is old enough.
+    /// Forgets at most `chunks` chunks whose latest end is old enough.
     pub(crate) fn forget(
         &mut self,
         clock: LeaseTime,
         chunks: usize,
         limits: &Limits,
-        changes: &mut Changes,
+        dirty: &mut DirtyRows,
     ) {
         let mut budget = chunks;
-        let is_old =
-            |log: &EndLog| log.kept_until(limits.answer_kept_ms).is_some_and(|until| until < clock);
+        let is_old = |log: &TombstoneLog| {
+            log.kept_until(limits.answer_kept_ms).is_some_and(|until| until < clock)
+        };
         for kind in [LogKind::Answers, LogKind::Recent] {
             while budget > 0 && is_old(self.log(kind)) {
-                self.forget_chunk(kind, changes);
+                self.evict_chunk(kind, dirty);
                 budget = budget.saturating_sub(1);
             }
         }
     }
 
-    fn forget_chunk(&mut self, kind: LogKind, changes: &mut Changes) {
+    fn evict_chunk(&mut self, kind: LogKind, dirty: &mut DirtyRows) {
         let chunk = self.log(kind).first;
-        let answers = self.log_mut(kind).pop(|chunk| kind.row_key(chunk), changes);
-        for (answer, offset) in answers.iter().flatten().zip(0..) {
-            self.ended.remove(answer.subject(), Spot { kind, chunk, offset });
-            if let Some(request_id) = answer.request_id {
+        let answers = self.log_mut(kind).pop(|chunk| kind.row_key(chunk), dirty);
+        for (tombstone, offset) in answers.iter().flatten().zip(0..) {
+            self.ended.remove(tombstone.subject(), TombstonePos { kind, chunk, offset });
+            if let Some(request_id) = tombstone.request_id {
                 self.requests.remove(&request_id);
             }
         }
     }
 }
 
-/// FNV-1a hash over a canonical form: each field as its length or a tag, then its bytes. It separates a
-/// repeat from a mistake. It need not resist attacks: a client can only collide with its own
-/// request.
+/// FNV-1a hash over a canonical form: each field as its length or a tag, then its bytes. It
+/// separates a repeat from a mistake. It need not resist attacks: a client can only collide with
+/// its own request.
 struct Fingerprint(u64);
 
 const PRIME: u64 = 0x0100_0000_01b3;
@@ -277,14 +292,14 @@ impl Fingerprint {
         }
     }
 
-    fn term(&mut self, term: LeaseTerm) {
+    fn term(&mut self, term: LeaseLifetime) {
         match term {
-            LeaseTerm::Ttl(ttl) => {
+            LeaseLifetime::Ttl(ttl) => {
                 self.bytes(&[0]);
                 self.number(ttl.ms());
             }
-            LeaseTerm::Forever => self.bytes(&[1]),
-            LeaseTerm::Session(session_id) => {
+            LeaseLifetime::Forever => self.bytes(&[1]),
+            LeaseLifetime::Session(session_id) => {
                 self.bytes(&[2]);
                 self.bytes(&session_id.0.to_le_bytes());
             }
@@ -332,9 +347,9 @@ pub(crate) fn many_fingerprint(many: &AcquireMany) -> u64 {
     print.0
 }
 
-/// Equal for two requests for the same locks with the same terms. Ignores how long a freeze lasts: if its client names the
-/// end by the wall clock, a repeat lasts for less.
-pub(crate) fn fingerprint_with(without_terms: u64, asked: &AcquireAs) -> u64 {
+/// Equal for two requests for the same locks with the same terms. Ignores how long a freeze lasts:
+/// if its client names the end by the wall clock, a repeat lasts for less.
+pub(crate) fn fingerprint_with(without_terms: u64, asked: &AcquireWithOptions) -> u64 {
     let mut print = Fingerprint(without_terms);
     let terms = &asked.terms;
     let max_hold = if asked.is_freeze() { None } else { terms.max_hold };
@@ -344,11 +359,11 @@ pub(crate) fn fingerprint_with(without_terms: u64, asked: &AcquireAs) -> u64 {
     print.bytes(&[terms.priority.number(), u8::from(terms.is_any)]);
     match terms.passes.as_deref() {
         None => print.bytes(&[0]),
-        Some(Passes::Under(lease_id)) => {
+        Some(FreezeBypass::Under(lease_id)) => {
             print.bytes(&[1]);
             print.bytes(&lease_id.0.to_le_bytes());
         }
-        Some(Passes::All(reason)) => {
+        Some(FreezeBypass::All(reason)) => {
             print.bytes(&[2]);
             print.text(reason.as_str());
         }
@@ -360,7 +375,7 @@ pub(crate) fn fingerprint_with(without_terms: u64, asked: &AcquireAs) -> u64 {
 }
 
 /// Equal for two requests of the same holder. One for kept leases may change all but its locks.
-pub(crate) fn fingerprint_of_named(without_holder: u64, with: &AcquireWith) -> u64 {
+pub(crate) fn fingerprint_of_named(without_holder: u64, with: &AcquireExtended) -> u64 {
     let mut print = Fingerprint::new(5);
     if let Some(holder) = &with.holder {
         print.holder(&holder.id);
@@ -417,7 +432,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_printed_as_its_eight_bytes() {
+    fn fingerprint_of_number_equals_that_of_its_bytes() {
         for number in [0, 1, 0xff, 0x100, 0x0001_0000_0001, u64::MAX, 60_000, 1 << 56] {
             let (mut short, mut long) = (Fingerprint::new(7), Fingerprint::new(7));
             short.number(number);

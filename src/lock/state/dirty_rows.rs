@@ -9,11 +9,11 @@ use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-use crate::ids::{LeaseId, LockName};
-use crate::line::Line;
-use crate::list::BlockList;
-use crate::row_key::{Meta, RowKey};
-use crate::slab::{NOWHERE, Place, index};
+use crate::collections::block_deque::BlockDeque;
+use crate::collections::block_vec::BlockVec;
+use crate::collections::slab::{NO_SLOT, SlotId, index};
+use crate::state::row_key::{Meta, RowKey};
+use crate::types::ids::{LeaseId, LockName};
 
 /// Whether the store may have a row under a marked key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,14 +24,14 @@ enum Origin {
 
 /// The marked rows, and the last `Meta` that the store took.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Changes {
-    pub(crate) locks: Marks<LockName>,
-    pub(crate) leases: Marks<LeaseId>,
+pub(crate) struct DirtyRows {
+    pub(crate) locks: DirtySlots<LockName>,
+    pub(crate) leases: DirtySlots<LeaseId>,
     others: BTreeMap<RowKey, Origin>,
     pub(crate) meta: Option<Meta>,
 }
 
-impl Changes {
+impl DirtyRows {
     pub(crate) fn created(&mut self, key: RowKey) {
         self.others.entry(key).or_insert(Origin::Fresh);
     }
@@ -66,50 +66,50 @@ impl Changes {
 }
 
 #[derive(Debug, Clone)]
-struct Mark<K> {
-    place: Place,
+struct DirtySlot<K> {
+    slot_id: SlotId,
     origin: Origin,
     key: K,
 }
 
 /// Marks of rows that belong to a place in a slab.
 #[derive(Debug, Clone)]
-pub(crate) struct Marks<K> {
+pub(crate) struct DirtySlots<K> {
     /// Marks of existing items, roughly in the order in which they were set.
-    there: Line<Mark<K>>,
+    there: BlockDeque<DirtySlot<K>>,
     /// The number of the first mark in `there`. The others follow without gaps.
-    first: Place,
-    /// For each place the number of its mark, or `NOWHERE`.
-    numbers: BlockList<Place>,
+    first: SlotId,
+    /// For each place the number of its mark, or `NO_SLOT`.
+    numbers: BlockVec<SlotId>,
     /// Keys of deleted items whose rows the store may have.
     gone: BTreeSet<K>,
 }
 
-impl<K> Default for Marks<K> {
+impl<K> Default for DirtySlots<K> {
     fn default() -> Self {
         Self {
-            there: Line::default(),
+            there: BlockDeque::default(),
             first: 0,
-            numbers: BlockList::default(),
+            numbers: BlockVec::default(),
             gone: BTreeSet::new(),
         }
     }
 }
 
-impl<K: Ord + Clone> Marks<K> {
+impl<K: Ord + Clone> DirtySlots<K> {
     /// Marks a new item. The store may still have the row of an earlier item with the same key.
-    pub(crate) fn created(&mut self, place: Place, key: &K) {
+    pub(crate) fn created(&mut self, slot_id: SlotId, key: &K) {
         let before = !self.gone.is_empty() && self.gone.remove(key);
-        self.mark(place, if before { Origin::HandedOut } else { Origin::Fresh }, key);
+        self.mark(slot_id, if before { Origin::HandedOut } else { Origin::Fresh }, key);
     }
 
-    pub(crate) fn changed(&mut self, place: Place, key: &K) {
-        self.mark(place, Origin::HandedOut, key);
+    pub(crate) fn changed(&mut self, slot_id: SlotId, key: &K) {
+        self.mark(slot_id, Origin::HandedOut, key);
     }
 
     /// Marks the row for deletion if the store may have it.
-    pub(crate) fn deleted(&mut self, place: Place, key: &K) {
-        if self.unmark(place) != Some(Origin::Fresh) {
+    pub(crate) fn deleted(&mut self, slot_id: SlotId, key: &K) {
+        if self.unmark(slot_id) != Some(Origin::Fresh) {
             self.gone.insert(key.clone());
         }
     }
@@ -121,16 +121,16 @@ impl<K: Ord + Clone> Marks<K> {
     /// Takes at most `at_most` marks and returns them in key order, with the places of items that
     /// still exist. Takes the oldest marks first: a new item is often deleted soon and then costs
     /// no row.
-    pub(crate) fn take(&mut self, at_most: usize) -> Vec<(K, Option<Place>)> {
+    pub(crate) fn take(&mut self, at_most: usize) -> Vec<(K, Option<SlotId>)> {
         let count = self.there.len().min(at_most);
         let mut taken = Vec::with_capacity(at_most.min(self.len()));
         for _ in 0..count {
             let Some(mark) = self.there.pop_front() else { break };
-            self.numbers.set(index(mark.place), NOWHERE);
-            taken.push((mark.key, Some(mark.place)));
+            self.numbers.set(index(mark.slot_id), NO_SLOT);
+            taken.push((mark.key, Some(mark.slot_id)));
         }
         // There are no more marks than places, so the count fits.
-        let count = Place::try_from(count).unwrap_or(NOWHERE);
+        let count = SlotId::try_from(count).unwrap_or(NO_SLOT);
         self.first = if self.there.is_empty() { 0 } else { self.first.saturating_add(count) };
         while taken.len() < at_most {
             let Some(key) = self.gone.pop_first() else { break };
@@ -140,41 +140,41 @@ impl<K: Ord + Clone> Marks<K> {
         taken
     }
 
-    fn mark(&mut self, place: Place, origin: Origin, key: &K) {
-        let at = index(place);
-        self.numbers.reach(at, &NOWHERE);
-        if self.next() == NOWHERE {
-            self.number_anew();
+    fn mark(&mut self, slot_id: SlotId, origin: Origin, key: &K) {
+        let at = index(slot_id);
+        self.numbers.extend_to(at, &NO_SLOT);
+        if self.next() == NO_SLOT {
+            self.renumber();
         }
         let next = self.next();
         match self.numbers.get_mut(at) {
-            Some(number) if *number == NOWHERE => *number = next,
+            Some(number) if *number == NO_SLOT => *number = next,
             Some(_) | None => return,
         }
-        self.there.push_back(Mark { place, origin, key: key.clone() });
+        self.there.push_back(DirtySlot { slot_id, origin, key: key.clone() });
     }
 
-    /// The number of the next mark, or `NOWHERE` when the numbers ran out.
-    fn next(&self) -> Place {
-        let len = Place::try_from(self.there.len()).unwrap_or(NOWHERE);
+    /// The number of the next mark, or `NO_SLOT` when the numbers ran out.
+    fn next(&self) -> SlotId {
+        let len = SlotId::try_from(self.there.len()).unwrap_or(NO_SLOT);
         self.first.saturating_add(len)
     }
 
     /// Restarts the numbering at zero, once in four billion marks.
-    fn number_anew(&mut self) {
+    fn renumber(&mut self) {
         self.first = 0;
         for (number, mark) in (0..).zip(self.there.iter()) {
-            self.numbers.set(index(mark.place), number);
+            self.numbers.set(index(mark.slot_id), number);
         }
     }
 
-    fn unmark(&mut self, place: Place) -> Option<Origin> {
-        let number = core::mem::replace(self.numbers.get_mut(index(place))?, NOWHERE);
+    fn unmark(&mut self, slot_id: SlotId) -> Option<Origin> {
+        let number = core::mem::replace(self.numbers.get_mut(index(slot_id))?, NO_SLOT);
         let at = index(number.checked_sub(self.first)?);
         let mark = self.there.swap_remove_back(at)?;
         // The last mark moved into the gap and takes over the number.
         if let Some(moved) = self.there.get(at) {
-            self.numbers.set(index(moved.place), number);
+            self.numbers.set(index(moved.slot_id), number);
         }
         Some(mark.origin)
     }
@@ -188,9 +188,9 @@ mod tests {
 
     /// Reference model: one ordered map from key to mark.
     #[derive(Default)]
-    struct Naive(BTreeMap<u8, Origin>);
+    struct ReferenceModel(BTreeMap<u8, Origin>);
 
-    impl Naive {
+    impl ReferenceModel {
         fn deleted(&mut self, key: u8) {
             if self.0.get(&key) == Some(&Origin::Fresh) {
                 self.0.remove(&key);
@@ -204,39 +204,39 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn marks_by_places_are_those_by_keys(
+        fn dirty_slots_match_reference_model(
             steps in prop::collection::vec((0..12_u8, 0..9_u8), 0..300),
         ) {
             // Starts so high that the numbers run out during the test.
-            let mut marks = Marks { first: NOWHERE - 5, ..Marks::default() };
-            let mut naive = Naive::default();
+            let mut marks = DirtySlots { first: NO_SLOT - 5, ..DirtySlots::default() };
+            let mut naive = ReferenceModel::default();
             // The places of existing items. The place that was freed last is reused first.
-            let mut places: BTreeMap<u8, Place> = BTreeMap::new();
-            let mut left: Vec<Place> = (0..12).collect();
+            let mut slot_ids: BTreeMap<u8, SlotId> = BTreeMap::new();
+            let mut left: Vec<SlotId> = (0..12).collect();
             for (key, what) in steps {
-                match (what, places.get(&key).copied()) {
+                match (what, slot_ids.get(&key).copied()) {
                     (0..5, None) => {
-                        let place = left.pop().expect("as many places as keys");
-                        places.insert(key, place);
-                        marks.created(place, &key);
+                        let slot_id = left.pop().expect("as many places as keys");
+                        slot_ids.insert(key, slot_id);
+                        marks.created(slot_id, &key);
                         naive.0.entry(key).or_insert(Origin::Fresh);
                     }
-                    (0..3, Some(place)) => {
-                        marks.changed(place, &key);
+                    (0..3, Some(slot_id)) => {
+                        marks.changed(slot_id, &key);
                         naive.0.entry(key).or_insert(Origin::HandedOut);
                     }
-                    (3..8, Some(place)) => {
-                        places.remove(&key);
-                        left.push(place);
-                        marks.deleted(place, &key);
+                    (3..8, Some(slot_id)) => {
+                        slot_ids.remove(&key);
+                        left.push(slot_id);
+                        marks.deleted(slot_id, &key);
                         naive.deleted(key);
                     }
                     (8, _) => {
                         let taken = marks.take(usize::from(key));
                         prop_assert!(taken.len() == usize::from(key) || marks.len() == 0);
                         prop_assert!(taken.is_sorted());
-                        for (key, place) in taken {
-                            prop_assert_eq!(place, places.get(&key).copied());
+                        for (key, slot_id) in taken {
+                            prop_assert_eq!(slot_id, slot_ids.get(&key).copied());
                             prop_assert!(naive.0.remove(&key).is_some());
                         }
                     }

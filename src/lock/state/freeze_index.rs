@@ -1,26 +1,28 @@
 //! Which freezes cover a lock.
 //!
-//! A thousand freezes may cover one lock, with sixteen exceptions each, and every request asks. So a request looks at no
-//! freeze: it adds up what is noted under its name and under each prefix of it.
+//! A thousand freezes may cover one lock, with sixteen exceptions each, and every request asks. So
+//! a request looks at no freeze: it adds up what is noted under its name and under each prefix of
+//! it.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use crate::ids::{LeaseId, LockName, Token, covers};
+use crate::types::ids::{LeaseId, LockName, Token, covers};
 
 /// All freezes, by what they cover and what they leave out.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Cover {
-    noted: BTreeMap<LockName, Noted>,
+pub(crate) struct FreezeIndex {
+    by_prefix: BTreeMap<LockName, PrefixFreezes>,
     /// Freezes, also those that leave out all that they cover.
     pub(crate) len: usize,
 }
 
-/// The freezes that a name or prefix begins or ends. None covers a lock twice, so the difference counts.
+/// The freezes that a name or prefix begins or ends. None covers a lock twice, so the difference
+/// counts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Noted {
+struct PrefixFreezes {
     frozen: BTreeMap<Token, LeaseId>,
-    left_out: BTreeMap<Token, LeaseId>,
+    excepted: BTreeMap<Token, LeaseId>,
 }
 
 /// All names and prefixes that cover a lock, the widest first.
@@ -30,7 +32,8 @@ fn above(lock: &str) -> impl Iterator<Item = &str> {
     core::iter::once("/").chain(prefixes.filter(|prefix| *prefix != "/")).chain(itself)
 }
 
-/// The exceptions that leave out a part of what is covered, each of them once. `None` if one leaves out all of it.
+/// The exceptions that leave out a part of what is covered, each of them once. `None` if one leaves
+/// out all of it.
 fn parts<'a>(covered: &str, except: &'a [LockName]) -> Option<Vec<&'a LockName>> {
     if except.iter().any(|it| covers(it.as_str(), covered)) {
         return None;
@@ -43,7 +46,7 @@ fn parts<'a>(covered: &str, except: &'a [LockName]) -> Option<Vec<&'a LockName>>
     Some(parts)
 }
 
-impl Cover {
+impl FreezeIndex {
     pub(crate) fn insert(
         &mut self,
         token: Token,
@@ -55,9 +58,9 @@ impl Cover {
         let (Some(parts), Ok(covered)) = (parts(covered, except), LockName::new(covered)) else {
             return;
         };
-        self.noted.entry(covered).or_default().frozen.insert(token, lease_id);
+        self.by_prefix.entry(covered).or_default().frozen.insert(token, lease_id);
         for part in parts {
-            self.noted.entry(part.clone()).or_default().left_out.insert(token, lease_id);
+            self.by_prefix.entry(part.clone()).or_default().excepted.insert(token, lease_id);
         }
     }
 
@@ -65,34 +68,34 @@ impl Cover {
         self.len = self.len.saturating_sub(1);
         let parts = parts(covered, except).unwrap_or_default();
         for name in parts.into_iter().map(LockName::as_str).chain([covered]) {
-            let Some(noted) = self.noted.get_mut(name) else { continue };
-            noted.frozen.remove(&token);
-            noted.left_out.remove(&token);
-            if *noted == Noted::default() {
-                self.noted.remove(name);
+            let Some(by_prefix) = self.by_prefix.get_mut(name) else { continue };
+            by_prefix.frozen.remove(&token);
+            by_prefix.excepted.remove(&token);
+            if *by_prefix == PrefixFreezes::default() {
+                self.by_prefix.remove(name);
             }
         }
     }
 
-    fn above<'a>(&'a self, lock: &'a LockName) -> impl Iterator<Item = &'a Noted> {
-        above(lock.as_str()).filter_map(|name| self.noted.get(name))
+    fn above<'a>(&'a self, lock: &'a LockName) -> impl Iterator<Item = &'a PrefixFreezes> {
+        above(lock.as_str()).filter_map(|name| self.by_prefix.get(name))
     }
 
-    /// The narrowest name or prefix above a lock at which a freeze begins or ends. The same freezes cover all locks that have
-    /// it in common.
+    /// The narrowest name or prefix above a lock at which a freeze begins or ends. The same freezes
+    /// cover all locks that have it in common.
     pub(crate) fn edge(&self, lock: &LockName) -> Option<&LockName> {
-        let edges = above(lock.as_str()).filter_map(|name| self.noted.get_key_value(name));
+        let edges = above(lock.as_str()).filter_map(|name| self.by_prefix.get_key_value(name));
         edges.last().map(|(name, _)| name)
     }
 
     /// How many freezes cover a lock.
     pub(crate) fn count(&self, lock: &LockName) -> usize {
-        let add = |(frozen, left_out): (usize, usize), noted: &Noted| {
-            let frozen = frozen.saturating_add(noted.frozen.len());
-            (frozen, left_out.saturating_add(noted.left_out.len()))
+        let add = |(frozen, excepted): (usize, usize), by_prefix: &PrefixFreezes| {
+            let frozen = frozen.saturating_add(by_prefix.frozen.len());
+            (frozen, excepted.saturating_add(by_prefix.excepted.len()))
         };
-        let (frozen, left_out) = self.above(lock).fold((0, 0), add);
-        frozen.saturating_sub(left_out)
+        let (frozen, excepted) = self.above(lock).fold((0, 0), add);
+        frozen.saturating_sub(excepted)
     }
 
     /// The freezes that cover a lock, the widest first.
@@ -100,12 +103,12 @@ impl Cover {
         &'a self,
         lock: &'a LockName,
     ) -> impl Iterator<Item = (Token, LeaseId)> + 'a {
-        let mut left_out: Vec<Token> =
-            self.above(lock).flat_map(|noted| noted.left_out.keys().copied()).collect();
-        left_out.sort_unstable();
+        let mut excepted: Vec<Token> =
+            self.above(lock).flat_map(|by_prefix| by_prefix.excepted.keys().copied()).collect();
+        excepted.sort_unstable();
         self.above(lock)
-            .flat_map(|noted| &noted.frozen)
-            .filter(move |(token, _)| left_out.binary_search(token).is_err())
+            .flat_map(|by_prefix| &by_prefix.frozen)
+            .filter(move |(token, _)| excepted.binary_search(token).is_err())
             .map(|(token, lease_id)| (*token, *lease_id))
     }
 }
@@ -127,48 +130,49 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn it_finds_what_a_look_at_each_freeze_finds(
+        fn freeze_index_matches_linear_scan(
             steps in prop::collection::vec(
                 (0..NAMES.len(), prop::collection::vec(0..NAMES.len(), 0..4), any::<bool>()),
                 0..40,
             ),
         ) {
-            let mut cover = Cover::default();
+            let mut freeze_index = FreezeIndex::default();
             let mut freezes: Vec<(usize, Token, Vec<LockName>)> = Vec::new();
             for (number, (covered, except, ends)) in (1..).zip(steps) {
                 let except: Vec<LockName> = except.into_iter().map(name).collect();
-                cover.insert(Token(number), LeaseId(number.into()), NAMES[covered], &except);
+                freeze_index.insert(Token(number), LeaseId(number.into()), NAMES[covered], &except);
                 freezes.push((covered, Token(number), except));
                 if ends {
                     let (covered, token, except) = freezes.swap_remove(freezes.len() / 2);
-                    cover.remove(token, NAMES[covered], &except);
+                    freeze_index.remove(token, NAMES[covered], &except);
                 }
-                prop_assert_eq!(cover.len, freezes.len());
+                prop_assert_eq!(freeze_index.len, freezes.len());
                 for other in (0..NAMES.len()).map(name) {
                     for lock in (0..NAMES.len()).map(name) {
-                        let is_same = cover.edge(&lock) == cover.edge(&other);
-                        prop_assert!(!is_same || cover.over(&lock).eq(cover.over(&other)));
+                        let is_same = freeze_index.edge(&lock) == freeze_index.edge(&other);
+                        prop_assert!(!is_same || freeze_index.over(&lock).eq(freeze_index.over(&other)));
                     }
                 }
                 for lock in (0..NAMES.len()).map(name) {
                     let over = freezes.iter().filter(|(covered, _, except)| {
                         name(*covered).covers(&lock) && !except.iter().any(|it| it.covers(&lock))
                     });
-                    // Of two that cover one lock, the wider one has the shorter name, or the lower number.
+                    // Of two that cover one lock, the wider one has the shorter name, or the lower
+                    // number.
                     let width = |covered: usize| (NAMES[covered].len(), covered);
                     let mut over: Vec<_> =
                         over.map(|(covered, token, _)| (width(*covered), *token)).collect();
                     over.sort_unstable();
                     let over: Vec<Token> = over.into_iter().map(|(_, token)| token).collect();
-                    let found: Vec<Token> = cover.over(&lock).map(|(token, _)| token).collect();
-                    prop_assert_eq!(cover.count(&lock), over.len());
+                    let found: Vec<Token> = freeze_index.over(&lock).map(|(token, _)| token).collect();
+                    prop_assert_eq!(freeze_index.count(&lock), over.len());
                     prop_assert_eq!(found, over);
                 }
             }
             for (covered, token, except) in freezes {
-                cover.remove(token, NAMES[covered], &except);
+                freeze_index.remove(token, NAMES[covered], &except);
             }
-            prop_assert_eq!(cover, Cover::default());
+            prop_assert_eq!(freeze_index, FreezeIndex::default());
         }
     }
 }

@@ -3,25 +3,25 @@
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 
-use crate::command::Mode;
-use crate::ids::Token;
-use crate::slab::Place;
+use crate::collections::slab::SlotId;
+use crate::types::command::Mode;
+use crate::types::ids::Token;
 
 /// The holders of a lock, by the places of their leases. `One` avoids an allocation in the common
 /// case.
 #[derive(Debug, Clone, Default)]
-pub(crate) enum Holders {
+pub(crate) enum HolderSet {
     #[default]
     None,
-    One(Token, Place, Mode),
+    One(Token, SlotId, Mode),
     /// Two or more, all shared or all with permits.
-    Many(Box<Crowd>),
+    Many(Box<SharedHolders>),
 }
 
 /// Two or more holders of one lock.
 #[derive(Debug, Clone)]
-pub(crate) struct Crowd {
-    members: BTreeMap<Token, (Place, Mode)>,
+pub(crate) struct SharedHolders {
+    members: BTreeMap<Token, (SlotId, Mode)>,
     /// The sum of their permits; zero for shared holders.
     permits: u32,
 }
@@ -43,12 +43,12 @@ fn fits_beside(held: Mode, taken: u32, mode: Mode, limit: u32) -> bool {
     }
 }
 
-impl Holders {
+impl HolderSet {
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::None => 0,
             Self::One(..) => 1,
-            Self::Many(crowd) => crowd.members.len(),
+            Self::Many(shared) => shared.members.len(),
         }
     }
 
@@ -61,22 +61,23 @@ impl Holders {
         match self {
             Self::None => 0,
             Self::One(_, _, mode) => permits(*mode),
-            Self::Many(crowd) => crowd.permits,
+            Self::Many(shared) => shared.permits,
         }
     }
 
-    /// Whether a claim with `mode` may hold the lock together with these holders, under that limit of permits (P1).
+    /// Whether a claim with `mode` may hold the lock together with these holders, under that limit
+    /// of permits (P1).
     pub(crate) fn compatible(&self, mode: Mode, limit: u32) -> bool {
         let held = match self {
             Self::None => return true,
             Self::One(_, _, held) => Some(held),
-            Self::Many(crowd) => crowd.members.values().next().map(|(_, held)| held),
+            Self::Many(shared) => shared.members.values().next().map(|(_, held)| held),
         };
         held.is_none_or(|held| fits_beside(*held, self.permits(), mode, limit))
     }
 
     /// Adds a holder. Returns `false` and changes nothing if it is incompatible with these.
-    pub(crate) fn insert(&mut self, token: Token, lease: Place, mode: Mode, limit: u32) -> bool {
+    pub(crate) fn insert(&mut self, token: Token, lease: SlotId, mode: Mode, limit: u32) -> bool {
         if !self.compatible(mode, limit) || self.get(token).is_some() {
             return false;
         }
@@ -86,11 +87,11 @@ impl Holders {
             Self::One(first_token, first, first_mode) => {
                 let first = (*first_token, (*first, *first_mode));
                 let members = BTreeMap::from([first, (token, (lease, mode))]);
-                *self = Self::Many(Box::new(Crowd { members, permits: all }));
+                *self = Self::Many(Box::new(SharedHolders { members, permits: all }));
             }
-            Self::Many(crowd) => {
-                crowd.members.insert(token, (lease, mode));
-                crowd.permits = all;
+            Self::Many(shared) => {
+                shared.members.insert(token, (lease, mode));
+                shared.permits = all;
             }
         }
         true
@@ -100,12 +101,12 @@ impl Holders {
         match self {
             Self::One(held, _, _) if *held == token => *self = Self::None,
             Self::None | Self::One(..) => {}
-            Self::Many(crowd) => {
-                if let Some((_, mode)) = crowd.members.remove(&token) {
-                    crowd.permits = crowd.permits.saturating_sub(permits(mode));
+            Self::Many(shared) => {
+                if let Some((_, mode)) = shared.members.remove(&token) {
+                    shared.permits = shared.permits.saturating_sub(permits(mode));
                 }
-                let last = crowd.members.first_key_value();
-                if let (1, Some((token, (lease, mode)))) = (crowd.members.len(), last) {
+                let last = shared.members.first_key_value();
+                if let (1, Some((token, (lease, mode)))) = (shared.members.len(), last) {
                     *self = Self::One(*token, *lease, *mode);
                 }
             }
@@ -113,32 +114,32 @@ impl Holders {
     }
 
     /// Replaces the lease with this token by another one.
-    pub(crate) fn replace(&mut self, token: Token, lease: Place) {
+    pub(crate) fn replace(&mut self, token: Token, lease: SlotId) {
         match self {
-            Self::One(held, place, _) if *held == token => *place = lease,
+            Self::One(held, slot_id, _) if *held == token => *slot_id = lease,
             Self::None | Self::One(..) => {}
-            Self::Many(crowd) => {
-                if let Some((place, _)) = crowd.members.get_mut(&token) {
-                    *place = lease;
+            Self::Many(shared) => {
+                if let Some((slot_id, _)) = shared.members.get_mut(&token) {
+                    *slot_id = lease;
                 }
             }
         }
     }
 
-    pub(crate) fn get(&self, token: Token) -> Option<Place> {
+    pub(crate) fn get(&self, token: Token) -> Option<SlotId> {
         match self {
             Self::None => None,
             Self::One(held, lease, _) => (*held == token).then_some(*lease),
-            Self::Many(crowd) => crowd.members.get(&token).map(|(lease, _)| *lease),
+            Self::Many(shared) => shared.members.get(&token).map(|(lease, _)| *lease),
         }
     }
 
     /// Tokens and places of leases in token order.
-    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (Token, Place)> {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (Token, SlotId)> {
         let (one, many) = match self {
             Self::None => (None, None),
             Self::One(token, lease, _) => (Some((*token, *lease)), None),
-            Self::Many(crowd) => (None, Some(&crowd.members)),
+            Self::Many(shared) => (None, Some(&shared.members)),
         };
         let many = many.into_iter().flatten();
         one.into_iter().chain(many.map(|(token, (lease, _))| (*token, *lease)))

@@ -5,17 +5,17 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::named::{HolderId, Role};
-use crate::command::{Claim, LeaseTerm, Mode};
-use crate::holder_table::{Link, Standing};
-use crate::ids::{LeaseId, LockName, Metadata, Owner, Payload, RequestId, SessionId, Token};
-use crate::level::LEVEL_OF_UNCLAIMED_GRANTS;
-use crate::outcome::EndReason;
-use crate::queue::TICKET_OF_OVERRIDES;
-use crate::terms::Terms;
-use crate::time::{Grace, LeaseTime, LockDelay, PayloadTtl};
+use crate::state::named_holder_table::{HolderLink, LeaseStatus};
+use crate::state::queue::TICKET_OF_OVERRIDES;
+use crate::types::acquire_options::AcquireOptions;
+use crate::types::command::named::{HolderId, HolderRole};
+use crate::types::command::{Claim, LeaseLifetime, Mode};
+use crate::types::feature_level::LEVEL_OF_UNCLAIMED_GRANTS;
+use crate::types::ids::{LeaseId, LockName, Metadata, Owner, Payload, RequestId, SessionId, Token};
+use crate::types::outcome::EndReason;
+use crate::types::time::{Grace, LeaseTime, LockDelay, PayloadTtl};
 
-/// One claim on one lock. Persisted as a row: a change of its shape needs a new row version. There
+/// One claim on one lock. Persisted as a row: changing its layout requires a new row version. There
 /// may be millions, so rarely used fields are boxed, which no byte of the row shows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
@@ -23,52 +23,53 @@ pub struct Lease {
     pub(crate) owner: Owner,
     pub(crate) metadata: Metadata,
     pub(crate) mode: Mode,
-    pub(crate) term: LeaseTerm,
+    pub(crate) term: LeaseLifetime,
     pub(crate) grace: Grace,
     pub(crate) request_id: Option<Box<RequestId>>,
     pub(crate) fingerprint: u64,
     pub(crate) acquired_at: LeaseTime,
     pub(crate) lock_delay: LockDelay,
-    pub(crate) more: Option<Box<More>>,
+    pub(crate) more: Option<Box<LeaseExtras>>,
     pub(crate) state: LeaseState,
 }
 
-/// Extra data of a lease that belongs to a request for several locks or with terms, or that holds with a payload.
-/// Persisted within its lease: append variants, never reorder them.
+/// Extra data of a lease that belongs to a request for multiple locks or with terms, or that holds
+/// with a payload. Persisted within its lease: append variants, never reorder them.
 ///
-/// While a request for several locks waits, its first lease represents all of them: only that one
+/// While a request for multiple locks waits, its first lease represents all of them: only that one
 /// has a deadline and is attached or detached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum More {
+pub(crate) enum LeaseExtras {
     /// In the first lease of a request: all its leases, in the order of the request.
     First(Vec<LeaseId>),
     /// In the other leases: the first lease.
     Member(LeaseId),
     /// In a lease that holds with a payload. Such a lease has no term, no session and no request
     /// id, and never waits.
-    Payload(Attached),
+    Payload(LeasePayload),
     /// In the leases of a request with terms.
-    Terms(Box<WithTerms>),
+    Terms(Box<OptionsExtras>),
     /// In a lease that keeps a part of a lock for the rest of a minimum hold, since level 6.
     Placeholder,
     /// In a lease of a named holder, since level 6.
-    Named(Box<WithLink>),
-    /// As [`More::First`], for a request that needs `count` of its locks, since level 6.
+    Named(Box<HolderExtras>),
+    /// As [`LeaseExtras::First`], for a request that needs `count` of its locks, since level 6.
     FirstOfAny { all: Vec<LeaseId>, count: u8 },
 }
 
 /// The holder of a lease. Persisted within it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WithLink {
-    link: Link,
+pub(crate) struct HolderExtras {
+    link: HolderLink,
     /// What the lease would have without a holder.
-    more: Option<More>,
+    more: Option<LeaseExtras>,
 }
 
-impl More {
-    /// For a lease with these terms, which belongs to a request for several locks if `together` says so.
-    pub(crate) fn with(terms: &Terms, together: Option<Self>) -> Self {
-        Self::Terms(Box::new(WithTerms { terms: terms.clone(), together }))
+impl LeaseExtras {
+    /// For a lease with these terms, which belongs to a request for multiple locks if `together`
+    /// says so.
+    pub(crate) fn with(terms: &AcquireOptions, together: Option<Self>) -> Self {
+        Self::Terms(Box::new(OptionsExtras { terms: terms.clone(), together }))
     }
 
     /// Itself, apart from the link to a holder.
@@ -80,9 +81,9 @@ impl More {
     }
 
     /// For a lease with `more`, which belongs to a named holder if `link` says so.
-    pub(crate) fn linked(link: Option<Link>, more: Option<Self>) -> Option<Box<Self>> {
+    pub(crate) fn linked(link: Option<HolderLink>, more: Option<Self>) -> Option<Box<Self>> {
         match link {
-            Some(link) => Some(Box::new(Self::Named(Box::new(WithLink { link, more })))),
+            Some(link) => Some(Box::new(Self::Named(Box::new(HolderExtras { link, more })))),
             None => more.map(Box::new),
         }
     }
@@ -90,15 +91,15 @@ impl More {
 
 /// The terms of a lease. Persisted within it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WithTerms {
-    pub(crate) terms: Terms,
-    /// [`More::First`] or [`More::Member`] if the request is for several locks.
-    pub(crate) together: Option<More>,
+pub(crate) struct OptionsExtras {
+    pub(crate) terms: AcquireOptions,
+    /// [`LeaseExtras::First`] or [`LeaseExtras::Member`] if the request is for multiple locks.
+    pub(crate) together: Option<LeaseExtras>,
 }
 
 /// The payload with which a lock is held. Persisted within its lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Attached {
+pub(crate) struct LeasePayload {
     pub(crate) payload: Payload,
     /// Starts at 1 and increases with each write.
     pub(crate) version: u32,
@@ -109,13 +110,13 @@ pub(crate) struct Attached {
 /// Whether a lease waits or holds. Persisted within its lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LeaseState {
-    Waiting(Waiting),
-    Held(Held),
+    Waiting(WaitState),
+    Held(GrantState),
 }
 
 /// A place in the queue. Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Waiting {
+pub(crate) struct WaitState {
     pub(crate) ticket: u64,
     pub(crate) wait_until: LeaseTime,
     /// Set while the waiter is detached.
@@ -124,7 +125,7 @@ pub(crate) struct Waiting {
 
 /// A grant. Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Held {
+pub(crate) struct GrantState {
     pub(crate) token: Token,
     pub(crate) granted_at: LeaseTime,
     pub(crate) since_wall_ms: u64,
@@ -147,8 +148,8 @@ impl Lease {
         }
     }
 
-    /// Whether `other` may be another lease of the same grant: in the same mode, and from the same named holder, or from the
-    /// same session and without permits.
+    /// Whether `other` may be another lease of the same grant: in the same mode, and from the same
+    /// named holder, or from the same session and without permits.
     pub(crate) fn shares(&self, other: &Self) -> bool {
         let by_session = !matches!(self.mode, Mode::Permits(_))
             && self.session_id().is_some()
@@ -158,19 +159,19 @@ impl Lease {
     }
 
     /// The extra data, apart from the link to a holder.
-    pub(crate) fn more(&self) -> Option<&More> {
+    pub(crate) fn more(&self) -> Option<&LeaseExtras> {
         match self.more.as_deref()? {
-            More::Named(with) => with.more.as_ref(),
+            LeaseExtras::Named(with) => with.more.as_ref(),
             more => Some(more),
         }
     }
 
-    pub(crate) fn link(&self) -> Option<&Link> {
-        let More::Named(with) = self.more.as_deref()? else { return None };
+    pub(crate) fn link(&self) -> Option<&HolderLink> {
+        let LeaseExtras::Named(with) = self.more.as_deref()? else { return None };
         Some(&with.link)
     }
 
-    pub(crate) fn role(&self) -> Option<Role> {
+    pub(crate) fn role(&self) -> Option<HolderRole> {
         self.link().map(|link| link.role)
     }
 
@@ -181,20 +182,20 @@ impl Lease {
 
     /// Whether it waits, or waited, without a connection.
     pub(crate) fn is_background(&self) -> bool {
-        self.role().is_some_and(Role::is_background)
+        self.role().is_some_and(HolderRole::is_background)
     }
 
     /// Whether it is the inside lease of a named holder.
     pub(crate) fn is_inside(&self) -> bool {
-        self.role().is_some_and(Role::is_inside)
+        self.role().is_some_and(HolderRole::is_inside)
     }
 
     pub(crate) fn is_inherited(&self) -> bool {
-        self.role().is_some_and(Role::is_inherited)
+        self.role().is_some_and(HolderRole::is_inherited)
     }
 
     pub(crate) fn is_kept(&self) -> bool {
-        self.role().is_some_and(Role::is_kept)
+        self.role().is_some_and(HolderRole::is_kept)
     }
 
     /// When the maximum hold time of a held lease is over.
@@ -209,8 +210,8 @@ impl Lease {
     }
 
     /// Changes the role of a named holder's lease.
-    pub(crate) fn set_role(&mut self, role: Role) {
-        if let Some(More::Named(with)) = self.more.as_deref_mut() {
+    pub(crate) fn set_role(&mut self, role: HolderRole) {
+        if let Some(LeaseExtras::Named(with)) = self.more.as_deref_mut() {
             with.link.role = role;
         }
     }
@@ -221,34 +222,34 @@ impl Lease {
     }
 
     /// Changes its terms. A lease without terms gets the default ones first.
-    pub(crate) fn change_terms(&mut self, change: impl FnOnce(&mut Terms)) {
+    pub(crate) fn change_terms(&mut self, change: impl FnOnce(&mut AcquireOptions)) {
         let mut terms = self.terms().cloned().unwrap_or_default();
         change(&mut terms);
-        let more = More::with(&terms, self.together().cloned());
-        self.more = More::linked(self.link().cloned(), Some(more));
+        let more = LeaseExtras::with(&terms, self.together().cloned());
+        self.more = LeaseExtras::linked(self.link().cloned(), Some(more));
     }
 
-    /// What the lease of a request for several locks knows of the others.
-    pub(crate) fn together(&self) -> Option<&More> {
+    /// What the lease of a request for multiple locks knows of the others.
+    pub(crate) fn together(&self) -> Option<&LeaseExtras> {
         match self.more()? {
-            More::Terms(with) => with.together.as_ref(),
-            together @ (More::First(_) | More::FirstOfAny { .. } | More::Member(_)) => {
-                Some(together)
-            }
-            More::Payload(_) | More::Placeholder | More::Named(_) => None,
+            LeaseExtras::Terms(with) => with.together.as_ref(),
+            together @ (LeaseExtras::First(_)
+            | LeaseExtras::FirstOfAny { .. }
+            | LeaseExtras::Member(_)) => Some(together),
+            LeaseExtras::Payload(_) | LeaseExtras::Placeholder | LeaseExtras::Named(_) => None,
         }
     }
 
     /// Whether another lease represents this one while it waits.
     pub(crate) fn is_member(&self) -> bool {
-        matches!(self.together(), Some(More::Member(_)))
+        matches!(self.together(), Some(LeaseExtras::Member(_)))
     }
 
-    /// Whether it stands for a request that needs several locks at once.
+    /// Whether it stands for a request that needs multiple locks at once.
     pub(crate) fn is_joint(&self) -> bool {
         match self.together() {
-            Some(More::First(_)) => !self.is_any(),
-            together => matches!(together, Some(More::FirstOfAny { .. })),
+            Some(LeaseExtras::First(_)) => !self.is_any(),
+            together => matches!(together, Some(LeaseExtras::FirstOfAny { .. })),
         }
     }
 
@@ -259,15 +260,16 @@ impl Lease {
 
     /// All leases of its request, if it is the first of several.
     pub(crate) fn members(&self) -> Option<&Vec<LeaseId>> {
-        let (More::First(all) | More::FirstOfAny { all, .. }) = self.together()? else {
+        let (LeaseExtras::First(all) | LeaseExtras::FirstOfAny { all, .. }) = self.together()?
+        else {
             return None;
         };
         Some(all)
     }
 
     /// What the request of the lease asked for besides the lock.
-    pub(crate) fn terms(&self) -> Option<&Terms> {
-        let More::Terms(with) = self.more()? else { return None };
+    pub(crate) fn terms(&self) -> Option<&AcquireOptions> {
+        let LeaseExtras::Terms(with) = self.more()? else { return None };
         Some(&with.terms)
     }
 
@@ -289,8 +291,8 @@ impl Lease {
     }
 
     /// The payload with which it holds the lock, if there is one.
-    pub(crate) fn attached(&self) -> Option<&Attached> {
-        let More::Payload(attached) = self.more()? else { return None };
+    pub(crate) fn attached(&self) -> Option<&LeasePayload> {
+        let LeaseExtras::Payload(attached) = self.more()? else { return None };
         Some(attached)
     }
 
@@ -298,8 +300,8 @@ impl Lease {
         self.attached().map_or(0, |attached| attached.payload.as_bytes().len())
     }
 
-    /// The deadline of the lease if it were granted or renewed now; `None` for a lease of a session or without
-    /// expiry.
+    /// The deadline of the lease if it were granted or renewed now; `None` for a lease of a session
+    /// or without expiry.
     pub(crate) fn own_deadline(&self, now: LeaseTime) -> Option<LeaseTime> {
         if let Some(attached) = self.attached() {
             return attached.ttl.map(|ttl| now.plus_ms(ttl.ms()));
@@ -312,7 +314,7 @@ impl Lease {
     }
 
     /// The grant of the lease, if a client may be at work under it.
-    fn used_grant(&self, level: u16) -> Option<&Held> {
+    fn used_grant(&self, level: u16) -> Option<&GrantState> {
         let LeaseState::Held(held) = &self.state else { return None };
         (held.claim_until.is_none() || level < LEVEL_OF_UNCLAIMED_GRANTS).then_some(held)
     }
@@ -324,16 +326,17 @@ impl Lease {
         now: LeaseTime,
         level: u16,
     ) -> Option<LeaseTime> {
-        let is_lost = how.loses_the_holder() && self.used_grant(level).is_some();
+        let is_lost = how.is_holder_loss() && self.used_grant(level).is_some();
         is_lost.then(|| now.plus_ms(self.lock_delay.ms()))
     }
 
-    /// When the minimum hold is over, if that outlasts an end like this. A force release and a hand-over leave none.
+    /// When the minimum hold is over, if that outlasts an end like this. A force release and a
+    /// hand-over leave none.
     pub(crate) fn minimum_end(&self, how: EndReason, level: u16) -> Option<LeaseTime> {
         let min_hold = self.terms()?.min_hold?;
         let held = self.used_grant(level)?;
         let lets_go = matches!(how, EndReason::Released | EndReason::SessionClosed);
-        (lets_go || how.loses_the_holder()).then(|| held.granted_at.plus_ms(min_hold.ms()))
+        (lets_go || how.is_holder_loss()).then(|| held.granted_at.plus_ms(min_hold.ms()))
     }
 
     /// The claim of a lease that takes the place of this one.
@@ -353,7 +356,7 @@ impl Lease {
     }
 
     pub(crate) fn session_id(&self) -> Option<SessionId> {
-        let LeaseTerm::Session(session_id) = self.term else { return None };
+        let LeaseLifetime::Session(session_id) = self.term else { return None };
         Some(session_id)
     }
 
@@ -361,13 +364,13 @@ impl Lease {
         self.held().map(|held| held.token)
     }
 
-    pub(crate) fn held(&self) -> Option<&Held> {
+    pub(crate) fn held(&self) -> Option<&GrantState> {
         let LeaseState::Held(held) = &self.state else { return None };
         Some(held)
     }
 
-    pub(crate) fn standing(&self) -> Standing {
-        if self.held().is_some() { Standing::Holds } else { Standing::Waits }
+    pub(crate) fn status(&self) -> LeaseStatus {
+        if self.held().is_some() { LeaseStatus::Holds } else { LeaseStatus::Waits }
     }
 
     /// Whether it stands for a waiting request whose connection is not known to be gone.
@@ -388,7 +391,7 @@ pub(crate) fn earlier(a: Option<LeaseTime>, b: Option<LeaseTime>) -> Option<Leas
 
 /// The deadline of a lease that is granted or renewed now; `None` for one of a session or without
 /// expiry.
-pub(crate) fn own_deadline(term: LeaseTerm, now: LeaseTime) -> Option<LeaseTime> {
-    let LeaseTerm::Ttl(ttl) = term else { return None };
+pub(crate) fn own_deadline(term: LeaseLifetime, now: LeaseTime) -> Option<LeaseTime> {
+    let LeaseLifetime::Ttl(ttl) = term else { return None };
     Some(now.plus_ms(ttl.ms()))
 }

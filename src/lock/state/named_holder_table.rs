@@ -1,22 +1,23 @@
-//! The named holders, and the index of their leases. The table of leases keeps the index up to date.
+//! The named holders, and the index of their leases. The table of leases keeps the index up to
+//! date.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::named::{HolderId, Role};
-use crate::ids::{LeaseId, LockName};
-use crate::limits::HOLDER_ACTIVE_MS;
-use crate::time::{HolderTtl, LeaseTime};
+use crate::types::command::named::{HolderId, HolderRole};
+use crate::types::ids::{LeaseId, LockName};
+use crate::types::limits::HOLDER_ACTIVE_MS;
+use crate::types::time::{HolderTtl, LeaseTime};
 
 /// Ties a lease to its holder. Persisted within the lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Link {
+pub(crate) struct HolderLink {
     pub(crate) holder: HolderId,
-    pub(crate) role: Role,
+    pub(crate) role: HolderRole,
 }
 
-/// The stored part of a holder. Persisted as a row: a change of its shape needs a new row version.
+/// The stored part of a holder. Persisted as a row: changing its layout requires a new row version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderRow {
     pub(crate) ttl: Option<HolderTtl>,
@@ -25,7 +26,7 @@ pub struct HolderRow {
 
 /// Held leases sort before waiting ones, so that one lookup finds the grant of a holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Standing {
+pub(crate) enum LeaseStatus {
     Holds,
     Waits,
 }
@@ -37,26 +38,27 @@ pub(crate) struct NamedHolder {
     /// The entry in the index of deadlines.
     pub(crate) indexed: Option<LeaseTime>,
     /// The kept and inside leases.
-    leases: BTreeSet<(LockName, Standing, LeaseId)>,
+    leases: BTreeSet<(LockName, LeaseStatus, LeaseId)>,
     /// The kept leases that hold. A lock may have many inside leases, and joins look for these.
     kept: BTreeSet<(LockName, LeaseId)>,
     pub(crate) bound: BTreeSet<LeaseId>,
     /// The number of its kept leases, held or waiting, to which its TTL applies.
     pub(crate) expiring_count: usize,
-    /// The number of its [pinned](Role::Pinned) leases, held or waiting.
+    /// The number of its [pinned](HolderRole::Pinned) leases, held or waiting.
     pub(crate) pinned_count: usize,
-    /// The number of its leases that [keep it alive](Role::keeps_alive).
+    /// The number of its leases that [keep it alive](HolderRole::keeps_alive).
     alive_count: usize,
     /// The number of its inside leases that hold.
     pub(crate) running_count: usize,
 }
 
-impl Role {
-    /// Whether a lease stops the TTL of its holder: a client is at work or waits, and the lease ends when that client is gone.
-    pub(crate) fn keeps_alive(self, standing: Standing) -> bool {
+impl HolderRole {
+    /// Whether a lease stops the TTL of its holder: a client is at work or waits, and the lease
+    /// ends when that client is gone.
+    pub(crate) fn keeps_alive(self, status: LeaseStatus) -> bool {
         match self {
             Self::Kept { is_background } | Self::Pinned { is_background } => {
-                standing == Standing::Waits && !is_background
+                status == LeaseStatus::Waits && !is_background
             }
             Self::Inside | Self::Inherited { .. } | Self::JoinOnly => true,
             Self::Bound { .. } => false,
@@ -119,10 +121,10 @@ impl NamedHolder {
     pub(crate) fn at(
         &self,
         name: &LockName,
-        standing: Standing,
+        status: LeaseStatus,
     ) -> impl Iterator<Item = LeaseId> + use<'_> {
-        let first = (name.clone(), standing, LeaseId(0));
-        let last = (name.clone(), standing, LeaseId(u128::MAX));
+        let first = (name.clone(), status, LeaseId(0));
+        let last = (name.clone(), status, LeaseId(u128::MAX));
         self.leases.range(first..=last).map(|(_, _, lease_id)| *lease_id)
     }
 
@@ -151,7 +153,8 @@ impl NamedHolder {
         self.row.ttl.map(|ttl| self.row.renewed_at.plus_ms(ttl.ms()))
     }
 
-    /// The moment that its clients can rely on. The TTL starts again when the last lease ends that keeps it alive.
+    /// The moment that its clients can rely on. The TTL starts again when the last lease ends that
+    /// keeps it alive.
     pub(crate) fn lives_until(&self, now: LeaseTime) -> Option<LeaseTime> {
         self.deadline().or_else(|| self.row.ttl.map(|ttl| now.plus_ms(ttl.ms())))
     }
@@ -160,38 +163,38 @@ impl NamedHolder {
         &mut self,
         lease_id: LeaseId,
         name: &LockName,
-        standing: Standing,
-        role: Role,
+        status: LeaseStatus,
+        role: HolderRole,
     ) {
         if role.is_bound() {
             self.bound.insert(lease_id);
         } else {
-            self.leases.insert((name.clone(), standing, lease_id));
+            self.leases.insert((name.clone(), status, lease_id));
         }
-        if role.is_kept() && standing == Standing::Holds {
+        if role.is_kept() && status == LeaseStatus::Holds {
             self.kept.insert((name.clone(), lease_id));
         }
-        self.count(standing, role, usize::saturating_add);
+        self.count(status, role, usize::saturating_add);
     }
 
     pub(crate) fn remove(
         &mut self,
         lease_id: LeaseId,
         name: &LockName,
-        standing: Standing,
-        role: Role,
+        status: LeaseStatus,
+        role: HolderRole,
     ) {
         self.bound.remove(&lease_id);
-        self.leases.remove(&(name.clone(), standing, lease_id));
+        self.leases.remove(&(name.clone(), status, lease_id));
         self.kept.remove(&(name.clone(), lease_id));
-        self.count(standing, role, usize::saturating_sub);
+        self.count(status, role, usize::saturating_sub);
     }
 
-    fn count(&mut self, standing: Standing, role: Role, change: fn(usize, usize) -> usize) {
-        let is_running = role.is_inside() && standing == Standing::Holds;
+    fn count(&mut self, status: LeaseStatus, role: HolderRole, change: fn(usize, usize) -> usize) {
+        let is_running = role.is_inside() && status == LeaseStatus::Holds;
         self.expiring_count = change(self.expiring_count, role.is_expiring().into());
         self.pinned_count = change(self.pinned_count, role.is_pinned().into());
-        self.alive_count = change(self.alive_count, role.keeps_alive(standing).into());
+        self.alive_count = change(self.alive_count, role.keeps_alive(status).into());
         self.running_count = change(self.running_count, is_running.into());
     }
 }

@@ -1,25 +1,28 @@
 //! The waiters of one lock: greater priorities first, equal ones first come, first served (P8).
 //!
-//! A new waiter's ticket is one more than that of the last waiter with its rank, so the tickets order the queue
-//! and need no stored counter. Each rank has a range of tickets. Requests from before level 5 are in the first. Waiters are
-//! kept in blocks, and a position is the sum of the lengths of the blocks before it. Without blocks, ten thousand repeats
-//! after a fail-over would cost ten thousand walks along the queue.
+//! A new waiter's ticket is one more than that of the last waiter with its rank, so the tickets
+//! order the queue and need no stored counter. Each rank has a range of tickets. Requests from
+//! before level 5 are in the first. Waiters are kept in blocks, and a position is the sum of the
+//! lengths of the blocks before it. Without blocks, ten thousand repeats after a fail-over would
+//! cost ten thousand walks along the queue.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 
-use crate::ids::LeaseId;
-use crate::limits::{PRIORITY_MAX, count};
-use crate::terms::Priority;
+use crate::types::acquire_options::Priority;
+use crate::types::ids::LeaseId;
+use crate::types::limits::{PRIORITY_MAX, count};
 
 /// Waiters in one block at most.
 const BLOCK_MAX: usize = 256;
-/// A block with fewer joins the one before it, so that waiters who leave do not leave many short blocks.
+/// A block with fewer joins the one before it, so that waiters who leave do not leave many short
+/// blocks.
 const BLOCK_MIN: usize = 64;
 /// Tickets of one rank differ only in these low bits.
 const RANK_BITS: u32 = 56;
 
-/// The first ticket of a request that overrides, from level 6 on. Take-overs get the tickets before it, the newest the lowest.
+/// The first ticket of a request that overrides, from level 6 on. Take-overs get the tickets before
+/// it, the latest the lowest.
 pub(crate) const TICKET_OF_OVERRIDES: u64 = 1 << (RANK_BITS - 1);
 
 /// Before which others a waiter stands.
@@ -36,8 +39,8 @@ pub(crate) enum Rank {
 /// The number of the rank of the highest priority.
 const FIRST_OF_PRIORITIES: u64 = 2;
 
-/// Whether a waiter with its own ticket may have this one, which an older build leaves. The places of requests that pass
-/// freezes are for such requests alone.
+/// Whether a waiter with its own ticket may have this one, which an older build leaves. The places
+/// of requests that pass freezes are for such requests alone.
 pub(crate) fn may_inherit(own: u64, left: u64) -> bool {
     left >> RANK_BITS >= (own >> RANK_BITS).min(FIRST_OF_PRIORITIES)
 }
@@ -52,7 +55,8 @@ pub(crate) struct Queue {
 #[derive(Debug, Clone, Default)]
 struct Waiters {
     len: usize,
-    /// By a ticket that none of their waiters is before, and all waiters of earlier blocks are. No block is empty.
+    /// By a ticket that none of their waiters is before, and all waiters of earlier blocks are. No
+    /// block is empty.
     blocks: BTreeMap<u64, Block>,
 }
 
@@ -75,7 +79,7 @@ impl Queue {
     }
 
     /// Whether no block is empty or out of order, and the length is right.
-    pub(crate) fn is_sound(&self) -> bool {
+    pub(crate) fn is_consistent(&self) -> bool {
         let Some(line) = &self.line else { return true };
         let ends = line.blocks.iter().map(|(first, block)| {
             let is_within = block.first_key_value().is_some_and(|(ticket, _)| ticket >= first);
@@ -106,12 +110,14 @@ impl Queue {
         let first = rank.map_or(0, |rank| rank << RANK_BITS);
         let end = rank.map_or(u64::MAX, |rank| rank.saturating_add(1) << RANK_BITS);
         let blocks = self.line.iter().flat_map(|line| line.blocks.range(..end));
-        // The last of these blocks may have later tickets alone, and then the one before it has not.
+        // The last of these blocks may have later tickets alone, and then the one before it has
+        // not.
         let last = blocks.rev().find_map(|(_, block)| block.range(..end).next_back());
         last.map_or(0, |(ticket, _)| ticket.saturating_add(1)).max(first)
     }
 
-    /// A ticket before those of all waiters. `None` if a waiter from before level 6 has the lowest one.
+    /// A ticket before those of all waiters. `None` if a waiter from before level 6 has the lowest
+    /// one.
     pub(crate) fn front_ticket(&self) -> Option<u64> {
         let first = self.iter().next().map_or(u64::MAX, |(ticket, _)| ticket);
         first.min(TICKET_OF_OVERRIDES).checked_sub(1)
@@ -129,7 +135,8 @@ impl Queue {
                 block.insert(ticket, lease_id);
             }
             Some((first, block)) => {
-                // Behind the last waiter this begins a block, so that a queue which only grows has full ones.
+                // Behind the last waiter this begins a block, so that a queue which only grows has
+                // full ones.
                 let mut rest = block.split_off(&ticket);
                 rest.insert(ticket, lease_id);
                 let first = *first;
@@ -221,7 +228,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, cases: 64, ..ProptestConfig::default() })]
 
         #[test]
-        fn it_is_an_ordered_map_that_counts(
+        fn queue_order_and_positions_match_btree_map(
             steps in prop::collection::vec((any_ticket(), 0..5_u8, 1..400_u64), 0..60),
         ) {
             let (mut queue, mut ordered) = (Queue::default(), BTreeMap::new());
@@ -236,7 +243,7 @@ mod tests {
                         ordered.remove(&ticket);
                     }
                 }
-                prop_assert!(queue.is_sound());
+                prop_assert!(queue.is_consistent());
                 prop_assert_eq!(queue.is_empty(), ordered.is_empty());
                 prop_assert_eq!(queue.len(), ordered.len());
                 prop_assert!(queue.iter().eq(ordered.iter().map(|(ticket, id)| (*ticket, *id))));

@@ -3,19 +3,19 @@
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 
-use crate::command::named::HolderId;
-use crate::ids::{AccountId, LeaseId, LockName, SessionId, Subject};
+use crate::types::command::named::HolderId;
+use crate::types::ids::{AccountId, LeaseId, LockName, SessionId, Subject};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Accounts {
     /// The account of everything that counts for one. All of it exists.
-    pub(crate) charged: BTreeMap<Counted, AccountId>,
+    pub(crate) charged: BTreeMap<QuotaItem, AccountId>,
     pub(crate) usage: BTreeMap<AccountId, Usage>,
 }
 
 /// What counts for an account: a lease or a session, or what a lease can leave behind.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Counted {
+pub(crate) enum QuotaItem {
     Lease(LeaseId),
     Session(SessionId),
     /// This lock, closed because the lease was lost.
@@ -28,7 +28,7 @@ pub(crate) enum Counted {
     Tick(LockName),
 }
 
-impl From<Subject> for Counted {
+impl From<Subject> for QuotaItem {
     fn from(subject: Subject) -> Self {
         match subject {
             Subject::Lease(lease_id) => Self::Lease(lease_id),
@@ -47,19 +47,19 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    pub(crate) fn of(&mut self, counted: &Counted) -> &mut usize {
+    pub(crate) fn of(&mut self, counted: &QuotaItem) -> &mut usize {
         match counted {
-            Counted::Lease(_) => &mut self.leases,
-            Counted::Session(_) | Counted::Holder(_) => &mut self.sessions,
-            Counted::Closed(_) => &mut self.closed,
-            Counted::Value(_) | Counted::Tick(_) => &mut self.values,
+            QuotaItem::Lease(_) => &mut self.leases,
+            QuotaItem::Session(_) | QuotaItem::Holder(_) => &mut self.sessions,
+            QuotaItem::Closed(_) => &mut self.closed,
+            QuotaItem::Value(_) | QuotaItem::Tick(_) => &mut self.values,
         }
     }
 }
 
 impl Accounts {
     /// Charges an account, unless another one is charged already. Returns whether it did.
-    pub(crate) fn charge(&mut self, counted: Counted, account: AccountId) -> bool {
+    pub(crate) fn charge(&mut self, counted: QuotaItem, account: AccountId) -> bool {
         if self.charged.contains_key(&counted) {
             return false;
         }
@@ -70,7 +70,7 @@ impl Accounts {
     }
 
     /// Returns the account that was charged.
-    pub(crate) fn discharge(&mut self, counted: &Counted) -> Option<AccountId> {
+    pub(crate) fn discharge(&mut self, counted: &QuotaItem) -> Option<AccountId> {
         let account = self.charged.remove(counted)?;
         if let Some(usage) = self.usage.get_mut(&account) {
             let used = usage.of(counted);

@@ -4,10 +4,10 @@ use alloc::boxed::Box;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::named::HolderId;
-use crate::ids::{LeaseId, LockName, RecordKey, Revision, SessionId, Token};
-use crate::time::LeaseTime;
-use crate::usage::Counted;
+use crate::state::quota_usage::QuotaItem;
+use crate::types::command::named::HolderId;
+use crate::types::ids::{LeaseId, LockName, RecordKey, Revision, SessionId, Token};
+use crate::types::time::LeaseTime;
 
 /// The key of a row. Its order is that of the image; a store may sort its keys differently.
 /// Persisted.
@@ -31,29 +31,29 @@ pub enum RowKey {
     History(u64),
     /// The last revision that a record was given; absent before the first.
     RecordRevision,
-    /// A record of the cluster itself.
+    /// A system record.
     Record(RecordKey),
-    /// The account that a lease counts for.
+    /// The account that a lease is charged to.
     LeaseAccount(LeaseId),
-    /// The account that a session counts for.
+    /// The account that a session is charged to.
     SessionAccount(SessionId),
-    /// The account that a closed lock counts for.
+    /// The account that a closed lock is charged to.
     ClosedAccount(LockName),
-    /// The account that the value of a lock counts for.
+    /// The account that the value of a lock is charged to.
     ValueAccount(LockName),
     /// A lock whose next waiters wait for an `Advance`.
     PutOff(LockName),
-    /// The newest build that was granted a lock.
+    /// The latest build that was granted a lock.
     Build(LockName),
     /// Locks below a prefix whose waiters wait for an `Advance`, because a freeze has ended.
     Thaw(LockName),
     /// A named holder. Boxed, so that the other keys stay small.
     Holder(Box<HolderId>),
-    /// The account that a named holder counts for.
+    /// The account that a named holder is charged to.
     HolderAccount(Box<HolderId>),
     /// The limit of permits of a lock, if a request has changed it.
     PermitLimit(LockName),
-    /// A lock that a shortest hold has closed.
+    /// A lock that a minimum hold time has closed.
     Minimum(LockName),
     /// The last grants of a lock that are older than the chunks of the history.
     Archive(LockName),
@@ -61,32 +61,32 @@ pub enum RowKey {
     LockDelay(LockName),
     /// The run of the last tick of a lock.
     Tick(LockName),
-    /// The account that the last tick of a lock counts for.
+    /// The account that the last tick of a lock is charged to.
     TickAccount(LockName),
 }
 
 impl RowKey {
     /// The inverse of [`Self::account_of`].
-    pub(crate) fn counted(&self) -> Option<Counted> {
+    pub(crate) fn counted(&self) -> Option<QuotaItem> {
         Some(match self {
-            Self::LeaseAccount(lease_id) => Counted::Lease(*lease_id),
-            Self::SessionAccount(session_id) => Counted::Session(*session_id),
-            Self::ClosedAccount(name) => Counted::Closed(name.clone()),
-            Self::HolderAccount(id) => Counted::Holder(id.clone()),
-            Self::TickAccount(name) => Counted::Tick(name.clone()),
-            Self::ValueAccount(name) => Counted::Value(name.clone()),
+            Self::LeaseAccount(lease_id) => QuotaItem::Lease(*lease_id),
+            Self::SessionAccount(session_id) => QuotaItem::Session(*session_id),
+            Self::ClosedAccount(name) => QuotaItem::Closed(name.clone()),
+            Self::HolderAccount(id) => QuotaItem::Holder(id.clone()),
+            Self::TickAccount(name) => QuotaItem::Tick(name.clone()),
+            Self::ValueAccount(name) => QuotaItem::Value(name.clone()),
             _ => return None,
         })
     }
 
-    pub(crate) fn account_of(counted: &Counted) -> Self {
+    pub(crate) fn account_of(counted: &QuotaItem) -> Self {
         match counted {
-            Counted::Lease(lease_id) => Self::LeaseAccount(*lease_id),
-            Counted::Session(session_id) => Self::SessionAccount(*session_id),
-            Counted::Closed(name) => Self::ClosedAccount(name.clone()),
-            Counted::Holder(id) => Self::HolderAccount(id.clone()),
-            Counted::Tick(name) => Self::TickAccount(name.clone()),
-            Counted::Value(name) => Self::ValueAccount(name.clone()),
+            QuotaItem::Lease(lease_id) => Self::LeaseAccount(*lease_id),
+            QuotaItem::Session(session_id) => Self::SessionAccount(*session_id),
+            QuotaItem::Closed(name) => Self::ClosedAccount(name.clone()),
+            QuotaItem::Holder(id) => Self::HolderAccount(id.clone()),
+            QuotaItem::Tick(name) => Self::TickAccount(name.clone()),
+            QuotaItem::Value(name) => Self::ValueAccount(name.clone()),
         }
     }
 }

@@ -4,10 +4,11 @@ use alloc::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{LeaseId, Metadata, Owner, RequestId, SessionId};
-use crate::time::{LeaseTime, Ttl};
+use crate::types::ids::{LeaseId, Metadata, Owner, RequestId, SessionId};
+use crate::types::time::{LeaseTime, Ttl};
 
-/// The stored part of a session. Persisted as a row: a change of its shape needs a new row version.
+/// The stored part of a session. Persisted as a row: changing its layout requires a new row
+/// version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
     pub(crate) owner: Owner,

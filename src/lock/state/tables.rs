@@ -7,23 +7,23 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::ops::{Deref, DerefMut};
 
-use crate::by_id::ById;
-use crate::command::Mode;
-use crate::cover::Cover;
-use crate::holder_table::NamedHolders;
-use crate::ids::{LeaseId, Token};
-use crate::lease::{Lease, LeaseState, More};
-use crate::locks::{Lock, LockTable};
-use crate::slab::{NOWHERE, Place};
+use crate::collections::id_map::IdMap;
+use crate::collections::slab::{NO_SLOT, SlotId};
+use crate::state::freeze_index::FreezeIndex;
+use crate::state::lease::{Lease, LeaseExtras, LeaseState};
+use crate::state::lock_table::{Lock, LockTable};
+use crate::state::named_holder_table::NamedHolders;
+use crate::types::command::Mode;
+use crate::types::ids::{LeaseId, Token};
 
 /// A lease, and the place of its lock.
 #[derive(Debug, Clone)]
-pub(crate) struct Seat {
-    pub(crate) lock: Place,
+pub(crate) struct LeaseEntry {
+    pub(crate) lock: SlotId,
     pub(crate) lease: Lease,
 }
 
-impl Deref for Seat {
+impl Deref for LeaseEntry {
     type Target = Lease;
 
     fn deref(&self) -> &Lease {
@@ -31,87 +31,88 @@ impl Deref for Seat {
     }
 }
 
-impl DerefMut for Seat {
+impl DerefMut for LeaseEntry {
     fn deref_mut(&mut self) -> &mut Lease {
         &mut self.lease
     }
 }
 
 /// All leases by their ids.
-pub(crate) type Leases = ById<LeaseId, Seat>;
+pub(crate) type Leases = IdMap<LeaseId, LeaseEntry>;
 
 /// All locks and leases.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Table {
+pub(crate) struct Tables {
     pub(crate) locks: LockTable,
     pub(crate) leases: Leases,
     /// Waiters whose connection is not known to be gone, so that `DetachAll` finds them.
     pub(crate) attached: BTreeSet<LeaseId>,
-    /// The first leases of requests that wait for several locks at once.
+    /// The first leases of requests that wait for multiple locks at once.
     pub(crate) joint: BTreeSet<LeaseId>,
-    /// For a grant that one session or named holder has by several leases: all its leases except the one with the
-    /// lowest id, which is among the holders.
+    /// For a grant that one session or named holder has by several leases: all its leases except
+    /// the one with the lowest id, which is among the holders.
     pub(crate) shares: BTreeMap<Token, BTreeSet<LeaseId>>,
     pub(crate) named: NamedHolders,
     /// What the freezes cover.
-    pub(crate) cover: Cover,
+    pub(crate) freeze_index: FreezeIndex,
     pub(crate) waiting_count: usize,
     /// Bytes of all payloads.
     pub(crate) payload_bytes: usize,
 }
 
-impl Table {
+impl Tables {
     /// Inserts a new lease into its lock; the caller sets the lock's revision. Returns `false` and
     /// inserts nothing if the holders or the queue have no place for it.
-    pub(crate) fn insert(&mut self, lease_id: LeaseId, seat: Seat) -> bool {
-        self.leases.insert(lease_id, seat);
-        let entered = self.join(lease_id);
-        if !entered {
+    pub(crate) fn insert(&mut self, lease_id: LeaseId, lease_entry: LeaseEntry) -> bool {
+        self.leases.insert(lease_id, lease_entry);
+        let inserted = self.join(lease_id);
+        if !inserted {
             self.leases.remove(&lease_id);
         }
-        entered
+        inserted
     }
 
     fn join(&mut self, lease_id: LeaseId) -> bool {
-        let Some(place) = self.leases.find(lease_id) else { return false };
-        let Some(lease) = self.leases.at(place) else { return false };
+        let Some(slot_id) = self.leases.find(lease_id) else { return false };
+        let Some(lease) = self.leases.at(slot_id) else { return false };
         let Some(lock) = self.locks.at_mut(lease.lock) else { return false };
-        // After a change of the limit, the claims may name different ones and the holders may exceed it.
-        let limit = match (lock.rare().new_limit, lease.mode) {
+        // After a change of the limit, the claims may name different ones and the holders may
+        // exceed it.
+        let limit = match (lock.extras().new_limit, lease.mode) {
             (None, _) if lock.other_limit(lease.mode).is_some() => return false,
             (None, Mode::Permits(permits)) => permits.limit(),
             (Some(_), _) | (None, Mode::Exclusive | Mode::Shared) => u32::MAX,
         };
-        let entered = match &lease.state {
+        let inserted = match &lease.state {
             LeaseState::Waiting(waiting) => lock.queue.insert(waiting.ticket, lease_id),
             LeaseState::Held(held) => match lock.holders.get(held.token) {
-                None => lock.holders.insert(held.token, place, lease.mode, limit),
+                None => lock.holders.insert(held.token, slot_id, lease.mode, limit),
                 Some(first) => {
                     let again = self.leases.at(first).is_some_and(|first| first.shares(lease));
                     if let (true, Some(first_id)) = (again, self.leases.id_at(first)) {
                         self.shares.entry(held.token).or_default().insert(first_id.max(lease_id));
                         if lease_id < first_id {
-                            lock.holders.replace(held.token, place);
+                            lock.holders.replace(held.token, slot_id);
                         }
                     }
                     again
                 }
             },
         };
-        if !entered {
+        if !inserted {
             return false;
         }
         lock.join_pool(lease.mode);
         if let Some(link) = lease.link()
             && let Some(holder) = self.named.get_mut(&link.holder)
         {
-            holder.insert(lease_id, &lease.name, lease.standing(), link.role);
+            holder.insert(lease_id, &lease.name, lease.status(), link.role);
         }
         if let Some((build, ticket)) = lease.waiting_build() {
             lock.change_builds(|builds| builds.waiting.insert((build, ticket)));
         }
         if let Some(ticket) = lease.passing() {
-            lock.change_rare(|rare| rare.passing.insert(ticket));
+            lock.update_extras(|extras| extras.passing.insert(ticket));
         }
         self.payload_bytes = self.payload_bytes.saturating_add(lease.payload_bytes());
         match &lease.state {
@@ -125,11 +126,11 @@ impl Table {
                 }
             }
             LeaseState::Held(held) => {
-                lock.note_token(Some(held.token));
+                lock.record_token(Some(held.token));
                 if self.locks.freezes > 0
                     && let Some(covered) = lease.name.frozen()
                 {
-                    self.cover.insert(held.token, lease_id, covered, lease.except());
+                    self.freeze_index.insert(held.token, lease_id, covered, lease.except());
                 }
             }
         }
@@ -137,18 +138,18 @@ impl Table {
     }
 
     /// Removes a lease, also from its lock. The lock stays even if it is idle then.
-    pub(crate) fn remove(&mut self, lease_id: LeaseId) -> Option<Seat> {
+    pub(crate) fn remove(&mut self, lease_id: LeaseId) -> Option<LeaseEntry> {
         let lease = self.leases.remove(&lease_id)?;
         self.payload_bytes = self.payload_bytes.saturating_sub(lease.payload_bytes());
         if self.locks.freezes > 0
             && let (Some(covered), Some(token)) = (lease.name.frozen(), lease.token())
         {
-            self.cover.remove(token, covered, lease.except());
+            self.freeze_index.remove(token, covered, lease.except());
         }
         if let Some(link) = lease.link()
             && let Some(holder) = self.named.get_mut(&link.holder)
         {
-            holder.remove(lease_id, &lease.name, lease.standing(), link.role);
+            holder.remove(lease_id, &lease.name, lease.status(), link.role);
         }
         let mut lock = self.locks.at_mut(lease.lock);
         if let Some(lock) = &mut lock {
@@ -157,7 +158,7 @@ impl Table {
                 lock.change_builds(|builds| builds.waiting.remove(&waiting));
             }
             if let Some(ticket) = lease.passing() {
-                lock.change_rare(|rare| rare.passing.remove(&ticket));
+                lock.update_extras(|extras| extras.passing.remove(&ticket));
             }
         }
         match &lease.state {
@@ -181,7 +182,7 @@ impl Table {
                 match (lock, heir) {
                     (Some(lock), None) => lock.holders.remove(held.token),
                     (Some(lock), Some(Some(heir))) => {
-                        let heir = self.leases.find(heir).unwrap_or(NOWHERE);
+                        let heir = self.leases.find(heir).unwrap_or(NO_SLOT);
                         lock.holders.replace(held.token, heir);
                     }
                     (Some(_), Some(None)) | (None, _) => {}
@@ -197,7 +198,7 @@ impl Table {
         lock: &'a Lock,
     ) -> impl DoubleEndedIterator<Item = (Token, LeaseId)> + 'a {
         let holders = lock.holders.iter();
-        holders.filter_map(|(token, place)| Some((token, self.leases.id_at(place)?)))
+        holders.filter_map(|(token, slot_id)| Some((token, self.leases.id_at(slot_id)?)))
     }
 
     /// The lease that holds the lock under this token.
@@ -205,17 +206,17 @@ impl Table {
         self.leases.id_at(lock.holders.get(token)?)
     }
 
-    /// All leases of the request that this lease belongs to, if it is for several locks and its
+    /// All leases of the request that this lease belongs to, if it is for multiple locks and its
     /// first lease still exists.
     pub(crate) fn group(&self, lease_id: LeaseId) -> Option<&Vec<LeaseId>> {
         self.first_of(lease_id)?.members()
     }
 
-    /// The first lease of the request for several locks that this lease belongs to.
-    fn first_of(&self, lease_id: LeaseId) -> Option<&Seat> {
+    /// The first lease of the request for multiple locks that this lease belongs to.
+    fn first_of(&self, lease_id: LeaseId) -> Option<&LeaseEntry> {
         let lease = self.leases.get(&lease_id)?;
         match lease.together()? {
-            More::Member(first) => self.leases.get(first),
+            LeaseExtras::Member(first) => self.leases.get(first),
             _ => Some(lease),
         }
     }
@@ -223,20 +224,22 @@ impl Table {
     /// How many locks the request of a waiter needs.
     pub(crate) fn needed_by(&self, lease_id: LeaseId) -> usize {
         match self.first_of(lease_id).and_then(|first| first.together()) {
-            Some(More::FirstOfAny { count, .. }) => usize::from(*count),
+            Some(LeaseExtras::FirstOfAny { count, .. }) => usize::from(*count),
             _ => self.all_of(lease_id).map_or(1, Vec::len),
         }
     }
 
-    /// All leases of a waiter's request, if it needs all of several locks.
+    /// All leases of a waiter's request, if it needs all of multiple locks.
     pub(crate) fn all_of(&self, lease_id: LeaseId) -> Option<&Vec<LeaseId>> {
         let terms = self.leases.get(&lease_id)?.terms();
         if terms.is_some_and(|terms| terms.is_any) { None } else { self.group(lease_id) }
     }
 
     /// Whether the lock is open and clients wait for it.
-    pub(crate) fn is_awaited(&self, lock: Place) -> bool {
+    pub(crate) fn is_awaited(&self, lock: SlotId) -> bool {
         let lock = self.locks.at(lock);
-        lock.is_some_and(|lock| lock.rare().closed_until.is_none() && lock.queue.front().is_some())
+        lock.is_some_and(|lock| {
+            lock.extras().closed_until.is_none() && lock.queue.front().is_some()
+        })
     }
 }

@@ -4,12 +4,13 @@ use alloc::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::LockName;
-use crate::time::LeaseTime;
+use crate::types::ids::LockName;
+use crate::types::time::LeaseTime;
 
-/// The locks below a prefix that a freeze left, and which of them were looked at. Persisted as a row.
+/// The locks below a prefix that a freeze left, and which of them were looked at. Persisted as a
+/// row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Thaw {
+pub struct PendingThaw {
     pub(crate) since: LeaseTime,
     /// The last lock that was looked at.
     pub(crate) after: Option<LockName>,
@@ -17,14 +18,14 @@ pub struct Thaw {
 
 /// What has to be looked at, by prefix. A client may end thousands of freezes at once.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Thaws {
-    pub(crate) kept: BTreeMap<LockName, Thaw>,
+pub(crate) struct ThawQueue {
+    pub(crate) kept: BTreeMap<LockName, PendingThaw>,
     /// The prefixes of `kept`, the one that has waited for longest first.
     order: BTreeSet<(LeaseTime, LockName)>,
 }
 
-impl Thaws {
-    pub(crate) fn new(kept: BTreeMap<LockName, Thaw>) -> Self {
+impl ThawQueue {
+    pub(crate) fn new(kept: BTreeMap<LockName, PendingThaw>) -> Self {
         let order = kept.iter().map(|(covered, thaw)| (thaw.since, covered.clone())).collect();
         Self { kept, order }
     }
@@ -38,13 +39,13 @@ impl Thaws {
         self.order.first().map(|(since, _)| *since)
     }
 
-    pub(crate) fn first(&self) -> Option<(LockName, Thaw)> {
+    pub(crate) fn first(&self) -> Option<(LockName, PendingThaw)> {
         let (_, covered) = self.order.first()?;
         Some((covered.clone(), self.kept.get(covered)?.clone()))
     }
 
     /// Returns whether the prefix is new.
-    pub(crate) fn insert(&mut self, covered: LockName, thaw: Thaw) -> bool {
+    pub(crate) fn insert(&mut self, covered: LockName, thaw: PendingThaw) -> bool {
         let is_new = !self.remove(&covered);
         self.order.insert((thaw.since, covered.clone()));
         self.kept.insert(covered, thaw);

@@ -1,9 +1,10 @@
 //! Finds a remembered end by the id of its lease or session.
 //!
-//! Every acquire looks for a new id among up to two million ends, and every release adds one. A hash table answers the
-//! first from one byte per end, which mostly stays in the cache. It keeps a part of each hash and no id, so it grows
-//! without reading the ends, and the caller compares the id. There are many small tables, so that no single command
-//! pays for a large resize. Nothing iterates over them.
+//! Every acquire looks for a new id among up to two million ends, and every release adds one. A
+//! hash table answers the first from one byte per end, which mostly stays in the cache. It keeps a
+//! part of each hash and no id, so it grows without reading the ends, and the caller compares the
+//! id. There are many small tables, so that no single command pays for a large resize. Nothing
+//! iterates over them.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -11,8 +12,8 @@ use core::fmt;
 
 use hashbrown::HashTable;
 
-use crate::by_id::mixed;
-use crate::ids::Subject;
+use crate::collections::id_map::mixed;
+use crate::types::ids::Subject;
 
 /// One table for each value of a byte.
 const TABLES: usize = 1 << u8::BITS;
@@ -28,7 +29,7 @@ pub(crate) enum LogKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 // Aligned like a u32, so that a slot has 16 bytes.
 #[repr(Rust, packed(4))]
-pub(crate) struct Spot {
+pub(crate) struct TombstonePos {
     pub(crate) kind: LogKind,
     pub(crate) chunk: u64,
     pub(crate) offset: u16,
@@ -37,7 +38,7 @@ pub(crate) struct Spot {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Slot {
     hash: u32,
-    spot: Spot,
+    tombstone_pos: TombstonePos,
 }
 
 impl Slot {
@@ -48,17 +49,17 @@ impl Slot {
 
 /// The positions of all remembered ends.
 #[derive(Clone)]
-pub(crate) struct EndIndex {
+pub(crate) struct TombstoneIndex {
     tables: Vec<HashTable<Slot>>,
 }
 
-impl Default for EndIndex {
+impl Default for TombstoneIndex {
     fn default() -> Self {
         Self { tables: vec![HashTable::new(); TABLES] }
     }
 }
 
-impl fmt::Debug for EndIndex {
+impl fmt::Debug for TombstoneIndex {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EndIndex").field("len", &self.len()).finish()
     }
@@ -75,30 +76,32 @@ fn widened(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
 
-impl EndIndex {
+impl TombstoneIndex {
     pub(crate) fn len(&self) -> usize {
         self.tables.iter().map(HashTable::len).sum()
     }
 
     /// The positions of ends with the hash of this id, in no order.
-    pub(crate) fn candidates(&self, subject: Subject) -> impl Iterator<Item = Spot> {
+    pub(crate) fn candidates(&self, subject: Subject) -> impl Iterator<Item = TombstonePos> {
         let (table, hash) = locate(subject);
         let slots =
             self.tables.get(table).into_iter().flat_map(move |it| it.iter_hash(widened(hash)));
-        slots.filter(move |slot| slot.hash == hash).map(|slot| slot.spot)
+        slots.filter(move |slot| slot.hash == hash).map(|slot| slot.tombstone_pos)
     }
 
-    pub(crate) fn insert(&mut self, subject: Subject, spot: Spot) {
+    pub(crate) fn insert(&mut self, subject: Subject, tombstone_pos: TombstonePos) {
         let (table, hash) = locate(subject);
         let Some(table) = self.tables.get_mut(table) else { return };
-        table.insert_unique(widened(hash), Slot { hash, spot }, Slot::wide_hash);
+        table.insert_unique(widened(hash), Slot { hash, tombstone_pos }, Slot::wide_hash);
     }
 
     /// Removes an end, and gives back the memory of a burst.
-    pub(crate) fn remove(&mut self, subject: Subject, spot: Spot) {
+    pub(crate) fn remove(&mut self, subject: Subject, tombstone_pos: TombstonePos) {
         let (table, hash) = locate(subject);
         let Some(table) = self.tables.get_mut(table) else { return };
-        if let Ok(found) = table.find_entry(widened(hash), |slot| slot.spot == spot) {
+        if let Ok(found) =
+            table.find_entry(widened(hash), |slot| slot.tombstone_pos == tombstone_pos)
+        {
             found.remove();
         }
         if table.len() < table.capacity() / 8 {
@@ -110,36 +113,38 @@ impl EndIndex {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{LeaseId, SessionId};
+    use crate::types::ids::{LeaseId, SessionId};
 
-    fn spot(chunk: u64) -> Spot {
-        Spot { kind: LogKind::Answers, chunk, offset: 0 }
+    fn tombstone_pos(chunk: u64) -> TombstonePos {
+        TombstonePos { kind: LogKind::Answers, chunk, offset: 0 }
     }
 
     #[test]
-    fn ends_with_one_hash_are_all_found_and_removed_one_by_one() {
+    fn colliding_tombstones_are_removed_independently() {
         let (lease, session) = (Subject::Lease(LeaseId(7)), Subject::Session(SessionId(7)));
-        let mut index = EndIndex::default();
-        index.insert(lease, spot(1));
-        index.insert(session, spot(2));
+        let mut index = TombstoneIndex::default();
+        index.insert(lease, tombstone_pos(1));
+        index.insert(session, tombstone_pos(2));
         assert_eq!(index.candidates(lease).count(), 2);
-        index.remove(session, spot(2));
-        assert!(index.candidates(lease).eq([spot(1)]));
+        index.remove(session, tombstone_pos(2));
+        assert!(index.candidates(lease).eq([tombstone_pos(1)]));
     }
 
     #[test]
-    fn a_burst_takes_little_memory_and_gives_it_back() {
+    fn tombstone_index_shrinks_after_burst() {
         let subject = |number: u64| Subject::Lease(LeaseId(number.into()));
-        let bytes =
-            |index: &EndIndex| index.tables.iter().map(HashTable::allocation_size).sum::<usize>();
-        let mut index = EndIndex::default();
-        (0..100_000).for_each(|number| index.insert(subject(number), spot(number)));
+        let bytes = |index: &TombstoneIndex| {
+            index.tables.iter().map(HashTable::allocation_size).sum::<usize>()
+        };
+        let mut index = TombstoneIndex::default();
+        (0..100_000).for_each(|number| index.insert(subject(number), tombstone_pos(number)));
         assert!(bytes(&index) < 40 * 100_000, "{}", bytes(&index));
-        (0..99_000).for_each(|number| index.remove(subject(number), spot(number)));
+        (0..99_000).for_each(|number| index.remove(subject(number), tombstone_pos(number)));
         assert!(bytes(&index) < 300 * 1_000, "{}", bytes(&index));
         assert_eq!(index.len(), 1_000);
         assert!(
-            (99_000..100_000).all(|number| index.candidates(subject(number)).eq([spot(number)]))
+            (99_000..100_000)
+                .all(|number| index.candidates(subject(number)).eq([tombstone_pos(number)]))
         );
     }
 }

@@ -6,9 +6,9 @@ use alloc::boxed::Box;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::Message;
-use crate::ids::{LeaseId, LockName, Metadata, Owner, Reason, Revision, SessionId, Token};
-use crate::outcome::{Ended, Grant};
+use crate::types::command::Message;
+use crate::types::ids::{LeaseId, LockName, Metadata, Owner, Reason, Revision, SessionId, Token};
+use crate::types::outcome::{Grant, LeaseEnd};
 
 /// One event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,8 +35,9 @@ pub enum EventKind {
         attached: bool,
         /// Whether the lease waited in the queue before.
         queued: bool,
-        /// Whether other locks were granted in the same decision. If they were waited for, the client learns of all grants
-        /// by an attach, and they last only until then or for five seconds, or its grace if that is longer.
+        /// Whether other locks were granted in the same decision. If they were waited for, the
+        /// client learns of all grants by an attach, and they last only until then or for five
+        /// seconds, or its grace if that is longer.
         in_group: bool,
     },
     /// A request joined the queue.
@@ -54,7 +55,7 @@ pub enum EventKind {
     /// A held lease, or a waiter (`token` is `None`), ended.
     Ended {
         /// What ended, and how.
-        ended: Ended,
+        ended: LeaseEnd,
         /// The owner of the lease.
         owner: Owner,
         /// The metadata of the lease.
@@ -89,8 +90,9 @@ pub enum EventKind {
     },
     /// A client sent a message to watchers. The only event with payloads in it.
     Published(Message),
-    /// A lease was edited or repeated, or joined or left the grant of a named holder. No grant began or ended, but a deadline
-    /// may be earlier now. A client that waits for the lease learns its state by an attach.
+    /// A lease was edited or repeated, or joined or left the grant of a named holder. No grant
+    /// began or ended, but a deadline may be earlier now. A client that waits for the lease learns
+    /// its state by an attach.
     LeaseChanged {
         /// The lease.
         lease_id: LeaseId,

@@ -14,14 +14,14 @@ use core::str::FromStr;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::by_id::Id;
-use crate::limits;
+use crate::collections::id_map::Id;
+use crate::types::limits;
 
 /// Why a text or number is not valid. The message can be shown to people.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Invalid(pub String);
+pub struct ValidationError(pub String);
 
-impl fmt::Display for Invalid {
+impl fmt::Display for ValidationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -83,12 +83,12 @@ macro_rules! random_id {
         }
 
         impl FromStr for $name {
-            type Err = Invalid;
+            type Err = ValidationError;
 
-            fn from_str(text: &str) -> Result<Self, Invalid> {
+            fn from_str(text: &str) -> Result<Self, ValidationError> {
                 number_of(text.as_bytes()).map(Self).ok_or_else(|| {
                     let text = concat!("a ", $what, " is 32 lower-case hexadecimal digits");
-                    Invalid(text.to_string())
+                    ValidationError(text.to_string())
                 })
             }
         }
@@ -124,9 +124,9 @@ pub struct Token(pub u64);
 pub struct Revision(pub u64);
 
 /// Checks decoded content like new content.
-struct Checked<T: ?Sized, C>(fn(&T) -> Result<C, Invalid>);
+struct ValidatingVisitor<T: ?Sized, C>(fn(&T) -> Result<C, ValidationError>);
 
-impl<C> Visitor<'_> for Checked<str, C> {
+impl<C> Visitor<'_> for ValidatingVisitor<str, C> {
     type Value = C;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -138,7 +138,7 @@ impl<C> Visitor<'_> for Checked<str, C> {
     }
 }
 
-impl<C> Visitor<'_> for Checked<[u8], C> {
+impl<C> Visitor<'_> for ValidatingVisitor<[u8], C> {
     type Value = C;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -165,14 +165,14 @@ macro_rules! shared_text {
 
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                deserializer.deserialize_str(Checked(Self::$check))
+                deserializer.deserialize_str(ValidatingVisitor(Self::$check))
             }
         }
     };
 }
 
-/// Looks at all bytes of a text first, because that is quick, and at its characters only if a byte is
-/// unusual.
+/// Looks at all bytes of a text first, because that is quick, and at its characters only if a byte
+/// is unusual.
 fn has_control_character(text: &str) -> bool {
     let is_unusual = |byte| !(b' '..=b'~').contains(&byte);
     text.bytes().fold(false, |found, byte| found | is_unusual(byte))
@@ -189,16 +189,16 @@ macro_rules! bounded_text {
 
         impl $name {
             /// Checks length (in bytes of UTF-8) and the absence of control characters.
-            pub fn new(text: &str) -> Result<Self, Invalid> {
+            pub fn new(text: &str) -> Result<Self, ValidationError> {
                 if text.is_empty() || text.len() > $bytes_max {
-                    return Err(Invalid(format!(
+                    return Err(ValidationError(format!(
                         concat!("a ", $what, " has 1 to {} bytes, this one has {}"),
                         $bytes_max,
                         text.len()
                     )));
                 }
                 if has_control_character(text) {
-                    return Err(Invalid(
+                    return Err(ValidationError(
                         concat!("a ", $what, " has no control characters").to_string(),
                     ));
                 }
@@ -228,8 +228,8 @@ bounded_text!(
     "The name of a lock; it may hold slashes. Cloning shares the text."
 );
 
-/// Begins the names under which freezes are kept. No client can choose such a name, because it has a control
-/// character.
+/// Begins the names under which freezes are kept. No client can choose such a name, because it has
+/// a control character.
 const OF_FREEZE: char = '\u{1}';
 
 /// Whether a freeze of the name or prefix `covered` covers the lock.
@@ -244,8 +244,8 @@ impl LockName {
         Self([OF_FREEZE.encode_utf8(&mut [0; 4]), self.as_str()].concat().into())
     }
 
-    /// What a freeze covers, if this is the name under which it is kept: the name of a lock, or a prefix that
-    /// ends in a slash.
+    /// What a freeze covers, if this is the name under which it is kept: the name of a lock, or a
+    /// prefix that ends in a slash.
     pub fn frozen(&self) -> Option<&str> {
         self.as_str().strip_prefix(OF_FREEZE)
     }
@@ -255,12 +255,13 @@ impl LockName {
         shown(&self.0)
     }
 
-    /// Whether this name, as a name or as a prefix that ends in a slash, covers a lock. `/` covers all.
+    /// Whether this name, as a name or as a prefix that ends in a slash, covers a lock. `/` covers
+    /// all.
     pub fn covers(&self, lock: &Self) -> bool {
         covers(self.as_str(), lock.as_str())
     }
 
-    fn decoded(text: &str) -> Result<Self, Invalid> {
+    fn decoded(text: &str) -> Result<Self, ValidationError> {
         match text.strip_prefix(OF_FREEZE) {
             Some(covered) => Self::new(covered).map(|covered| covered.of_freeze()),
             None => Self::new(text),
@@ -300,9 +301,9 @@ empty and may contain any characters. Cloning shares the text."
 
 impl Value {
     /// Checks the length, in bytes of UTF-8.
-    pub fn new(text: &str) -> Result<Self, Invalid> {
+    pub fn new(text: &str) -> Result<Self, ValidationError> {
         if text.len() > limits::VALUE_BYTES_MAX {
-            return Err(Invalid(format!(
+            return Err(ValidationError(format!(
                 "a value has at most {} bytes, this one has {}",
                 limits::VALUE_BYTES_MAX,
                 text.len()
@@ -325,9 +326,9 @@ macro_rules! bounded_bytes {
 
         impl $name {
             /// Checks the length.
-            pub fn new(bytes: &[u8]) -> Result<Self, Invalid> {
+            pub fn new(bytes: &[u8]) -> Result<Self, ValidationError> {
                 if bytes.len() > $bytes_max {
-                    return Err(Invalid(format!(
+                    return Err(ValidationError(format!(
                         concat!("a ", $what, " has at most {} bytes, this one has {}"),
                         $bytes_max,
                         bytes.len()
@@ -350,7 +351,7 @@ macro_rules! bounded_bytes {
 
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                deserializer.deserialize_bytes(Checked(Self::new))
+                deserializer.deserialize_bytes(ValidatingVisitor(Self::new))
             }
         }
     };
@@ -383,7 +384,7 @@ pub struct Permits {
 
 impl Permits {
     /// Checks the bounds.
-    pub fn new(count: u64, limit: u64) -> Result<Self, Invalid> {
+    pub fn new(count: u64, limit: u64) -> Result<Self, ValidationError> {
         let max = limits::PERMITS_MAX;
         match (u32::try_from(count), u32::try_from(limit)) {
             (Ok(count), Ok(limit))
@@ -391,7 +392,7 @@ impl Permits {
             {
                 Ok(Self { count, limit })
             }
-            (Ok(_) | Err(_), Ok(_) | Err(_)) => Err(Invalid(format!(
+            (Ok(_) | Err(_), Ok(_) | Err(_)) => Err(ValidationError(format!(
                 "permits are 1 to limit, and the limit is 1 to {max}, not {count} of {limit}"
             ))),
         }
@@ -409,9 +410,9 @@ impl Permits {
 }
 
 impl TryFrom<(u32, u32)> for Permits {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from((count, limit): (u32, u32)) -> Result<Self, Invalid> {
+    fn try_from((count, limit): (u32, u32)) -> Result<Self, ValidationError> {
         Self::new(u64::from(count), u64::from(limit))
     }
 }
@@ -435,7 +436,7 @@ impl Metadata {
     }
 
     /// These entries with one more, or with another text under its key.
-    pub fn with(&self, key: &str, text: &str) -> Result<Self, Invalid> {
+    pub fn with(&self, key: &str, text: &str) -> Result<Self, ValidationError> {
         let mut entries = BTreeMap::from(self.clone());
         entries.insert(key.into(), text.into());
         entries.try_into()
@@ -443,12 +444,12 @@ impl Metadata {
 }
 
 impl TryFrom<BTreeMap<String, String>> for Metadata {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(map: BTreeMap<String, String>) -> Result<Self, Invalid> {
+    fn try_from(map: BTreeMap<String, String>) -> Result<Self, ValidationError> {
         let bytes: usize = map.iter().map(|(k, v)| k.len().saturating_add(v.len())).sum();
         if bytes > limits::METADATA_BYTES_MAX {
-            return Err(Invalid(format!(
+            return Err(ValidationError(format!(
                 "metadata has at most {} bytes, this has {bytes}",
                 limits::METADATA_BYTES_MAX
             )));
@@ -484,7 +485,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_32_lower_case_hexadecimal_digits() {
+    fn id_parses_only_32_lowercase_hex_digits() {
         let text = "0123456789abcdeffedcba9876543210";
         let id = LeaseId(0x0123_4567_89ab_cdef_fedc_ba98_7654_3210);
         assert_eq!((id.to_string().as_str(), text.parse()), (text, Ok(id)));
@@ -496,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_has_no_control_characters() {
+    fn lock_name_rejects_control_characters() {
         for name in ["\n", "a\t", "a\r\nb", "\u{7f}\u{7f}", "é\u{85}", "\u{0}é"] {
             assert!(LockName::new(name).is_err(), "{name:?}");
         }

@@ -57,21 +57,25 @@ pub const MIN_HOLD_MS_MAX_BELOW_LEVEL_6: u64 = 86_400_000;
 pub const PRIORITY_MAX: u8 = 9;
 /// Names and prefixes that a freeze may leave out.
 pub const EXCEPTIONS_MAX: usize = 16;
-/// Freezes of the whole cluster. The leader keeps some of these places for operators and for planned freezes.
+/// Freezes of the whole cluster. The leader keeps some of these places for operators and for
+/// planned freezes.
 pub const FREEZES_MAX: usize = 1_200;
 /// Freezes of the whole cluster below level 6.
 pub const FREEZES_MAX_BELOW_LEVEL_6: usize = 1_000;
-/// Requests with a build number that may wait for one lock. A newer build replaces all of them in one step.
+/// Requests with a build number that may wait for one lock. A newer build replaces all of them in
+/// one step.
 pub const BUILDS_WAITING_MAX: usize = 256;
-/// Locks at which one search for the next waiter looks, to pass over those that a freeze keeps out. Beyond it, those behind
-/// wait until some of these leave or the freeze ends. A higher limit makes the slowest request slower.
+/// Locks at which one search for the next waiter looks, to pass over those that a freeze keeps out.
+/// Beyond it, those behind wait until some of these leave or the freeze ends. A higher limit makes
+/// the slowest request slower.
 pub const PASSED_OVER_MAX: usize = 512;
-/// Locks of requests for several that a new freeze settles at once, to let others pass. If more are waited for like this,
-/// `Advance` does it.
+/// Locks of requests for several that a new freeze settles at once, to let others pass. If more are
+/// waited for like this, `Advance` does it.
 pub const CLAIMS_PASSED_AT_ONCE_MAX: usize = 256;
-/// Prefixes with different freezes at which one transaction goes on. At others its client is stopped.
+/// Prefixes with different freezes at which one transaction goes on. At others its client is
+/// stopped.
 pub const EDGES_PASSED_MAX: usize = 16;
-/// How long a lock remembers the newest build that was granted it, in lease time: seven days.
+/// How long a lock remembers the latest build that was granted it, in lease time: seven days.
 pub const BUILD_KEPT_MS: u64 = 7 * 86_400_000;
 /// Locks that remember a build, of the whole cluster. Beyond it, the oldest memory makes room.
 pub const BUILDS_MAX: usize = 100_000;
@@ -87,30 +91,33 @@ pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 pub const PAYLOADS_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Longest TTL of a lock that is held with a payload, ten years.
 pub const PAYLOAD_TTL_MS_MAX: u64 = 10 * 365 * 86_400_000;
-/// Locks that one `Transact` may change.
+/// Locks that one `Txn` may change.
 pub const STEPS_PER_TRANSACT_MAX: usize = 64;
-/// Locks that one `Transact` may change from level 5 on: a pool of 100 places, each with a key, is changed at once.
+/// Locks that one `Txn` may change from level 5 on: a pool of 100 places, each with a key, is
+/// changed at once.
 pub const STEPS_PER_TRANSACT_MAX_AT_LEVEL_5: usize = 256;
-/// Messages that one `Transact` may send.
+/// Messages that one `Txn` may send.
 pub const MESSAGES_PER_TRANSACT_MAX: usize = 8;
-/// Bytes of payloads that one `Transact` may carry, including the payloads that it expects. A
-/// larger command would delay the commands behind it.
+/// Bytes of payloads that one `Txn` may carry, including the payloads that it expects. A larger
+/// command would delay the commands behind it.
 pub const TRANSACT_BYTES_MAX: usize = 1024 * 1024;
 /// Records whose keys begin with this outlive the restoration of a backup.
 pub const KEPT_RECORDS: &str = "keep/";
 /// Records of credentials, which outlive it as well. All others describe the old cluster.
 pub const CREDENTIAL_RECORDS: &str = "auth/";
-/// Changes of records that a machine can name to a reader that follows them. A reader that is further behind reads all.
+/// Changes of records that a machine can name to a reader that follows them. A reader that is
+/// further behind reads all.
 pub(crate) const RECORD_CHANGES_KEPT: usize = 256;
-/// Longest key of a record of the cluster itself, in bytes of UTF-8.
+/// Longest key of a system record, in bytes of UTF-8.
 pub const RECORD_KEY_BYTES_MAX: usize = 128;
 /// Longest record of the cluster itself, in bytes.
 pub const RECORD_BYTES_MAX: usize = 4096;
-/// Records of the cluster itself.
+/// System records.
 pub const RECORDS_MAX: usize = 10_000;
 /// Ended grants that the history keeps; older ones make room.
 pub const HISTORY_MAX: usize = 65_536;
-/// Locks of which the archive keeps grants that are older than those. A search through it is one step, of about a millisecond.
+/// Locks of which the archive keeps grants that are older than those. A search through it is one
+/// step, of about a millisecond.
 pub const ARCHIVED_LOCKS_MAX: usize = 1_024;
 /// Grants that the archive keeps of one lock. They are one row.
 pub const ARCHIVED_PER_LOCK_MAX: usize = 16;
@@ -129,34 +136,35 @@ pub const SESSIONS_MAX: usize = 1_000_000;
 /// Leases of one session or named holder, which end together.
 pub const LEASES_PER_SESSION_MAX: usize = 1_000;
 /// Leases that one `Advance` may end. This is about a millisecond of work on every node, in which
-/// other commands wait. A session or a request for several locks ends whole, so a single one may
+/// other commands wait. A session or a request for multiple locks ends whole, so a single one may
 /// exceed the limit.
 pub const EXPIRIES_PER_ADVANCE_MAX: usize = 64;
 /// Leases that any other command may end before it runs. If very many leases are due, a client's
 /// command is delayed by only a few of them; `Advance` ends the rest.
 pub const EXPIRIES_PER_COMMAND_MAX: usize = 8;
 /// Waiters that one `Advance` may let in, about a millisecond of work. Each lock of a request for
-/// several counts, also if the request cannot be granted yet. A single request may exceed the limit.
+/// several counts, also if the request cannot be granted yet. A single request may exceed the
+/// limit.
 pub const GRANTS_PER_ADVANCE_MAX: usize = 128;
-/// Waiters that any other command may let in; the leader's next `Advance` continues. A log entry has
-/// thousands of commands, so a higher limit would hold up other clients.
+/// Waiters that any other command may let in; the leader's next `Advance` continues. A log entry
+/// has thousands of commands, so a higher limit would hold up other clients.
 pub const GRANTS_PER_COMMAND_MAX: usize = 8;
-/// Leases that end with their session for each waiter that the same command lets in no more. The end of a
-/// lease costs less than a grant, but a session may have a thousand.
+/// Leases that end with their session for each waiter that the same command lets in no more. The
+/// end of a lease costs less than a grant, but a session may have a thousand.
 pub const ENDS_PER_GRANT: usize = 8;
 /// Leases that one force release of all holders may end. The leases of one grant end together, so a
 /// single grant may exceed the limit.
 pub const FORCED_PER_COMMAND_MAX: usize = 256;
 /// Waiters that one `DetachAll` may detach. A new leader repeats the command until none is left.
 pub const DETACHED_PER_COMMAND_MAX: usize = 1_024;
-/// Values that an account may leave for each lock of its quota. Values outlive the work, so a client
-/// that takes one lock after the other needs more of them than of locks.
+/// Values that an account may leave for each lock of its quota. Values outlive the work, so a
+/// client that takes one lock after the other needs more of them than of locks.
 pub const VALUES_PER_QUOTA_LOCK: usize = 10;
 /// Request ids of live and remembered leases and sessions. Beyond this new request ids are
 /// rejected.
-pub const ANSWERS_MAX: usize = 2_000_000;
+pub const REQUEST_IDS_MAX: usize = 2_000_000;
 /// How long an ended answer is kept at least, in lease time.
-pub const ANSWER_KEPT_MS: u64 = 60_000;
+pub const TOMBSTONE_RETENTION_MS: u64 = 60_000;
 /// Ended leases without a request id that are kept so that a late renewal learns how they ended.
 pub const RECENT_ENDS_MAX: usize = 131_072;
 /// Tokens stay below 2^53 so that every JSON reader keeps them exact.
@@ -164,16 +172,17 @@ pub const TOKEN_MAX: u64 = (1 << 53) - 1;
 /// The distance between the tokens of a restored cluster and all tokens that may have been given
 /// before (P2).
 pub const TOKEN_JUMP: u64 = 1 << 40;
-/// Tokens that a restored cluster has at least, an eighth of all. With fewer, a mistyped token could
-/// leave a cluster that soon grants no lock.
+/// Tokens that a restored cluster has at least, an eighth of all. With fewer, a mistyped token
+/// could leave a cluster that soon grants no lock.
 pub const TOKENS_AFTER_RESTORE_MIN: u64 = 1 << 50;
 /// Commands in one log entry; a batch beyond it waits for the next entry.
 pub const COMMANDS_PER_ENTRY_MAX: usize = 4_096;
 /// Ended answers in one row. More makes each write larger, fewer makes more rows.
-pub const ANSWERS_PER_CHUNK: usize = 128;
+pub const TOMBSTONES_PER_CHUNK: usize = 128;
 /// Chunks of ended answers that one advance may forget; far more than one advance can fill.
 pub const CHUNKS_FORGOTTEN_PER_ADVANCE_MAX: usize = 16;
-/// Chunks that one advance may forget from level 5 on, for about a millisecond. The leader repeats the `Advance`.
+/// Chunks that one advance may forget from level 5 on, for about a millisecond. The leader repeats
+/// the `Advance`.
 pub const CHUNKS_FORGOTTEN_MAX_AT_LEVEL_5: usize = 4;
 
 /// The limits of a machine: the constants above, except in tests that could not reach them. They
@@ -240,10 +249,10 @@ impl Default for Limits {
             thawed_per_advance_max: THAWED_PER_ADVANCE_MAX,
             forced_per_command_max: FORCED_PER_COMMAND_MAX,
             detached_per_command_max: DETACHED_PER_COMMAND_MAX,
-            answers_max: ANSWERS_MAX,
-            answer_kept_ms: ANSWER_KEPT_MS,
+            answers_max: REQUEST_IDS_MAX,
+            answer_kept_ms: TOMBSTONE_RETENTION_MS,
             recent_ends_max: RECENT_ENDS_MAX,
-            answers_per_chunk: ANSWERS_PER_CHUNK,
+            answers_per_chunk: TOMBSTONES_PER_CHUNK,
             chunks_forgotten_per_advance_max: CHUNKS_FORGOTTEN_PER_ADVANCE_MAX,
             token_max: TOKEN_MAX,
         }
@@ -258,12 +267,12 @@ pub(crate) fn count(size: usize) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::level::LEVEL;
+    use crate::types::feature_level::LEVEL;
 
     /// Another limit needs another level: replicas of two builds would decide differently, or could
     /// not read each other's log.
     #[test]
-    fn each_level_has_its_limits() {
+    fn limits_are_pinned_to_feature_level() {
         let limits = Limits {
             queue_length_max: 100_000,
             holders_max: 100_000,

@@ -9,9 +9,9 @@ use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::Invalid;
-use crate::level::LEVEL_OF_HOLDER_RULES;
-use crate::limits;
+use crate::types::feature_level::LEVEL_OF_HOLDER_RULES;
+use crate::types::ids::ValidationError;
+use crate::types::limits;
 
 /// A moment on the lease clock: microseconds since the cluster began, without outages.
 #[derive(
@@ -38,10 +38,10 @@ pub fn ms(duration: Duration) -> u64 {
 }
 
 /// Checks the bounds of a duration.
-fn within<T: TryFrom<u64>>(what: &str, min: u64, max: u64, ms: u64) -> Result<T, Invalid> {
+fn within<T: TryFrom<u64>>(what: &str, min: u64, max: u64, ms: u64) -> Result<T, ValidationError> {
     match T::try_from(ms) {
         Ok(known) if (min..=max).contains(&ms) => Ok(known),
-        _ => Err(Invalid(format!("{what} is {min} to {max} milliseconds, not {ms}"))),
+        _ => Err(ValidationError(format!("{what} is {min} to {max} milliseconds, not {ms}"))),
     }
 }
 
@@ -57,7 +57,7 @@ macro_rules! bounded_ms {
 
         impl $name {
             /// Checks the bounds; `ms` is in milliseconds.
-            pub fn new(ms: u64) -> Result<Self, Invalid> {
+            pub fn new(ms: u64) -> Result<Self, ValidationError> {
                 within($what, $min, $max, ms).map(Self)
             }
 
@@ -68,9 +68,9 @@ macro_rules! bounded_ms {
         }
 
         impl TryFrom<u64> for $name {
-            type Error = Invalid;
+            type Error = ValidationError;
 
-            fn try_from(ms: u64) -> Result<Self, Invalid> {
+            fn try_from(ms: u64) -> Result<Self, ValidationError> {
                 Self::new(ms)
             }
         }
@@ -103,8 +103,9 @@ impl Wait {
     /// Asks for an immediate response.
     pub const NONE: Self = Self(0);
 
-    /// Checks the bounds; `ms` is in milliseconds. The part above one hour is rounded up to seconds.
-    pub fn new(ms: u64) -> Result<Self, Invalid> {
+    /// Checks the bounds; `ms` is in milliseconds. The part above one hour is rounded up to
+    /// seconds.
+    pub fn new(ms: u64) -> Result<Self, ValidationError> {
         let ms: u64 = within("wait_ms", 0, limits::LONG_WAIT_MS_MAX, ms)?;
         let seconds = ms.saturating_sub(limits::WAIT_MS_MAX).div_ceil(1000);
         let units = ms.min(limits::WAIT_MS_MAX).saturating_add(seconds);
@@ -118,16 +119,16 @@ impl Wait {
         units.min(limits::WAIT_MS_MAX).saturating_add(seconds.saturating_mul(1000))
     }
 
-    /// The lowest level whose builds can decode this wait.
+    /// The lowest feature level that supports this wait.
     pub(crate) fn level(self) -> u16 {
         if self.ms() > limits::WAIT_MS_MAX { LEVEL_OF_HOLDER_RULES } else { 1 }
     }
 }
 
 impl TryFrom<u64> for Wait {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(ms: u64) -> Result<Self, Invalid> {
+    fn try_from(ms: u64) -> Result<Self, ValidationError> {
         Self::new(ms)
     }
 }
@@ -184,16 +185,18 @@ bounded_ms!(
     "The time between two ticks of a scheduled job."
 );
 
-/// After how long a grant ends, however often it is renewed. Decoding accepts any time, because edits of a lease add up.
+/// After how long a grant ends, however often it is renewed. Decoding accepts any time, because
+/// edits of a lease add up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MaxHold(u64);
 
 impl MaxHold {
-    /// Marks a time that stands for a fixed end. It is a bit of the number, because the stored terms can get no new field.
+    /// Marks a time that stands for a fixed end. It is a bit of the number, because the stored
+    /// terms can get no new field.
     const FIXED_END: u64 = 1 << 63;
 
     /// Checks the bounds; `ms` is in milliseconds.
-    pub fn new(ms: u64) -> Result<Self, Invalid> {
+    pub fn new(ms: u64) -> Result<Self, ValidationError> {
         within("max_hold_ms", limits::MAX_HOLD_MS_MIN, limits::MAX_HOLD_MS_MAX, ms).map(Self)
     }
 
@@ -202,7 +205,7 @@ impl MaxHold {
         self.0 & !Self::FIXED_END
     }
 
-    /// The longest hold of a grant that goes on for this long from `now`, rounded up.
+    /// The maximum hold time of a grant that goes on for this long from `now`, rounded up.
     pub(crate) fn after(self, granted_at: LeaseTime, now: LeaseTime) -> Self {
         let held_ms = now.0.saturating_sub(granted_at.0).div_ceil(1000);
         Self(self.ms().saturating_add(held_ms) | Self::FIXED_END)
@@ -213,7 +216,8 @@ impl MaxHold {
         Self(0).after(granted_at, end)
     }
 
-    /// The longest hold of a grant that follows one which held for so long. A fixed end stays, another time begins anew.
+    /// The maximum hold time of a grant that follows one which held for so long. A fixed end stays,
+    /// another time begins anew.
     pub(crate) fn inherited(self, held_ms: u64) -> Self {
         if self.0 & Self::FIXED_END == 0 {
             return self;
@@ -253,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_has_its_whole_milliseconds_or_the_most_that_there_are() {
+    fn ms_truncates_and_saturates() {
         assert_eq!(ms(Duration::from_micros(1_999)), 1);
         assert_eq!(ms(Duration::MAX), u64::MAX);
     }

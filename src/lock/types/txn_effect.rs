@@ -1,13 +1,13 @@
-//! What a step does to a lock, as pure functions of its present payload. Surfaces use them too, to know the
-//! state after steps that are not in the log yet.
+//! What a step does to a lock, as pure functions of its present payload. Surfaces use them too, to
+//! know the state after steps that are not in the log yet.
 
-use crate::command::{Change, Expect, NewTtl, Put};
-use crate::ids::Payload;
-use crate::time::PayloadTtl;
+use crate::types::command::{Mutation, NewTtl, Precondition, Put};
+use crate::types::ids::Payload;
+use crate::types::time::PayloadTtl;
 
 /// The effect of a change on a lock that it may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effect<'a> {
+pub enum TxnEffect<'a> {
     /// The lock stays as it is.
     Nothing,
     /// A new grant begins, and replaces the present one if there is one.
@@ -23,9 +23,9 @@ pub enum Effect<'a> {
     Release,
 }
 
-impl Expect {
-    /// Whether a lock is as expected that is free, or held with this payload. Expectations about a certain
-    /// grant, or about a lock that no step may change, are not met.
+impl Precondition {
+    /// Whether a lock is as expected that is free, or held with this payload. Expectations about a
+    /// certain grant, or about a lock that no step may change, are not met.
     pub fn is_met_by(&self, held: Option<&Payload>) -> bool {
         match (self, held) {
             (Self::Anything, _) | (Self::Free | Self::IsNot(_), None) | (Self::Held, Some(_)) => {
@@ -40,26 +40,26 @@ impl Expect {
     }
 }
 
-impl Change {
+impl Mutation {
     /// What the change does to a lock that is free, or held with this payload.
-    pub fn effect(&self, held: Option<&Payload>) -> Effect<'_> {
+    pub fn effect(&self, held: Option<&Payload>) -> TxnEffect<'_> {
         match (self, held) {
-            (Self::Nothing, _) | (Self::Write { .. } | Self::Release, None) => Effect::Nothing,
-            (Self::Release, Some(_)) => Effect::Release,
+            (Self::Nothing, _) | (Self::Write { .. } | Self::Release, None) => TxnEffect::Nothing,
+            (Self::Release, Some(_)) => TxnEffect::Release,
             (Self::Write { payload, ttl }, Some(_)) => {
-                Effect::Write { payload: payload.as_ref(), ttl: *ttl }
+                TxnEffect::Write { payload: payload.as_ref(), ttl: *ttl }
             }
             (Self::Put(put), Some(payload)) if put.payload == *payload => {
-                Effect::Write { payload: None, ttl: put.ttl }
+                TxnEffect::Write { payload: None, ttl: put.ttl }
             }
-            (Self::Put(put), _) => Effect::Grant(put),
+            (Self::Put(put), _) => TxnEffect::Grant(put),
         }
     }
 }
 
 impl NewTtl {
-    /// What follows from the TTL: the same as `before` if it is kept, else `new` of the time to live, which is
-    /// `None` without expiry.
+    /// What follows from the TTL: the same as `before` if it is kept, else `new` of the time to
+    /// live, which is `None` without expiry.
     pub fn after<T>(self, before: T, new: impl FnOnce(Option<PayloadTtl>) -> T) -> T {
         match self {
             Self::Keep => before,

@@ -1,21 +1,23 @@
 //! The entry point for requests of named holders.
 //!
-//! A request that is not a [repeat](super::repeat) takes the path of every acquire, after its
+//! A request that is not a [repeat](super::duplicate) takes the path of every acquire, after its
 //! claims have been adapted to the leases that its holder already has.
 
 use alloc::vec::Vec;
 
-use crate::command::named::{AcquireWith, AsHolder, HolderId, LeaseKind, NewHolderTtl, Role};
-use crate::command::{Claim, LeaseTerm, Mode};
-use crate::decide::Decision;
-use crate::holder_table::{Link, NamedHolder, Standing};
-use crate::ids::{LeaseId, LockName};
-use crate::level::LEVEL_OF_CHECKED_JOINS;
-use crate::limits::{ENCLOSING_LEASES_MAX, count};
-use crate::lock_request::{Claims, LockRequest};
-use crate::machine::{ApplyStep, Machine};
-use crate::named::repeat::Kept;
-use crate::outcome::{Outcome, Rejection, Ruling};
+use crate::machine::{ApplyContext, Machine};
+use crate::rules::admission::Decision;
+use crate::rules::lock_request::{Claims, LockRequest};
+use crate::rules::named::duplicate::ExistingLeases;
+use crate::state::named_holder_table::{HolderLink, LeaseStatus, NamedHolder};
+use crate::types::command::named::{
+    AcquireExtended, AsHolder, HolderId, HolderRole, LeaseKind, NewHolderTtl,
+};
+use crate::types::command::{Claim, LeaseLifetime, Mode};
+use crate::types::feature_level::LEVEL_OF_CHECKED_JOINS;
+use crate::types::ids::{LeaseId, LockName};
+use crate::types::limits::{ENCLOSING_LEASES_MAX, count};
+use crate::types::outcome::{CommandResult, Outcome, Rejection};
 
 impl AsHolder {
     /// The TTL that the request gives its holder.
@@ -34,30 +36,32 @@ impl AsHolder {
         }
     }
 
-    pub(crate) fn link(&self) -> Link {
+    pub(crate) fn link(&self) -> HolderLink {
         let role = match self.kind {
             LeaseKind::Kept { ttl, is_background } => {
-                Role::kept(ttl == NewHolderTtl::Exempt, is_background)
+                HolderRole::kept(ttl == NewHolderTtl::Exempt, is_background)
             }
-            LeaseKind::Inside => Role::Inside,
-            LeaseKind::Inherited { .. } => Role::Inherited { enclosing: None },
+            LeaseKind::Inside => HolderRole::Inside,
+            LeaseKind::Inherited { .. } => HolderRole::Inherited { enclosing: None },
         };
-        Link { holder: self.id.clone(), role }
+        HolderLink { holder: self.id.clone(), role }
     }
 }
 
 impl LockRequest<'_> {
     /// Whether the lifetime and the locks suit the kind of the leases.
     pub(crate) fn suits_holder(&self) -> bool {
-        let is_command = matches!(self.term, LeaseTerm::Ttl(_)) && !self.is_freeze();
+        let is_command = matches!(self.term, LeaseLifetime::Ttl(_)) && !self.is_freeze();
         match self.link.as_ref().map(|link| link.role) {
             None => true,
-            Some(Role::Kept { .. } | Role::Pinned { .. }) => self.term == LeaseTerm::Forever,
-            Some(Role::Inside) => is_command,
-            Some(Role::Inherited { .. }) => {
+            Some(HolderRole::Kept { .. } | HolderRole::Pinned { .. }) => {
+                self.term == LeaseLifetime::Forever
+            }
+            Some(HolderRole::Inside) => is_command,
+            Some(HolderRole::Inherited { .. }) => {
                 is_command && !self.only_if_held && self.enclosing.len() <= ENCLOSING_LEASES_MAX
             }
-            Some(Role::Bound { .. } | Role::JoinOnly) => false,
+            Some(HolderRole::Bound { .. } | HolderRole::JoinOnly) => false,
         }
     }
 
@@ -71,12 +75,16 @@ impl LockRequest<'_> {
 }
 
 impl Machine {
-    pub(crate) fn acquire_with(&mut self, with: &AcquireWith, step: &mut ApplyStep) -> Ruling {
+    pub(crate) fn acquire_with(
+        &mut self,
+        with: &AcquireExtended,
+        ctx: &mut ApplyContext,
+    ) -> CommandResult {
         let claims = self.adapted_claims(with)?;
         let request = self.request_with(with, &claims);
-        let outcome = match self.kept_before(&request) {
-            Some(kept) => self.repeat_kept(&request, &kept, step),
-            None => self.acquire(&request, step),
+        let outcome = match self.existing_kept_leases(&request) {
+            Some(kept) => self.update_kept_leases(&request, &kept, ctx),
+            None => self.acquire(&request, ctx),
         }?;
         Ok(match outcome {
             Outcome::Queued(one) if request.is_background() => {
@@ -88,12 +96,14 @@ impl Machine {
     }
 
     /// Whether a request would get its locks at this moment.
-    pub fn would_grant_with(&self, with: &AcquireWith) -> Result<bool, Rejection> {
+    pub fn would_grant_with(&self, with: &AcquireExtended) -> Result<bool, Rejection> {
         let claims = self.adapted_claims(with)?;
         let request = self.request_with(with, &claims);
-        Ok(match self.kept_before(&request) {
-            Some(Kept::Held(_)) => self.repeat_is_in_order(&request).map(|()| true)?,
-            Some(Kept::Waiting(_)) => false,
+        Ok(match self.existing_kept_leases(&request) {
+            Some(ExistingLeases::Held(_)) => {
+                self.check_duplicate_build_order(&request).map(|()| true)?
+            }
+            Some(ExistingLeases::Waiting(_)) => false,
             None => !matches!(
                 self.decide(&request, None)?,
                 Decision::Queue | Decision::TakeOver { is_open: false }
@@ -102,14 +112,16 @@ impl Machine {
     }
 
     /// Whether a request repeats one for kept leases, so that it creates nothing.
-    pub(crate) fn repeats_kept(&self, with: &AcquireWith) -> bool {
+    pub(crate) fn duplicates_kept_leases(&self, with: &AcquireExtended) -> bool {
         let claims = self.adapted_claims(with);
-        claims.is_ok_and(|claims| self.kept_before(&self.request_with(with, &claims)).is_some())
+        claims.is_ok_and(|claims| {
+            self.existing_kept_leases(&self.request_with(with, &claims)).is_some()
+        })
     }
 
     /// The claims of a valid request. A claim takes the mode in which its holder has or awaits the
     /// lock, and a pool request that may only join claims only the holder's locks.
-    fn adapted_claims(&self, with: &AcquireWith) -> Result<Vec<Claim>, Rejection> {
+    fn adapted_claims(&self, with: &AcquireExtended) -> Result<Vec<Claim>, Rejection> {
         let request = LockRequest::from(with);
         if !request.is_valid() {
             return Err(Rejection::ClaimsInvalid);
@@ -141,13 +153,13 @@ impl Machine {
     /// The mode in which a holder has or awaits a lock, apart from its inherited leases.
     pub(crate) fn mode_of(&self, id: &HolderId, name: &LockName) -> Option<Mode> {
         let holder = self.table.named.get(id)?;
-        let ids = holder.at(name, Standing::Holds).chain(holder.at(name, Standing::Waits));
+        let ids = holder.at(name, LeaseStatus::Holds).chain(holder.at(name, LeaseStatus::Waits));
         let mut leases = ids.filter_map(|lease_id| self.table.leases.get(&lease_id));
         leases.find(|lease| !lease.is_inherited()).map(|lease| lease.mode)
     }
 
     /// The request with these claims, and without its take-over if that has nothing left to do.
-    fn request_with<'a>(&self, with: &'a AcquireWith, claims: &'a [Claim]) -> LockRequest<'a> {
+    fn request_with<'a>(&self, with: &'a AcquireExtended, claims: &'a [Claim]) -> LockRequest<'a> {
         let mut request = LockRequest { claims: Claims::List(claims), ..LockRequest::from(with) };
         if let (Some(take_over), [claim]) = (request.take_over, claims) {
             let only_opens = take_over.is_now && self.lock_of(claim, None).holders.is_empty();
@@ -164,7 +176,7 @@ impl Machine {
     fn waits_after_take_over(&self, request: &LockRequest<'_>, name: &LockName) -> bool {
         let Some(holder) = self.holder_of(request) else { return false };
         let mut waiters =
-            holder.at(name, Standing::Waits).filter_map(|id| self.table.leases.get(&id));
+            holder.at(name, LeaseStatus::Waits).filter_map(|id| self.table.leases.get(&id));
         !request.is_inherited()
             && waiters.any(|waiter| waiter.takes_over() && !waiter.is_inherited())
     }
@@ -174,7 +186,10 @@ impl Machine {
     }
 
     /// Rejects a request that may only join, unless its holder has enough of the locks.
-    pub(crate) fn holds_enough(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
+    pub(crate) fn check_holder_has_locks(
+        &self,
+        request: &LockRequest<'_>,
+    ) -> Result<(), Rejection> {
         let lacks = |claim: &&Claim| self.anchor_for(request, claim).is_none();
         let lacking: Vec<&Claim> = request.claims().iter().filter(lacks).collect();
         let held = request.claims().len().saturating_sub(lacking.len());
@@ -185,7 +200,7 @@ impl Machine {
     }
 
     /// Rejects new kept leases that would have no end although no client asked for that.
-    pub(crate) fn has_an_end(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
+    pub(crate) fn check_has_expiry(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
         let is_endless = request.is_kept()
             && request.holder_ttl == NewHolderTtl::Keep
             && request.terms.is_none_or(|terms| terms.max_hold.is_none())
@@ -194,10 +209,14 @@ impl Machine {
     }
 
     /// Rejects a new holder beyond the limit of sessions, and leases beyond the limit of one session.
-    pub(crate) fn holder_has_room(&self, id: &HolderId, more: usize) -> Result<(), Rejection> {
+    pub(crate) fn check_holder_capacity(
+        &self,
+        id: &HolderId,
+        more: usize,
+    ) -> Result<(), Rejection> {
         let holder = self.table.named.get(id);
         if holder.is_none() {
-            self.sessions_have_room()?;
+            self.check_session_capacity()?;
         }
         let limit = self.limits.leases_per_session_max;
         if holder.map_or(0, NamedHolder::len).saturating_add(more) > limit {

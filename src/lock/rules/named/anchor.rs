@@ -15,14 +15,14 @@
 //! can therefore give one holder several grants of a shared lock. All other leases of a holder on
 //! one lock share one grant.
 
-use crate::command::named::{HolderId, Role};
-use crate::command::{Claim, Mode};
-use crate::holder_table::{NamedHolder, Standing};
-use crate::ids::{LeaseId, LockName};
-use crate::lease::{Held, Lease};
-use crate::level::LEVEL_OF_CHECKED_JOINS;
-use crate::lock_request::LockRequest;
 use crate::machine::Machine;
+use crate::rules::lock_request::LockRequest;
+use crate::state::lease::{GrantState, Lease};
+use crate::state::named_holder_table::{LeaseStatus, NamedHolder};
+use crate::types::command::named::{HolderId, HolderRole};
+use crate::types::command::{Claim, Mode};
+use crate::types::feature_level::LEVEL_OF_CHECKED_JOINS;
+use crate::types::ids::{LeaseId, LockName};
 
 impl Mode {
     /// Whether a grant in this mode gives at least what `requested` would.
@@ -37,7 +37,7 @@ impl Mode {
 
 impl Machine {
     /// A grant with which a holder has a lock.
-    pub(crate) fn grant_of(&self, id: &HolderId, name: &LockName) -> Option<&Held> {
+    pub(crate) fn grant_of(&self, id: &HolderId, name: &LockName) -> Option<&GrantState> {
         self.held_by(self.table.named.get(id)?, name).next()?.held()
     }
 
@@ -47,7 +47,7 @@ impl Machine {
         holder: &'a NamedHolder,
         name: &LockName,
     ) -> impl Iterator<Item = &'a Lease> + use<'a> {
-        let leases = holder.at(name, Standing::Holds);
+        let leases = holder.at(name, LeaseStatus::Holds);
         leases.filter_map(|lease_id| Some(&self.table.leases.get(&lease_id)?.lease))
     }
 
@@ -68,18 +68,22 @@ impl Machine {
     }
 
     /// The role of the lease that a request creates on one lock.
-    pub(crate) fn role_for(&self, request: &LockRequest<'_>, name: &LockName) -> Option<Role> {
+    pub(crate) fn role_for(
+        &self,
+        request: &LockRequest<'_>,
+        name: &LockName,
+    ) -> Option<HolderRole> {
         let link = request.link.as_ref()?;
         Some(match link.role {
             // The lock of an enclosing command is in use, so a pool request never joins it.
-            Role::Inherited { .. } if !request.is_any() => {
+            HolderRole::Inherited { .. } if !request.is_any() => {
                 let encloses = |id: &&LeaseId| self.holds_for(**id, &link.holder, name);
                 let is_held = self.grant_of(&link.holder, name).is_some();
                 let enclosing = is_held.then(|| request.enclosing.iter().find(encloses));
-                Role::Inherited { enclosing: enclosing.flatten().copied() }
+                HolderRole::Inherited { enclosing: enclosing.flatten().copied() }
             }
-            Role::Inside if request.only_if_held && self.level >= LEVEL_OF_CHECKED_JOINS => {
-                Role::JoinOnly
+            HolderRole::Inside if request.only_if_held && self.level >= LEVEL_OF_CHECKED_JOINS => {
+                HolderRole::JoinOnly
             }
             role => role,
         })
@@ -91,13 +95,18 @@ impl Machine {
     }
 
     /// The anchor for a lease with this role, whatever mode that lease wants.
-    pub(super) fn own_lease(&self, id: &HolderId, role: Role, name: &LockName) -> Option<&Lease> {
+    pub(super) fn own_lease(
+        &self,
+        id: &HolderId,
+        role: HolderRole,
+        name: &LockName,
+    ) -> Option<&Lease> {
         let holder = self.table.named.get(id)?;
         let lease = |lease_id: LeaseId| Some(&self.table.leases.get(&lease_id)?.lease);
         if let Some(kept) = self.newest_kept(holder, name) {
             return lease(kept);
         }
-        if let Role::Inherited { enclosing } = role {
+        if let HolderRole::Inherited { enclosing } = role {
             return lease(enclosing?);
         }
         let explicit = self.held_by(holder, name).find(|lease| !lease.is_inherited());
@@ -106,7 +115,13 @@ impl Machine {
 
     /// The anchor for a lease in this mode. An inherited lease takes the mode of the grant when it
     /// joins. Other leases have that mode from the start.
-    fn anchor(&self, id: &HolderId, role: Role, name: &LockName, mode: Mode) -> Option<&Lease> {
+    fn anchor(
+        &self,
+        id: &HolderId,
+        role: HolderRole,
+        name: &LockName,
+        mode: Mode,
+    ) -> Option<&Lease> {
         let fits =
             |own: &&Lease| own.mode == mode || (role.is_inherited() && own.mode.covers(mode));
         self.own_lease(id, role, name).filter(fits)
@@ -145,6 +160,7 @@ impl Machine {
             let holder = anchor.holder().and_then(|id| self.table.named.get(id));
             holder.is_some_and(|it| self.held_by(it, &anchor.name).any(Lease::is_inside))
         };
-        lock.is_some_and(|lock| lock.rare().closed_until.is_none()) && !(needs_idle && is_in_use())
+        lock.is_some_and(|lock| lock.extras().closed_until.is_none())
+            && !(needs_idle && is_in_use())
     }
 }

@@ -6,20 +6,20 @@
 
 use alloc::vec::Vec;
 
-use crate::command::named::{NewEnd, NewHolderTtl, Role};
-use crate::holder_table::Standing;
-use crate::ids::{LeaseId, Metadata, Subject};
-use crate::lease::{Lease, LeaseState};
-use crate::level::LEVEL_OF_SAFE_REPEATS;
-use crate::limits::GRACE_MS_DEFAULT;
-use crate::lock_request::LockRequest;
-use crate::machine::{ApplyStep, Machine};
-use crate::outcome::{EndReason, Rejection, Ruling};
-use crate::terms::Terms;
-use crate::time::LockDelay;
+use crate::machine::{ApplyContext, Machine};
+use crate::rules::lock_request::LockRequest;
+use crate::state::lease::{Lease, LeaseState};
+use crate::state::named_holder_table::LeaseStatus;
+use crate::types::acquire_options::AcquireOptions;
+use crate::types::command::named::{HolderRole, NewEnd, NewHolderTtl};
+use crate::types::feature_level::LEVEL_OF_SAFE_DUPLICATES;
+use crate::types::ids::{LeaseId, Metadata, Subject};
+use crate::types::limits::GRACE_MS_DEFAULT;
+use crate::types::outcome::{CommandResult, EndReason, Rejection};
+use crate::types::time::LockDelay;
 
 /// What the holder has already of a request for kept leases.
-pub(super) enum Kept {
+pub(super) enum ExistingLeases {
     /// These leases hold the locks, in the order of the request.
     Held(Vec<LeaseId>),
     /// These leases wait for them. The first one stands for all.
@@ -27,7 +27,7 @@ pub(super) enum Kept {
 }
 
 impl Machine {
-    pub(super) fn kept_before(&self, request: &LockRequest<'_>) -> Option<Kept> {
+    pub(super) fn existing_kept_leases(&self, request: &LockRequest<'_>) -> Option<ExistingLeases> {
         if !request.link.as_ref()?.role.is_kept() {
             return None;
         }
@@ -36,13 +36,15 @@ impl Machine {
         let kept = claims.iter().filter_map(|claim| self.newest_kept(holder, &claim.name));
         let held: Vec<LeaseId> = kept.take(request.needed()).collect();
         if held.len() == request.needed() {
-            return Some(Kept::Held(held));
+            return Some(ExistingLeases::Held(held));
         }
         if request.take_over.is_some() || request.only_if_held {
             return None;
         }
-        let mut waiters = holder.at(&claims.first()?.name, Standing::Waits);
-        waiters.find_map(|lease_id| self.waits_for_same(lease_id, request)).map(Kept::Waiting)
+        let mut waiters = holder.at(&claims.first()?.name, LeaseStatus::Waits);
+        waiters
+            .find_map(|lease_id| self.waits_for_same(lease_id, request))
+            .map(ExistingLeases::Waiting)
     }
 
     /// All leases of a kept waiter's request, if that is for the same locks and is queued by the
@@ -52,7 +54,11 @@ impl Machine {
     /// connection. It waits beside it, and joins when that is granted.
     fn waits_for_same(&self, lease_id: LeaseId, request: &LockRequest<'_>) -> Option<Vec<LeaseId>> {
         let lease = self.table.leases.get(&lease_id)?;
-        let in_line = |terms: &Terms| Terms { max_hold: None, min_hold: None, ..terms.clone() };
+        let in_line = |terms: &AcquireOptions| AcquireOptions {
+            max_hold: None,
+            min_hold: None,
+            ..terms.clone()
+        };
         let all = self.table.group(lease_id).cloned().unwrap_or_else(|| alloc::vec![lease_id]);
         let is_claimed = |id: &LeaseId| {
             let name = self.table.leases.get(id).map(|lease| &lease.name);
@@ -60,7 +66,7 @@ impl Machine {
         };
         let would_replace = lease.is_background() && !request.is_background() && request.may_wait();
         let is_same = lease.is_kept()
-            && !(would_replace && self.level >= LEVEL_OF_SAFE_REPEATS)
+            && !(would_replace && self.level >= LEVEL_OF_SAFE_DUPLICATES)
             && lease.terms().map(in_line) == request.terms.map(in_line)
             && all.len() == request.claims().len()
             && self.table.needed_by(lease_id) == request.needed()
@@ -68,24 +74,24 @@ impl Machine {
         is_same.then_some(all)
     }
 
-    pub(super) fn repeat_kept(
+    pub(super) fn update_kept_leases(
         &mut self,
         request: &LockRequest<'_>,
-        kept: &Kept,
-        step: &mut ApplyStep,
-    ) -> Ruling {
+        kept: &ExistingLeases,
+        ctx: &mut ApplyContext,
+    ) -> CommandResult {
         let claim = request.claims().first().ok_or(Rejection::ClaimsInvalid)?;
         let own = Subject::Lease(claim.lease_id);
-        let is_copy = self.made_before(request.request_id, own, request.fingerprint)?.is_some();
-        if !is_copy {
-            if matches!(kept, Kept::Waiting(_)) && !request.may_wait() {
-                return Err(self.in_the_way_of(request));
+        let is_retry = self.find_original(request.request_id, own, request.fingerprint)?.is_some();
+        if !is_retry {
+            if matches!(kept, ExistingLeases::Waiting(_)) && !request.may_wait() {
+                return Err(self.rejection_for_missing_lock(request));
             }
-            if matches!(kept, Kept::Held(_)) {
-                self.repeat_is_in_order(request)?;
+            if matches!(kept, ExistingLeases::Held(_)) {
+                self.check_duplicate_build_order(request)?;
             }
-            self.may_remember(request.request_id)?;
-            self.remember_without_lease(request, claim, EndReason::Released);
+            self.check_dedup_capacity(request.request_id)?;
+            self.record_without_lease(request, claim, EndReason::Released);
             let holder_ttl = match request.holder_ttl {
                 NewHolderTtl::Default => NewHolderTtl::Keep,
                 ttl => ttl,
@@ -95,43 +101,49 @@ impl Machine {
             }
         }
         match kept {
-            Kept::Held(leases) => self.repeat_held(request, leases, is_copy, step),
-            Kept::Waiting(leases) => self.repeat_waiting(request, leases, is_copy, step),
+            ExistingLeases::Held(leases) => self.update_held(request, leases, is_retry, ctx),
+            ExistingLeases::Waiting(leases) => self.update_waiting(request, leases, is_retry, ctx),
         }
     }
 
     /// Rejects a repeat with an older build than its lock was granted.
-    pub(super) fn repeat_is_in_order(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
-        request.claims().iter().try_for_each(|claim| self.join_is_in_order(request, &claim.name))
+    pub(super) fn check_duplicate_build_order(
+        &self,
+        request: &LockRequest<'_>,
+    ) -> Result<(), Rejection> {
+        request
+            .claims()
+            .iter()
+            .try_for_each(|claim| self.check_join_build_order(request, &claim.name))
     }
 
     /// Renews and claims held kept leases. Unless the request is a copy, it also replaces their
     /// owner, metadata and end.
-    fn repeat_held(
+    fn update_held(
         &mut self,
         request: &LockRequest<'_>,
         leases: &[LeaseId],
-        is_copy: bool,
-        step: &mut ApplyStep,
-    ) -> Ruling {
+        is_retry: bool,
+        ctx: &mut ApplyContext,
+    ) -> CommandResult {
         let terms = request.terms.ok_or(Rejection::ClaimsInvalid)?;
         let keeps_end = request.only_if_held || request.holder_ttl == NewHolderTtl::Default;
         let unnamed = if keeps_end { NewEnd::Keep } else { NewEnd::Never };
         let end = terms.max_hold.map_or(unnamed, NewEnd::After);
         let Self { clock, level, .. } = *self;
         for lease_id in leases {
-            if !is_copy {
-                self.edit_lease(*lease_id, step, |lease| {
+            if !is_retry {
+                self.edit_lease(*lease_id, ctx, |lease| {
                     lease.restate(request, level);
-                    lease.end_anew(end, clock);
+                    lease.set_latest_end(end, clock);
                     lease.change_terms(|own| {
                         own.except.clone_from(&terms.except);
                         own.build = own.build.max(terms.build);
                     });
                 });
             }
-            self.renew(*lease_id, step)?;
-            self.note_build(*lease_id, step);
+            self.renew(*lease_id, ctx)?;
+            self.record_build(*lease_id, ctx);
         }
         // A client adds its wait to the time for which it trusts the lease, and this one has not waited (P3).
         let grants = leases.iter().filter_map(|lease_id| self.grant(*lease_id));
@@ -143,13 +155,13 @@ impl Machine {
 
     /// Updates waiting kept leases, which keep their queue positions. Another job may still wait
     /// for them, so they keep the later of the two deadlines.
-    fn repeat_waiting(
+    fn update_waiting(
         &mut self,
         request: &LockRequest<'_>,
         leases: &[LeaseId],
-        is_copy: bool,
-        step: &mut ApplyStep,
-    ) -> Ruling {
+        is_retry: bool,
+        ctx: &mut ApplyContext,
+    ) -> CommandResult {
         let first = *leases.first().ok_or(Rejection::ClaimsInvalid)?;
         let Self { clock, level, .. } = *self;
         let wait_until = request.wait_until(clock);
@@ -157,15 +169,15 @@ impl Machine {
         let is_detached = !request.is_background() && !self.table.attached.contains(&first);
         let grace_until = clock.plus_ms(request.grace.ms().max(GRACE_MS_DEFAULT));
         for lease_id in leases {
-            self.edit_lease(*lease_id, step, |lease| {
+            self.edit_lease(*lease_id, ctx, |lease| {
                 let LeaseState::Waiting(waiting) = &mut lease.state else { return };
-                if is_copy {
+                if is_retry {
                     if !request.is_background() {
                         waiting.wait_until = waiting.wait_until.max(wait_until);
                     }
                     return;
                 }
-                let is_safe = level >= LEVEL_OF_SAFE_REPEATS;
+                let is_safe = level >= LEVEL_OF_SAFE_DUPLICATES;
                 waiting.wait_until =
                     if is_safe { waiting.wait_until.max(wait_until) } else { wait_until };
                 waiting.grace_until = (is_detached && *lease_id == first).then_some(grace_until);
@@ -181,15 +193,15 @@ impl Machine {
                 });
             });
         }
-        self.resume(first, false, step)
+        self.resume(first, false, ctx)
     }
 
     /// The rejection of a request that does not wait, for the first lock that its holder lacks.
-    fn in_the_way_of(&self, request: &LockRequest<'_>) -> Rejection {
+    fn rejection_for_missing_lock(&self, request: &LockRequest<'_>) -> Rejection {
         let mut lacking =
             request.claims().iter().filter(|it| self.joined_by(request, it).is_none());
         let Some(claim) = lacking.next() else { return Rejection::ClaimsInvalid };
-        self.not_free(request, claim, self.lock_of(claim, None))
+        self.unavailable(request, claim, self.lock_of(claim, None))
     }
 }
 
@@ -200,16 +212,19 @@ impl Lease {
         self.metadata = self.metadata_after(request);
         self.grace = request.grace;
         if let Some(claim) = request.claims().iter().find(|claim| claim.name == self.name) {
-            let names_none = claim.lock_delay == LockDelay::NONE && level >= LEVEL_OF_SAFE_REPEATS;
+            let names_none =
+                claim.lock_delay == LockDelay::NONE && level >= LEVEL_OF_SAFE_DUPLICATES;
             let keeps_own = request.only_if_held || names_none;
             let least = if keeps_own { self.lock_delay } else { LockDelay::NONE };
             self.lock_delay = claim.lock_delay.max(least);
         }
         let is_pinned = match request.holder_ttl {
-            NewHolderTtl::Keep | NewHolderTtl::Default => self.role().is_some_and(Role::is_pinned),
+            NewHolderTtl::Keep | NewHolderTtl::Default => {
+                self.role().is_some_and(HolderRole::is_pinned)
+            }
             ttl => ttl == NewHolderTtl::Exempt,
         };
-        self.set_role(Role::kept(is_pinned, request.is_background()));
+        self.set_role(HolderRole::kept(is_pinned, request.is_background()));
     }
 
     /// The metadata after a repeat. A person who extends a reservation need not restate its reason.

@@ -4,22 +4,25 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use crate::check::ensure;
-use crate::command::named::{HolderId, Role};
-use crate::deadlines::Due;
-use crate::holder_table::{NamedHolder, NamedHolders, Standing};
-use crate::ids::LeaseId;
-use crate::lease::Lease;
+use crate::invariants::ensure;
 use crate::machine::Machine;
+use crate::state::deadlines::DeadlineKind;
+use crate::state::lease::Lease;
+use crate::state::named_holder_table::{LeaseStatus, NamedHolder, NamedHolders};
+use crate::types::command::named::{HolderId, HolderRole};
+use crate::types::ids::LeaseId;
 
 impl Machine {
     pub(crate) fn check_holders(&self) -> Result<(), String> {
-        ensure(self.untended.is_empty(), "a change of a holder was left without its consequences")?;
+        ensure(
+            self.pending_holders.is_empty(),
+            "a change of a holder was left without its consequences",
+        )?;
         let mut found = NamedHolders::new();
         for (lease_id, lease) in self.table.leases.iter() {
             let Some(link) = lease.link() else { continue };
             let holder = found.entry(link.holder.clone()).or_default();
-            holder.insert(lease_id, &lease.name, lease.standing(), link.role);
+            holder.insert(lease_id, &lease.name, lease.status(), link.role);
             self.check_named_lease(lease_id, lease)
                 .map_err(|broken| format!("lease {lease_id:?} of {}: {broken}", lease.name))?;
         }
@@ -39,7 +42,7 @@ impl Machine {
 
     fn check_holder(&self, id: &HolderId, holder: &NamedHolder) -> Result<(), String> {
         let is_indexed =
-            |deadline| self.deadlines.contains(deadline, Due::Holder(id.clone().into()));
+            |deadline| self.deadlines.contains(deadline, DeadlineKind::Holder(id.clone().into()));
         ensure(holder.indexed.is_none_or(is_indexed), "its deadline is not indexed")?;
         ensure(holder.len() <= self.limits.leases_per_session_max, "too many leases")?;
         let is_unused = holder.pinned_count > 0 && holder.expiring_count == 0;
@@ -61,15 +64,16 @@ impl Machine {
             let joined = all.iter().filter(joins).count();
             return ensure(joined < self.table.needed_by(lease_id), "it waits for its own holder");
         };
-        ensure(lease.role() != Some(Role::JoinOnly), "it holds without having joined")?;
-        let token = self.own_lease(id, Role::Inside, &lease.name).and_then(Lease::token);
+        ensure(lease.role() != Some(HolderRole::JoinOnly), "it holds without having joined")?;
+        let token = self.own_lease(id, HolderRole::Inside, &lease.name).and_then(Lease::token);
         ensure(lease.is_inherited() || token == Some(held.token), "its holder has two grants")?;
         let is_kept = |lease: &Lease| {
-            lease.role().is_some_and(Role::is_kept)
+            lease.role().is_some_and(HolderRole::is_kept)
                 && lease.held().is_some_and(|held| held.claim_until.is_none())
         };
         let holder = self.table.named.get(id);
-        let leases = holder.into_iter().flat_map(|holder| holder.at(&lease.name, Standing::Holds));
+        let leases =
+            holder.into_iter().flat_map(|holder| holder.at(&lease.name, LeaseStatus::Holds));
         let mut others = leases.filter(|other| *other != lease_id);
         let is_second = is_kept(lease)
             && others.any(|other| self.table.leases.get(&other).is_some_and(|it| is_kept(it)));

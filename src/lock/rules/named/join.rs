@@ -9,23 +9,23 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use crate::command::named::{HolderId, NewEnd, Role};
-use crate::command::{Claim, Mode};
-use crate::event::{EventKind, NoticeKind};
-use crate::holder_table::Standing;
-use crate::ids::{LeaseId, LockName};
-use crate::lease::{Held, Lease, LeaseState, More, earlier};
-use crate::level::LEVEL_OF_CHECKED_JOINS;
-use crate::limits::GRACE_MS_DEFAULT;
-use crate::lock_request::LockRequest;
-use crate::locks::Named;
-use crate::machine::{ApplyStep, Machine};
-use crate::outcome::{EndReason, Grant};
-use crate::time::{LeaseTime, LockDelay, MaxHold};
+use crate::machine::{ApplyContext, Machine};
+use crate::rules::lock_request::LockRequest;
+use crate::state::lease::{GrantState, Lease, LeaseExtras, LeaseState, earlier};
+use crate::state::lock_table::LockLookup;
+use crate::state::named_holder_table::LeaseStatus;
+use crate::types::command::named::{HolderId, HolderRole, NewEnd};
+use crate::types::command::{Claim, Mode};
+use crate::types::event::{EventKind, NoticeKind};
+use crate::types::feature_level::LEVEL_OF_CHECKED_JOINS;
+use crate::types::ids::{LeaseId, LockName};
+use crate::types::limits::GRACE_MS_DEFAULT;
+use crate::types::outcome::{EndReason, Grant};
+use crate::types::time::{LeaseTime, LockDelay, MaxHold};
 
 /// What a joining lease takes over from its anchor.
 struct Inheritance {
-    grant: Held,
+    grant: GrantState,
     mode: Mode,
     lock_delay: LockDelay,
     /// The end of the anchor's maximum hold time.
@@ -39,13 +39,13 @@ impl Lease {
     fn join(&mut self, from: &Inheritance, now: LeaseTime, claim_until: Option<LeaseTime>) {
         let max_hold = self.terms().and_then(|terms| terms.max_hold);
         let claim_until = claim_until.map(Box::new);
-        self.state = LeaseState::Held(Held { renewed_at: now, claim_until, ..from.grant });
+        self.state = LeaseState::Held(GrantState { renewed_at: now, claim_until, ..from.grant });
         self.mode = from.mode;
         self.lock_delay = self.lock_delay.max(from.lock_delay);
-        if self.role() == Some(Role::JoinOnly) {
-            self.set_role(Role::Inside);
+        if self.role() == Some(HolderRole::JoinOnly) {
+            self.set_role(HolderRole::Inside);
         }
-        self.end_anew(max_hold.map_or(NewEnd::Never, NewEnd::After), now);
+        self.set_latest_end(max_hold.map_or(NewEnd::Never, NewEnd::After), now);
         let (Some(end), true) = (from.latest_end, self.is_inside()) else { return };
         if let LeaseState::Held(held) = &mut self.state {
             held.expires_at = earlier(held.expires_at, Some(end));
@@ -94,32 +94,33 @@ impl Machine {
         let follows = |id: &LeaseId| {
             waiter.is_kept() || self.table.leases.get(id).is_some_and(|it| !it.is_inherited())
         };
-        let waiters = holder.into_iter().flat_map(|it| it.at(&waiter.name, Standing::Waits));
+        let waiters = holder.into_iter().flat_map(|it| it.at(&waiter.name, LeaseStatus::Waits));
         waiters.filter(follows).count().saturating_sub(usize::from(!waiter.is_inherited()))
     }
 
     /// Adds the lease of a new claim to the grant of its anchor.
-    pub(crate) fn join_at_once(
+    pub(crate) fn join_immediately(
         &mut self,
         request: &LockRequest<'_>,
         claim: &Claim,
-        named: &Named,
-        step: &mut ApplyStep,
+        named: &LockLookup,
+        ctx: &mut ApplyContext,
     ) -> Option<Box<Grant>> {
         let from = self.inheritance(self.joined_by(request, claim)?)?;
         let state = LeaseState::Held(from.grant.clone());
-        let mut lease = self.new_lease(request, claim, named, More::of(request, claim), state);
+        let mut lease =
+            self.new_lease(request, claim, named, LeaseExtras::of(request, claim), state);
         lease.join(&from, self.clock, None);
         self.open_holder(request);
-        self.enter_lease(claim.lease_id, named, lease);
-        self.announce_change(claim.lease_id, &claim.name, None, step);
-        self.note_build(claim.lease_id, step);
+        self.insert_lease(claim.lease_id, named, lease);
+        self.emit_change(claim.lease_id, &claim.name, None, ctx);
+        self.record_build(claim.lease_id, ctx);
         self.grant(claim.lease_id)
     }
 
     /// Adds a waiter to the grant of its anchor. Its client claims the lease by an attach, unless
     /// it waits in the background. Returns `false` if the waiter has no anchor.
-    pub(crate) fn join_waiter(&mut self, lease_id: LeaseId, step: &mut ApplyStep) -> bool {
+    pub(crate) fn join_waiter(&mut self, lease_id: LeaseId, ctx: &mut ApplyContext) -> bool {
         let Some(lease) = self.table.leases.get(&lease_id) else { return false };
         let Some(from) = self.anchor_of(lease).and_then(|it| self.inheritance(it)) else {
             return false;
@@ -128,17 +129,17 @@ impl Machine {
         let is_claimed = lease.is_background();
         let grace_until = clock.plus_ms(lease.grace.ms().max(GRACE_MS_DEFAULT));
         let claim_until = (!is_claimed).then_some(grace_until);
-        self.edit_lease(lease_id, step, |lease| lease.join(&from, clock, claim_until));
+        self.edit_lease(lease_id, ctx, |lease| lease.join(&from, clock, claim_until));
         if is_claimed {
-            self.note_build(lease_id, step);
+            self.record_build(lease_id, ctx);
         }
         true
     }
 
     /// Re-evaluates the waiters of a holder at one lock after its leases there have changed.
-    pub(crate) fn follow_grant(&mut self, id: &HolderId, name: &LockName, step: &mut ApplyStep) {
+    pub(crate) fn follow_grant(&mut self, id: &HolderId, name: &LockName, ctx: &mut ApplyContext) {
         let Some(holder) = self.table.named.get(id) else { return };
-        let mut waiters: Vec<LeaseId> = holder.at(name, Standing::Waits).collect();
+        let mut waiters: Vec<LeaseId> = holder.at(name, LeaseStatus::Waits).collect();
         if self.level >= LEVEL_OF_CHECKED_JOINS {
             // Only one pool request gets an idle lock, and that has to be the first in the queue.
             waiters.sort_by_cached_key(|id| self.table.leases.get(id).and_then(|it| it.ticket()));
@@ -158,10 +159,10 @@ impl Machine {
             }
             let locks: Vec<LockName> = leases().map(|lease| lease.name.clone()).collect();
             if joins {
-                self.grant_request(lease_id, step);
+                self.grant_request(lease_id, ctx);
             }
             for lock in &locks {
-                self.settle(lock, step);
+                self.grant_waiters(lock, ctx);
             }
         }
     }
@@ -179,22 +180,23 @@ impl Machine {
             lock.queue.iter().map(|(_, lease_id)| lease_id).collect()
         };
         let holders = leases.iter().filter_map(|id| self.table.leases.get(id)?.holder());
-        self.untended.extend(holders.map(|id| (id.clone(), name.clone())));
+        self.pending_holders.extend(holders.map(|id| (id.clone(), name.clone())));
     }
 
     /// Ends the requests that may only join, after their holder has lost a grant of this lock. This
-    /// cannot wait for [`Self::tend_holders`], because the queue would grant them the lock anew.
-    pub(crate) fn end_stranded_joins(&mut self, ended: &Lease, step: &mut ApplyStep) {
+    /// cannot wait for [`Self::reconcile_holders`], because the queue would grant them the lock anew.
+    pub(crate) fn end_stranded_joins(&mut self, ended: &Lease, ctx: &mut ApplyContext) {
         let Some(holder) = ended.holder().and_then(|id| self.table.named.get(id)) else { return };
         let is_stranded = |id: &LeaseId| {
             let waiter = self.table.leases.get(id);
-            waiter
-                .is_some_and(|it| it.role() == Some(Role::JoinOnly) && self.anchor_of(it).is_none())
+            waiter.is_some_and(|it| {
+                it.role() == Some(HolderRole::JoinOnly) && self.anchor_of(it).is_none()
+            })
         };
-        let stranded = holder.at(&ended.name, Standing::Waits).filter(is_stranded);
+        let stranded = holder.at(&ended.name, LeaseStatus::Waits).filter(is_stranded);
         let request = |id| self.table.group(id).cloned().unwrap_or_else(|| alloc::vec![id]);
         for lease_id in stranded.flat_map(request).collect::<Vec<LeaseId>>() {
-            self.end_lease(lease_id, EndReason::Expired, None, step);
+            self.end_lease(lease_id, EndReason::Expired, None, ctx);
         }
     }
 
@@ -209,11 +211,11 @@ impl Machine {
     }
 
     /// Ends the claimed kept leases of a holder on one lock except the newest. The grant continues.
-    pub(crate) fn keep_one(&mut self, id: &HolderId, name: &LockName, step: &mut ApplyStep) {
+    pub(crate) fn keep_one(&mut self, id: &HolderId, name: &LockName, ctx: &mut ApplyContext) {
         let mut older = self.claimed_kept(id, name);
         older.pop();
         for lease_id in older {
-            self.end_lease(lease_id, EndReason::Released, None, step);
+            self.end_lease(lease_id, EndReason::Released, None, ctx);
         }
     }
 
@@ -231,7 +233,7 @@ impl Machine {
         lease_id: LeaseId,
         lease: &Lease,
         how: EndReason,
-        step: &mut ApplyStep,
+        ctx: &mut ApplyContext,
     ) {
         let holder = lease.holder().and_then(|id| self.table.named.get(id));
         let Some((holder, token)) = holder.zip(lease.token()) else { return };
@@ -252,14 +254,14 @@ impl Machine {
                 heir.change_terms(|own| own.min_hold = own.min_hold.max(min_hold));
             });
         }
-        let is_lost_command = lease.is_inside() && how.loses_the_holder();
+        let is_lost_command = lease.is_inside() && how.is_holder_loss();
         let notice = if is_lost_command { lease.notice(NoticeKind::CommandExpired) } else { None };
-        self.emit(EventKind::LeaseChanged { lease_id, name: lease.name.clone(), notice }, step);
+        self.emit(EventKind::LeaseChanged { lease_id, name: lease.name.clone(), notice }, ctx);
     }
 
     /// The lease by which others see a grant: the kept one if there is one, because it outlives the
     /// inside leases.
-    pub(crate) fn shown_for<'a>(&'a self, lease: &'a Lease) -> &'a Lease {
+    pub(crate) fn visible_lease<'a>(&'a self, lease: &'a Lease) -> &'a Lease {
         self.kept_beside(lease).unwrap_or(lease)
     }
 }

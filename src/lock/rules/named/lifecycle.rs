@@ -1,6 +1,6 @@
 //! The life cycle of a named holder: its first lease creates it, and it ends with its last lease.
 //!
-//! A rule that changes a lease of a holder only records the change. [`Machine::tend_holders`]
+//! A rule that changes a lease of a holder only records the change. [`Machine::reconcile_holders`]
 //! applies the consequences after the command, and after each expiry. A holder therefore survives a
 //! hand-over to itself, and no queue is served in the middle of serving another.
 
@@ -8,20 +8,22 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use crate::command::named::{HolderId, NewHolderTtl, ReleaseHolder, RenewHolder, Role, TransactAs};
-use crate::deadlines::Due;
-use crate::holder_table::{Link, NamedHolder, Standing};
-use crate::ids::{LeaseId, LockName};
-use crate::lease::{Lease, LeaseState};
-use crate::level::{LEVEL_OF_CHECKED_JOINS, LEVEL_OF_STORED_DELAYS};
-use crate::limits::count;
-use crate::lock_request::LockRequest;
-use crate::locks::Lock;
-use crate::machine::{ApplyStep, Machine};
-use crate::outcome::{EndReason, Ended, Outcome, Rejection, Ruling};
-use crate::row_key::RowKey;
-use crate::time::LeaseTime;
-use crate::usage::Counted;
+use crate::machine::{ApplyContext, Machine};
+use crate::rules::lock_request::LockRequest;
+use crate::state::deadlines::DeadlineKind;
+use crate::state::lease::{Lease, LeaseState};
+use crate::state::lock_table::Lock;
+use crate::state::named_holder_table::{HolderLink, LeaseStatus, NamedHolder};
+use crate::state::quota_usage::QuotaItem;
+use crate::state::row_key::RowKey;
+use crate::types::command::named::{
+    HolderId, HolderRole, NewHolderTtl, ReleaseHolder, RenewHolder, TransactAs,
+};
+use crate::types::feature_level::{LEVEL_OF_CHECKED_JOINS, LEVEL_OF_STORED_DELAYS};
+use crate::types::ids::{LeaseId, LockName};
+use crate::types::limits::count;
+use crate::types::outcome::{CommandResult, EndReason, LeaseEnd, Outcome, Rejection};
+use crate::types::time::LeaseTime;
 
 impl Machine {
     /// Creates the holder of an accepted request unless it exists, and applies the request's TTL.
@@ -29,41 +31,46 @@ impl Machine {
         let Some(link) = request.link.as_ref().filter(|link| !link.role.is_bound()) else { return };
         if !self.table.named.contains_key(&link.holder) {
             self.table.named.insert(link.holder.clone(), NamedHolder::default());
-            self.changes.created(RowKey::Holder(link.holder.clone().into()));
+            self.dirty.created(RowKey::Holder(link.holder.clone().into()));
         }
         self.extend_holder_for(&link.holder, request.holder_ttl, request.claims());
     }
 
     /// Records that a lease was created, granted, claimed or renewed, which is a use of the name.
-    pub(crate) fn note_use(&mut self, lease_id: LeaseId) {
+    pub(crate) fn record_holder_use(&mut self, lease_id: LeaseId) {
         let Some(lease) = self.table.leases.get(&lease_id) else { return };
         let Some(id) = lease.holder().cloned() else { return };
-        self.untended.insert((id.clone(), lease.name.clone()));
+        self.pending_holders.insert((id.clone(), lease.name.clone()));
         self.extend_holder(&id, NewHolderTtl::Keep);
     }
 
     /// Records that a lease of a holder has ended.
-    pub(crate) fn note_end(&mut self, link: &Link, lease: &Lease, how: EndReason) {
-        self.untended.insert((link.holder.clone(), lease.name.clone()));
+    pub(crate) fn record_holder_lease_end(
+        &mut self,
+        link: &HolderLink,
+        lease: &Lease,
+        how: EndReason,
+    ) {
+        self.pending_holders.insert((link.holder.clone(), lease.name.clone()));
         if lease.held().is_some() {
             self.vacated.insert((link.holder.clone(), lease.name.clone()));
         }
         let is_use = how == EndReason::Released && !link.role.is_bound();
-        if is_use || link.role.keeps_alive(lease.standing()) {
+        if is_use || link.role.keeps_alive(lease.status()) {
             self.extend_holder(&link.holder, NewHolderTtl::Keep);
         }
     }
 
     /// Applies the consequences of all recorded changes. Returns the number of leases that it ended.
-    pub(crate) fn tend_holders(&mut self, step: &mut ApplyStep) -> usize {
+    pub(crate) fn reconcile_holders(&mut self, ctx: &mut ApplyContext) -> usize {
         let mut ended = 0_usize;
         // Each round grants or ends a lease, or notes nothing new.
-        while let Some((id, name)) = self.untended.pop_first() {
-            self.follow_grant(&id, &name, step);
-            self.keep_one(&id, &name, step);
+        while let Some((id, name)) = self.pending_holders.pop_first() {
+            self.follow_grant(&id, &name, ctx);
+            self.keep_one(&id, &name, ctx);
             if self.level >= LEVEL_OF_CHECKED_JOINS && name.frozen().is_none() {
                 // A waiter may have left this queue because of a change at another lock.
-                self.settle(&name, step);
+                self.grant_waiters(&name, ctx);
             }
             self.drop_unused_ttl(&id);
             let orphans = self.orphans(&id);
@@ -72,10 +79,9 @@ impl Machine {
                 let until = self.latest_delay(vacated.map(|(_, name)| name));
                 self.delay_bound(&orphans, until);
             }
-            ended =
-                ended.saturating_add(self.end_all(&orphans, |_| EndReason::Expired, step).len());
+            ended = ended.saturating_add(self.end_all(&orphans, |_| EndReason::Expired, ctx).len());
             if self.table.named.get(&id).is_some_and(|holder| holder.len() == 0) {
-                self.forget_holder(&id);
+                self.remove_holder(&id);
             }
         }
         self.vacated.clear();
@@ -90,7 +96,7 @@ impl Machine {
         let is_over = holder.leases().next().is_none();
         let is_orphan = |lease_id: &LeaseId| {
             let role = self.table.leases.get(lease_id).and_then(|lease| lease.role());
-            is_over || role == Some(Role::Bound { ends_with_inside: true })
+            is_over || role == Some(HolderRole::Bound { ends_with_inside: true })
         };
         holder.bound.iter().copied().filter(is_orphan).collect()
     }
@@ -111,12 +117,12 @@ impl Machine {
         }
     }
 
-    fn forget_holder(&mut self, id: &HolderId) {
+    fn remove_holder(&mut self, id: &HolderId) {
         if let Some(deadline) = self.table.named.remove(id).and_then(|holder| holder.indexed) {
-            self.deadlines.remove(deadline, Due::Holder(id.clone().into()));
+            self.deadlines.remove(deadline, DeadlineKind::Holder(id.clone().into()));
         }
-        self.changes.deleted(RowKey::Holder(id.clone().into()));
-        self.discharge(&Counted::Holder(id.clone().into()));
+        self.dirty.deleted(RowKey::Holder(id.clone().into()));
+        self.discharge(&QuotaItem::Holder(id.clone().into()));
     }
 
     /// Ends all leases before it serves any queue, so that none of them is granted in between.
@@ -124,39 +130,39 @@ impl Machine {
         &mut self,
         leases: &[LeaseId],
         how: impl Fn(&Lease) -> EndReason,
-        step: &mut ApplyStep,
-    ) -> Vec<Ended> {
+        ctx: &mut ApplyContext,
+    ) -> Vec<LeaseEnd> {
         let mut ended = Vec::new();
         for lease_id in leases {
             if let Some(how) = self.table.leases.get(lease_id).map(|lease| how(lease)) {
-                ended.extend(self.end_lease(*lease_id, how, None, step));
+                ended.extend(self.end_lease(*lease_id, how, None, ctx));
             }
         }
-        step.room.reduce(ended.len() / self.limits.ends_per_grant.max(1));
+        ctx.grant_budget.reduce(ended.len() / self.limits.ends_per_grant.max(1));
         let locks: BTreeSet<&LockName> = ended.iter().map(|ended| &ended.name).collect();
         for name in locks {
-            self.settle(name, step);
+            self.grant_waiters(name, ctx);
         }
         ended
     }
 
     /// Ends the leases to which the expired TTL of a holder applies.
-    pub(crate) fn expire_holder(&mut self, id: &HolderId, step: &mut ApplyStep) {
+    pub(crate) fn expire_holder(&mut self, id: &HolderId, ctx: &mut ApplyContext) {
         // From this level on, bound leases end afterwards, when the lock-delays are known.
         let expires = |lease_id: &LeaseId| {
             let role = self.table.leases.get(lease_id).and_then(|lease| lease.role());
-            self.level < LEVEL_OF_STORED_DELAYS || role.is_some_and(Role::is_expiring)
+            self.level < LEVEL_OF_STORED_DELAYS || role.is_some_and(HolderRole::is_expiring)
         };
         let all = self.table.named.get(id).into_iter().flat_map(NamedHolder::all);
         let leases: Vec<LeaseId> = all.filter(expires).collect();
-        let how = |lease: &Lease| match lease.standing() {
-            Standing::Holds => EndReason::Expired,
-            Standing::Waits => EndReason::WaitTimeout,
+        let how = |lease: &Lease| match lease.status() {
+            LeaseStatus::Holds => EndReason::Expired,
+            LeaseStatus::Waits => EndReason::WaitTimeout,
         };
-        self.end_all(&leases, how, step);
+        self.end_all(&leases, how, ctx);
     }
 
-    pub(crate) fn renew_holder(&mut self, renew: &RenewHolder) -> Ruling {
+    pub(crate) fn renew_holder(&mut self, renew: &RenewHolder) -> CommandResult {
         if let Some(name) = &renew.lock
             && self.grant_of(&renew.holder, name).is_none()
         {
@@ -178,13 +184,13 @@ impl Machine {
     pub(crate) fn release_holder(
         &mut self,
         release: &ReleaseHolder,
-        step: &mut ApplyStep,
+        ctx: &mut ApplyContext,
     ) -> Outcome {
         let mut leases = self.leases_to_release(release, |_| true);
         let if_running = |lease_id: &LeaseId| {
             let lease = self.table.leases.get(lease_id)?;
             let delayed = self.clock.plus_ms(lease.lock_delay.ms());
-            let until = self.relied_on_until(*lease_id, step.level).max(delayed);
+            let until = self.in_use_until(*lease_id, ctx.level).max(delayed);
             let is_running = lease.is_inside() && lease.held().is_some();
             is_running.then(|| (*lease_id, lease.name.clone(), until))
         };
@@ -197,11 +203,11 @@ impl Machine {
         self.delay_bound(&leases, until);
         // The last lease of a grant enters the history, and that should be the kept one.
         leases.sort_by_key(|id| self.table.leases.get(id).map(|lease| lease.is_kept()));
-        let ended = self.end_all(&leases, |_| EndReason::Released, step);
+        let ended = self.end_all(&leases, |_| EndReason::Released, ctx);
         if self.level < LEVEL_OF_STORED_DELAYS {
             // Without a stored lock-delay, the minimum hold would suggest that the work is done.
             for (_, name, _) in &running {
-                self.forget_minimum(name);
+                self.clear_min_hold(name);
             }
         }
         released(ended, running.len())
@@ -212,10 +218,10 @@ impl Machine {
     pub(super) fn release_abandoned(
         &mut self,
         release: &ReleaseHolder,
-        step: &mut ApplyStep,
+        ctx: &mut ApplyContext,
     ) -> Outcome {
         let leases = self.leases_to_release(release, |lease_id| {
-            let Some(lease) = self.table.leases.get(&self.stands_for(lease_id)) else {
+            let Some(lease) = self.table.leases.get(&self.representative(lease_id)) else {
                 return false;
             };
             lease.is_kept()
@@ -224,7 +230,7 @@ impl Machine {
                     LeaseState::Held(held) => held.claim_until.is_some(),
                 }
         });
-        released(self.end_all(&leases, |_| EndReason::Abandoned, step), 0)
+        released(self.end_all(&leases, |_| EndReason::Abandoned, ctx), 0)
     }
 
     /// The selected leases that a release names, with all leases that wait together with them.
@@ -252,31 +258,40 @@ impl Machine {
     /// closed lock counts for the account of the lease.
     fn close_behind(&mut self, lease_id: LeaseId, until: LeaseTime) {
         let Some(name) = self.table.leases.get(&lease_id).map(|it| it.name.clone()) else { return };
-        let account = self.accounts.charged.get(&Counted::Lease(lease_id)).copied();
+        let account = self.accounts.charged.get(&QuotaItem::Lease(lease_id)).copied();
         if self.close(&name, until)
             && let Some(account) = account
         {
-            self.charge(Counted::Closed(name.clone()), account);
+            self.charge(QuotaItem::Closed(name.clone()), account);
         }
-        self.note_lock_delay(&name, until);
+        self.record_lock_delay(&name, until);
     }
 
     /// Runs a transaction, and binds its new grants to a holder.
     ///
     /// The request does not say which command, if any, it comes from. A holder that keeps a lock
     /// may run unrelated commands, so only one that keeps none binds the grants to its commands.
-    pub(crate) fn transact_as(&mut self, bound: &TransactAs, step: &mut ApplyStep) -> Ruling {
+    pub(crate) fn transact_as(
+        &mut self,
+        bound: &TransactAs,
+        step: &mut ApplyContext,
+    ) -> CommandResult {
         let holder = self.table.named.get(&bound.holder).ok_or(Rejection::HolderUnknown)?;
         let outlives_commands = self.level >= LEVEL_OF_STORED_DELAYS && holder.keeps_any();
-        let role = Role::Bound { ends_with_inside: holder.running_count > 0 && !outlives_commands };
+        let role =
+            HolderRole::Bound { ends_with_inside: holder.running_count > 0 && !outlives_commands };
         let puts = bound.transact.steps.iter().filter(|step| step.put().is_some());
-        self.holder_has_room(&bound.holder, puts.count())?;
-        self.transact(&bound.transact, Some(&Link { holder: bound.holder.clone(), role }), step)
+        self.check_holder_capacity(&bound.holder, puts.count())?;
+        self.transact(
+            &bound.transact,
+            Some(&HolderLink { holder: bound.holder.clone(), role }),
+            step,
+        )
     }
 }
 
 /// The outcome of a release by name, with one entry for each grant and each queue.
-fn released(mut ended: Vec<Ended>, running: usize) -> Outcome {
+fn released(mut ended: Vec<LeaseEnd>, running: usize) -> Outcome {
     ended.sort_by(|one, other| (&one.name, one.token).cmp(&(&other.name, other.token)));
     ended.dedup_by(|one, other| one.name == other.name && one.token == other.token);
     Outcome::HolderReleased { ended, running: count(running) }

@@ -3,7 +3,7 @@
 //! A pipeline needs a lock across several jobs that share no process and cannot pass a lease id.
 //! Its first job acquires a *kept* lease under a name. Later jobs add *inside* leases to that
 //! grant while their commands run, and the last job releases by name. A holder exists only while
-//! it has a lease. [`Role`] lists the kinds of leases.
+//! it has a lease. [`HolderRole`] lists the kinds of leases.
 //!
 //! A holder is several independent processes, so the state machine decides everything that depends
 //! on what the others have done:
@@ -22,17 +22,17 @@
 
 mod acquire;
 mod anchor;
-mod check;
 mod dedup;
+mod duplicate;
+mod invariants;
 mod join;
-mod life;
-mod repeat;
+mod lifecycle;
 mod ttl;
 mod view;
 
-pub use crate::command::named::{
-    AcquireWith, AsHolder, Edit, EditTarget, HOLDER_KEY, HandOverTo, HolderAction, HolderId,
-    HolderRequest, LeaseKind, NewEnd, NewHolderTtl, ReleaseHolder, RenewHolder, Role, TakeOver,
-    TransactAs,
+pub use crate::types::command::named::{
+    AcquireExtended, AsHolder, Edit, EditTarget, HOLDER_KEY, HandOverTo, HolderAction, HolderId,
+    HolderRequest, HolderRole, LeaseKind, NewEnd, NewHolderTtl, ReleaseHolder, RenewHolder,
+    TakeOver, TransactAs,
 };
-pub use crate::outcome::named::{HolderLease, HolderView, HolderWait};
+pub use crate::types::outcome::named::{HolderLease, HolderView, HolderWait};

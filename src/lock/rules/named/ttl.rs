@@ -7,29 +7,29 @@
 
 use alloc::vec::Vec;
 
-use crate::command::Claim;
-use crate::command::named::{HolderId, NewHolderTtl, Role};
-use crate::deadlines::Due;
-use crate::holder_table::NamedHolder;
-use crate::ids::LeaseId;
-use crate::lease::Lease;
 use crate::machine::Machine;
-use crate::row_key::RowKey;
-use crate::time::{HolderTtl, LeaseTime};
+use crate::state::deadlines::DeadlineKind;
+use crate::state::lease::Lease;
+use crate::state::named_holder_table::NamedHolder;
+use crate::state::row_key::RowKey;
+use crate::types::command::Claim;
+use crate::types::command::named::{HolderId, HolderRole, NewHolderTtl};
+use crate::types::ids::LeaseId;
+use crate::types::time::{HolderTtl, LeaseTime};
 
 impl Machine {
     /// The holder of a lease, if its TTL applies to that lease.
-    pub(crate) fn keeper(&self, lease: &Lease) -> Option<&NamedHolder> {
+    pub(crate) fn ttl_holder(&self, lease: &Lease) -> Option<&NamedHolder> {
         self.table.named.get(&lease.link().filter(|link| link.role.is_expiring())?.holder)
     }
 
     pub(crate) fn holder_ttl(&self, lease: &Lease) -> Option<HolderTtl> {
-        self.keeper(lease)?.row.ttl
+        self.ttl_holder(lease)?.row.ttl
     }
 
     /// The earliest time at which the TTL of its holder can end a kept lease.
     pub(crate) fn kept_until(&self, lease: &Lease) -> Option<LeaseTime> {
-        self.keeper(lease)?.lives_until(self.clock)
+        self.ttl_holder(lease)?.lives_until(self.clock)
     }
 
     /// Restarts the TTL of a holder.
@@ -58,14 +58,14 @@ impl Machine {
         let Some(holder) = self.table.named.get_mut(id) else { return };
         holder.row.ttl = after;
         holder.row.renewed_at = self.clock;
-        self.changes.changed(RowKey::Holder(id.clone().into()));
+        self.dirty.changed(RowKey::Holder(id.clone().into()));
         self.index_holder(id);
     }
 
     /// Whether the TTL of a holder applies to a lease on a lock that `claims` does not name.
     fn has_other_expiring(&self, holder: &NamedHolder, claims: &[Claim]) -> bool {
         holder.leases().filter_map(|id| self.table.leases.get(&id)).any(|lease| {
-            lease.role().is_some_and(Role::is_expiring)
+            lease.role().is_some_and(HolderRole::is_expiring)
                 && claims.iter().all(|claim| claim.name != lease.name)
         })
     }
@@ -79,9 +79,9 @@ impl Machine {
         let changed = holder.leases().filter_map(|lease_id| {
             let role = self.table.leases.get(&lease_id)?.role()?;
             (role.is_kept() && role.is_pinned() != is_pinned)
-                .then(|| (lease_id, Role::kept(is_pinned, role.is_background())))
+                .then(|| (lease_id, HolderRole::kept(is_pinned, role.is_background())))
         });
-        for (lease_id, role) in changed.collect::<Vec<(LeaseId, Role)>>() {
+        for (lease_id, role) in changed.collect::<Vec<(LeaseId, HolderRole)>>() {
             self.rewrite(lease_id, |lease| lease.set_role(role));
         }
     }
@@ -93,7 +93,7 @@ impl Machine {
             && holder.expiring_count == 0
             && holder.row.ttl.take().is_some()
         {
-            self.changes.changed(RowKey::Holder(id.clone().into()));
+            self.dirty.changed(RowKey::Holder(id.clone().into()));
             self.index_holder(id);
         }
     }
@@ -103,10 +103,10 @@ impl Machine {
         let Some(holder) = self.table.named.get_mut(id) else { return };
         let deadline = holder.deadline();
         if let Some(before) = core::mem::replace(&mut holder.indexed, deadline) {
-            self.deadlines.remove(before, Due::Holder(id.clone().into()));
+            self.deadlines.remove(before, DeadlineKind::Holder(id.clone().into()));
         }
         if let Some(deadline) = deadline {
-            self.deadlines.add(deadline, Due::Holder(id.clone().into()));
+            self.deadlines.add(deadline, DeadlineKind::Holder(id.clone().into()));
         }
     }
 }

@@ -2,20 +2,20 @@
 
 use alloc::vec::Vec;
 
-use crate::command::named::{HolderId, Role};
-use crate::holder_table::Standing;
-use crate::ids::{LeaseId, LockName};
-use crate::lease::LeaseState;
 use crate::machine::Machine;
-use crate::outcome::named::{HolderLease, HolderView, HolderWait};
-use crate::time::{HolderTtl, LeaseTime};
+use crate::state::lease::LeaseState;
+use crate::state::named_holder_table::LeaseStatus;
+use crate::types::command::named::{HolderId, HolderRole};
+use crate::types::ids::{LeaseId, LockName};
+use crate::types::outcome::named::{HolderLease, HolderView, HolderWait};
+use crate::types::time::{HolderTtl, LeaseTime};
 
 impl Machine {
     /// The kept lease with which a holder waits for a lock.
     pub fn kept_waiter(&self, id: &HolderId, name: &LockName) -> Option<LeaseId> {
         let role = |lease_id: &LeaseId| self.table.leases.get(lease_id)?.role();
-        let mut waiters = self.table.named.get(id)?.at(name, Standing::Waits);
-        waiters.find(|lease_id| role(lease_id).is_some_and(Role::is_kept))
+        let mut waiters = self.table.named.get(id)?.at(name, LeaseStatus::Waits);
+        waiters.find(|lease_id| role(lease_id).is_some_and(HolderRole::is_kept))
     }
 
     /// When the wait of a lease times out; `None` unless it waits.

@@ -1,6 +1,6 @@
 //! The archive: the last grants of each lock that have left the ring, so that a busy client does not wipe the history of others.
 //!
-//! It has a limited number of locks. When it is full, the names that crowd most make room: see [`FairMap`]. What the ring and the
+//! It has a limited number of locks. When it is full, the names that crowd most make room: see [`PrefixFairMap`]. What the ring and the
 //! archive have of a lock are always its newest ended grants, without a gap.
 //!
 //! A lock of which the ring has enough newer grants needs none here. So a busy lock changes no row of the archive.
@@ -10,11 +10,11 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::PastGrant;
-use super::fair::FairMap;
-use crate::changes::Changes;
-use crate::ids::{LockName, Token};
-use crate::limits::Limits;
-use crate::row_key::RowKey;
+use super::prefix_fair_map::PrefixFairMap;
+use crate::state::dirty_rows::DirtyRows;
+use crate::state::row_key::RowKey;
+use crate::types::ids::{LockName, Token};
+use crate::types::limits::Limits;
 
 /// What the archive has of one lock. Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ struct ArchivedLock {
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Archive {
-    locks: FairMap<ArchivedLock>,
+    locks: PrefixFairMap<ArchivedLock>,
 }
 
 impl Archive {
@@ -47,12 +47,12 @@ impl Archive {
         for (name, row) in rows {
             archive.locks.insert(name, ArchivedLock { row, in_ring: 0 });
         }
-        ring.for_each(|grant| archive.note_in_ring(grant));
+        ring.for_each(|grant| archive.count_in_ring(grant));
         archive
     }
 
     /// Counts a grant that enters the ring.
-    pub(super) fn note_in_ring(&mut self, grant: &PastGrant) {
+    pub(super) fn count_in_ring(&mut self, grant: &PastGrant) {
         if let Some(lock) = self.locks.get_mut(&grant.name)
             && grant.token > lock.row.since
         {
@@ -66,10 +66,10 @@ impl Archive {
         grant: PastGrant,
         token_last: Token,
         limits: &Limits,
-        changes: &mut Changes,
+        dirty: &mut DirtyRows,
     ) {
         let Some(ArchivedLock { row, in_ring }) = self.locks.get_mut(&grant.name) else {
-            return self.admit(grant, token_last, limits, changes);
+            return self.admit(grant, token_last, limits, dirty);
         };
         if grant.token > row.since {
             *in_ring = in_ring.saturating_sub(1);
@@ -78,7 +78,7 @@ impl Archive {
         if is_busy && row.grants.is_empty() {
             return;
         }
-        changes.changed(RowKey::Archive(grant.name.clone()));
+        dirty.changed(RowKey::Archive(grant.name.clone()));
         if is_busy {
             row.grants = Vec::new();
             return;
@@ -90,13 +90,13 @@ impl Archive {
     }
 
     /// Begins the row of a lock with this grant, if there is room for it or another lock has to yield.
-    fn admit(&mut self, grant: PastGrant, since: Token, limits: &Limits, changes: &mut Changes) {
+    fn admit(&mut self, grant: PastGrant, since: Token, limits: &Limits, dirty: &mut DirtyRows) {
         if self.locks.entries().len() >= limits.archived_locks_max {
-            let Some(yielded) = self.locks.make_room_for(&grant.name) else { return };
-            changes.deleted(RowKey::Archive(yielded));
+            let Some(yielded) = self.locks.evict_for(&grant.name) else { return };
+            dirty.deleted(RowKey::Archive(yielded));
         }
         let name = grant.name.clone();
-        changes.created(RowKey::Archive(name.clone()));
+        dirty.created(RowKey::Archive(name.clone()));
         let row = ArchiveRow { since, grants: alloc::vec![grant] };
         self.locks.insert(name, ArchivedLock { row, in_ring: 0 });
     }
@@ -116,11 +116,11 @@ impl Archive {
     }
 
     /// Whether the archive is within its limits, and each entry stands under its own name.
-    pub(crate) fn is_sound(&self, limits: &Limits) -> bool {
-        let is_sound = |(name, grants): (&LockName, &[PastGrant])| {
+    pub(crate) fn is_consistent(&self, limits: &Limits) -> bool {
+        let is_consistent = |(name, grants): (&LockName, &[PastGrant])| {
             grants.len() <= limits.archived_per_lock_max.max(1)
                 && grants.iter().all(|grant| grant.name == *name)
         };
-        self.locks.entries().len() <= limits.archived_locks_max && self.all().all(is_sound)
+        self.locks.entries().len() <= limits.archived_locks_max && self.all().all(is_consistent)
     }
 }

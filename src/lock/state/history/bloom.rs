@@ -4,7 +4,7 @@
 //! which costs only time. It is no part of the replicated state.
 
 use super::PastGrant;
-use crate::ids::{LockName, Token};
+use crate::types::ids::{LockName, Token};
 
 /// Words of the filter. A chunk of 128 different names sets about a tenth of these 4,096 bits.
 const WORDS: usize = 64;
@@ -14,20 +14,20 @@ const PIECE_BYTES: usize = 4;
 const PIECES_MAX: usize = 8;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Digest {
+pub(crate) struct ChunkFilter {
     bits: [u64; WORDS],
     lowest: Token,
     highest: Token,
     has_freeze: bool,
 }
 
-impl Default for Digest {
+impl Default for ChunkFilter {
     fn default() -> Self {
         Self { bits: [0; WORDS], lowest: Token(u64::MAX), highest: Token(0), has_freeze: false }
     }
 }
 
-impl Digest {
+impl ChunkFilter {
     pub(super) fn add(&mut self, grant: &PastGrant) {
         self.lowest = self.lowest.min(grant.token);
         self.highest = self.highest.max(grant.token);
@@ -55,20 +55,20 @@ impl Digest {
     }
 
     fn set(&mut self, hash: u64) {
-        let (index, mask) = place(hash);
+        let (index, mask) = bit_position(hash);
         if let Some(word) = self.bits.get_mut(index) {
             *word |= mask;
         }
     }
 
     fn has(&self, hash: u64) -> bool {
-        let (index, mask) = place(hash);
+        let (index, mask) = bit_position(hash);
         self.bits.get(index).is_some_and(|word| word & mask != 0)
     }
 }
 
 /// The word and the bit of a hash, from its highest bits.
-fn place(hash: u64) -> (usize, u64) {
+fn bit_position(hash: u64) -> (usize, u64) {
     (usize::try_from(hash >> 58).unwrap_or_default(), 1 << ((hash >> 52) & 63))
 }
 

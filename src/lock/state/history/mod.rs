@@ -10,8 +10,8 @@
 //! people ask for.
 
 mod archive;
-mod digest;
-mod fair;
+mod bloom;
+mod prefix_fair_map;
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::ToString;
@@ -21,21 +21,21 @@ use serde::{Deserialize, Serialize};
 
 use self::archive::Archive;
 pub use self::archive::ArchiveRow;
-pub(crate) use self::digest::Digest;
-use crate::changes::Changes;
-use crate::chunks::Chunks;
-use crate::command::Mode;
-use crate::ids::{LockName, Metadata, Owner, Reason, Token};
-use crate::lease::{Held, Lease};
-use crate::level::LEVEL_OF_PAST_TERMS;
-use crate::limits::{Limits, count};
-use crate::outcome::EndReason;
-use crate::row_key::RowKey;
-use crate::time::LeaseTime;
+pub(crate) use self::bloom::ChunkFilter;
+use crate::state::chunked_log::ChunkedLog;
+use crate::state::dirty_rows::DirtyRows;
+use crate::state::lease::{GrantState, Lease};
+use crate::state::row_key::RowKey;
+use crate::types::command::Mode;
+use crate::types::feature_level::LEVEL_OF_PAST_TERMS;
+use crate::types::ids::{LockName, Metadata, Owner, Reason, Token};
+use crate::types::limits::{Limits, count};
+use crate::types::outcome::EndReason;
+use crate::types::time::LeaseTime;
 
 /// The key of metadata under which the history has the build of a grant.
 pub const BUILD_KEY: &str = "oarlock.build";
-/// The key of metadata that marks a grant which expired because its longest hold was over.
+/// The key of metadata that marks a grant which expired because its maximum hold time was over.
 pub const MAX_HOLD_KEY: &str = "oarlock.max_hold";
 
 /// One grant, from its beginning to its end or to now. Persisted in chunks.
@@ -62,8 +62,8 @@ pub struct PastGrant {
 }
 
 impl PastGrant {
-    /// Whether this entry is no grant, but a name that the freeze with the same token left open. It looks like an exclusive
-    /// freeze of that name; real freezes are shared.
+    /// Whether this entry is no grant, but a name that the freeze with the same token left open. It
+    /// looks like an exclusive freeze of that name; real freezes are shared.
     pub fn is_exception(&self) -> bool {
         self.mode == Mode::Exclusive && self.name.frozen().is_some()
     }
@@ -74,14 +74,15 @@ impl PastGrant {
         Self { name, mode: Mode::Exclusive, metadata: Metadata::default(), ..self.clone() }
     }
 
-    /// Whether the grant expired because its longest hold was over, and not for lack of a renewal.
+    /// Whether the grant expired because its maximum hold time was over, and not for lack of a
+    /// renewal.
     pub fn reached_max_hold(&self) -> bool {
         self.metadata.entries().any(|(key, _)| key == MAX_HOLD_KEY)
     }
 
     pub(crate) fn new(
         lease: &Lease,
-        held: &Held,
+        held: &GrantState,
         now: LeaseTime,
         end: Option<PastEnd>,
         level: u16,
@@ -125,7 +126,7 @@ pub struct PastEnd {
     pub reason: Option<Reason>,
 }
 
-/// Grants of one lock, the newest first.
+/// Grants of one lock, the latest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryPage {
     /// At most as many as the caller asked for.
@@ -138,22 +139,22 @@ pub struct HistoryPage {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct EndedGrants {
     /// In the order of their ends.
-    pub(crate) ring: Chunks<PastGrant>,
+    pub(crate) ring: ChunkedLog<PastGrant>,
     /// One for each chunk of the ring.
-    digests: VecDeque<Digest>,
+    digests: VecDeque<ChunkFilter>,
     pub(crate) archive: Archive,
 }
 
 /// The entries that one part of a search has to look at.
 pub(crate) struct HistoryPart<'a> {
-    /// The newest first.
+    /// The latest first.
     chunks: Vec<&'a [PastGrant]>,
     /// The chunk before which the search continues; `None` once it has passed the whole ring.
     pub(crate) next: Option<u64>,
 }
 
 impl<'a> HistoryPart<'a> {
-    /// The newest end first, without the exceptions of freezes.
+    /// The latest end first, without the exceptions of freezes.
     pub(crate) fn grants(&self) -> impl Iterator<Item = &'a PastGrant> {
         let entries = self.chunks.iter().flat_map(|chunk| chunk.iter().rev());
         entries.filter(|grant| !grant.is_exception())
@@ -161,14 +162,15 @@ impl<'a> HistoryPart<'a> {
 }
 
 impl EndedGrants {
-    /// Builds the history from its rows. Returns the number of a chunk that does not follow the one before it as an error.
+    /// Builds the history from its rows. Returns the number of a chunk that does not follow the one
+    /// before it as an error.
     pub(crate) fn from_rows(
         chunks: BTreeMap<u64, Vec<PastGrant>>,
         archived: BTreeMap<LockName, ArchiveRow>,
     ) -> Result<Self, u64> {
-        let ring = Chunks::from_rows(chunks)?;
+        let ring = ChunkedLog::from_rows(chunks)?;
         let digest_of = |chunk: &Vec<PastGrant>| {
-            let mut digest = Digest::default();
+            let mut digest = ChunkFilter::default();
             for grant in chunk {
                 digest.add(grant);
             }
@@ -179,11 +181,12 @@ impl EndedGrants {
         Ok(Self { ring, digests, archive })
     }
 
-    /// The chunks before the one with the number `end`, or all: the newest first, with their numbers and digests.
+    /// The chunks before the one with the number `end`, or all: the latest first, with their
+    /// numbers and digests.
     pub(crate) fn back_from(
         &self,
         end: Option<u64>,
-    ) -> impl Iterator<Item = (u64, &Digest, &[PastGrant])> {
+    ) -> impl Iterator<Item = (u64, &ChunkFilter, &[PastGrant])> {
         let first = self.ring.first;
         let len = end.and_then(|end| usize::try_from(end.saturating_sub(first)).ok());
         let chunks = self.digests.iter().zip(&self.ring.kept).enumerate();
@@ -192,53 +195,53 @@ impl EndedGrants {
         })
     }
 
-    /// The newest chunks before `end` that may have what is sought: enough for `at_most` looks, and at least one. To pass
-    /// over a chunk is one look.
+    /// The latest chunks before `end` that may have what is sought: enough for `at_most` looks, and
+    /// at least one. To pass over a chunk is one look.
     pub(crate) fn part(
         &self,
         end: Option<u64>,
         at_most: usize,
-        may_have: impl Fn(&Digest) -> bool,
+        may_have: impl Fn(&ChunkFilter) -> bool,
     ) -> HistoryPart<'_> {
         let mut chunks = Vec::new();
-        let mut looks = 0_usize;
+        let mut checks = 0_usize;
         for (number, digest, chunk) in self.back_from(end) {
-            if looks >= at_most.max(1) {
+            if checks >= at_most.max(1) {
                 return HistoryPart { chunks, next: Some(number.saturating_add(1)) };
             }
             if may_have(digest) {
                 chunks.push(chunk);
-                looks = looks.saturating_add(chunk.len());
+                checks = checks.saturating_add(chunk.len());
             } else {
-                looks = looks.saturating_add(1);
+                checks = checks.saturating_add(1);
             }
         }
         HistoryPart { chunks, next: None }
     }
 
-    /// Enters an ended grant. If the ring is full, its oldest chunk makes room. `token_last` is the highest token of the
-    /// cluster, or `None` at a level without the archive.
+    /// Enters an ended grant. If the ring is full, its oldest chunk makes room. `token_last` is the
+    /// highest token of the cluster, or `None` at a level without the archive.
     pub(crate) fn record(
         &mut self,
         grant: PastGrant,
         token_last: Option<Token>,
         limits: &Limits,
-        changes: &mut Changes,
+        dirty: &mut DirtyRows,
     ) {
         let Self { ring, digests, archive } = self;
         while ring.len >= limits.history_max.max(1) {
-            let Some(oldest) = ring.pop(RowKey::History, changes) else { break };
+            let Some(oldest) = ring.pop(RowKey::History, dirty) else { break };
             digests.pop_front();
             if let Some(token_last) = token_last {
                 for old in oldest {
-                    archive.take(old, token_last, limits, changes);
+                    archive.take(old, token_last, limits, dirty);
                 }
             }
         }
-        archive.note_in_ring(&grant);
-        ring.push(grant, limits.answers_per_chunk, RowKey::History, changes);
+        archive.count_in_ring(&grant);
+        ring.push(grant, limits.answers_per_chunk, RowKey::History, dirty);
         if digests.len() < ring.kept.len() {
-            digests.push_back(Digest::default());
+            digests.push_back(ChunkFilter::default());
         }
         let newest = ring.kept.back().and_then(|chunk| chunk.last());
         if let (Some(digest), Some(grant)) = (digests.back_mut(), newest) {

@@ -8,11 +8,11 @@
 
 use alloc::vec::Vec;
 
-use crate::ids::LockName;
+use crate::types::ids::LockName;
 
 /// Values by lock name.
 #[derive(Debug, Clone)]
-pub(crate) struct FairMap<T> {
+pub(crate) struct PrefixFairMap<T> {
     /// In the order of the names.
     entries: Vec<(LockName, T)>,
     /// Each fork, then the forks of its low side, then those of its high side.
@@ -48,13 +48,13 @@ impl Branch {
     }
 }
 
-impl<T> Default for FairMap<T> {
+impl<T> Default for PrefixFairMap<T> {
     fn default() -> Self {
         Self { entries: Vec::new(), forks: Vec::new() }
     }
 }
 
-impl<T> FairMap<T> {
+impl<T> PrefixFairMap<T> {
     /// All entries, in the order of their names.
     pub(crate) fn entries(&self) -> &[(LockName, T)] {
         &self.entries
@@ -74,7 +74,7 @@ impl<T> FairMap<T> {
     /// Adds a name that the map lacks.
     pub(crate) fn insert(&mut self, name: LockName, value: T) {
         let mut at = 0;
-        if let Some(bit) = self.parting_bit(&name) {
+        if let Some(bit) = self.branch_bit(&name) {
             let mut branch = self.root();
             while let Some(fork) = self.fork_of(branch).filter(|fork| fork.bit < bit) {
                 let is_high = has_bit(&name, fork.bit);
@@ -91,17 +91,17 @@ impl<T> FairMap<T> {
 
     /// Removes the name that has to yield to a new one, and returns it. Removes none if the new name belongs to the largest
     /// crowd itself. Of two equal sides the walk takes that of the new name, or else the low one.
-    pub(crate) fn make_room_for(&mut self, name: &LockName) -> Option<LockName> {
-        let mut crowd = self.larger_crowd(name)?;
-        while let Some(fork) = self.fork_of(crowd) {
-            crowd = crowd.side(fork, crowd.len.saturating_sub(fork.low_len) > fork.low_len);
+    pub(crate) fn evict_for(&mut self, name: &LockName) -> Option<LockName> {
+        let mut subtree = self.larger_subtree(name)?;
+        while let Some(fork) = self.fork_of(subtree) {
+            subtree = subtree.side(fork, subtree.len.saturating_sub(fork.low_len) > fork.low_len);
         }
-        Some(self.remove(crowd.first))
+        Some(self.remove(subtree.first))
     }
 
     /// The first branch beside the path to a new name that has more names than the path would have.
-    fn larger_crowd(&self, name: &LockName) -> Option<Branch> {
-        let bit = self.parting_bit(name)?;
+    fn larger_subtree(&self, name: &LockName) -> Option<Branch> {
+        let bit = self.branch_bit(name)?;
         let mut branch = self.root();
         while let Some(fork) = self.fork_of(branch).filter(|fork| fork.bit < bit) {
             let is_high = has_bit(name, fork.bit);
@@ -140,7 +140,7 @@ impl<T> FairMap<T> {
     }
 
     /// The bit at which a new name leaves the tree. `None` if the map is empty.
-    fn parting_bit(&self, name: &LockName) -> Option<usize> {
+    fn branch_bit(&self, name: &LockName) -> Option<usize> {
         let (nearest, _) = self.entries.get(self.nearest(name))?;
         let pairs = name.as_str().bytes().zip(nearest.as_str().bytes());
         let equal = pairs.take_while(|(one, other)| one == other).count();
@@ -180,24 +180,24 @@ mod tests {
 
     /// Splits all names bit by bit, and goes on with the larger part.
     fn naive_loser(kept: &[LockName], new: &LockName) -> LockName {
-        let mut crowd: Vec<&LockName> = kept.iter().chain([new]).collect();
+        let mut subtree: Vec<&LockName> = kept.iter().chain([new]).collect();
         for bit in 0..64 {
-            let (high, low): (Vec<_>, Vec<_>) = crowd.iter().partition(|it| has_bit(it, bit));
+            let (high, low): (Vec<_>, Vec<_>) = subtree.iter().partition(|it| has_bit(it, bit));
             let rank = |side: &[&LockName]| (side.len(), side.contains(&new));
-            crowd = if rank(&high) > rank(&low) { high } else { low };
+            subtree = if rank(&high) > rank(&low) { high } else { low };
         }
-        crowd[0].clone()
+        subtree[0].clone()
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn the_name_yields_at_which_the_larger_sides_end(
+        fn eviction_picks_name_from_largest_subtree(
             texts in prop::collection::vec("[a-d0]{1,4}", 0..60),
-            room in 1..12_usize,
+            capacity in 1..12_usize,
         ) {
-            let mut map = FairMap::default();
+            let mut map = PrefixFairMap::default();
             let mut kept: Vec<LockName> = Vec::new();
             for text in texts {
                 let name = LockName::new(&text).expect("a name");
@@ -205,12 +205,12 @@ mod tests {
                 if kept.contains(&name) {
                     continue;
                 }
-                if kept.len() == room {
+                if kept.len() == capacity {
                     let loser = naive_loser(&kept, &name);
-                    prop_assert_eq!(&map.make_room_for(&name).unwrap_or(name.clone()), &loser);
+                    prop_assert_eq!(&map.evict_for(&name).unwrap_or(name.clone()), &loser);
                     kept.retain(|it| *it != loser);
                 }
-                if kept.len() < room {
+                if kept.len() < capacity {
                     map.insert(name.clone(), text);
                     kept.push(name);
                 }

@@ -8,18 +8,18 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::named::{
-    AcquireWith, Edit, HandOverTo, HolderRequest, ReleaseHolder, RenewHolder, TransactAs,
+use crate::types::acquire_options::AcquireOptions;
+use crate::types::command::named::{
+    AcquireExtended, Edit, HandOverTo, HolderRequest, ReleaseHolder, RenewHolder, TransactAs,
 };
-use crate::ids::{
+use crate::types::feature_level::LEVEL_OF_TRANSACTIONS;
+use crate::types::ids::{
     AccountId, LeaseId, LockName, Metadata, Owner, Payload, Permits, Reason, RecordKey,
     RecordValue, RequestId, Revision, SessionId, Token, Value,
 };
-use crate::level::LEVEL_OF_TRANSACTIONS;
-use crate::terms::Terms;
-use crate::time::{Grace, LeaseTime, LockDelay, PayloadTtl, Period, Ttl, Wait};
+use crate::types::time::{Grace, LeaseTime, LockDelay, PayloadTtl, Period, Ttl, Wait};
 
-pub use crate::level::{
+pub use crate::types::feature_level::{
     LEVEL, LEVEL_OF_HOLDER_RULES, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_NAMED_OPENING, LEVEL_OF_QUOTAS,
     LEVEL_OF_STORED_DELAYS, LEVEL_OF_TERMS, LEVEL_OF_WHOLE_QUOTAS,
 };
@@ -27,7 +27,7 @@ pub use crate::level::{
 /// One log entry: many commands, each with the lease time at which the leader received it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Behaviour version: `apply` follows the rules of this level.
+    /// Feature version: `apply` follows the rules of this level.
     pub level: u16,
     /// Wall clock of the leader in milliseconds since 1970; for display only, no rule reads it.
     pub wall_ms: u64,
@@ -104,27 +104,27 @@ pub enum Command {
         /// The lock.
         name: LockName,
     },
-    /// Takes several locks in one decision, or joins all their queues at once.
+    /// Takes multiple locks in one decision, or joins all their queues at once.
     AcquireMany(AcquireMany),
     /// Gives a held lock to a new lease, with a new token and without a gap.
     HandOver(HandOver),
-    /// Writes or deletes a record of the cluster itself, if it is as expected.
+    /// Writes or deletes a system record, if it is as expected.
     PutRecord {
         /// The key of the record.
         key: RecordKey,
         /// `None` deletes it.
         value: Option<RecordValue>,
         /// The condition on the present record.
-        expected: Expected,
+        expected: RecordPrecondition,
     },
     /// Changes locks that are held with payloads: all of them, or none.
-    Transact(Transact),
+    Transact(Txn),
     /// Creates leases or a session that count against the quotas of an account.
-    Charged(Box<Charged>),
+    Charged(Box<QuotaCommand>),
     /// Takes locks or freezes them, with terms such as a build number.
-    AcquireAs(Box<AcquireAs>),
+    AcquireWithOptions(Box<AcquireWithOptions>),
     /// Takes locks for a named holder, or takes a lock over.
-    AcquireWith(Box<AcquireWith>),
+    AcquireExtended(Box<AcquireExtended>),
     /// Gives a held lock to a named holder.
     HandOverTo(Box<HandOverTo>),
     /// Changes locks that are held with payloads, and binds the new grants to a named holder.
@@ -149,8 +149,8 @@ impl Command {
         let request = match self {
             Self::Acquire(it) => Chargeable::Acquire(it),
             Self::AcquireMany(it) => Chargeable::AcquireMany(it),
-            Self::AcquireAs(it) => Chargeable::AcquireAs(it),
-            Self::AcquireWith(it) => Chargeable::AcquireWith(it),
+            Self::AcquireWithOptions(it) => Chargeable::AcquireWithOptions(it),
+            Self::AcquireExtended(it) => Chargeable::AcquireExtended(it),
             Self::AcquireOnce(it) => Chargeable::AcquireOnce(it),
             Self::HandOverTo(it) => Chargeable::HandOverTo(it),
             Self::TransactAs(it) => Chargeable::TransactAs(it),
@@ -162,18 +162,19 @@ impl Command {
             }
             other => return other,
         };
-        Self::Charged(Box::new(Charged { account, request }))
+        Self::Charged(Box::new(QuotaCommand { account, request }))
     }
 
-    /// The lowest level whose builds can read this command. An entry that carries it needs that level.
+    /// The lowest level whose builds can read this command. An entry that carries it needs that
+    /// level.
     pub fn level(&self) -> u16 {
         match self {
             Self::Charged(charged) => LEVEL_OF_QUOTAS.max(match &charged.request {
                 Chargeable::SetValue { .. } => LEVEL_OF_WHOLE_QUOTAS,
                 Chargeable::Acquire(it) => it.wait.level(),
                 Chargeable::AcquireMany(it) => it.wait.level(),
-                Chargeable::AcquireAs(it) => it.level(),
-                Chargeable::AcquireWith(it) => it.level(),
+                Chargeable::AcquireWithOptions(it) => it.level(),
+                Chargeable::AcquireExtended(it) => it.level(),
                 Chargeable::AcquireOnce(_) => LEVEL_OF_HOLDER_RULES,
                 Chargeable::HandOverTo(it) => it.ttl.level(),
                 Chargeable::TransactAs(_) => LEVEL_OF_NAMED_HOLDERS,
@@ -182,8 +183,8 @@ impl Command {
             Self::Transact(_) => LEVEL_OF_TRANSACTIONS,
             Self::Acquire(it) => it.wait.level(),
             Self::AcquireMany(it) => it.wait.level(),
-            Self::AcquireAs(it) => it.level(),
-            Self::AcquireWith(it) => it.level(),
+            Self::AcquireWithOptions(it) => it.level(),
+            Self::AcquireExtended(it) => it.level(),
             Self::HandOverTo(it) => it.ttl.level(),
             Self::RenewHolder(it) => it.ttl.level(),
             Self::TransactAs(_) | Self::ReleaseHolder(_) | Self::Edit(_) => LEVEL_OF_NAMED_HOLDERS,
@@ -208,21 +209,22 @@ impl Command {
 
 /// A request, and the account whose quotas it counts against.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Charged {
+pub struct QuotaCommand {
     /// The account of the client.
     pub account: Account,
     /// What the client wants.
     pub request: Chargeable,
 }
 
-/// An account and its quotas, of which `None` allows any number. A new quota applies from the next request on and ends
-/// nothing.
+/// An account and its quotas, of which `None` allows any number. A new quota applies from the next
+/// request on and ends nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
     /// Stands for the identity of the client, which the log does not know.
     pub id: AccountId,
-    /// How many leases the account may have, held or waiting. Closed locks count as leases. The account may leave
-    /// [`VALUES_PER_QUOTA_LOCK`](crate::limits::VALUES_PER_QUOTA_LOCK) values for each.
+    /// How many leases the account may have, held or waiting. Closed locks count as leases. The
+    /// account may leave [`VALUES_PER_QUOTA_LOCK`](crate::types::limits::VALUES_PER_QUOTA_LOCK)
+    /// values for each.
     pub leases_max: Option<u32>,
     /// How many sessions it may have open.
     pub sessions_max: Option<u32>,
@@ -233,14 +235,14 @@ pub struct Account {
 pub enum Chargeable {
     /// Takes a lock or joins its queue.
     Acquire(Acquire),
-    /// Takes several locks in one decision.
+    /// Takes multiple locks in one decision.
     AcquireMany(AcquireMany),
     /// Gives a held lock to a new lease. The account gets the new lease even beyond its quota.
     HandOver(HandOver),
     /// Opens a session.
     OpenSession(OpenSession),
     /// Changes locks that are held with payloads.
-    Transact(Transact),
+    Transact(Txn),
     /// Writes the value of a lock, since level 5.
     SetValue {
         /// The lock.
@@ -251,10 +253,11 @@ pub enum Chargeable {
         value: Value,
     },
     /// Takes or freezes locks with terms, since level 5.
-    AcquireAs(Box<AcquireAs>),
+    AcquireWithOptions(Box<AcquireWithOptions>),
     /// Takes locks for a named holder, or takes a lock over, since level 6.
-    AcquireWith(Box<AcquireWith>),
-    /// Gives a held lock to a named holder, since level 6. A new holder counts against the quota of sessions.
+    AcquireExtended(Box<AcquireExtended>),
+    /// Gives a held lock to a named holder, since level 6. A new holder counts against the quota of
+    /// sessions.
     HandOverTo(Box<HandOverTo>),
     /// Binds locks with payloads to a named holder, since level 6.
     TransactAs(Box<TransactAs>),
@@ -262,30 +265,30 @@ pub enum Chargeable {
     AcquireOnce(Box<AcquireOnce>),
 }
 
-/// One step for each of several locks, for clients that know a lock by its name and payload and keep no lease id. If one
-/// expectation fails, nothing changes.
+/// One step for each of multiple locks, for clients that know a lock by its name and payload and
+/// keep no lease id. If one expectation fails, nothing changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Transact {
+pub struct Txn {
     /// Their names differ, and so do the lease ids of their puts.
-    pub steps: Vec<Step>,
+    pub steps: Vec<TxnOp>,
     /// Sent to watchers after the steps.
     pub messages: Vec<Message>,
 }
 
 /// What happens to one lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Step {
+pub struct TxnOp {
     /// The lock.
     pub name: LockName,
     /// The condition on the present state of the lock.
-    pub expect: Expect,
+    pub expect: Precondition,
     /// What is done to it.
-    pub change: Change,
+    pub change: Mutation,
 }
 
 /// How a step expects its lock to be.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Expect {
+pub enum Precondition {
     /// Free, or held with a payload.
     Anything,
     /// Free: an exclusive acquire that does not wait would be granted.
@@ -296,7 +299,8 @@ pub enum Expect {
     Is(Payload),
     /// Free, or held with another payload.
     IsNot(Payload),
-    /// Held under this token, with the payload as it was at this version. Version 0 stands for a grant without a payload.
+    /// Held under this token, with the payload as it was at this version. Version 0 stands for a
+    /// grant without a payload.
     Seen {
         /// The token of the grant.
         token: Token,
@@ -307,9 +311,10 @@ pub enum Expect {
     Other,
 }
 
-/// What a step does to its lock. Only [`Change::Nothing`] is possible where [`Expect::Other`] holds.
+/// What a step does to its lock. Only [`Mutation::Nothing`] is possible where
+/// [`Precondition::Other`] holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
+pub enum Mutation {
     /// The step only expects something.
     Nothing,
     /// Holds the lock with this payload.
@@ -325,13 +330,13 @@ pub enum Change {
     Release,
 }
 
-/// Holds a lock with a payload. If the lock is held with an equal payload, that grant goes on. If it is held with another
-/// payload, that grant ends and a new one begins in the same step.
+/// Holds a lock with a payload. If the lock is held with an equal payload, that grant goes on. If
+/// it is held with another payload, that grant ends and a new one begins in the same step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Put {
-    /// The lease id of a new grant. Random, minted by the node that received the request.
+    /// The lease id of a new grant. Generated at random by the node that received the request.
     pub lease_id: LeaseId,
-    /// Text that names the client to people.
+    /// A human-readable name of the client.
     pub owner: Owner,
     /// The payload with which the lock is held.
     pub payload: Payload,
@@ -342,7 +347,8 @@ pub struct Put {
 /// How long a lock is held with a payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NewTtl {
-    /// Keeps the deadline of the present grant, also if that is overwritten. On a free lock: without expiry.
+    /// Keeps the deadline of the present grant, also if that is overwritten. On a free lock:
+    /// without expiry.
     Keep,
     /// Without expiry.
     Never,
@@ -361,7 +367,7 @@ pub struct Message {
 
 /// The condition on a record. If it fails, the change is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Expected {
+pub enum RecordPrecondition {
     /// No condition.
     Anything,
     /// No record.
@@ -370,36 +376,36 @@ pub enum Expected {
     At(Revision),
 }
 
-/// The claims of one client on several locks: all are granted in one step, or none.
+/// The claims of one client on multiple locks: all are granted in one step, or none.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcquireMany {
     /// One claim for each lock, in the order of the request. Their names and lease ids differ.
     pub claims: Vec<Claim>,
-    /// Text that names the client to people.
+    /// A human-readable name of the client.
     pub owner: Owner,
     /// How the leases stay alive.
-    pub term: LeaseTerm,
-    /// The longest time in the queues. Zero asks for an immediate answer.
+    pub term: LeaseLifetime,
+    /// The longest time in the queues. Zero means that the request never queues.
     pub wait: Wait,
     /// How long the waiter keeps its places in the queues after its connection is gone.
     pub grace: Grace,
-    /// The id under which the client may repeat the request without a second effect (P7).
+    /// The idempotency key: a retry with the same id has no second effect (P7).
     pub request_id: Option<RequestId>,
-    /// Shown to others with the owner.
+    /// Displayed to other clients along with the owner.
     pub metadata: Metadata,
 }
 
 /// A request with terms.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AcquireAs {
+pub struct AcquireWithOptions {
     /// The locks, and who wants them.
     pub request: AcquireMany,
     /// What the client asks for besides.
-    pub terms: Terms,
+    pub terms: AcquireOptions,
 }
 
-impl AcquireAs {
-    /// The lowest level whose builds can decode it.
+impl AcquireWithOptions {
+    /// The lowest feature level that supports it.
     pub(crate) fn level(&self) -> u16 {
         self.terms.level().max(self.request.wait.level())
     }
@@ -410,7 +416,7 @@ impl AcquireAs {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcquireOnce {
     /// The locks and their terms.
-    pub asked: AcquireAs,
+    pub asked: AcquireWithOptions,
     /// The schedule and the time of this start.
     pub start: JobStart,
 }
@@ -427,7 +433,7 @@ pub struct JobStart {
 /// One lock of a request for several.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
-    /// Random, minted by the node that received the request.
+    /// Generated at random by the node that received the request.
     pub lease_id: LeaseId,
     /// The lock.
     pub name: LockName,
@@ -442,38 +448,39 @@ pub struct Claim {
 pub struct HandOver {
     /// The lease that holds; it ends.
     pub lease_id: LeaseId,
-    /// The lease that holds from then on. Random, minted by the node that received the request.
+    /// The lease that holds from then on. Generated at random by the node that received the
+    /// request.
     pub new_lease_id: LeaseId,
     /// The owner of the new lease.
     pub owner: Owner,
     /// How the new lease stays alive.
-    pub term: LeaseTerm,
-    /// The id under which the client may repeat the request without a second effect (P7).
+    pub term: LeaseLifetime,
+    /// The idempotency key: a retry with the same id has no second effect (P7).
     pub request_id: Option<RequestId>,
-    /// Shown to others with the owner.
+    /// Displayed to other clients along with the owner.
     pub metadata: Metadata,
 }
 
 /// The claim of one client on one lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquire {
-    /// Random, minted by the node that received the request.
+    /// Generated at random by the node that received the request.
     pub lease_id: LeaseId,
     /// The lock.
     pub name: LockName,
-    /// Text that names the client to people.
+    /// A human-readable name of the client.
     pub owner: Owner,
     /// Exclusive, shared or with permits.
     pub mode: Mode,
     /// How the lease stays alive.
-    pub term: LeaseTerm,
-    /// The longest time in the queue. Zero asks for an immediate answer.
+    pub term: LeaseLifetime,
+    /// The longest time in the queue. Zero means that the request never queues.
     pub wait: Wait,
     /// How long the waiter keeps its place in the queue after its connection is gone.
     pub grace: Grace,
-    /// The id under which the client may repeat the request without a second effect (P7).
+    /// The idempotency key: a retry with the same id has no second effect (P7).
     pub request_id: Option<RequestId>,
-    /// Shown to others with the owner.
+    /// Displayed to other clients along with the owner.
     pub metadata: Metadata,
     /// How long the lock stays closed if the holder is lost.
     pub lock_delay: LockDelay,
@@ -481,7 +488,7 @@ pub struct Acquire {
 
 /// How a lease stays alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum LeaseTerm {
+pub enum LeaseLifetime {
     /// By renewals of its own.
     Ttl(Ttl),
     /// Without expiry, until it is released or forced. Clients have to ask for this explicitly.
@@ -497,7 +504,8 @@ pub enum Mode {
     Exclusive,
     /// Any number of shared holders.
     Shared,
-    /// Several holders whose permits together stay within the limit. The newest request that could wait sets it.
+    /// Several holders whose permits together stay within the limit. The latest request that could
+    /// wait sets it.
     Permits(Permits),
 }
 
@@ -513,14 +521,14 @@ pub enum ForceTarget {
 /// Opens a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenSession {
-    /// Random, minted by the node that received the request.
+    /// Generated at random by the node that received the request.
     pub session_id: SessionId,
-    /// Text that names the client to people.
+    /// A human-readable name of the client.
     pub owner: Owner,
     /// How long the session and its leases live without a renewal.
     pub ttl: Ttl,
-    /// The id under which the client may repeat the request without a second effect (P7).
+    /// The idempotency key: a retry with the same id has no second effect (P7).
     pub request_id: Option<RequestId>,
-    /// Shown to others with the owner.
+    /// Displayed to other clients along with the owner.
     pub metadata: Metadata,
 }

@@ -4,10 +4,10 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{AcquireAs, HandOver, Transact};
-use crate::ids::{AccountId, HolderName, LeaseId, LockName, Reason, RequestId, Token};
-use crate::level::{LEVEL_OF_HOLDER_RULES, LEVEL_OF_NAMED_HOLDERS};
-use crate::time::{HolderTtl, MaxHold};
+use crate::types::command::{AcquireWithOptions, HandOver, Txn};
+use crate::types::feature_level::{LEVEL_OF_HOLDER_RULES, LEVEL_OF_NAMED_HOLDERS};
+use crate::types::ids::{AccountId, HolderName, LeaseId, LockName, Reason, RequestId, Token};
+use crate::types::time::{HolderTtl, MaxHold};
 
 /// The key under which the metadata of a lease show the name of its holder. No rule reads it.
 pub const HOLDER_KEY: &str = "oarlock.as";
@@ -23,7 +23,7 @@ pub struct HolderId {
 
 /// What a lease is to its holder. Persisted within the lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Role {
+pub enum HolderRole {
     /// Outlives its client, and ends when the TTL of the holder runs out.
     Kept {
         /// Whether it waits without a connection and without a deadline of its own.
@@ -38,7 +38,7 @@ pub enum Role {
     },
     /// A kept lease to which the TTL of its holder does not apply. Since level 7.
     Pinned {
-        /// As in [`Role::Kept`].
+        /// As in [`HolderRole::Kept`].
         is_background: bool,
     },
     /// An inside lease of a command that inherited the name from its environment. It joins only a
@@ -48,7 +48,7 @@ pub enum Role {
         enclosing: Option<LeaseId>,
     },
     /// A waiting inside lease that may only join a grant of its holder. It becomes
-    /// [`Role::Inside`] when it does, and expires if the holder loses the lock. Since level 7.
+    /// [`HolderRole::Inside`] when it does, and expires if the holder loses the lock. Since level 7.
     JoinOnly,
 }
 
@@ -92,18 +92,18 @@ impl NewHolderTtl {
 
 /// A request for locks with what level 6 adds: a named holder, a take-over, or a number of locks from a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AcquireWith {
+pub struct AcquireExtended {
     /// The locks and their terms.
-    pub asked: AcquireAs,
+    pub asked: AcquireWithOptions,
     /// The holder that gets the leases.
     pub holder: Option<AsHolder>,
     /// Set if the present holders of the lock have to go.
     pub take_over: Option<TakeOver>,
-    /// How many locks a request for [any](crate::terms::Terms::is_any) of several needs, if more than one.
+    /// How many locks a request for [any](crate::types::acquire_options::AcquireOptions::is_any) of several needs, if more than one.
     pub any_count: Option<u8>,
 }
 
-impl AcquireWith {
+impl AcquireExtended {
     /// The lowest level whose builds can decode it.
     pub(crate) fn level(&self) -> u16 {
         let of_holder = match self.holder.as_ref().map(|holder| &holder.kind) {
@@ -129,16 +129,16 @@ pub struct AsHolder {
 /// The kind of lease that a holder asks for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseKind {
-    /// See [`Role::Kept`]. The term of the request is [`Forever`](crate::command::LeaseTerm::Forever).
+    /// See [`HolderRole::Kept`]. The term of the request is [`Forever`](crate::types::command::LeaseLifetime::Forever).
     Kept {
         /// The TTL of the holder from now on.
         ttl: NewHolderTtl,
         /// Whether the request waits in the background. Its wait does not count then.
         is_background: bool,
     },
-    /// See [`Role::Inside`]. The term of the request is a [`Ttl`](crate::command::LeaseTerm::Ttl).
+    /// See [`HolderRole::Inside`]. The term of the request is a [`Ttl`](crate::types::command::LeaseLifetime::Ttl).
     Inside,
-    /// See [`Role::Inherited`]. The term is as for [`LeaseKind::Inside`]. Since level 7.
+    /// See [`HolderRole::Inherited`]. The term is as for [`LeaseKind::Inside`]. Since level 7.
     Inherited {
         /// The leases of the commands that enclose this one.
         enclosing: Vec<LeaseId>,
@@ -157,7 +157,7 @@ pub struct TakeOver {
 /// Gives a held lock to a kept lease of a named holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandOverTo {
-    /// The lease and its successor, whose term is [`Forever`](crate::command::LeaseTerm::Forever).
+    /// The lease and its successor, whose term is [`Forever`](crate::types::command::LeaseLifetime::Forever).
     pub hand_over: HandOver,
     /// The holder. The hand-over opens it if it does not exist.
     pub holder: HolderId,
@@ -169,7 +169,7 @@ pub struct HandOverTo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactAs {
     /// The steps.
-    pub transact: Transact,
+    pub transact: Txn,
     /// The holder.
     pub holder: HolderId,
 }

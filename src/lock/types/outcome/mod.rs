@@ -8,10 +8,10 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::Mode;
-use crate::ids::{LeaseId, LockName, Metadata, Owner, Revision, SessionId, Token, Value};
-use crate::outcome::named::HolderView;
-use crate::time::LeaseTime;
+use crate::types::command::Mode;
+use crate::types::ids::{LeaseId, LockName, Metadata, Owner, Revision, SessionId, Token, Value};
+use crate::types::outcome::named::HolderView;
+use crate::types::time::LeaseTime;
 
 /// The answer to one command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,13 +21,13 @@ pub enum Outcome {
     /// The lock is held (also by the first request with the same id, or again after an attach).
     Granted(Box<Grant>),
     /// The request waits in the queue. An event will report its end.
-    Queued(Queued),
+    Queued(QueuePosition),
     /// The lease is held, and this is its deadline now.
     Renewed(Box<Grant>),
     /// The lease ended by this release or by an earlier one.
-    Released(Ended),
+    Released(LeaseEnd),
     /// The grants that ended; empty if there were none.
-    ForceReleased(Vec<Ended>),
+    ForceReleased(Vec<LeaseEnd>),
     /// The session is open (also by the first request with the same id).
     SessionOpened(SessionInfo),
     /// The session is open, and this is its deadline now.
@@ -51,32 +51,33 @@ pub enum Outcome {
     /// All locks of the request are held, in its order.
     GrantedMany(Vec<Grant>),
     /// The request waits in all queues. An event will report its end.
-    QueuedMany(Vec<Queued>),
+    QueuedMany(Vec<QueuePosition>),
     /// The record was written, at this revision; `None` if there is none now.
     RecordPut(Option<Revision>),
     /// All expectations held. One result for each step, in the order of the steps.
-    Transacted(Vec<StepDone>),
+    Transacted(Vec<TxnOpResult>),
     /// Some waiters were detached, and others are left: the leader has to repeat the command.
     DetachedSome,
     /// The request waits in all its queues without a connection, and the call is over.
-    QueuedInBackground(Vec<Queued>),
+    QueuedInBackground(Vec<QueuePosition>),
     /// The named holder exists, and this is what it has now.
     HolderRenewed(Box<HolderView>),
     /// The named holder has none of the leases that the command meant.
     HolderReleased {
-        /// What this command ended: one for each grant, and one for each lock that the holder waited for.
-        ended: Vec<Ended>,
+        /// What this command ended: one for each grant, and one for each lock that the holder
+        /// waited for.
+        ended: Vec<LeaseEnd>,
         /// How many inside leases held. Their clients may still be at work.
         running: u64,
     },
 }
 
 /// What the rules make of a command: its outcome, or why it changes nothing.
-pub(crate) type Ruling = Result<Outcome, Rejection>;
+pub(crate) type CommandResult = Result<Outcome, Rejection>;
 
 /// What a step did to its lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StepDone {
+pub enum TxnOpResult {
     /// Nothing: the step asked for no change, or the lock was free already.
     Unchanged,
     /// A grant began, with this token.
@@ -131,7 +132,7 @@ pub struct Grant {
 
 /// A place in the queue of a lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Queued {
+pub struct QueuePosition {
     /// The lease that waits. For a repeat it is the lease of the first request.
     pub lease_id: LeaseId,
     /// The position when the command was applied; 1 for the first waiter.
@@ -140,7 +141,7 @@ pub struct Queued {
 
 /// How a lease ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ended {
+pub struct LeaseEnd {
     /// The lease.
     pub lease_id: LeaseId,
     /// The lock.
@@ -203,38 +204,38 @@ pub enum Rejection {
     LockHeld(Box<Contention>),
     /// The queue is at its bound.
     QueueFull {
-        /// The bound.
+        /// The limit.
         limit: u64,
     },
     /// The lock has as many shared holders as it may.
     HoldersFull {
-        /// The bound.
+        /// The limit.
         limit: u64,
     },
     /// The cluster has as many leases, and locks closed by a lock-delay, as it may.
     LeasesFull {
-        /// The bound.
+        /// The limit.
         limit: u64,
     },
     /// The cluster has as many sessions as it may.
     SessionsFull {
-        /// The bound.
+        /// The limit.
         limit: u64,
     },
     /// The session has as many leases as it may.
     SessionLeasesFull {
-        /// The bound.
+        /// The limit.
         limit: u64,
     },
     /// The memory of answers is full, so a new request id could not be protected against repeats.
     AnswersFull {
-        /// The bound.
+        /// The limit.
         limit: u64,
     },
     /// Another command used this request id before, or this lease id.
     RequestIdReused,
     /// The lease has ended.
-    LeaseGone(Ended),
+    LeaseGone(LeaseEnd),
     /// No such lease is remembered.
     LeaseUnknown,
     /// The lease waits: it cannot be renewed.
@@ -248,7 +249,8 @@ pub enum Rejection {
     SessionUnknown,
     /// No token is left below 2^53; nothing is granted any more.
     TokensExhausted,
-    /// Permits of this lock are held or waited for under another limit, and the caller did not want to wait.
+    /// Permits of this lock are held or waited for under another limit, and the caller did not want
+    /// to wait.
     PermitLimitDiffers {
         /// The limit that is in force.
         limit: u64,
@@ -257,13 +259,13 @@ pub enum Rejection {
     LeaseOfOtherLock,
     /// The cluster carries as many values as it may.
     ValuesFull {
-        /// The bound.
+        /// The limit.
         limit: u64,
     },
     /// The request names no locks, too many locks, or a lock or lease id twice.
     ClaimsInvalid,
-    /// A session or named holder has this lock by several leases, so none of them can hand it over; or the named holder that
-    /// is to get it has a grant of its own.
+    /// A session or named holder has this lock by several leases, so none of them can hand it over;
+    /// or the named holder that is to get it has a grant of its own.
     GrantShared,
     /// The wait would close a cycle of sessions that wait for each other. The cycle begins and ends
     /// with the session that asked.
@@ -275,7 +277,7 @@ pub enum Rejection {
     },
     /// The cluster has as many records as it may.
     RecordsFull {
-        /// The bound.
+        /// The limit.
         limit: u64,
     },
     /// A lock does not meet the expectation of its step, or is held without a payload, so that no
@@ -284,13 +286,13 @@ pub enum Rejection {
         /// The index of the first such step.
         step: u32,
         /// The state of its lock.
-        found: Found,
+        found: ActualKeyState,
     },
     /// Neither steps nor messages, too many of them, too many bytes, or one lock or lease id twice.
     TransactInvalid,
     /// The payloads of the cluster have as many bytes as they may.
     PayloadsFull {
-        /// The bound.
+        /// The limit.
         limit: u64,
     },
     /// The account has as many leases or sessions as its quota allows.
@@ -299,7 +301,7 @@ pub enum Rejection {
         limit: u64,
     },
     /// A freeze covers the lock, and the caller did not want to wait.
-    Frozen(Box<Frozen>),
+    Frozen(Box<FrozenLock>),
     /// A newer build waits for the lock, or was granted it.
     Superseded {
         /// The number of the newer build.
@@ -307,14 +309,15 @@ pub enum Rejection {
     },
     /// The cluster has as many freezes as it may.
     FreezesFull {
-        /// The bound.
+        /// The limit.
         limit: u64,
     },
     /// This identity has no holder of that name.
     HolderUnknown,
     /// The named holder does not have this lock, and wanted only to go on.
     NotHeld(Box<Contention>),
-    /// The named holder has or awaits the lock in a mode that gives less, so it would wait for itself.
+    /// The named holder has or awaits the lock in a mode that gives less, so it would wait for
+    /// itself.
     HeldInOtherMode {
         /// The lock.
         name: LockName,
@@ -326,7 +329,8 @@ pub enum Rejection {
         /// The bound, in bytes.
         limit: u64,
     },
-    /// A request that only goes on would keep a lock for ever: it names no end, and its holder has no TTL.
+    /// A request that only goes on would keep a lock for ever: it names no end, and its holder has
+    /// no TTL.
     TtlNeeded,
     /// Another start of the same tick was granted the lock.
     TickTaken {
@@ -363,7 +367,7 @@ impl TickRun {
 
 /// The state in which a step found its lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Found {
+pub enum ActualKeyState {
     /// Free.
     Free,
     /// Held with a payload.
@@ -405,7 +409,7 @@ pub struct Contention {
 
 /// A lock that is frozen, with the freezes that cover it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Frozen {
+pub struct FrozenLock {
     /// The lock, its holders and its queue.
     pub lock: Contention,
     /// At most [`HOLDERS_SHOWN_MAX`] of them.

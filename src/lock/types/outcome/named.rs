@@ -4,10 +4,10 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::named::Role;
-use crate::ids::{HolderName, LockName};
-use crate::outcome::Grant;
-use crate::time::LeaseTime;
+use crate::types::command::named::HolderRole;
+use crate::types::ids::{HolderName, LockName};
+use crate::types::outcome::Grant;
+use crate::types::time::LeaseTime;
 
 /// A holder with all its leases.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct HolderLease {
     /// The lease and its grant.
     pub grant: Grant,
     /// What it is to the holder.
-    pub role: Role,
+    pub role: HolderRole,
 }
 
 /// A place of a holder in a queue.
