@@ -1,13 +1,13 @@
-# Rules for Prometheus over the metrics of the nodes, scraped under the job name `oarlock`, and over their /readyz under
-# the job name `oarlock-ready` (cluster/prometheus.yml). A test brings real nodes into the state of each alert, and checks
-# that it fires.
+# Prometheus alerting rules. They expect the nodes' metrics under the job name `oarlock`, and their
+# /readyz under `oarlock-ready` (see cluster/prometheus.yml). A test drives real nodes into the
+# condition of each alert, and checks that it fires.
 
 groups:
   - name: oarlock
     rules:
       - alert: OarlockNoLeader
-        # A node is ready while it is in touch with a leader that has a majority. /readyz needs no token, so it tells
-        # a cluster that is down from a Prometheus that is locked out.
+        # A node is ready while it is in contact with a leader that has a quorum. /readyz needs no
+        # token, so it distinguishes an outage from a Prometheus whose token is rejected.
         expr: >-
           (max(oarlock_ready{job="oarlock"}) or vector(0)) == 0
           unless on () up{job="oarlock-ready"} == 1
@@ -30,7 +30,7 @@ groups:
             create prometheus --right inspect`. Otherwise look at its ca.crt and at the certificate of the node. No other alert
             sees this node meanwhile.
       - alert: OarlockGrantsNothing
-        # A full disk and different states have alerts of their own.
+        # A full disk and state divergence have separate alerts.
         expr: oarlock_stoppage{job="oarlock",reason!~"disk-full|states-differ"} == 1
         for: 1m
         labels: {severity: page}
@@ -59,7 +59,8 @@ groups:
           summary: "{{ $labels.instance }} could not commit as leader, although its heartbeats arrived"
           description: Check the MTU of its network, and the disks of the members with `oarlock doctor --config`.
       - alert: OarlockLeaderDiskFull
-        # A leader with a full disk offers its place to one voter after the other. It goes on leading if none takes it.
+        # A leader with a full disk tries to transfer leadership to each voter in turn. It remains
+        # the leader if no transfer succeeds.
         expr: (oarlock_disk_low{job="oarlock"} == 1) and (oarlock_is_leader{job="oarlock"} == 1)
         for: 15s
         labels: {severity: page}
@@ -100,8 +101,8 @@ groups:
           summary: "{{ $labels.instance }} runs and cannot reach a leader"
           description: Look at its log, at its clock and at the network between the nodes.
       - alert: OarlockElections
-        # Each election raises the term, also one that no node wins. The median leaves out a node that comes back
-        # after a long time, and one that restarts again and again.
+        # Every election increments the term, even if no node wins. The median ignores a node that
+        # returns after a long absence or keeps restarting.
         expr: >-
           quantile(0.5, max_over_time(oarlock_term{job="oarlock"}[10m])
           - min_over_time(oarlock_term{job="oarlock"}[10m])) > 5
@@ -110,7 +111,7 @@ groups:
           summary: the leader changes again and again
           description: Slow disks, a slow network or paused machines. `oarlock doctor --config` measures syncs.
       - alert: OarlockSlowSync
-        # A sync is counted when it ends. On a disk that hangs the log grows, and none does.
+        # An fsync is counted when it completes. On a hung disk, the log grows while none completes.
         expr: >-
           histogram_quantile(0.99, sum by (instance, le) (rate(oarlock_fsync_seconds_bucket{job="oarlock"}[5m]))) > 0.1
           or (delta(oarlock_log_last_index{job="oarlock"}[5m]) > 0
@@ -134,7 +135,7 @@ groups:
           summary: "a planned freeze should be in force and is not: deployments go on"
           description: "`oarlock freezes` names it, and the log of the leader says why. Freeze by hand meanwhile."
       - alert: OarlockNoSnapshot
-        # Ten times the default of snapshot_log_entries: raise it with that setting.
+        # Ten times the default of snapshot_log_entries. Raise it if you raise that setting.
         expr: >-
           oarlock_log_last_index{job="oarlock"} - oarlock_snapshot_index{job="oarlock"} > 500000
           unless changes(oarlock_snapshot_index{job="oarlock"}[1h]) > 0
@@ -158,7 +159,8 @@ groups:
           summary: "commands are refused because a limit is reached: {{ $labels.reason }}"
           description: A client takes locks, sessions or places in queues without end. `oarlock list` shows them.
       - alert: OarlockServerErrors
-        # Without health checks and scrapes: /readyz answers 503 by design, and the others would hide errors.
+        # Health checks and scrapes are excluded: /readyz returns 503 by design, and the others
+        # would dilute the error rate.
         expr: >-
           sum(rate(oarlock_http_requests_total{job="oarlock",status=~"5..",route!~"/livez|/readyz|/metrics"}[5m]))
           / sum(rate(oarlock_http_requests_total{job="oarlock",route!~"/livez|/readyz|/metrics"}[5m])) > 0.05
@@ -199,7 +201,8 @@ groups:
             At the limit requests are refused. For access-tokens and records, revoke unused tokens (`oarlock tokens list`).
             For join-tokens, find the script that repeats `oarlock members add`. For the others, find the client with `oarlock list`.
       - alert: OarlockCertificateRunsOut
-        # A program renews a certificate that is made for a few days, before its last third.
+        # A certificate with a lifetime of a few days is assumed to be renewed automatically, before
+        # the last third of its lifetime.
         expr: >-
           oarlock_certificate_left_seconds{job="oarlock"} < 14 * 86400
           unless (oarlock_certificate_left_seconds{job="oarlock"} > oarlock_certificate_life_seconds{job="oarlock"} / 3
@@ -224,7 +227,7 @@ groups:
             `oarlock pki node` renews a certificate, and `oarlock pki revoke` a list; the node needs no restart.
             docs/security.md shows how to replace an authority.
       - alert: OarlockClientCertificateRunsOut
-        # One node that has seen the renewed certificate is enough.
+        # The certificate has been renewed if any node has seen the new one.
         expr: >-
           max by (name) (oarlock_client_certificate_left_seconds{job="oarlock"}) < 14 * 86400
         for: 1h
@@ -243,7 +246,7 @@ groups:
           description: >-
             Renew it with `oarlock pki client` and give it to the client, or revoke it if it is meant to end.
       - alert: OarlockTokenRunsOut
-        # The clock of a follower stands still between log entries, so the least time counts.
+        # A follower's clock advances only with log entries, so the minimum is the current value.
         expr: >-
           min by (name) (oarlock_token_left_seconds{job="oarlock"}) < 14 * 86400
         for: 1h

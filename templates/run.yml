@@ -1,7 +1,9 @@
-# A component for GitLab: a job that runs a script under a lock. docs/recipes/jobs/component-gitlab.yml uses it.
+# A GitLab CI component that runs a script under a lock. For an example, see
+# docs/recipes/jobs/component-gitlab.yml.
 #
-# Inputs are visible to all who see the pipeline, so none takes the access token. Set OARLOCK_ENDPOINTS, and OARLOCK_CA and
-# OARLOCK_TOKEN_FILE as variables of type File, in the settings of the project.
+# Inputs are visible to everyone who can see the pipeline, so there is no input for the access
+# token. Set OARLOCK_ENDPOINTS in the project settings, and OARLOCK_CA and OARLOCK_TOKEN_FILE as
+# variables of type File.
 spec:
   inputs:
     job:
@@ -42,7 +44,7 @@ spec:
     OARLOCK_STEP_RUN:
       value: $[[ inputs.run ]]
       expand: false
-    # With text around it, the input is a string, which a variable has to be.
+    # The trailing space turns the boolean input into a string, as variables require.
     OARLOCK_STEP_CI: "$[[ inputs.ci ]] "
     OARLOCK_STEP_WAIT: $[[ inputs.wait ]]
     OARLOCK_STEP_REASON: $[[ inputs.reason ]]
@@ -70,7 +72,7 @@ spec:
           fi || fail "cannot download $1: the input release has to be the folder with the files of a release"
       }
 
-      # Puts the program of the release at the address $1 into $folder/bin.
+      # Installs the binary from the release at URL $1 into $folder/bin.
       install_release() {
           [ "$(uname -s)" = Linux ] || fail "the runner is $(uname -s), and oarlock needs Linux"
           host="${1#*://}"
@@ -94,12 +96,13 @@ spec:
           rm "$folder/archive"
       }
 
-      # Prints the lines of $1 that are not empty, without spaces around them.
+      # Prints the non-empty lines of $1, trimmed.
       lines() {
           printf '%s\n' "$1" | sed 's/^[[:space:]]*//; s/[[:space:]]*$//; /^$/d'
       }
 
-      # GitHub empties RUNNER_TEMP after each job. On GitLab the next job of the project replaces the folder.
+      # GitHub empties RUNNER_TEMP after each job. On GitLab, the project's next job replaces the
+      # directory.
       if [ -n "${GITLAB_CI-}" ]; then
           folder="$CI_PROJECT_DIR.tmp/oarlock"
           rm -rf "$folder"
@@ -152,7 +155,7 @@ spec:
       $locks
       END
 
-      # An input that is not given leaves the variable of the job as it is.
+      # If an input is omitted, the job's own environment variable applies.
       if [ -n "${OARLOCK_STEP_ENDPOINTS-}" ]; then export OARLOCK_ENDPOINTS="$OARLOCK_STEP_ENDPOINTS"; fi
       if [ -n "${OARLOCK_STEP_TOKEN-}" ]; then
           export OARLOCK_ACCESS_TOKEN="$OARLOCK_STEP_TOKEN"
@@ -163,7 +166,8 @@ spec:
           printf '%s\n' "$OARLOCK_STEP_CA" >"$OARLOCK_CA"
       fi
 
-      # A file, because the script may have secrets in it, and every user of the machine can read command lines.
+      # The script may contain secrets. It is passed as a file, because command lines are visible to
+      # all users of the host.
       printf '%s\n' "$OARLOCK_STEP_RUN" >"$folder/script"
       unset OARLOCK_STEP_RUN OARLOCK_STEP_TOKEN
       set -- "$@" --

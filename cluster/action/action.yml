@@ -1,4 +1,5 @@
-# An action for GitHub. docs/recipes/jobs/action-github.yml uses it.
+# A GitHub action that runs a script under a lock. For an example, see
+# docs/recipes/jobs/action-github.yml.
 name: oarlock
 description: Runs a script under a lock of an oarlock cluster. Without a lock and a script, only puts oarlock on the PATH.
 inputs:
