@@ -1,18 +1,23 @@
-//! The command line of oarlock.
+//! The command line of oarlock, a Raft-replicated lock service.
+//!
+//! This library is internal to the `oarlock` binary and has no stable API. Applications should
+//! depend on `oarlock-client`.
+//!
+//! The server is layered. Each layer is a package in a subdirectory of `src`:
 //!
 //! ```text
-//!  oarlock                                             the commands
+//!  oarlock                                              commands
 //!     │
-//!  oarlock-node                                        builds the parts of a node, knows all of them
+//!  oarlock-node                                         assembles and runs a node
 //!     │                 │
-//!  oarlock-protocols   oarlock-raft · oarlock-storage   the outside world, and replication with its disk
-//!     └──────┬──────────┘                              they do not know each other
-//!  oarlock-service                                     use cases and access control; owns the port to replication
-//!     │
-//!  oarlock-core                                        the rules of locks, pure
+//!  oarlock-protocols   oarlock-raft · oarlock-storage   client protocols; replication and storage
+//!     └──────┬──────────┘                               (the two sides do not import each other)
+//!  oarlock-service                                      request handling and access control;
+//!     │                                                 defines the interface to replication
+//!  oarlock-core                                         the deterministic lock state machine
 //! ```
 //!
-//! Each is a package in a folder of `src`. Beside them stand `oarlock-text`, `oarlock-tls`, `oarlock-observe`,
-//! `oarlock-client` and `oarlock-bench`.
+//! The supporting packages are `oarlock-text`, `oarlock-tls`, `oarlock-observe`, `oarlock-client`
+//! and `oarlock-bench`.
 
 pub mod cli;

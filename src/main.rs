@@ -1,4 +1,4 @@
-//! The binary: arguments to the command line.
+//! The entry point of the `oarlock` binary.
 
 use std::process::ExitCode;
 

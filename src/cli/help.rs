@@ -1,6 +1,7 @@
-//! Help: the start page, the pages that all commands share, other names of commands, and advice for names that are none.
+//! Help output: the start page, the shared pages, command aliases, and hints for unknown commands.
 //!
-//! The pages are made from the commands themselves. A command that no group names stands in the last one.
+//! All pages are generated from the clap definitions. A command that is not listed in [`GROUPS`]
+//! appears in the last group.
 
 use std::fmt::Write as _;
 
@@ -10,7 +11,8 @@ use clap::{Arg, Command};
 
 use crate::cli::output::screen::{Screen, wrapped};
 
-/// The groups of the start page. Its short form describes the first two, and only names the commands of the others.
+/// The command groups of the start page. `-h` describes the commands of the first two groups, and
+/// lists the others by name only.
 const GROUPS: [(&str, &[&str]); 4] = [
     ("Everyday", &["run", "list", "why", "inspect", "history", "lock", "unlock", "whoami"]),
     ("Deployments", &["freeze", "thaw", "freezes", "force-release", "notify"]),
@@ -21,7 +23,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
     ("Operators", &[]),
 ];
 const DESCRIBED: usize = 2;
-/// The width of help on a pipe, and the least that the text about an option gets.
+/// The help width when stdout is not a terminal, and the minimum width of an option's description.
 const WIDTH: usize = 100;
 const TEXT_WIDTH_MIN: usize = 40;
 
@@ -31,7 +33,7 @@ const COMMON_RUN_OPTIONS: [&str; 12] = [
     "freeze", "probe",
 ];
 
-/// Other names of commands, wherever they stand.
+/// Command aliases, applied at every level of subcommands.
 const ALIASES: [(&str, &[&str]); 5] = [
     ("list", &["ls", "ps"]),
     ("inspect", &["show", "describe"]),
@@ -40,7 +42,7 @@ const ALIASES: [(&str, &[&str]); 5] = [
     ("freezes", &["frozen"]),
 ];
 
-/// Words that people try, and the commands that they may mean.
+/// Unknown commands that users are likely to try, each with a hint.
 const ADVICE: [(&[&str], &str); 8] = [
     (
         &["cancel", "abort", "stop", "kill", "free", "rm", "delete", "remove", "force-unlock"],
@@ -106,8 +108,9 @@ the codes of its own.
 With --output json a failure prints a problem on standard output, with `type`,
 `detail` and `outcome` as the HTTP API sends them.";
 
-/// The command line as people use it: with aliases, a start page, and short pages for `-h`.
-pub(super) fn for_people(all: Command) -> Command {
+/// Adapts the clap definition for interactive use: adds aliases, the start page, and short pages
+/// for `-h`.
+pub(super) fn human_readable(all: Command) -> Command {
     let options = options(&all);
     let width = Screen::of_stdout().map_or(WIDTH, |screen| screen.width);
     let [short, long] = [DESCRIBED, GROUPS.len()].map(|described| start_page(&all, described));
@@ -122,7 +125,8 @@ pub(super) fn for_people(all: Command) -> Command {
         .after_long_help(long)
 }
 
-/// The command line as the manual page and completion scripts have it: with all options, without hidden commands.
+/// Adapts the clap definition for the manual page and completion scripts: keeps all options and
+/// omits hidden commands.
 pub(super) fn complete(all: &Command) -> Command {
     let shown = all.get_subcommands().filter(|command| !command.is_hide_set());
     let root = Command::new("oarlock")
@@ -135,7 +139,7 @@ pub(super) fn complete(all: &Command) -> Command {
     with_aliases(root)
 }
 
-/// The page about the options of all commands.
+/// Renders the page for `oarlock help options`.
 pub(super) fn options(all: &Command) -> StyledStr {
     let bare = Command::new("oarlock").args(all.get_arguments().cloned()).disable_help_flag(true);
     let page = bare.mut_args(|option| with_first_sentence(option, WIDTH));
@@ -150,14 +154,15 @@ fn with_aliases(parent: Command) -> Command {
     })
 }
 
-/// Leaves to `--help` all but the first sentence about each option, and the text below the options.
+/// Shortens `-h` to the first sentence of each option. The remainder, and the text after the
+/// options, appear only in `--help`.
 fn with_short_page(command: Command, width: usize) -> Command {
     let below = command.get_after_help().cloned().unwrap_or_default();
     let left = command.get_arguments().map(name_width).max().unwrap_or(0);
-    let room = width.saturating_sub(left).max(TEXT_WIDTH_MIN);
+    let available = width.saturating_sub(left).max(TEXT_WIDTH_MIN);
     command
         .mut_subcommands(|inner| with_short_page(inner, width))
-        .mut_args(|option| with_first_sentence(option, room))
+        .mut_args(|option| with_first_sentence(option, available))
         .after_help(SHARED_OPTIONS)
         .after_long_help(below)
 }
@@ -170,31 +175,31 @@ fn with_common_options(run: Command) -> Command {
     run.after_help(format!("More options: oarlock run --help\n{SHARED_OPTIONS}"))
 }
 
-/// The columns before the text about an option: `  -w, --wait <TIME>  `.
+/// Returns the width of the column before an option's description, such as `  -w, --wait <TIME>  `.
 fn name_width(option: &Arg) -> usize {
     let value = option.get_value_names().and_then(<[_]>::first).map_or(0, |name| name.len());
     option.get_long().map_or(0, str::len) + value + "  -w, -- <>  ".len()
 }
 
-fn with_first_sentence(option: Arg, room: usize) -> Arg {
+fn with_first_sentence(option: Arg, available: usize) -> Arg {
     let Some(whole) = option.get_help().map(ToString::to_string) else { return option };
     let first = whole.split(". ").next().unwrap_or_default();
-    let long = option.get_long_help().cloned().unwrap_or_else(|| in_lines(&whole, 70, "\n").into());
-    option.help(in_lines(first, room, "\n")).long_help(long)
+    let long = option.get_long_help().cloned().unwrap_or_else(|| wrap(&whole, 70, "\n").into());
+    option.help(wrap(first, available, "\n")).long_help(long)
 }
 
-fn in_lines(text: &str, width: usize, between: &str) -> String {
+fn wrap(text: &str, width: usize, between: &str) -> String {
     wrapped(text, width, usize::MAX).join(between)
 }
 
-/// The commands by groups, of which the first `described` have a line for each command.
+/// Renders the commands by group. The first `described` groups get one line per command.
 fn start_page(all: &Command, described: usize) -> StyledStr {
     let bold = all.get_styles().get_literal();
     let mut page = StyledStr::new();
     for (at, (heading, names)) in GROUPS.iter().enumerate() {
         let style = all.get_styles().get_header();
         let _ = writeln!(page, "{style}{heading}:{style:#}");
-        let commands = of_group(all, names);
+        let commands = group_commands(all, names);
         if at < described {
             for command in commands {
                 let about = command.get_about().map(ToString::to_string).unwrap_or_default();
@@ -203,7 +208,7 @@ fn start_page(all: &Command, described: usize) -> StyledStr {
             }
         } else {
             let names: Vec<&str> = commands.iter().map(|command| command.get_name()).collect();
-            let _ = writeln!(page, "  {}", in_lines(&names.join(", "), 76, "\n  "));
+            let _ = writeln!(page, "  {}", wrap(&names.join(", "), 76, "\n  "));
         }
         page.push_str("\n");
     }
@@ -211,8 +216,8 @@ fn start_page(all: &Command, described: usize) -> StyledStr {
     page
 }
 
-/// The commands with these names. Without names, those that no group has.
-fn of_group<'a>(all: &'a Command, names: &[&str]) -> Vec<&'a Command> {
+/// Returns the named commands or, if `names` is empty, all visible commands that are in no group.
+fn group_commands<'a>(all: &'a Command, names: &[&str]) -> Vec<&'a Command> {
     if !names.is_empty() {
         return names.iter().filter_map(|name| all.find_subcommand(name)).collect();
     }
@@ -220,7 +225,8 @@ fn of_group<'a>(all: &'a Command, names: &[&str]) -> Vec<&'a Command> {
     all.get_subcommands().filter(|it| !it.is_hide_set() && !has_group(it.get_name())).collect()
 }
 
-/// Replaces the guess of clap, which goes by spelling, if the meaning of an unknown command is known.
+/// Replaces clap's spelling-based suggestion for an unknown command with a hint from [`ADVICE`], if
+/// there is one.
 pub(super) fn advise(error: &mut clap::Error) {
     let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
     let is_first_word = context(ContextKind::Usage).split_whitespace().all(|word| {
@@ -234,7 +240,7 @@ pub(super) fn advise(error: &mut clap::Error) {
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![(*advice).into()]));
     }
-    // clap names every similar command, the most similar last.
+    // clap lists all similar commands, with the best match last.
     if let Some(ContextValue::Strings(similar)) = error.get(ContextKind::SuggestedSubcommand) {
         let best = similar.iter().rev().take(2).cloned().collect();
         error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(best));
@@ -248,23 +254,23 @@ mod tests {
     use super::*;
     use crate::cli::Arguments;
 
-    fn answer(line: &str) -> String {
-        let parsed = for_people(Arguments::command()).try_get_matches_from(line.split(' '));
+    fn output_of(line: &str) -> String {
+        let parsed = human_readable(Arguments::command()).try_get_matches_from(line.split(' '));
         let mut error = parsed.expect_err("help or an error");
         advise(&mut error);
         error.to_string()
     }
 
     #[test]
-    fn the_start_page_is_short_and_has_every_command() {
+    fn start_page_is_short_and_lists_all_commands() {
         let all = Arguments::command();
-        for_people(all.clone()).debug_assert();
+        human_readable(all.clone()).debug_assert();
         let named = GROUPS.iter().flat_map(|(_, names)| *names);
         for name in named.chain(ALIASES.iter().map(|(name, _)| name)) {
             assert!(all.find_subcommand(name).is_some(), "{name} is no command");
         }
-        assert!(answer("oarlock -h").lines().count() <= 40, "{}", answer("oarlock -h"));
-        for page in ["oarlock", "oarlock -h", "oarlock --help"].map(answer) {
+        assert!(output_of("oarlock -h").lines().count() <= 40, "{}", output_of("oarlock -h"));
+        for page in ["oarlock", "oarlock -h", "oarlock --help"].map(output_of) {
             for command in all.get_subcommands().filter(|command| !command.is_hide_set()) {
                 let name = command.get_name();
                 assert!(page.split([' ', ',', '\n']).any(|word| word == name), "{name}:\n{page}");
@@ -273,17 +279,17 @@ mod tests {
     }
 
     #[test]
-    fn what_all_commands_share_has_pages_of_its_own() {
-        let run = answer("oarlock run -h");
+    fn global_options_and_exit_codes_have_separate_pages() {
+        let run = output_of("oarlock run -h");
         assert!(!run.contains("--cert") && !run.contains("Exit codes"), "{run}");
         assert!(run.contains("oarlock help options") && run.contains("Waiting:"), "{run}");
-        let whole = answer("oarlock run --help");
+        let whole = output_of("oarlock run --help");
         assert!(
             ["Exit codes", "--cert", "OARLOCK_CERT"].iter().all(|it| whole.contains(it)),
             "{whole}"
         );
-        assert!(answer("oarlock help options").contains("--cert"));
-        assert!(answer("oarlock help exit-codes").contains("try again"));
+        assert!(output_of("oarlock help options").contains("--cert"));
+        assert!(output_of("oarlock help exit-codes").contains("try again"));
     }
 
     #[test]
@@ -293,18 +299,18 @@ mod tests {
             let names = lines.filter_map(|line| line.strip_prefix("--")?.split(' ').next());
             names.map(str::to_owned).collect()
         };
-        assert_eq!(options(&answer("oarlock run -h")), COMMON_RUN_OPTIONS);
-        assert!(options(&answer("oarlock run --help")).contains(&"at-least".to_owned()));
+        assert_eq!(options(&output_of("oarlock run -h")), COMMON_RUN_OPTIONS);
+        assert!(options(&output_of("oarlock run --help")).contains(&"at-least".to_owned()));
     }
 
     #[test]
-    fn a_word_that_is_no_command_gets_advice_about_commands_that_exist() {
-        let cancel = answer("oarlock cancel");
+    fn unknown_command_hint_suggests_existing_commands() {
+        let cancel = output_of("oarlock cancel");
         assert!(cancel.contains("force-release") && !cancel.contains("fence"), "{cancel}");
-        assert!(!answer("oarlock members cancel").contains("force-release"));
-        assert!(answer("oarlock histroy").contains("history"));
-        assert!(answer("oarlock frezee").contains("exist: 'freeze', 'freezes'\n"));
-        let all = for_people(Arguments::command());
+        assert!(!output_of("oarlock members cancel").contains("force-release"));
+        assert!(output_of("oarlock histroy").contains("history"));
+        assert!(output_of("oarlock frezee").contains("exist: 'freeze', 'freezes'\n"));
+        let all = human_readable(Arguments::command());
         for (words, advice) in ADVICE {
             assert!(words.iter().all(|word| all.find_subcommand(word).is_none()), "{words:?}");
             for rest in advice.split("`oarlock ").skip(1) {

@@ -1,4 +1,39 @@
-//! The command line.
+//! The `oarlock` command line.
+//!
+//! One binary contains the server (`serve`, `dev`), offline tools (`pki`, `restore`, `audit`) and
+//! the client commands. Client commands have no private access to a node: they use the HTTP API
+//! through `oarlock-client`, like any other application.
+//!
+//! # Layout
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `commands` | one module per command or group of commands |
+//! | `run` | `oarlock run`, which supervises a child process under a lock |
+//! | `flags` | flags and value parsers that commands share |
+//! | `cluster` | endpoints, credentials, default owners, waiting, connection diagnosis |
+//! | `output` | errors and exit codes, tables, time formats, escaping |
+//! | `help`, `signals` | help pages and signal handling |
+//!
+//! # Running a command
+//!
+//! [`main`] parses the arguments, loads credentials if the command needs a cluster, and starts a
+//! Tokio runtime for it. Each command returns `Result<(), CliError>`, where the error carries the
+//! exit code and the message. The exit codes distinguish "rejected for now" (1), "rejected
+//! permanently" (2), "not applied" (3) and "outcome unknown" (4), so that scripts can decide
+//! whether to retry.
+//!
+//! # Output
+//!
+//! Results go to stdout, and progress and errors to stderr. A result has up to three formats: a
+//! table on a terminal, stable plain text on a pipe, and JSON with `--output json`. Owners, reasons
+//! and metadata come from other users, and are escaped before they are displayed.
+//!
+//! # Compatibility
+//!
+//! clap derives flags from field names, commands from variant names, and help texts from doc
+//! comments, so changing any of these on a clap type changes the user interface. The same applies
+//! to the field names of structs that are printed as JSON.
 
 mod cluster;
 mod commands;
@@ -19,13 +54,13 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::cluster::diagnosis;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::{
     acquire, audit, backup, bench, completions, dev, doctor, fence, force_transfer, freezes,
     history_value_session, inspect, list, lock_unlock, members, notify, pki, prove, ready,
     renew_release, restore, serve, status, tokens, watch, whoami, why,
 };
-pub(crate) use crate::cli::output::error::Failure;
+pub(crate) use crate::cli::output::error::CliError;
 use crate::cli::output::escape::visible;
 use crate::cli::output::stderr;
 
@@ -40,54 +75,54 @@ const VERSION: &str =
 #[command(name = "oarlock", version = VERSION)]
 struct Arguments {
     #[command(flatten)]
-    target: Target,
+    globals: GlobalArgs,
     #[command(subcommand)]
     command: CliCommand,
 }
 
 #[derive(Debug, Subcommand)]
 enum CliCommand {
-    Dev(dev::Dev),
-    Serve(serve::Serve),
-    Acquire(acquire::Acquire),
-    HandOver(acquire::HandOver),
-    Freeze(freezes::Freeze),
-    Thaw(freezes::Thaw),
-    Freezes(freezes::ListFreezes),
-    Run(run::Run),
+    Dev(dev::DevArgs),
+    Serve(serve::ServeArgs),
+    Acquire(acquire::AcquireArgs),
+    HandOver(acquire::HandOverArgs),
+    Freeze(freezes::FreezeArgs),
+    Thaw(freezes::ThawArgs),
+    Freezes(freezes::FreezesArgs),
+    Run(run::RunArgs),
     /// End the command of `run` when `run` itself cannot
     #[command(hide = true)]
     RunGuard,
-    Renew(renew_release::Renew),
-    Release(renew_release::Release),
-    Lock(lock_unlock::OfLock),
-    Unlock(lock_unlock::OfUnlock),
-    Inspect(inspect::Inspect),
-    Why(why::OfWhy),
-    List(list::ListLocks),
+    Renew(renew_release::RenewArgs),
+    Release(renew_release::ReleaseArgs),
+    Lock(lock_unlock::LockArgs),
+    Unlock(lock_unlock::UnlockArgs),
+    Inspect(inspect::InspectArgs),
+    Why(why::WhyArgs),
+    List(list::ListArgs),
     /// Keep the list of locks up to date, as `oarlock list --watch` does
     #[command(hide = true, long_about = None)]
-    Top(list::ListLocks),
+    Top(list::ListArgs),
     /// Show who you are to the cluster, and what you may do
     Whoami,
-    Fence(fence::Fence),
-    Watch(watch::Watch),
-    Notify(notify::Notify),
-    History(history_value_session::OfHistory),
+    Fence(fence::FenceArgs),
+    Watch(watch::WatchArgs),
+    Notify(notify::NotifyArgs),
+    History(history_value_session::HistoryArgs),
     /// Read or write the text that a lock carries
     #[command(subcommand)]
-    Value(history_value_session::OfValue),
+    Value(history_value_session::ValueCommand),
     /// Open, renew, close or show a session, which keeps many leases alive
     #[command(subcommand)]
-    Session(history_value_session::OfSession),
-    ForceRelease(force_transfer::ForceRelease),
-    Status(status::OfStatus),
-    Ready(ready::Ready),
-    Doctor(doctor::Doctor),
+    Session(history_value_session::SessionCommand),
+    ForceRelease(force_transfer::ForceReleaseArgs),
+    Status(status::StatusArgs),
+    Ready(ready::ReadyArgs),
+    Doctor(doctor::DoctorArgs),
     /// Verify the audit file of a node
     #[command(subcommand)]
-    Audit(audit::OfAudit),
-    Transfer(force_transfer::Transfer),
+    Audit(audit::AuditCommand),
+    Transfer(force_transfer::TransferArgs),
     /// List, invite, promote, remove and replace the members of the cluster
     ///
     /// A new machine joins in three steps. `members add` prints a join token. `OARLOCK_JOIN_TOKEN=… oarlock
@@ -95,25 +130,25 @@ enum CliCommand {
     /// not vote. `members promote` makes it a voter once it has caught up. `members remove` removes a machine
     /// for good: its id is never used again. `members replace` promotes one and removes another in one change.
     #[command(subcommand)]
-    Members(members::OfMembers),
+    Members(members::MembersCommand),
     /// Create, list and revoke access tokens, which say who may do what
     #[command(subcommand)]
-    Tokens(tokens::OfTokens),
+    Tokens(tokens::TokensCommand),
     /// Make certificates: an authority, and what it signs for nodes and clients
     #[command(subcommand)]
-    Pki(pki::OfPki),
-    Backup(backup::Backup),
-    Restore(restore::Restore),
-    Bench(bench::Bench),
-    Prove(prove::Prove),
-    Completions(completions::Completions),
+    Pki(pki::PkiCommand),
+    Backup(backup::BackupArgs),
+    Restore(restore::RestoreArgs),
+    Bench(bench::BenchArgs),
+    Prove(prove::ProveArgs),
+    Completions(completions::CompletionsArgs),
     /// Print the manual page
     ///
     /// Example: oarlock man | man -l -
     Man,
     /// Print the names of locks that go on from a word, for a shell
     #[command(hide = true)]
-    CompleteNames(completions::names::CompleteNames),
+    CompleteNames(completions::names::CompleteNamesArgs),
     /// Print the options of all commands
     #[command(hide = true)]
     Options,
@@ -127,15 +162,15 @@ enum CliCommand {
 
 /// Parses the arguments and runs the command.
 pub fn main() -> ExitCode {
-    let arguments = flags::terms::with_counts_joined(std::env::args_os().collect());
-    let parsed = help::for_people(Arguments::command()).try_get_matches_from(&arguments);
-    let Arguments { target, command } = match parsed.and_then(|it| Arguments::from_arg_matches(&it))
-    {
-        Ok(arguments) => arguments,
-        Err(error) => return misused(error, asks_for_json(&arguments)),
-    };
-    let is_json = target.is_json();
-    let ended = run(target, command).and_then(|()| written());
+    let arguments = flags::terms::join_any_count(std::env::args_os().collect());
+    let parsed = help::human_readable(Arguments::command()).try_get_matches_from(&arguments);
+    let Arguments { globals, command } =
+        match parsed.and_then(|it| Arguments::from_arg_matches(&it)) {
+            Ok(arguments) => arguments,
+            Err(error) => return report_usage_error(error, wants_json(&arguments)),
+        };
+    let is_json = globals.is_json();
+    let ended = run(globals, command).and_then(|()| check_stdout());
     stderr::finish();
     match ended {
         Ok(()) => ExitCode::SUCCESS,
@@ -143,18 +178,19 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Prints what clap says, which may be the help that was asked for. Scripts that want JSON get a problem, too.
-fn misused(mut error: clap::Error, asks_for_json: bool) -> ExitCode {
+/// Prints a clap error, which may also be a requested help page. With `--output json`, a usage
+/// error is also printed as a problem object.
+fn report_usage_error(mut error: clap::Error, wants_json: bool) -> ExitCode {
     help::advise(&mut error);
     let text = error.to_string();
     let first = text.split("\n\n").next().unwrap_or_default();
-    if error.use_stderr() && asks_for_json {
+    if error.use_stderr() && wants_json {
         let why = first.trim_start_matches("error: ");
-        print(&format!("{}\n", Failure::usage(why).as_json()));
+        print(&format!("{}\n", CliError::usage(why).as_json()));
     }
     // The reader may have closed its pipe.
     let _ = if error.kind() == ErrorKind::ValueValidation {
-        // Our own checks say what a value looks like; the usage would add nothing.
+        // The value parsers describe the expected format, so the usage text would add nothing.
         writeln!(io::stderr(), "{first}")
     } else {
         error.print()
@@ -162,8 +198,9 @@ fn misused(mut error: clap::Error, asks_for_json: bool) -> ExitCode {
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
 }
 
-/// Whether arguments that clap refuses ask for JSON. Those after `--` belong to another program.
-fn asks_for_json(arguments: &[OsString]) -> bool {
+/// Detects `--output json` in arguments that clap could not parse. Arguments after `--` belong to
+/// the child command.
+fn wants_json(arguments: &[OsString]) -> bool {
     let own = arguments.split(|word| word == "--").next().unwrap_or_default();
     let is_among = |word: &OsString, all: &[&str]| all.iter().any(|it| word == it);
     own.windows(2).any(|pair| is_among(&pair[0], &["--output", "-o"]) && pair[1] == "json")
@@ -171,9 +208,9 @@ fn asks_for_json(arguments: &[OsString]) -> bool {
 }
 
 impl CliCommand {
-    /// Whether the command needs to know where the cluster is and who asks. Others run whatever the variables of
-    /// clients say.
-    fn asks_a_cluster(&self) -> bool {
+    /// Returns true if the command needs endpoints and credentials. All other commands run even if
+    /// the client environment variables are invalid.
+    fn needs_cluster(&self) -> bool {
         match self {
             Self::Dev(_)
             | Self::Serve(_)
@@ -188,28 +225,28 @@ impl CliCommand {
             | Self::ExitCodes
             | Self::Version
             | Self::RunGuard => false,
-            Self::Tokens(of) => !matches!(of, tokens::OfTokens::BreakGlass),
-            Self::Doctor(of) => of.config.is_none(),
+            Self::Tokens(args) => !matches!(args, tokens::TokensCommand::BreakGlass),
+            Self::Doctor(args) => args.config.is_none(),
             _ => true,
         }
     }
 }
 
-fn run(target: Target, command: CliCommand) -> Result<(), Failure> {
-    let target = &match &command {
-        CliCommand::Tokens(tokens::OfTokens::Init { config: Some(config), .. }) => {
-            target.of_node(config)?
+fn run(globals: GlobalArgs, command: CliCommand) -> Result<(), CliError> {
+    let globals = &match &command {
+        CliCommand::Tokens(tokens::TokensCommand::Init { config: Some(config), .. }) => {
+            globals.of_node(config)?
         }
-        CliCommand::Status(status::OfStatus { config: Some(config) }) => {
-            target.of_members(config)?
+        CliCommand::Status(status::StatusArgs { config: Some(config) }) => {
+            globals.of_members(config)?
         }
-        command if command.asks_a_cluster() => target.identified()?,
-        _ => target,
+        command if command.needs_cluster() => globals.with_credentials()?,
+        _ => globals,
     };
-    dispatch(target, command)
+    dispatch(globals, command)
 }
 
-fn dispatch(target: &Target, command: CliCommand) -> Result<(), Failure> {
+fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
     let all = Arguments::command;
     let printed = |text: &str| {
         print(text);
@@ -222,107 +259,131 @@ fn dispatch(target: &Target, command: CliCommand) -> Result<(), Failure> {
             on_runtime(config.worker_threads, serve::run(serve, config))
         }
         CliCommand::Dev(dev) => on_runtime(1, dev::run(dev)),
-        CliCommand::Pki(of) => pki::run(&of),
-        CliCommand::Audit(of) => audit::run(target, &of),
-        CliCommand::Restore(of) => restore::restore(target, &of),
-        CliCommand::Completions(of) => printed(&completions::script(&of, help::complete(&all()))),
+        CliCommand::Pki(args) => pki::run(&args),
+        CliCommand::Audit(args) => audit::run(globals, &args),
+        CliCommand::Restore(args) => restore::restore(globals, &args),
+        CliCommand::Completions(args) => {
+            printed(&completions::script(&args, help::complete(&all())))
+        }
         CliCommand::Man => completions::man(help::complete(&all())),
-        CliCommand::CompleteNames(of) => {
-            on_runtime(1, completions::names::run(of, help::for_people(all())))
+        CliCommand::CompleteNames(args) => {
+            on_runtime(1, completions::names::run(args, help::human_readable(all())))
         }
         CliCommand::Options => printed(&help::options(&all()).to_string()),
         CliCommand::ExitCodes => printed(&format!("{}\n", help::EXIT_CODES)),
         CliCommand::Version => printed(&all().render_version()),
-        CliCommand::Tokens(tokens::OfTokens::BreakGlass) => tokens::break_glass(),
-        CliCommand::Ready(of) => on_runtime(1, ready::run(of)),
-        CliCommand::Doctor(of) => on_runtime(1, doctor::run(target, of)),
-        CliCommand::Status(_) => on_runtime(1, status::status(target)),
-        CliCommand::Run(run) => on_runtime(1, run::run(target, run)),
+        CliCommand::Tokens(tokens::TokensCommand::BreakGlass) => tokens::break_glass(),
+        CliCommand::Ready(args) => on_runtime(1, ready::run(args)),
+        CliCommand::Doctor(args) => on_runtime(1, doctor::run(globals, args)),
+        CliCommand::Status(_) => on_runtime(1, status::status(globals)),
+        CliCommand::Run(run) => on_runtime(1, run::run(globals, run)),
         CliCommand::RunGuard => on_runtime(1, run::guard()),
-        // The load generators use all cores; every other command has work for one.
-        CliCommand::Bench(bench) => ask(0, target, bench::run(target, bench)),
-        CliCommand::Prove(prove) => ask(0, target, prove::run(target, prove)),
-        CliCommand::Acquire(acquire) => ask(1, target, acquire::acquire(target, acquire))
-            // Without its session the same request never succeeds.
-            .map_err(|it| if it.kind() == Some("session-gone") { it.for_good() } else { it }),
-        CliCommand::HandOver(of) => ask(1, target, acquire::hand_over(target, of)),
-        CliCommand::Freeze(of) => ask(1, target, freezes::freeze(target, of)),
-        CliCommand::Thaw(of) => ask(1, target, freezes::thaw(target, of)),
-        CliCommand::Freezes(of) => ask(1, target, freezes::list(target, of)),
-        CliCommand::Renew(of) => ask(1, target, renew_release::renew(target, of)),
-        CliCommand::Release(of) => ask(1, target, renew_release::release(target, of)),
-        CliCommand::Lock(of) => ask(1, target, lock_unlock::lock(target, of)),
-        CliCommand::Unlock(of) => ask(1, target, lock_unlock::unlock(target, of)),
-        CliCommand::Inspect(of) => ask(1, target, inspect::inspect(target, of)),
-        CliCommand::Why(of) => ask(1, target, why::why(target, of)),
-        CliCommand::List(of) => ask(1, target, list::list(target, of)),
-        CliCommand::Top(of) => ask(1, target, list::list(target, of.watched())),
-        CliCommand::Whoami => ask(1, target, whoami::whoami(target)),
-        CliCommand::Fence(of) => ask(1, target, fence::run(target, of)),
-        CliCommand::Watch(watch) => ask(1, target, watch::run(target, watch)),
-        CliCommand::Notify(of) => ask(1, target, notify::run(target, of)),
-        CliCommand::History(of) => ask(1, target, history_value_session::history(target, of)),
-        CliCommand::Value(of) => ask(1, target, history_value_session::value(target, of)),
-        CliCommand::Session(of) => ask(1, target, history_value_session::session(target, of)),
+        // The load generators use all cores. One thread is enough for other client commands.
+        CliCommand::Bench(bench) => run_client_command(0, globals, bench::run(globals, bench)),
+        CliCommand::Prove(prove) => run_client_command(0, globals, prove::run(globals, prove)),
+        CliCommand::Acquire(acquire) => {
+            run_client_command(1, globals, acquire::acquire(globals, acquire))
+                // The session cannot come back, so retrying the same request never succeeds.
+                .map_err(|it| if it.kind() == Some("session-gone") { it.permanent() } else { it })
+        }
+        CliCommand::HandOver(args) => {
+            run_client_command(1, globals, acquire::hand_over(globals, args))
+        }
+        CliCommand::Freeze(args) => run_client_command(1, globals, freezes::freeze(globals, args)),
+        CliCommand::Thaw(args) => run_client_command(1, globals, freezes::thaw(globals, args)),
+        CliCommand::Freezes(args) => run_client_command(1, globals, freezes::list(globals, args)),
+        CliCommand::Renew(args) => {
+            run_client_command(1, globals, renew_release::renew(globals, args))
+        }
+        CliCommand::Release(args) => {
+            run_client_command(1, globals, renew_release::release(globals, args))
+        }
+        CliCommand::Lock(args) => run_client_command(1, globals, lock_unlock::lock(globals, args)),
+        CliCommand::Unlock(args) => {
+            run_client_command(1, globals, lock_unlock::unlock(globals, args))
+        }
+        CliCommand::Inspect(args) => {
+            run_client_command(1, globals, inspect::inspect(globals, args))
+        }
+        CliCommand::Why(args) => run_client_command(1, globals, why::why(globals, args)),
+        CliCommand::List(args) => run_client_command(1, globals, list::list(globals, args)),
+        CliCommand::Top(args) => {
+            run_client_command(1, globals, list::list(globals, args.watched()))
+        }
+        CliCommand::Whoami => run_client_command(1, globals, whoami::whoami(globals)),
+        CliCommand::Fence(args) => run_client_command(1, globals, fence::run(globals, args)),
+        CliCommand::Watch(watch) => run_client_command(1, globals, watch::run(globals, watch)),
+        CliCommand::Notify(args) => run_client_command(1, globals, notify::run(globals, args)),
+        CliCommand::History(args) => {
+            run_client_command(1, globals, history_value_session::history(globals, args))
+        }
+        CliCommand::Value(args) => {
+            run_client_command(1, globals, history_value_session::value(globals, args))
+        }
+        CliCommand::Session(args) => {
+            run_client_command(1, globals, history_value_session::session(globals, args))
+        }
         CliCommand::ForceRelease(force) => {
-            ask(1, target, force_transfer::force_release(target, force))
+            run_client_command(1, globals, force_transfer::force_release(globals, force))
         }
         CliCommand::Transfer(transfer) => {
-            ask(1, target, force_transfer::transfer(target, transfer))
+            run_client_command(1, globals, force_transfer::transfer(globals, transfer))
         }
-        CliCommand::Members(of) => ask(1, target, members::run(target, of)),
-        CliCommand::Tokens(of) => ask(1, target, tokens::run(target, of)),
-        CliCommand::Backup(of) => ask(1, target, backup::backup(target, of)),
+        CliCommand::Members(args) => run_client_command(1, globals, members::run(globals, args)),
+        CliCommand::Tokens(args) => run_client_command(1, globals, tokens::run(globals, args)),
+        CliCommand::Backup(args) => run_client_command(1, globals, backup::backup(globals, args)),
     }
 }
 
-/// Runs a command that asks the cluster, and explains why no node answers it.
-fn ask(
+/// Runs a command that contacts the cluster, with a diagnosis if no node responds.
+fn run_client_command(
     worker_threads: usize,
-    target: &Target,
-    work: impl Future<Output = Result<(), Failure>>,
-) -> Result<(), Failure> {
-    on_runtime(worker_threads, diagnosis::explained(target, Box::pin(work)))
+    globals: &GlobalArgs,
+    work: impl Future<Output = Result<(), CliError>>,
+) -> Result<(), CliError> {
+    on_runtime(worker_threads, diagnosis::with_diagnosis(globals, Box::pin(work)))
 }
 
-/// Runs the work on this number of threads; 0 means one per core.
+/// Runs `work` on a new runtime. A `worker_threads` of 0 means one thread per core.
 fn on_runtime(
     worker_threads: usize,
-    work: impl Future<Output = Result<(), Failure>>,
-) -> Result<(), Failure> {
+    work: impl Future<Output = Result<(), CliError>>,
+) -> Result<(), CliError> {
     let mut result = Ok(());
     let boxed = Box::pin(work);
     oarlock_node::block_on(worker_threads, Box::pin(async { result = boxed.await }))
-        .map_err(|error| Failure::node(format!("start the runtime: {error}")))?;
+        .map_err(|error| CliError::node(format!("start the runtime: {error}")))?;
     result
 }
 
-/// Prints text for people, which may have parts that other users wrote.
+/// Prints human-readable text to stdout, escaping invisible characters that other users may have
+/// supplied.
 pub(crate) fn print_text(text: &str) {
     print(&visible(text));
 }
 
-/// Why a result could not be printed.
-static UNWRITTEN: OnceLock<io::Error> = OnceLock::new();
+/// The first error that occurred while writing to stdout.
+static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
 
-/// Prints for people or scripts.
+/// Writes to stdout without escaping. A write error is recorded and reported at exit.
 pub(crate) fn print(text: &str) {
     let mut out = io::stdout();
     if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         // The first error is kept.
-        let _ = UNWRITTEN.set(error);
+        let _ = STDOUT_ERROR.set(error);
     }
 }
 
-/// Whether results can no longer be printed, so that a command without an end has to end.
-fn is_unread() -> bool {
-    UNWRITTEN.get().is_some()
+/// Returns true after a write to stdout has failed. Streaming commands use this to stop.
+fn is_stdout_broken() -> bool {
+    STDOUT_ERROR.get().is_some()
 }
 
-/// Fails if a result was lost. A reader that has enough closes its pipe, which is no error.
-fn written() -> Result<(), Failure> {
-    match UNWRITTEN.get() {
-        Some(error) if error.kind() != IoErrorKind::BrokenPipe => Err(Failure::unknown(format!(
+/// Fails if output was lost. A broken pipe is not an error, because readers such as `head` close it
+/// on purpose.
+fn check_stdout() -> Result<(), CliError> {
+    match STDOUT_ERROR.get() {
+        Some(error) if error.kind() != IoErrorKind::BrokenPipe => Err(CliError::unknown(format!(
             "it was done, and its result could not be written: {error}"
         ))
         .with_result()),
@@ -330,12 +391,13 @@ fn written() -> Result<(), Failure> {
     }
 }
 
-/// Prints a line on standard error, in one piece, so that lines of other processes do not mix with it.
+/// Prints a line to stderr in a single write, so that it does not interleave with the output of
+/// other processes.
 pub(crate) fn note(text: &str) {
     let _ = stderr::Log.write_all(format!("{}\n", visible(text)).as_bytes());
 }
 
-/// Returns at SIGINT or SIGTERM.
+/// Completes on SIGINT or SIGTERM.
 pub(crate) async fn stop_signal() {
     let interrupt = signal(SignalKind::interrupt());
     let terminate = signal(SignalKind::terminate());

@@ -1,4 +1,5 @@
-//! The signals that ask a command to end, and those that a service gives a meaning of its own.
+//! Signal handling: termination signals, and the signals that `oarlock run` forwards to its
+//! command.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -6,23 +7,23 @@ use std::task::Poll;
 use rustix::process::{Signal, getpid};
 use tokio::signal::unix::{self, SignalKind, signal};
 
-/// Signals that ask a command to end.
-pub(super) const TO_END: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
-/// Also those with which services rotate their logs, or reload.
-pub(super) const TO_PASS_ON: [Signal; 6] =
+pub(super) const TERMINATION_SIGNALS: [Signal; 4] =
+    [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
+/// The termination signals, plus those that services use to reload or rotate their logs.
+pub(super) const FORWARDED_SIGNALS: [Signal; 6] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
 
-/// Signals, from the moment at which this value is made.
+/// A stream of signals, which buffers them from the time of its creation.
 pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    /// Signals that the parent process ignores, as `nohup` and background jobs of scripts do, stay ignored here and in
-    /// the processes that this one starts.
+    /// Registers handlers for `signals`. A signal that was inherited as ignored, as under `nohup`
+    /// or in a script's background job, stays ignored in this process and its children.
     pub(super) fn of(signals: &[Signal]) -> Self {
         let ignored = ignored();
-        let heeded = signals.iter().filter(|it| !ignored.contains(it.as_raw()));
+        let handled = signals.iter().filter(|it| !ignored.contains(it.as_raw()));
         let stream = |it: &Signal| Some((*it, signal(SignalKind::from_raw(it.as_raw())).ok()?));
-        Self(heeded.filter_map(stream).collect())
+        Self(handled.filter_map(stream).collect())
     }
 
     pub(super) async fn next(&mut self) -> Signal {
@@ -36,39 +37,38 @@ impl Signals {
     }
 }
 
-/// Whether the signal asks a command to end.
-pub(super) fn asks_to_end(signal: Signal) -> bool {
-    TO_END.contains(&signal)
+pub(super) fn is_termination(signal: Signal) -> bool {
+    TERMINATION_SIGNALS.contains(&signal)
 }
 
-/// The exit code with which shells report a command that a signal ended.
+/// Returns the exit code that shells report for a process killed by `signal`.
 pub(super) fn exit_code(signal: Signal) -> u8 {
     u8::try_from(128 + signal.as_raw()).unwrap_or(130)
 }
 
-/// Ends this process by a signal, so that its parent sees the true reason: after Ctrl-C a shell ends its script only
-/// if the command died of SIGINT. Returns if that is not possible, as for the first process of a container.
-pub(super) fn die_of(signal: Signal) {
+/// Terminates this process by a signal, so that the parent sees the real cause. After Ctrl-C, a
+/// shell aborts its script only if the child died of SIGINT. Returns if that is impossible, as for
+/// PID 1 of a container.
+pub(super) fn exit_by_signal(signal: Signal) {
     if getpid().is_init() {
         return;
     }
-    // SIGQUIT writes a file with the memory, of which that of the command is enough.
+    // SIGQUIT dumps core. Only the command's core dump is useful.
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
     let _ = signal_hook::low_level::emulate_default_handler(signal.as_raw());
 }
 
-/// The signals that this process ignores: bit 0 stands for signal 1.
+/// The mask of signals that this process ignores. Bit 0 is signal 1.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Ignored(u64);
+pub(super) struct IgnoredSignals(u64);
 
-/// The signals that this process ignores.
-pub(super) fn ignored() -> Ignored {
-    Ignored::read(&std::fs::read_to_string("/proc/self/status").unwrap_or_default())
+pub(super) fn ignored() -> IgnoredSignals {
+    IgnoredSignals::read(&std::fs::read_to_string("/proc/self/status").unwrap_or_default())
 }
 
-impl Ignored {
-    /// Reads the status file of a process.
+impl IgnoredSignals {
+    /// Parses the contents of `/proc/PID/status`.
     fn read(status: &str) -> Self {
         let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
         Self(mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0))
@@ -84,10 +84,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ignored_signals_are_read_from_the_status_of_the_process() {
+    fn ignored_signals_are_parsed_from_proc_status() {
         let status = "Name:\toarlock\nSigBlk:\t0000000000000000\nSigIgn:\t0000000000001003\n";
-        let ignored = Ignored::read(status);
+        let ignored = IgnoredSignals::read(status);
         assert_eq!([1, 2, 15].map(|signal| ignored.contains(signal)), [true, true, false]);
-        assert!(!Ignored::read("").contains(1));
+        assert!(!IgnoredSignals::read("").contains(1));
     }
 }

@@ -1,7 +1,8 @@
-//! Who a command says that it is: its owner, and the name of its holder.
+//! The owner and the holder name that a command puts into its requests.
 //!
-//! The owner of locks and sessions whose user names none is `OARLOCK_OWNER`, else the link to the job where a CI system
-//! sets one, else `name@host:pid` with the name of the access token, the certificate or the user.
+//! Without `--owner`, the owner of a lock or session is the first of: `OARLOCK_OWNER`, the link to
+//! the CI job, and `name@host:pid`, where `name` is that of the access token, the client
+//! certificate or the local user.
 
 use std::time::Duration;
 
@@ -11,43 +12,45 @@ use oarlock_core::ids::Owner;
 use tokio::time::timeout;
 
 use crate::cli::cluster::ci_env;
-use crate::cli::cluster::global_args::Target;
-use crate::cli::flags::checks::meant;
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::flags::checks::trimmed_value;
 
-/// How long the question for the name of the credential may hold up a request.
+/// Maximum time that looking up the credential's name may delay a request.
 const WHOAMI_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The owner and the holder of a request.
+/// The owner and the named holder on whose behalf a request is sent.
 #[derive(Debug, Clone)]
 pub(crate) struct Caller {
-    /// `None` leaves it to the node, which takes the name of the holder.
+    /// If `None`, the server uses the holder name as the owner.
     pub(crate) owner: Option<String>,
     pub(crate) holder: Option<String>,
-    /// Where the command runs, if the owner does not say so.
+    /// The CI job or host of the command, for requests whose owner does not reveal it.
     pub(crate) origin: Metadata,
 }
 
 impl Caller {
-    /// `owner` is that of `--owner`.
-    pub(crate) fn new(target: &Target, owner: Option<String>, holder: Option<String>) -> Self {
+    /// `owner` is the value of `--owner`.
+    pub(crate) fn new(globals: &GlobalArgs, owner: Option<String>, holder: Option<String>) -> Self {
         if holder.is_none() {
-            let owner = owner.unwrap_or_else(|| default_owner(target));
+            let owner = owner.unwrap_or_else(|| default_owner(globals));
             return Self { owner: Some(owner), holder, origin: Metadata::new() };
         }
-        let origin = match ci_env::this().link() {
+        let origin = match ci_env::current().link() {
             Some(link) => ("job".to_owned(), link),
             None => ("host".to_owned(), format!("{}@{}", user(), host())),
         };
-        Self { owner: owner.or_else(by_variable), holder, origin: Metadata::from([origin]) }
+        Self { owner: owner.or_else(from_env), holder, origin: Metadata::from([origin]) }
     }
 
-    /// A client of its own that others still see under the name of the holder.
+    /// Returns a caller that is independent of the named holder. Unless it has an explicit owner,
+    /// other clients still see it under the holder's name.
     pub(crate) fn without_holder(&self) -> Self {
         let owner = self.owner.clone().or_else(|| self.holder.clone());
         Self { owner, holder: None, origin: self.origin.clone() }
     }
 
-    /// Writes who asks into a request. Metadata of the user stay.
+    /// Writes the owner, holder and origin into a request. Metadata set by the user takes
+    /// precedence.
     pub(crate) fn sign(&self, wanted: &mut WithTerms<AcquireManyRequest>) {
         wanted.request.owner.clone_from(&self.owner);
         wanted.terms.holder.clone_from(&self.holder);
@@ -58,19 +61,21 @@ impl Caller {
     }
 }
 
-/// The owner of a command without `--owner`.
-pub(crate) fn default_owner(target: &Target) -> String {
-    // A node writes the name of the credential before an owner that begins with `@`.
-    let name = if target.is_anonymous() { user() } else { String::new() };
-    by_variable()
-        .or_else(|| ci_env::this().link())
+/// Returns the owner to use if `--owner` is not given.
+pub(crate) fn default_owner(globals: &GlobalArgs) -> String {
+    // The server prepends the credential's name to an owner that starts with `@`.
+    let name = if globals.is_anonymous() { user() } else { String::new() };
+    from_env()
+        .or_else(|| ci_env::current().link())
         .or_else(|| Some(process(&name)).filter(|owner| Owner::new(owner).is_ok()))
         .unwrap_or_else(|| format!("oarlock:{}", std::process::id()))
 }
 
-/// Writes the name of the credential into a default owner, for a request that may wait. The credential may be replaced by
-/// one of another name meanwhile, and a repeat with another owner would lose the place in the queue.
-pub(crate) async fn settle_owner(client: &Client, owner: &mut String) {
+/// Makes the credential's name explicit in a default owner, before a request that may wait.
+///
+/// The credential can be rotated to one with a different name during the wait. The server would
+/// then derive a different owner for a retry, and the request would lose its queue position.
+pub(crate) async fn resolve_owner(client: &Client, owner: &mut String) {
     if *owner != process("") {
         return;
     }
@@ -86,17 +91,19 @@ fn process(name: &str) -> String {
     format!("{name}@{}:{}", host(), std::process::id())
 }
 
-/// The owner in `OARLOCK_OWNER`.
-pub(crate) fn by_variable() -> Option<String> {
-    meant(&variable("OARLOCK_OWNER")?)
+/// Returns the owner from `OARLOCK_OWNER`.
+pub(crate) fn from_env() -> Option<String> {
+    trimmed_value(&variable("OARLOCK_OWNER")?)
 }
 
-/// The name of the person who runs this command, the same in every terminal. With the name of a credential it is the
-/// same on every machine, too. The user name tells apart people who share a credential.
+/// Returns a holder name for the interactive user that is the same in every terminal.
+///
+/// With a credential, the name is also the same on every host. It includes the user name to
+/// distinguish people who share a credential.
 pub(crate) fn person(credential: Option<&str>) -> String {
     let before_sudo =
         if rustix::process::getuid().is_root() { variable("SUDO_USER") } else { None };
-    let user = before_sudo.as_deref().and_then(meant).unwrap_or_else(user);
+    let user = before_sudo.as_deref().and_then(trimmed_value).unwrap_or_else(user);
     match credential {
         Some(credential) if credential == user => user,
         Some(credential) => format!("{user} via {credential}"),
@@ -117,8 +124,8 @@ fn host() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// The name of a user by the text of `/etc/passwd`. Variables such as `USER` name another user under sudo,
-/// and none under cron and in containers.
+/// Looks up a user name in the contents of `/etc/passwd`. Variables such as `USER` are unreliable:
+/// they name a different user under sudo, and are unset under cron and in containers.
 fn user_name(uid: u32, passwd: &str) -> String {
     let uid = uid.to_string();
     let name = passwd.lines().find_map(|line| {
@@ -134,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_user_is_the_one_whose_process_this_is() {
+    fn user_name_is_looked_up_by_uid() {
         let passwd = "root:x:0:0:root:/:/bin/sh\n\nann:x:1000:1000:Ann,,,:/:/bin/sh\n";
         assert_eq!(user_name(1000, passwd), "ann");
         assert_eq!(user_name(0, passwd), "root");

@@ -3,7 +3,7 @@
 //! A lock compares all build numbers that it receives, but run 3 of one workflow is not older than
 //! run 500 of another workflow or branch. Each request therefore names its pipeline in its
 //! metadata, and is sent without a number in two cases: its number does not follow the commits
-//! (see [`job`]), or the lock stores a number of another pipeline. Such a request only queues.
+//! (see [`ci_env`]), or the lock stores a number of another pipeline. Such a request only queues.
 //!
 //! A job is skipped only for a build that is known to be of its own pipeline. If two pipelines
 //! start at the same moment, one job may fail, but it never reports success without running.
@@ -14,47 +14,49 @@ use oarlock_client::Client;
 use oarlock_client::wire::Metadata;
 use tokio::time::timeout;
 
-use crate::cli::cluster::caller::by_variable;
+use crate::cli::cluster::caller::from_env;
 use crate::cli::cluster::ci_env;
-use crate::cli::flags::terms::OfTerms;
-use crate::cli::output::escape::in_one_line;
+use crate::cli::flags::terms::DeployArgs;
+use crate::cli::output::escape::escape_line;
 use crate::cli::output::names::BUILD_KEY;
-use crate::cli::{Failure, note};
+use crate::cli::{CliError, note};
 
 const PIPELINE_KEY: &str = "pipeline";
-/// Grants of a lock among which builds are looked for.
+/// Number of past grants that are searched for builds.
 const HISTORY_MAX: u32 = 200;
-/// How long the look at other builds may hold up a job.
-const LOOK_DEADLINE: Duration = Duration::from_secs(10);
+/// Maximum time that looking up other builds may delay a job.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Adds what the user left out, if `--ci` is given. `ordered` is the lock, if the request can have a build number.
+/// With `--ci`, fills in the options that the user omitted. `ordered` is the lock name if the
+/// request is eligible for a build number.
 ///
-/// Fails with a refusal if a newer build of the same pipeline came first and the lock would not notice.
+/// Fails if a newer build of the same pipeline came first and the server cannot detect that,
+/// because the lock tracks the numbers of another pipeline.
 pub(crate) async fn complete(
     client: &Client,
     ordered: Option<&str>,
     owner: Option<&str>,
-    terms: &mut OfTerms,
+    terms: &mut DeployArgs,
     metadata: &mut Vec<(String, String)>,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     if !terms.ci {
         return Ok(());
     }
-    // Jobs recognise the builds of their pipeline by these entries.
+    // Jobs identify the builds of their pipeline by these entries.
     if terms.build.is_none()
         && let Some((key, _)) = metadata.iter().find(|it| it.0 == BUILD_KEY || it.0 == PIPELINE_KEY)
     {
-        return Err(Failure::usage(format!(
+        return Err(CliError::usage(format!(
             "--ci sets the metadata `{key}` itself; choose another key, or name the number with --build"
         )));
     }
-    // Of two entries with one key, the later one counts.
+    // Entries are prepended: for a duplicate key the later entry, which is the user's, wins.
     let mut add = |key: &str, text: Option<String>| {
         metadata.splice(..0, text.map(|text| (key.to_owned(), text)));
     };
-    let job = ci_env::this();
-    // Otherwise the link is the owner.
-    if owner.is_some() || by_variable().is_some() {
+    let job = ci_env::current();
+    // Without an explicit owner, the link is already the owner.
+    if owner.is_some() || from_env().is_some() {
         add("job", job.link());
     }
     if let Some(number) = terms.build {
@@ -62,7 +64,7 @@ pub(crate) async fn complete(
         add(BUILD_KEY, Some(number.to_string()));
         return Ok(());
     }
-    let build = job.build().map_err(Failure::usage)?;
+    let build = job.build().map_err(CliError::usage)?;
     add("reason", build.reason);
     add(BUILD_KEY, Some(build.number.to_string()));
     add(PIPELINE_KEY, build.pipeline.clone().ok());
@@ -71,7 +73,7 @@ pub(crate) async fn complete(
     let build = match build.pipeline {
         Ok(pipeline) => OrderedBuild { number: build.number, pipeline },
         Err(why) => {
-            note(&in_one_line(&format!(
+            note(&escape_line(&format!(
                 "oarlock: queuing for {lock} without a build number: {why}"
             )));
             return Ok(());
@@ -83,19 +85,20 @@ pub(crate) async fn complete(
         return Ok(());
     };
     if let (Some(newer), None) = (seen.newer_than(&build), &terms.overrides) {
-        let mut failure = Failure::refused(format!(
+        let mut failure = CliError::refused(format!(
             "build {newer} of this pipeline was granted {lock} or waits for it, and no older one may follow"
         ));
         failure.extensions.newer_build = Some(newer);
         return Err(failure);
     }
-    note(&in_one_line(&format!(
+    note(&escape_line(&format!(
         "oarlock: {lock} goes by the build numbers of \"{other}\", so this build waits its turn and replaces none"
     )));
     Ok(())
 }
 
-/// Whether a request with `--ci` that a lock calls superseded is really out of date. A number of `--build` is the user's word.
+/// Checks whether a `--ci` request that was rejected as superseded really has a newer build in its
+/// own pipeline. A number given with `--build` is trusted without this check.
 pub(crate) async fn is_outdated(client: &Client, lock: &str, metadata: &Metadata) -> bool {
     match build_of(metadata) {
         Some(own) => SeenBuilds::read(client, lock).await.newer_than(&own).is_some(),
@@ -114,22 +117,24 @@ fn build_of(metadata: &Metadata) -> Option<OrderedBuild> {
     Some(OrderedBuild { number, pipeline: metadata.get(PIPELINE_KEY)?.clone() })
 }
 
-/// The builds of `--ci` that wait for a lock, hold it or held it.
+/// The `--ci` builds that wait for a lock, hold it, or held it in the past.
 #[derive(Default)]
 struct SeenBuilds {
-    /// The number that the lock remembers.
+    /// The latest build number stored with the lock.
     newest: Option<u64>,
     waiting: Vec<OrderedBuild>,
-    /// The last grant comes first.
+    /// Most recent grant first.
     granted: Vec<OrderedBuild>,
 }
 
 impl SeenBuilds {
-    /// Reads what the cluster answers in time. The request itself reports a cluster that does not answer.
+    /// Reads as much as the cluster returns within the timeout. Errors are ignored, because the
+    /// acquire request that follows reports an unreachable cluster.
     async fn read(client: &Client, lock: &str) -> Self {
         let mut seen = Self::default();
         let reading = async {
-            // The queue comes first, so that a build that is granted meanwhile is in one of the answers.
+            // The queue is read before the history, so that a build that is granted in between
+            // appears in at least one of the responses.
             let Ok(now) = client.inspect_all(lock, false).await else { return };
             seen.newest = now.newest_build;
             seen.waiting.extend(now.lock.waiters.iter().filter_map(|it| build_of(&it.metadata)));
@@ -137,21 +142,23 @@ impl SeenBuilds {
             let Ok(past) = client.history(lock, None, HISTORY_MAX).await else { return };
             seen.granted.extend(past.grants.iter().filter_map(|it| build_of(&it.metadata)));
         };
-        let _ = timeout(LOOK_DEADLINE, reading).await;
+        let _ = timeout(LOOKUP_TIMEOUT, reading).await;
         seen
     }
 
-    /// The pipeline by whose numbers the lock goes, unless that is `own`.
+    /// Returns the pipeline whose build numbers the lock tracks, unless it is `own`.
     fn other_pipeline(&self, own: &str) -> Option<&str> {
         let first = match self.newest {
-            // The oldest grant with this number gave it to the lock. Another pipeline may have reached it since.
+            // The oldest grant with this number is the one that set it. Another pipeline may have
+            // reached the same number since.
             Some(newest) => self.granted.iter().rfind(|it| it.number == newest),
             None => self.waiting.first(),
         };
         first.map(|it| it.pipeline.as_str()).filter(|pipeline| *pipeline != own)
     }
 
-    /// Of the grants only the last one counts, as in the lock: an override lets the numbers start over.
+    /// Returns the highest build number of the same pipeline if it exceeds `own`. As on the server,
+    /// only the latest grant is considered, because an override resets the sequence.
     fn newer_than(&self, own: &OrderedBuild) -> Option<u64> {
         let last = self.granted.iter().find(|it| it.pipeline == own.pipeline);
         let alike = self.waiting.iter().filter(|it| it.pipeline == own.pipeline).chain(last);
@@ -168,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_goes_by_the_pipeline_of_the_number_that_it_remembers_or_else_of_its_first_waiter() {
+    fn tracked_pipeline_is_that_of_latest_build_or_first_waiter() {
         let mut seen = SeenBuilds {
             newest: Some(500),
             waiting: vec![build("hotfix", 4)],
@@ -183,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_from_before_an_override_skip_no_build() {
+    fn builds_before_override_do_not_supersede() {
         let granted = vec![build("hotfix", 9), build("deploy", 2), build("deploy", 500)];
         let seen = SeenBuilds { granted, ..SeenBuilds::default() };
         assert_eq!(seen.newer_than(&build("deploy", 3)), None);

@@ -10,25 +10,26 @@
 use oarlock_core::ids::Owner;
 use serde_json::Value;
 
-use crate::cli::flags::checks::meant;
+use crate::cli::flags::checks::trimmed_value;
 
-/// Variables that hold the whole link: GitLab, Jenkins, `CircleCI`, Buildkite, Drone.
+/// Variables that contain the complete job link, for GitLab, Jenkins, `CircleCI`, Buildkite and
+/// Drone.
 const LINKS: [&str; 5] =
     ["CI_JOB_URL", "BUILD_URL", "CIRCLE_BUILD_URL", "BUILDKITE_BUILD_URL", "DRONE_BUILD_LINK"];
-/// Characters of a commit title that become the reason. Every refusal quotes it.
+/// Maximum length of a commit title that is used as the reason. Every rejection quotes it.
 const TITLE_CHARS_MAX: usize = 120;
-/// Characters of the name of a pipeline, which has to leave room for other metadata.
+/// Maximum length of a pipeline name, which must leave space for other metadata.
 const PIPELINE_CHARS_MAX: usize = 400;
-/// Where the event of a workflow has the title of its commit or pull request.
+/// JSON pointers to the commit or pull request title in a workflow's event payload.
 const EVENT_TITLES: [&str; 3] =
     ["/head_commit/message", "/pull_request/title", "/workflow_run/head_commit/message"];
 
-/// The variables of one CI system.
-struct System {
+/// The names of the environment variables of one CI system.
+struct CiSystem {
     name: &'static str,
-    /// Grows with each run of a pipeline, and stays when a job of it is run again.
+    /// The run number. It increases with each pipeline run, and is unchanged when a job is rerun.
     number: &'static str,
-    /// The variable that says what started the run.
+    /// The variable that identifies what triggered the run.
     trigger: &'static str,
     /// The triggers for which the number is assigned in commit order. An empty string stands for
     /// an unset variable.
@@ -38,7 +39,7 @@ struct System {
     branch: Option<&'static str>,
     /// The number of the pull request, where two pull requests can have the same branch name.
     pull_request: Option<&'static str>,
-    /// The variable that says that a tag is built, and what it begins with then.
+    /// The variable that indicates a tag build, and the prefix of its value in that case.
     tag: Option<(&'static str, &'static str)>,
     title: Title,
     commit: &'static str,
@@ -46,13 +47,14 @@ struct System {
 
 enum Title {
     InVariable(&'static str),
-    /// In the JSON file that this variable names.
+    /// In the JSON event file whose path is in this variable.
     InEvent(&'static str),
 }
 
-/// Forgejo also sets the variables of GitHub. Scripts set `BUILD_NUMBER` in other systems too, so Jenkins is last.
-const SYSTEMS: [System; 5] = [
-    System {
+/// The supported systems, in detection order. Forgejo also sets GitHub's variables. Jenkins is
+/// last, because scripts set `BUILD_NUMBER` in other systems too.
+const SYSTEMS: [CiSystem; 5] = [
+    CiSystem {
         name: "GitHub, Forgejo, Gitea",
         number: "GITHUB_RUN_NUMBER",
         trigger: "GITHUB_EVENT_NAME",
@@ -64,7 +66,7 @@ const SYSTEMS: [System; 5] = [
         title: Title::InEvent("GITHUB_EVENT_PATH"),
         commit: "GITHUB_SHA",
     },
-    System {
+    CiSystem {
         name: "GitLab",
         number: "CI_PIPELINE_IID",
         trigger: "CI_PIPELINE_SOURCE",
@@ -76,7 +78,7 @@ const SYSTEMS: [System; 5] = [
         title: Title::InVariable("CI_COMMIT_TITLE"),
         commit: "CI_COMMIT_SHA",
     },
-    System {
+    CiSystem {
         name: "Buildkite",
         number: "BUILDKITE_BUILD_NUMBER",
         trigger: "BUILDKITE_SOURCE",
@@ -88,7 +90,7 @@ const SYSTEMS: [System; 5] = [
         title: Title::InVariable("BUILDKITE_MESSAGE"),
         commit: "BUILDKITE_COMMIT",
     },
-    System {
+    CiSystem {
         name: "Azure DevOps",
         number: "BUILD_BUILDID",
         trigger: "BUILD_REASON",
@@ -100,8 +102,8 @@ const SYSTEMS: [System; 5] = [
         title: Title::InVariable("BUILD_SOURCEVERSIONMESSAGE"),
         commit: "BUILD_SOURCEVERSION",
     },
-    // Each branch and each tag is a job with numbers of its own.
-    System {
+    // Each branch and each tag is a separate job with its own numbering.
+    CiSystem {
         name: "Jenkins",
         number: "BUILD_NUMBER",
         // Jenkins reports the cause only with the EnvInject plugin.
@@ -123,28 +125,28 @@ pub(crate) struct Build {
     /// Identifies the runs among which a higher number means newer code, such as
     /// `acme/shop deploy main`. The error says why this run cannot be compared with others.
     pub(crate) pipeline: Result<String, String>,
-    /// The title of the commit, else its id.
+    /// The commit title, or the commit id if there is no title.
     pub(crate) reason: Option<String>,
 }
 
-/// Reads variables by their names.
-pub(crate) struct Job<F>(pub(crate) F);
+/// A CI job, described by a function that looks up environment variables.
+pub(crate) struct CiJob<F>(pub(crate) F);
 
-/// The job of this process.
-pub(crate) fn this() -> Job<impl Fn(&str) -> Option<String>> {
-    Job(|name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned()))
+/// Returns the job described by the environment of this process.
+pub(crate) fn current() -> CiJob<impl Fn(&str) -> Option<String>> {
+    CiJob(|name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned()))
 }
 
-impl<F: Fn(&str) -> Option<String>> Job<F> {
+impl<F: Fn(&str) -> Option<String>> CiJob<F> {
     fn get(&self, name: &str) -> Option<String> {
-        meant(&self.0(name)?)
+        trimmed_value(&self.0(name)?)
     }
 
-    /// The link to the job, if it is a valid owner.
+    /// Returns the link to the job, if it is valid as an owner.
     pub(crate) fn link(&self) -> Option<String> {
         let actions = || {
             let server = self.get("GITHUB_SERVER_URL")?;
-            // The links of Forgejo have the number of a run, and not its id.
+            // Forgejo's links contain the run number instead of the run id.
             let run = match self.get("FORGEJO_ACTIONS").or_else(|| self.get("FORGEJO_RUN_NUMBER")) {
                 Some(_) => self.get("GITHUB_RUN_NUMBER")?,
                 None => self.get("GITHUB_RUN_ID")?,
@@ -163,7 +165,7 @@ impl<F: Fn(&str) -> Option<String>> Job<F> {
         links.flatten().find(|link| Owner::new(link).is_ok())
     }
 
-    /// The build, or a sentence about the variable that is missing or wrong.
+    /// Returns the build, or an error message that names the missing or invalid variable.
     pub(crate) fn build(&self) -> Result<Build, String> {
         let found = SYSTEMS.iter().find_map(|system| Some((system, self.get(system.number)?)));
         let Some((system, given)) = found else {
@@ -184,7 +186,7 @@ impl<F: Fn(&str) -> Option<String>> Job<F> {
         Ok(Build { number, pipeline: self.pipeline(system), reason: self.reason(system) })
     }
 
-    fn pipeline(&self, system: &System) -> Result<String, String> {
+    fn pipeline(&self, system: &CiSystem) -> Result<String, String> {
         let unset = |name: &str| format!("{name} is not set");
         let required = |name: &str| self.get(name).ok_or_else(|| unset(name));
         let trigger = self.get(system.trigger).unwrap_or_default();
@@ -220,7 +222,7 @@ impl<F: Fn(&str) -> Option<String>> Job<F> {
             .ok_or_else(|| "the name of the pipeline is too long".to_owned())
     }
 
-    fn reason(&self, system: &System) -> Option<String> {
+    fn reason(&self, system: &CiSystem) -> Option<String> {
         let message = match system.title {
             Title::InVariable(name) => self.0(name),
             Title::InEvent(name) => self.get(name).and_then(|path| title_of_event(&path)),
@@ -237,12 +239,13 @@ fn title_of_event(path: &str) -> Option<String> {
     EVENT_TITLES.iter().find_map(|place| event.pointer(place)?.as_str()).map(str::to_owned)
 }
 
-/// The first line with text, without control characters.
+/// Returns the first non-blank line, without control characters and truncated to `chars_max`.
 fn first_line(text: &str, chars_max: usize) -> Option<String> {
     let is_blank = |c: char| c.is_control() || c.is_whitespace();
     let line = text.split(['\n', '\r']).find(|line| !line.chars().all(is_blank))?;
     let words: Vec<&str> = line.split(is_blank).filter(|word| !word.is_empty()).collect();
-    // Other jobs print the reason, and runners take these marks for commands anywhere in a line of a log.
+    // Other jobs print the reason, and CI runners interpret these markers as commands anywhere in a
+    // log line.
     let line = words.join(" ").replace("##vso[", "## vso[").replace("##[", "## [");
     if line.chars().count() <= chars_max {
         return Some(line);
@@ -254,15 +257,15 @@ fn first_line(text: &str, chars_max: usize) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn job<'a>(variables: &'a [(&str, &str)]) -> Job<impl Fn(&str) -> Option<String> + 'a> {
-        Job(move |name: &str| variables.iter().find(|it| it.0 == name).map(|it| it.1.to_owned()))
+    fn job<'a>(variables: &'a [(&str, &str)]) -> CiJob<impl Fn(&str) -> Option<String> + 'a> {
+        CiJob(move |name: &str| variables.iter().find(|it| it.0 == name).map(|it| it.1.to_owned()))
     }
 
     fn link(variables: &[(&str, &str)]) -> Option<String> {
         job(variables).link()
     }
 
-    /// Number, pipeline and reason in one line.
+    /// Formats number, pipeline and reason as one line.
     fn build(variables: &[(&str, &str)]) -> String {
         let Build { number, pipeline, reason } = job(variables).build().expect("a build");
         let pipeline = pipeline.unwrap_or_else(|why| format!("unordered: {why}"));
@@ -270,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn the_owner_in_a_ci_job_is_the_link_to_the_job() {
+    fn job_link_is_detected_for_each_ci_system() {
         let github = [
             ("GITHUB_SERVER_URL", "https://git.example"),
             ("GITHUB_REPOSITORY", "acme/shop"),
@@ -294,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_is_empty_or_no_owner_is_passed_over() {
+    fn empty_or_invalid_job_link_is_skipped() {
         let long = "x".repeat(257);
         let passed_over = [("CI_JOB_URL", ""), ("BUILD_URL", &long), ("CIRCLE_BUILD_URL", "a\nb")];
         assert_eq!(link(&passed_over), None);
@@ -304,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn each_system_names_number_pipeline_and_reason() {
+    fn build_is_detected_for_each_ci_system() {
         let event = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&event, r#"{"head_commit":{"message":"Fix the cart\n\nWhy."}}"#).unwrap();
         let github = [
@@ -391,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_wrong_number_is_named() {
+    fn missing_or_invalid_build_number_error_names_variable() {
         let missing = job(&[("GITHUB_RUN_NUMBER", "")]).build().expect_err("no number");
         assert!(SYSTEMS.iter().all(|system| missing.contains(system.number)), "{missing}");
         let wrong = job(&[("BUILD_NUMBER", "1.4.2")]).build().expect_err("a version");
@@ -399,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_title_becomes_one_short_line_without_commands() {
+    fn commit_title_is_sanitized_and_truncated() {
         let line = |text: &str| first_line(text, 20);
         assert_eq!(line("\r\n \nFix\t\u{1b}[2J it \rmore").as_deref(), Some("Fix [2J it"));
         assert_eq!(line("##vso[a] ##[b]").as_deref(), Some("## vso[a] ## [b]"));

@@ -1,8 +1,9 @@
-//! Why nodes give no usable answer: they ask for a token, they speak TLS and the caller does not, or the
-//! reverse, their certificate is not good, or they are silent.
+//! Diagnoses why no node returns a usable response.
 //!
-//! The client repeats a call until its deadline, because most failures are temporary. These are not. So a command
-//! without a quick response examines its endpoints, and ends with advice.
+//! The client retries a request until its deadline, because most failures are transient. A missing
+//! access token, a TLS mismatch or an invalid server certificate is not: the user would wait for
+//! the whole timeout and then see only "unreachable". A command that has not finished within a
+//! second therefore probes its endpoints in parallel, and fails early with specific advice.
 
 use std::fmt;
 use std::path::Path;
@@ -17,116 +18,119 @@ use rustls::Error;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::cli::Failure;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::cluster::probe;
 use crate::cli::output::rejection::{TLS_ADVICE, TLS_REQUIRED, sentence};
 
-/// A command that is answered within this time needs no examination.
-const ANSWERED_SOON: Duration = Duration::from_secs(1);
-/// A node in touch answers at once; `status` has 3 s for all nodes.
+/// Time after which the endpoints of an unfinished command are probed.
+const DIAGNOSE_AFTER: Duration = Duration::from_secs(1);
+/// Timeout for querying one node. A healthy node responds immediately, and `status` has 3 s for all
+/// nodes.
 pub(crate) const NODE_DEADLINE: Duration = Duration::from_secs(2);
-/// A node that has not answered after this long may speak another protocol.
+/// Time without a response after which a node is checked for a protocol mismatch.
 const EXAMINED_AFTER: Duration = Duration::from_millis(300);
 
 const NO_LEADER: &str = "no node is in touch with a leader";
 
-/// Why a node gave no usable answer.
+/// The reason why a node returned no usable response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum NoAnswer {
-    /// It requires credentials, and the caller has none.
+pub(crate) enum ProbeError {
+    /// The node requires credentials, and the caller has none.
     NeedsToken(String),
-    /// It refuses the caller.
-    Refused(Box<Problem>),
-    /// It speaks TLS, and the caller does not.
-    SpeaksTls,
-    /// It does not speak TLS, and the caller does.
-    SpeaksClear,
-    /// It runs, and the caller cannot accept its certificate.
+    /// The node rejected the request.
+    Rejected(Box<Problem>),
+    /// The node uses TLS, and the caller does not.
+    TlsRequired,
+    /// The caller uses TLS, and the node does not.
+    PlaintextOnly,
+    /// The node is running, but its certificate fails verification.
     BadCertificate(String),
-    /// Nothing listens there.
-    Gone(String),
-    /// No answer in time, or one that cannot be used.
-    Silent(String),
+    /// The TCP connection failed.
+    NotListening(String),
+    /// The request timed out, or the response was unusable.
+    Unresponsive(String),
 }
 
-pub(crate) const CLEAR_ADVICE: &str =
+pub(crate) const PLAINTEXT_ADVICE: &str =
     "this node does not speak TLS: leave out --ca, and https:// in endpoints";
 
-impl fmt::Display for NoAnswer {
+impl fmt::Display for ProbeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused(problem) => {
+            Self::Rejected(problem) => {
                 f.write_str(&sentence(problem, &ProblemExtensions::default()))
             }
-            Self::SpeaksTls => f.write_str(TLS_ADVICE),
-            Self::SpeaksClear => f.write_str(CLEAR_ADVICE),
+            Self::TlsRequired => f.write_str(TLS_ADVICE),
+            Self::PlaintextOnly => f.write_str(PLAINTEXT_ADVICE),
             Self::NeedsToken(why)
             | Self::BadCertificate(why)
-            | Self::Gone(why)
-            | Self::Silent(why) => f.write_str(why),
+            | Self::NotListening(why)
+            | Self::Unresponsive(why) => f.write_str(why),
         }
     }
 }
 
-impl NoAnswer {
-    /// Whether the node may be down, for all that is known. Else the caller has to change something first.
-    pub(crate) fn is_silence(&self) -> bool {
-        matches!(self, Self::Gone(_) | Self::Silent(_))
+impl ProbeError {
+    /// Returns true if the node may be down. For the other variants, it is running and the
+    /// configuration has to be fixed.
+    pub(crate) fn is_unresponsive(&self) -> bool {
+        matches!(self, Self::NotListening(_) | Self::Unresponsive(_))
     }
 }
 
-/// Asks one node for its view of the cluster.
-pub(crate) async fn ask(target: &Target, address: &str) -> Result<Cluster, NoAnswer> {
-    let client = target.client_at(address, NODE_DEADLINE);
+/// Queries the cluster status from one node.
+pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<Cluster, ProbeError> {
+    let client = globals.client_at(address, NODE_DEADLINE);
     let examined = async {
         sleep(EXAMINED_AFTER).await;
-        examine(target, address).await
+        examine(globals, address).await
     };
-    let answer = tokio::select! {
-        answer = client.cluster() => answer,
+    let response = tokio::select! {
+        response = client.cluster() => response,
         Some(reason) = examined => return Err(reason),
     };
-    answer.map_err(|error| match error {
-        ClientError::Refused(problem) if problem.status == 401 && target.is_anonymous() => {
-            NoAnswer::NeedsToken(target.token_advice())
+    response.map_err(|error| match error {
+        ClientError::Refused(problem) if problem.status == 401 && globals.is_anonymous() => {
+            ProbeError::NeedsToken(globals.token_advice())
         }
-        ClientError::Refused(problem) if problem.kind == TLS_REQUIRED => NoAnswer::SpeaksTls,
-        ClientError::Refused(problem) => NoAnswer::Refused(problem),
+        ClientError::Refused(problem) if problem.kind == TLS_REQUIRED => ProbeError::TlsRequired,
+        ClientError::Refused(problem) => ProbeError::Rejected(problem),
         ClientError::Unreachable(why)
         | ClientError::Unknown(why)
         | ClientError::Insecure(why)
-        | ClientError::Protocol(why) => NoAnswer::Silent(why),
+        | ClientError::Protocol(why) => ProbeError::Unresponsive(why),
     })
 }
 
-/// Asks all of these nodes side by side.
-pub(crate) async fn ask_all(
-    target: &Target,
+/// Queries the cluster status from the given nodes concurrently.
+pub(crate) async fn query_all(
+    globals: &GlobalArgs,
     addresses: Vec<String>,
-) -> Vec<(String, Result<Cluster, NoAnswer>)> {
-    let asking = addresses.into_iter().map(|address| async {
-        let answer = ask(target, &address).await;
-        (address, answer)
+) -> Vec<(String, Result<Cluster, ProbeError>)> {
+    let requests = addresses.into_iter().map(|address| async {
+        let response = query(globals, &address).await;
+        (address, response)
     });
-    join_all(asking).await
+    join_all(requests).await
 }
 
-/// Asks why the leader grants nothing: at its own address if it is among these views, else through a node in touch with it.
+/// Fetches the alarms (stoppages) that block all grants. Prefers the leader itself if it is among
+/// `views`, and otherwise uses a node that is in contact with it.
 pub(crate) async fn stoppages<'a>(
-    target: &Target,
+    globals: &GlobalArgs,
     views: impl Iterator<Item = (&'a str, &'a Cluster)>,
 ) -> Result<Vec<Stoppage>, String> {
-    // A leader that cannot commit is not ready, and says why.
+    // A leader that cannot commit is not ready, but still reports the reason.
     let leads = |view: &Cluster| view.leader_id == Some(view.node_id);
     let useful = views.filter(|(_, view)| view.ready || leads(view));
     let nearest = useful.max_by_key(|(_, view)| (view.ready, leads(view)));
     let (address, view) = nearest.ok_or(NO_LEADER)?;
-    let asked = target.client_at(address, NODE_DEADLINE).stoppages().await;
-    if !view.ready && !asked.as_ref().is_ok_and(|it| !it.stoppages.is_empty()) {
+    let responses = globals.client_at(address, NODE_DEADLINE).stoppages().await;
+    if !view.ready && !responses.as_ref().is_ok_and(|it| !it.stoppages.is_empty()) {
         return Err(NO_LEADER.to_owned());
     }
-    asked.map(|answer| answer.stoppages).map_err(|error| match error {
+    responses.map(|response| response.stoppages).map_err(|error| match error {
         ClientError::Refused(problem) if problem.status == 404 => {
             format!("{address} runs an earlier release")
         }
@@ -134,45 +138,45 @@ pub(crate) async fn stoppages<'a>(
     })
 }
 
-/// Checks whether nothing listens at the address, whether only one end uses TLS, and whether the certificate is
-/// good. `None` if nothing is wrong with any of it.
-async fn examine(target: &Target, address: &str) -> Option<NoAnswer> {
+/// Checks an address for a failed connection, a TLS mismatch and an invalid certificate. Returns
+/// `None` if it finds none of these.
+async fn examine(globals: &GlobalArgs, address: &str) -> Option<ProbeError> {
     let stream = match timeout(NODE_DEADLINE, TcpStream::connect(address)).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return Some(NoAnswer::Gone(format!("{address}: {error}"))),
+        Ok(Err(error)) => return Some(ProbeError::NotListening(format!("{address}: {error}"))),
         Err(_) => return None,
     };
-    if !target.speaks_tls() {
-        return is_tls(stream, address).await.then_some(NoAnswer::SpeaksTls);
+    if !globals.uses_tls() {
+        return is_tls(stream, address).await.then_some(ProbeError::TlsRequired);
     }
-    if is_clear(stream, address).await {
-        return Some(NoAnswer::SpeaksClear);
+    if is_plaintext(stream, address).await {
+        return Some(ProbeError::PlaintextOnly);
     }
-    bad_certificate(&target.authority()?, address).await.map(NoAnswer::BadCertificate)
+    bad_certificate(&globals.authority()?, address).await.map(ProbeError::BadCertificate)
 }
 
-/// Whether a listener answers HTTP in clear text. Shows it nothing of the caller.
-async fn is_clear(stream: TcpStream, address: &str) -> bool {
-    let answer = timeout(NODE_DEADLINE, probe::get(stream, address, "/livez")).await;
-    // Some TLS servers explain in clear text, with an error, that they want TLS.
-    matches!(answer, Ok(Ok(answer)) if answer.starts_with("HTTP/1.1 200"))
+/// Returns true if a listener serves plaintext HTTP. Sends no credentials.
+async fn is_plaintext(stream: TcpStream, address: &str) -> bool {
+    let response = timeout(NODE_DEADLINE, probe::get(stream, address, "/livez")).await;
+    // Require success: some TLS servers send a plaintext error to a plaintext request.
+    matches!(response, Ok(Ok(response)) if response.starts_with("HTTP/1.1 200"))
 }
 
-/// What is wrong with the certificate of a node, for a caller that trusts this authority.
+/// Verifies a node's certificate against the given CA, and describes the failure if there is one.
 async fn bad_certificate(ca: &[u8], address: &str) -> Option<String> {
     let roots = authority(Path::new("--ca"), ca).ok()?;
-    let shaking = async {
+    let handshaking = async {
         let stream = TcpStream::connect(address).await?;
-        probe::shake(stream, address, Some(roots)).await
+        probe::handshake(stream, address, Some(roots)).await
     };
-    let error = timeout(NODE_DEADLINE, shaking).await.ok()?.err()?;
+    let error = timeout(NODE_DEADLINE, handshaking).await.ok()?.err()?;
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     matches!(inner, Some(Error::InvalidCertificate(_))).then(|| explain(&error))
 }
 
-/// Whether a listener takes part in a TLS handshake.
+/// Returns true if a listener takes part in a TLS handshake.
 async fn is_tls(stream: TcpStream, address: &str) -> bool {
-    match timeout(NODE_DEADLINE, probe::shake(stream, address, None)).await {
+    match timeout(NODE_DEADLINE, probe::handshake(stream, address, None)).await {
         Ok(Ok(_)) => true,
         Ok(Err(error)) => {
             let error = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
@@ -182,71 +186,77 @@ async fn is_tls(stream: TcpStream, address: &str) -> bool {
     }
 }
 
-/// Runs a command and says why no node answers it, where that can be found out.
-pub(crate) async fn explained<T>(
-    target: &Target,
-    mut work: LocalBoxFuture<'_, Result<T, Failure>>,
-) -> Result<T, Failure> {
+/// Runs a command. If it is slow or gets no response, probes the endpoints and returns a more
+/// specific error where possible.
+pub(crate) async fn with_diagnosis<T>(
+    globals: &GlobalArgs,
+    mut work: LocalBoxFuture<'_, Result<T, CliError>>,
+) -> Result<T, CliError> {
     let soon = async {
-        sleep(ANSWERED_SOON).await;
-        mismatch(target).await
+        sleep(DIAGNOSE_AFTER).await;
+        mismatch(globals).await
     };
     let done = tokio::select! {
         done = &mut work => done,
         Some(mismatch) = soon => return Err(mismatch),
     };
     match done {
-        Err(failure) if failure.is_without_answer() => match mismatch(target).await {
+        Err(failure) if failure.is_no_response() => match mismatch(globals).await {
             Some(mismatch) => Err(mismatch),
-            None => Err(with_first_steps(target, failure).await),
+            None => Err(with_first_steps(globals, failure).await),
         },
-        Err(failure) if failure.kind() == Some("unauthenticated") && target.is_anonymous() => {
-            Err(failure.saying(target.token_advice()))
+        Err(failure) if failure.kind() == Some("unauthenticated") && globals.is_anonymous() => {
+            Err(failure.with_message(globals.token_advice()))
         }
         done => done,
     }
 }
 
-/// Adds what a new user has to do if no endpoint is named and no node runs on this machine.
-async fn with_first_steps(target: &Target, failure: Failure) -> Failure {
-    let addresses = target.addresses();
+/// Adds getting-started advice to an error if the default endpoints are in use and nothing listens
+/// on any of them.
+async fn with_first_steps(globals: &GlobalArgs, failure: CliError) -> CliError {
+    let addresses = globals.addresses();
     if addresses != Options::default().endpoints {
         return failure;
     }
-    let found = join_all(addresses.iter().map(|address| examine(target, address))).await;
-    if !found.iter().all(|it| matches!(it, Some(NoAnswer::Gone(_)))) {
+    let found = join_all(addresses.iter().map(|address| examine(globals, address))).await;
+    if !found.iter().all(|it| matches!(it, Some(ProbeError::NotListening(_)))) {
         return failure;
     }
     let text = format!(
         "{}\n  No node runs here: start a cluster with `oarlock dev`, or name yours in OARLOCK_ENDPOINTS",
         failure.text
     );
-    failure.saying(text)
+    failure.with_message(text)
 }
 
-/// The failure of a caller that no node can understand. `None` as soon as one may have done what it was asked.
-async fn mismatch(target: &Target) -> Option<Failure> {
-    // Most callers are understood and merely wait: one question is enough for those.
-    let mut others = target.addresses();
+/// Returns an error if TLS misconfiguration prevents communication with every running node. Returns
+/// `None` if any node may have received the command's request.
+async fn mismatch(globals: &GlobalArgs) -> Option<CliError> {
+    // Most slow commands are just waiting for a lock, and one probe is enough to confirm that.
+    let mut others = globals.addresses();
     let first = others.drain(..1).collect();
-    let mut answers = ask_all(target, first).await;
-    if answers.iter().any(|(_, answer)| answer.is_ok()) {
+    let mut results = query_all(globals, first).await;
+    if results.iter().any(|(_, response)| response.is_ok()) {
         return None;
     }
-    answers.extend(ask_all(target, others).await);
+    results.extend(query_all(globals, others).await);
     let mut found = None;
     let mut bad = None;
-    for (address, answer) in answers {
-        match answer {
-            Err(reason @ (NoAnswer::SpeaksTls | NoAnswer::SpeaksClear)) => {
-                found.get_or_insert_with(|| Failure::usage(format!("{address}: {reason}")));
+    for (address, response) in results {
+        match response {
+            Err(reason @ (ProbeError::TlsRequired | ProbeError::PlaintextOnly)) => {
+                found.get_or_insert_with(|| CliError::usage(format!("{address}: {reason}")));
             }
-            Err(NoAnswer::Gone(_)) => {}
-            Err(reason @ NoAnswer::BadCertificate(_)) => bad = bad.or(Some((address, reason))),
-            Ok(_) | Err(NoAnswer::NeedsToken(_) | NoAnswer::Refused(_) | NoAnswer::Silent(_)) => {
+            Err(ProbeError::NotListening(_)) => {}
+            Err(reason @ ProbeError::BadCertificate(_)) => bad = bad.or(Some((address, reason))),
+            Ok(_)
+            | Err(
+                ProbeError::NeedsToken(_) | ProbeError::Rejected(_) | ProbeError::Unresponsive(_),
+            ) => {
                 return None;
             }
         }
     }
-    found.or_else(|| bad.map(|(address, reason)| Failure::usage(format!("{address}: {reason}"))))
+    found.or_else(|| bad.map(|(address, reason)| CliError::usage(format!("{address}: {reason}"))))
 }

@@ -1,7 +1,8 @@
-//! Where a command finds its cluster and what it shows of its caller: flags, then the variables of clients.
+//! The options of all commands: endpoints, credentials, timeout and output format.
 //!
-//! Only commands that ask a cluster read the files of the caller, so that a wrong variable of a client stops
-//! neither `serve` nor `completions`.
+//! Flags take precedence over environment variables. Credential files are read only by commands
+//! that contact a cluster, so that an invalid client variable breaks neither `serve` nor
+//! `completions`.
 
 use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
@@ -15,11 +16,11 @@ use oarlock_text::{pem, text};
 use serde::Serialize;
 
 use crate::cli::cluster::probe;
-use crate::cli::flags::checks::meant;
+use crate::cli::flags::checks::trimmed_value;
 use crate::cli::flags::time;
 use crate::cli::output::names::short;
 use crate::cli::output::screen::Screen;
-use crate::cli::{Failure, print, print_text};
+use crate::cli::{CliError, print, print_text};
 
 pub(crate) const TOKEN_ADVICE: &str = "the nodes ask for a token: name its file with --token-file, or put \
                                        it into OARLOCK_ACCESS_TOKEN";
@@ -28,9 +29,9 @@ pub(crate) const TOKEN_ADVICE: &str = "the nodes ask for a token: name its file 
 const HEADING: &str = "Options of all commands";
 
 /// Options of every command that speaks to a cluster.
-// The variables are read here and not by clap, which would take an empty one for a value.
+// The environment variables are read here because clap would treat an empty one as a value.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Target {
+pub(crate) struct GlobalArgs {
     /// Address of a node; name several, separated by commas, and any of them will do [env: `OARLOCK_ENDPOINTS`]
     /// [default: 127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420]
     #[arg(long = "endpoint", value_name = "HOST:PORT", global = true, help_heading = HEADING)]
@@ -66,8 +67,8 @@ enum Output {
     Json,
 }
 
-impl Target {
-    /// Endpoints, identity and deadline of a client.
+impl GlobalArgs {
+    /// Returns the endpoints, credentials and deadline for a client.
     pub(crate) fn options(&self) -> Options {
         Options {
             endpoints: self.endpoints.clone(),
@@ -80,34 +81,35 @@ impl Target {
         Client::new(self.options())
     }
 
-    /// A client of one node alone.
+    /// Creates a client that contacts only the given node.
     pub(crate) fn client_at(&self, address: &str, deadline: Duration) -> Client {
         let endpoints = vec![address.to_owned()];
         Client::new(Options { endpoints, deadline, ..self.options() })
     }
 
-    /// The node of this machine, as its configuration describes it. The caller can read its files, and needs neither
-    /// an authority nor a name of the node.
-    pub(crate) fn of_node(mut self, config: &Path) -> Result<Self, Failure> {
+    /// Targets the local node, using its configuration file. The caller can read the node's
+    /// certificate and pins it, so it needs neither a CA nor the node's host name.
+    pub(crate) fn of_node(mut self, config: &Path) -> Result<Self, CliError> {
         let config = Config::load(Some(config))?;
         let own = [&config.admin_address, &config.api_address];
-        let address = probe::from_here(own.into_iter().find(|it| !it.is_empty()).unwrap_or(own[1]));
+        let address =
+            probe::local_address(own.into_iter().find(|it| !it.is_empty()).unwrap_or(own[1]));
         let found = address
             .to_socket_addrs()
-            .map_err(|error| Failure::usage(format!("find {address}: {error}")))?;
+            .map_err(|error| CliError::usage(format!("find {address}: {error}")))?;
         self.endpoints = found.map(|address| address.to_string()).collect();
         if !config.tls_cert.is_empty() {
             let certificate = PathBuf::from(config.tls_cert);
             let identity = Identity::default().with_tls_to(&read(&certificate)?);
-            self.identity = identity.map_err(|error| Failure::usage(error.0))?;
+            self.identity = identity.map_err(|error| CliError::usage(error.0))?;
             self.ca = Some(certificate);
         }
         Ok(self)
     }
 
-    /// The cluster of a node, as its configuration describes it. Flags and variables of the caller come first for the
-    /// authority, and flags for the endpoints.
-    pub(crate) fn of_members(mut self, config: &Path) -> Result<Self, Failure> {
+    /// Targets the members listed in a node's configuration file. `--endpoint` overrides the member
+    /// addresses, and `--ca` or `OARLOCK_CA` overrides the CA.
+    pub(crate) fn of_members(mut self, config: &Path) -> Result<Self, CliError> {
         let config = Config::load(Some(config))?;
         if self.endpoints.is_empty() {
             self.endpoints = config.members.into_iter().map(|it| it.api_address).collect();
@@ -116,11 +118,12 @@ impl Target {
             let authorities = [config.tls_client_ca, config.peer_tls_ca];
             self.ca = authorities.into_iter().find(|it| !it.is_empty()).map(PathBuf::from);
         }
-        self.identified()
+        self.with_credentials()
     }
 
-    /// Reads the endpoints, and the files that prove who the caller is.
-    pub(crate) fn identified(mut self) -> Result<Self, Failure> {
+    /// Resolves the endpoints and loads the credentials. The client reloads the credentials when it
+    /// needs to, so that they can be rotated while a command runs.
+    pub(crate) fn with_credentials(mut self) -> Result<Self, CliError> {
         let given = self.endpoints.join(",");
         let (source, given) = match variable("OARLOCK_ENDPOINTS") {
             _ if !self.endpoints.is_empty() => ("--endpoint", given),
@@ -132,40 +135,40 @@ impl Target {
         let files = self.files()?;
         if files.ca.is_none() && (over_tls || files.certified.is_some()) {
             let text = "TLS needs the authority that signed the nodes' certificates: --ca FILE";
-            return Err(Failure::usage(text));
+            return Err(CliError::usage(text));
         }
         let identity = files.identity(&self)?;
-        let target = self.clone();
+        let globals = self.clone();
         self.identity = identity.renewed_by(move || {
-            // A file may be empty for a moment while it is written.
+            // A token file can be briefly empty while it is rewritten.
             let has_all = |now: &CredentialFiles| now.token.is_some() || files.token.is_none();
-            target.files().ok().filter(has_all)?.identity(&target).ok()
+            globals.files().ok().filter(has_all)?.identity(&globals).ok()
         });
         Ok(self)
     }
 
-    /// Reads what proves who the caller is.
-    fn files(&self) -> Result<CredentialFiles, Failure> {
+    /// Reads the CA, the client certificate and the access token.
+    fn files(&self) -> Result<CredentialFiles, CliError> {
         let cert = file(self.cert.as_deref(), "OARLOCK_CERT");
         let key = file(self.key.as_deref(), "OARLOCK_KEY");
         if cert.is_some() != key.is_some() {
             let text = "a client certificate needs both files: --cert and --key";
-            return Err(Failure::usage(text));
+            return Err(CliError::usage(text));
         }
         let certified =
-            cert.zip(key).map(|(cert, key)| Ok::<_, Failure>((pem(&cert)?, pem(&key)?)));
+            cert.zip(key).map(|(cert, key)| Ok::<_, CliError>((pem(&cert)?, pem(&key)?)));
         let ca = self.ca().map(|ca| pem(&ca)).transpose()?;
         Ok(CredentialFiles { ca, certified: certified.transpose()?, token: self.token()? })
     }
 
-    fn token(&self) -> Result<Option<String>, Failure> {
+    fn token(&self) -> Result<Option<String>, CliError> {
         let Some(path) = file(self.token_file.as_deref(), "OARLOCK_TOKEN_FILE") else {
             return Ok(variable("OARLOCK_ACCESS_TOKEN"));
         };
-        // An empty file is no error: the cluster may have no tokens yet.
+        // An empty file is not an error, because the cluster may not require tokens yet.
         match text::access_token(&text::of_token_file(&read(&path)?)) {
             Some(token) => Ok(Some(token.to_owned()).filter(|token| !token.is_empty())),
-            None => Err(Failure::usage(format!(
+            None => Err(CliError::usage(format!(
                 "{} does not hold one access token: that is a word that begins with `oarkey1-`, as \
                  `oarlock tokens create` prints it",
                 path.display()
@@ -173,7 +176,7 @@ impl Target {
         }
     }
 
-    /// Advice for a caller without a token.
+    /// Returns the advice for a caller that needs an access token and has none.
     pub(crate) fn token_advice(&self) -> String {
         match file(self.token_file.as_deref(), "OARLOCK_TOKEN_FILE") {
             Some(path) => format!("the nodes ask for a token, and {} is empty", path.display()),
@@ -186,22 +189,21 @@ impl Target {
         self.endpoints.clone()
     }
 
-    /// File with the authority that signed the nodes' certificates, or its text.
+    /// Returns the path of the CA file, or the PEM text given in its place.
     fn ca(&self) -> Option<PathBuf> {
         file(self.ca.as_deref(), "OARLOCK_CA")
     }
 
-    /// Whether the caller speaks TLS.
-    pub(crate) fn speaks_tls(&self) -> bool {
+    pub(crate) fn uses_tls(&self) -> bool {
         self.ca().is_some()
     }
 
-    /// The authority that signed the nodes' certificates, in PEM.
+    /// Returns the CA certificates in PEM format.
     pub(crate) fn authority(&self) -> Option<Vec<u8>> {
         pem(&self.ca()?).ok()
     }
 
-    /// Whether the caller has neither a token nor a certificate.
+    /// Returns true if the caller has neither an access token nor a client certificate.
     pub(crate) fn is_anonymous(&self) -> bool {
         self.identity.bearer().is_none() && file(self.cert.as_deref(), "OARLOCK_CERT").is_none()
     }
@@ -210,17 +212,18 @@ impl Target {
         self.output == Output::Json
     }
 
-    /// The terminal, if a person reads the output there.
+    /// Returns the terminal, if stdout is one and the output format is text.
     pub(crate) fn screen(&self) -> Option<Screen> {
         if self.is_json() { None } else { Screen::of_stdout() }
     }
 
-    /// Who holds or waits: a short name on a terminal, and the whole one for scripts.
+    /// Formats a holder or waiter: abbreviated on a terminal, and in full for scripts.
     pub(crate) fn who(&self, owner: &str, metadata: &Metadata) -> String {
         if self.screen().is_some() { short(owner, metadata) } else { who(owner, metadata).into() }
     }
 
-    /// Does what [`Self::show`] does, but draws the value on a terminal. Scripts read `text`.
+    /// Like [`Self::show`], but renders the value with `drawn` on a terminal. Piped output uses
+    /// `text`.
     pub(crate) fn draw<T: Serialize>(
         &self,
         value: &T,
@@ -243,27 +246,27 @@ impl Target {
     }
 }
 
-/// What proves who the caller is, as its files or variables have it.
+/// The contents of the caller's credential files, or of the variables that replace them.
 struct CredentialFiles {
     ca: Option<Vec<u8>>,
-    /// A certificate and its key.
+    /// The client certificate and its private key.
     certified: Option<(Vec<u8>, Vec<u8>)>,
     token: Option<String>,
 }
 
 impl CredentialFiles {
-    fn identity(&self, target: &Target) -> Result<Identity, Failure> {
+    fn identity(&self, globals: &GlobalArgs) -> Result<Identity, CliError> {
         let mut identity = Identity::default();
         if let Some(ca) = &self.ca {
             let certified =
                 self.certified.as_ref().map(|(certificate, key)| Certified { certificate, key });
             identity = identity.with_tls(ca, certified).map_err(|error| {
-                Failure::usage(format!("{}; look at --ca, --cert and --key", error.0))
+                CliError::usage(format!("{}; look at --ca, --cert and --key", error.0))
             })?;
         }
         if let Some(token) = &self.token {
-            identity = identity.with_token(token).map_err(|error| Failure::usage(error.0))?;
-            if target.insecure || insecure_by_variable()? {
+            identity = identity.with_token(token).map_err(|error| CliError::usage(error.0))?;
+            if globals.insecure || insecure_from_env()? {
                 identity = identity.insecure();
             }
         }
@@ -271,30 +274,30 @@ impl CredentialFiles {
     }
 }
 
-/// A variable of clients; one that is set and empty counts as not set.
+/// Reads an environment variable. An empty value is treated as unset.
 fn variable(name: &str) -> Option<String> {
-    meant(&std::env::var(name).ok()?)
+    trimmed_value(&std::env::var(name).ok()?)
 }
 
-/// The file that a flag names, else the one that a variable names.
+/// Returns the path from a flag, falling back to the environment variable `name`.
 fn file(flag: Option<&Path>, name: &str) -> Option<PathBuf> {
     let trimmed = |path: PathBuf| match path.to_str() {
         Some(given) => PathBuf::from(text::value(given)),
         None => path,
     };
     let named = |path: &PathBuf| !path.as_os_str().is_empty();
-    let by_variable = || std::env::var_os(name).map(|path| trimmed(path.into())).filter(named);
-    flag.map(|path| trimmed(path.into())).or_else(by_variable)
+    let from_env = || std::env::var_os(name).map(|path| trimmed(path.into())).filter(named);
+    flag.map(|path| trimmed(path.into())).or_else(from_env)
 }
 
-fn insecure_by_variable() -> Result<bool, Failure> {
+fn insecure_from_env() -> Result<bool, CliError> {
     let Some(given) = variable("OARLOCK_INSECURE") else { return Ok(false) };
     text::truth(&given)
-        .ok_or_else(|| Failure::usage(format!("OARLOCK_INSECURE is true or false, not {given:?}")))
+        .ok_or_else(|| CliError::usage(format!("OARLOCK_INSECURE is true or false, not {given:?}")))
 }
 
-/// Reads `a:1, http://b:2/` as `a:1` and `b:2`.
-fn endpoints(source: &str, given: &str) -> Result<Vec<String>, Failure> {
+/// Parses an endpoint list. For example, `a:1, http://b:2/` yields `a:1` and `b:2`.
+fn endpoints(source: &str, given: &str) -> Result<Vec<String>, CliError> {
     let address = |entry: &str| {
         let bare = entry
             .trim_start_matches("https://")
@@ -305,22 +308,23 @@ fn endpoints(source: &str, given: &str) -> Result<Vec<String>, Failure> {
         });
         is_valid.then(|| bare.to_owned()).ok_or_else(|| {
             let shown = text::quotable(entry);
-            Failure::usage(format!("{source} is HOST:PORT, such as node-1:7400, not {shown:?}"))
+            CliError::usage(format!("{source} is HOST:PORT, such as node-1:7400, not {shown:?}"))
         })
     };
     let addresses: Vec<String> = text::list(given).map(address).collect::<Result<_, _>>()?;
     if addresses.is_empty() {
-        return Err(Failure::usage(format!("{source} names no node")));
+        return Err(CliError::usage(format!("{source} names no node")));
     }
     Ok(addresses)
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, Failure> {
+fn read(path: &Path) -> Result<Vec<u8>, CliError> {
     std::fs::read(path).map_err(|error| unreadable(path, &error))
 }
 
-/// The PEM text of a file. CI systems keep such texts in variables, so the text itself may stand in place of the path.
-fn pem(path: &Path) -> Result<Vec<u8>, Failure> {
+/// Reads a PEM file. CI systems store certificates in variables, so `path` may also be the PEM text
+/// itself.
+fn pem(path: &Path) -> Result<Vec<u8>, CliError> {
     let bytes = match path.to_str() {
         Some(text) if text.contains(text::PEM_MARKER) => text.as_bytes().to_vec(),
         Some(_) | None => read(path)?,
@@ -328,9 +332,9 @@ fn pem(path: &Path) -> Result<Vec<u8>, Failure> {
     pem::clean(&bytes).map_err(|error| unreadable(path, &error))
 }
 
-/// The failure of a file. Does not quote a secret that stands in the place of its path.
-fn unreadable(path: &Path, error: &dyn std::fmt::Display) -> Failure {
-    Failure::usage(match path.to_str() {
+/// Builds the error for an unreadable file, without quoting a secret that was given as the path.
+fn unreadable(path: &Path, error: &dyn std::fmt::Display) -> CliError {
+    CliError::usage(match path.to_str() {
         Some(text) if text.contains(text::PEM_MARKER) => format!("read the PEM text: {error}"),
         Some(text) if text::is_secret(text) => {
             "an access token stands where the path of its file belongs: put it into OARLOCK_ACCESS_TOKEN".to_owned()
@@ -344,36 +348,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_in_the_place_of_a_path_is_used_or_refused_and_never_quoted() {
+    fn secret_given_as_path_is_never_quoted_in_errors() {
         let token = Path::new("oarkey1-0123456789abcdef-secret");
         let key = Path::new("-----BEGIN PRIVATE KEY-----\\nsecret\\n-----END PRIVATE KEY-----");
         assert!(pem(key).is_ok_and(|clean| clean.ends_with(b"-----END PRIVATE KEY-----\n")));
         let cut = Path::new("-----BEGIN PRIVATE KEY-----\\nsecret");
-        for told in [read(token).map(drop), pem(cut).map(drop)] {
-            let told = told.expect_err("it is no path").text;
-            assert!(!told.contains("secret"), "{told}");
+        for message in [read(token).map(drop), pem(cut).map(drop)] {
+            let message = message.expect_err("it is no path").text;
+            assert!(!message.contains("secret"), "{message}");
         }
     }
 
     #[derive(clap::Parser)]
     struct Given {
         #[command(flatten)]
-        target: Target,
+        globals: GlobalArgs,
     }
 
     #[test]
-    fn an_authority_is_given_as_a_file_or_as_its_text() {
+    fn ca_flag_accepts_path_or_pem_text() {
         let text = "-----BEGIN CERTIFICATE-----\nQUJD\n-----END CERTIFICATE-----\n";
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), text).expect("written");
         for given in [text, file.path().to_str().expect("UTF-8")] {
-            let Given { target } = clap::Parser::parse_from(["oarlock", &format!("--ca={given}")]);
-            assert_eq!(target.authority().as_deref(), Some(text.as_bytes()), "{given}");
+            let Given { globals } = clap::Parser::parse_from(["oarlock", &format!("--ca={given}")]);
+            assert_eq!(globals.authority().as_deref(), Some(text.as_bytes()), "{given}");
         }
     }
 
     #[test]
-    fn endpoints_are_read_as_people_write_them() {
+    fn endpoints_are_normalized_and_validated() {
         let read = |given: &str| endpoints("--endpoint", given).ok();
         let both = Some(vec!["a:1".to_owned(), "[::1]:2".to_owned()]);
         assert_eq!(read(" a:1, [::1]:2\r\n"), both);

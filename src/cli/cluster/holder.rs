@@ -1,4 +1,4 @@
-//! What a command knows about the named holder that it runs under.
+//! Client-side support for named holders.
 //!
 //! Commands with the same `--as` are one holder and do not exclude each other. A name in
 //! `OARLOCK_AS` also reaches scripts that rely on exclusion, so their requests are marked as
@@ -13,13 +13,13 @@ use oarlock_core::limits::ENCLOSING_LEASES_MAX;
 use tokio::time::timeout;
 
 use crate::cli::note;
-use crate::cli::output::escape::in_one_line;
+use crate::cli::output::escape::escape_line;
 
 /// The variable with the lease ids of all enclosing `oarlock run` commands, one per line.
 pub(crate) const ENCLOSING: &str = "OARLOCK_ENCLOSING_LEASES";
 /// Number of past grants that are searched for the latest one of a holder.
 const HISTORY_MAX: u32 = 100;
-/// How long that search may delay the command.
+/// Maximum time that this search may delay the command.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The ways in which a grant ends without its holder releasing it.
 const LOSSES: [&str; 3] = ["expired", "session-expired", "forced"];
@@ -81,7 +81,7 @@ pub(crate) async fn report_losses(client: &Client, holder: &str, own: &[Lease]) 
     let report = async {
         for lease in own {
             if let Some(text) = loss(client, holder, lease).await {
-                note(&format!("oarlock: {}", in_one_line(&text)));
+                note(&format!("oarlock: {}", escape_line(&text)));
             }
         }
     };

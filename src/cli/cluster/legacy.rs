@@ -8,7 +8,7 @@ use oarlock_client::wire::{AcquireManyRequest, Lease, NamedHolder, TtlMs, WithTe
 use oarlock_client::{ClientError, HolderClient};
 use oarlock_core::limits::HOLDER_TTL_MS_DEFAULT;
 
-use crate::cli::Failure;
+use crate::cli::CliError;
 use crate::cli::cluster::holder::OtherLeases;
 
 /// Whether a request with an inherited name has joined the grant of a parallel command. It must
@@ -27,7 +27,7 @@ pub(crate) async fn joined_parallel_command(
 pub(crate) async fn choose_ttl(
     holder: &HolderClient,
     wanted: &mut WithTerms<AcquireManyRequest>,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let WithTerms { request, terms } = wanted;
     let is_for_lock_only = terms.ttl_scope.take().is_some();
     if request.ttl_ms == TtlMs::Forever || (request.ttl_ms != TtlMs::Absent && !is_for_lock_only) {
@@ -36,30 +36,34 @@ pub(crate) async fn choose_ttl(
     let state = holder.inspect().await?;
     let is_requested = |lease: &&Lease| request.locks.iter().any(|claim| claim.name == lease.lock);
     let had: Vec<&Lease> = state.iter().flat_map(kept_locks).filter(is_requested).collect();
-    let is_repeat = if terms.any == Some(true) {
+    let is_retry = if terms.any == Some(true) {
         usize::try_from(terms.count.unwrap_or(1)).is_ok_and(|needed| had.len() >= needed)
     } else {
         had.len() >= request.locks.len()
     };
-    let is_endless_repeat = is_repeat && had.iter().all(|lease| lease.remaining_ms.is_none());
+    let is_indefinite_retry = is_retry && had.iter().all(|lease| lease.remaining_ms.is_none());
     request.ttl_ms = match (request.ttl_ms, present_ttl(state.as_ref())) {
-        (TtlMs::Absent, Some(TtlMs::Forever)) if terms.held == Some(true) || is_endless_repeat => {
+        (TtlMs::Absent, Some(TtlMs::Forever))
+            if terms.held == Some(true) || is_indefinite_retry =>
+        {
             terms.held = Some(true);
             terms.background = None;
             TtlMs::Absent
         }
         (TtlMs::Absent, _) => default_ttl(state.as_ref(), holder.name())?,
-        (TtlMs::Ms(asked), Some(TtlMs::Ms(present))) if !is_repeat => TtlMs::Ms(asked.max(present)),
-        (_, Some(TtlMs::Forever)) if !is_repeat => TtlMs::Forever,
-        (asked, _) => asked,
+        (TtlMs::Ms(requested), Some(TtlMs::Ms(present))) if !is_retry => {
+            TtlMs::Ms(requested.max(present))
+        }
+        (_, Some(TtlMs::Forever)) if !is_retry => TtlMs::Forever,
+        (requested, _) => requested,
     };
     Ok(())
 }
 
 /// The TTL for a new lock of a holder if the user specifies none.
-pub(crate) fn default_ttl(state: Option<&NamedHolder>, name: &str) -> Result<TtlMs, Failure> {
+pub(crate) fn default_ttl(state: Option<&NamedHolder>, name: &str) -> Result<TtlMs, CliError> {
     match present_ttl(state) {
-        Some(TtlMs::Forever) => Err(Failure::usage(format!(
+        Some(TtlMs::Forever) => Err(CliError::usage(format!(
             "{name} has no TTL, so this lock would never end: use `oarlock lock NAME --for TIME`, or add --ttl (for all \
              locks of the holder), --forever, or --held to continue with a lock that it has"
         ))),
@@ -69,14 +73,14 @@ pub(crate) fn default_ttl(state: Option<&NamedHolder>, name: &str) -> Result<Ttl
 
 /// Fails if `oarlock lock` would remove the TTL of another lock. If its pipeline died, that lock
 /// would never expire.
-pub(crate) async fn protect_ttl(holder: &HolderClient, lock: &str) -> Result<(), Failure> {
+pub(crate) async fn protect_ttl(holder: &HolderClient, lock: &str) -> Result<(), CliError> {
     let Some(state) = holder.inspect().await?.filter(|state| state.ttl_ms.is_some()) else {
         return Ok(());
     };
     let held = state.leases.iter().filter(|it| !it.inside).map(|it| &it.lease.lock);
     let mut names = held.chain(state.waiting.iter().map(|it| &it.lock));
     let Some(other) = names.find(|name| *name != lock) else { return Ok(()) };
-    Err(Failure::usage(format!(
+    Err(CliError::usage(format!(
         "{} has requested {other} with a TTL, which `oarlock lock` would remove: use `oarlock acquire`, or another name \
          with --as",
         state.holder

@@ -1,4 +1,14 @@
-//! How commands reach a cluster: endpoints and identity, why no node answers, and the wait for locks.
+//! Code that commands share for talking to a cluster.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `global_args` | endpoints, credentials and output format |
+//! | `caller` | the default owner of a request |
+//! | `ci_env`, `ci_build` | the build number and link of a CI job, for `--ci` |
+//! | `holder`, `legacy` | named holders, and their fallback below feature level 7 |
+//! | `waiting` | waiting in a lock's queue: progress display and cancellation |
+//! | `diagnosis`, `probe` | finding out why no node responds |
+//! | `feature_level` | reporting a pinned feature level |
 
 pub(super) mod caller;
 pub(super) mod ci_build;

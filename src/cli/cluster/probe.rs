@@ -1,4 +1,4 @@
-//! Requests that show nothing of the caller: whether a node is ready, and whether it speaks TLS.
+//! Unauthenticated probes of a node's readiness and TLS support.
 
 use std::io;
 use std::sync::Arc;
@@ -13,30 +13,31 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// The status line and the detail of a refusal are within these.
-const ANSWER_BYTES_MAX: u64 = 4096;
+/// Maximum number of response bytes to read. Enough for the status line and an error detail.
+const RESPONSE_BYTES_MAX: u64 = 4096;
 
-/// Where a listener is reached from its own machine.
-pub(crate) fn from_here(address: &str) -> String {
+/// Converts a listen address into one that can be connected to from the same host.
+pub(crate) fn local_address(address: &str) -> String {
     match address.rsplit_once(':') {
-        // The second one takes both, and a machine may be without IPv6.
+        // `[::]` also accepts IPv4, and the host may have IPv6 disabled.
         Some(("0.0.0.0" | "[::]", port)) => format!("127.0.0.1:{port}"),
         Some(_) | None => address.to_owned(),
     }
 }
 
-/// The answer of a node to the question whether it is ready.
-pub(crate) async fn ask(address: &str, over_tls: bool) -> io::Result<String> {
+/// Requests `/readyz` and returns the raw HTTP response.
+pub(crate) async fn get_readiness(address: &str, over_tls: bool) -> io::Result<String> {
     let stream = TcpStream::connect(address).await?;
     if over_tls {
-        get(shake(stream, address, None).await?, address, "/readyz").await
+        get(handshake(stream, address, None).await?, address, "/readyz").await
     } else {
         get(stream, address, "/readyz").await
     }
 }
 
-/// A TLS handshake that shows nothing of the caller. With an authority, the certificate of the node has to be good.
-pub(crate) async fn shake(
+/// Performs a TLS handshake without a client certificate. The server certificate is verified only
+/// if `authority` is given.
+pub(crate) async fn handshake(
     stream: TcpStream,
     address: &str,
     authority: Option<Arc<RootCertStore>>,
@@ -48,14 +49,14 @@ pub(crate) async fn shake(
         Some(roots) => builder.with_root_certificates(roots).with_no_client_auth(),
         None => builder
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyNode(ring::default_provider())))
+            .with_custom_certificate_verifier(Arc::new(AcceptAnyCert(ring::default_provider())))
             .with_no_client_auth(),
     };
     let name = ServerName::try_from(text::host(address).to_owned()).map_err(io::Error::other)?;
     TlsConnector::from(Arc::new(config)).connect(name, stream).await
 }
 
-/// The beginning of the answer to a request that shows nothing of the caller.
+/// Sends an unauthenticated `GET` and returns the start of the raw response.
 pub(crate) async fn get(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     host: &str,
@@ -65,15 +66,15 @@ pub(crate) async fn get(
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
     let mut bytes = Vec::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_end(&mut bytes).await?;
+    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut bytes).await?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Accepts the certificate of any node. The checks send no secret, so it does not matter who answers.
+/// A verifier that accepts any server certificate. This is safe because probes send no secrets.
 #[derive(Debug)]
-struct AnyNode(CryptoProvider);
+struct AcceptAnyCert(CryptoProvider);
 
-impl ServerCertVerifier for AnyNode {
+impl ServerCertVerifier for AcceptAnyCert {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,
@@ -113,10 +114,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listener_on_all_addresses_is_asked_on_loopback() {
-        assert_eq!(from_here("0.0.0.0:7400"), "127.0.0.1:7400");
-        assert_eq!(from_here("[::]:7400"), "127.0.0.1:7400");
-        assert_eq!(from_here("10.0.0.1:7400"), "10.0.0.1:7400");
-        assert_eq!(from_here("node1:7400"), "node1:7400");
+    fn wildcard_address_is_probed_on_loopback() {
+        assert_eq!(local_address("0.0.0.0:7400"), "127.0.0.1:7400");
+        assert_eq!(local_address("[::]:7400"), "127.0.0.1:7400");
+        assert_eq!(local_address("10.0.0.1:7400"), "10.0.0.1:7400");
+        assert_eq!(local_address("node1:7400"), "node1:7400");
     }
 }

@@ -1,5 +1,7 @@
-//! What `oarlock acquire` and `oarlock run` do until they have their locks: they show the place in the queue, on a
-//! terminal all the time and in a log now and then, and leave the queue when a signal ends the command.
+//! Waiting for locks in `oarlock acquire` and `oarlock run`.
+//!
+//! While a request is queued, its position is shown on stderr: continuously on a terminal, and
+//! periodically in a log. If a signal interrupts the wait, the request is removed from the queue.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -18,21 +20,21 @@ use crate::cli::flags::time::ms;
 use crate::cli::output::escape::visible;
 use crate::cli::output::rejection::{frozen, held_by};
 use crate::cli::output::time_format::{Clock, span};
-use crate::cli::{Failure, note};
+use crate::cli::{CliError, note};
 
-/// How long a command may go on after a signal to take its request back.
-const LEAVE_DEADLINE: Duration = Duration::from_secs(2);
-/// A client asks a second node after this time without an answer.
-const SLOW_ANSWER: Duration = Duration::from_millis(250);
-/// How often the line of a waiting command counts on.
+/// Maximum time spent on cancelling a request after a signal, or on confirming a rejection.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time without a response after which the client also sends the request to a second node.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
+/// Refresh interval of the status line on a terminal.
 const TICK: Duration = Duration::from_secs(1);
-/// When a wait is long enough for a line in a log.
-const LONG: Duration = Duration::from_secs(5);
-/// Shortest time between two lines in a log, if the holders change quickly.
+/// Time that a wait must last before it is logged.
+const LOG_AFTER: Duration = Duration::from_secs(5);
+/// Minimum interval between log lines when the holders change quickly.
 const LOG_EVERY_MIN: Duration = Duration::from_secs(10);
-/// Time between two lines in a log while nothing changes.
+/// Interval between log lines while nothing changes.
 const LOG_EVERY: Duration = Duration::from_mins(5);
-/// Returns to the start of the line of a terminal and clears it.
+/// Terminal control sequence that moves to the start of the line and clears it.
 const CLEAR: &str = "\r\x1b[2K";
 
 /// A request for locks.
@@ -41,35 +43,35 @@ pub(crate) struct LockRequest {
     pub(crate) with: WithTerms<AcquireManyRequest>,
 }
 
-/// How a request for locks ended.
+/// The result of waiting for locks.
 pub(crate) enum WaitEnd {
     Granted(Vec<Lease>, Trust),
     Failed(AcquireError),
-    /// A signal ended the wait. The failure says whether the request was taken back.
-    Interrupted(Failure),
+    /// A signal interrupted the wait. The error states whether the request was cancelled.
+    Interrupted(CliError),
 }
 
-/// A request for some of several locks.
+/// The size of an `--any` request: `needed` locks out of `offered`.
 #[derive(Clone, Copy)]
-struct Choice {
+struct PoolRequest {
     needed: u64,
     offered: usize,
 }
 
-/// One place in one queue.
-struct QueuePlace {
+/// The position of a request in one lock's queue, and the time at which it was received.
+struct QueuePosition {
     queued: Queued,
     at: Instant,
 }
 
-impl QueuePlace {
+impl QueuePosition {
     fn line(&self, wanted: &LockRequest) -> String {
         line(&self.queued.place, self.queued.freezes.as_deref(), self.at.elapsed(), wanted.choice())
     }
 }
 
-/// The newest place in each queue, by the name of the lock.
-type Places = watch::Sender<BTreeMap<String, QueuePlace>>;
+/// The latest queue position for each lock name.
+type QueuePositions = watch::Sender<BTreeMap<String, QueuePosition>>;
 
 impl LockRequest {
     fn names(&self) -> String {
@@ -77,18 +79,20 @@ impl LockRequest {
         names.collect::<Vec<_>>().join(", ")
     }
 
-    /// What the request chooses from, if it is for a part of its locks.
-    fn choice(&self) -> Option<Choice> {
+    /// Returns the pool size if this is an `--any` request for multiple locks.
+    fn choice(&self) -> Option<PoolRequest> {
         let offered = self.with.request.locks.len();
         let needed = self.with.terms.count.unwrap_or(1);
-        (self.with.terms.any == Some(true) && offered > 1).then_some(Choice { needed, offered })
+        (self.with.terms.any == Some(true) && offered > 1)
+            .then_some(PoolRequest { needed, offered })
     }
 
-    /// Explains why the locks were not granted. The refusal of a request for one of several names only one.
-    pub(crate) fn failure(&self, failed: AcquireError) -> Failure {
-        let failure = Failure::from(failed);
+    /// Converts a rejection into an error. For a pool the server reports only one of the locks, so
+    /// the message adds that the pool as a whole is unavailable.
+    pub(crate) fn failure(&self, failed: AcquireError) -> CliError {
+        let failure = CliError::from(failed);
         match self.choice() {
-            Some(Choice { needed, offered })
+            Some(PoolRequest { needed, offered })
                 if matches!(failure.kind(), Some("lock-held" | "frozen" | "wait-timeout")) =>
             {
                 let text = match needed {
@@ -98,27 +102,28 @@ impl LockRequest {
                         failure.text
                     ),
                 };
-                failure.saying(text)
+                failure.with_message(text)
             }
             _ => failure,
         }
     }
 
-    /// The place to show: the one that is furthest from its lock, or of one of several locks the nearest one.
-    fn place<'a>(&self, places: &'a BTreeMap<String, QueuePlace>) -> Option<&'a QueuePlace> {
-        let distance = |place: &&QueuePlace| distance(&place.queued.place);
+    /// Selects the queue position to display: the furthest from a grant if all locks are needed,
+    /// and the nearest for a pool.
+    fn place<'a>(&self, places: &'a BTreeMap<String, QueuePosition>) -> Option<&'a QueuePosition> {
+        let distance = |place: &&QueuePosition| distance(&place.queued.place);
         match self.choice() {
             Some(_) => places.values().min_by_key(distance),
             None => places.values().max_by_key(distance),
         }
     }
 
-    /// Whether freezes leave the request fewer locks than it needs.
-    fn is_frozen(&self, places: &BTreeMap<String, QueuePlace>) -> bool {
+    /// Returns true if freezes block so many locks that the request cannot be granted.
+    fn is_frozen(&self, places: &BTreeMap<String, QueuePosition>) -> bool {
         let terms = &self.with.terms;
         // `--under` bypasses one freeze. Events do not contain the lease ids that would say which.
         let bypassed = usize::from(terms.under.is_some());
-        let is_blocked = |place: &&QueuePlace| {
+        let is_blocked = |place: &&QueuePosition| {
             place.queued.freezes.as_ref().is_some_and(|freezes| freezes.len() > bypassed)
         };
         let blocked = places.values().filter(is_blocked).count() as u64;
@@ -126,49 +131,52 @@ impl LockRequest {
         terms.overrides.is_none() && blocked > spare
     }
 
-    /// A copy of this request with a wait, however short. The cluster remembers its id, so that no copy of it that is still
-    /// on the way takes a lock later.
-    fn remembered(&self) -> Self {
+    /// Returns a copy of the request that waits for at least 1 ms.
+    ///
+    /// The cluster records the id of a waiting request for deduplication, so a delayed duplicate
+    /// cannot acquire the lock afterwards.
+    fn deduplicated(&self) -> Self {
         let mut wanted = self.clone();
         let wait_ms = &mut wanted.with.request.wait_ms;
         *wait_ms = Some(wait_ms.unwrap_or_default().max(1));
         wanted
     }
 
-    async fn ask(
+    async fn send(
         &self,
         client: &Client,
-        places: &Places,
+        places: &QueuePositions,
     ) -> Result<(Vec<Lease>, Trust), AcquireError> {
-        let on_queued = |queued| add_place(places, queued);
+        let on_queued = |queued| record_position(places, queued);
         let (granted, trust) = client.acquire_locks(self.with.clone(), on_queued).await?;
         Ok((granted.leases, trust))
     }
 }
 
-fn add_place(places: &Places, queued: Queued) {
+fn record_position(places: &QueuePositions, queued: Queued) {
     let name = queued.place.lock.clone();
     let at = Instant::now();
-    places.send_modify(|places| drop(places.insert(name, QueuePlace { queued, at })));
+    places.send_modify(|places| drop(places.insert(name, QueuePosition { queued, at })));
 }
 
-/// Asks for locks that a holder with a name keeps, and waits for the answer.
+/// Acquires persistent locks for a named holder, showing the queue position while it waits.
 pub(crate) async fn acquire_kept(
     holder: &HolderClient,
     wanted: &LockRequest,
 ) -> Result<Leases, AcquireError> {
-    let places = Places::default();
-    let asking = holder.acquire_locks(wanted.with.clone(), |queued| add_place(&places, queued));
-    let answer = tokio::select! {
-        answer = asking => answer,
+    let places = QueuePositions::default();
+    let requests =
+        holder.acquire_locks(wanted.with.clone(), |queued| record_position(&places, queued));
+    let response = tokio::select! {
+        response = requests => response,
         never = report(&places, wanted) => match never {},
     };
     clear(&places);
-    answer.map(|(granted, _)| granted)
+    response.map(|(granted, _)| granted)
 }
 
-/// Shows the place in the queue for as long as the request waits.
-async fn report(places: &Places, wanted: &LockRequest) -> Infallible {
+/// Shows the queue position until the future is dropped.
+async fn report(places: &QueuePositions, wanted: &LockRequest) -> Infallible {
     if is_terminal() {
         show(places.subscribe(), wanted).await
     } else if wanted.with.request.wait_ms > Some(0) {
@@ -178,9 +186,12 @@ async fn report(places: &Places, wanted: &LockRequest) -> Infallible {
     }
 }
 
-/// Asks for locks and waits for the answer. A signal that interrupts it takes the request back, so that the next in line
-/// need not wait for its grace. The request has a request id; with `is_new`, no other command uses it.
-/// `on_queued` is called whenever the queue position changes, with whether a freeze blocks the request.
+/// Acquires locks, showing the queue position while it waits.
+///
+/// When `interrupted` completes, the request is cancelled, so that the next waiter does not have to
+/// wait for its grace period. The request must have a request id; `is_new` means that no other
+/// command uses that id. `on_queued` is called whenever the queue position changes, with whether a
+/// freeze blocks the request.
 pub(crate) async fn acquire(
     client: &Client,
     wanted: &LockRequest,
@@ -188,10 +199,10 @@ pub(crate) async fn acquire(
     on_queued: impl Fn(bool),
     interrupted: impl Future<Output = Signal>,
 ) -> WaitEnd {
-    let places = Places::default();
-    let began = Instant::now();
-    let remembered = is_new.then(|| wanted.remembered());
-    let last = remembered.as_ref().unwrap_or(wanted);
+    let places = QueuePositions::default();
+    let started_at = Instant::now();
+    let deduplicated = is_new.then(|| wanted.deduplicated());
+    let last = deduplicated.as_ref().unwrap_or(wanted);
     let reporting_places = async {
         let mut changes = places.subscribe();
         while changes.changed().await.is_ok() {
@@ -203,12 +214,12 @@ pub(crate) async fn acquire(
         biased;
         signal = interrupted => signal,
         never = reporting_places => match never {},
-        answer = wanted.ask(client, &places) => {
+        response = wanted.send(client, &places) => {
             clear(&places);
-            return match answer {
+            return match response {
                 Ok((leases, trust)) => WaitEnd::Granted(leases, trust),
-                Err(failed) if is_held(&failed) && began.elapsed() > SLOW_ANSWER => {
-                    settle(client, last, &places, failed).await
+                Err(failed) if is_held(&failed) && started_at.elapsed() > HEDGE_DELAY => {
+                    confirm_rejection(client, last, &places, failed).await
                 }
                 Err(failed) => WaitEnd::Failed(failed),
             };
@@ -216,7 +227,7 @@ pub(crate) async fn acquire(
         never = report(&places, wanted) => match never {},
     };
     clear(&places);
-    let left = timeout(LEAVE_DEADLINE, leave(client, last, &places)).await;
+    let left = timeout(CANCEL_TIMEOUT, cancel(client, last, &places)).await;
     let text = match left {
         Ok(true) => "interrupted; the request was taken back".to_owned(),
         Ok(false) | Err(_) => format!(
@@ -225,25 +236,27 @@ pub(crate) async fn acquire(
             wanted.names()
         ),
     };
-    WaitEnd::Interrupted(Failure::exit(0, text).by_signal(signal))
+    WaitEnd::Interrupted(CliError::exit(0, text).by_signal(signal))
 }
 
 fn is_held(failed: &AcquireError) -> bool {
     matches!(&failed.error, ClientError::Refused(it) if ["lock-held", "frozen"].contains(&it.kind.as_str()))
 }
 
-/// Makes a slow refusal final by asking once more. Several nodes were asked: one may refuse, and another one grant the
-/// same request a moment later, when the lock is free again.
-async fn settle(
+/// Retries a rejected request once to obtain a final result.
+///
+/// A slow request is hedged across nodes. One copy can be rejected because the lock is held, and
+/// another copy can be granted a moment later, after the holder has released it.
+async fn confirm_rejection(
     client: &Client,
     wanted: &LockRequest,
-    places: &Places,
-    refused: AcquireError,
+    places: &QueuePositions,
+    rejected: AcquireError,
 ) -> WaitEnd {
-    match timeout(LEAVE_DEADLINE, wanted.ask(client, places)).await {
+    match timeout(CANCEL_TIMEOUT, wanted.send(client, places)).await {
         Ok(Ok((leases, trust))) => WaitEnd::Granted(leases, trust),
         Ok(Err(AcquireError { error: ClientError::Refused(it), .. })) if it.status != 429 => {
-            WaitEnd::Failed(refused)
+            WaitEnd::Failed(rejected)
         }
         Ok(Err(_)) | Err(_) => {
             let why = "the lock was held, and a node that is silent may still take it";
@@ -252,14 +265,16 @@ async fn settle(
     }
 }
 
-/// Leaves the queues, and releases locks that were granted in the meantime. Returns whether nodes confirmed all of it.
-async fn leave(client: &Client, wanted: &LockRequest, places: &Places) -> bool {
+/// Removes the request from its queues and releases any locks that were granted in the meantime.
+/// Returns true if the cluster confirmed all of it.
+async fn cancel(client: &Client, wanted: &LockRequest, places: &QueuePositions) -> bool {
     let mut known = places.subscribe();
     let count = wanted.with.request.locks.len();
     if known.borrow().len() < count {
-        // A repeat under the same request id finds the leases of the first request.
+        // Not all lease ids are known yet. A retry with the same request id returns those of the
+        // original request.
         tokio::select! {
-            answer = wanted.ask(client, places) => return match answer {
+            response = wanted.send(client, places) => return match response {
                 Ok((leases, _)) => {
                     release(client, leases.into_iter().map(|lease| lease.lease_id)).await
                 }
@@ -281,7 +296,7 @@ async fn release(client: &Client, lease_ids: impl IntoIterator<Item = String>) -
     let mut all = true;
     for lease_id in lease_ids {
         let released = client.release(&lease_id).await;
-        // A refusal means that the lease is over.
+        // A rejection means that the lease has already ended.
         all &= matches!(released, Ok(_) | Err(ClientError::Refused(_)));
     }
     all
@@ -295,29 +310,29 @@ fn write(text: &str) {
     let _ = std::io::stderr().write_all(text.as_bytes());
 }
 
-fn clear(places: &Places) {
+fn clear(places: &QueuePositions) {
     if !places.borrow().is_empty() {
         clear_line();
     }
 }
 
-/// Removes the line of a wait from the terminal.
+/// Clears the status line on the terminal.
 pub(crate) fn clear_line() {
     if is_terminal() {
         write(CLEAR);
     }
 }
 
-/// Keeps one line of the terminal up to date.
+/// Keeps the status line on the terminal up to date.
 async fn show(
-    mut places: watch::Receiver<BTreeMap<String, QueuePlace>>,
+    mut places: watch::Receiver<BTreeMap<String, QueuePosition>>,
     wanted: &LockRequest,
 ) -> Infallible {
     let mut shown = String::new();
     loop {
         let place = wanted.place(&places.borrow_and_update()).map(|place| place.line(wanted));
         if let Some(line) = place.filter(|line| *line != shown) {
-            // Without wrapping, so that a long line is cut and can be cleared.
+            // Wrapping is disabled, because a line that wraps cannot be cleared.
             write(&format!("{CLEAR}\x1b[?7l{line}\x1b[?7h"));
             shown = line;
         }
@@ -328,27 +343,29 @@ async fn show(
     }
 }
 
-/// How far a request is from a lock. One for several locks is nearer to those that are free.
+/// Returns a sort key for how far a request is from a grant. A lock that is held or in its
+/// lock-delay ranks as further away than any free lock.
 fn distance(place: &Place) -> (bool, u64) {
     (matches!(place.why.cause, Cause::Held | Cause::LockDelay), place.position)
 }
 
-/// Says in a log what a long wait waits for: when it begins to be long, when other clients hold the lock, and now and
-/// then.
+/// Logs what a long wait is blocked on: after [`LONG`], whenever the holders change, and every
+/// [`LOG_EVERY`].
 async fn log(
-    mut places: watch::Receiver<BTreeMap<String, QueuePlace>>,
+    mut places: watch::Receiver<BTreeMap<String, QueuePosition>>,
     wanted: &LockRequest,
 ) -> Infallible {
-    sleep(LONG).await;
+    sleep(LOG_AFTER).await;
     loop {
-        let holders = |places: &BTreeMap<String, QueuePlace>| {
-            wanted.place(places).map(|it| tokens_in_the_way(&it.queued))
+        let holders = |places: &BTreeMap<String, QueuePosition>| {
+            wanted.place(places).map(|it| blocking_tokens(&it.queued))
         };
         let (text, logged) = {
             let places = places.borrow_and_update();
             let line = wanted.place(&places).map(|it| it.line(wanted));
-            let unanswered = || format!("waiting for {}: no node has answered yet", wanted.names());
-            (line.unwrap_or_else(unanswered), holders(&places))
+            let no_response =
+                || format!("waiting for {}: no node has answered yet", wanted.names());
+            (line.unwrap_or_else(no_response), holders(&places))
         };
         let next = Instant::now() + LOG_EVERY;
         note(&format!("oarlock: {text}"));
@@ -360,18 +377,18 @@ async fn log(
     }
 }
 
-/// The tokens of the holders and the freezes of a lock.
-fn tokens_in_the_way(queued: &Queued) -> Vec<u64> {
+/// Returns the fencing tokens of a lock's holders and freezes.
+fn blocking_tokens(queued: &Queued) -> Vec<u64> {
     let holders = queued.place.why.holders.iter().map(|holder| holder.token);
     holders.chain(queued.freezes.iter().flatten().map(|freeze| freeze.token)).collect()
 }
 
-/// The place in the queue, the estimated wait, and the holder of the lock.
+/// Formats the status line: queue position, estimated wait, and current holder.
 fn line(
     place: &Place,
     freezes: Option<&[Freeze]>,
     since: Duration,
-    choice: Option<Choice>,
+    choice: Option<PoolRequest>,
 ) -> String {
     let estimate = place.estimate_ms.map(|ms| Duration::from_millis(ms).saturating_sub(since));
     let held = held_by(&place.why.holders);
@@ -388,7 +405,7 @@ fn line(
         format!("frozen: {}", frozen(&freezes, &Clock::local()))
     };
     let why = match (freezes, held) {
-        // Only the sentence of an earlier release names its freezes.
+        // Earlier releases report freezes only in this text.
         (None, _) | (Some([]), None) => place.why.text.clone(),
         (Some([]), Some(held)) => held,
         (Some(freezes), None) => frozen(freezes),
@@ -397,7 +414,7 @@ fn line(
     let lock = &place.lock;
     let position = place.position;
     let text = match choice {
-        Some(Choice { needed, offered }) => {
+        Some(PoolRequest { needed, offered }) => {
             let needed = if needed == 1 { "one".to_owned() } else { needed.to_string() };
             format!(
                 "waiting for {needed} of {offered} locks: place {position} at {lock}{left}; {why}"
@@ -427,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_of_a_wait_names_place_estimate_and_holders() {
+    fn status_line_shows_position_estimate_and_holders() {
         let since = Duration::from_secs(5);
         let line = |place: &Place, since, choice| line(place, Some(&[]), since, choice);
         let expected = "waiting for a: place 2, about 1 min left; held by ann";
@@ -437,7 +454,7 @@ mod tests {
         assert_eq!(line(&place(None, &[]), since, None), "waiting for a: place 2; it is closed");
         let expected = "waiting for one of 4 locks: place 2 at a; held by ann";
         assert_eq!(
-            line(&place(None, &["ann"]), since, Some(Choice { needed: 1, offered: 4 })),
+            line(&place(None, &["ann"]), since, Some(PoolRequest { needed: 1, offered: 4 })),
             expected
         );
         let mut reserved = place(None, &["ann"]);
@@ -448,8 +465,8 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_of_one_of_several_locks_says_that_none_is_free() {
-        let refused = || {
+    fn pool_rejection_reports_that_no_lock_is_free() {
+        let rejected = || {
             let problem = serde_json::json!({ "type": "wait-timeout", "title": "", "status": 409, "detail": "",
                 "outcome": "not_done", "lock": "a" });
             ClientError::Refused(serde_json::from_value(problem).expect("a problem")).into()
@@ -459,13 +476,13 @@ mod tests {
         let request = AcquireManyRequest { locks: locks.into(), ..AcquireManyRequest::default() };
         let mut wanted = LockRequest { with: WithTerms { request, terms: Terms::default() } };
         let text = "a was not free within --wait";
-        assert_eq!(wanted.failure(refused()).text, text);
+        assert_eq!(wanted.failure(rejected()).text, text);
         wanted.with.terms.any = Some(true);
-        assert_eq!(wanted.failure(refused()).text, format!("none of the 2 locks is free; {text}"));
+        assert_eq!(wanted.failure(rejected()).text, format!("none of the 2 locks is free; {text}"));
     }
 
     #[test]
-    fn a_request_for_several_locks_waits_for_the_one_that_is_held() {
+    fn held_lock_ranks_further_than_free_lock() {
         let held = place(None, &["ann"]);
         let mut free = Place { position: 1, ..held.clone() };
         free.why.cause = Cause::Queue;

@@ -1,4 +1,4 @@
-//! The commands that make leases: `acquire`, of one lock or several, and `hand-over`.
+//! The commands that create leases: `acquire`, for one or more locks, and `hand-over`.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
@@ -14,25 +14,25 @@ use oarlock_client::{Client, ClientError, request_id};
 use oarlock_core::limits;
 use tokio::time::sleep;
 
-use crate::cli::Failure;
-use crate::cli::cluster::caller::{Caller, default_owner, settle_owner};
-use crate::cli::cluster::global_args::Target;
+use crate::cli::CliError;
+use crate::cli::cluster::caller::{Caller, default_owner, resolve_owner};
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::cluster::holder::{OtherLeases, enclosing_leases, mark_inherited};
 use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
 use crate::cli::cluster::{ci_build, legacy};
 use crate::cli::commands::persistent;
 use crate::cli::flags::checks;
-use crate::cli::flags::holder::{OfHolder, needed_by, quoted};
-use crate::cli::flags::mode::OfMode;
-use crate::cli::flags::terms::{CI_WAIT, OfTerms};
+use crate::cli::flags::holder::{HolderArgs, needed_by, quoted};
+use crate::cli::flags::mode::ModeArgs;
+use crate::cli::flags::terms::{CI_WAIT, DeployArgs};
 use crate::cli::flags::time::{self, ms};
 use crate::cli::output::time_format::{compact, span_ms};
-use crate::cli::signals::{Signals, TO_END};
+use crate::cli::signals::{Signals, TERMINATION_SIGNALS};
 
-/// The TTL of a lease whose user names none.
+/// The default TTL of a lease without a named holder.
 const TTL: Duration = Duration::from_secs(30);
-/// Shortest time between two renewals of a session.
-const RENEW_PAUSE_MIN: Duration = Duration::from_millis(50);
+/// Minimum interval between two renewals of a session.
+const RENEW_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Take a lock, or wait for it
 ///
@@ -49,12 +49,12 @@ const RENEW_PAUSE_MIN: Duration = Duration::from_millis(50);
 ///
 /// Example: oarlock acquire deploy/prod --as "run 17" --ttl 15m --wait 2h
 #[derive(Debug, Args)]
-pub(crate) struct Acquire {
+pub(crate) struct AcquireArgs {
     /// Names of the locks; a name may hold slashes
     #[arg(required = true, value_name = "NAME", value_parser = checks::lock_name)]
     names: Vec<String>,
     #[command(flatten)]
-    term: Term,
+    term: LeaseArgs,
     /// Wait in the queue for at most this long
     #[arg(short, long, default_value = "0s", default_value_ifs = [("held", "true", "0s"), ("background", "true", "0s"), ("ci", "true", CI_WAIT)], value_parser = time::parse)]
     wait: Duration,
@@ -68,7 +68,7 @@ pub(crate) struct Acquire {
     #[arg(long)]
     owner: Option<String>,
     #[command(flatten)]
-    mode: OfMode,
+    mode: ModeArgs,
     /// Keep the lock closed for this long if the lease expires or is forced, instead of released
     #[arg(long, value_parser = time::between(0, limits::LOCK_DELAY_MS_MAX))]
     lock_delay: Option<Duration>,
@@ -76,14 +76,14 @@ pub(crate) struct Acquire {
     #[arg(long, value_parser = time::between(0, limits::GRACE_MS_MAX))]
     grace: Option<Duration>,
     #[command(flatten)]
-    terms: OfTerms,
+    terms: DeployArgs,
 }
 
 /// How long the lease lives, and what is said about it.
 #[derive(Debug, Args)]
-struct Term {
+struct LeaseArgs {
     #[command(flatten)]
-    holder: OfHolder,
+    holder: HolderArgs,
     /// Hold the lock for this long without a renewal [default: 30s; with --as the TTL that the holder has, or 15m]
     #[arg(long, value_parser = time::parse, conflicts_with_all = ["forever", "session"])]
     ttl: Option<Duration>,
@@ -101,14 +101,16 @@ struct Term {
     metadata: Vec<(String, String)>,
 }
 
-impl Term {
-    /// The name of the holder. A session takes the place of an inherited one.
-    fn holder(&self) -> Result<Option<String>, Failure> {
+impl LeaseArgs {
+    /// Returns the holder name. `--session` overrides a name that is inherited from the
+    /// environment.
+    fn holder(&self) -> Result<Option<String>, CliError> {
         if self.session.is_some() { Ok(None) } else { self.holder.name() }
     }
 
-    /// The TTL by the flags. That of a kept lease is absent if they name none, because it depends on the holder.
-    fn ttl_ms(&self, is_kept: bool) -> Result<TtlMs, Failure> {
+    /// Returns the TTL that the flags select. For a persistent lease (`is_kept`) the default is
+    /// left to the server, because it depends on the holder.
+    fn ttl_ms(&self, is_kept: bool) -> Result<TtlMs, CliError> {
         match self.ttl {
             _ if self.forever => Ok(TtlMs::Forever),
             _ if self.session.is_some() => Ok(TtlMs::Absent),
@@ -128,21 +130,21 @@ pub(crate) fn key_value(text: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Checks `--ttl`, whose upper bound depends on `--as`.
-fn checked_ttl(ttl: Duration, max_ms: u64) -> Result<TtlMs, Failure> {
+/// Validates `--ttl`, whose upper bound depends on `--as`.
+fn checked_ttl(ttl: Duration, max_ms: u64) -> Result<TtlMs, CliError> {
     if (limits::TTL_MS_MIN..=max_ms).contains(&ms(ttl)) {
         return Ok(TtlMs::Ms(ms(ttl)));
     }
     let [min, max, longest, given] =
         [limits::TTL_MS_MIN, limits::TTL_MS_MAX, limits::MAX_HOLD_MS_MAX, ms(ttl)].map(compact);
-    Err(Failure::usage(format!("--ttl is {min} to {max}, or with --as to {longest}, not {given}")))
+    Err(CliError::usage(format!("--ttl is {min} to {max}, or with --as to {longest}, not {given}")))
 }
 
-impl Acquire {
+impl AcquireArgs {
     fn wanted(self, ttl_ms: TtlMs) -> WithTerms<AcquireManyRequest> {
         let mode = Some(self.mode.mode());
         let lock_delay_ms = self.lock_delay.map(ms);
-        let OfMode { permits, limit, .. } = self.mode;
+        let ModeArgs { permits, limit, .. } = self.mode;
         let claim = |name| ClaimRequest { name, mode, permits, limit, lock_delay_ms };
         let mut metadata = self.term.metadata();
         let mut terms = self.terms.into_terms(&mut metadata);
@@ -163,18 +165,22 @@ impl Acquire {
     }
 }
 
-pub(crate) async fn acquire(target: &Target, mut acquire: Acquire) -> Result<(), Failure> {
-    let client = target.client();
-    let Acquire { names, mode, held, owner, terms, term, .. } = &mut acquire;
+pub(crate) async fn acquire(
+    globals: &GlobalArgs,
+    mut acquire: AcquireArgs,
+) -> Result<(), CliError> {
+    let client = globals.client();
+    let AcquireArgs { names, mode, held, owner, terms, term, .. } = &mut acquire;
     let ordered = if *held { None } else { terms.ordered(names, mode.mode()) };
     ci_build::complete(&client, ordered, owner.as_deref(), terms, &mut term.metadata).await?;
     let name = acquire.term.holder()?;
     let is_inherited = acquire.term.holder.given.is_none();
     let needs_name = acquire.held || acquire.background;
-    // A script below `oarlock run` may know nothing of the name, and releases what it takes.
+    // A script that runs under `oarlock run` may be unaware of the inherited name, and releases its
+    // own leases. It joins the holder's locks instead of making them persistent.
     let only_joins = is_inherited && !needs_name && !enclosing_leases().is_empty();
     if !only_joins && let Some(name) = &name {
-        return acquire_kept(target, &client, acquire, name).await;
+        return acquire_kept(globals, &client, acquire, name).await;
     }
     if needs_name {
         return Err(needed_by(if acquire.held { "--held" } else { "--background" }));
@@ -183,30 +189,30 @@ pub(crate) async fn acquire(target: &Target, mut acquire: Acquire) -> Result<(),
     let ttl_ms = acquire.term.ttl_ms(false)?;
     let wanted = LockRequest { with: acquire.wanted(ttl_ms) };
     let joined = match name {
-        Some(name) => join(target, &client, name, wanted.clone()).await?,
+        Some(name) => join(globals, &client, name, wanted.clone()).await?,
         None => None,
     };
     let leases = match joined {
         Some(leases) => leases,
-        None => acquire_lease(target, &client, wanted).await?,
+        None => acquire_lease(globals, &client, wanted).await?,
     };
     match leases.as_slice() {
-        [lease] => target.show(lease, granted),
-        _ => target.show(&Leases { leases }, all_granted),
+        [lease] => globals.show(lease, granted),
+        _ => globals.show(&Leases { leases }, all_granted),
     }
     Ok(())
 }
 
-/// Acquires locks that the holder keeps after this process has ended.
+/// Acquires persistent locks, which the named holder keeps after this process exits.
 async fn acquire_kept(
-    target: &Target,
+    globals: &GlobalArgs,
     client: &Client,
-    acquire: Acquire,
+    acquire: AcquireArgs,
     name: &str,
-) -> Result<(), Failure> {
-    let caller = Caller::new(target, acquire.owner.clone(), Some(name.to_owned()));
+) -> Result<(), CliError> {
+    let caller = Caller::new(globals, acquire.owner.clone(), Some(name.to_owned()));
     let ttl_ms = acquire.term.ttl_ms(true)?;
-    // A script that only inherits the name does not know the holder's other locks.
+    // A script that only inherits the name must not change the TTL of the holder's other locks.
     let is_for_lock_only = acquire.term.holder.given.is_none() && ttl_ms != TtlMs::Absent;
     let mut wanted = acquire.wanted(ttl_ms);
     wanted.terms.ttl_scope = is_for_lock_only.then_some(TtlScope::Lock);
@@ -214,23 +220,23 @@ async fn acquire_kept(
 
     let describe = |lease: &Lease| persistent::granted(lease, name);
     let holder = client.without_upgrade_wait().holder(name);
-    match persistent::take(target, &holder, wanted.clone(), describe).await {
+    match persistent::take(globals, &holder, wanted.clone(), describe).await {
         Err(failure) if failure.may_be_unsupported() => {}
         result => return result,
     }
     let holder = client.holder(name);
     legacy::choose_ttl(&holder, &mut wanted).await?;
-    persistent::take(target, &holder, wanted, describe).await
+    persistent::take(globals, &holder, wanted, describe).await
 }
 
 /// Joins the locks of the holder as a nested `oarlock run` would. Returns `None` if the holder has
 /// none of them: the leases must then outlive the pipeline, so they are acquired without its name.
 async fn join(
-    target: &Target,
+    globals: &GlobalArgs,
     client: &Client,
     name: String,
     mut wanted: LockRequest,
-) -> Result<Option<Vec<Lease>>, Failure> {
+) -> Result<Option<Vec<Lease>>, CliError> {
     let holder = client.holder(&name);
     let WithTerms { request, terms } = &mut wanted.with;
     let others = OtherLeases::read(&holder, &[]).await?;
@@ -244,11 +250,11 @@ async fn join(
     }
     let mut inherited = wanted.clone();
     mark_inherited(&mut inherited.with.terms);
-    match acquire_lease(target, &client.without_upgrade_wait(), inherited).await {
+    match acquire_lease(globals, &client.without_upgrade_wait(), inherited).await {
         Err(failure) if failure.may_be_unsupported() => {}
         result => return result.map(Some),
     }
-    let leases = acquire_lease(target, client, wanted).await?;
+    let leases = acquire_lease(globals, client, wanted).await?;
     let is_shared = legacy::joined_parallel_command(&holder, &leases).await;
     if matches!(is_shared, Ok(false)) {
         return Ok(Some(leases));
@@ -259,63 +265,66 @@ async fn join(
     Ok(is_shared.map(|_| None)?)
 }
 
-/// Takes leases that no holder keeps.
+/// Acquires ordinary, non-persistent leases.
 async fn acquire_lease(
-    target: &Target,
+    globals: &GlobalArgs,
     client: &Client,
     mut wanted: LockRequest,
-) -> Result<Vec<Lease>, Failure> {
+) -> Result<Vec<Lease>, CliError> {
     let request = &mut wanted.with.request;
-    // Chosen here, so that the error after a lost response can show it to the user.
+    // The id is generated here, so that the error after a lost response can show it to the user.
     let is_new = request.request_id.is_none();
-    let mut again = format!("--request-id {}", request.request_id.get_or_insert_with(request_id));
-    // Under a session the session's owner is the default, and the server knows it.
+    let mut retry_flags =
+        format!("--request-id {}", request.request_id.get_or_insert_with(request_id));
+    // With a session, the server defaults to the session's owner.
     if request.owner.is_none() && request.session_id.is_none() {
-        // The default may name this process, and a repeat has to be the same request.
-        let owner = request.owner.insert(default_owner(target));
+        // The default owner may contain this process id, and a manual retry must send the same
+        // owner.
+        let owner = request.owner.insert(default_owner(globals));
         if request.wait_ms > Some(0) {
-            settle_owner(client, owner).await;
+            resolve_owner(client, owner).await;
         }
-        let _ = write!(again, " --owner {}", quoted(owner));
+        let _ = write!(retry_flags, " --owner {}", quoted(owner));
     }
     let session = if request.wait_ms == Some(0) { None } else { request.session_id.clone() };
-    let mut signals = Signals::of(&TO_END);
-    let answer = tokio::select! {
-        answer = waiting::acquire(client, &wanted, is_new, |_| {}, signals.next()) => answer,
+    let mut signals = Signals::of(&TERMINATION_SIGNALS);
+    let response = tokio::select! {
+        response = waiting::acquire(client, &wanted, is_new, |_| {}, signals.next()) => response,
         never = keep_alive(client, session) => match never {},
     };
-    match answer {
+    match response {
         WaitEnd::Granted(leases, _) => Ok(leases),
         WaitEnd::Failed(failed) if matches!(failed.error, ClientError::Unknown(_)) => {
-            Err(repeatable(failed.error, &again))
+            Err(with_retry_advice(failed.error, &retry_flags))
         }
         WaitEnd::Failed(failed) => Err(wanted.failure(failed)),
-        // This process ends with the exit code alone, although a signal ended the wait.
-        WaitEnd::Interrupted(failure) => Err(Failure { signal: None, ..failure }),
+        // `acquire` exits with 128 plus the signal number instead of terminating by the signal.
+        WaitEnd::Interrupted(failure) => Err(CliError { signal: None, ..failure }),
     }
 }
 
-/// Renews the session with which a request waits: nothing else may do so before the command ends.
+/// Keeps the session of a waiting request alive. The calling script is blocked on this command and
+/// may be unable to renew the session itself.
 async fn keep_alive(client: &Client, session_id: Option<String>) -> Infallible {
     let Some(session_id) = session_id else { return pending().await };
     loop {
-        // The request itself learns that the session is over.
+        // Errors are ignored, because the acquire request fails if the session has ended.
         let ttl_ms = client.renew_session(&session_id).await.map_or(0, |session| session.ttl_ms);
-        sleep(Duration::from_millis(ttl_ms / 3).max(RENEW_PAUSE_MIN)).await;
+        sleep(Duration::from_millis(ttl_ms / 3).max(RENEW_INTERVAL_MIN)).await;
     }
 }
 
-/// Adds the arguments with which a command of unknown outcome can be repeated without a second effect.
-fn repeatable(error: ClientError, again: &str) -> Failure {
+/// If the outcome is unknown, adds the flags with which the command can be retried idempotently.
+fn with_retry_advice(error: ClientError, retry_flags: &str) -> CliError {
     match error {
-        ClientError::Unknown(_) => {
-            Failure::unknown(format!("{error}; to find out, repeat the command with {again}"))
-        }
+        ClientError::Unknown(_) => CliError::unknown(format!(
+            "{error}; to find out, repeat the command with {retry_flags}"
+        )),
         error => error.into(),
     }
 }
 
-/// A lease for people, with the word for its holder.
+/// Formats a lease. `whose` describes the holder, for example "yours".
 fn described(lease: &Lease, whose: &str) -> String {
     let left = lease
         .remaining_ms
@@ -342,7 +351,7 @@ fn all_granted(granted: &Leases) -> String {
 ///
 /// Example: oarlock hand-over LEASE --owner blue --ttl 10m
 #[derive(Debug, Args)]
-pub(crate) struct HandOver {
+pub(crate) struct HandOverArgs {
     /// Lease id, as `oarlock acquire` printed it
     #[arg(value_name = "LEASE", value_parser = checks::lease_id)]
     lease_id: String,
@@ -350,16 +359,19 @@ pub(crate) struct HandOver {
     #[arg(long)]
     owner: Option<String>,
     #[command(flatten)]
-    term: Term,
+    term: LeaseArgs,
 }
 
-pub(crate) async fn hand_over(target: &Target, hand_over: HandOver) -> Result<(), Failure> {
-    let client = target.client();
+pub(crate) async fn hand_over(
+    globals: &GlobalArgs,
+    hand_over: HandOverArgs,
+) -> Result<(), CliError> {
+    let client = globals.client();
     let term = &hand_over.term;
     // An owner names the receiver, whatever name the job has.
     let name = if hand_over.owner.is_some() { term.holder.given.clone() } else { term.holder()? };
     if name.is_none() && hand_over.owner.is_none() && term.session.is_none() {
-        return Err(Failure::usage("name who gets the lock: --owner, --as or --session"));
+        return Err(CliError::usage("name who gets the lock: --owner, --as or --session"));
     }
     let ttl_ms = term.ttl_ms(name.is_some())?;
     let is_for_lock_only = name.is_some() && term.holder.given.is_none() && ttl_ms != TtlMs::Absent;
@@ -385,8 +397,8 @@ pub(crate) async fn hand_over(target: &Target, hand_over: HandOver) -> Result<()
         result = client.hand_over_to(lease_id, name.as_deref(), request).await;
     }
     let (lease, _) =
-        result.map_err(|error| repeatable(error, &format!("--request-id {request_id}")))?;
-    target.show(&lease, |lease| {
+        result.map_err(|error| with_retry_advice(error, &format!("--request-id {request_id}")))?;
+    globals.show(&lease, |lease| {
         described(lease, &format!("{}'s", who(&lease.owner, &lease.metadata)))
     });
     Ok(())

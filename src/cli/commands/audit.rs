@@ -1,4 +1,4 @@
-//! `oarlock audit verify`: whether the lines of audit files are as they were written.
+//! `oarlock audit verify`: verifies the hash chain of audit files.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Seek as _};
@@ -10,12 +10,12 @@ use oarlock_observe::audit::chain::{self, ChainBreak, Head, VerifyError};
 use oarlock_observe::audit::rotation::{folder_of, rotated};
 use serde::Serialize;
 
-use crate::cli::Failure;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
 
 /// What is done with audit files.
 #[derive(Debug, Subcommand)]
-pub(crate) enum OfAudit {
+pub(crate) enum AuditCommand {
     Verify(Verify),
 }
 
@@ -44,13 +44,14 @@ struct AuditSummary {
     changes_of_cluster: u64,
 }
 
-fn unreadable(path: &Path, error: &io::Error) -> Failure {
-    Failure::usage(format!("read {}: {error}", path.display()))
+fn unreadable(path: &Path, error: &io::Error) -> CliError {
+    CliError::usage(format!("read {}: {error}", path.display()))
 }
 
-/// Opens these files and those that a node has rotated, before a running node moves or deletes one of them.
-fn chain_of(named: &[PathBuf]) -> Result<Vec<(PathBuf, File)>, Failure> {
-    // A pattern such as `audit.log*` also matches what the node keeps beside the file.
+/// Opens the given files and their rotated predecessors. All are opened up front, because a running
+/// node may rename or delete them.
+fn chain_of(named: &[PathBuf]) -> Result<Vec<(PathBuf, File)>, CliError> {
+    // A glob such as `audit.log*` also matches the node's rotation directory and `.last` file.
     let is_beside = |path: &PathBuf| {
         named.iter().any(|it| [folder_of(it), it.with_added_extension("last")].contains(path))
     };
@@ -71,14 +72,15 @@ fn chain_of(named: &[PathBuf]) -> Result<Vec<(PathBuf, File)>, Failure> {
             }
         }
     }
-    // The node and logrotate may both have rotated, in any order.
+    // Both the node and logrotate may have rotated files, so sort them by line number.
     if files.len() > count {
         files.sort_by_cached_key(|(_, file)| first_line(file).unwrap_or(u64::MAX));
     }
     Ok(files)
 }
 
-/// The number of the first line. Reads nothing from a pipe, which could not be read again.
+/// Returns the line number of a file's first record. A pipe cannot be rewound, so it is not read
+/// and sorts first.
 fn first_line(mut file: &File) -> Option<u64> {
     if file.rewind().is_err() {
         return Some(0);
@@ -90,8 +92,8 @@ fn first_line(mut file: &File) -> Option<u64> {
     text.strip_prefix("{\"line\":")?.strip_suffix(',')?.parse().ok()
 }
 
-pub(crate) fn run(target: &Target, of: &OfAudit) -> Result<(), Failure> {
-    let OfAudit::Verify(Verify { files }) = of;
+pub(crate) fn run(globals: &GlobalArgs, args: &AuditCommand) -> Result<(), CliError> {
+    let AuditCommand::Verify(Verify { files }) = args;
     let mut before: Option<Head> = None;
     let mut shown = AuditSummary::default();
     for (path, file) in chain_of(files)? {
@@ -100,7 +102,7 @@ pub(crate) fn run(target: &Target, of: &OfAudit) -> Result<(), Failure> {
         let verified = chain::verify(file, before.as_ref()).map_err(|error| match error {
             VerifyError::Unreadable(error) => unreadable(&path, &error),
             VerifyError::Broken(ChainBreak { line_in_file: line, why }) => {
-                Failure::refused(format!("{name}: line {line} is the first that is broken: {why}"))
+                CliError::refused(format!("{name}: line {line} is the first that is broken: {why}"))
             }
         })?;
         // Empty files have no first line.
@@ -116,7 +118,7 @@ pub(crate) fn run(target: &Target, of: &OfAudit) -> Result<(), Failure> {
     shown.last_index = head.index;
     shown.last_hash = head.hash;
     shown.cluster = head.cluster;
-    target.show(&shown, |it| {
+    globals.show(&shown, |it| {
         let gaps = match it.gaps {
             0 => "none says that lines are missing".to_owned(),
             1 => "one says that lines are missing before it".to_owned(),

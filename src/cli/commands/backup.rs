@@ -1,4 +1,4 @@
-//! `backup`: the state of a running cluster in one file.
+//! `oarlock backup`: writes a consistent copy of a running cluster's state to a file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{IsTerminal, Write};
@@ -11,14 +11,14 @@ use clap::Args;
 use oarlock_client::backup::Backup as Copy;
 use oarlock_node::{Source, Summary};
 
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::backup_dir::{PART, next_file, prune};
 use crate::cli::commands::restore::StateSummary;
-use crate::cli::{Failure, note};
+use crate::cli::{CliError, note};
 
-/// How often a long backup says on a terminal how far it is.
+/// Interval between progress reports on a terminal.
 const ON_TERMINAL_EVERY: Duration = Duration::from_secs(1);
-/// How often a long backup logs how far it is. A usual backup logs nothing.
+/// Interval between progress reports in a log. A typical backup finishes before the first one.
 const IN_LOG_EVERY: Duration = Duration::from_secs(5);
 
 /// Copy the state of a running cluster into a file
@@ -31,7 +31,7 @@ const IN_LOG_EVERY: Duration = Duration::from_secs(5);
 ///
 /// Example: oarlock backup /var/backups/oarlock --keep 7
 #[derive(Debug, Args)]
-pub(crate) struct Backup {
+pub(crate) struct BackupArgs {
     /// File to create; `-` writes to standard output, without verification
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -44,63 +44,64 @@ pub(crate) struct Backup {
     keep: Option<NonZeroUsize>,
 }
 
-pub(crate) async fn backup(target: &Target, of: Backup) -> Result<(), Failure> {
-    if of.file.as_os_str() == "-" && of.keep.is_none() {
-        let mut copy = ask(target).await?;
-        // Standard output holds the copy, so no problem in JSON may follow.
+pub(crate) async fn backup(globals: &GlobalArgs, args: BackupArgs) -> Result<(), CliError> {
+    if args.file.as_os_str() == "-" && args.keep.is_none() {
+        let mut copy = request_backup(globals).await?;
+        // Stdout contains the backup, so no JSON problem may be appended.
         let received = receive(&mut copy, &mut std::io::stdout()).await;
-        return received.map_err(Failure::with_result);
+        return received.map_err(CliError::with_result);
     }
-    let file = match (of.keep, of.file.is_dir()) {
-        (Some(_), true) => next_file(&of.file),
-        (None, false) => of.file.clone(),
+    let file = match (args.keep, args.file.is_dir()) {
+        (Some(_), true) => next_file(&args.file),
+        (None, false) => args.file.clone(),
         (Some(_), false) => {
-            let text = format!("--keep needs a folder, and {} is none", of.file.display());
-            return Err(Failure::usage(text));
+            let text = format!("--keep needs a folder, and {} is none", args.file.display());
+            return Err(CliError::usage(text));
         }
         (None, true) => {
-            let text = format!("{} is a folder: name a file, or add --keep 7", of.file.display());
-            return Err(Failure::usage(text));
+            let text = format!("{} is a folder: name a file, or add --keep 7", args.file.display());
+            return Err(CliError::usage(text));
         }
     };
-    if file.exists() && !of.replace && of.keep.is_none() {
+    if file.exists() && !args.replace && args.keep.is_none() {
         let file = file.display();
-        return Err(Failure::usage(format!("{file} exists: choose another name, or --replace")));
+        return Err(CliError::usage(format!("{file} exists: choose another name, or --replace")));
     }
     let mut name = file.as_os_str().to_owned();
     name.push(PART);
     let part = PathBuf::from(name);
-    let mut copy = ask(target).await?;
+    let mut copy = request_backup(globals).await?;
     let kept = keep(&mut copy, &part, &file).await;
     if kept.is_err() {
-        // The next backup tries again to remove it.
+        // If this fails, the next backup removes the file.
         let _ = fs::remove_file(&part);
     }
     let held = kept?;
-    if let Some(count) = of.keep {
-        prune(&of.file, &file, count).map_err(|error| {
+    if let Some(count) = args.keep {
+        prune(&args.file, &file, count).map_err(|error| {
             let file = file.display();
-            Failure::node(format!(
+            CliError::node(format!(
                 "{file} is written, but older backups cannot be deleted: {error}"
             ))
         })?;
     }
-    target.show(&StateSummary::new(&held), |shown| {
+    globals.show(&StateSummary::new(&held), |shown| {
         format!("{}{}", shown.text(), format_args!("written to {}\n", file.display()))
     });
     Ok(())
 }
 
-/// Asks for a copy, and waits until a node has written it. Without a majority no node knows whether its state is complete.
-async fn ask(target: &Target) -> Result<Copy, Failure> {
+/// Requests a backup, and waits until a node has prepared it. This needs a quorum, because a node
+/// cannot otherwise verify that its state is complete.
+async fn request_backup(globals: &GlobalArgs) -> Result<Copy, CliError> {
     let mut progress = Progress::begin();
     let mut reported = None;
     let observe = |address: &str, rows: u64| {
         progress.report(|| waiting(address, rows, reported.replace(rows)));
     };
-    target.client().backup_observed(observe).await.map_err(|error| {
-        let failure = Failure::from(error);
-        if !failure.is_without_answer() {
+    globals.client().backup_observed(observe).await.map_err(|error| {
+        let failure = CliError::from(error);
+        if !failure.is_no_response() {
             return failure;
         }
         let text = format!(
@@ -108,11 +109,12 @@ async fn ask(target: &Target) -> Result<Copy, Failure> {
              left: see `oarlock restore --help`",
             failure.text
         );
-        failure.saying(text)
+        failure.with_message(text)
     })
 }
 
-/// What a wait for a node says. A node without a leader reports rows as well, but writes none.
+/// Formats the progress of a node. A node without a leader also reports a row count, but the count
+/// does not change.
 fn waiting(address: &str, rows: u64, rows_before: Option<u64>) -> String {
     match rows_before {
         None => format!("waiting for {address}"),
@@ -123,15 +125,16 @@ fn waiting(address: &str, rows: u64, rows_before: Option<u64>) -> String {
     }
 }
 
-/// The file gets its name once it is durable and verified. Only its owner may read it: it holds lease ids.
-async fn keep(copy: &mut Copy, part: &Path, file: &Path) -> Result<Summary, Failure> {
+/// Downloads the backup to `part`, syncs and verifies it, and only then renames it to `file`. The
+/// file is readable only by its owner, because it contains lease ids.
+async fn keep(copy: &mut Copy, part: &Path, file: &Path) -> Result<Summary, CliError> {
     let cannot = |error| writing(part, &error);
-    // A file that exists would keep its mode.
-    // A crash may have left this file.
+    // A crash may have left this file, and reusing it would keep its old mode.
     let _ = fs::remove_file(part);
     let mut out =
         OpenOptions::new().write(true).create_new(true).mode(0o600).open(part).map_err(cannot)?;
-    // Keeps another backup from deleting it. Not every file system has locks.
+    // The lock stops a concurrent backup from pruning the file. It is best effort, because not
+    // every file system supports locks.
     let _ = out.try_lock();
     receive(copy, &mut out).await?;
     out.sync_all().map_err(cannot)?;
@@ -143,22 +146,23 @@ async fn keep(copy: &mut Copy, part: &Path, file: &Path) -> Result<Summary, Fail
     Ok(held)
 }
 
-fn writing(path: &Path, error: &std::io::Error) -> Failure {
-    Failure::node(format!("write {}: {error}", path.display()))
+fn writing(path: &Path, error: &std::io::Error) -> CliError {
+    CliError::node(format!("write {}: {error}", path.display()))
 }
 
-async fn receive(copy: &mut Copy, out: &mut impl Write) -> Result<(), Failure> {
+async fn receive(copy: &mut Copy, out: &mut impl Write) -> Result<(), CliError> {
     let mut progress = Progress::begin();
     while let Some(piece) = copy.next().await? {
-        out.write_all(&piece).map_err(|error| Failure::node(format!("write the copy: {error}")))?;
+        out.write_all(&piece)
+            .map_err(|error| CliError::node(format!("write the copy: {error}")))?;
         let done = copy.done / 1_000_000;
         let all = copy.bytes / 1_000_000;
         progress.report(|| format!("{done} of {all} MB from {}", copy.address));
     }
-    out.flush().map_err(|error| Failure::node(format!("write the copy: {error}")))
+    out.flush().map_err(|error| CliError::node(format!("write the copy: {error}")))
 }
 
-/// Says now and then how far a backup is.
+/// Rate-limits the progress reports of a backup.
 struct Progress {
     reported_at: Instant,
     every: Duration,
@@ -184,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_count_as_progress_only_while_their_number_changes() {
+    fn unchanged_row_count_is_reported_as_no_progress() {
         assert_eq!(waiting("a:1", 7, None), "waiting for a:1");
         assert!(waiting("a:1", 7, Some(7)).contains("no progress"));
         assert!(waiting("a:1", 5, Some(7)).ends_with("5 rows left"));

@@ -1,4 +1,4 @@
-//! `oarlock bench`: arguments of the load generator, and its report.
+//! `oarlock bench`: the flags of the load generator and the text form of its report.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -9,9 +9,9 @@ use std::time::Duration;
 use clap::Args;
 use oarlock_client::wire::Cluster;
 
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::time;
-use crate::cli::{Failure, note, stop_signal};
+use crate::cli::{CliError, note, stop_signal};
 use oarlock_bench::plan::{
     BenchPlan, CLIENTS_MAX, OPERATIONS_MAX, RATE_MAX, SESSIONS_MAX, Workload,
 };
@@ -47,7 +47,7 @@ Exit codes:
 /// Measure throughput, latency and cost of a cluster
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Bench {
+pub(crate) struct BenchArgs {
     /// What the clients do
     #[arg(long, value_enum, default_value = "pairs")]
     workload: Workload,
@@ -89,37 +89,37 @@ pub(crate) struct Bench {
     svg: Option<PathBuf>,
 }
 
-pub(crate) async fn run(target: &Target, bench: Bench) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalArgs, bench: BenchArgs) -> Result<(), CliError> {
     let svg = bench.svg.clone();
-    // Errors in the plan and in the path of the chart show before the run, not ten minutes later.
-    bench.plan(target).check().map_err(Failure::usage)?;
+    // Validate the plan and the chart path now, instead of failing after a long run.
+    bench.plan(globals).check().map_err(CliError::usage)?;
     if let Some(path) = &svg {
         write(path, "")?;
     }
-    let cluster = target.client().cluster().await?;
-    let plan = bench.in_cluster(target, &cluster).await?;
+    let cluster = globals.client().cluster().await?;
+    let plan = bench.in_cluster(globals, &cluster).await?;
     let outside = RunControl { stop: stopped_by_signal(), on_progress: &note };
     let report = tokio::select! {
-        report = measure(&plan, &outside) => report.map_err(Failure::unreachable)?,
+        report = measure(&plan, &outside) => report.map_err(CliError::unreachable)?,
         () = second_signal() => {
-            return Err(Failure::usage("interrupted twice: its locks are left to end by themselves"));
+            return Err(CliError::usage("interrupted twice: its locks are left to end by themselves"));
         }
     };
     if let Some(path) = &svg {
         write(path, &draw(&report))?;
     }
-    target.show(&report, text);
+    globals.show(&report, text);
     if report.operations == 0 && plan.workload != Workload::Idle {
         let why = report.first_error.as_deref().unwrap_or("it was too short");
-        return Err(Failure::unreachable(format!("nothing succeeded: {why}")).with_result());
+        return Err(CliError::unreachable(format!("nothing succeeded: {why}")).with_result());
     }
     Ok(())
 }
 
-impl Bench {
-    fn plan(&self, target: &Target) -> BenchPlan {
+impl BenchArgs {
+    fn plan(&self, globals: &GlobalArgs) -> BenchPlan {
         BenchPlan {
-            options: target.options(),
+            options: globals.options(),
             leader_only: self.leader_only,
             workload: self.workload,
             clients: self.clients,
@@ -136,16 +136,20 @@ impl Bench {
         }
     }
 
-    async fn in_cluster(&self, target: &Target, cluster: &Cluster) -> Result<BenchPlan, Failure> {
-        let mut plan = self.plan(target);
+    async fn in_cluster(
+        &self,
+        globals: &GlobalArgs,
+        cluster: &Cluster,
+    ) -> Result<BenchPlan, CliError> {
+        let mut plan = self.plan(globals);
         plan.members = cluster.members.iter().map(|member| member.api_address.clone()).collect();
         if self.leader_only {
             let leader = cluster
                 .members
                 .iter()
                 .find(|it| Some(it.id) == cluster.leader_id)
-                .ok_or_else(|| Failure::unreachable("no node leads"))?;
-            // The others only serve once it is gone.
+                .ok_or_else(|| CliError::unreachable("no node leads"))?;
+            // The other endpoints remain as a fallback in case the leader fails.
             plan.options.endpoints.retain(|endpoint| *endpoint != leader.api_address);
             plan.options.endpoints.insert(0, leader.api_address.clone());
         }
@@ -156,7 +160,7 @@ impl Bench {
     }
 }
 
-/// Set at the first signal.
+/// Returns a flag that is set on the first SIGINT or SIGTERM.
 fn stopped_by_signal() -> Arc<AtomicBool> {
     let stop: Arc<AtomicBool> = Arc::default();
     let flag = Arc::clone(&stop);
@@ -173,8 +177,8 @@ async fn second_signal() {
     stop_signal().await;
 }
 
-fn write(path: &Path, text: &str) -> Result<(), Failure> {
-    let failed = |error| Failure::usage(format!("--svg {}: {error}", path.display()));
+fn write(path: &Path, text: &str) -> Result<(), CliError> {
+    let failed = |error| CliError::usage(format!("--svg {}: {error}", path.display()));
     std::fs::write(path, text).map_err(failed)
 }
 
@@ -206,7 +210,7 @@ fn text(report: &BenchReport) -> String {
             report.longest_gap_ms, report.longest_gap_began_s, report.fairness
         );
     }
-    // A few are on their way at any end.
+    // A few operations are always pending when a run ends, so only more than 1 % is reported.
     if let Some(missed) = report.missed.filter(|missed| missed * 100 > *operations) {
         let _ = writeln!(
             text,

@@ -1,8 +1,8 @@
-//! `oarlock dev`: a real cluster on this machine in one command.
+//! `oarlock dev`: starts a local cluster with one command.
 //!
-//! Each node is a `serve` process of this same binary, a direct child, with its own directory, log
-//! and ports on loopback. The children hold the reading end of a pipe whose writing end lives
-//! here: however this process ends, they notice and stop.
+//! Each node is a child process that runs `serve`, with its own directory, log file and loopback
+//! ports. Its stdin is a pipe from this process. When this process exits for any reason, the pipe
+//! closes and the nodes stop.
 
 use std::fmt::Write as _;
 use std::io;
@@ -19,17 +19,17 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cli::cluster::probe;
-use crate::cli::{Failure, print, stop_signal};
+use crate::cli::{CliError, print, stop_signal};
 
-/// All nodes are ready within this time, or `dev` fails and shows why.
+/// Time within which all nodes must become ready. Otherwise `dev` fails and prints a node's log.
 const READY_DEADLINE: Duration = Duration::from_secs(30);
 
-/// A child ends within this time after SIGTERM, or is killed.
+/// Time that a node gets to exit after SIGTERM before it is killed.
 const STOP_DEADLINE: Duration = Duration::from_secs(4);
 
-/// Variables that describe one node. They would override its file, and make all nodes the same one: the image sets
-/// `OARLOCK_DATA_DIR`.
-const OF_ONE_NODE: [&str; 8] = [
+/// Environment variables that are removed for the children. They would override the generated files
+/// and give all nodes the same settings. The container image sets `OARLOCK_DATA_DIR`, for example.
+const PER_NODE_VARIABLES: [&str; 8] = [
     "OARLOCK_NODE_ID",
     "OARLOCK_DATA_DIR",
     "OARLOCK_API_ADDRESS",
@@ -44,7 +44,7 @@ const OF_ONE_NODE: [&str; 8] = [
 ///
 /// Example: oarlock dev --port-base 7500
 #[derive(Debug, Args)]
-pub(crate) struct Dev {
+pub(crate) struct DevArgs {
     /// Keep the data of the nodes here [default: a temporary directory, removed at the end]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -62,7 +62,7 @@ struct Node {
     api_address: String,
     log: PathBuf,
     process: Child,
-    /// Whether its end was reported.
+    /// True once the exit of the process has been reported.
     has_ended: bool,
 }
 
@@ -71,10 +71,10 @@ impl Node {
         self.process.id().unwrap_or_default()
     }
 
-    fn failed(&self, why: &str) -> Failure {
+    fn failed(&self, why: &str) -> CliError {
         let id = self.id;
         let log = self.log.display();
-        Failure::unreachable(format!(
+        CliError::unreachable(format!(
             "node {id} {why}; the end of its log ({log}):\n{}",
             tail(&self.log)
         ))
@@ -82,13 +82,14 @@ impl Node {
 }
 
 /// Runs the cluster until SIGINT or SIGTERM.
-pub(crate) async fn run(dev: Dev) -> Result<(), Failure> {
+pub(crate) async fn run(dev: DevArgs) -> Result<(), CliError> {
     let own = || std::env::temp_dir().join(format!("oarlock-dev-{}", std::process::id()));
     let dir = dev.data_dir.clone().unwrap_or_else(own);
-    let _directory_guard = dev.data_dir.is_none().then(|| Temporary::new(&dir)).transpose()?;
+    let _directory_guard = dev.data_dir.is_none().then(|| TempDir::new(&dir)).transpose()?;
     let configs = configs(&dev, &dir);
-    refuse_busy_ports(&configs)?;
-    std::fs::create_dir_all(&dir).map_err(|e| Failure::usage(format!("{}: {e}", dir.display())))?;
+    check_ports_free(&configs)?;
+    std::fs::create_dir_all(&dir)
+        .map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
     let mut nodes = start(&dir, &configs)?;
     let stopped = stop_signal();
     tokio::pin!(stopped);
@@ -99,7 +100,7 @@ pub(crate) async fn run(dev: Dev) -> Result<(), Failure> {
                 stop(nodes).await;
                 return Err(failure);
             }
-            print(&greeting(&nodes, &dir, dev.port_base));
+            print(&welcome_text(&nodes, &dir, dev.port_base));
             watch(&mut nodes, stopped).await;
         }
     }
@@ -108,24 +109,24 @@ pub(crate) async fn run(dev: Dev) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A directory that goes with this value.
-struct Temporary(PathBuf);
+/// A directory that is removed on drop.
+struct TempDir(PathBuf);
 
-impl Temporary {
-    fn new(path: &Path) -> Result<Self, Failure> {
+impl TempDir {
+    fn new(path: &Path) -> Result<Self, CliError> {
         std::fs::create_dir(path)
-            .map_err(|error| Failure::usage(format!("create {}: {error}", path.display())))?;
+            .map_err(|error| CliError::usage(format!("create {}: {error}", path.display())))?;
         Ok(Self(path.to_owned()))
     }
 }
 
-impl Drop for Temporary {
+impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-fn configs(dev: &Dev, dir: &Path) -> Vec<Config> {
+fn configs(dev: &DevArgs, dir: &Path) -> Vec<Config> {
     let address =
         |node: u16, offset: u16| format!("127.0.0.1:{}", dev.port_base + 10 * (node - 1) + offset);
     let member = |node: u16| MemberConfig {
@@ -149,8 +150,8 @@ fn configs(dev: &Dev, dir: &Path) -> Vec<Config> {
     (1..=dev.nodes).map(config).collect()
 }
 
-/// Names every busy port before anything is started.
-fn refuse_busy_ports(configs: &[Config]) -> Result<(), Failure> {
+/// Fails with a list of all ports that are in use, before any node is started.
+fn check_ports_free(configs: &[Config]) -> Result<(), CliError> {
     let addresses =
         configs.iter().flat_map(|c| [&c.api_address, &c.peer_address, &c.redis_address]);
     let busy: Vec<&str> = addresses
@@ -162,30 +163,31 @@ fn refuse_busy_ports(configs: &[Config]) -> Result<(), Failure> {
     if busy.is_empty() {
         return Ok(());
     }
-    Err(Failure::usage(format!(
+    Err(CliError::usage(format!(
         "in use: {}; stop what listens there, or choose other ports with --port-base",
         busy.join(", ")
     )))
 }
 
-fn start(dir: &Path, configs: &[Config]) -> Result<Vec<Node>, Failure> {
+fn start(dir: &Path, configs: &[Config]) -> Result<Vec<Node>, CliError> {
     let program = std::env::current_exe()
-        .map_err(|error| Failure::usage(format!("find this program: {error}")))?;
+        .map_err(|error| CliError::usage(format!("find this program: {error}")))?;
     let mut nodes = Vec::new();
-    // All members are here, so this is certain, and the nodes need not listen for an older cluster.
+    // All members are local, so empty data directories prove that the cluster is new. The nodes can
+    // then skip their wait for an existing cluster.
     let is_new = configs.iter().all(|config| !config.data_dir.exists());
     for config in configs {
         let id = config.node_id;
         let path = dir.join(format!("node{id}.toml"));
         let log = dir.join(format!("node{id}.log"));
         let failed = |error: &dyn std::fmt::Display| {
-            Failure::usage(format!("start node {id} in {}: {error}", dir.display()))
+            CliError::usage(format!("start node {id} in {}: {error}", dir.display()))
         };
         let text = toml::to_string(config).map_err(|e| failed(&e))?;
         std::fs::write(&path, text).map_err(|e| failed(&e))?;
         let output = std::fs::File::create(&log).map_err(|e| failed(&e))?;
         let mut command = Command::new(&program);
-        for variable in OF_ONE_NODE {
+        for variable in PER_NODE_VARIABLES {
             command.env_remove(variable);
         }
         let process = command
@@ -195,7 +197,7 @@ fn start(dir: &Path, configs: &[Config]) -> Result<Vec<Node>, Failure> {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(output)
-            // A signal to the terminal's group is for us; we stop the children in our own way.
+            // Ctrl-C must reach only this process, which then stops the nodes itself.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -206,8 +208,9 @@ fn start(dir: &Path, configs: &[Config]) -> Result<Vec<Node>, Failure> {
     Ok(nodes)
 }
 
-/// Fails as soon as a node ends, because a new cluster needs all of them.
-async fn wait_ready(nodes: &mut [Node]) -> Result<(), Failure> {
+/// Waits until all nodes are ready. Fails as soon as one exits, because bootstrap needs all
+/// members.
+async fn wait_ready(nodes: &mut [Node]) -> Result<(), CliError> {
     let deadline = Instant::now() + READY_DEADLINE;
     for at in 0..nodes.len() {
         while !is_ready(&nodes[at].api_address).await {
@@ -227,8 +230,8 @@ async fn wait_ready(nodes: &mut [Node]) -> Result<(), Failure> {
 }
 
 async fn is_ready(address: &str) -> bool {
-    let answer = timeout(Duration::from_secs(2), probe::ask(address, false)).await;
-    matches!(answer, Ok(Ok(answer)) if answer.starts_with("HTTP/1.1 200"))
+    let response = timeout(Duration::from_secs(2), probe::get_readiness(address, false)).await;
+    matches!(response, Ok(Ok(response)) if response.starts_with("HTTP/1.1 200"))
 }
 
 fn tail(path: &Path) -> String {
@@ -237,8 +240,8 @@ fn tail(path: &Path) -> String {
     lines[lines.len().saturating_sub(15)..].join("\n")
 }
 
-/// How a person starts this program from any directory: by its name where the search path finds it, otherwise by
-/// its path, quoted for a shell.
+/// Returns the command that runs this binary from any directory: `oarlock` if `PATH` resolves to
+/// it, and otherwise its shell-quoted path.
 fn own_command() -> String {
     const NAME: &str = "oarlock";
     let Ok(program) = std::env::current_exe() else { return NAME.to_owned() };
@@ -258,7 +261,7 @@ fn own_command() -> String {
     format!("'{}'", program.replace('\'', r"'\''"))
 }
 
-fn greeting(nodes: &[Node], dir: &Path, port_base: u16) -> String {
+fn welcome_text(nodes: &[Node], dir: &Path, port_base: u16) -> String {
     let mut text =
         format!("A cluster of {} is ready. Data and logs: {}\n\n", nodes.len(), dir.display());
     for node in nodes {
@@ -272,7 +275,8 @@ fn greeting(nodes: &[Node], dir: &Path, port_base: u16) -> String {
         format!("  export OARLOCK_ENDPOINTS={}\n", endpoints.join(","))
     };
     let oarlock = own_command();
-    // The first process of a container: on the host, the ids of its children name other processes.
+    // As PID 1 of a container, the child process ids would refer to unrelated processes on the
+    // host.
     let kill = if std::process::id() == 1 {
         String::new()
     } else {
@@ -298,7 +302,7 @@ fn greeting(nodes: &[Node], dir: &Path, port_base: u16) -> String {
     text
 }
 
-/// Reports children that end, until it is time to stop. They are left down; the others go on.
+/// Reports nodes that exit, until `stopped` completes. They are not restarted.
 async fn watch(nodes: &mut [Node], stopped: impl Future<Output = ()>) {
     let mut stopped = std::pin::pin!(stopped);
     loop {
@@ -316,7 +320,7 @@ async fn watch(nodes: &mut [Node], stopped: impl Future<Output = ()>) {
     }
 }
 
-/// SIGTERM to all, SIGKILL to those that do not end in time.
+/// Sends SIGTERM to all nodes, and SIGKILL to those that do not exit in time.
 async fn stop(nodes: Vec<Node>) {
     let ends = nodes.into_iter().map(async |Node { mut process, .. }| {
         if let Some(pid) = process.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {

@@ -1,10 +1,11 @@
-//! `oarlock fence`: whether a token holds its lock now, for scripts that write to something that checks no tokens.
+//! `oarlock fence`: checks that a fencing token currently holds its lock. It is meant for scripts
+//! that write to a resource that cannot check tokens itself.
 
 use clap::Args;
 use oarlock_core::limits::TOKEN_MAX;
 
-use crate::cli::Failure;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::checks::lock_name;
 use crate::cli::output::time_format::span_ms;
 
@@ -16,7 +17,7 @@ use crate::cli::output::time_format::span_ms;
 ///
 /// Example: oarlock run site -- sh -c 'build && oarlock fence site && publish'
 #[derive(Debug, Args)]
-pub(crate) struct Fence {
+pub(crate) struct FenceArgs {
     /// Name of the lock
     #[arg(value_parser = lock_name)]
     name: String,
@@ -26,7 +27,8 @@ pub(crate) struct Fence {
     token: Option<String>,
 }
 
-/// The token that the variables of `oarlock run` have for that lock. They list several locks line by line.
+/// Finds the token of a lock in the variables that `oarlock run` sets, which have one line per
+/// lock.
 fn token_of(name: &str, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let lists = [variable("OARLOCK_LOCKS")?, variable("OARLOCK_TOKENS")?];
     let [locks, tokens] = lists.each_ref().map(|list| list.lines());
@@ -34,26 +36,27 @@ fn token_of(name: &str, variable: impl Fn(&str) -> Option<String>) -> Option<Str
     Some(token.to_owned())
 }
 
-pub(crate) async fn run(target: &Target, of: Fence) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalArgs, args: FenceArgs) -> Result<(), CliError> {
     let variable = |key: &str| std::env::var(key).ok();
-    let known = || token_of(&of.name, variable).or_else(|| variable("OARLOCK_TOKEN"));
-    let given = of.token.clone().or_else(known).unwrap_or_default();
+    let known = || token_of(&args.name, variable).or_else(|| variable("OARLOCK_TOKEN"));
+    let given = args.token.clone().or_else(known).unwrap_or_default();
     let text = given.trim();
     let is_plain = text.bytes().all(|byte| byte.is_ascii_digit());
     let token = text.parse().ok().filter(|token| is_plain && (1..=TOKEN_MAX).contains(token));
-    let client = target.client();
+    let client = globals.client();
     let Some(token) = token else {
-        let flaw = if text.is_empty() { "is missing" } else { "is not a whole number from 1" };
-        // Without an answer the user still learns what is wrong with the command.
-        let lock = client.inspect(&of.name, false).await.ok();
+        let reason = if text.is_empty() { "is missing" } else { "is not a whole number from 1" };
+        // The latest token is only a hint, so the usage error is reported even if this request
+        // fails.
+        let lock = client.inspect(&args.name, false).await.ok();
         let newest = lock
             .and_then(|lock| lock.last_token)
             .map_or_else(String::new, |it| format!("; the newest is {it}"));
-        let why = format!("the token of {} {flaw}: pass --token{newest}", of.name);
-        return Err(Failure::usage(why));
+        let why = format!("the token of {} {reason}: pass --token{newest}", args.name);
+        return Err(CliError::usage(why));
     };
-    let fence = client.fence(&of.name, token).await?;
-    target.show(&fence, |fence| {
+    let fence = client.fence(&args.name, token).await?;
+    globals.show(&fence, |fence| {
         let left = fence.remaining_ms.map_or_else(
             || "without expiry".to_owned(),
             |ms| format!("for {} unless renewed", span_ms(ms)),
@@ -68,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_of_several_locks_has_its_own_token() {
+    fn token_is_selected_by_lock_name() {
         let variable = |key: &str| match key {
             "OARLOCK_LOCKS" => Some("a\nb\n".to_owned()),
             "OARLOCK_TOKENS" => Some("7\n8\n".to_owned()),

@@ -1,13 +1,13 @@
-//! The commands `force-release` and `transfer`. They ask through the client and print for people, or JSON for
-//! scripts.
+//! `oarlock force-release`, which revokes a lock, and `oarlock transfer`, which transfers Raft
+//! leadership.
 
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use oarlock_core::limits;
 
-use crate::cli::Failure;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::checks::lock_name;
 use crate::cli::flags::time;
 use crate::cli::flags::time::ms;
@@ -22,7 +22,7 @@ use crate::cli::flags::time::ms;
 /// Example: oarlock force-release deploy/prod --token 4711 --reason "runner 7 died" --lock-delay 0s
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("holder").args(["token", "all"]).required(true))]
-pub(crate) struct ForceRelease {
+pub(crate) struct ForceReleaseArgs {
     /// Name of the lock
     #[arg(value_parser = lock_name)]
     name: String,
@@ -41,15 +41,18 @@ pub(crate) struct ForceRelease {
     lock_delay: Option<Duration>,
 }
 
-pub(crate) async fn force_release(target: &Target, force: ForceRelease) -> Result<(), Failure> {
+pub(crate) async fn force_release(
+    globals: &GlobalArgs,
+    force: ForceReleaseArgs,
+) -> Result<(), CliError> {
     let lock_delay_ms = force.lock_delay.map(ms);
-    let client = target.client();
+    let client = globals.client();
     let forced =
         client.force_release(&force.name, force.token, &force.reason, lock_delay_ms).await?;
-    // The lock may be closed for longer than the operator expects.
+    // Show the resulting state, because the lock-delay may be longer than the operator expects.
     let why = client.inspect(&force.name, false).await.ok().and_then(|lock| lock.why);
     let now = why.map(|why| format!("; now: {}", why.text)).unwrap_or_default();
-    target.show(&forced, |forced| match forced.released.len() {
+    globals.show(&forced, |forced| match forced.released.len() {
         0 => format!("{}: nothing was taken, it had no such holder{now}\n", forced.lock),
         1 => format!("{}: taken from 1 holder{now}\n", forced.lock),
         count => format!("{}: taken from {count} holders{now}\n", forced.lock),
@@ -61,13 +64,13 @@ pub(crate) async fn force_release(target: &Target, force: ForceRelease) -> Resul
 ///
 /// Example: oarlock transfer 2
 #[derive(Debug, Args)]
-pub(crate) struct Transfer {
+pub(crate) struct TransferArgs {
     /// Id of the node that takes over [default: the voter that is closest behind]
     node: Option<u64>,
 }
 
-pub(crate) async fn transfer(target: &Target, of: Transfer) -> Result<(), Failure> {
-    let leader = target.client().transfer_leader(of.node).await?;
-    target.show(&leader, |leader| format!("node {} leads\n", leader.leader_id));
+pub(crate) async fn transfer(globals: &GlobalArgs, args: TransferArgs) -> Result<(), CliError> {
+    let leader = globals.client().transfer_leader(args.node).await?;
+    globals.show(&leader, |leader| format!("node {} leads\n", leader.leader_id));
     Ok(())
 }

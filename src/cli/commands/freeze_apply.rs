@@ -1,7 +1,7 @@
-//! `oarlock freeze --apply`: makes the freezes of the cluster those of a file.
+//! `oarlock freeze --apply`: reconciles the cluster's freezes with a file.
 //!
-//! New freezes begin before old ones end, so an entry that is renamed leaves no gap. A run that fails halfway can be
-//! repeated.
+//! New freezes are created before old ones are lifted, so renaming an entry leaves no gap. A run
+//! that fails halfway can be retried.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,12 +11,12 @@ use oarlock_client::wire::{Freezes, HOLDER_KEY};
 use oarlock_client::{Client, ClientError};
 use serde::Serialize;
 
-use crate::cli::Failure;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::freeze_file::{self, FileEntry, FreezeFile};
-use crate::cli::output::escape::in_one_line;
+use crate::cli::output::escape::escape_line;
 
-/// What the command did, or would do.
+/// The changes that the command made, or would make in a dry run.
 #[derive(Serialize)]
 struct ApplyReport {
     dry_run: bool,
@@ -30,33 +30,41 @@ struct FreezeChange {
     name: String,
     #[serde(rename = "as")]
     holder: String,
-    /// The plan to remove.
+    /// The id of the scheduled freeze to remove.
     #[serde(skip)]
     plan: Option<String>,
 }
 
-pub(super) async fn apply(target: &Target, path: &Path, dry_run: bool) -> Result<(), Failure> {
-    let wrong = |why: String| Failure::usage(in_one_line(&format!("{}: {why}", path.display())));
+pub(super) async fn apply(
+    globals: &GlobalArgs,
+    path: &Path,
+    dry_run: bool,
+) -> Result<(), CliError> {
+    let wrong = |why: String| CliError::usage(escape_line(&format!("{}: {why}", path.display())));
     let bytes = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
     let file = freeze_file::read(&bytes, Timestamp::now()).map_err(wrong)?;
-    let client = target.client();
-    let left = left_the_file(&client, &file).await?;
+    let client = globals.client();
+    let left = removed_entries(&client, &file).await?;
     if !dry_run {
         for entry in file.entries.iter().filter(|entry| !entry.is_over) {
-            make(&client, entry).await.map_err(|error| halfway(&entry.holder, error))?;
+            make(&client, entry).await.map_err(|error| partial_failure(&entry.holder, error))?;
         }
         for old in &left {
-            lift(&client, old).await.map_err(|error| halfway(&old.holder, error))?;
+            lift(&client, old).await.map_err(|error| partial_failure(&old.holder, error))?;
         }
     }
     let changes = file.entries.iter().map(made).chain(left).collect();
-    target.show(&ApplyReport { dry_run, changes }, for_people);
+    globals.show(&ApplyReport { dry_run, changes }, human_readable);
     Ok(())
 }
 
-/// The plans and freezes that an earlier version of the file made, and that this one does not have. Those of other
-/// identities belong to other files, whatever their `as`.
-async fn left_the_file(client: &Client, file: &FreezeFile) -> Result<Vec<FreezeChange>, Failure> {
+/// Returns the scheduled and active freezes that an earlier version of the file created and the
+/// current version omits. Freezes of other credentials belong to other files, even if they have the
+/// same `as`.
+async fn removed_entries(
+    client: &Client,
+    file: &FreezeFile,
+) -> Result<Vec<FreezeChange>, CliError> {
     let Freezes { freezes, plans, .. } = client.freezes("").await?;
     let is_wanted = |holder: &str, name: &str, is_plan: bool| {
         let mut in_force = file.entries.iter().filter(|it| !it.is_over && it.is_plan() == is_plan);
@@ -74,7 +82,8 @@ async fn left_the_file(client: &Client, file: &FreezeFile) -> Result<Vec<FreezeC
             });
         }
     }
-    // Metadata show the name alone. Only the holder knows which freezes are those of this identity, and of no plan.
+    // The metadata contains only the holder name. Inspecting the holder shows which freezes belong
+    // to this credential and do not come from a schedule.
     let named = freezes.iter().filter_map(|freeze| freeze.metadata.get(HOLDER_KEY));
     let holders: BTreeSet<&String> = named.filter(|it| it.starts_with(&file.prefix)).collect();
     for holder in holders {
@@ -102,11 +111,11 @@ async fn lift(client: &Client, old: &FreezeChange) -> Result<(), ClientError> {
     }
 }
 
-fn halfway(holder: &str, error: ClientError) -> Failure {
-    let failure = Failure::from(error);
+fn partial_failure(holder: &str, error: ClientError) -> CliError {
+    let failure = CliError::from(error);
     let text =
         format!("{holder}: {}; the file may be applied in part, so apply it again", failure.text);
-    failure.saying(text)
+    failure.with_message(text)
 }
 
 fn made(entry: &FileEntry) -> FreezeChange {
@@ -123,7 +132,7 @@ fn made(entry: &FileEntry) -> FreezeChange {
     }
 }
 
-fn for_people(report: &ApplyReport) -> String {
+fn human_readable(report: &ApplyReport) -> String {
     let line = |it: &FreezeChange| format!("{:<8} {}  ({})\n", it.action, it.name, it.holder);
     let lines: String = report.changes.iter().map(line).collect();
     match (lines.is_empty(), report.dry_run) {

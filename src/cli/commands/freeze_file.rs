@@ -1,4 +1,4 @@
-//! Reads the file of `oarlock freeze --apply`, and checks all of it.
+//! Parses and validates the file of `oarlock freeze --apply`.
 //!
 //! ```toml
 //! as = "shop"
@@ -9,7 +9,8 @@
 //! every = "fri 17:00 to mon 08:00"
 //! ```
 //!
-//! The file means the same on every machine and on every day: it has no durations, and no time without a zone.
+//! The file must have the same meaning on every host and on every day. Relative durations and times
+//! without a zone are therefore rejected.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +18,8 @@ use jiff::{SignedDuration, Timestamp};
 use oarlock_client::wire::{FreezeRequest, TtlMs};
 use oarlock_core::ids::{LockName, Reason};
 use oarlock_core::limits::{EXCEPTIONS_MAX, MAX_HOLD_MS_MAX};
-use oarlock_service::plans::calendar::Recurrence;
-use oarlock_service::plans::zone::zone as time_zone;
+use oarlock_service::schedule::calendar::Recurrence;
+use oarlock_service::schedule::zone::zone as time_zone;
 use oarlock_text::text;
 use serde::Deserialize;
 use toml::Value;
@@ -28,20 +29,22 @@ use crate::cli::flags::checks::covered;
 use crate::cli::flags::holder::holder_name;
 use crate::cli::flags::time::ms;
 
-/// A freeze that ends within this time counts as over: the cluster would refuse it by the time it is sent.
+/// A freeze that ends within this time is treated as expired, because the cluster could reject it
+/// by the time it arrives.
 const NEARLY_OVER: SignedDuration = SignedDuration::from_secs(5);
 
-/// The freezes of a file.
+/// The validated contents of a freeze file.
 #[derive(Debug)]
 pub(super) struct FreezeFile {
-    /// The names of the holders of all entries begin with this, those of earlier versions of the file too.
+    /// The common prefix of the holder names of all entries, including those of earlier versions of
+    /// the file.
     pub(super) prefix: String,
     pub(super) entries: Vec<FileEntry>,
 }
 
 #[derive(Debug)]
 pub(super) struct FileEntry {
-    /// Each entry has a holder of its own, so that one name can have several freezes.
+    /// Each entry has a dedicated holder, so that one lock name can have multiple freezes.
     pub(super) holder: String,
     pub(super) request: FreezeRequest,
     pub(super) is_over: bool,
@@ -55,23 +58,23 @@ impl FileEntry {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct WrittenFile {
+struct RawFile {
     #[serde(rename = "as")]
     holder: Option<String>,
     zone: Option<String>,
     #[serde(default)]
-    freeze: BTreeMap<String, WrittenEntry>,
+    freeze: BTreeMap<String, RawEntry>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct WrittenEntry {
+struct RawEntry {
     name: String,
     reason: Option<String>,
     #[serde(default)]
     except: Vec<String>,
     every: Option<String>,
-    /// A text, or a date and time of TOML.
+    /// A string or a TOML date-time.
     from: Option<Value>,
     until: Option<Value>,
     #[serde(default)]
@@ -81,11 +84,12 @@ struct WrittenEntry {
     span: Option<Value>,
 }
 
-/// Reads the file, or returns all that is wrong with its entries.
+/// Parses the file. The error lists the problems of all invalid entries.
 pub(super) fn read(bytes: &[u8], now: Timestamp) -> Result<FreezeFile, String> {
     let text = text::decode(bytes).map_err(|error| error.to_string())?;
-    let written: WrittenFile = toml::from_str(text).map_err(|error| misread(text, &error))?;
-    // An empty or cut file must not lift anything.
+    let written: RawFile =
+        toml::from_str(text).map_err(|error| describe_syntax_error(text, &error))?;
+    // Requiring `as` prevents an empty or truncated file from lifting all freezes.
     let given = written.holder.ok_or(
         "`as` is missing: the first line names this set of freezes, such as as = \"shop\"",
     )?;
@@ -106,12 +110,12 @@ pub(super) fn read(bytes: &[u8], now: Timestamp) -> Result<FreezeFile, String> {
     if errors.is_empty() { Ok(FreezeFile { prefix, entries }) } else { Err(errors.join("; ")) }
 }
 
-fn misread(text: &str, error: &toml::de::Error) -> String {
+fn describe_syntax_error(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
     format!("line {}: {}", before.split('\n').count(), error.message().trim_end())
 }
 
-impl WrittenEntry {
+impl RawEntry {
     fn checked(self, holder: String, now: Timestamp) -> Result<FileEntry, String> {
         if holder_name(&holder)? != holder {
             return Err("the name of an entry is not empty, and ends with no space".to_owned());
@@ -146,7 +150,8 @@ impl WrittenEntry {
         Ok(FileEntry { holder, request, is_over })
     }
 
-    /// Says in the request when the freeze is in force. Returns whether it is over.
+    /// Writes the entry's schedule into the request. Returns true if the freeze has already
+    /// expired.
     fn add_times(&self, request: &mut FreezeRequest, now: Timestamp) -> Result<bool, String> {
         match (&self.every, &self.from, &self.until, self.until_lifted) {
             (None, None, None, true) => request.for_ms = TtlMs::Forever,
@@ -199,7 +204,7 @@ impl WrittenEntry {
         let zone = time_zone(name.trim()).ok_or_else(|| {
             format!("`zone` {name:?}: time zones are called after cities, such as Europe/Berlin")
         })?;
-        // A date alone leaves open whether that day is frozen.
+        // A date without a time is rejected, because it is ambiguous whether that day is included.
         let at =
             if text.contains(':') { freeze_schedule::local_moment(&text, &zone) } else { None };
         at.ok_or_else(|| format!("`{key}` {text:?}: a time is written like \"2026-12-24 18:00\""))
@@ -224,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_is_a_text_or_a_time_of_toml_in_the_zone_of_the_file() {
+    fn string_and_toml_times_use_file_zone() {
         for time in ["'2026-12-24 18:00'", "2026-12-24T18:00:00", "2026-12-24T17:00:00Z"] {
             let entry = one(&format!("{FROM}until = {time}")).expect(time);
             assert_eq!(entry.request.until.as_deref(), Some("2026-12-24T17:00:00Z"));
@@ -235,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_could_mean_something_else_tomorrow_or_elsewhere_is_refused() {
+    fn ambiguous_or_invalid_entry_is_rejected() {
         for (lines, advice) in [
             ("for = '2h'", "write `from` and `until`"),
             ("until = '2026-12-24 18:00'", "`from` with `until`"),

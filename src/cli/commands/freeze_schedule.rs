@@ -1,4 +1,4 @@
-//! The flags of `oarlock freeze` for a freeze that begins later or comes again, and how plans are shown.
+//! Scheduled and recurring freezes ("plans" in the API): their flags and their text output.
 
 use std::time::Duration;
 
@@ -9,19 +9,19 @@ use jiff::{SignedDuration, Timestamp, ToSpan};
 use oarlock_client::Client;
 use oarlock_client::wire::{FreezeRequest, Freezes, Plan, PlanState, PlannedWindow, TtlMs, who};
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
-use oarlock_service::plans::calendar::Recurrence;
-use oarlock_service::plans::zone::zone as time_zone;
+use oarlock_service::schedule::calendar::Recurrence;
+use oarlock_service::schedule::zone::zone as time_zone;
 
-use crate::cli::output::escape::in_one_line;
+use crate::cli::output::escape::escape_line;
 use crate::cli::output::time_format::{Clock, span_ms};
-use crate::cli::{Failure, note};
+use crate::cli::{CliError, note};
 
-/// How long before a planned freeze `oarlock run` speaks of it.
+/// Lead time within which `oarlock run` warns about a scheduled freeze.
 const SOON: SignedDuration = SignedDuration::from_hours(1);
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Planned freezes")]
-pub(crate) struct OfPlan {
+pub(crate) struct ScheduleArgs {
     /// Begin then, such as "2026-12-24 18:00"; without it, now. Needs --until or --for
     #[arg(long, value_name = "TIME", conflicts_with_all = ["every", "until_lifted"])]
     from: Option<String>,
@@ -36,27 +36,28 @@ pub(crate) struct OfPlan {
     zone: Option<String>,
 }
 
-impl OfPlan {
-    /// The clock by which the user reads the answer: that of `--zone`, or else of this machine.
-    pub(crate) fn clock(&self) -> Result<Clock, Failure> {
+impl ScheduleArgs {
+    /// Returns the clock for formatting the response: that of `--zone`, or otherwise the local one.
+    pub(crate) fn clock(&self) -> Result<Clock, CliError> {
         let named = self.zone.as_deref().map(|name| zone(Some(name))).transpose()?;
         Ok(named.map_or_else(Clock::local, Clock::of))
     }
 
-    /// Completes the request. Returns whether it asks for a plan.
-    pub(crate) fn add_to(self, request: &mut FreezeRequest) -> Result<bool, Failure> {
+    /// Writes the schedule into the request. Returns true if the freeze is scheduled, and false if
+    /// it starts immediately.
+    pub(crate) fn add_to(self, request: &mut FreezeRequest) -> Result<bool, CliError> {
         if self.every.is_none() && self.until.is_none() && self.from.is_none() {
             return Ok(false);
         }
         let zone = zone(self.zone.as_deref())?;
         if let Some(every) = self.every {
             let Some(name) = zone.iana_name() else {
-                return Err(Failure::usage(
+                return Err(CliError::usage(
                     "this machine does not say where it is: name the time zone, as in --zone Europe/Berlin",
                 ));
             };
             Recurrence::parse(&every, name)
-                .map_err(|why| Failure::usage(why.replacen("`every`", "--every", 1)))?;
+                .map_err(|why| CliError::usage(why.replacen("`every`", "--every", 1)))?;
             request.every = Some(every);
             request.zone = Some(name.to_owned());
             return Ok(true);
@@ -69,7 +70,9 @@ impl OfPlan {
                 from.checked_add(Duration::from_millis(ms)).unwrap_or(Timestamp::MAX)
             }
             (None, ..) => {
-                return Err(Failure::usage("--from needs --until or --for, the end of the freeze"));
+                return Err(CliError::usage(
+                    "--from needs --until or --for, the end of the freeze",
+                ));
             }
         };
         check_end(from, until, &Clock::of(zone))?;
@@ -80,8 +83,8 @@ impl OfPlan {
     }
 }
 
-/// Refuses an end that the node would refuse, so that the error names flags.
-fn check_end(from: Option<Timestamp>, until: Timestamp, clock: &Clock) -> Result<(), Failure> {
+/// Validates the end time as the server would, so that the error can refer to flags.
+fn check_end(from: Option<Timestamp>, until: Timestamp, clock: &Clock) -> Result<(), CliError> {
     let begin = from.map_or(clock.now(), |from| from.max(clock.now()));
     let lasts_ms = u64::try_from(until.duration_since(begin).as_millis()).unwrap_or(0);
     let why = if lasts_ms > MAX_HOLD_MS_MAX {
@@ -96,26 +99,32 @@ fn check_end(from: Option<Timestamp>, until: Timestamp, clock: &Clock) -> Result
     } else {
         format!("it is {} now: name a later --from or --until", clock.moment(clock.now()))
     };
-    Err(Failure::usage(format!("the freeze would end at {}, but {why}", clock.moment(until))))
+    Err(CliError::usage(format!("the freeze would end at {}, but {why}", clock.moment(until))))
 }
 
-fn zone(name: Option<&str>) -> Result<TimeZone, Failure> {
+fn zone(name: Option<&str>) -> Result<TimeZone, CliError> {
     match name {
         None => Ok(TimeZone::system()),
         Some(name) => time_zone(name.trim()).ok_or_else(|| {
-            Failure::usage(format!(
+            CliError::usage(format!(
                 "--zone {name}: no time zone has this name; they are called after cities, such as Europe/Berlin"
             ))
         }),
     }
 }
 
-/// Reads a time with an offset, or one of that zone. A time of day alone is the first one `after`.
-fn moment(flag: &str, text: &str, zone: &TimeZone, after: Timestamp) -> Result<Timestamp, Failure> {
+/// Parses a timestamp with an offset, or a local time in `zone`. A bare time of day means its next
+/// occurrence after `after`.
+fn moment(
+    flag: &str,
+    text: &str,
+    zone: &TimeZone,
+    after: Timestamp,
+) -> Result<Timestamp, CliError> {
     let text = text.trim();
     let at = text.parse::<Timestamp>().ok().or_else(|| local_moment(text, zone));
     at.or_else(|| next_time_of_day(text, zone, after)).ok_or_else(|| {
-        Failure::usage(format!(
+        CliError::usage(format!(
             "{flag} {text}: a time is written like \"2026-12-24 18:00\", or 18:00 for the next one"
         ))
     })
@@ -127,7 +136,7 @@ fn next_time_of_day(text: &str, zone: &TimeZone, after: Timestamp) -> Option<Tim
     days.filter_map(|day| zone.to_timestamp(day.to_datetime(time)).ok()).find(|at| *at > after)
 }
 
-/// Reads a time of that zone.
+/// Parses a date and time in `zone`.
 pub(super) fn local_moment(text: &str, zone: &TimeZone) -> Option<Timestamp> {
     Some(text.parse::<DateTime>().ok()?.to_zoned(zone.clone()).ok()?.timestamp())
 }
@@ -136,9 +145,10 @@ fn is_later(from: &str) -> bool {
     from.parse::<Timestamp>().is_ok_and(|from| from > Timestamp::now())
 }
 
-/// Says that a planned freeze of a lock begins soon, if one does. Holders go on in it.
+/// Prints a warning if a scheduled freeze of `lock` starts soon. Current holders are not affected
+/// by it.
 pub(crate) async fn warn_of_next(client: Client, lock: String) {
-    // Nodes of earlier releases know no freezes.
+    // Errors are ignored, because earlier releases do not support freezes.
     let Ok(Freezes { plans, .. }) = client.freezes_over(&lock).await else { return };
     for plan in plans {
         let Some(next) = plan.windows.iter().find(|window| is_later(&window.from)) else {
@@ -147,14 +157,14 @@ pub(crate) async fn warn_of_next(client: Client, lock: String) {
         let begins = next.from.parse::<Timestamp>();
         if begins.is_ok_and(|at| at.duration_since(Timestamp::now()) < SOON) {
             let times = shown(next, &clock_of(&plan));
-            let text = in_one_line(&format!("{} will be frozen {times}", plan.name));
+            let text = escape_line(&format!("{} will be frozen {times}", plan.name));
             note(&format!("oarlock: {text}"));
         }
     }
 }
 
-/// A new plan, by the clock in which the user wrote it.
-pub(crate) fn planned_for_people(plan: &Plan, clock: &Clock) -> String {
+/// Describes a newly scheduled freeze, in the time zone in which the user specified it.
+pub(crate) fn describe_schedule(plan: &Plan, clock: &Clock) -> String {
     let name = &plan.name;
     let id = &plan.plan;
     format!(
@@ -163,7 +173,7 @@ pub(crate) fn planned_for_people(plan: &Plan, clock: &Clock) -> String {
     )
 }
 
-/// A plan in a list.
+/// Formats a scheduled freeze as one line of a list.
 pub(crate) fn line(plan: &Plan) -> String {
     let reason = plan.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
     let open = plan.except.join(", ");
@@ -175,15 +185,15 @@ pub(crate) fn line(plan: &Plan) -> String {
         "{name}{except}  planned by {owner}, {}{reason}  (plan {id})",
         times(plan, &clock_of(plan))
     );
-    format!("{}\n", in_one_line(&text))
+    format!("{}\n", escape_line(&text))
 }
 
-/// The clock of the zone of a weekly plan, or else of this machine.
+/// Returns the clock for the zone of a recurring freeze, or otherwise the local one.
 fn clock_of(plan: &Plan) -> Clock {
     plan.zone.as_deref().and_then(time_zone).map_or_else(Clock::local, Clock::of)
 }
 
-/// `fri 17:00 to mon 08:00 (Europe/Berlin): from … to …`
+/// Formats a schedule, such as `fri 17:00 to mon 08:00 (Europe/Berlin): from … to …`.
 fn times(plan: &Plan, clock: &Clock) -> String {
     let shown = |window: Option<&PlannedWindow>| {
         window.map(|window| shown(window, clock)).unwrap_or_default()
@@ -216,22 +226,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_of_day_is_the_next_one_in_its_zone() {
+    fn time_of_day_resolves_to_next_occurrence() {
         let berlin = TimeZone::get("Europe/Berlin").expect("a zone");
         let noon = "2026-10-24T10:00:00Z".parse().expect("a time");
         let next = |text| moment("--until", text, &berlin, noon).ok().map(|at| at.to_string());
         assert_eq!(next("18:00").as_deref(), Some("2026-10-24T16:00:00Z"));
-        // The clocks go back in that night.
+        // Daylight saving time ends during that night.
         assert_eq!(next("12:00").as_deref(), Some("2026-10-25T11:00:00Z"));
         assert_eq!([next("18"), next("25:00")], [None, None]);
     }
     use crate::cli::output::time_format::tests::berlin;
 
     #[test]
-    fn a_freeze_that_begins_later_may_have_a_length() {
+    fn scheduled_freeze_accepts_duration() {
         let zone = Some("Europe/Berlin".to_owned());
-        let flags =
-            OfPlan { from: Some("2099-12-24 18:00".to_owned()), until: None, every: None, zone };
+        let flags = ScheduleArgs {
+            from: Some("2099-12-24 18:00".to_owned()),
+            until: None,
+            every: None,
+            zone,
+        };
         let mut request = FreezeRequest::default();
         request.for_ms = TtlMs::Ms(7_200_000);
         assert!(flags.add_to(&mut request).expect("a plan"));
@@ -240,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_end_is_refused_with_the_names_of_flags() {
+    fn invalid_end_time_error_refers_to_flags() {
         let at = |text: &str| format!("{text}T12:00:00Z").parse().expect("a time");
         for (from, until, advice) in [
             (None, "2026-12-21", "it is 12:44 CET now: name a later --from or --until"),
@@ -253,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_without_an_offset_is_one_of_the_zone() {
+    fn time_without_offset_uses_given_zone() {
         let berlin = zone(Some("Europe/Berlin")).expect("a zone");
         for text in [
             "2026-12-24 18:00",

@@ -1,4 +1,5 @@
-//! `oarlock freeze`, `thaw` and `freezes`: no new client gets a lock while its holders finish their work.
+//! `oarlock freeze`, `thaw` and `freezes`. A freeze blocks new grants, while current holders keep
+//! their locks.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -14,20 +15,20 @@ use oarlock_core::limits;
 use tokio::time::timeout;
 
 use crate::cli::cluster::caller::Caller;
-use crate::cli::cluster::global_args::Target;
-use crate::cli::commands::freeze_schedule::{self, OfPlan};
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::commands::freeze_schedule::{self, ScheduleArgs};
 use crate::cli::commands::{freeze_apply, renew_release, tables};
 use crate::cli::flags::checks;
 use crate::cli::flags::checks::lease_id;
 use crate::cli::flags::holder::{holder_name, quoted};
 use crate::cli::flags::time::{self, ms};
-use crate::cli::output::escape::{in_one_line, of_part};
+use crate::cli::output::escape::{escape_line, partial_view_note};
 use crate::cli::output::time_format::Clock;
-use crate::cli::{Failure, note};
+use crate::cli::{CliError, note};
 
-/// How long the reason of `oarlock thaw --lease` may hold up the end of the freeze.
+/// Maximum time that recording the reason may delay `oarlock thaw --lease`.
 const REASON_DEADLINE: Duration = Duration::from_secs(3);
-/// How long the last known freezes may hold up a failure.
+/// Maximum time that fetching the last known freezes may delay an error.
 const STALE_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Keep new clients away from a lock, or from all below a prefix
@@ -43,7 +44,7 @@ const STALE_DEADLINE: Duration = Duration::from_secs(1);
 /// Example: oarlock freeze --apply freezes.toml
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("end")))]
-pub(crate) struct Freeze {
+pub(crate) struct FreezeArgs {
     /// Name of a lock; with a slash at its end, all below it; / for all locks
     #[arg(value_name = "NAME", required_unless_present = "apply", value_parser = checks::covered)]
     name: Option<String>,
@@ -67,14 +68,14 @@ pub(crate) struct Freeze {
     #[arg(long = "as", id = "as", value_name = "HOLDER", value_parser = holder_name)]
     holder: Option<String>,
     #[command(flatten)]
-    plan: OfPlan,
+    plan: ScheduleArgs,
     #[command(flatten)]
-    change: OfChange,
+    change: ChangeArgs,
 }
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Changing freezes")]
-struct OfChange {
+struct ChangeArgs {
     /// Give a freeze in force a new end (--for, --until-lifted) or --reason; without --as or --lease it needs the right
     /// `force`
     #[arg(long, conflicts_with_all = ["except", "owner", "from", "until", "every", "zone"])]
@@ -93,7 +94,7 @@ struct OfChange {
     dry_run: bool,
 }
 
-impl Freeze {
+impl FreezeArgs {
     fn for_ms(&self) -> TtlMs {
         match self.span {
             Some(span) => TtlMs::Ms(ms(span)),
@@ -103,16 +104,16 @@ impl Freeze {
     }
 }
 
-pub(crate) async fn freeze(target: &Target, freeze: Freeze) -> Result<(), Failure> {
+pub(crate) async fn freeze(globals: &GlobalArgs, freeze: FreezeArgs) -> Result<(), CliError> {
     if let Some(path) = &freeze.change.apply {
-        return freeze_apply::apply(target, path, freeze.change.dry_run).await;
+        return freeze_apply::apply(globals, path, freeze.change.dry_run).await;
     }
     if freeze.change.edit {
-        return edit(target, freeze).await;
+        return edit(globals, freeze).await;
     }
     let mut request = FreezeRequest::default();
     request.for_ms = freeze.for_ms();
-    let Caller { owner, holder, .. } = Caller::new(target, freeze.owner, freeze.holder);
+    let Caller { owner, holder, .. } = Caller::new(globals, freeze.owner, freeze.holder);
     request.name = freeze.name.unwrap_or_default();
     request.owner = owner.unwrap_or_default();
     request.holder.clone_from(&holder);
@@ -120,26 +121,26 @@ pub(crate) async fn freeze(target: &Target, freeze: Freeze) -> Result<(), Failur
     request.except = freeze.except;
     let clock = freeze.plan.clock()?;
     if freeze.plan.add_to(&mut request)? {
-        let plan = target.client().plan_freeze(request).await?;
-        target.show(&plan, |plan| freeze_schedule::planned_for_people(plan, &clock));
+        let plan = globals.client().plan_freeze(request).await?;
+        globals.show(&plan, |plan| freeze_schedule::describe_schedule(plan, &clock));
         return Ok(());
     }
     if request.for_ms == TtlMs::Absent && request.until.is_none() {
-        return Err(Failure::usage(
+        return Err(CliError::usage(
             "say when the freeze ends: --for TIME, --until-lifted, --until TIME or --every WHEN",
         ));
     }
-    let frozen = target.client().freeze(request).await?;
-    target.show(&frozen, |frozen| frozen_for_people(target, frozen, holder.as_deref(), &clock));
+    let frozen = globals.client().freeze(request).await?;
+    globals.show(&frozen, |frozen| describe_frozen(globals, frozen, holder.as_deref(), &clock));
     Ok(())
 }
 
-async fn edit(target: &Target, freeze: Freeze) -> Result<(), Failure> {
+async fn edit(globals: &GlobalArgs, freeze: FreezeArgs) -> Result<(), CliError> {
     let for_ms = freeze.for_ms();
     if for_ms == TtlMs::Absent && freeze.reason.is_none() {
-        return Err(Failure::usage("--edit needs --for, --until-lifted or --reason"));
+        return Err(CliError::usage("--edit needs --for, --until-lifted or --reason"));
     }
-    let client = target.client();
+    let client = globals.client();
     let name = freeze.name.unwrap_or_default();
     let own = match &freeze.holder {
         Some(holder) => Some(lease_of(&client, holder, &name).await?),
@@ -150,7 +151,7 @@ async fn edit(target: &Target, freeze: Freeze) -> Result<(), Failure> {
         request.for_ms = for_ms;
         request.reason = freeze.reason;
         let lease = client.edit_lease(&lease_id, request).await?;
-        target.show(&lease, |lease| headline(&lease.lock, lease.remaining_ms, &Clock::local()));
+        globals.show(&lease, |lease| headline(&lease.lock, lease.remaining_ms, &Clock::local()));
         return Ok(());
     }
     let mut request = EditFreezeRequest::default();
@@ -158,13 +159,13 @@ async fn edit(target: &Target, freeze: Freeze) -> Result<(), Failure> {
     request.token = freeze.change.token;
     request.for_ms = for_ms;
     request.reason = freeze.reason;
-    target.show(&client.edit_freeze(request).await.map_err(by_name)?, line);
+    globals.show(&client.edit_freeze(request).await.map_err(by_name)?, line);
     Ok(())
 }
 
-/// Adds the way out to the refusal of a call that names a freeze by what it covers.
-fn by_name(error: ClientError) -> Failure {
-    let failure = Failure::from(error);
+/// Adds advice to the rejection of a request that identified a freeze by name.
+fn by_name(error: ClientError) -> CliError {
+    let failure = CliError::from(error);
     let advice = match failure.kind() {
         Some("forbidden") => {
             "your own freeze needs no such right: name it with --lease, or with --as if you froze with it"
@@ -173,14 +174,14 @@ fn by_name(error: ClientError) -> Failure {
         Some(_) | None => return failure,
     };
     let text = format!("{}; {advice}", failure.text);
-    failure.saying(text)
+    failure.with_message(text)
 }
 
-/// The lease with which a holder freezes a name.
-async fn lease_of(client: &Client, holder: &str, name: &str) -> Result<String, Failure> {
+/// Returns the id of the lease with which a holder freezes `name`.
+async fn lease_of(client: &Client, holder: &str, name: &str) -> Result<String, CliError> {
     let mut leases = client.holder(holder).inspect().await?.into_iter().flat_map(|it| it.leases);
     let found = leases.find(|it| it.freeze.as_deref() == Some(name)).ok_or_else(|| {
-        Failure::refused(format!("{holder} has no freeze of {name}; `oarlock freezes` shows all"))
+        CliError::refused(format!("{holder} has no freeze of {name}; `oarlock freezes` shows all"))
     })?;
     Ok(found.lease.lease_id)
 }
@@ -189,8 +190,8 @@ fn headline(name: &str, ends_in_ms: Option<u64>, clock: &Clock) -> String {
     format!("{name} is frozen {}\n", clock.until_lifted(ends_in_ms))
 }
 
-fn frozen_for_people(
-    target: &Target,
+fn describe_frozen(
+    globals: &GlobalArgs,
     frozen: &Frozen,
     holder: Option<&str>,
     clock: &Clock,
@@ -199,11 +200,11 @@ fn frozen_for_people(
     let running = frozen
         .running
         .iter()
-        .map(|it| format!("{} ({})", it.lock, target.who(&it.holder.owner, &it.holder.metadata)))
+        .map(|it| format!("{} ({})", it.lock, globals.who(&it.holder.owner, &it.holder.metadata)))
         .collect::<Vec<_>>()
         .join(", ");
     if !running.is_empty() {
-        let _ = writeln!(text, "  still held: {}", in_one_line(&running));
+        let _ = writeln!(text, "  still held: {}", escape_line(&running));
     }
     let lease = &frozen.lease_id;
     let which = match holder {
@@ -221,7 +222,7 @@ fn frozen_for_people(
 /// Example: oarlock thaw prod/ --reason "the migration is done"
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("which").required(true)), group(ArgGroup::new("why")))]
-pub(crate) struct Thaw {
+pub(crate) struct ThawArgs {
     /// What is frozen, exactly as it was named; without --as it needs the right `force`
     #[arg(value_name = "NAME", group = "which", requires = "why", value_parser = checks::covered)]
     name: Option<String>,
@@ -239,11 +240,11 @@ pub(crate) struct Thaw {
     plan: Option<String>,
 }
 
-pub(crate) async fn thaw(target: &Target, thaw: Thaw) -> Result<(), Failure> {
-    let client = target.client();
+pub(crate) async fn thaw(globals: &GlobalArgs, thaw: ThawArgs) -> Result<(), CliError> {
+    let client = globals.client();
     if let Some(plan) = thaw.plan {
         let removed = client.remove_plan(&plan).await?;
-        target.show(&removed, |it| format!("the planned freeze {} is removed\n", it.plan));
+        globals.show(&removed, |it| format!("the planned freeze {} is removed\n", it.plan));
         return Ok(());
     }
     let Some(name) = thaw.name else {
@@ -252,17 +253,17 @@ pub(crate) async fn thaw(target: &Target, thaw: Thaw) -> Result<(), Failure> {
             add_reason(&client, &lease_id, reason).await;
         }
         let released = client.release(&lease_id).await?;
-        target.show(&released, |it| format!("{} is no longer frozen by you\n", it.lock));
+        globals.show(&released, |it| format!("{} is no longer frozen by you\n", it.lock));
         return Ok(());
     };
     if let Some(holder) = thaw.holder {
         let lifted = client.holder(holder).lift(&name).await?;
-        target.show(&lifted, |lifted| renew_release::released(target, lifted));
+        globals.show(&lifted, |lifted| renew_release::released(globals, lifted));
         return Ok(());
     }
     let reason = thaw.reason.unwrap_or_default();
     let lifted = client.lift_freezes(&name, &reason).await.map_err(by_name)?;
-    target.show(&lifted, |it| match it.lifted {
+    globals.show(&lifted, |it| match it.lifted {
         0 => format!("{} was not frozen; `oarlock freezes` shows what is\n", it.name),
         1 => format!("{} is no longer frozen\n", it.name),
         more => format!("{} is no longer frozen; {more} freezes ended\n", it.name),
@@ -270,7 +271,8 @@ pub(crate) async fn thaw(target: &Target, thaw: Thaw) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A release has no reason, so the freeze gets it as its last one. The freeze is lifted also if that fails.
+/// Records the reason on the freeze before it is lifted, because a release has no reason field. The
+/// freeze is lifted even if this fails.
 async fn add_reason(client: &Client, lease_id: &str, reason: String) {
     let mut request = EditLeaseRequest::default();
     request.reason = Some(reason);
@@ -281,41 +283,42 @@ async fn add_reason(client: &Client, lease_id: &str, reason: String) {
 
 /// Show what is frozen, by whom and why
 #[derive(Debug, Args)]
-pub(crate) struct ListFreezes {
+pub(crate) struct FreezesArgs {
     /// Show only what is frozen below this name
     #[arg(default_value = "")]
     prefix: String,
 }
 
-pub(crate) async fn list(target: &Target, list: ListFreezes) -> Result<(), Failure> {
+pub(crate) async fn list(globals: &GlobalArgs, list: FreezesArgs) -> Result<(), CliError> {
     let prefix = list.prefix.as_str();
     let is_above = |name: &str| name == "/" || name.ends_with('/') && prefix.starts_with(name);
     let concerns = |name: &str| is_above(name) || name.starts_with(prefix);
-    let client = target.client();
+    let client = globals.client();
     let mut freezes = match client.freezes("").await {
         Ok(freezes) => freezes,
         Err(error) => return Err(with_last_known(&client, error.into(), concerns).await),
     };
     freezes.freezes.retain(|freeze| concerns(&freeze.name));
     freezes.plans.retain(|plan| concerns(&plan.name));
-    target.draw(&freezes, tables::freezes, |Freezes { freezes, plans, only, .. }| {
+    globals.draw(&freezes, tables::freezes, |Freezes { freezes, plans, only, .. }| {
         let frozen = match (freezes.as_slice(), only.as_slice()) {
             ([], []) => "nothing is frozen\n".to_owned(),
             ([], _) => "no freeze concerns the names that you may see\n".to_owned(),
             (freezes, _) => freezes.iter().map(line).collect(),
         };
         let planned: String = plans.iter().map(freeze_schedule::line).collect();
-        frozen + &planned + &of_part(only)
+        frozen + &planned + &partial_view_note(only)
     });
     Ok(())
 }
 
-/// Adds the freezes that a node knew last. The command still fails: an old state may lack a freeze.
+/// Appends the freezes from a stale read to the error. The command still fails, because stale state
+/// may be missing a freeze.
 async fn with_last_known(
     client: &Client,
-    failure: Failure,
+    failure: CliError,
     concerns: impl Fn(&str) -> bool,
-) -> Failure {
+) -> CliError {
     let Ok(Ok(old)) = timeout(STALE_DEADLINE, client.stale_freezes("")).await else {
         return failure;
     };
@@ -323,7 +326,7 @@ async fn with_last_known(
     let lines: String =
         concerned.map(|freeze| "  last known: ".to_owned() + &line(freeze)).collect();
     let text = format!("{}\n{lines}", failure.text);
-    failure.saying(text.trim_end())
+    failure.with_message(text.trim_end())
 }
 
 fn line(freeze: &Shown) -> String {
@@ -336,5 +339,5 @@ fn line(freeze: &Shown) -> String {
         freeze.name,
         who(&freeze.owner, &freeze.metadata)
     );
-    format!("{}\n", in_one_line(&text))
+    format!("{}\n", escape_line(&text))
 }

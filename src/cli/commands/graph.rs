@@ -1,7 +1,7 @@
-//! `oarlock list --graph`: who waits for whom.
+//! `oarlock list --graph`: shows the wait-for graph.
 //!
-//! The graph comes from the public API, lock by lock, and so from several moments. It helps people
-//! to find a deadlock, and does not prove one.
+//! The graph is read lock by lock through the public API, so it is not a consistent snapshot. It
+//! helps to find a deadlock, but does not prove one.
 
 use std::fmt::Write as _;
 
@@ -9,18 +9,18 @@ use oarlock_client::Client;
 use oarlock_client::wire::{ListedLocks, Lock};
 use serde::Serialize;
 
-use crate::cli::Failure;
-use crate::cli::cluster::global_args::Target;
-use crate::cli::output::escape::of_part;
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::output::escape::partial_view_note;
 use crate::cli::output::time_format::span_ms;
 
 const PAGE: u32 = 1_000;
-/// Locks with a queue that are shown; more of them are said, not shown.
+/// Maximum number of contended locks to show.
 const LOCKS_MAX: usize = 1_000;
-/// Names that are looked at, page by page, until the graph says that there are more.
+/// Maximum number of pages to scan before the graph is reported as incomplete.
 const PAGES_MAX: usize = 1_000;
 
-/// A waiter, the lock it waits for, and whom.
+/// A waiter, the lock that it waits for, and the holders of that lock.
 #[derive(Debug, Serialize)]
 struct Edge {
     owner: String,
@@ -33,32 +33,32 @@ struct Edge {
 #[derive(Debug, Serialize)]
 struct Graph {
     edges: Vec<Edge>,
-    /// Whether locks or waiters are missing because there are too many.
+    /// True if locks or waiters were omitted because of a limit.
     more: bool,
 }
 
-pub(crate) async fn show(target: &Target, prefix: &str) -> Result<(), Failure> {
-    let client = target.client();
+pub(crate) async fn show(globals: &GlobalArgs, prefix: &str) -> Result<(), CliError> {
+    let client = globals.client();
     let Queues { names, mut more, only } = queues(&client, prefix).await?;
     let mut edges = Vec::new();
     for name in names {
         let lock = client.inspect(&name, false).await?;
         more |= lock.queue_length > lock.waiters.len() as u64;
-        edges.extend(edges_of(target, &lock));
+        edges.extend(edges_of(globals, &lock));
     }
-    target.show(&Graph { edges, more }, |graph| text(graph) + &of_part(&only));
+    globals.show(&Graph { edges, more }, |graph| text(graph) + &partial_view_note(&only));
     Ok(())
 }
 
-/// The locks with a queue, by name.
+/// The names of the locks that have waiters.
 struct Queues {
     names: Vec<String>,
     more: bool,
-    /// The part of the names that the caller may see.
+    /// The prefixes that the caller may inspect, if its permissions are restricted.
     only: Vec<String>,
 }
 
-async fn queues(client: &Client, prefix: &str) -> Result<Queues, Failure> {
+async fn queues(client: &Client, prefix: &str) -> Result<Queues, CliError> {
     let with_queue = |lock: Lock| (lock.queue_length > 0).then_some(lock.lock);
     let mut names = Vec::new();
     let mut cursor = None;
@@ -69,7 +69,8 @@ async fn queues(client: &Client, prefix: &str) -> Result<Queues, Failure> {
         names.extend(page.locks.into_iter().filter_map(with_queue));
         cursor = page.cursor;
         pages += 1;
-        // Among many locks an overview finds the queues in one call. Nodes of earlier releases have none.
+        // With many locks, the overview finds all queues in one request. Earlier releases do not
+        // support it.
         if pages == 1
             && cursor.is_some()
             && let Ok(all) = client.overview(prefix, 0, PAGE).await
@@ -86,11 +87,11 @@ async fn queues(client: &Client, prefix: &str) -> Result<Queues, Failure> {
     }
 }
 
-fn edges_of(target: &Target, lock: &Lock) -> impl Iterator<Item = Edge> {
+fn edges_of(globals: &GlobalArgs, lock: &Lock) -> impl Iterator<Item = Edge> {
     let held_by: Vec<String> =
-        lock.holders.iter().map(|it| target.who(&it.owner, &it.metadata)).collect();
+        lock.holders.iter().map(|it| globals.who(&it.owner, &it.metadata)).collect();
     lock.waiters.iter().map(move |waiter| Edge {
-        owner: target.who(&waiter.owner, &waiter.metadata),
+        owner: globals.who(&waiter.owner, &waiter.metadata),
         waits_for: lock.lock.clone(),
         position: waiter.position,
         waiting_ms: waiter.waiting_ms,
@@ -129,12 +130,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_graph_that_is_incomplete_never_says_that_no_client_waits() {
+    fn incomplete_graph_does_not_report_absence_of_waiters() {
         assert!(text(&Graph { edges: Vec::new(), more: true }).contains("too many locks"));
     }
 
     #[test]
-    fn each_lock_is_followed_by_its_waiters_in_order() {
+    fn graph_lists_waiters_in_queue_order() {
         let edge = |owner: &str, position| Edge {
             owner: owner.to_owned(),
             waits_for: "deploy".to_owned(),

@@ -1,4 +1,4 @@
-//! The commands about what is remembered or carried: `history`, `value`, `session`.
+//! `oarlock history`, `oarlock value` and `oarlock session`.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -8,14 +8,14 @@ use oarlock_client::wire::{Metadata, PastGrant, Session, SessionRequest, Value, 
 use oarlock_core::limits::{TTL_MS_MAX, TTL_MS_MIN};
 
 use crate::cli::cluster::caller::default_owner;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::acquire::key_value;
 use crate::cli::commands::{tables, timeline};
 use crate::cli::flags::checks::{covered, lease_id, lock_name, session_id};
 use crate::cli::flags::time::{self, ms};
-use crate::cli::output::escape::in_one_line;
+use crate::cli::output::escape::escape_line;
 use crate::cli::output::time_format::{Clock, compact, span_ms};
-use crate::cli::{Failure, print};
+use crate::cli::{CliError, print};
 
 /// Show who held a lock, when, and how it ended
 ///
@@ -23,7 +23,7 @@ use crate::cli::{Failure, print};
 ///
 /// Example: oarlock history deploy/ --timeline
 #[derive(Debug, Args)]
-pub(crate) struct OfHistory {
+pub(crate) struct HistoryArgs {
     /// Name of the lock; with --timeline also a prefix that ends in a slash, or / for all locks
     #[arg(required_unless_present = "token", conflicts_with = "token", value_parser = covered)]
     name: Option<String>,
@@ -44,26 +44,26 @@ pub(crate) struct OfHistory {
     before: Option<u64>,
 }
 
-pub(crate) async fn history(target: &Target, of: OfHistory) -> Result<(), Failure> {
-    let client = target.client();
-    match (of.name, of.token) {
+pub(crate) async fn history(globals: &GlobalArgs, args: HistoryArgs) -> Result<(), CliError> {
+    let client = globals.client();
+    match (args.name, args.token) {
         (_, Some(token)) => {
             let grant = client.grant_of_token(token).await?;
-            target.show(&grant, |grant| format!("{}\n{}", grant.lock, grants(&[grant])));
+            globals.show(&grant, |grant| format!("{}\n{}", grant.lock, grants(&[grant])));
         }
-        (Some(name), None) if of.timeline => timeline::show(target, &name, of.last).await?,
+        (Some(name), None) if args.timeline => timeline::show(globals, &name, args.last).await?,
         (Some(name), None) if name.ends_with('/') => {
-            return Err(Failure::usage(
+            return Err(CliError::usage(
                 "this needs the name of one lock; --timeline shows all below a prefix",
             ));
         }
         (Some(name), None) => {
-            let page = client.history(&name, of.before, of.limit).await?;
-            if let (Some(screen), false) = (target.screen(), page.grants.is_empty()) {
+            let page = client.history(&name, args.before, args.limit).await?;
+            if let (Some(screen), false) = (globals.screen(), page.grants.is_empty()) {
                 print(&tables::history(&page, &screen));
                 return Ok(());
             }
-            target.show(&page, |page| {
+            globals.show(&page, |page| {
                 if page.grants.is_empty() {
                     return format!("nothing is remembered of {}\n", page.lock);
                 }
@@ -74,16 +74,17 @@ pub(crate) async fn history(target: &Target, of: OfHistory) -> Result<(), Failur
                 text
             });
         }
-        (None, None) => return Err(Failure::usage("name a lock, or a --token")),
+        (None, None) => return Err(CliError::usage("name a lock, or a --token")),
     }
     Ok(())
 }
 
-/// The table that scripts read. It keeps the columns of the first release; a terminal also shows build and reason.
+/// Formats the plain text table that scripts parse. It keeps the columns of the first release;
+/// build and reason appear only on a terminal.
 fn grants(grants: &[&PastGrant]) -> String {
     let row = |[token, owner, since, held, ended]: [&str; 5]| {
         let line = format!("{token:>10}  {owner:<24} {since:<26} {held:<14} {ended}");
-        format!("{}\n", in_one_line(&line))
+        format!("{}\n", escape_line(&line))
     };
     let mut text = row(["TOKEN", "OWNER", "SINCE", "HELD", "ENDED"]);
     for grant in grants {
@@ -102,7 +103,7 @@ fn grants(grants: &[&PastGrant]) -> String {
 
 /// The text that a lock carries; only its holder can write it.
 #[derive(Debug, Subcommand)]
-pub(crate) enum OfValue {
+pub(crate) enum ValueCommand {
     /// Show the value, who wrote it, and under which fencing token
     Get {
         /// Name of the lock
@@ -128,16 +129,16 @@ pub(crate) enum OfValue {
     },
 }
 
-pub(crate) async fn value(target: &Target, of: OfValue) -> Result<(), Failure> {
-    let client = target.client();
-    match of {
-        OfValue::Get { name } => target.show(&client.value(&name).await?, valued),
-        OfValue::Set { name, value: Some(value), lease, .. } => {
-            target.show(&client.set_value(&name, &lease, &value).await?, valued);
+pub(crate) async fn value(globals: &GlobalArgs, args: ValueCommand) -> Result<(), CliError> {
+    let client = globals.client();
+    match args {
+        ValueCommand::Get { name } => globals.show(&client.value(&name).await?, valued),
+        ValueCommand::Set { name, value: Some(value), lease, .. } => {
+            globals.show(&client.set_value(&name, &lease, &value).await?, valued);
         }
-        OfValue::Set { name, value: None, lease, .. } => {
+        ValueCommand::Set { name, value: None, lease, .. } => {
             let deleted = client.delete_value(&name, &lease).await?;
-            target.show(&deleted, |deleted| {
+            globals.show(&deleted, |deleted| {
                 let what =
                     if deleted.deleted { "the value is deleted" } else { "there was no value" };
                 format!("{}: {what}\n", deleted.lock)
@@ -161,7 +162,7 @@ fn valued(value: &Value) -> String {
 
 /// Sessions, each of which keeps many leases alive with one renewal.
 #[derive(Debug, Subcommand)]
-pub(crate) enum OfSession {
+pub(crate) enum SessionCommand {
     /// Open a session
     ///
     /// Example: oarlock session open --ttl 1m
@@ -180,32 +181,32 @@ pub(crate) enum OfSession {
         metadata: Vec<(String, String)>,
     },
     /// Renew a session, and with it all its leases
-    Renew(OneSession),
+    Renew(SessionIdArgs),
     /// Close a session, and release all its leases
-    Close(OneSession),
+    Close(SessionIdArgs),
     /// Show a session
-    Show(OneSession),
+    Show(SessionIdArgs),
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct OneSession {
+pub(crate) struct SessionIdArgs {
     /// Session id, as `oarlock session open` printed it
     #[arg(value_parser = session_id)]
     session_id: String,
 }
 
-pub(crate) async fn session(target: &Target, of: OfSession) -> Result<(), Failure> {
-    let client = target.client();
-    match of {
-        OfSession::Open { ttl, owner, request_id, metadata } => {
+pub(crate) async fn session(globals: &GlobalArgs, args: SessionCommand) -> Result<(), CliError> {
+    let client = globals.client();
+    match args {
+        SessionCommand::Open { ttl, owner, request_id, metadata } => {
             let metadata: Metadata = metadata.into_iter().collect();
             let request = SessionRequest {
-                owner: owner.unwrap_or_else(|| default_owner(target)),
+                owner: owner.unwrap_or_else(|| default_owner(globals)),
                 ttl_ms: ms(ttl),
                 request_id,
                 metadata: Some(metadata),
             };
-            target.show(&client.open_session(request).await?, |session| {
+            globals.show(&client.open_session(request).await?, |session| {
                 let id = &session.session_id;
                 format!(
                     "{}take locks with it: oarlock acquire NAME --session {id}\n",
@@ -213,13 +214,13 @@ pub(crate) async fn session(target: &Target, of: OfSession) -> Result<(), Failur
                 )
             });
         }
-        OfSession::Renew(of) => {
-            target.show(&client.renew_session(&of.session_id).await?, open);
+        SessionCommand::Renew(args) => {
+            globals.show(&client.renew_session(&args.session_id).await?, open);
         }
-        OfSession::Show(of) => target.show(&client.session(&of.session_id).await?, open),
-        OfSession::Close(of) => {
-            let closed = client.close_session(&of.session_id).await?;
-            target
+        SessionCommand::Show(args) => globals.show(&client.session(&args.session_id).await?, open),
+        SessionCommand::Close(args) => {
+            let closed = client.close_session(&args.session_id).await?;
+            globals
                 .show(&closed, |closed| format!("closed; {} leases ended\n", closed.leases_ended));
         }
     }

@@ -1,4 +1,4 @@
-//! `oarlock inspect`: who holds one lock, in which mode, and who waits for it.
+//! `oarlock inspect`: shows the holders, waiters and value of one lock.
 
 use std::fmt::Write as _;
 
@@ -8,10 +8,10 @@ use oarlock_client::wire::{
     HOLDER_KEY, Holder, InspectedLock, Lock, Metadata, Mode, Staleness, Waiter, who,
 };
 
-use crate::cli::Failure;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::checks::lock_name;
-use crate::cli::output::escape::in_one_line;
+use crate::cli::output::escape::escape_line;
 use crate::cli::output::rejection::{closed, frozen};
 use crate::cli::output::time_format::{Clock, span_ms};
 
@@ -19,7 +19,7 @@ use crate::cli::output::time_format::{Clock, span_ms};
 ///
 /// Example: oarlock inspect deploy/prod
 #[derive(Debug, Args)]
-pub(crate) struct Inspect {
+pub(crate) struct InspectArgs {
     /// Name of the lock
     #[arg(value_parser = lock_name)]
     name: String,
@@ -28,9 +28,9 @@ pub(crate) struct Inspect {
     stale: bool,
 }
 
-pub(crate) async fn inspect(target: &Target, inspect: Inspect) -> Result<(), Failure> {
-    let inspected = target.client().inspect_all(&inspect.name, inspect.stale).await?;
-    target.show(&inspected, |inspected| describe(inspected, &Clock::local()));
+pub(crate) async fn inspect(globals: &GlobalArgs, inspect: InspectArgs) -> Result<(), CliError> {
+    let inspected = globals.client().inspect_all(&inspect.name, inspect.stale).await?;
+    globals.show(&inspected, |inspected| describe(inspected, &Clock::local()));
     Ok(())
 }
 
@@ -53,7 +53,7 @@ fn describe(inspected: &InspectedLock, clock: &Clock) -> String {
     add_more(&mut text, "waiters", lock.queue_length, lock.waiters.len());
     if let Some(value) = &lock.value {
         let writer = if value.current { "the present holder" } else { "a former holder" };
-        let shown = in_one_line(&value.value);
+        let shown = escape_line(&value.value);
         let written = clock.moment_of(&value.written);
         let _ = writeln!(text, "  value   {shown}  (by {writer}, {}, {written})", value.owner);
     }
@@ -69,12 +69,13 @@ fn describe(inspected: &InspectedLock, clock: &Clock) -> String {
     text
 }
 
-/// One line for each of held, frozen and closed. The cause `lock-delay` stands for both of the last two.
+/// Returns one line for each state that applies: held, frozen, in lock-delay. The server reports
+/// the cause `lock-delay` for both of the last two.
 fn states(inspected: &InspectedLock, clock: &Clock) -> Vec<String> {
     let lock = &inspected.lock;
     if inspected.freezes.is_empty() {
         let why = lock.why.as_ref().filter(|why| why.cause == Cause::LockDelay);
-        return vec![why.map_or_else(|| held(lock), |why| in_one_line(&why.text))];
+        return vec![why.map_or_else(|| held(lock), |why| escape_line(&why.text))];
     }
     let mut states = Vec::from_iter(lock.held.then(|| held(lock)));
     states.push(format!("frozen: {}", frozen(&inspected.freezes, clock)));
@@ -82,7 +83,7 @@ fn states(inspected: &InspectedLock, clock: &Clock) -> Vec<String> {
     states
 }
 
-/// Which builds the lock refuses.
+/// Describes which build numbers the lock rejects.
 fn builds(inspected: &InspectedLock) -> Option<String> {
     Some(match (inspected.newest_build, inspected.waiting_build) {
         (None, None) => return None,
@@ -154,11 +155,11 @@ fn permits(count: Option<u32>) -> String {
 
 fn add_metadata(text: &mut String, metadata: &Metadata) {
     for (key, value) in metadata.iter().filter(|(key, _)| *key != HOLDER_KEY) {
-        let _ = writeln!(text, "          {}: {}", in_one_line(key), in_one_line(value));
+        let _ = writeln!(text, "          {}: {}", escape_line(key), escape_line(value));
     }
 }
 
-/// Says how many the answer leaves out.
+/// Appends the number of items that the response omitted.
 fn add_more(text: &mut String, what: &str, all: u64, shown: usize) {
     let more = all.saturating_sub(shown as u64);
     if more > 0 {
@@ -215,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_freeze_and_a_lock_delay_are_told_apart() {
+    fn freeze_and_lock_delay_are_shown_separately() {
         let freeze = json!({
             "name": "a", "owner": "anna", "token": 1, "since": "2026-12-22T11:44:00Z", "ends_in_ms": 7_197_000,
         });
@@ -228,13 +229,13 @@ mod tests {
     }
 
     #[test]
-    fn a_build_that_waits_is_the_one_that_counts() {
+    fn waiting_build_determines_rejection_threshold() {
         let shown = describe(&lock(json!({ "newest_build": 201, "waiting_build": 203 })));
         assert!(shown.contains("build 203 waits; those older than 203 are refused"), "{shown}");
     }
 
     #[test]
-    fn a_closed_lock_is_not_called_free() {
+    fn lock_in_lock_delay_is_not_shown_as_free() {
         let text = "closed for 24 h more (forced: runner died)";
         let why = json!({ "cause": "lock-delay", "text": text, "holders": [], "ahead": 0 });
         assert_eq!(describe(&lock(json!({ "why": why }))), format!("a  {text}\n"));

@@ -1,4 +1,5 @@
-//! `oarlock lock` and `unlock`: a person reserves a lock, without renewals and without a lease id to remember.
+//! `oarlock lock` and `unlock`: interactive reservations, which need neither renewals nor a lease
+//! id.
 
 use std::time::Duration;
 
@@ -9,19 +10,19 @@ use oarlock_client::wire::{
 use oarlock_client::{Client, HolderClient};
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
 
-use crate::cli::Failure;
+use crate::cli::CliError;
 use crate::cli::cluster::caller::{self, Caller};
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::cluster::legacy;
 use crate::cli::commands::{persistent, renew_release};
 use crate::cli::flags::checks::lock_name;
-use crate::cli::flags::holder::{OfHolder, quoted};
+use crate::cli::flags::holder::{HolderArgs, quoted};
 use crate::cli::flags::time::{self, ms};
-use crate::cli::output::escape::in_one_line;
-use crate::cli::output::rejection::{how_to_free, is_kept};
+use crate::cli::output::escape::escape_line;
+use crate::cli::output::rejection::{is_kept, release_advice};
 use crate::cli::output::time_format::Clock;
 
-/// The wait of a person who names no limit.
+/// The value of `--wait` if it is given without a time.
 const ENDLESS: &str = "10years";
 
 /// Reserve a lock for yourself, such as a test environment for the afternoon
@@ -35,7 +36,7 @@ const ENDLESS: &str = "10years";
 /// Example: oarlock lock stage/web --for 1h --take-over "outage of the shop"
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("end").required(true)))]
-pub(crate) struct OfLock {
+pub(crate) struct LockArgs {
     /// Name of the lock
     #[arg(value_name = "LOCK", value_parser = lock_name)]
     name: String,
@@ -64,49 +65,50 @@ pub(crate) struct OfLock {
     #[arg(long = "override", value_name = "REASON")]
     overrides: Option<String>,
     #[command(flatten)]
-    holder: OfHolder,
+    holder: HolderArgs,
 }
 
 /// Release a lock that you reserved with `oarlock lock`, or leave its queue
 ///
 /// Example: oarlock unlock stage/web
 #[derive(Debug, Args)]
-pub(crate) struct OfUnlock {
+pub(crate) struct UnlockArgs {
     /// Name of the lock
     #[arg(value_name = "LOCK", value_parser = lock_name)]
     name: String,
     #[command(flatten)]
-    holder: OfHolder,
+    holder: HolderArgs,
 }
 
-pub(crate) async fn lock(target: &Target, of: OfLock) -> Result<(), Failure> {
-    let client = target.client();
-    let holder = holder(target, &client, &of.holder).await?;
-    let reason = match of.reason {
+pub(crate) async fn lock(globals: &GlobalArgs, args: LockArgs) -> Result<(), CliError> {
+    let client = globals.client();
+    let holder = holder(globals, &client, &args.holder).await?;
+    let reason = match args.reason {
         Some(reason) => Some(reason),
-        None => present_reason(&holder, &of.name).await?,
+        None => present_reason(&holder, &args.name).await?,
     };
-    // A take-over that gave up its place would have ended the holders for nothing.
-    let is_take_over = of.take_over.is_some();
+    // A take-over waits by default, because leaving the queue would have revoked the holders for
+    // nothing.
+    let is_take_over = args.take_over.is_some();
     let default_wait = if is_take_over { Duration::MAX } else { Duration::ZERO };
     let request = AcquireManyRequest {
-        locks: vec![ClaimRequest { name: of.name.clone(), ..ClaimRequest::default() }],
+        locks: vec![ClaimRequest { name: args.name.clone(), ..ClaimRequest::default() }],
         ttl_ms: TtlMs::Forever,
-        wait_ms: Some(ms(of.wait.unwrap_or(default_wait))),
+        wait_ms: Some(ms(args.wait.unwrap_or(default_wait))),
         metadata: reason.map(|reason| Metadata::from([("reason".to_owned(), reason)])),
         ..AcquireManyRequest::default()
     };
     let mut terms = Terms::default();
-    terms.max_hold_ms = of.span.map(ms);
-    terms.take_over = of.take_over;
-    terms.overrides = of.overrides;
-    terms.now = of.now.then_some(true);
-    terms.background = of.background.then_some(true);
+    terms.max_hold_ms = args.span.map(ms);
+    terms.take_over = args.take_over;
+    terms.overrides = args.overrides;
+    terms.now = args.now.then_some(true);
+    terms.background = args.background.then_some(true);
     let mut wanted = WithTerms { request, terms };
-    Caller::new(target, None, Some(holder.name().to_owned())).sign(&mut wanted);
+    Caller::new(globals, None, Some(holder.name().to_owned())).sign(&mut wanted);
 
     let name = quoted(holder.name());
-    let flag = if of.holder.given.is_some() { format!(" --as {name}") } else { String::new() };
+    let flag = if args.holder.given.is_some() { format!(" --as {name}") } else { String::new() };
     let describe = |lease: &Lease| {
         let end = lease
             .remaining_ms
@@ -123,47 +125,48 @@ pub(crate) async fn lock(target: &Target, of: OfLock) -> Result<(), Failure> {
     let mut scoped = wanted.clone();
     scoped.terms.ttl_scope = Some(TtlScope::Lock);
     let sender = client.without_upgrade_wait().holder(holder.name());
-    let mut result = persistent::take(target, &sender, scoped, describe).await;
-    if result.as_ref().is_err_and(Failure::may_be_unsupported) {
-        legacy::protect_ttl(&holder, &of.name).await?;
-        result = persistent::take(target, &holder, wanted, describe).await;
+    let mut result = persistent::take(globals, &sender, scoped, describe).await;
+    if result.as_ref().is_err_and(CliError::may_be_unsupported) {
+        legacy::protect_ttl(&holder, &args.name).await?;
+        result = persistent::take(globals, &holder, wanted, describe).await;
     }
     result.map_err(|failure| match failure.kind() {
-        // The advice for a take-over, and for a lock that a failed job keeps, is complete.
+        // The messages for a take-over and for a lock retained by a failed job already have
+        // suitable advice.
         Some("lock-held") if !is_take_over && !failure.problem.as_deref().is_some_and(is_kept) => {
             let text =
                 format!("{}, --background to be notified, or --take-over REASON", failure.text);
-            failure.saying(text)
+            failure.with_message(text)
         }
         _ => failure,
     })
 }
 
-pub(crate) async fn unlock(target: &Target, of: OfUnlock) -> Result<(), Failure> {
-    let client = target.client();
-    let ended = holder(target, &client, &of.holder).await?.release(Some(&of.name)).await?;
-    let mut text = renew_release::released(target, &ended);
-    // The person may have locked it under another name.
+pub(crate) async fn unlock(globals: &GlobalArgs, args: UnlockArgs) -> Result<(), CliError> {
+    let client = globals.client();
+    let ended = holder(globals, &client, &args.holder).await?.release(Some(&args.name)).await?;
+    let mut text = renew_release::released(globals, &ended);
+    // The user may have locked it under a different holder name, so show who holds it.
     if ended.released.is_empty()
-        && let Ok(lock) = client.inspect(&of.name, false).await
+        && let Ok(lock) = client.inspect(&args.name, false).await
         && let Some(why) = &lock.why
     {
-        text = format!("{text}  {}: {}\n", of.name, in_one_line(&why.text));
-        text.extend(how_to_free(&of.name, &lock.holders).map(|how| format!("  {how}\n")));
+        text = format!("{text}  {}: {}\n", args.name, escape_line(&why.text));
+        text.extend(release_advice(&args.name, &lock.holders).map(|how| format!("  {how}\n")));
     }
-    target.show(&ended, |_| text);
+    globals.show(&ended, |_| text);
     Ok(())
 }
 
-/// The holder that the user named, or else the person.
+/// Returns the holder from `--as` or the environment, or otherwise one named after the user.
 pub(super) async fn holder(
-    target: &Target,
+    globals: &GlobalArgs,
     client: &Client,
-    of: &OfHolder,
-) -> Result<HolderClient, Failure> {
-    let name = match of.name()?.or_else(caller::by_variable) {
+    args: &HolderArgs,
+) -> Result<HolderClient, CliError> {
+    let name = match args.name()?.or_else(caller::from_env) {
         Some(name) => name,
-        None if target.is_anonymous() => caller::person(None),
+        None if globals.is_anonymous() => caller::person(None),
         None => caller::person(client.whoami().await?.as_deref()),
     };
     Ok(client.holder(name))
@@ -171,7 +174,7 @@ pub(super) async fn holder(
 
 /// The reason of the current reservation. A repeated request replaces the metadata, so it has to
 /// send the reason again.
-async fn present_reason(holder: &HolderClient, lock: &str) -> Result<Option<String>, Failure> {
+async fn present_reason(holder: &HolderClient, lock: &str) -> Result<Option<String>, CliError> {
     let leases = holder.inspect().await?.map(|state| state.leases).unwrap_or_default();
     let own = leases.into_iter().find(|it| !it.inside && it.lease.lock == lock);
     Ok(own.and_then(|mut own| own.lease.metadata.remove("reason")))

@@ -1,5 +1,5 @@
-//! `oarlock members`: lists the members and changes them. Waits until a change is possible, and reports the
-//! progress on standard error.
+//! `oarlock members`: lists and changes the cluster membership. A change is retried until it is
+//! possible, with progress on stderr.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -10,24 +10,25 @@ use oarlock_client::wire::{InvitationRequest, Members, MembersChanged};
 use oarlock_client::{Client, ClientError};
 use oarlock_service::members::{INVITATION_MS_MAX, INVITATION_MS_MIN};
 
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::{status, tables};
 use crate::cli::flags::time::{self, ms};
 use crate::cli::output::time_format::span_ms;
-use crate::cli::{Failure, note};
+use crate::cli::{CliError, note};
 
-/// Pause before a change is tried again.
-const AGAIN: Duration = Duration::from_millis(500);
+/// Time between two attempts of a membership change.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Longest wait of a removal for another change.
+/// Maximum time that a removal waits for another membership change to finish.
 const REMOVAL_MAX: Duration = Duration::from_secs(30);
 
-/// Longest wait for the answer of the leader; another node knows the members, but not how far they are behind.
+/// Timeout for querying the leader. Other nodes also list the members, but without their
+/// replication lag.
 const LEADER_DEADLINE: Duration = Duration::from_secs(3);
 
 /// What is done about members.
 #[derive(Debug, Subcommand)]
-pub(crate) enum OfMembers {
+pub(crate) enum MembersCommand {
     /// Show every member, whether it votes, and how far it is behind
     List,
     /// Invite one machine: print the token with which it joins, once
@@ -69,24 +70,24 @@ pub(crate) enum OfMembers {
     },
 }
 
-pub(crate) async fn run(target: &Target, of: OfMembers) -> Result<(), Failure> {
-    let client = target.client();
-    match of {
-        OfMembers::List => {
-            let mut members = as_the_leader_knows(target, &client).await?;
-            // A leader that lost its majority goes on to name itself.
-            if members.leader_id.is_some() && !is_led(target, &client).await {
+pub(crate) async fn run(globals: &GlobalArgs, args: MembersCommand) -> Result<(), CliError> {
+    let client = globals.client();
+    match args {
+        MembersCommand::List => {
+            let mut members = members_from_leader(globals, &client).await?;
+            // A leader that has lost its quorum still reports itself as the leader.
+            if members.leader_id.is_some() && !has_quorum(globals, &client).await {
                 members.leader_id = None;
             }
-            target.draw(&members, tables::members, table);
+            globals.draw(&members, tables::members, table);
             if members.leader_id.is_none() {
                 note("no leader with a majority: this list may be old; see `oarlock status`");
             }
         }
-        OfMembers::Add { id, ttl } => {
+        MembersCommand::Add { id, ttl } => {
             let request = InvitationRequest { node_id: id, ttl_ms: Some(ms(ttl)) };
             let invitation = client.invite(&request).await?;
-            target.show(&invitation, |it| {
+            globals.show(&invitation, |it| {
                 format!(
                     "node {} may join within {}. On its machine, with node_id = {} in its \
                      configuration, or the number that it had before it lost its disk:\n\n  \
@@ -100,94 +101,100 @@ pub(crate) async fn run(target: &Target, of: OfMembers) -> Result<(), Failure> {
                 )
             });
         }
-        OfMembers::Promote { id, within } => {
-            let promoted = waiting(within, || client.promote(id)).await?;
-            target.show(&promoted, changed);
+        MembersCommand::Promote { id, within } => {
+            let promoted = retry_change(within, || client.promote(id)).await?;
+            globals.show(&promoted, changed);
         }
-        OfMembers::Remove { id, force } => {
-            let removed = waiting(REMOVAL_MAX, || client.remove_member(id, force)).await;
+        MembersCommand::Remove { id, force } => {
+            let removed = retry_change(REMOVAL_MAX, || client.remove_member(id, force)).await;
             if let Err(failure) = removed {
                 return Err(may_be_forced(&client, id, force, failure).await);
             }
-            target.show(&removed?, changed);
+            globals.show(&removed?, changed);
         }
-        OfMembers::Replace { old, new, within } => {
-            let replaced = waiting(within, || client.replace_member(old, new)).await?;
-            target.show(&replaced, changed);
+        MembersCommand::Replace { old, new, within } => {
+            let replaced = retry_change(within, || client.replace_member(old, new)).await?;
+            globals.show(&replaced, changed);
         }
     }
     Ok(())
 }
 
-/// The members as the leader knows them, else as the first node that answers does.
-async fn as_the_leader_knows(target: &Target, client: &Client) -> Result<Members, ClientError> {
+/// Fetches the member list from the leader, falling back to the first node that responds.
+async fn members_from_leader(
+    globals: &GlobalArgs,
+    client: &Client,
+) -> Result<Members, ClientError> {
     let found = client.members().await?;
     let is_the_leaders = |it: &Members| it.members.iter().any(|it| it.lag_entries.is_some());
     if is_the_leaders(&found) {
         return Ok(found);
     }
     let leader = found.members.iter().find(|member| Some(member.id) == found.leader_id);
-    // The leader may have another address here than among the nodes.
-    let mut addresses = target.addresses();
+    // The leader may be reachable from here at a different address than the one it advertises.
+    let mut addresses = globals.addresses();
     addresses.extend(leader.map(|leader| leader.api_address.clone()));
-    let asking = addresses
+    let requests = addresses
         .iter()
-        .map(async |address| target.client_at(address, LEADER_DEADLINE).members().await.ok());
-    let answers = join_all(asking).await.into_iter().flatten();
-    Ok(answers.into_iter().find(is_the_leaders).unwrap_or(found))
+        .map(async |address| globals.client_at(address, LEADER_DEADLINE).members().await.ok());
+    let results = join_all(requests).await.into_iter().flatten();
+    Ok(results.into_iter().find(is_the_leaders).unwrap_or(found))
 }
 
-/// Whether a leader has a majority. One node in touch with it is enough; without that, all are asked.
-async fn is_led(target: &Target, client: &Client) -> bool {
-    client.cluster().await.is_ok_and(|cluster| cluster.ready) || status::has_leader(target).await
+/// Returns true if there is a leader with a quorum. One ready node proves that; otherwise all
+/// endpoints are queried.
+async fn has_quorum(globals: &GlobalArgs, client: &Client) -> bool {
+    client.cluster().await.is_ok_and(|cluster| cluster.ready) || status::has_leader(globals).await
 }
 
-/// Points to --force, unless the member is the last voter, which no force removes.
-async fn may_be_forced(client: &Client, id: u64, force: bool, failure: Failure) -> Failure {
+/// Suggests `--force` for a rejected removal, unless the member is the last voter, which cannot be
+/// removed at all.
+async fn may_be_forced(client: &Client, id: u64, force: bool, failure: CliError) -> CliError {
     if failure.kind() != Some("quorum-at-risk") {
         return failure;
     }
     let members = client.members().await.map(|it| it.members).unwrap_or_default();
     let is_left = members.iter().any(|member| member.voter && member.id != id);
     if force || !is_left {
-        return failure.saying(format!("node {id} is the last voter, and stays")).for_good();
+        return failure.with_message(format!("node {id} is the last voter, and stays")).permanent();
     }
-    failure.saying(format!(
+    failure.with_message(format!(
         "without node {id} too few voters are left, or too few of them answer, to survive the loss of another: \
          add and promote a member first, or add --force"
     ))
 }
 
-/// Repeats a change until it is done, refused for good, or `within` ran out.
-async fn waiting<T, F>(within: Duration, ask: impl Fn() -> F) -> Result<T, Failure>
+/// Retries a membership change until it succeeds, fails with a non-transient error, or `within`
+/// elapses.
+async fn retry_change<T, F>(within: Duration, send: impl Fn() -> F) -> Result<T, CliError>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
-    let mut said = String::new();
-    let asking = async {
+    let mut last_detail = String::new();
+    let requests = async {
         loop {
-            match ask().await {
-                Err(ClientError::Refused(problem)) if is_passing(&problem.kind) => {
-                    if said != problem.detail {
+            match send().await {
+                Err(ClientError::Refused(problem)) if is_transient(&problem.kind) => {
+                    if last_detail != problem.detail {
                         note(&format!("waiting: {}", problem.detail));
-                        said.clone_from(&problem.detail);
+                        last_detail.clone_from(&problem.detail);
                     }
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
-                answer => return answer,
+                response => return response,
             }
         }
     };
-    match tokio::time::timeout(within, asking).await {
-        Ok(answer) => Ok(answer?),
-        Err(_) if said.is_empty() => {
-            Err(Failure::unknown("no answer in time; look with `oarlock members list`"))
+    match tokio::time::timeout(within, requests).await {
+        Ok(response) => Ok(response?),
+        Err(_) if last_detail.is_empty() => {
+            Err(CliError::unknown("no answer in time; look with `oarlock members list`"))
         }
-        Err(_) => Err(Failure::refused(format!("gave up waiting: {said}"))),
+        Err(_) => Err(CliError::refused(format!("gave up waiting: {last_detail}"))),
     }
 }
 
-fn is_passing(kind: &str) -> bool {
+fn is_transient(kind: &str) -> bool {
     matches!(kind, "member-behind" | "members-busy")
 }
 

@@ -1,5 +1,5 @@
-//! The commands, one file or folder for each command or family of commands. `oarlock run` has a folder of its own
-//! beside this one.
+//! The commands, with one module per command or group of commands. `oarlock run` is in the sibling
+//! module `run`.
 
 pub(super) mod acquire;
 pub(super) mod audit;

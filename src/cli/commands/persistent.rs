@@ -1,4 +1,5 @@
-//! Takes locks that a holder with a name keeps after the command has ended: for `acquire --as` and `lock`.
+//! Acquires persistent locks, which a named holder keeps after the command exits. Used by
+//! `acquire --as` and `lock`.
 
 use std::time::Duration;
 
@@ -6,14 +7,14 @@ use oarlock_client::wire::{AcquireManyRequest, Lease, Leases, Queued, WithTerms}
 use oarlock_client::{AcquireError, ClientError, Enqueued, HolderClient};
 use tokio::time::{sleep, timeout};
 
-use crate::cli::Failure;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::cluster::waiting::{self, LockRequest};
 use crate::cli::flags::holder::quoted;
 use crate::cli::output::time_format::span_ms;
-use crate::cli::signals::{Signals, TO_END};
+use crate::cli::signals::{Signals, TERMINATION_SIGNALS};
 
-/// Time for the cluster to notice that the connection of a cancelled wait is closed.
+/// Time for the cluster to detect that the connection of a cancelled wait has closed.
 const DISCONNECT_DELAY: Duration = Duration::from_millis(200);
 /// How long the cleanup after a signal may delay the exit.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -24,13 +25,13 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A failure or a signal releases no lock that a client has received, because it may belong to
 /// another job with the same name.
 pub(super) async fn take(
-    target: &Target,
+    globals: &GlobalArgs,
     holder: &HolderClient,
     request: WithTerms<AcquireManyRequest>,
     describe: impl Fn(&Lease) -> String,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let wanted = LockRequest { with: request };
-    let mut signals = Signals::of(&TO_END);
+    let mut signals = Signals::of(&TERMINATION_SIGNALS);
     let acquiring = async {
         if wanted.with.terms.background == Some(true) {
             return holder.enqueue(wanted.with.clone()).await;
@@ -47,17 +48,17 @@ pub(super) async fn take(
                 "interrupted; nothing was released that this holder had, and a grant of this moment may stay: \
                  `oarlock release --as {name}` ends all its locks"
             );
-            return Err(Failure { signal: None, ..Failure::exit(0, text).by_signal(signal) });
+            return Err(CliError { signal: None, ..CliError::exit(0, text).by_signal(signal) });
         }
     };
     match result {
         Ok(Enqueued::Granted(granted)) => match granted.leases.as_slice() {
-            [lease] => target.show(lease, &describe),
-            _ => target.show(&granted, |Leases { leases }| leases.iter().map(&describe).collect()),
+            [lease] => globals.show(lease, &describe),
+            _ => globals.show(&granted, |Leases { leases }| leases.iter().map(&describe).collect()),
         },
-        Ok(Enqueued::Waiting(place)) => target.show(&place, queued),
+        Ok(Enqueued::Waiting(place)) => globals.show(&place, queued),
         Err(AcquireError { error: error @ ClientError::Unknown(_), .. }) => {
-            return Err(Failure::unknown(format!("{error}; to find out, repeat the command")));
+            return Err(CliError::unknown(format!("{error}; to find out, repeat the command")));
         }
         Err(failed) => return Err(wanted.failure(failed)),
     }
@@ -73,7 +74,7 @@ async fn cancel(holder: &HolderClient, wanted: &LockRequest) {
     }
 }
 
-/// A lease of a holder, for people.
+/// Formats a lease of a named holder.
 pub(super) fn granted(lease: &Lease, holder: &str) -> String {
     let left = lease
         .remaining_ms

@@ -1,5 +1,5 @@
-//! `oarlock pki`: a private certificate authority for clusters without one. It signs certificates
-//! of nodes and clients on the machine where it is kept, and sends nothing anywhere.
+//! `oarlock pki`: a private certificate authority (CA) for clusters that have none. It works
+//! offline, and signs node and client certificates in a local directory.
 
 mod authority;
 mod configuration;
@@ -28,22 +28,22 @@ use time::OffsetDateTime;
 use self::authority::{issuer, key_pair};
 use self::node::{forget, node};
 use super::renewal_reminder::reminder;
-use crate::cli::{Failure, print};
+use crate::cli::{CliError, print};
 
-/// New certificates begin this long ago, so that machines with a slow clock accept them.
+/// Time by which new certificates are backdated, so that hosts with a slow clock accept them.
 const BACKDATED: Duration = Duration::from_hours(1);
 const DAY: Duration = Duration::from_hours(24);
-/// A certificate cannot name a date after the year 9999.
+/// Maximum lifetime in days. X.509 cannot represent dates after the year 9999.
 const DAYS_MAX: i64 = 1_000_000;
 
-/// File with the revoked certificates, beside the authority.
+/// The file name of the certificate revocation list (CRL) in the CA directory.
 const LIST: &str = "ca.crl";
-/// The numbers on that list, from which the next one is made.
+/// The file of revoked serial numbers, from which each CRL is generated.
 const REVOKED: &str = "revoked";
 
 /// What the authority does.
 #[derive(Debug, Subcommand)]
-pub(crate) enum OfPki {
+pub(crate) enum PkiCommand {
     /// Make the authority of a cluster: ca.crt for all nodes and clients, ca.key to be kept secret
     Init {
         #[command(flatten)]
@@ -126,13 +126,13 @@ pub(crate) struct AuthorityDir {
     dir: PathBuf,
 }
 
-pub(crate) fn run(of: &OfPki) -> Result<(), Failure> {
-    match of {
-        OfPki::Init { place, cluster_name, days } => init(&place.dir, cluster_name, *days),
-        OfPki::Node { place, id, hosts, days } => node(&place.dir, *id, hosts, *days),
-        OfPki::Forget { place, id } => forget(&place.dir, *id),
-        OfPki::Client { place, name, days } => client(&place.dir, name, *days),
-        OfPki::Revoke { place, certificates, out, days } => {
+pub(crate) fn run(args: &PkiCommand) -> Result<(), CliError> {
+    match args {
+        PkiCommand::Init { place, cluster_name, days } => init(&place.dir, cluster_name, *days),
+        PkiCommand::Node { place, id, hosts, days } => node(&place.dir, *id, hosts, *days),
+        PkiCommand::Forget { place, id } => forget(&place.dir, *id),
+        PkiCommand::Client { place, name, days } => client(&place.dir, name, *days),
+        PkiCommand::Revoke { place, certificates, out, days } => {
             let beside = || place.dir.join(LIST);
             let out = out.clone().unwrap_or_else(beside);
             revoke(&place.dir, certificates, &out, *days)
@@ -140,11 +140,11 @@ pub(crate) fn run(of: &OfPki) -> Result<(), Failure> {
     }
 }
 
-fn failed(what: &str, error: impl std::fmt::Display) -> Failure {
-    Failure::usage(format!("{what}: {error}"))
+fn failed(what: &str, error: impl std::fmt::Display) -> CliError {
+    CliError::usage(format!("{what}: {error}"))
 }
 
-fn at(path: &Path) -> impl FnOnce(std::io::Error) -> Failure + '_ {
+fn at(path: &Path) -> impl FnOnce(std::io::Error) -> CliError + '_ {
     move |error| failed(&path.display().to_string(), error)
 }
 
@@ -154,13 +154,13 @@ fn good_for(params: &mut CertificateParams, days: u32) {
     params.not_after = now + DAY * days;
 }
 
-fn init(dir: &Path, cluster_name: &str, days: u32) -> Result<(), Failure> {
+fn init(dir: &Path, cluster_name: &str, days: u32) -> Result<(), CliError> {
     let settings = format!("cluster_name = {cluster_name:?}");
     oarlock_node::config::Config::parse(&settings, [])
         .map_err(|error| failed("--cluster-name", error))?;
     fs::create_dir_all(dir).map_err(at(dir))?;
     if dir.join("ca.key").exists() {
-        return Err(Failure::usage(format!(
+        return Err(CliError::usage(format!(
             "{} holds an authority already; a new one would not know what it signed",
             dir.display()
         )));
@@ -180,9 +180,9 @@ fn init(dir: &Path, cluster_name: &str, days: u32) -> Result<(), Failure> {
     Ok(())
 }
 
-fn client(dir: &Path, client: &str, days: u32) -> Result<(), Failure> {
+fn client(dir: &Path, client: &str, days: u32) -> Result<(), CliError> {
     if !is_name(client) {
-        return Err(Failure::usage(
+        return Err(CliError::usage(
             "the name of a client is letters, digits, dots, hyphens and underscores",
         ));
     }
@@ -203,8 +203,8 @@ fn client(dir: &Path, client: &str, days: u32) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Adds serial numbers to the file `revoked`, and signs a list of all numbers in it.
-fn revoke(dir: &Path, named: &[String], out: &Path, days: u32) -> Result<(), Failure> {
+/// Appends serial numbers to the file `revoked`, and signs a CRL with all numbers in it.
+fn revoke(dir: &Path, named: &[String], out: &Path, days: u32) -> Result<(), CliError> {
     let now = OffsetDateTime::now_utc();
     let mut lines = revoked_before(dir)?;
     let mut keys = Vec::new();
@@ -219,7 +219,7 @@ fn revoke(dir: &Path, named: &[String], out: &Path, days: u32) -> Result<(), Fai
         keys.push(path.with_extension("key"));
     }
     let list = list(dir, &lines, days)?;
-    // First the numbers, so that no later list lacks one that is on this.
+    // Write the serial numbers first, so that every later CRL includes all entries of this one.
     write(&dir.join(REVOKED), &lines, 0o644)?;
     write(out, &list, 0o644)?;
     for key in keys.iter().filter(|key| key.starts_with(dir) && key.exists()) {
@@ -241,8 +241,9 @@ fn revoke(dir: &Path, named: &[String], out: &Path, days: u32) -> Result<(), Fai
     Ok(())
 }
 
-/// The lines of the file `revoked`: a serial number, the time, and how the user named the certificate.
-fn revoked_before(dir: &Path) -> Result<String, Failure> {
+/// Reads the file `revoked`. Each line has a serial number, a timestamp, and the name that the user
+/// gave.
+fn revoked_before(dir: &Path) -> Result<String, CliError> {
     let path = dir.join(REVOKED);
     match fs::read_to_string(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
@@ -250,8 +251,8 @@ fn revoked_before(dir: &Path) -> Result<String, Failure> {
     }
 }
 
-/// Signs a list of the numbers in these lines.
-fn list(dir: &Path, lines: &str, days: u32) -> Result<String, Failure> {
+/// Signs a CRL with the serial numbers in `lines`.
+fn list(dir: &Path, lines: &str, days: u32) -> Result<String, CliError> {
     let now = OffsetDateTime::now_utc();
     let listed = |line: &str| {
         let mut words = line.split(' ');
@@ -265,7 +266,7 @@ fn list(dir: &Path, lines: &str, days: u32) -> Result<String, Failure> {
         })
     };
     let revoked_certs = lines.lines().map(listed).collect::<Option<Vec<_>>>().ok_or_else(|| {
-        Failure::usage(format!("{} is not as it was written", dir.join(REVOKED).display()))
+        CliError::usage(format!("{} is not as it was written", dir.join(REVOKED).display()))
     })?;
     let params = CertificateRevocationListParams {
         this_update: now - BACKDATED,
@@ -279,21 +280,21 @@ fn list(dir: &Path, lines: &str, days: u32) -> Result<String, Failure> {
     list.and_then(|list| list.pem()).map_err(|error| failed("sign", error))
 }
 
-/// The serial number of a certificate, in hexadecimal digits. Rejects a certificate of another
-/// authority: its number on this list would revoke nothing, or a certificate that is still needed.
-fn serial(dir: &Path, path: &Path) -> Result<String, Failure> {
-    let unusable = |TlsFileError(why)| Failure::usage(why);
+/// Returns the serial number of a certificate in hexadecimal. Rejects a certificate from another
+/// CA, because its number would revoke either nothing or an unrelated certificate.
+fn serial(dir: &Path, path: &Path) -> Result<String, CliError> {
+    let unusable = |TlsFileError(why)| CliError::usage(why);
     let text = fs::read(path).map_err(at(path))?;
     let chain = certificates(path, &text).map_err(unusable)?;
     let ca = dir.join("ca.crt");
     let text = fs::read(&ca).map_err(at(&ca))?;
-    // Judged at the first second of its validity, because an expired certificate may still be
+    // Verify at the start of the validity period, so that an expired certificate can still be
     // revoked.
     let from_s = chain.first().and_then(Validity::of).map(|it| it.from_s);
     let from = Duration::from_secs(from_s.and_then(|it| u64::try_from(it).ok()).unwrap_or(0));
     verify_chain(&ca, &text, &chain, UnixTime::since_unix_epoch(from)).map_err(|why| match why {
         ChainError::Authority(error) => unusable(error),
-        ChainError::Certificate(error) => Failure::usage(format!(
+        ChainError::Certificate(error) => CliError::usage(format!(
             "{} was not signed by the authority in {} for a node or a client ({error}): revoke it \
              where it was made (--dir)",
             path.display(),
@@ -313,7 +314,7 @@ fn sign(
     file: &str,
     mut params: CertificateParams,
     days: u32,
-) -> Result<(PathBuf, PathBuf), Failure> {
+) -> Result<(PathBuf, PathBuf), CliError> {
     let issuer = issuer(dir)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.use_authority_key_identifier_extension = true;
@@ -331,7 +332,7 @@ fn sign(
 }
 
 /// Writes the file atomically, because a node may read it at any moment.
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
+fn write(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
     let beside = path.with_extension("new");
     // A crash may have left this file.
     let _ = fs::remove_file(&beside);
@@ -350,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_later_list_lacks_a_certificate_that_was_revoked() {
+    fn revocation_is_recorded_even_if_crl_write_fails() {
         let dir = tempfile::tempdir().expect("a directory");
         let dir = dir.path();
         init(dir, "locks", 9).expect("an authority");

@@ -1,9 +1,8 @@
-//! `oarlock prove`: runs the clients of our fault tests against the user's own cluster, and checks
-//! the results by the same rules.
+//! `oarlock prove`: runs the workload and the checker of the Jepsen tests against the user's own
+//! cluster.
 //!
-//! The clients use locks below an unused prefix while the operator injects faults; then the
-//! recorded history is checked. The command removes its locks at the end, and bounds its load and
-//! its time.
+//! The clients use locks under an unused prefix while the operator injects faults, and the recorded
+//! history is then checked. Load and duration are bounded, and the locks are removed at the end.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,23 +19,23 @@ use oarlock_jepsen::workload::{self, CleanupError, Locks, Plan, Workload};
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::time::{self, ms};
 use crate::cli::output::time_format::{span, span_ms};
-use crate::cli::{Failure, note, stop_signal};
+use crate::cli::{CliError, note, stop_signal};
 
-/// Longest run. Its history still fits in memory.
+/// Maximum duration of a run, so that its history fits in memory.
 const FOR_MAX: Duration = Duration::from_hours(1);
-/// Maximum number of calls of a run, from its time and rate. Each takes about 300 bytes.
+/// Maximum number of requests in a run (duration times rate). Each takes about 300 bytes.
 const CALLS_MAX: u64 = 2_000_000;
-/// Deadline of each call of a client, without its wait. Shorter than for users: a late answer
-/// proves less, and a cut connection should show.
+/// Deadline of each request, excluding its wait. It is shorter than the usual default, because a
+/// late response proves less and a broken connection should be visible.
 const CALL_DEADLINE: Duration = Duration::from_secs(5);
-/// How long clients may take to finish, even if all their calls run into their deadlines.
+/// Time for the clients to finish, even if all their requests time out.
 const END_DEADLINE: Duration = Duration::from_mins(2);
-/// How long it may then take until every lock can be acquired.
+/// Time after that within which every lock must become available.
 const FREE_DEADLINE: Duration = Duration::from_mins(2);
-/// Deadline of the requests that find out which nodes answer.
+/// Timeout of the probes that check which nodes respond.
 const PROBE_DEADLINE: Duration = Duration::from_millis(800);
 
 const EXAMPLES: &str = "\
@@ -61,7 +60,7 @@ Exit codes:
 /// Run test clients against your cluster while you break it, and check the locks that they got
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Prove {
+pub(crate) struct ProveArgs {
     /// Use locks whose names start with this; none may exist yet [default: prove-RANDOM/]
     #[arg(long)]
     prefix: Option<String>,
@@ -79,7 +78,7 @@ pub(crate) struct Prove {
     out: Option<PathBuf>,
 }
 
-/// The result of a run, for scripts.
+/// The result of a run, as printed by `--output json`.
 #[derive(Debug, Serialize)]
 struct Summary {
     /// `ok`, `violation` or `unknown`.
@@ -95,11 +94,11 @@ struct Summary {
     history: String,
 }
 
-pub(crate) async fn run(target: &Target, prove: Prove) -> Result<(), Failure> {
-    let failed = |error| Failure::usage(format!("the system gave no random number: {error}"));
+pub(crate) async fn run(globals: &GlobalArgs, prove: ProveArgs) -> Result<(), CliError> {
+    let failed = |error| CliError::usage(format!("the system gave no random number: {error}"));
     let run = getrandom::u32().map_err(failed)?;
-    let plan = prove.plan(target, run)?;
-    is_unused(target, &plan).await?;
+    let plan = prove.plan(globals, run)?;
+    is_unused(globals, &plan).await?;
     let history = Arc::new(History::default());
     let workload = Workload::start(&plan, &history);
     note(&format!("{} clients work below {}", plan.clients, plan.locks.prefix()));
@@ -107,12 +106,12 @@ pub(crate) async fn run(target: &Target, prove: Prove) -> Result<(), Failure> {
     tokio::select! {
         () = sleep(prove.time) => {}
         () = &mut end => note("ending early"),
-        () = report_progress(&workload, &history, target) => {}
+        () = report_progress(&workload, &history, globals) => {}
     }
-    let client = target.client();
+    let client = globals.client();
     let prefix = plan.locks.prefix();
     let finished = unless(stop_signal(), finish(workload, &plan, &client)).await.ok_or_else(|| {
-        Failure::interrupted(format!(
+        CliError::interrupted(format!(
             "interrupted: nothing is judged, and not all is cleaned up. Below {prefix} leases run out \
              by themselves and values stay: look with `oarlock list {prefix}`"
         ))
@@ -123,42 +122,42 @@ pub(crate) async fn run(target: &Target, prove: Prove) -> Result<(), Failure> {
     let commands = prove.commands(&plan);
     let records = history.take();
     let left = left_behind(problem.as_ref(), prefix);
-    // Runs in a thread of its own that ends with the process, because the check cannot be
-    // interrupted.
-    let judging = tokio::task::spawn_blocking(move || judge(&records, problem, &out, &commands));
-    let judged = unless(stop_signal(), judging).await.ok_or_else(|| {
-        Failure::interrupted(format!("interrupted while judging: nothing is judged, {left}"))
+    // The check cannot be cancelled, so it runs on a separate thread that is abandoned on exit.
+    let checking =
+        tokio::task::spawn_blocking(move || check_history(&records, problem, &out, &commands));
+    let checked = unless(stop_signal(), checking).await.ok_or_else(|| {
+        CliError::interrupted(format!("interrupted while judging: nothing is judged, {left}"))
     })?;
-    let summary = judged.map_err(|error| Failure::usage(format!("judge: {error}")))??;
-    target.show(&summary, text);
+    let summary = checked.map_err(|error| CliError::usage(format!("judge: {error}")))??;
+    globals.show(&summary, text);
     let why = || summary.why.clone().unwrap_or_default();
     match summary.verdict {
         "ok" => Ok(()),
-        "violation" => Err(Failure::refused(why()).with_result()),
-        _ => Err(Failure::usage(why()).with_result()),
+        "violation" => Err(CliError::refused(why()).with_result()),
+        _ => Err(CliError::usage(why()).with_result()),
     }
 }
 
-impl Prove {
-    fn plan(&self, target: &Target, run: u32) -> Result<Plan, Failure> {
+impl ProveArgs {
+    fn plan(&self, globals: &GlobalArgs, run: u32) -> Result<Plan, CliError> {
         if self.time > FOR_MAX || self.time < Duration::from_secs(1) {
-            return Err(Failure::usage("--for is at least a second and at most an hour"));
+            return Err(CliError::usage("--for is at least a second and at most an hour"));
         }
         if self.time.as_secs() * u64::from(self.rate) > CALLS_MAX {
-            return Err(Failure::usage(format!(
+            return Err(CliError::usage(format!(
                 "more than {CALLS_MAX} calls would not fit in memory: a lower --rate, or less --for"
             )));
         }
         let prefix = self.prefix.clone().unwrap_or_else(|| format!("prove-{run:08x}/"));
         if prefix.trim_matches('/').is_empty() {
-            return Err(Failure::usage(
+            return Err(CliError::usage(
                 "--prefix must name a place of its own, as in scratch/prove/",
             ));
         }
         Ok(Plan {
             redis: Vec::new(),
-            endpoints: target.addresses(),
-            identity: target.options().identity,
+            endpoints: globals.addresses(),
+            identity: globals.options().identity,
             locks: Locks::new(&prefix, self.clients),
             clients: self.clients,
             rate: Some(self.rate),
@@ -181,25 +180,25 @@ impl Prove {
     }
 }
 
-/// Rejects a prefix that is in use: the run must not touch locks of other clients, and the rules do
-/// not apply to those.
-async fn is_unused(target: &Target, plan: &Plan) -> Result<(), Failure> {
-    let client = target.client();
+/// Rejects a prefix that is in use. The run must not touch other clients' locks, and the checker's
+/// rules would not apply to them.
+async fn is_unused(globals: &GlobalArgs, plan: &Plan) -> Result<(), CliError> {
+    let client = globals.client();
     let prefix = plan.locks.prefix();
     for name in plan.locks.names().iter().take(1) {
         if let Err(ClientError::Refused(problem)) = client.inspect(name, false).await {
-            return Err(Failure::usage(format!("--prefix: {}", problem.detail)));
+            return Err(CliError::usage(format!("--prefix: {}", problem.detail)));
         }
     }
     let found = client.list(prefix, 1, None).await?;
     let Some(lock) = found.locks.first() else { return Ok(()) };
-    Err(Failure::usage(format!(
+    Err(CliError::usage(format!(
         "the prefix {prefix} is in use, there is {}: choose another --prefix, or none",
         lock.lock
     )))
 }
 
-/// The result of the work, or `None` if `stop` completes first.
+/// Returns the result of `work`, or `None` if `stop` completes first.
 async fn unless<T>(stop: impl Future<Output = ()>, work: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         done = work => Some(done),
@@ -207,7 +206,7 @@ async fn unless<T>(stop: impl Future<Output = ()>, work: impl Future<Output = T>
     }
 }
 
-/// Says whether locks remain below the prefix after the clients have ended.
+/// Describes whether locks remain under the prefix after the clients have stopped.
 fn left_behind(problem: Option<&CleanupError>, prefix: &str) -> String {
     match problem {
         None => format!("and nothing is left below {prefix}"),
@@ -215,7 +214,7 @@ fn left_behind(problem: Option<&CleanupError>, prefix: &str) -> String {
     }
 }
 
-/// Ends the clients and checks that no lock remains.
+/// Stops the clients and verifies that no lock remains.
 async fn finish(workload: Workload, plan: &Plan, client: &Client) -> Result<(), CleanupError> {
     workload.stop(END_DEADLINE).await.map_err(CleanupError::Unreachable)?;
     note("every lock is taken once more and released");
@@ -234,17 +233,17 @@ async fn finish(workload: Workload, plan: &Plan, client: &Client) -> Result<(), 
     })
 }
 
-fn judge(
+fn check_history(
     records: &Records,
     problem: Option<CleanupError>,
     out: &std::path::Path,
     commands: &str,
-) -> Result<Summary, Failure> {
+) -> Result<Summary, CliError> {
     let verdict = checker::check(records);
     let stuck = problem.as_ref().map(ToString::to_string);
     let title = "oarlock prove";
     let heading = ReportHeader { title, commands, verdict: &verdict, problem: stuck.as_deref() };
-    report::write(out, &heading, records).map_err(Failure::usage)?;
+    report::write(out, &heading, records).map_err(CliError::usage)?;
     let (word, why) = outcome(&verdict, problem);
     let took = records.operations.iter().map(|operation| operation.returned_at).max();
     let path = |name: &str| out.join(name).display().to_string();
@@ -262,7 +261,8 @@ fn judge(
     })
 }
 
-/// Reports a violation before anything that could not be checked.
+/// Combines the checker's verdict and the cleanup result. A violation takes precedence over an
+/// inconclusive result.
 fn outcome(verdict: &Verdict, problem: Option<CleanupError>) -> (&'static str, Option<String>) {
     let violation = verdict.violation().map(str::to_owned);
     let unknown = verdict.unknown().map(str::to_owned);
@@ -295,28 +295,28 @@ fn text(summary: &Summary) -> String {
     )
 }
 
-/// Prints one line a second, without end.
-async fn report_progress(workload: &Workload, history: &History, target: &Target) {
+/// Prints a progress line every second. Never returns.
+async fn report_progress(workload: &Workload, history: &History, globals: &GlobalArgs) {
     let probe = |endpoint: String| {
-        let client = target.client_at(&endpoint, PROBE_DEADLINE);
+        let client = globals.client_at(&endpoint, PROBE_DEADLINE);
         (endpoint, client)
     };
-    let probes: BTreeMap<String, Client> = target.addresses().into_iter().map(probe).collect();
-    let began = Instant::now();
+    let probes: BTreeMap<String, Client> = globals.addresses().into_iter().map(probe).collect();
+    let started_at = Instant::now();
     let mut longest = Duration::ZERO;
     let mut every_second = interval(Duration::from_secs(1));
     every_second.set_missed_tick_behavior(MissedTickBehavior::Skip);
     every_second.tick().await;
     loop {
         every_second.tick().await;
-        let nodes = who_answers(&probes).await;
+        let nodes = describe_nodes(&probes).await;
         let counts = history.counts();
         let gap = workload.now().saturating_sub(history.last_grant_at().unwrap_or_default());
         longest = longest.max(gap);
         note(&format!(
             "{:>4} s  {} calls  {} grants  {} left to expire  {} unknown  longest without a grant \
              {:.1} s  {nodes}",
-            began.elapsed().as_secs(),
+            started_at.elapsed().as_secs(),
             counts.operations,
             counts.grants,
             counts.left,
@@ -326,22 +326,22 @@ async fn report_progress(workload: &Workload, history: &History, target: &Target
     }
 }
 
-/// Which endpoints answer that they are ready, and who leads.
-async fn who_answers(probes: &BTreeMap<String, Client>) -> String {
-    let asking = probes.iter().map(async |(endpoint, client)| (endpoint, client.cluster().await));
-    let mut silent = Vec::new();
+/// Describes which endpoints are ready and which node is the leader.
+async fn describe_nodes(probes: &BTreeMap<String, Client>) -> String {
+    let requests = probes.iter().map(async |(endpoint, client)| (endpoint, client.cluster().await));
+    let mut unresponsive = Vec::new();
     let mut leader = None;
-    for (endpoint, answer) in join_all(asking).await {
-        match answer {
+    for (endpoint, response) in join_all(requests).await {
+        match response {
             Ok(cluster) if cluster.ready => leader = leader.max(cluster.leader_id),
-            Ok(_) | Err(_) => silent.push(endpoint.as_str()),
+            Ok(_) | Err(_) => unresponsive.push(endpoint.as_str()),
         }
     }
     let leader = leader.map_or("no node leads".to_owned(), |id| format!("node {id} leads"));
-    if silent.is_empty() {
+    if unresponsive.is_empty() {
         return format!("all nodes answer, {leader}");
     }
-    format!("not {}, {leader}", silent.join(", "))
+    format!("not {}, {leader}", unresponsive.join(", "))
 }
 
 #[cfg(test)]
@@ -349,16 +349,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn judging_ends_when_it_is_interrupted() {
+    async fn history_check_is_abandoned_on_interrupt() {
         let (goes_on, waits) = std::sync::mpsc::sync_channel::<()>(1);
-        let judging = tokio::task::spawn_blocking(move || waits.recv().is_ok());
-        assert!(unless(std::future::ready(()), judging).await.is_none(), "it did not wait for it");
+        let checking = tokio::task::spawn_blocking(move || waits.recv().is_ok());
+        assert!(unless(std::future::ready(()), checking).await.is_none(), "it did not wait for it");
         drop(goes_on);
         assert_eq!(unless(std::future::pending(), std::future::ready(7)).await, Some(7));
     }
 
     #[test]
-    fn whoever_interrupts_learns_what_is_left() {
+    fn interrupt_message_reports_cleanup_state() {
         assert!(left_behind(None, "scratch/").contains("nothing is left below scratch/"));
         let stuck = CleanupError::Unreachable("no leader".to_owned());
         let left = left_behind(Some(&stuck), "scratch/");

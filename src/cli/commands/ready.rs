@@ -1,7 +1,8 @@
-//! `oarlock ready`: whether the node of this machine serves, for health checks in containers and for scripts.
+//! `oarlock ready`: a readiness check of the local node, for container health checks and scripts.
 //!
-//! It reads the address and the use of TLS from the node's own configuration, and needs neither an access
-//! token nor an authority: `/readyz` asks for no identity, and the answer holds no secret.
+//! It takes the address and the TLS setting from the node's configuration. It needs neither an
+//! access token nor a CA, because `/readyz` is unauthenticated and its response contains no
+//! secrets.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,10 +11,10 @@ use clap::Args;
 use oarlock_node::config::Config;
 use tokio::time::timeout;
 
-use crate::cli::Failure;
-use crate::cli::cluster::probe::{ask, from_here};
+use crate::cli::CliError;
+use crate::cli::cluster::probe::{get_readiness, local_address};
 
-/// A node that does not answer within this time is not ready. The health check of the image allows 10 s.
+/// Timeout of the check. The container image's health check allows 10 s.
 const DEADLINE: Duration = Duration::from_secs(8);
 
 /// Check that the node on this machine is ready: in touch with a leader that has a majority
@@ -23,31 +24,32 @@ const DEADLINE: Duration = Duration::from_secs(8);
 ///
 /// Example: oarlock ready --config /etc/oarlock/oarlock.toml
 #[derive(Debug, Args)]
-pub(crate) struct Ready {
+pub(crate) struct ReadyArgs {
     /// The file that the node was started with; where there is none, its variables alone count
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
-pub(crate) async fn run(ready: Ready) -> Result<(), Failure> {
+pub(crate) async fn run(ready: ReadyArgs) -> Result<(), CliError> {
     let file = ready.config.as_deref().filter(|path| path.exists());
     let config = Config::load(file)?;
-    let address = from_here(&config.api_address);
-    let answer = match timeout(DEADLINE, ask(&address, !config.tls_cert.is_empty())).await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(error)) => {
-            let text =
-                format!("{address}: {error}; name the configuration of the node with --config");
-            return Err(Failure::unreachable(text));
-        }
-        Err(_) => {
-            let text = format!("{address} did not answer within {} s", DEADLINE.as_secs());
-            return Err(Failure::unreachable(text));
-        }
-    };
-    if answer.starts_with("HTTP/1.1 200 ") {
+    let address = local_address(&config.api_address);
+    let response =
+        match timeout(DEADLINE, get_readiness(&address, !config.tls_cert.is_empty())).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) => {
+                let text =
+                    format!("{address}: {error}; name the configuration of the node with --config");
+                return Err(CliError::unreachable(text));
+            }
+            Err(_) => {
+                let text = format!("{address} did not answer within {} s", DEADLINE.as_secs());
+                return Err(CliError::unreachable(text));
+            }
+        };
+    if response.starts_with("HTTP/1.1 200 ") {
         return Ok(());
     }
-    let (_, body) = answer.split_once("\r\n\r\n").unwrap_or(("", &answer));
-    Err(Failure::unreachable(format!("{address} is not ready: {body}")))
+    let (_, body) = response.split_once("\r\n\r\n").unwrap_or(("", &response));
+    Err(CliError::unreachable(format!("{address} is not ready: {body}")))
 }

@@ -1,4 +1,4 @@
-//! `oarlock renew` and `release`, for one lease or for a holder with a name.
+//! `oarlock renew` and `oarlock release`, for a single lease or a named holder.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -7,11 +7,11 @@ use clap::Args;
 use oarlock_client::wire::{HolderReleased, NamedHolder, ReleasedLock, TtlMs};
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, TTL_MS_MIN};
 
-use crate::cli::Failure;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::acquire::granted;
 use crate::cli::flags::checks::{lease_id, lock_name};
-use crate::cli::flags::holder::{OfHolder, needed_by};
+use crate::cli::flags::holder::{HolderArgs, needed_by};
 use crate::cli::flags::time::{self, ms};
 use crate::cli::output::time_format::span_ms;
 
@@ -21,9 +21,9 @@ use crate::cli::output::time_format::span_ms;
 ///
 /// Example: oarlock renew deploy/prod --as "run 17"
 #[derive(Debug, Args)]
-pub(crate) struct Renew {
+pub(crate) struct RenewArgs {
     #[command(flatten)]
-    subject: OfSubject,
+    subject: SubjectArgs,
     /// With --as: the new TTL of the holder
     #[arg(long, value_name = "TIME", value_parser = time::between(TTL_MS_MIN, MAX_HOLD_MS_MAX))]
     ttl: Option<Duration>,
@@ -37,57 +37,60 @@ pub(crate) struct Renew {
 ///
 /// Example: oarlock release --as "run 17"
 #[derive(Debug, Args)]
-pub(crate) struct Release {
+pub(crate) struct ReleaseArgs {
     #[command(flatten)]
-    subject: OfSubject,
+    subject: SubjectArgs,
 }
 
 #[derive(Debug, Args)]
-struct OfSubject {
+struct SubjectArgs {
     /// Lease id, as `oarlock acquire` printed it; with --as the name of a lock
     #[arg(value_name = "LEASE|LOCK")]
     word: Option<String>,
     #[command(flatten)]
-    holder: OfHolder,
+    holder: HolderArgs,
 }
 
-/// What a command renews or releases.
+/// The lease or named holder that a command renews or releases.
 enum Subject {
     Lease(String),
     Holder { name: String, lock: Option<String> },
 }
 
-impl OfSubject {
-    /// A lease id stays one under an inherited name, so that scripts work inside a pipeline as they do outside.
-    fn read(&self) -> Result<Subject, Failure> {
+impl SubjectArgs {
+    /// Interprets the argument. A lease id is treated as one even if a holder name is inherited, so
+    /// that a script behaves the same inside and outside a pipeline.
+    fn read(&self) -> Result<Subject, CliError> {
         let word = self.word.as_deref();
         if let (None, Some(Ok(id))) = (&self.holder.given, word.map(lease_id)) {
             return Ok(Subject::Lease(id));
         }
         match (self.holder.name()?, word) {
             (Some(name), _) => {
-                let lock = word.map(lock_name).transpose().map_err(Failure::usage)?;
+                let lock = word.map(lock_name).transpose().map_err(CliError::usage)?;
                 Ok(Subject::Holder { name, lock })
             }
             (None, Some(word)) => lease_id(word).map(Subject::Lease).map_err(|why| {
-                Failure::usage(format!("{why}; the name of your own lock needs --as HOLDER"))
+                CliError::usage(format!("{why}; the name of your own lock needs --as HOLDER"))
             }),
             (None, None) => Err(needed_by("without a lease id, this command")),
         }
     }
 }
 
-pub(crate) async fn renew(target: &Target, of: Renew) -> Result<(), Failure> {
-    let client = target.client();
-    match of.subject.read()? {
-        Subject::Lease(_) if of.ttl.is_some() => {
-            return Err(Failure::usage("--ttl belongs to a holder with a name, not to a lease id"));
+pub(crate) async fn renew(globals: &GlobalArgs, args: RenewArgs) -> Result<(), CliError> {
+    let client = globals.client();
+    match args.subject.read()? {
+        Subject::Lease(_) if args.ttl.is_some() => {
+            return Err(CliError::usage(
+                "--ttl belongs to a holder with a name, not to a lease id",
+            ));
         }
-        Subject::Lease(id) => target.show(&client.renew(&id).await?.0, granted),
+        Subject::Lease(id) => globals.show(&client.renew(&id).await?.0, granted),
         Subject::Holder { name, lock } => {
-            let ttl_ms = of.ttl.map_or(TtlMs::Absent, |ttl| TtlMs::Ms(ms(ttl)));
+            let ttl_ms = args.ttl.map_or(TtlMs::Absent, |ttl| TtlMs::Ms(ms(ttl)));
             let holder = client.holder(name).renew_with(lock.as_deref(), ttl_ms).await?;
-            target.show(&holder, renewed);
+            globals.show(&holder, renewed);
         }
     }
     Ok(())
@@ -102,7 +105,7 @@ fn renewed(holder: &NamedHolder) -> String {
         let verb = if held.freeze.is_some() { "freezes" } else { "holds" };
         lines.push(format!("  {verb} {}  token {}\n", held.lease.lock, held.lease.token));
     }
-    // Several leases may share one grant.
+    // Multiple leases can share one grant.
     lines.sort();
     lines.dedup();
     let places = holder.waiting.iter();
@@ -110,25 +113,25 @@ fn renewed(holder: &NamedHolder) -> String {
     format!("{} {left}\n{}", holder.holder, lines.concat())
 }
 
-pub(crate) async fn release(target: &Target, of: Release) -> Result<(), Failure> {
-    let client = target.client();
-    match of.subject.read()? {
+pub(crate) async fn release(globals: &GlobalArgs, args: ReleaseArgs) -> Result<(), CliError> {
+    let client = globals.client();
+    match args.subject.read()? {
         Subject::Lease(id) => {
-            target.show(&client.release(&id).await?, |it| format!("{} is released\n", it.lock));
+            globals.show(&client.release(&id).await?, |it| format!("{} is released\n", it.lock));
         }
         Subject::Holder { name, lock } => {
             let ended = client.holder(name).release(lock.as_deref()).await?;
-            target.show(&ended, |ended| released(target, ended));
+            globals.show(&ended, |ended| released(globals, ended));
         }
     }
     Ok(())
 }
 
-/// What a release by name ended.
-pub(crate) fn released(target: &Target, ended: &HolderReleased) -> String {
+/// Describes the locks, waits and freezes that a release by holder name has ended.
+pub(crate) fn released(globals: &GlobalArgs, ended: &HolderReleased) -> String {
     let holder = &ended.holder;
     if ended.released.is_empty() {
-        let hint = if target.is_anonymous() {
+        let hint = if globals.is_anonymous() {
             ""
         } else {
             "; the same name with an access token of another name is another holder"

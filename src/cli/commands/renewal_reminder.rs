@@ -1,13 +1,13 @@
-//! The date for an operator's calendar, for what ends on one.
+//! Tells the operator when to renew a newly created certificate or access token.
 
 use std::time::Duration;
 
 use time::OffsetDateTime;
 
-/// How long before an end the alerts announce it.
+/// Lead time of the reminder. It matches that of the expiry alerts.
 const AHEAD: Duration = Duration::from_hours(14 * 24);
 
-/// A sentence about something that was made just now for this long.
+/// Formats the expiry and renewal dates of something that was just created with lifetime `life`.
 pub(super) fn reminder(what: &str, life: Duration) -> String {
     sentence(what, OffsetDateTime::now_utc(), life)
 }
@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_renewal_is_due_two_weeks_or_a_third_of_the_life_before_the_end() {
+    fn renewal_lead_time_is_two_weeks_or_third_of_lifetime() {
         let made =
             |days: u64| sentence("It", OffsetDateTime::UNIX_EPOCH, Duration::from_hours(24 * days));
         assert_eq!(

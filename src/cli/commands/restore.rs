@@ -1,4 +1,5 @@
-//! `restore`: a new cluster that begins with the state of a backup, or of a node that is left of the old one.
+//! `oarlock restore`: initializes a new cluster from a backup, or from the data directory of a
+//! surviving node.
 
 mod access;
 
@@ -9,16 +10,16 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use oarlock_node::config::Config;
-use oarlock_node::{Given, Origin, RestoreOptions, RestoreStep, Source, Summary};
-use oarlock_service::restored::AccessChoice;
+use oarlock_node::{Origin, RestoreOptions, RestoreStep, Source, Summary, TokenBound};
+use oarlock_service::restore::AccessChoice;
 use serde::Serialize;
 
 use self::access::RestoredAccess;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::output::time_format::span;
-use crate::cli::{Failure, note};
+use crate::cli::{CliError, note};
 
-/// How often a long restore says how far it is.
+/// Interval between progress reports.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// Start a new cluster with the state of a backup, or of a node that is left
@@ -36,7 +37,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// Example: oarlock restore locks.backup --config node1.toml --token-above 48210
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command")]
-pub(crate) struct Restore {
+pub(crate) struct RestoreArgs {
     /// File that `oarlock backup` wrote
     #[arg(value_name = "FILE", required_unless_present = "from_node")]
     file: Option<PathBuf>,
@@ -79,11 +80,11 @@ pub(crate) struct Restore {
     inspect: bool,
 }
 
-impl Restore {
+impl RestoreArgs {
     fn source(&self) -> Source<'_> {
         match (&self.from_node, &self.file) {
             (Some(dir), _) => Source::Node(dir),
-            // The arguments have one of both.
+            // clap requires either the file or `--from-node`.
             (None, file) => {
                 let file = file.as_deref().unwrap_or(Path::new(""));
                 Source::Backup { file, others: &self.beside }
@@ -91,26 +92,27 @@ impl Restore {
         }
     }
 
-    /// Which tokens may have been granted after the state that is restored.
-    fn given(&self) -> Result<Given, Failure> {
+    /// Returns the operator's bound on the fencing tokens that were issued after the restored
+    /// state.
+    fn given(&self) -> Result<TokenBound, CliError> {
         match self.token_above {
-            Some(token) => Ok(Given::UpTo(token)),
-            None if self.first || self.drill => Ok(Given::FirstRestore),
-            None => Err(Failure::usage(
+            Some(token) => Ok(TokenBound::UpTo(token)),
+            None if self.first || self.drill => Ok(TokenBound::FirstRestore),
+            None => Err(CliError::usage(
                 "confirm that the old cluster is permanently gone: add --first-restore, or --token-above TOKEN with \
                  the highest fencing token that any resource has seen. For a test, add --drill",
             )),
         }
     }
 
-    /// The configuration of the node. Refuses a data directory that the user did not name: the service may use
-    /// another one, and would start there without the restored state and grant old tokens again.
-    fn node(&self) -> Result<Config, Failure> {
+    /// Loads the node's configuration. The data directory must be explicit: the service might use a
+    /// different default, start there without the restored state, and reissue old fencing tokens.
+    fn node(&self) -> Result<Config, CliError> {
         let mut config = Config::load(self.config.as_deref())?;
         if let Some(dir) = &self.data_dir {
             config.data_dir.clone_from(dir);
         } else if config.data_dir == Config::default().data_dir {
-            return Err(Failure::usage(
+            return Err(CliError::usage(
                 "the configuration does not say where the node keeps its data: name the directory that its service \
                  uses with --data-dir",
             ));
@@ -119,27 +121,28 @@ impl Restore {
     }
 }
 
-/// The contents of a backup or of a stopped node.
+/// A summary of the state in a backup or a stopped node.
 #[derive(Debug, Serialize)]
 pub(crate) struct StateSummary {
     cluster_id: String,
-    /// Present if the state is that of a node.
+    /// Present if the source is a node's data directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     node_id: Option<u64>,
     term: u64,
     applied_index: u64,
-    /// When the leader wrote the newest entry of a node, if that is known.
+    /// The time at which the leader wrote the node's latest entry, if known.
     #[serde(skip_serializing_if = "Option::is_none")]
     written: Option<String>,
     locks: u64,
     rows: u64,
-    /// Present if the state is that of a backup.
+    /// Present if the source is a backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     bytes: Option<u64>,
     token_ceiling: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     tokens_go_on_above: Option<u64>,
-    /// Present if other members had a say.
+    /// The number of locks that stay unavailable because of `--beside`. Present only with that
+    /// flag.
     #[serde(skip_serializing_if = "Option::is_none")]
     closed_locks: Option<u64>,
     /// Present after a restore.
@@ -202,10 +205,10 @@ fn text(held: &Summary, written_at: Option<SystemTime>) -> String {
     }
 }
 
-/// Shows the progress to a user at a terminal.
+/// Returns a callback that reports progress if stderr is a terminal.
 fn progress() -> impl Fn(RestoreStep) {
-    let begun = Instant::now();
-    let reported_at = Cell::new(begun);
+    let started_at = Instant::now();
+    let reported_at = Cell::new(started_at);
     move |step| {
         let mut terminal = std::io::stderr();
         let is_due =
@@ -214,7 +217,7 @@ fn progress() -> impl Fn(RestoreStep) {
             return;
         }
         reported_at.set(Instant::now());
-        let seconds = begun.elapsed().as_secs();
+        let seconds = started_at.elapsed().as_secs();
         let _ = match step {
             RestoreStep::Reading => writeln!(terminal, "reading the state"),
             RestoreStep::Applied { index, last } => {
@@ -227,24 +230,24 @@ fn progress() -> impl Fn(RestoreStep) {
     }
 }
 
-pub(crate) fn restore(target: &Target, of: &Restore) -> Result<(), Failure> {
-    of.file.as_deref().map_or(Ok(()), super::backup_dir::refuse_folder)?;
-    if of.inspect {
-        let held = oarlock_node::inspect(&of.source(), &progress())?;
-        target.show(&StateSummary::new(&held), StateSummary::text);
+pub(crate) fn restore(globals: &GlobalArgs, args: &RestoreArgs) -> Result<(), CliError> {
+    args.file.as_deref().map_or(Ok(()), super::backup_dir::reject_directory)?;
+    if args.inspect {
+        let held = oarlock_node::inspect(&args.source(), &progress())?;
+        globals.show(&StateSummary::new(&held), StateSummary::text);
         return Ok(());
     }
-    let given = of.given()?;
-    let config = of.node()?;
+    let given = args.given()?;
+    let config = args.node()?;
     // Scripts for earlier releases expect an open cluster without `auth_required`.
-    let keeps = of.keep_access || (config.auth_required && !of.drop_access);
+    let keeps = args.keep_access || (config.auth_required && !args.drop_access);
     let choice = if keeps { AccessChoice::Keep } else { AccessChoice::Drop };
-    let options = RestoreOptions { given, access: choice, is_drill: of.drill };
-    let (prepared, carried) = oarlock_node::restore(&config, &of.source(), options, &progress())?;
+    let options = RestoreOptions { given, access: choice, is_drill: args.drill };
+    let (prepared, carried) = oarlock_node::restore(&config, &args.source(), options, &progress())?;
     let access = RestoredAccess::new(choice, carried);
     let notes = access.notes(config.auth_required);
     let ceiling = prepared.token_ceiling;
-    let closed_locks = (!of.beside.is_empty()).then_some(prepared.closed_locks);
+    let closed_locks = (!args.beside.is_empty()).then_some(prepared.closed_locks);
     let held = StateSummary::new(&prepared.source);
     let shown = StateSummary {
         closed_locks,
@@ -252,7 +255,7 @@ pub(crate) fn restore(target: &Target, of: &Restore) -> Result<(), Failure> {
         access: Some(access),
         ..held
     };
-    target.show(&shown, |shown| {
+    globals.show(&shown, |shown| {
         let path =
             std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
         let dir = path.display();

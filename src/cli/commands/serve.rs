@@ -1,4 +1,4 @@
-//! `oarlock serve`: one node.
+//! `oarlock serve`: runs a node, and sets up its process: logging, limits and signals.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,16 +6,16 @@ use std::time::Duration;
 use clap::Args;
 use oarlock_node::FirstStart;
 use oarlock_node::config::{Config, LogFormat};
-use oarlock_service::traces::{Settings, Traces};
+use oarlock_service::telemetry::traces::{Settings, Traces};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::AsyncReadExt;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-use crate::cli::flags::checks::meant;
+use crate::cli::flags::checks::trimmed_value;
 use crate::cli::output::stderr;
-use crate::cli::{Failure, stop_signal};
+use crate::cli::{CliError, stop_signal};
 
 /// Run one node of a cluster
 ///
@@ -23,7 +23,7 @@ use crate::cli::{Failure, stop_signal};
 ///
 /// Example: oarlock serve --config /etc/oarlock/oarlock.toml
 #[derive(Debug, Args)]
-pub(crate) struct Serve {
+pub(crate) struct ServeArgs {
     /// Read the settings from this TOML file; cluster/sample.toml lists them all [default: their defaults]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -43,24 +43,26 @@ pub(crate) struct Serve {
     exit_with_stdin: bool,
 }
 
-impl Serve {
-    /// The configuration as file, environment and arguments give it.
-    pub(crate) fn config(&self) -> Result<Config, Failure> {
+impl ServeArgs {
+    /// Merges the configuration file, the environment and the flags.
+    pub(crate) fn config(&self) -> Result<Config, CliError> {
         let mut config = Config::load(self.config.as_deref())?;
         if let Some(dir) = &self.data_dir {
             config.data_dir.clone_from(dir);
         } else if let Some(dirs) = std::env::var_os("STATE_DIRECTORY")
             && let Some(dir) = std::env::split_paths(&dirs).next()
         {
-            heed_state_directory(&mut config, dir)?;
+            apply_state_directory(&mut config, dir)?;
         }
         Ok(config)
     }
 }
 
-/// systemd names the directory that a unit has for its state. It is the default of `data_dir` there. Refuses another
-/// `data_dir` without data if the data is there: the node would start without its locks.
-fn heed_state_directory(config: &mut Config, dir: PathBuf) -> Result<(), Failure> {
+/// Uses systemd's state directory as the default `data_dir`.
+///
+/// Fails if an explicit `data_dir` is empty while the state directory contains data, because the
+/// node would start without its locks.
+fn apply_state_directory(config: &mut Config, dir: PathBuf) -> Result<(), CliError> {
     let has_data = |dir: &Path| dir.join("identity").exists();
     if has_data(&config.data_dir) {
         return Ok(());
@@ -68,7 +70,7 @@ fn heed_state_directory(config: &mut Config, dir: PathBuf) -> Result<(), Failure
     if config.data_dir == Config::default().data_dir {
         config.data_dir = dir;
     } else if has_data(&dir) {
-        return Err(Failure::usage(format!(
+        return Err(CliError::usage(format!(
             "data_dir is {}, which has no data, and the data of this node is in {}: correct data_dir, or move the data",
             config.data_dir.display(),
             dir.display()
@@ -77,49 +79,50 @@ fn heed_state_directory(config: &mut Config, dir: PathBuf) -> Result<(), Failure
     Ok(())
 }
 
-/// Keeps this process off huge pages, which would take half as much memory again where the system gives them to every
-/// program. Only for `serve`: a command that `oarlock run` starts would inherit it. Call it before any other thread
-/// runs.
+/// Disables transparent huge pages, which increase memory use by 50 % on systems that enable them
+/// globally. Only `serve` does this, because the command of `oarlock run` would inherit the
+/// setting. Must be called before any other thread starts.
 pub(crate) fn avoid_huge_pages() {
-    // Older kernels lack this call.
+    // Older kernels do not support this call.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
-/// Files that a node needs besides the connections of its clients.
+/// File descriptors that a node needs in addition to client connections.
 const FILES_OF_NODE: usize = 512;
 
-/// Lets this process open as many files as the system allows. Most shells and containers begin with 1,024, and the log
-/// needs a file when clients have taken all.
+/// Raises the open file limit to the hard limit, and lowers `connections_max` to fit. Most shells
+/// and containers start with 1,024, and clients must not use up the descriptors that the log needs.
 fn raise_file_limit(config: &mut Config) {
     let limit = getrlimit(Resource::Nofile);
-    // If this fails, the present limit stays.
+    // If this fails, the current limit stays in effect.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     let Some(most) = getrlimit(Resource::Nofile).current else { return };
     let spare = usize::try_from(most).unwrap_or(usize::MAX).saturating_sub(FILES_OF_NODE);
-    // Clients of Redis have a listener of their own, with as many connections.
-    let room = (if config.redis_address.is_empty() { spare } else { spare / 2 }).max(1);
-    if config.connections_max > room {
+    // The Redis listener has its own `connections_max` connections.
+    let available = (if config.redis_address.is_empty() { spare } else { spare / 2 }).max(1);
+    if config.connections_max > available {
         tracing::warn!(
-            connections_max = room,
+            connections_max = available,
             "the system lets this node open {most} files, so it takes fewer connections than configured: raise \
              `ulimit -Hn` or LimitNOFILE="
         );
-        config.connections_max = room;
+        config.connections_max = available;
     }
 }
 
-/// Longest time for a stop. It takes less than ten seconds, unless the disk hangs. systemd and Docker wait for 20.
+/// Maximum duration of a shutdown. It takes less than 10 s unless the disk hangs, and systemd and
+/// Docker wait for 20 s.
 const STOP_MAX: Duration = Duration::from_secs(15);
 
-/// Ends this process if a stop does not come to its end. The time runs on a thread of its own: closing the log blocks a
-/// worker, which may be the only one.
-async fn cut_off(stop: CancellationToken) {
+/// Exits the process if a shutdown takes too long. The timer runs on a separate thread, because
+/// closing the log blocks a worker thread, which may be the only one.
+async fn enforce_stop_timeout(stop: CancellationToken) {
     stop.cancelled().await;
     tokio::task::spawn_blocking(exit_when_overdue);
 }
 
 fn exit_when_overdue() {
-    // Nothing is ever sent.
+    // Nothing is ever sent: the channel only provides a timed wait.
     let (_sender_guard, never) = std::sync::mpsc::sync_channel::<()>(0);
     let _ = never.recv_timeout(STOP_MAX);
     tracing::error!("this node does not come to its end and is cut off: look at its disk");
@@ -130,18 +133,18 @@ fn exit_when_overdue() {
     std::process::exit(70);
 }
 
-/// Runs a node until SIGTERM or SIGINT; a second signal ends it at once.
-pub(crate) async fn run(serve: Serve, mut config: Config) -> Result<(), Failure> {
-    // From here on the signal only asks for another look at the certificates.
-    // The handler stays when its stream is dropped.
+/// Runs a node until SIGTERM or SIGINT. A second signal exits immediately.
+pub(crate) async fn run(serve: ServeArgs, mut config: Config) -> Result<(), CliError> {
+    // From here on, SIGHUP only reloads the certificates and no longer terminates the process. The
+    // handler stays installed after its stream is dropped.
     let _ = signal(SignalKind::hangup());
     log_to_stderr(&config)?;
     config.doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
     raise_file_limit(&mut config);
     #[cfg(feature = "proof")]
-    refuse_unless_testing()?;
+    require_test_environment()?;
     let stop = CancellationToken::new();
-    tokio::spawn(cut_off(stop.clone()));
+    tokio::spawn(enforce_stop_timeout(stop.clone()));
     let signals = stop.clone();
     tokio::spawn(async move {
         stop_signal().await;
@@ -155,7 +158,7 @@ pub(crate) async fn run(serve: Serve, mut config: Config) -> Result<(), Failure>
         std::process::exit(130);
     });
     if serve.exit_with_stdin {
-        // A thread that is never joined: the read ends with the parent or with this process.
+        // This task is never joined. The read ends when the parent or this process exits.
         let parent = stop.clone();
         tokio::spawn(async move {
             let mut byte = [0; 1];
@@ -171,22 +174,22 @@ pub(crate) async fn run(serve: Serve, mut config: Config) -> Result<(), Failure>
         service_name: &config.traces_service_name,
         node_id: oarlock_node::node_id(&config, &first_start)?,
     })
-    .map_err(Failure::usage)?;
+    .map_err(CliError::usage)?;
     let ended = oarlock_node::run(config, first_start, &traces, stop).await;
     traces.finish().await;
     Ok(ended?)
 }
 
-/// The token of the argument or the variable; an empty one is none.
+/// Returns the join token from the flag or the environment. An empty value is treated as unset.
 fn join_token(argument: Option<String>) -> Option<String> {
-    meant(&argument.or_else(|| std::env::var("OARLOCK_JOIN_TOKEN").ok())?)
+    trimmed_value(&argument.or_else(|| std::env::var("OARLOCK_JOIN_TOKEN").ok())?)
 }
 
-/// A fault injection build serves only where `OARLOCK_PROOF` is set.
+/// A fault injection build refuses to start unless `OARLOCK_PROOF` is set.
 #[cfg(feature = "proof")]
-fn refuse_unless_testing() -> Result<(), Failure> {
+fn require_test_environment() -> Result<(), CliError> {
     if std::env::var_os("OARLOCK_PROOF").is_none() {
-        return Err(Failure::usage(
+        return Err(CliError::usage(
             "this is a fault injection build: install one without the feature `proof`, or set \
              OARLOCK_PROOF=1 to test with it",
         ));
@@ -195,23 +198,23 @@ fn refuse_unless_testing() -> Result<(), Failure> {
     Ok(())
 }
 
-fn log_to_stderr(config: &Config) -> Result<(), Failure> {
-    // The libraries log much that only their authors need; naming them in the setting wins. openraft calls each
-    // message an error that comes while a node stops, and sled each write to a full disk. What matters of it has
-    // a line of ours.
+fn log_to_stderr(config: &Config) -> Result<(), CliError> {
+    // openraft and sled are muted unless `log_level` names them. openraft logs an error for each
+    // message that arrives during shutdown, and sled for each write to a full disk. The node logs
+    // the relevant conditions itself.
     let level = match config.log_level.as_str() {
         "debug" | "trace" => "warn",
         _ => "off",
     };
     let directives = format!("openraft={level},sled={level},{}", with_packages(&config.log_level));
     let filter = EnvFilter::try_new(directives)
-        .map_err(|error| Failure::usage(format!("log_level: {error}")))?;
+        .map_err(|error| CliError::usage(format!("log_level: {error}")))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| stderr::Log);
     let set = match config.log_format {
         LogFormat::Text => builder.with_ansi(false).try_init(),
         LogFormat::Json => builder.json().try_init(),
     };
-    set.map_err(|error| Failure::usage(format!("start logging: {error}")))
+    set.map_err(|error| CliError::usage(format!("start logging: {error}")))
 }
 
 /// Modules that a filter may name as earlier releases did, and where their lines come from now.
@@ -220,7 +223,7 @@ const FORMER_MODULES: [(&str, &str); 11] = [
     ("oarlock::raft", "oarlock_raft"),
     ("oarlock::service", "oarlock_service"),
     ("oarlock::auth", "oarlock_service::auth"),
-    ("oarlock::traces", "oarlock_service::traces"),
+    ("oarlock::traces", "oarlock_service::telemetry::traces"),
     ("oarlock::api", "oarlock_protocols"),
     ("oarlock::net", "oarlock_protocols::net"),
     ("oarlock::tls", "oarlock_tls"),
@@ -240,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_filter_for_an_earlier_release_means_the_same_lines() {
+    fn log_filter_maps_former_module_paths() {
         let now = "error,oarlock_raft=info,oarlock_storage::log=debug,oarlock::cli=warn";
         let former = "error,oarlock::raft=info,oarlock::raft::store::log=debug,oarlock::cli=warn";
         assert_eq!((with_packages(former), with_packages(now)), (now.to_owned(), now.to_owned()));

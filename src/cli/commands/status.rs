@@ -1,4 +1,5 @@
-//! `oarlock status`: who leads, who is a member, which nodes do not answer, and why the leader grants nothing.
+//! `oarlock status`: shows the leader, the members, unresponsive nodes, and alarms that block
+//! grants.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -7,13 +8,13 @@ use clap::Args;
 use oarlock_client::wire::{Cluster, Level, Stoppage};
 use serde::Serialize;
 
-use crate::cli::cluster::diagnosis::{NODE_DEADLINE, NoAnswer, ask_all, stoppages};
+use crate::cli::cluster::diagnosis::{NODE_DEADLINE, ProbeError, query_all, stoppages};
 use crate::cli::cluster::feature_level::{held, level_of};
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::tables;
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Fit, Table};
-use crate::cli::{Failure, note};
+use crate::cli::{CliError, note};
 
 /// Show the leader, the members and the nodes that do not answer; fail unless the cluster grants locks
 ///
@@ -21,13 +22,13 @@ use crate::cli::{Failure, note};
 ///
 /// Example: oarlock status --config /etc/oarlock/oarlock.toml --token-file admin.txt
 #[derive(Debug, Args)]
-pub(crate) struct OfStatus {
+pub(crate) struct StatusArgs {
     /// Take the addresses and the authority from the configuration of a node [default: --endpoint and --ca]
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
 }
 
-/// The view of one node, and the endpoints that gave none.
+/// The cluster status according to one node, and the endpoints that returned none.
 #[derive(Debug, Serialize)]
 struct Status {
     #[serde(flatten)]
@@ -35,7 +36,7 @@ struct Status {
     unreachable: Vec<Unreachable>,
     #[serde(skip_serializing_if = "Option::is_none")]
     behaviour: Option<Level>,
-    /// Why the leader grants nothing; `None` if that is unknown, as with a node of an earlier release.
+    /// The alarms that block grants. `None` if unknown, as with a node of an earlier release.
     stoppages: Option<Vec<Stoppage>>,
 }
 
@@ -43,39 +44,40 @@ struct Status {
 struct Unreachable {
     address: String,
     why: String,
-    /// What the text says of the node: it may be down, or it runs and something else is wrong.
+    /// The node's state for text output: either that it does not respond, or the specific error.
     #[serde(skip)]
     state: String,
 }
 
 impl Unreachable {
-    fn new(address: String, reason: &NoAnswer) -> Self {
+    fn new(address: String, reason: &ProbeError) -> Self {
         let why = reason.to_string();
-        let state = if reason.is_silence() { "does not answer".to_owned() } else { why.clone() };
+        let state =
+            if reason.is_unresponsive() { "does not answer".to_owned() } else { why.clone() };
         Self { address, why, state }
     }
 }
 
-/// Asks every endpoint; fails without a leader that has a majority and grants locks.
-pub(crate) async fn status(target: &Target) -> Result<(), Failure> {
-    let (views, mut missed) = views(target).await;
-    missed.extend(silent_members(target, &views, &missed).await);
-    let answering = views.iter().map(|(address, cluster)| (address.as_str(), cluster));
+/// Queries all endpoints. Fails unless there is a leader that has a quorum and grants locks.
+pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
+    let (views, mut missed) = views(globals).await;
+    missed.extend(silent_members(globals, &views, &missed).await);
+    let responding = views.iter().map(|(address, cluster)| (address.as_str(), cluster));
     let best = best(views.iter().map(|(_, cluster)| cluster.clone()).collect(), &missed);
-    let Some(cluster) = best else { return Err(unanswered(&missed)) };
+    let Some(cluster) = best else { return Err(no_response(&missed)) };
     let serves = cluster.leader_id.is_some();
     let unknown =
         |why: &String| note(&format!("It is unknown whether the leader grants locks: {why}."));
     let stoppages =
-        if serves { stoppages(target, answering).await.inspect_err(unknown).ok() } else { None };
+        if serves { stoppages(globals, responding).await.inspect_err(unknown).ok() } else { None };
     let unreachable =
         missed.into_iter().map(|(address, reason)| Unreachable::new(address, &reason)).collect();
-    let behaviour = level_of(target, &cluster).await;
+    let behaviour = level_of(globals, &cluster).await;
     let status = Status { cluster, unreachable, behaviour, stoppages };
-    target.draw(&status, drawn, text);
+    globals.draw(&status, drawn, text);
     if let Some(Stoppage { detail, advice, .. }) = status.stoppages.iter().flatten().next() {
         let text = format!("the leader refuses to grant: {detail}. To mend it, {advice}");
-        return Err(Failure::refused(text).with_result());
+        return Err(CliError::refused(text).with_result());
     }
     if serves {
         return Ok(());
@@ -83,26 +85,26 @@ pub(crate) async fn status(target: &Target) -> Result<(), Failure> {
     let text = "the cluster has no leader with a majority: look again after an election, which takes some \
                 seconds, then start the nodes that are down; if a majority is lost for good, see `oarlock restore \
                 --help`";
-    Err(Failure::unreachable(text).with_result())
+    Err(CliError::unreachable(text).with_result())
 }
 
 /// Returns the members that are not among the endpoints, and that a responding node cannot reach.
 async fn silent_members(
-    target: &Target,
+    globals: &GlobalArgs,
     views: &[(String, Cluster)],
-    missed: &[(String, NoAnswer)],
-) -> Vec<(String, NoAnswer)> {
+    missed: &[(String, ProbeError)],
+) -> Vec<(String, ProbeError)> {
     let Some((address, view)) = views.iter().max_by_key(|(_, view)| rank(view)) else {
         return Vec::new();
     };
-    let silent =
-        target.client_at(address, NODE_DEADLINE).silent_members().await.unwrap_or_default();
+    let unresponsive =
+        globals.client_at(address, NODE_DEADLINE).silent_members().await.unwrap_or_default();
     let unlisted = view.members.iter().filter(|member| {
-        silent.contains(&member.id)
+        unresponsive.contains(&member.id)
             && views.iter().all(|(_, view)| view.node_id != member.id)
             && missed.iter().all(|(address, _)| *address != member.api_address)
     });
-    let reason = NoAnswer::Silent(format!("node {} cannot reach it", view.node_id));
+    let reason = ProbeError::Unresponsive(format!("node {} cannot reach it", view.node_id));
     unlisted.map(|member| (member.api_address.clone(), reason.clone())).collect()
 }
 
@@ -111,19 +113,19 @@ fn rank(view: &Cluster) -> (bool, bool) {
     (view.ready, view.ready && view.leader_id == Some(view.node_id))
 }
 
-/// Whether a leader with a majority is in touch with a node that answers.
-pub(crate) async fn has_leader(target: &Target) -> bool {
-    let (views, missed) = views(target).await;
+/// Returns true if any responding node is in contact with a leader that has a quorum.
+pub(crate) async fn has_leader(globals: &GlobalArgs) -> bool {
+    let (views, missed) = views(globals).await;
     let views = views.into_iter().map(|(_, cluster)| cluster).collect();
     best(views, &missed).is_some_and(|cluster| cluster.leader_id.is_some())
 }
 
-/// The views of the nodes that answer, and why the others give none.
-async fn views(target: &Target) -> (Vec<(String, Cluster)>, Vec<(String, NoAnswer)>) {
+/// Returns the status of each responding node, and the errors of the others.
+async fn views(globals: &GlobalArgs) -> (Vec<(String, Cluster)>, Vec<(String, ProbeError)>) {
     let mut views = Vec::new();
     let mut missed = Vec::new();
-    for (address, answer) in ask_all(target, target.addresses()).await {
-        match answer {
+    for (address, response) in query_all(globals, globals.addresses()).await {
+        match response {
             Ok(cluster) => views.push((address, cluster)),
             Err(reason) => missed.push((address, reason)),
         }
@@ -131,14 +133,17 @@ async fn views(target: &Target) -> (Vec<(String, Cluster)>, Vec<(String, NoAnswe
     (views, missed)
 }
 
-/// The leader's view, which knows how far the others are behind, else that of a node in touch with it.
+/// Selects the leader's status, which includes replication lag, or otherwise that of a node in
+/// contact with the leader.
 ///
-/// A node names the last leader it knew for some seconds after it was lost, so a leader counts only if nodes that
-/// are down, itself included, leave it a majority.
-fn best(views: Vec<Cluster>, missed: &[(String, NoAnswer)]) -> Option<Cluster> {
+/// Nodes keep reporting a leader for some seconds after it fails. The leader is therefore cleared
+/// if it is down itself, or if too many voters are down for a quorum.
+fn best(views: Vec<Cluster>, missed: &[(String, ProbeError)]) -> Option<Cluster> {
     let mut best = views.into_iter().max_by_key(rank)?;
     let is_down = |address: &str| {
-        missed.iter().any(|(at, reason)| at == address && matches!(reason, NoAnswer::Gone(_)))
+        missed
+            .iter()
+            .any(|(at, reason)| at == address && matches!(reason, ProbeError::NotListening(_)))
     };
     let voters = best.members.iter().filter(|member| member.voter);
     let (down, up): (Vec<_>, Vec<_>) = voters.partition(|voter| is_down(&voter.api_address));
@@ -149,7 +154,7 @@ fn best(views: Vec<Cluster>, missed: &[(String, NoAnswer)]) -> Option<Cluster> {
     Some(best)
 }
 
-/// [`text`] for a terminal, with a table in place of the lines of the members.
+/// The terminal version of [`text`], with the members in a table.
 fn drawn(status: &Status, screen: &Screen) -> String {
     let cluster = &status.cluster;
     let rows = cluster.members.iter().map(|member| {
@@ -184,16 +189,17 @@ fn drawn(status: &Status, screen: &Screen) -> String {
     head + &Table::new(columns, rows).draw(screen) + &rest.collect::<String>()
 }
 
-/// No node gave its view. What the caller has to change comes first.
-fn unanswered(missed: &[(String, NoAnswer)]) -> Failure {
-    match missed.iter().find(|(_, reason)| !reason.is_silence()) {
-        Some((_, reason @ (NoAnswer::NeedsToken(_) | NoAnswer::Refused(_)))) => {
-            Failure::usage(reason.to_string())
+/// Builds the error for when no node returned a status. Errors that the caller has to fix take
+/// precedence.
+fn no_response(missed: &[(String, ProbeError)]) -> CliError {
+    match missed.iter().find(|(_, reason)| !reason.is_unresponsive()) {
+        Some((_, reason @ (ProbeError::NeedsToken(_) | ProbeError::Rejected(_)))) => {
+            CliError::usage(reason.to_string())
         }
-        Some((address, reason)) => Failure::usage(format!("{address}: {reason}")),
+        Some((address, reason)) => CliError::usage(format!("{address}: {reason}")),
         None => {
             let tried: Vec<String> = missed.iter().map(|(address, _)| address.clone()).collect();
-            Failure::unreachable(format!(
+            CliError::unreachable(format!(
                 "no node answers at {}; check --endpoint, and whether the nodes run",
                 tried.join(", ")
             ))
@@ -249,14 +255,17 @@ mod tests {
     }
 
     #[test]
-    fn the_view_of_the_leader_is_shown_and_silent_nodes_are_marked() {
+    fn status_prefers_leader_and_marks_unreachable_nodes() {
         let cluster = best(vec![view(2, true), view(1, true)], &[]).expect("two views");
         assert_eq!(cluster.node_id, 1);
-        let bad = NoAnswer::BadCertificate("its certificate has expired".to_owned());
+        let bad = ProbeError::BadCertificate("its certificate has expired".to_owned());
         let unreachable = vec![
-            Unreachable::new("n3:1".to_owned(), &NoAnswer::Silent("no answer".to_owned())),
+            Unreachable::new("n3:1".to_owned(), &ProbeError::Unresponsive("no answer".to_owned())),
             Unreachable::new("n2:1".to_owned(), &bad),
-            Unreachable::new("elsewhere:1".to_owned(), &NoAnswer::Gone("refused".to_owned())),
+            Unreachable::new(
+                "elsewhere:1".to_owned(),
+                &ProbeError::NotListening("refused".to_owned()),
+            ),
         ];
         let shown = text(&Status { cluster, unreachable, behaviour: None, stoppages: None });
         let expected = "leader node 1, term 4, applied 9\n  node 1  n1:1\n  node 2  n2:1  its \
@@ -266,15 +275,16 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_a_majority_names_no_leader() {
-        let gone = |id: u64| (format!("n{id}:1"), NoAnswer::Gone("refused".to_owned()));
-        let silent = ("n1:1".to_owned(), NoAnswer::Silent("no answer from here".to_owned()));
+    fn status_reports_no_leader_without_quorum() {
+        let gone = |id: u64| (format!("n{id}:1"), ProbeError::NotListening("refused".to_owned()));
+        let unresponsive =
+            ("n1:1".to_owned(), ProbeError::Unresponsive("no answer from here".to_owned()));
         let leader = |views: Vec<Cluster>, missed: &[_]| best(views, missed)?.leader_id;
         assert_eq!(leader(vec![view(1, false), view(2, false)], &[]), None);
         assert_eq!(leader(vec![view(2, true), view(3, true)], &[gone(1)]), None, "it just died");
         assert_eq!(leader(vec![view(1, true)], &[gone(2), gone(3)]), None, "the others just died");
         assert_eq!(leader(vec![view(1, true), view(2, true)], &[gone(3)]), Some(1));
-        assert_eq!(leader(vec![view(2, true), view(3, true)], &[silent]), Some(1));
+        assert_eq!(leader(vec![view(2, true), view(3, true)], &[unresponsive]), Some(1));
         let cluster = best(vec![view(2, false)], &[]).expect("a view");
         let shown =
             text(&Status { cluster, unreachable: Vec::new(), behaviour: None, stoppages: None });

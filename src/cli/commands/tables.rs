@@ -1,5 +1,5 @@
-//! What `history`, its time line, `freezes`, `tokens list` and `members list` show on a terminal. Their text on a pipe is fixed, and stands
-//! with each command.
+//! The terminal output of `history`, `history --timeline`, `freezes`, `tokens list` and
+//! `members list`. Their stable plain text formats are defined with each command.
 
 use jiff::Timestamp;
 use oarlock_client::wire::{
@@ -8,22 +8,22 @@ use oarlock_client::wire::{
 };
 use oarlock_core::history::{BUILD_KEY, MAX_HOLD_KEY};
 
-use crate::cli::output::escape::of_part;
+use crate::cli::output::escape::partial_view_note;
 use crate::cli::output::names::{self, short};
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Cell, Fit, Table};
 use crate::cli::output::time_format::{Clock, span_ms};
 
-/// The columns before the characters of a time line.
+/// Width of the label column of a timeline.
 pub(super) const TIMELINE_MARGIN: usize = 10;
-/// A token that expires within this time needs a successor.
+/// An access token that expires within this time is highlighted.
 const EXPIRES_SOON_MS: u64 = 14 * 86_400_000;
 
 fn plain(text: impl Into<String>) -> Cell {
     (Style::Plain, text.into())
 }
 
-/// The grants of a lock, the newest first.
+/// Renders the grants of a lock, latest first.
 pub(super) fn history(page: &History, screen: &Screen) -> String {
     let clock = Clock::local();
     let row = |grant: &PastGrant| {
@@ -60,7 +60,7 @@ pub(super) fn history(page: &History, screen: &Screen) -> String {
     Table::new(columns, page.grants.iter().map(row)).draw(screen) + &more
 }
 
-/// How a grant ended, and why.
+/// Describes how a grant ended, with the reason if there is one.
 fn ended(grant: &PastGrant) -> String {
     let how = grant.how.as_deref().unwrap_or("still held");
     let max_hold = grant.metadata.contains_key(MAX_HOLD_KEY).then_some("its max hold was over");
@@ -71,7 +71,7 @@ fn ended(grant: &PastGrant) -> String {
         .map_or_else(|| how.to_owned(), |why| format!("{how}: {why}"))
 }
 
-/// A table of the freezes in force, and one of the plans.
+/// Renders one table of active freezes and one of scheduled freezes.
 pub(super) fn freezes(all: &Freezes, screen: &Screen) -> String {
     let clock = Clock::local();
     let frozen = |freeze: &Freeze| {
@@ -108,15 +108,15 @@ pub(super) fn freezes(all: &Freezes, screen: &Screen) -> String {
         _ => now.draw(screen),
     };
     let gap = if all.plans.is_empty() { "" } else { "\n" };
-    format!("{first}{gap}{}{}", later.draw(screen), of_part(&all.only))
+    format!("{first}{gap}{}{}", later.draw(screen), partial_view_note(&all.only))
 }
 
-/// `prod/ except prod/status`
+/// Formats the scope of a freeze, such as `prod/ except prod/status`.
 pub(super) fn covered(name: &str, except: &[String]) -> String {
     if except.is_empty() { name.to_owned() } else { format!("{name} except {}", except.join(", ")) }
 }
 
-/// The present or next window of a plan, or what is wrong with it.
+/// Formats the current or next window of a scheduled freeze, or its problem.
 pub(super) fn plan_times(plan: &Plan, clock: &Clock) -> String {
     if let Some(problem) = &plan.problem {
         return format!("NOT IN FORCE AS PLANNED: {problem}");
@@ -194,7 +194,8 @@ pub(super) fn role(member: &Member, leader_id: Option<u64>) -> Cell {
     }
 }
 
-/// Paints the rows of a time line. They are the indented lines that follow the name of a lock, which follows an empty line.
+/// Colours the rows of a timeline. These are the indented lines after a lock's heading, which
+/// itself follows an empty line.
 pub(super) fn painted_timeline(text: &str, screen: &Screen) -> String {
     let paint = |what: &str, cell: u8| match (what.trim(), cell) {
         (_, b' ') | ("held", b'#' | b'*') => Style::Plain,

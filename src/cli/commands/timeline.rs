@@ -1,4 +1,4 @@
-//! `oarlock history NAME --timeline`: who held which lock, who waited and what was frozen, as lines of characters.
+//! `oarlock history NAME --timeline`: draws holds, waits and freezes over time as an ASCII chart.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,34 +8,39 @@ use std::time::Duration;
 
 use oarlock_client::wire::{Freeze, Lock, PastGrant, RecentGrants};
 
-use crate::cli::Failure;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::tables::{TIMELINE_MARGIN as MARGIN, painted_timeline};
 use crate::cli::flags::time::ms;
-use crate::cli::output::escape::{in_one_line, of_part};
-use crate::cli::output::time_format::{Clock, now_ms, of_wall_ms, span_ms, wall_ms};
+use crate::cli::output::escape::{escape_line, partial_view_note};
+use crate::cli::output::time_format::{Clock, from_wall_ms, now_ms, span_ms, wall_ms};
 
-/// Locks of one picture, and locks in use that are asked for waiters.
+/// Maximum number of locks in the chart, and of locks that are listed to find current waiters.
 const ROWS_MAX: usize = 20;
 const LOCKS_MAX: u32 = 1_000;
-/// Held grants that a node names. There may be more.
+/// Maximum number of current grants that a node returns. If it is reached, there may be more.
 const HELD_MAX: usize = 1_000;
-/// Width without a terminal, and bounds for odd ones.
+/// The default width without a terminal, and the range to which a terminal's width is clamped.
 const WIDTH: usize = 80;
 const WIDTHS: Range<usize> = 40..200;
-/// The least characters from one time of the last line to the next.
+/// Minimum number of characters between two labels of the time axis.
 const TICK: u64 = 10;
-/// The minutes between these times, unless they are whole days apart.
+/// The possible intervals between axis labels, in minutes. Longer intervals are whole days.
 const STEPS: [u64; 11] = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720];
 const DAY_MS: u64 = 86_400_000;
-/// Holders with letters of their own: those that hold now, then those that held for longest.
+/// The letters for holders. Current holders get one first, then those with the longest total hold
+/// time.
 const LETTERS: &str = "abcdefgh";
-/// Shorter waits explain no slow deployment.
+/// Shorter waits are not drawn, because they do not explain a slow deployment.
 const WAIT_MS: u64 = 1_000;
 
-/// Shows the last hours of a lock, or with a slash at the end of all locks below.
-pub(crate) async fn show(target: &Target, name: &str, at_most: Duration) -> Result<(), Failure> {
-    let client = target.client();
+/// Draws the recent history of a lock or, if `name` ends with a slash, of all locks under it.
+pub(crate) async fn show(
+    globals: &GlobalArgs,
+    name: &str,
+    at_most: Duration,
+) -> Result<(), CliError> {
+    let client = globals.client();
     let prefix = if name == "/" { "" } else { name };
     let mut locks = if name.ends_with('/') {
         client.list_visible(prefix, LOCKS_MAX, None).await?.page.locks
@@ -47,32 +52,32 @@ pub(crate) async fn show(target: &Target, name: &str, at_most: Duration) -> Resu
     let size = rustix::termios::tcgetwinsize(std::io::stdout());
     let width = size.ok().map(|size| usize::from(size.ws_col)).filter(|width| *width > 0);
     let width = width.unwrap_or(WIDTH).clamp(WIDTHS.start, WIDTHS.end);
-    target.show(&recent, |recent| {
+    globals.show(&recent, |recent| {
         let mut recent = recent.clone();
-        show_holders(target, &mut recent, &mut locks);
+        show_holders(globals, &mut recent, &mut locks);
         let recent = &recent;
         let now_ms = now_ms();
         let picture =
             Picture { recent, locks: &locks, freezes: &freezes, now_ms, clock: Clock::local() };
-        let text = picture.draw(name, ms(at_most), width) + &of_part(&recent.only);
-        target.screen().map_or_else(|| text.clone(), |screen| painted_timeline(&text, &screen))
+        let text = picture.draw(name, ms(at_most), width) + &partial_view_note(&recent.only);
+        globals.screen().map_or_else(|| text.clone(), |screen| painted_timeline(&text, &screen))
     });
     Ok(())
 }
 
-/// Replaces each owner by the text that also has the name of its holder.
-fn show_holders(target: &Target, recent: &mut RecentGrants, locks: &mut [Lock]) {
+/// Replaces each owner with its display name, which includes the holder name.
+fn show_holders(globals: &GlobalArgs, recent: &mut RecentGrants, locks: &mut [Lock]) {
     let grants = recent.grants.iter_mut().map(|it| (&mut it.owner, &it.metadata));
     let present = locks.iter_mut().flat_map(|lock| {
         let holders = lock.holders.iter_mut().map(|it| (&mut it.owner, &it.metadata));
         holders.chain(lock.waiters.iter_mut().map(|it| (&mut it.owner, &it.metadata)))
     });
     for (owner, metadata) in grants.chain(present) {
-        *owner = target.who(owner, metadata);
+        *owner = globals.who(owner, metadata);
     }
 }
 
-/// What is known, and from where one looks at it.
+/// The inputs of a timeline: history, current state, and the reader's clock.
 struct Picture<'a> {
     recent: &'a RecentGrants,
     locks: &'a [Lock],
@@ -81,13 +86,13 @@ struct Picture<'a> {
     clock: Clock,
 }
 
-/// Who held or waited, and when, in milliseconds since 1970.
+/// One hold, wait or freeze, with times in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Span<'a> {
     from: u64,
     until: u64,
     owner: &'a str,
-    /// `None` for a hold that has not ended, whose length says nothing yet.
+    /// The total duration. `None` for a hold or freeze that has not ended.
     whole_ms: Option<u64>,
 }
 
@@ -115,7 +120,7 @@ impl<'a> Picture<'a> {
             return format!("nothing is remembered of {name}\n");
         }
         let mut rows: Vec<_> = rows.into_iter().collect();
-        // Who waits now, then who waited for longest.
+        // Sort by the current wait, then by the longest wait.
         rows.sort_by_key(|(_, row)| Reverse((row.waiting_ms(), row.longest().map(|it| it.0))));
         let left = rows.len().saturating_sub(ROWS_MAX);
         rows.truncate(ROWS_MAX);
@@ -125,7 +130,7 @@ impl<'a> Picture<'a> {
         let mut text = format!("{name}: each character is {each}, up to now, in {zone}\n");
         for (lock, row) in &rows {
             let _infallible =
-                writeln!(text, "\n{}", in_one_line(&format!("{lock}  {}", row.facts())));
+                writeln!(text, "\n{}", escape_line(&format!("{lock}  {}", row.facts())));
             line(&mut text, "held", &scale.held(row, &letters, self.complete_from()));
             line(&mut text, "waiting", &scale.waiting(row));
             line(&mut text, "frozen", &scale.frozen(&self.freezes_over(lock)));
@@ -140,13 +145,13 @@ impl<'a> Picture<'a> {
         let mut letters: Vec<_> = letters.into_iter().collect();
         letters.sort_by_key(|(_, letter)| *letter);
         for (owner, letter) in letters {
-            let _infallible = writeln!(text, "{letter} {}", in_one_line(owner));
+            let _infallible = writeln!(text, "{letter} {}", escape_line(owner));
         }
         text.push_str("# others, * several, . free, ? not known; digits count who waited\n");
         text
     }
 
-    /// Before this time, grants may be forgotten.
+    /// Returns the time before which the history may be incomplete.
     fn complete_from(&self) -> u64 {
         self.recent.complete_from.as_deref().and_then(wall_ms).unwrap_or(0)
     }
@@ -154,7 +159,7 @@ impl<'a> Picture<'a> {
     fn rows(&self) -> BTreeMap<&'a str, Row<'a>> {
         let mut rows: BTreeMap<&str, Row<'_>> = BTreeMap::new();
         let mut known = BTreeSet::new();
-        // A grant that ended while the node looked is there twice, and its end counts.
+        // A grant that ended during the server's scan is listed twice, and the ended copy wins.
         let (held, ended): (Vec<_>, Vec<_>) =
             self.recent.grants.iter().partition(|grant| grant.until.is_none());
         for grant in ended.into_iter().chain(held) {
@@ -224,7 +229,7 @@ impl Row<'_> {
         self.waits.iter().filter_map(|wait| Some((wait.whole_ms?, wait.owner))).max()
     }
 
-    /// Whom to ask, and whether this is usual.
+    /// Summarizes the current holder and waiters, the median hold and the longest wait.
     fn facts(&self) -> String {
         let mut facts = Vec::new();
         if let Some(holder) = self.present.and_then(|lock| lock.holders.first()) {
@@ -244,7 +249,7 @@ impl Row<'_> {
     }
 }
 
-/// Which time each character stands for.
+/// Maps times to the columns of the chart.
 struct Scale {
     from: u64,
     cell_ms: u64,
@@ -252,7 +257,7 @@ struct Scale {
 }
 
 impl Scale {
-    /// Each character is a whole number of seconds, minutes or hours.
+    /// Rounds the time per column up to whole seconds, minutes or hours.
     fn new(range_ms: u64, until: u64, columns: usize) -> Self {
         let exact_ms = range_ms.div_ceil(columns as u64).max(1);
         let unit_ms = match exact_ms {
@@ -264,7 +269,7 @@ impl Scale {
         Self { from: until.saturating_sub(cell_ms * columns as u64), cell_ms, columns }
     }
 
-    /// The characters of a span; even the shortest has one.
+    /// Returns the columns that a span covers, which is always at least one.
     fn cells(&self, span: &Span<'_>) -> Range<usize> {
         let cell = |at: u64| {
             let at = usize::try_from(at.saturating_sub(self.from) / self.cell_ms);
@@ -274,7 +279,8 @@ impl Scale {
         first..cell(span.until.saturating_sub(1)).max(first) + 1
     }
 
-    /// Each character names who held the lock for most of its time.
+    /// Renders the row of holders. Each column shows the holder that held the lock for most of its
+    /// time.
     fn held(&self, row: &Row<'_>, letters: &BTreeMap<&str, char>, complete_from: u64) -> String {
         let mut cells = vec![(0, '.'); self.columns];
         let mut whole = vec![0_usize; self.columns];
@@ -317,17 +323,17 @@ impl Scale {
         cells.into_iter().collect()
     }
 
-    /// Round times below their characters.
+    /// Renders the time axis, with labels at round times.
     fn axis(&self, clock: &Clock) -> String {
         let least_ms = TICK * self.cell_ms;
         let within_a_day = STEPS.iter().map(|minutes| minutes * 60_000).find(|ms| *ms >= least_ms);
         let step_ms = within_a_day.unwrap_or_else(|| least_ms.next_multiple_of(DAY_MS));
-        let since_midnight_ms = ms(clock.since_midnight(of_wall_ms(self.from)));
+        let since_midnight_ms = ms(clock.since_midnight(from_wall_ms(self.from)));
         let mut after_ms =
             since_midnight_ms.next_multiple_of(step_ms.min(DAY_MS)) - since_midnight_ms;
         let mut text = String::new();
         loop {
-            let at = of_wall_ms(self.from + after_ms);
+            let at = from_wall_ms(self.from + after_ms);
             let label = if within_a_day.is_some() { clock.time_of_day(at) } else { clock.day(at) };
             let column = usize::try_from(after_ms / self.cell_ms).unwrap_or(self.columns);
             if column + label.len() >= self.columns {
@@ -339,7 +345,7 @@ impl Scale {
     }
 }
 
-/// See [`LETTERS`].
+/// Assigns [`LETTERS`] to holders.
 fn letters<'a>(rows: &[(&str, Row<'a>)]) -> BTreeMap<&'a str, char> {
     let mut held: BTreeMap<&str, (bool, u64)> = BTreeMap::new();
     for hold in rows.iter().flat_map(|(_, row)| &row.holds) {
@@ -352,13 +358,13 @@ fn letters<'a>(rows: &[(&str, Row<'a>)]) -> BTreeMap<&'a str, char> {
     owners.into_iter().zip(LETTERS.chars()).map(|((owner, _), letter)| (owner, letter)).collect()
 }
 
-/// The middle one; of two, the smaller.
+/// Returns the median, or the lower of the two middle values.
 fn median(mut numbers: Vec<u64>) -> Option<u64> {
     numbers.sort_unstable();
     numbers.get(numbers.len().checked_sub(1)? / 2).copied()
 }
 
-/// Adds a line unless it is empty.
+/// Appends a row unless it is blank.
 fn line(text: &mut String, what: &str, cells: &str) {
     if !cells.trim().is_empty() {
         let _infallible = writeln!(text, "  {what:<8}{}", cells.trim_end());
@@ -373,7 +379,7 @@ mod tests {
 
     const NOW: &str = "2026-12-21T20:00:00Z";
 
-    /// A grant that waited and was held for so many minutes.
+    /// Builds a grant whose wait and hold times are given in minutes.
     fn grant(owner: &str, until: Option<&str>, waited: u64, held: u64) -> PastGrant {
         serde_json::from_value(serde_json::json!({
             "lock": "deploy/a", "token": until.and_then(wall_ms).unwrap_or(0), "owner": owner,
@@ -394,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn each_character_says_who_held_who_waited_and_what_was_frozen() {
+    fn timeline_shows_holds_waits_and_freezes() {
         let mut freeze = grant("eve", Some("2026-12-21T19:25:00Z"), 0, 5);
         freeze.lock = "deploy/".to_owned();
         let grants = vec![
@@ -424,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn a_freeze_is_not_drawn_over_the_locks_that_it_leaves_open() {
+    fn timeline_omits_freeze_for_excepted_locks() {
         let mut ended = grant("eve", Some("2026-12-21T19:25:00Z"), 0, 5);
         ended.lock = "deploy/".to_owned();
         let mut recent = RecentGrants::default();
@@ -446,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn short_grants_share_a_character_and_long_histories_are_cut() {
+    fn short_grants_share_column_and_chart_fits_width() {
         let ended = |at: u64| format!("2026-12-21T19:{:02}:{:02}Z", at / 60, at % 60);
         let many = (60..1_200).step_by(10).map(|at| {
             let mut grant = grant("ann", Some(&ended(at)), 0, 0);
@@ -460,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn the_count_of_further_locks_is_a_lower_bound_if_the_node_named_only_some() {
+    fn omitted_lock_count_is_lower_bound_if_response_is_truncated() {
         let held = |count: u64| {
             let grants = (1..=count).map(|token| {
                 let lock = format!("deploy/{token}");
@@ -473,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_is_the_middle_number() {
+    fn median_is_lower_middle_value() {
         assert_eq!(median(vec![]), None);
         assert_eq!(median(vec![9, 1, 5]), Some(5));
         assert_eq!(median(vec![4, 2, 1, 3]), Some(2));

@@ -1,4 +1,4 @@
-//! `oarlock tokens`: manages access tokens. Prints a secret once, on standard output.
+//! `oarlock tokens`: manages access tokens. A secret is printed to stdout once, when it is created.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use oarlock_client::wire::{AccessToken, AccessTokenInfo, AccessTokenRequest, AccessTokens};
+use oarlock_service::auth::access_token::AccessToken;
 use oarlock_service::auth::credential::hex;
-use oarlock_service::auth::key::Key;
-use oarlock_service::called::tokens::{TTL_MS_MAX, TTL_MS_MIN};
+use oarlock_service::gateway::tokens::{TTL_MS_MAX, TTL_MS_MIN};
 
 use super::renewal_reminder::reminder;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::tables;
 use crate::cli::flags::time::{self, ms};
 use crate::cli::output::time_format::compact;
-use crate::cli::{Failure, note, print};
+use crate::cli::{CliError, note, print};
 
 /// What is done about tokens.
 #[derive(Debug, Subcommand)]
-pub(crate) enum OfTokens {
+pub(crate) enum TokensCommand {
     /// Create the first token, with all rights; from then on every caller needs a token
     ///
     /// It works only on the machine of a node, for root and the user of the node, and only while the cluster has no
@@ -37,7 +37,7 @@ pub(crate) enum OfTokens {
     /// Create a token, and print its secret once
     ///
     /// Example: oarlock tokens create ci --right acquire:deploy/ --ttl 90d
-    Create(NewToken),
+    Create(CreateTokenArgs),
     /// Create a token for the day on which every other one is lost, without asking any node
     ///
     /// It prints the token on standard output, and a line for the configuration of a node on standard error. A
@@ -54,7 +54,7 @@ pub(crate) enum OfTokens {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct NewToken {
+pub(crate) struct CreateTokenArgs {
     /// Name of the caller, as logs show it
     name: String,
     /// Grant `acquire`, `inspect` or `force`, over all locks or over those whose names start with PREFIX; or
@@ -84,12 +84,14 @@ pub(crate) struct NewToken {
     sessions: Option<u32>,
 }
 
-pub(crate) async fn run(target: &Target, of: OfTokens) -> Result<(), Failure> {
-    let client = target.client();
-    match of {
-        OfTokens::BreakGlass => break_glass()?,
-        OfTokens::Init { name, config: _ } => show_made(target, &client.first_token(&name).await?),
-        OfTokens::Create(new) => {
+pub(crate) async fn run(globals: &GlobalArgs, args: TokensCommand) -> Result<(), CliError> {
+    let client = globals.client();
+    match args {
+        TokensCommand::BreakGlass => break_glass()?,
+        TokensCommand::Init { name, config: _ } => {
+            show_made(globals, &client.first_token(&name).await?)
+        }
+        TokensCommand::Create(new) => {
             let request = AccessTokenRequest {
                 name: new.name,
                 rights: new.rights,
@@ -101,22 +103,23 @@ pub(crate) async fn run(target: &Target, of: OfTokens) -> Result<(), Failure> {
                 locks: new.locks,
                 sessions: new.sessions,
             };
-            show_made(target, &client.create_token(&request).await?);
-            for hint in request.rights.iter().filter_map(|right| wider_than_it_looks(right)) {
+            show_made(globals, &client.create_token(&request).await?);
+            for hint in request.rights.iter().filter_map(|right| partial_segment_warning(right)) {
                 note(&hint);
             }
         }
-        OfTokens::List => target.draw(&client.tokens().await?, tables::tokens, table),
-        OfTokens::Revoke { id } => {
+        TokensCommand::List => globals.draw(&client.tokens().await?, tables::tokens, table),
+        TokensCommand::Revoke { id } => {
             let revoked = client.revoke_token(&id).await?;
-            target.show(&revoked, |it| format!("{} is revoked\n", it.token_id));
+            globals.show(&revoked, |it| format!("{} is revoked\n", it.token_id));
         }
     }
     Ok(())
 }
 
-/// A hint about a right whose prefix ends within a segment.
-fn wider_than_it_looks(right: &str) -> Option<String> {
+/// Returns a warning if the prefix of a permission does not end with a slash, and so also matches
+/// sibling names.
+fn partial_segment_warning(right: &str) -> Option<String> {
     let (_, prefix) = right.split_once(':')?;
     (!prefix.is_empty() && !prefix.ends_with('/')).then(|| {
         format!(
@@ -126,9 +129,10 @@ fn wider_than_it_looks(right: &str) -> Option<String> {
     })
 }
 
-/// The secret alone goes to standard output, so that a file of it is good for `--token-file`.
-fn show_made(target: &Target, token: &AccessToken) {
-    target.show(token, made);
+/// Prints a new token. Only the secret goes to stdout, so that redirected output works as a
+/// `--token-file`.
+fn show_made(globals: &GlobalArgs, token: &AccessToken) {
+    globals.show(token, made);
     if token.access_token.is_some() {
         note(&format!(
             "This is shown once. Keep it in a file that only `{}` can read and name that with \
@@ -136,21 +140,21 @@ fn show_made(target: &Target, token: &AccessToken) {
             token.name, token.token_id
         ));
     }
-    // A token for a day or less belongs to one job.
+    // A token for a day or less is meant for one job, and needs no renewal reminder.
     let life = token.expires_in_ms.map(Duration::from_millis);
     if let Some(life) = life.filter(|life| *life > Duration::from_hours(24)) {
         note(&reminder("The token", life));
     }
 }
 
-/// The secret alone goes to standard output.
-pub(crate) fn break_glass() -> Result<(), Failure> {
-    let failed = |error| Failure::usage(format!("make a token: {error}"));
+/// Generates a break-glass token offline. Only the secret goes to stdout.
+pub(crate) fn break_glass() -> Result<(), CliError> {
+    let failed = |error| CliError::usage(format!("make a token: {error}"));
     let [mut first, mut second] = [[0; 16]; 2];
     getrandom::fill(&mut first).map_err(failed)?;
     getrandom::fill(&mut second).map_err(failed)?;
-    let key = Key::new(u128::from_be_bytes(first), u128::from_be_bytes(second));
-    print(&format!("{}\n", key.word()));
+    let key = AccessToken::new(u128::from_be_bytes(first), u128::from_be_bytes(second));
+    print(&format!("{}\n", key.to_text()));
     note(&format!(
         "This is shown once. Lock it away. To let it in, put this into the configuration of a node and \
          send it SIGHUP;\ntake the line out and send SIGHUP again when a new token is made.\n\n\

@@ -1,7 +1,7 @@
-//! `oarlock watch`: what happens to locks, as it happens.
+//! `oarlock watch`: streams lock events.
 //!
-//! The client resumes a stream that broke, at another node if need be. In JSON each line is one
-//! event as the API sends it.
+//! The client resumes a broken stream, at another node if necessary. With `--output json`, each
+//! line is one event as the API sends it.
 
 use std::fmt::Write as _;
 
@@ -9,10 +9,10 @@ use clap::Args;
 use oarlock_client::StreamEvent;
 use oarlock_client::stream::Only;
 
-use crate::cli::cluster::global_args::Target;
-use crate::cli::output::escape::of_part;
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::output::escape::partial_view_note;
 use crate::cli::output::time_format::{Clock, compact};
-use crate::cli::{Failure, is_unread, note, stop_signal};
+use crate::cli::{CliError, is_stdout_broken, note, stop_signal};
 
 /// Print what happens to locks, as it happens
 ///
@@ -21,7 +21,7 @@ use crate::cli::{Failure, is_unread, note, stop_signal};
 ///
 /// Example: oarlock watch deploy/
 #[derive(Debug, Args)]
-pub(crate) struct Watch {
+pub(crate) struct WatchArgs {
     /// Watch only locks whose names start with this
     #[arg(default_value = "")]
     prefix: String,
@@ -33,8 +33,8 @@ pub(crate) struct Watch {
     count: Option<u64>,
 }
 
-pub(crate) async fn run(target: &Target, watch: Watch) -> Result<(), Failure> {
-    let client = target.client();
+pub(crate) async fn run(globals: &GlobalArgs, watch: WatchArgs) -> Result<(), CliError> {
+    let client = globals.client();
     let mut events = client.watch(&watch.prefix, watch.from_revision);
     let stopped = stop_signal();
     tokio::pin!(stopped);
@@ -46,12 +46,12 @@ pub(crate) async fn run(target: &Target, watch: Watch) -> Result<(), Failure> {
                 let event = event?;
                 if event.kind == "only" {
                     let only = serde_json::from_value(event.data).map(|Only { only }| only);
-                    note(of_part(&only.unwrap_or_default()).trim_end());
+                    note(partial_view_note(&only.unwrap_or_default()).trim_end());
                     continue;
                 }
-                target.show(&event.data, |_| format!("{}  {}", time(&event, &Clock::local()), line(&event)));
+                globals.show(&event.data, |_| format!("{}  {}", time(&event, &Clock::local()), line(&event)));
                 left = left.map(|left| left - 1);
-                if is_unread() {
+                if is_stdout_broken() {
                     return Ok(());
                 }
             }
@@ -60,7 +60,8 @@ pub(crate) async fn run(target: &Target, watch: Watch) -> Result<(), Failure> {
     Ok(())
 }
 
-/// When the event happened. A gap has no time, nor has an event from a node of an earlier release.
+/// Formats the time of an event. Gaps and events from earlier releases have none, and use the
+/// current time.
 fn time(event: &StreamEvent, clock: &Clock) -> String {
     let at = event.data["at"].as_str().and_then(|at| at.parse().ok());
     clock.stamp(at.unwrap_or_else(|| clock.now()))
@@ -99,7 +100,7 @@ mod tests {
     use crate::cli::output::time_format::tests::berlin;
 
     #[test]
-    fn an_old_event_has_its_own_time() {
+    fn event_time_falls_back_to_current_time() {
         let event = |data| StreamEvent { kind: "granted".to_owned(), revision: Some(7), data };
         let old = event(serde_json::json!({ "at": "2026-12-21T08:00:05.123Z" }));
         assert_eq!(time(&old, &berlin()), "2026-12-21 09:00:05");
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_one_line_and_a_gap_says_what_to_do() {
+    fn event_is_one_line_and_gap_has_advice() {
         let event = |kind: &str, data: &str| StreamEvent {
             kind: kind.to_owned(),
             revision: Some(7),

@@ -1,4 +1,4 @@
-//! `oarlock why`: whether a request would get a lock now, and if not, every reason at once.
+//! `oarlock why`: a dry run of an acquire, which lists everything that would block the request.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -8,20 +8,20 @@ use oarlock_client::wire::{AcquireRequest, DryRun, Freezes, Metadata, TtlMs, Wit
 use oarlock_client::{Client, ClientError};
 use serde::Serialize;
 
-use crate::cli::Failure;
+use crate::cli::CliError;
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::ci_build;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::cluster::holder::mark_inherited;
 use crate::cli::flags::checks::lock_name;
-use crate::cli::flags::holder::OfHolder;
-use crate::cli::flags::mode::OfMode;
-use crate::cli::flags::terms::OfTerms;
-use crate::cli::output::escape::in_one_line;
+use crate::cli::flags::holder::HolderArgs;
+use crate::cli::flags::mode::ModeArgs;
+use crate::cli::flags::terms::DeployArgs;
+use crate::cli::output::escape::escape_line;
 use crate::cli::output::rejection;
 use crate::cli::output::time_format::Clock;
 
-/// Any length will do: nothing is taken.
+/// An arbitrary valid TTL. A dry run creates no lease.
 const TTL_MS: u64 = 30_000;
 
 /// Show whether you would get a lock now, and what keeps you out
@@ -34,52 +34,53 @@ const TTL_MS: u64 = 30_000;
 ///
 /// Example: oarlock why test/env-1 test/env-2 test/env-3 --any
 #[derive(Debug, Args)]
-pub(crate) struct OfWhy {
+pub(crate) struct WhyArgs {
     /// Names of the locks
     #[arg(value_name = "NAME", required = true, value_parser = lock_name)]
     names: Vec<String>,
     #[command(flatten)]
-    holder: OfHolder,
+    holder: HolderArgs,
     #[command(flatten)]
-    mode: OfMode,
+    mode: ModeArgs,
     #[command(flatten)]
-    terms: OfTerms,
+    terms: DeployArgs,
 }
 
-/// The answer about several locks. The node answers about one at a time, so they are not of one moment.
+/// The dry run results for multiple locks. They are queried one by one, so they are not a
+/// consistent snapshot.
 #[derive(Serialize)]
-struct Several {
+struct MultiLockReport {
     would_get: bool,
-    /// How many of the locks the request needs.
+    /// The number of locks that the request needs.
     needed: usize,
     locks: Vec<DryRun>,
 }
 
-pub(crate) async fn why(target: &Target, mut of: OfWhy) -> Result<(), Failure> {
-    let ordered = of.terms.ordered(&of.names, of.mode.mode());
-    ci_build::complete(&target.client(), ordered, None, &mut of.terms, &mut Vec::new()).await?;
-    let Caller { owner, holder, .. } = Caller::new(target, None, of.holder.name()?);
-    let mut terms = of.terms.into_terms(&mut Metadata::new());
+pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), CliError> {
+    let ordered = args.terms.ordered(&args.names, args.mode.mode());
+    ci_build::complete(&globals.client(), ordered, None, &mut args.terms, &mut Vec::new()).await?;
+    let Caller { owner, holder, .. } = Caller::new(globals, None, args.holder.name()?);
+    let mut terms = args.terms.into_terms(&mut Metadata::new());
     terms.inside = holder.is_some().then_some(true);
-    let is_inherited = holder.is_some() && of.holder.given.is_none();
+    let is_inherited = holder.is_some() && args.holder.given.is_none();
     terms.holder = holder;
-    let mut names = of.names;
+    let mut names = args.names;
     let mut seen = BTreeSet::new();
     names.retain(|name| seen.insert(name.clone()));
     let count = usize::try_from(terms.count.take().unwrap_or(1)).unwrap_or(usize::MAX);
     let is_pool = terms.any.take() == Some(true);
     let needed = if is_pool { count } else { names.len() };
     if needed > names.len() {
-        return Err(Failure::usage(format!(
+        return Err(CliError::usage(format!(
             "--any {needed} needs the names of at least {needed} locks"
         )));
     }
     let request = AcquireRequest {
         owner,
         ttl_ms: TtlMs::Ms(TTL_MS),
-        mode: Some(of.mode.mode()),
-        permits: of.mode.permits,
-        limit: of.mode.limit,
+        mode: Some(args.mode.mode()),
+        permits: args.mode.permits,
+        limit: args.mode.limit,
         ..AcquireRequest::default()
     };
     let legacy = WithTerms { request, terms };
@@ -88,7 +89,7 @@ pub(crate) async fn why(target: &Target, mut of: OfWhy) -> Result<(), Failure> {
     if is_inherited {
         mark_inherited(&mut wanted.terms);
     }
-    let client = target.client();
+    let client = globals.client();
     let mut locks = Vec::new();
     for name in &names {
         let mut result = client.without_upgrade_wait().dry_run(name, wanted.clone()).await;
@@ -97,23 +98,23 @@ pub(crate) async fn why(target: &Target, mut of: OfWhy) -> Result<(), Failure> {
         }
         locks.push(result.map_err(unchanged)?);
     }
-    if target.screen().is_some() {
+    if globals.screen().is_some() {
         for lock in &mut locks {
             use_local_times(&client, lock).await;
         }
     }
     let would_get = locks.iter().filter(|lock| lock.would_get).count() >= needed;
     match locks.as_slice() {
-        [lock] => target.show(lock, for_people),
-        _ => target.show(&Several { would_get, needed, locks }, of_several),
+        [lock] => globals.show(lock, human_readable),
+        _ => globals.show(&MultiLockReport { would_get, needed, locks }, describe_report),
     }
     if would_get {
         return Ok(());
     }
-    Err(Failure::exit(rejection::NOT_NOW, "").with_result())
+    Err(CliError::exit(rejection::RETRY_LATER, "").with_result())
 }
 
-/// A dry run changes nothing, also if its answer is lost.
+/// Maps an unknown outcome to "not applied", because a dry run changes nothing.
 fn unchanged(error: ClientError) -> ClientError {
     match error {
         ClientError::Unknown(why) => ClientError::Unreachable(why),
@@ -121,7 +122,8 @@ fn unchanged(error: ClientError) -> ClientError {
     }
 }
 
-/// Describes a single freeze as refusals do. Of several, only the node knows which ones stop the request.
+/// Rewrites the description of a freeze with local times, as in rejections. This is done only for a
+/// single freeze, because only the server can tell which of multiple freezes block the request.
 async fn use_local_times(client: &Client, found: &mut DryRun) {
     let mut frozen: Vec<_> = found.obstacles.iter_mut().filter(|it| it.kind == "frozen").collect();
     if let [obstacle] = frozen.as_mut_slice()
@@ -132,19 +134,19 @@ async fn use_local_times(client: &Client, found: &mut DryRun) {
     }
 }
 
-fn of_several(Several { needed, locks, .. }: &Several) -> String {
+fn describe_report(MultiLockReport { needed, locks, .. }: &MultiLockReport) -> String {
     let free = locks.iter().filter(|lock| lock.would_get).count();
-    let each: String = locks.iter().map(for_people).collect();
+    let each: String = locks.iter().map(human_readable).collect();
     format!("{each}{free} of {} free; the request needs {needed}\n", locks.len())
 }
 
-fn for_people(found: &DryRun) -> String {
+fn human_readable(found: &DryRun) -> String {
     if found.would_get {
         return format!("{} is free for this request\n", found.lock);
     }
     let mut text = format!("{} is not free for this request\n", found.lock);
     for obstacle in &found.obstacles {
-        let _ = writeln!(text, "  {}: {}", obstacle.kind, in_one_line(&obstacle.text));
+        let _ = writeln!(text, "  {}: {}", obstacle.kind, escape_line(&obstacle.text));
     }
     text
 }

@@ -1,9 +1,9 @@
-//! Arguments that are checked before anything is sent, so that the error names the argument.
+//! Value parsers for names and ids. Validating them locally lets the error name the argument.
 
 use oarlock_core::ids::{LeaseId, LockName, SessionId};
 use oarlock_text::text;
 
-/// Reads the name of a lock. Nodes refuse names whose parts proxies would rewrite in a path.
+/// Parses a lock name. Nodes reject path segments that an HTTP proxy would normalize.
 pub(crate) fn lock_name(given: &str) -> Result<String, String> {
     if given.split('/').any(|part| matches!(part, "" | "." | "..")) {
         let text = "no part of a lock name, between slashes, is empty, `.` or `..`; to run a command, put `--` before it";
@@ -12,7 +12,7 @@ pub(crate) fn lock_name(given: &str) -> Result<String, String> {
     LockName::new(given).map(|name| name.to_string()).map_err(|invalid| invalid.0)
 }
 
-/// Reads what a freeze covers: a lock, or with a slash at its end all below it.
+/// Parses the scope of a freeze: a lock name, or a prefix with a trailing slash.
 pub(crate) fn covered(given: &str) -> Result<String, String> {
     match given.strip_suffix('/') {
         Some("") => Ok(given.to_owned()),
@@ -21,7 +21,7 @@ pub(crate) fn covered(given: &str) -> Result<String, String> {
     }
 }
 
-/// Reads a lease id; the name of a lock in its place is a common mistake.
+/// Parses a lease id. The error covers the common mistake of passing a lock name instead.
 pub(crate) fn lease_id(given: &str) -> Result<String, String> {
     let id = text::value(given).to_lowercase();
     id.parse::<LeaseId>().map(|_| id).map_err(|_| {
@@ -31,12 +31,12 @@ pub(crate) fn lease_id(given: &str) -> Result<String, String> {
     })
 }
 
-/// The value that a person meant by a text; none if it is empty.
-pub(crate) fn meant(given: &str) -> Option<String> {
+/// Normalizes a user-supplied value with `text::value`. Returns `None` if the result is empty.
+pub(crate) fn trimmed_value(given: &str) -> Option<String> {
     Some(text::value(given).to_owned()).filter(|value| !value.is_empty())
 }
 
-/// Reads a session id.
+/// Parses a session id.
 pub(crate) fn session_id(given: &str) -> Result<String, String> {
     let id = text::value(given).to_lowercase();
     id.parse::<SessionId>().map(|_| id).map_err(|_| {
@@ -49,16 +49,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_name_where_a_lease_id_belongs_points_to_the_lease_id() {
-        let told = lease_id("deploy/prod").expect_err("a name");
-        assert!(told.contains("`oarlock acquire`") && told.contains("force-release"), "{told}");
+    fn lock_name_given_as_lease_id_gets_advice() {
+        let message = lease_id("deploy/prod").expect_err("a name");
+        assert!(
+            message.contains("`oarlock acquire`") && message.contains("force-release"),
+            "{message}"
+        );
         let id = "0123456789abcdef0123456789abcdef";
         assert_eq!(lease_id(&format!(" {}\n", id.to_uppercase())).as_deref(), Ok(id));
         assert!(session_id("me").is_err() && session_id(id).is_ok());
     }
 
     #[test]
-    fn names_that_no_node_takes_are_refused_and_others_stay_as_they_are() {
+    fn lock_name_parser_rejects_only_invalid_names() {
         for wrong in ["", "a//b", "/a", "a/", "a/../b", "a\nb", &"a".repeat(513)] {
             assert!(lock_name(wrong).is_err(), "{wrong:?}");
         }

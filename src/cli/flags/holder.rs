@@ -1,48 +1,51 @@
-//! `--as` and `OARLOCK_AS`: the name of a holder whose locks outlive one command.
+//! `--as` and `OARLOCK_AS`, which select a named holder whose locks outlive a single command.
 
 use clap::Args;
 use oarlock_core::ids::Owner;
 
-use crate::cli::Failure;
-use crate::cli::flags::checks::meant;
+use crate::cli::CliError;
+use crate::cli::flags::checks::trimmed_value;
 
-/// The variable that names the holder for all commands of a job.
+/// The environment variable that sets the holder name for all commands of a job.
 pub(crate) const VARIABLE: &str = "OARLOCK_AS";
 
 #[derive(Debug, Clone, Args)]
-pub(crate) struct OfHolder {
+pub(crate) struct HolderArgs {
     /// Act as the holder with this name, such as "run 17". Commands with the same name and access token are one holder,
     /// and parallel `oarlock acquire` calls of one holder share the lock [env: `OARLOCK_AS`]
     #[arg(long = "as", id = "as", value_name = "HOLDER", value_parser = holder_name)]
     pub(crate) given: Option<String>,
 }
 
-impl OfHolder {
-    /// The name that the flag gives, else that of the variable. An empty variable counts as not set.
-    pub(crate) fn name(&self) -> Result<Option<String>, Failure> {
+impl HolderArgs {
+    /// Returns the holder name from the flag or the environment. An empty variable is treated as
+    /// unset.
+    pub(crate) fn name(&self) -> Result<Option<String>, CliError> {
         if self.given.is_some() {
             return Ok(self.given.clone());
         }
-        let wrong = |why: &str| Failure::usage(format!("{VARIABLE}: {why}"));
+        let wrong = |why: &str| CliError::usage(format!("{VARIABLE}: {why}"));
         let variable = std::env::var_os(VARIABLE).unwrap_or_default();
         let text = variable.to_str().ok_or_else(|| wrong("it is not UTF-8"))?;
-        meant(text).map(|name| holder_name(&name).map_err(|why| wrong(&why))).transpose()
+        trimmed_value(text).map(|name| holder_name(&name).map_err(|why| wrong(&why))).transpose()
     }
 }
 
-/// Reads the name of a holder, which has the limits of an owner.
+/// Parses a holder name, which has the same limits as an owner.
 pub(crate) fn holder_name(given: &str) -> Result<String, String> {
-    let name = meant(given).ok_or("the name is empty; is its variable set?")?;
+    let name = trimmed_value(given).ok_or("the name is empty; is its variable set?")?;
     Owner::new(&name).map_err(|invalid| invalid.0.replace("owner", "holder name"))?;
     Ok(name)
 }
 
-/// The failure of a flag or command that has no meaning without a holder.
-pub(crate) fn needed_by(what: &str) -> Failure {
-    Failure::usage(format!("{what} needs the name of a holder: add --as HOLDER, or set {VARIABLE}"))
+/// Returns the usage error for a flag or command that requires a holder name.
+pub(crate) fn needed_by(what: &str) -> CliError {
+    CliError::usage(format!(
+        "{what} needs the name of a holder: add --as HOLDER, or set {VARIABLE}"
+    ))
 }
 
-/// A name as one word of a command that the user can paste into a shell.
+/// Quotes a name for use in a suggested shell command.
 pub(crate) fn quoted(name: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/@._-".contains(c);
     if !name.is_empty() && name.chars().all(is_plain) {
@@ -56,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_text_of_one_line_that_is_not_empty() {
+    fn holder_name_must_be_one_nonempty_line() {
         assert_eq!(holder_name(" PR 12: $(fix)\r\n").as_deref(), Ok("PR 12: $(fix)"));
         for wrong in ["", " ", "a\nb", &"x".repeat(257)] {
             assert!(holder_name(wrong).is_err(), "{wrong:?}");
@@ -64,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_in_advice_is_one_word_of_a_shell() {
+    fn name_is_quoted_for_shell() {
         assert_eq!(quoted("ann@vm"), "ann@vm");
         assert_eq!(quoted("it's $(x)"), r"'it'\''s $(x)'");
     }

@@ -1,4 +1,4 @@
-//! Flags and values that several commands share: checks, defaults and durations.
+//! Flags and value parsers that multiple commands share.
 
 pub(super) mod checks;
 pub(super) mod holder;

@@ -1,10 +1,10 @@
-//! The flags that say how a lock is to be held: alone, shared, or with permits.
+//! The flags that select the lock mode: exclusive, shared or permits.
 
 use clap::Args;
 use oarlock_client::wire::Mode;
 
 #[derive(Debug, Clone, Args)]
-pub(crate) struct OfMode {
+pub(crate) struct ModeArgs {
     /// Share the lock with other shared holders
     #[arg(long, conflicts_with = "permits")]
     shared: bool,
@@ -16,7 +16,7 @@ pub(crate) struct OfMode {
     pub(crate) limit: Option<u64>,
 }
 
-impl OfMode {
+impl ModeArgs {
     pub(crate) fn mode(&self) -> Mode {
         match (self.shared, self.permits) {
             (true, _) => Mode::Shared,

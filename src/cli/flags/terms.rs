@@ -12,7 +12,7 @@ use crate::cli::flags::time::{self, ms};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Deployments")]
-pub(crate) struct OfTerms {
+pub(crate) struct DeployArgs {
     /// Deploy from a CI job: read build number, link and reason from its environment, and wait up
     /// to 1h. Supports GitHub, GitLab, Jenkins, Buildkite, Azure Pipelines, Forgejo and Gitea.
     /// Other options take precedence. Builds are ordered only for pushes, tags and pull requests,
@@ -51,8 +51,9 @@ pub(crate) struct OfTerms {
 /// The default of `--wait` with `--ci`.
 pub(crate) const CI_WAIT: &str = "1h";
 
-impl OfTerms {
-    /// The lock, if the request is of the one kind that builds can order: for a single lock that it holds alone.
+impl DeployArgs {
+    /// Returns the lock name if build numbers apply to the request, which requires a single
+    /// exclusive lock.
     pub(crate) fn ordered<'a>(&self, names: &'a [String], mode: Mode) -> Option<&'a str> {
         match names {
             [name] if self.any.is_none() && mode == Mode::Exclusive => Some(name),
@@ -60,7 +61,8 @@ impl OfTerms {
         }
     }
 
-    /// The terms. The reason goes into the metadata, where nodes of earlier releases show it as well.
+    /// Converts the flags into acquire options. The reason goes into `metadata`, so that nodes of
+    /// earlier releases also show it.
     pub(crate) fn into_terms(self, metadata: &mut Metadata) -> Terms {
         metadata.extend(self.reason.map(|reason| ("reason".to_owned(), reason)));
         let mut terms = Terms::default();
@@ -69,7 +71,7 @@ impl OfTerms {
         terms.build = self.build;
         terms.priority = self.priority;
         terms.any = self.any.map(|_| true);
-        // Nodes of earlier releases know no count.
+        // Earlier releases do not support `count`, so the default is omitted.
         terms.count = self.any.filter(|count| *count > 1);
         terms.under = self.under;
         terms.overrides = self.overrides;
@@ -77,9 +79,11 @@ impl OfTerms {
     }
 }
 
-/// Writes `--any 2` as `--any=2`. A bare `--any` may stand before the name of a lock, so clap cannot give it the next word.
-/// A number stays a name if another number follows it, as in `--any 1 2 3`.
-pub(crate) fn with_counts_joined(mut arguments: Vec<OsString>) -> Vec<OsString> {
+/// Rewrites `--any 2` to `--any=2` before parsing.
+///
+/// A bare `--any` may precede a lock name, so clap cannot be allowed to consume the next word. A
+/// number that is followed by another number, as in `--any 1 2 3`, remains a lock name.
+pub(crate) fn join_any_count(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let number = |at: usize| arguments.get(at)?.to_str()?.parse::<u64>().ok();
     let mut own = arguments.iter().take_while(|word| *word != "--");
     if let Some(at) = own.position(|word| word == "--any")
@@ -96,8 +100,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_single_number_after_any_is_a_count() {
-        let joined = |line: &str| with_counts_joined(line.split(' ').map(Into::into).collect());
+    fn single_number_after_any_is_parsed_as_count() {
+        let joined = |line: &str| join_any_count(line.split(' ').map(Into::into).collect());
         assert_eq!(joined("run a b c --any 2 -- x"), ["run", "a", "b", "c", "--any=2", "--", "x"]);
         assert_eq!(joined("run --any 2 a b"), ["run", "--any=2", "a", "b"]);
         for line in ["run --any a b", "run --any 1 2 3", "run a b --any", "run a -- x --any 2"] {

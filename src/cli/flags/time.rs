@@ -1,4 +1,4 @@
-//! Reads durations as people write them: `5m`, `1h 30m`, `3 min`.
+//! Parses human-readable durations such as `5m`, `1h 30m` and `3 min`.
 
 use std::time::Duration;
 
@@ -6,7 +6,8 @@ pub(crate) use oarlock_core::time::ms;
 use oarlock_text::duration::compact;
 use oarlock_text::text;
 
-/// Reads a duration. Units may be in upper case and apart from their number; only `M` stays what it is, a month.
+/// Parses a duration. Units are case-insensitive and may follow a space. The exception is `M`,
+/// which means months.
 pub(crate) fn parse(given: &str) -> Result<Duration, String> {
     let given = text::value(given);
     let read = humantime::parse_duration(&lower_case_units(given));
@@ -16,7 +17,7 @@ pub(crate) fn parse(given: &str) -> Result<Duration, String> {
     })
 }
 
-/// Reads a duration between two bounds, so that the error names the flag before anything is sent.
+/// Returns a parser for a duration within bounds. Checking locally lets the error name the flag.
 pub(crate) fn between(
     min_ms: u64,
     max_ms: u64,
@@ -51,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_in_the_usual_spellings() {
+    fn duration_accepts_common_spellings() {
         for (given, ms) in [
             ("5 m", 300_000),
             (" 30S\n", 30_000),
@@ -67,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreadable_duration_is_refused_with_a_better_one() {
+    fn invalid_duration_is_rejected_with_hint() {
         assert!(parse("30").expect_err("no unit").contains("30s?"));
         for given in ["", "soon", "5x", "-5s", "1,5h", "5:00"] {
             assert!(parse(given).expect_err(given).contains("1h 30m"), "{given:?}");
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_reads_every_span_that_a_command_prints() {
+    fn printed_durations_round_trip() {
         for ms in [12, 1_500, 30_000, 90_000, 5_400_000, 183_600_000, 315_576_000_000] {
             assert_eq!(parse(&span_ms(ms)), Ok(Duration::from_millis(ms)));
         }

@@ -1,5 +1,7 @@
-//! Why a command failed: an exit code, a sentence on standard error, and with `--output json` a problem on
-//! standard output, in the shape of the API's.
+//! The error type of all commands.
+//!
+//! An error is reported as an exit code and a message on stderr. With `--output json`, it is also
+//! printed to stdout as a problem object in the format of the HTTP API.
 
 use std::process::ExitCode;
 
@@ -11,98 +13,98 @@ use rustix::process::Signal;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cli::output::rejection::{self, NEVER, NOT_DONE, NOT_NOW, UNKNOWN};
+use crate::cli::output::rejection::{self, NOT_DONE, PERMANENT, RETRY_LATER, UNKNOWN};
 use crate::cli::output::stderr;
-use crate::cli::signals::{die_of, exit_code};
+use crate::cli::signals::{exit_by_signal, exit_code};
 use crate::cli::{note, print};
 
-/// A node could not start or go on.
+/// Exit code for a node that failed to start or to keep running.
 const NODE: u8 = 5;
-/// What shells give for Ctrl-C.
+/// The exit code that shells report for SIGINT.
 const INTERRUPTED: u8 = 130;
 
-/// Why a command failed: its exit code and a sentence.
+/// The error of a command: an exit code, a message, and the server's rejection if there was one.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct CliError {
     pub(crate) code: u8,
     pub(crate) text: String,
-    /// What the cluster answered.
+    /// The rejection that the cluster returned.
     pub(crate) problem: Option<Box<Problem>>,
-    /// The further fields of that answer.
+    /// The additional fields of that rejection.
     pub(crate) extensions: ProblemExtensions,
-    /// Whether standard output has a result already, which a problem must not follow.
+    /// True if stdout already contains a result, so that no JSON problem may be appended.
     pub(crate) has_result: bool,
-    /// The signal that ended the command, by which this process ends as well.
+    /// The signal that ended the command. This process terminates by the same signal.
     pub(crate) signal: Option<Signal>,
 }
 
-impl Failure {
-    /// A failure with this exit code.
+impl CliError {
     pub(crate) fn exit(code: u8, text: impl Into<String>) -> Self {
         let text = text.into();
         let extensions = ProblemExtensions::default();
         Self { code, text, problem: None, extensions, has_result: false, signal: None }
     }
 
-    /// The command has to be changed.
+    /// A permanent error: the command or its configuration has to be changed.
     pub(crate) fn usage(text: impl Into<String>) -> Self {
-        Self::exit(NEVER, text)
+        Self::exit(PERMANENT, text)
     }
 
-    /// The cluster refused the command now. It may succeed later.
+    /// A rejection that depends on the current state. A later retry may succeed.
     pub(crate) fn refused(text: impl Into<String>) -> Self {
-        Self::exit(NOT_NOW, text)
+        Self::exit(RETRY_LATER, text)
     }
 
-    /// It may or may not have happened.
+    /// The request may or may not have been applied.
     pub(crate) fn unknown(text: impl Into<String>) -> Self {
         Self::exit(UNKNOWN, text)
     }
 
-    /// No node or no leader was reached, and nothing was done.
+    /// No node or no leader was reachable, and the request was not applied.
     pub(crate) fn unreachable(text: impl Into<String>) -> Self {
         Self::exit(NOT_DONE, text)
     }
 
-    /// A node could not start or go on.
+    /// A node failed to start or to keep running.
     pub(crate) fn node(text: impl Into<String>) -> Self {
         Self::exit(NODE, text)
     }
 
-    /// A signal ended the command.
+    /// A signal interrupted the command.
     pub(crate) fn interrupted(text: impl Into<String>) -> Self {
         Self::exit(INTERRUPTED, text)
     }
 
-    /// Passes on the exit status of another program, and prints nothing.
+    /// Exits with the given code without printing anything, for example to pass on a child's
+    /// status.
     pub(crate) fn status(code: u8) -> Self {
         Self::exit(code, "").with_result()
     }
 
-    /// Prints no problem: the result on standard output says what is wrong.
+    /// Suppresses the JSON problem, because the result on stdout already describes the error.
     pub(crate) fn with_result(mut self) -> Self {
         self.has_result = true;
         self
     }
 
-    /// Ends this process by a signal, which shells show as 128 and its number.
+    /// Makes the process terminate by `signal`, which shells report as 128 plus the signal number.
     pub(crate) fn by_signal(self, signal: Signal) -> Self {
         Self { code: exit_code(signal), signal: Some(signal), ..self }
     }
 
-    /// Replaces the sentence, and keeps exit code and problem.
-    pub(crate) fn saying(mut self, text: impl Into<String>) -> Self {
+    /// Replaces the message, keeping the exit code and the problem.
+    pub(crate) fn with_message(mut self, text: impl Into<String>) -> Self {
         self.text = text.into();
         self
     }
 
-    /// Marks a failure that no repetition of the same command can avoid.
-    pub(crate) fn for_good(mut self) -> Self {
-        self.code = NEVER;
+    /// Marks the error as permanent: retrying the same command cannot succeed.
+    pub(crate) fn permanent(mut self) -> Self {
+        self.code = PERMANENT;
         self
     }
 
-    /// The type of the problem that the cluster answered.
+    /// Returns the problem type of the server's rejection, such as `lock-held`.
     pub(crate) fn kind(&self) -> Option<&str> {
         self.problem.as_ref().map(|problem| problem.kind.as_str())
     }
@@ -112,12 +114,13 @@ impl Failure {
         self.problem.clone().is_some_and(|it| ClientError::Refused(it).may_be_unsupported())
     }
 
-    /// Whether the nodes gave no usable answer.
-    pub(crate) fn is_without_answer(&self) -> bool {
+    /// Returns true if no node returned a usable response.
+    pub(crate) fn is_no_response(&self) -> bool {
         self.problem.is_none() && matches!(self.code, NOT_DONE | UNKNOWN)
     }
 
-    /// Prints the failure, and returns the exit code, unless a signal ends this process.
+    /// Prints the error and returns the exit code. Does not return if the process terminates by a
+    /// signal.
     pub(crate) fn report(&self, is_json: bool) -> ExitCode {
         if is_json && !self.has_result {
             print(&format!("{}\n", self.as_json()));
@@ -127,19 +130,20 @@ impl Failure {
             stderr::finish();
         }
         if let Some(signal) = self.signal {
-            die_of(signal);
+            exit_by_signal(signal);
         }
         ExitCode::from(self.code)
     }
 
-    /// The answer of the cluster, or a problem of the same shape with the closest HTTP status.
+    /// Returns the server's problem object or, for a local error, one in the same format with the
+    /// closest HTTP status.
     pub(crate) fn as_json(&self) -> Value {
         if let Some(problem) = &self.problem {
             return json!(ProblemBody { problem, extensions: &self.extensions });
         }
         let (kind, title, status) = match self.code {
-            NOT_NOW => ("refused", "The command was refused", 409),
-            NEVER => ("usage", "The command or its configuration is wrong", 400),
+            RETRY_LATER => ("refused", "The command was refused", 409),
+            PERMANENT => ("usage", "The command or its configuration is wrong", 400),
             NOT_DONE => ("unreachable", "No node or no leader was reached", 503),
             UNKNOWN => ("unknown-outcome", "The outcome is unknown", 504),
             NODE => ("node-failed", "The node could not start or go on", 500),
@@ -154,7 +158,7 @@ impl Failure {
     }
 }
 
-/// A refusal as the node sent it.
+/// A problem object with its extension fields, as the server sent it.
 #[derive(Serialize)]
 struct ProblemBody<'a> {
     #[serde(flatten)]
@@ -163,13 +167,13 @@ struct ProblemBody<'a> {
     extensions: &'a ProblemExtensions,
 }
 
-impl From<ClientError> for Failure {
+impl From<ClientError> for CliError {
     fn from(error: ClientError) -> Self {
         AcquireError::from(error).into()
     }
 }
 
-impl From<AcquireError> for Failure {
+impl From<AcquireError> for CliError {
     fn from(failed: AcquireError) -> Self {
         let AcquireError { error, extensions, .. } = failed;
         match error {
@@ -198,17 +202,17 @@ impl From<AcquireError> for Failure {
     }
 }
 
-impl From<ConfigErrors> for Failure {
+impl From<ConfigErrors> for CliError {
     fn from(errors: ConfigErrors) -> Self {
         Self::usage(errors.to_string())
     }
 }
 
-impl From<NodeError> for Failure {
+impl From<NodeError> for CliError {
     fn from(error: NodeError) -> Self {
         match error {
             NodeError::Failed(why) => Self::node(why),
-            NodeError::Refused(why) => Self::exit(NEVER, why),
+            NodeError::Refused(why) => Self::exit(PERMANENT, why),
         }
     }
 }
@@ -218,20 +222,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_failure_has_the_shape_of_a_problem() {
+    fn local_errors_serialize_as_api_problems() {
         let made = [
-            (Failure::refused("a"), "refused", "not_done"),
-            (Failure::usage("a"), "usage", "not_done"),
-            (Failure::unreachable("a"), "unreachable", "not_done"),
-            (Failure::unknown("a"), "unknown-outcome", "unknown"),
-            (Failure::node("a"), "node-failed", "not_done"),
-            (Failure::interrupted("a"), "interrupted", "unknown"),
+            (CliError::refused("a"), "refused", "not_done"),
+            (CliError::usage("a"), "usage", "not_done"),
+            (CliError::unreachable("a"), "unreachable", "not_done"),
+            (CliError::unknown("a"), "unknown-outcome", "unknown"),
+            (CliError::node("a"), "node-failed", "not_done"),
+            (CliError::interrupted("a"), "interrupted", "unknown"),
         ];
         for (failure, kind, outcome) in made {
             let problem: Problem =
                 serde_json::from_value(failure.as_json()).expect("a problem of the API");
-            let told = (problem.kind.as_str(), problem.detail.as_str());
-            assert_eq!(told, (kind, "a"));
+            let message = (problem.kind.as_str(), problem.detail.as_str());
+            assert_eq!(message, (kind, "a"));
             assert_eq!(failure.as_json()["outcome"], outcome);
         }
     }

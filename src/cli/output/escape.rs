@@ -1,7 +1,8 @@
-//! Texts of other users, as people see them.
+//! Escapes text supplied by other users, so that it cannot forge or hide terminal output.
 
-/// Whether a character is invisible and changes how a line looks: directions, line ends of their own, and spaces
-/// without a width. Joiners stay, because words and emoji need them.
+/// Returns true for invisible characters that change how a line is displayed: bidirectional
+/// controls, Unicode line separators and zero-width spaces. Joiners are allowed, because some
+/// scripts and emoji need them.
 fn is_misleading(character: char) -> bool {
     matches!(
         character,
@@ -15,13 +16,14 @@ fn is_misleading(character: char) -> bool {
     )
 }
 
-/// The text with such characters as `\u{202e}`, so that no line can look like another one.
+/// Escapes misleading characters, for example as `\u{202e}`. Line breaks and other control
+/// characters are left unchanged.
 pub(crate) fn visible(text: &str) -> String {
     escaped(text, is_misleading)
 }
 
-/// The text in one line, with control characters and misleading ones escaped.
-pub(crate) fn in_one_line(text: &str) -> String {
+/// Escapes control characters as well as misleading ones, so that the result is a single line.
+pub(crate) fn escape_line(text: &str) -> String {
     escaped(text, |c| c.is_control() || is_misleading(c))
 }
 
@@ -33,12 +35,13 @@ fn escaped(text: &str, is_escaped: impl Fn(char) -> bool) -> String {
     shown
 }
 
-/// Says in a line of its own that an answer is about a part of the names; nothing if it is about all.
-pub(crate) fn of_part(only: &[String]) -> String {
+/// Returns a line that warns that a response covers only the prefixes that the caller may inspect.
+/// Returns an empty string if the response is complete.
+pub(crate) fn partial_view_note(only: &[String]) -> String {
     if only.is_empty() {
         return String::new();
     }
-    let only = in_one_line(&only.join(", "));
+    let only = escape_line(&only.join(", "));
     format!("only names that begin with {only}: your access token shows no others\n")
 }
 
@@ -47,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_changes_how_a_line_looks_is_written_out() {
+    fn misleading_characters_are_escaped() {
         let usual = "a  held by J\u{fc}rgen \u{1f469}\u{200d}\u{1f4bb}\n\tsince 5s\n";
         assert_eq!(visible(usual), usual);
         assert_eq!(visible("x\u{202e}eerf\u{2028}a\u{200b}"), "x\\u{202e}eerf\\u{2028}a\\u{200b}");

@@ -1,4 +1,5 @@
-//! What commands print: failures with their exit codes, refusals, log lines, tables, dates, and the texts of other users.
+//! Output formatting: errors and exit codes, stderr logging, tables, times, and the escaping of
+//! untrusted text.
 
 pub(super) mod error;
 pub(super) mod escape;

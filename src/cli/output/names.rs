@@ -1,12 +1,14 @@
-//! Short names of owners, for tables. The default owner of a CI job is its link, which would fill half a line.
+//! Abbreviates owners for tables. The default owner of a CI job is its URL, which would take up
+//! half of a line.
 
 use oarlock_client::wire::{HOLDER_KEY, Metadata};
 use percent_encoding::percent_decode_str;
 
-/// The key of metadata under which `--ci` writes the number of the build.
+/// The metadata key under which `--ci` stores the build number.
 pub(crate) const BUILD_KEY: &str = "build";
 
-/// The name of the holder, else `acme/shop #41` for the link to a job, else the owner without a process id.
+/// Returns a short display name: the holder name if there is one, a form such as `acme/shop #41`
+/// for a job link, and otherwise the owner without its process id.
 pub(crate) fn short(owner: &str, metadata: &Metadata) -> String {
     if let Some(name) = metadata.get(HOLDER_KEY) {
         return name.clone();
@@ -16,13 +18,13 @@ pub(crate) fn short(owner: &str, metadata: &Metadata) -> String {
     format!("{} #{number}", percent_decode_str(&project).decode_utf8_lossy())
 }
 
-/// The default owner of a command is `user@machine:process`.
+/// Strips the process id from a default owner of the form `user@host:pid`.
 fn without_process(owner: &str) -> &str {
     let is_default = |(who, id): &(&str, &str)| who.contains('@') && id.parse::<u32>().is_ok();
     owner.rsplit_once(':').filter(is_default).map_or(owner, |(who, _)| who)
 }
 
-/// The project and the number in the link to a job.
+/// Extracts the project and the run number from a CI job link.
 fn job(link: &str) -> Option<(String, &str)> {
     let rest = link.strip_prefix("https://").or_else(|| link.strip_prefix("http://"))?;
     let parts: Vec<&str> = rest.split('/').skip(1).filter(|part| !part.is_empty()).collect();
@@ -51,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_to_a_job_becomes_its_project_and_number() {
+    fn job_link_is_shortened_to_project_and_number() {
         for (owner, expected) in [
             ("https://github.com/acme/shop/actions/runs/17", "acme/shop #17"),
             ("https://gitlab.com/acme/web/shop/-/jobs/17", "web/shop #17"),

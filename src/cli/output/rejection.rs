@@ -1,36 +1,38 @@
-//! What a refusal of the cluster means on the command line: its exit code, and a sentence that names flags
-//! where the API names fields.
+//! Maps the cluster's rejections to exit codes and messages.
 //!
-//! Facts come from fields. The sentences of a node (`detail`, `why.text`) may change, so they are shown whole or not at all.
+//! The server's messages refer to API fields, so they are rephrased in terms of command-line flags.
+//! Only structured fields are used for that. The server's own texts (`detail`, `why.text`) can
+//! change between releases, so they are never parsed, only shown in full.
 
 use oarlock_client::wire::{Fate, Freeze, HOLDER_KEY, Holder, Problem, ProblemExtensions, who};
 
 use crate::cli::flags::holder::quoted;
-use crate::cli::output::escape::in_one_line;
+use crate::cli::output::escape::escape_line;
 use crate::cli::output::time_format::{Clock, span_ms};
 
-/// The cluster refused the command in its present state. It may succeed later.
-pub(crate) const NOT_NOW: u8 = 1;
-/// The command can never succeed as it is. The user has to change it.
-pub(crate) const NEVER: u8 = 2;
-/// Not done, and nothing is wrong with the command: try again.
+/// Exit code for a rejection that depends on the current state. A later retry may succeed.
+pub(crate) const RETRY_LATER: u8 = 1;
+/// Exit code for a command that cannot succeed unless the user changes it.
+pub(crate) const PERMANENT: u8 = 2;
+/// Exit code for a valid request that was not applied. It is safe to retry.
 pub(crate) const NOT_DONE: u8 = 3;
-/// It may or may not have happened.
+/// Exit code for a request that may or may not have been applied.
 pub(crate) const UNKNOWN: u8 = 4;
 
 /// The metadata key that marks a lock as kept after a failure, with no command running under it.
 pub(crate) const KEPT: &str = "oarlock.kept";
 
-/// The type of the problem with which a node refuses clear text at a port for TLS.
+/// The problem type with which a TLS listener rejects a plaintext request.
 pub(crate) const TLS_REQUIRED: &str = "tls-required";
 pub(crate) const TLS_ADVICE: &str =
     "this node speaks TLS: name the authority of its certificate with --ca";
 
-/// The exit code of a refusal. It follows from the HTTP status, except for the types that are named here.
+/// Returns the exit code for a rejection. Apart from the types listed here, it is derived from the
+/// HTTP status.
 pub(crate) fn exit_code(problem: &Problem) -> u8 {
     let code = match problem.kind.as_str() {
         "freeze-unknown" | "holder-unknown" | "lease-unknown" | "no-value" | "token-unknown" => {
-            NOT_NOW
+            RETRY_LATER
         }
         "held-in-other-mode"
         | "last-admin"
@@ -38,32 +40,36 @@ pub(crate) fn exit_code(problem: &Problem) -> u8 {
         | "member-id-used"
         | "revision-gone"
         | "token-exists"
-        | "tokens-exhausted" => NEVER,
+        | "tokens-exhausted" => PERMANENT,
         "unknown-outcome" => UNKNOWN,
-        _ => of_status(problem.status),
+        _ => exit_code_for_status(problem.status),
     };
-    // A revoked token stays revoked, whatever became of the request that waited with it.
+    // Retrying with a revoked token cannot succeed, regardless of the outcome of the request that
+    // was waiting.
     let is_final = problem.kind == "unauthenticated";
     if problem.outcome == Fate::Unknown && !is_final { UNKNOWN } else { code }
 }
 
-fn of_status(status: u16) -> u8 {
+fn exit_code_for_status(status: u16) -> u8 {
     match status {
         // Conflict, gone, locked, too many requests.
-        409 | 410 | 423 | 429 => NOT_NOW,
+        409 | 410 | 423 | 429 => RETRY_LATER,
         // Request timeout, too early.
         408 | 425 | 500.. => NOT_DONE,
-        _ => NEVER,
+        _ => PERMANENT,
     }
 }
 
-/// The refusal as a sentence for the user. Keeps sentences of the API that name no field.
+/// Returns the message for a rejection. Falls back to the server's `detail` for types that need no
+/// rephrasing.
 pub(crate) fn sentence(problem: &Problem, extensions: &ProblemExtensions) -> String {
-    let fixed = fixed(&problem.kind).map(str::to_owned);
-    fixed.or_else(|| of_fields(problem, extensions)).unwrap_or_else(|| problem.detail.clone())
+    let static_message = static_message(&problem.kind).map(str::to_owned);
+    static_message
+        .or_else(|| message_from_fields(problem, extensions))
+        .unwrap_or_else(|| problem.detail.clone())
 }
 
-fn fixed(kind: &str) -> Option<&'static str> {
+fn static_message(kind: &str) -> Option<&'static str> {
     Some(match kind {
         "request-id-reused" => {
             "another request was sent with this --request-id: use a new one for each request, and \
@@ -98,19 +104,19 @@ fn fixed(kind: &str) -> Option<&'static str> {
     })
 }
 
-fn of_fields(problem: &Problem, extensions: &ProblemExtensions) -> Option<String> {
+fn message_from_fields(problem: &Problem, extensions: &ProblemExtensions) -> Option<String> {
     let lock = problem.lock.as_deref();
     Some(match problem.kind.as_str() {
         "lock-held" if extensions.take_over_in_ms.is_some() => format!(
             "{}: {}; nothing was taken over, because its holder may still be working for {}: add a longer --wait, \
              or --now if you know that it has stopped",
             lock?,
-            in_the_way(problem, extensions)?,
+            describe_obstacles(problem, extensions)?,
             span_ms(extensions.take_over_in_ms?)
         ),
         "tick-failed" => format!("{}; to rerun it, leave out --once-per", problem.detail),
         "lock-held" => {
-            let why = in_the_way(problem, extensions)?;
+            let why = describe_obstacles(problem, extensions)?;
             let advice =
                 kept(problem).unwrap_or_else(|| "add --wait 5m to stand in the queue".to_owned());
             format!("{}: {why}; {advice}", lock?)
@@ -118,7 +124,7 @@ fn of_fields(problem: &Problem, extensions: &ProblemExtensions) -> Option<String
         "frozen" if !extensions.freezes.is_empty() => format!(
             "{} is {}; add --wait 5m to wait, or --override REASON if you may",
             lock?,
-            in_the_way(problem, extensions)?
+            describe_obstacles(problem, extensions)?
         ),
         "superseded" => format!(
             "build {} was granted this lock or waits for it, and no older one may follow; for a rollback, leave \
@@ -126,7 +132,7 @@ fn of_fields(problem: &Problem, extensions: &ProblemExtensions) -> Option<String
             extensions.newer_build?
         ),
         "wait-timeout" => {
-            let why = in_the_way(problem, extensions).map(|why| format!(": {why}"));
+            let why = describe_obstacles(problem, extensions).map(|why| format!(": {why}"));
             let advice = kept(problem).map(|advice| format!("; {advice}"));
             format!(
                 "{} was not free within --wait{}{}",
@@ -165,11 +171,12 @@ fn of_fields(problem: &Problem, extensions: &ProblemExtensions) -> Option<String
     })
 }
 
-/// What prevents the grant of a lock: its freezes, its lock-delay and its holders. Without freezes, in the words of the node.
-fn in_the_way(problem: &Problem, extensions: &ProblemExtensions) -> Option<String> {
+/// Describes what blocks a grant: freezes, the lock-delay and the holders. Without freezes, this is
+/// the server's own text.
+fn describe_obstacles(problem: &Problem, extensions: &ProblemExtensions) -> Option<String> {
     let why = problem.why.as_deref();
     if extensions.freezes.is_empty() {
-        return why.map(|why| in_one_line(&why.text));
+        return why.map(|why| escape_line(&why.text));
     }
     let mut parts = vec![format!("frozen: {}", frozen(&extensions.freezes, &Clock::local()))];
     parts.extend(why.and_then(|why| why.reopens_in_ms).map(closed));
@@ -177,22 +184,23 @@ fn in_the_way(problem: &Problem, extensions: &ProblemExtensions) -> Option<Strin
     Some(parts.join("; "))
 }
 
-/// Whether a failed command keeps the lock of a refusal.
+/// Returns true if the requested lock is retained by `--on-failure keep`.
 pub(crate) fn is_kept(problem: &Problem) -> bool {
     problem.holders.as_deref().and_then(keeper).is_some()
 }
 
-/// The holder that keeps a lock after a failure.
+/// Returns the holder that retains a lock after a failed command.
 pub(crate) fn keeper(holders: &[Holder]) -> Option<&Holder> {
     holders.iter().find(|holder| holder.metadata.contains_key(KEPT))
 }
 
 fn kept(problem: &Problem) -> Option<String> {
-    how_to_free(problem.lock.as_deref()?, problem.holders.as_deref()?)
+    release_advice(problem.lock.as_deref()?, problem.holders.as_deref()?)
 }
 
-/// How to release a lock that a failed command kept. A wait alone would not end.
-pub(crate) fn how_to_free(lock: &str, holders: &[Holder]) -> Option<String> {
+/// Explains how to release a lock that is retained after a failed command. Waiting would not help,
+/// because the lease never expires.
+pub(crate) fn release_advice(lock: &str, holders: &[Holder]) -> Option<String> {
     let holder = keeper(holders)?;
     let lock = quoted(lock);
     let by_force = format!("`oarlock force-release {lock} --all --reason TEXT`");
@@ -203,24 +211,24 @@ pub(crate) fn how_to_free(lock: &str, holders: &[Holder]) -> Option<String> {
         ),
         None => format!("the command in the log of that job, or {by_force}"),
     };
-    Some(in_one_line(&format!("a failed job keeps it until a person releases it: {how}")))
+    Some(escape_line(&format!("a failed job keeps it until a person releases it: {how}")))
 }
 
-/// For how long a lock stays closed, as part of a sentence.
+/// Formats the remaining lock-delay as a sentence fragment.
 pub(crate) fn closed(reopens_in_ms: u64) -> String {
     format!("closed for {} more", span_ms(reopens_in_ms))
 }
 
-/// Who holds a lock and why, as part of a sentence.
+/// Formats the holders of a lock and the reason as a sentence fragment.
 pub(crate) fn held_by(holders: &[Holder]) -> Option<String> {
     let (first, others) = holders.split_first()?;
     let more =
         if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
     let who = who(&first.owner, &first.metadata);
-    Some(in_one_line(&format!("held by {who}{more}{}", because(first.metadata.get("reason")))))
+    Some(escape_line(&format!("held by {who}{more}{}", because(first.metadata.get("reason")))))
 }
 
-/// Who froze a lock, until when and why, as part of a sentence.
+/// Formats the owner, duration and reason of each freeze as a sentence fragment.
 pub(crate) fn frozen(freezes: &[Freeze], clock: &Clock) -> String {
     let one = |freeze: &Freeze| {
         format!(
@@ -232,7 +240,7 @@ pub(crate) fn frozen(freezes: &[Freeze], clock: &Clock) -> String {
             because(freeze.reason.as_ref())
         )
     };
-    in_one_line(&freezes.iter().map(one).collect::<Vec<_>>().join("; "))
+    escape_line(&freezes.iter().map(one).collect::<Vec<_>>().join("; "))
 }
 
 fn because(reason: Option<&String>) -> String {
@@ -245,11 +253,12 @@ mod tests {
 
     use super::*;
 
-    /// Every type that the server can send, as `NAME: "type", status, "title";`.
+    /// The server's table of problem types, with lines of the form
+    /// `NAME: "type", status, "title";`.
     const PUBLISHED: &str = include_str!("../../protocols/http/wire/problems.rs");
 
-    /// Types after which the same command may succeed later.
-    const NOT_NOW_TYPES: &[&str] = &[
+    /// Problem types after which the same command may succeed later.
+    const RETRY_LATER_TYPES: &[&str] = &[
         "access-tokens-full",
         "answers-full",
         "deadlock",
@@ -283,8 +292,8 @@ mod tests {
         "values-full",
         "wait-timeout",
     ];
-    /// Types after which the command has to be changed.
-    const NEVER_TYPES: &[&str] = &[
+    /// Problem types after which the command has to be changed.
+    const PERMANENT_TYPES: &[&str] = &[
         "access-token-unknown",
         "bad-name",
         "bad-request",
@@ -309,7 +318,7 @@ mod tests {
         "tokens-exhausted",
         "unauthenticated",
     ];
-    /// Types after which the command may be repeated at once.
+    /// Problem types after which the command can be retried immediately.
     const NOT_DONE_TYPES: &[&str] = &[
         "body-timeout",
         "head-timeout",
@@ -331,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn every_published_type_has_an_exit_code_of_its_own() {
+    fn every_problem_type_has_explicit_exit_code() {
         let row = |line: &'static str| {
             let [_name, kind, status, ..] = line.split('"').collect::<Vec<_>>()[..] else {
                 return None;
@@ -342,8 +351,11 @@ mod tests {
         let types: Vec<(&str, u16)> = PUBLISHED.lines().filter_map(row).collect();
         assert!(types.len() > 40, "{types:?}");
         for (kind, status) in types {
-            let codes =
-                [(NOT_NOW_TYPES, NOT_NOW), (NEVER_TYPES, NEVER), (NOT_DONE_TYPES, NOT_DONE)];
+            let codes = [
+                (RETRY_LATER_TYPES, RETRY_LATER),
+                (PERMANENT_TYPES, PERMANENT),
+                (NOT_DONE_TYPES, NOT_DONE),
+            ];
             let code = match codes.into_iter().find(|(types, _)| types.contains(&kind)) {
                 Some((_, code)) => code,
                 None if kind == "unknown-outcome" => UNKNOWN,
@@ -354,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_whether_the_same_command_can_succeed_later() {
+    fn rejection_exit_code_reflects_retryability() {
         for (kind, status, code) in [
             ("lock-held", 409, 1),
             ("wait-timeout", 409, 1),
@@ -367,7 +379,7 @@ mod tests {
             ("session-unknown", 404, 2),
             ("request-id-reused", 422, 2),
             ("no-leader", 503, 3),
-            // Types of a newer server.
+            // Types that only a newer server would send.
             ("lock-frozen", 409, 1),
             ("too-long", 400, 2),
             ("busy", 503, 3),
@@ -381,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn sentences_name_flags() {
+    fn rejection_messages_refer_to_flags() {
         let sentence = |problem: &Problem| sentence(problem, &ProblemExtensions::default());
         let why = json!({ "cause": "held", "text": "held by\nci", "holders": [], "ahead": 0 });
         let fields = json!({ "lock": "a", "why": why });
@@ -394,7 +406,7 @@ mod tests {
         let why = json!({ "cause": "lock-delay", "text": text, "holders": [], "ahead": 0 });
         let closed = problem("lock-held", 409, json!({ "lock": "a", "why": why }));
         assert!(sentence(&closed).starts_with(&format!("a: {text}; add --wait")), "{closed:?}");
-        // Without the fields, and for types that this program does not know.
+        // The server's text is used if fields are missing or the type is unknown.
         for kind in ["lock-held", "deadlock", "frozen", "superseded", "lock-frozen"] {
             assert_eq!(sentence(&problem(kind, 409, json!({}))), "as the API says");
         }

@@ -1,20 +1,21 @@
-//! The terminal that shows the output: its size, its colours, and how many columns a text takes on it.
+//! Terminal output: size, colours, and the display width of text.
 //!
-//! Every text is escaped here before it is measured or painted, so that other users can neither move the cursor nor set
-//! colours. A pipe is no screen, whatever the variables say: scripts read it.
+//! Text is escaped before it is measured or coloured, so that other users cannot inject control
+//! sequences. A pipe is never treated as a terminal, regardless of environment variables, because
+//! scripts parse that output.
 
 use std::io::{IsTerminal, stdout};
 
 use unicode_width::UnicodeWidthChar;
 
-use crate::cli::output::escape::in_one_line;
+use crate::cli::output::escape::escape_line;
 
-/// The size of a terminal that names none.
+/// The default size, for a terminal that does not report one.
 const WIDTH: usize = 80;
 const HEIGHT: usize = 24;
-/// Narrower terminals break the lines themselves.
+/// The minimum layout width. A narrower terminal wraps the lines itself.
 const WIDTH_MIN: usize = 20;
-/// Before the further lines of a paragraph.
+/// Indentation of the continuation lines of a paragraph.
 const INDENT: &str = "  ";
 
 #[derive(Debug, Clone, Copy)]
@@ -22,28 +23,29 @@ pub(crate) struct Screen {
     pub(crate) width: usize,
     pub(crate) height: usize,
     pub(crate) has_colours: bool,
-    /// Whether the cursor can be moved.
+    /// True if the terminal supports cursor movement.
     pub(crate) can_redraw: bool,
 }
 
-/// What a text means to the reader. The words say it too, for terminals without colours.
+/// The semantic style of a text, which determines its colour. The wording must convey the same
+/// meaning, because colours may be disabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Style {
     Plain,
     Strong,
     Faint,
-    /// All is well.
+    /// Healthy state.
     Good,
-    /// A client waits, or something needs a look.
+    /// A client is waiting, or something needs attention.
     Warning,
-    /// Work is stopped or lost.
+    /// Work is blocked or lost.
     Alarm,
-    /// One of several of a kind, which differ in colour.
+    /// The nth item of a series whose items are distinguished by colour.
     Series(u8),
 }
 
 impl Screen {
-    /// The terminal behind standard output, if there is one.
+    /// Returns the terminal that stdout is connected to, if any.
     pub(crate) fn of_stdout() -> Option<Self> {
         if !stdout().is_terminal() {
             return None;
@@ -59,9 +61,9 @@ impl Screen {
         })
     }
 
-    /// The text in one line, in the colour of its style.
+    /// Escapes the text to a single line and colours it.
     pub(crate) fn paint(&self, style: Style, text: &str) -> String {
-        let text = in_one_line(text);
+        let text = escape_line(text);
         let code = match style {
             Style::Plain => return text,
             Style::Strong => "1",
@@ -78,22 +80,24 @@ impl Screen {
         }
     }
 
-    /// The text in as many lines as it needs, up to `lines_max`.
+    /// Escapes, wraps and colours the text, truncating it after `lines_max` lines.
     pub(crate) fn paragraph(&self, style: Style, text: &str, lines_max: usize) -> String {
-        let lines = wrapped(&in_one_line(text), self.width - INDENT.len(), lines_max);
+        let lines = wrapped(&escape_line(text), self.width - INDENT.len(), lines_max);
         let painted: Vec<String> = lines.iter().map(|line| self.paint(style, line)).collect();
         painted.join(&format!("\n{INDENT}")) + "\n"
     }
 }
 
-/// Follows `NO_COLOR`, `CLICOLOR_FORCE`, `CLICOLOR` and `TERM`, in this order. An empty variable counts as not set.
+/// Evaluates `NO_COLOR`, `CLICOLOR_FORCE`, `CLICOLOR` and `TERM`, in this order. An empty variable
+/// is treated as unset.
 fn has_colours(variable: impl Fn(&str) -> String) -> bool {
     let is_forced = !matches!(variable("CLICOLOR_FORCE").as_str(), "" | "0");
     let is_able = variable("CLICOLOR") != "0" && variable("TERM") != "dumb";
     variable("NO_COLOR").is_empty() && (is_forced || is_able)
 }
 
-/// The columns that a text takes. Terminals disagree about joined emoji, so this is the most that any of them needs.
+/// Returns the display width of a text. Terminals disagree about joined emoji, so this is an upper
+/// bound.
 pub(crate) fn columns(text: &str) -> usize {
     text.chars().map(columns_of).sum()
 }
@@ -103,7 +107,7 @@ fn columns_of(character: char) -> usize {
     if character == '\u{fe0f}' { 1 } else { character.width().unwrap_or(0) }
 }
 
-/// The bytes of as many of the characters as fit.
+/// Returns the length in bytes of the leading characters that fit into `width` columns.
 fn fitting(characters: impl Iterator<Item = char>, width: usize) -> usize {
     let mut used = 0;
     let fits = |character: &char| {
@@ -113,7 +117,8 @@ fn fitting(characters: impl Iterator<Item = char>, width: usize) -> usize {
     characters.take_while(fits).map(char::len_utf8).sum()
 }
 
-/// The text without its middle, if it is too wide. Names differ at both ends.
+/// Shortens a text to `width` by removing its middle, because lock names tend to differ at either
+/// end.
 pub(crate) fn abridged(text: &str, width: usize) -> String {
     if columns(text) <= width {
         return text.to_owned();
@@ -124,7 +129,7 @@ pub(crate) fn abridged(text: &str, width: usize) -> String {
     format!("{}…{}", &text[..head], &text[text.len() - tail..])
 }
 
-/// The text in lines that end at a space where they can. The last one shows if more follows.
+/// Wraps a text, at spaces where possible. If it is truncated, the last line ends with an ellipsis.
 pub(crate) fn wrapped(text: &str, width: usize, lines_max: usize) -> Vec<String> {
     let mut lines = Vec::new();
     let mut rest = text;
@@ -153,7 +158,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn colours_follow_the_usual_variables() {
+    fn colours_follow_standard_environment_variables() {
         let with = |set: &[(&str, &str)]| {
             has_colours(|name| set.iter().filter(|it| it.0 == name).map(|it| it.1).collect())
         };
@@ -165,14 +170,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn only_the_style_reaches_the_terminal_as_a_control_sequence() {
+    fn paint_escapes_control_sequences_in_text() {
         let screen = Screen { has_colours: true, ..plain(80) };
         let painted = screen.paint(Style::Good, "a\x1b[2J\u{9b}\r\u{202e}");
         assert_eq!(painted, "\x1b[32ma\\u{1b}[2J\\u{9b}\\r\\u{202e}\x1b[0m");
     }
 
     #[test]
-    fn texts_are_cut_by_columns_and_not_by_characters() {
+    fn text_is_truncated_by_display_width() {
         assert_eq!(columns("本番e\u{301}\u{2764}\u{fe0f}"), 7);
         assert_eq!(abridged("prod/europe/web-1", 11), "prod/…web-1");
         assert_eq!(abridged("本番環境ウェブ", 8), "本…ェブ");

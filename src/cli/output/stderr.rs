@@ -1,7 +1,8 @@
-//! Lines on standard error: what a node logs, and what a command says beside its result.
+//! Non-blocking output to stderr, for the log of a node and the messages of a command.
 //!
-//! A thread of its own writes them. Where nothing takes them, because a log collector hangs or a disk is full, lines are
-//! lost, and no node and no renewal waits.
+//! A write to stderr can block indefinitely, for example when a log collector hangs or a disk is
+//! full. That must not stall a node or a lease renewal, so a dedicated thread does the writing, and
+//! lines are dropped when its queue is full.
 
 use std::io::{self, Write};
 use std::sync::OnceLock;
@@ -10,13 +11,13 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-/// Lines that wait to be written. Further ones are lost.
+/// Capacity of the queue. Further lines are dropped.
 const WAITING_MAX: usize = 1024;
-/// How long a line may hold up the thread that has it. A line is usually written by then, so that none is lost when the
-/// process ends.
-const PATIENCE: Duration = Duration::from_millis(50);
-/// How long the end of a command waits for a reader that stands still.
-const LAST_PATIENCE: Duration = Duration::from_secs(5);
+/// Maximum time that a caller waits for its line to be written. The write usually completes sooner,
+/// so that no line is lost when the process exits.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(50);
+/// Maximum time that an exiting command waits for a stalled stderr.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct LogLine {
     text: Vec<u8>,
@@ -24,12 +25,12 @@ struct LogLine {
 }
 
 static LINES: OnceLock<SyncSender<LogLine>> = OnceLock::new();
-/// Whether the last line was not taken in time.
+/// True if the last write timed out. Callers do not wait again until the writer makes progress.
 static IS_STUCK: AtomicBool = AtomicBool::new(false);
 
 fn start() -> SyncSender<LogLine> {
     let (lines, waiting) = sync_channel(WAITING_MAX);
-    // Without the thread no line is ever taken.
+    // If the thread cannot be spawned, all lines are dropped.
     let _ = thread::Builder::new().name("stderr".into()).spawn(move || write(&waiting));
     lines
 }
@@ -42,22 +43,22 @@ fn write(waiting: &Receiver<LogLine>) {
     }
 }
 
-/// Passes a line on, and returns once it is written or the time is over.
-fn pass(text: Vec<u8>, patience: Duration) {
+/// Queues a line, and returns when it has been written or the timeout expires.
+fn enqueue(text: Vec<u8>, timeout: Duration) {
     let (written, done) = sync_channel(1);
     let is_taken = LINES.get_or_init(start).try_send(LogLine { text, written }).is_ok();
-    if is_taken && !patience.is_zero() && done.recv_timeout(patience).is_err() {
+    if is_taken && !timeout.is_zero() && done.recv_timeout(timeout).is_err() {
         IS_STUCK.store(true, Relaxed);
     }
 }
 
-/// Standard error as the log of a node.
+/// A writer for stderr that blocks for at most [`WRITE_TIMEOUT`] per line.
 pub(crate) struct Log;
 
 impl Write for Log {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let patience = if IS_STUCK.load(Relaxed) { Duration::ZERO } else { PATIENCE };
-        pass(line.to_vec(), patience);
+        let timeout = if IS_STUCK.load(Relaxed) { Duration::ZERO } else { WRITE_TIMEOUT };
+        enqueue(line.to_vec(), timeout);
         Ok(line.len())
     }
 
@@ -66,9 +67,9 @@ impl Write for Log {
     }
 }
 
-/// Waits at the end of a command until its lines are written.
+/// Waits, with a timeout, until all queued lines are written. Called before the process exits.
 pub(crate) fn finish() {
     if IS_STUCK.load(Relaxed) {
-        pass(Vec::new(), LAST_PATIENCE);
+        enqueue(Vec::new(), FLUSH_TIMEOUT);
     }
 }

@@ -1,32 +1,32 @@
-//! Tables for a terminal: columns as wide as their texts, and all together no wider than the screen.
+//! Renders tables for a terminal. Columns are sized to their content, and shrunk to fit the screen.
 
-use crate::cli::output::escape::in_one_line;
+use crate::cli::output::escape::escape_line;
 use crate::cli::output::screen::{Screen, Style, abridged, columns, wrapped};
 
 const GAP: &str = "  ";
-/// The width down to which a column gives way before an optional one is left out.
+/// Flexible columns shrink to this width before an optional column is dropped.
 const READABLE: usize = 12;
-/// The width down to which a column gives way before a whole one is cut.
+/// Flexible columns shrink to this width before a [`Fit::Whole`] column is truncated.
 const NARROW: usize = 8;
-/// How much wider than a text a name may stay: commands need the whole name.
+/// Extra width that a name column keeps over a text column, because users copy names into commands.
 const NAME_LEAD: usize = 12;
 
-/// How a column gives way on a narrow screen.
+/// The way in which a column shrinks on a narrow screen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fit {
-    /// It gives way last.
+    /// Truncated only as a last resort.
     Whole,
-    /// It is left out.
+    /// Dropped entirely.
     Optional,
-    /// It loses its middle.
+    /// Shortened in the middle.
     Name,
-    /// It takes up to this many lines, and then loses its end.
+    /// Wrapped to at most this many lines, and then truncated.
     Lines(usize),
 }
 
 pub(crate) type Cell = (Style, String);
 
-/// A table with `N` columns. One without any text is left out.
+/// A table with `N` columns. Columns whose cells are all empty are omitted.
 pub(crate) struct Table<const N: usize> {
     heads: [(&'static str, Fit); N],
     rows: Vec<[Cell; N]>,
@@ -37,11 +37,11 @@ impl<const N: usize> Table<N> {
         heads: [(&'static str, Fit); N],
         rows: impl IntoIterator<Item = [Cell; N]>,
     ) -> Self {
-        let escaped = |row: [Cell; N]| row.map(|(style, text)| (style, in_one_line(&text)));
+        let escaped = |row: [Cell; N]| row.map(|(style, text)| (style, escape_line(&text)));
         Self { heads, rows: rows.into_iter().map(escaped).collect() }
     }
 
-    /// The head and the rows; nothing without rows.
+    /// Renders the header and the rows. A table without rows renders as an empty string.
     pub(crate) fn draw(&self, screen: &Screen) -> String {
         if self.rows.is_empty() {
             return String::new();
@@ -51,24 +51,24 @@ impl<const N: usize> Table<N> {
         [&head].into_iter().chain(&self.rows).map(|row| self.row(row, &widths, screen)).collect()
     }
 
-    /// The width of each column; 0 for those that are left out.
-    fn widths(&self, room: usize) -> [usize; N] {
+    /// Returns the width of each column, with 0 for omitted columns.
+    fn widths(&self, available: usize) -> [usize; N] {
         let fit = |at: usize| self.heads[at].1;
         let mut widths: [usize; N] =
             std::array::from_fn(|at| match self.rows.iter().map(|row| columns(&row[at].1)).max() {
                 None | Some(0) => 0,
-                Some(widest) => widest.max(self.heads[at].0.len()).min(room),
+                Some(widest) => widest.max(self.heads[at].0.len()).min(available),
             });
         let least = |at: usize, width: usize| match fit(at) {
             Fit::Whole | Fit::Optional => width,
             Fit::Name | Fit::Lines(_) => width.min(READABLE),
         };
         for at in (0..N).rev().filter(|at| fit(*at) == Fit::Optional) {
-            if total(&std::array::from_fn::<_, N, _>(|at| least(at, widths[at]))) > room {
+            if total(&std::array::from_fn::<_, N, _>(|at| least(at, widths[at]))) > available {
                 widths[at] = 0;
             }
         }
-        while total(&widths) > room {
+        while total(&widths) > available {
             let spare = |at: &usize| {
                 let lead =
                     if fit(*at) == Fit::Name || widths[*at] <= READABLE { 0 } else { NAME_LEAD };
@@ -121,13 +121,13 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_as_wide_as_their_texts_and_empty_ones_are_left_out() {
+    fn columns_fit_content_and_empty_columns_are_omitted() {
         let text = drawn(&[["本番/web", "", "7", "3 min"], ["a", "", "12", "2 h"]], 80);
         assert_eq!(text, "LOCK      TOKEN  AGE\n本番/web  7      3 min\na         12     2 h\n");
     }
 
     #[test]
-    fn a_narrow_screen_wraps_texts_and_drops_optional_columns() {
+    fn narrow_table_wraps_text_and_drops_optional_columns() {
         let text = drawn(&[["prod/web", "fix the cart of the shop", "4711", "3 min"]], 30);
         let expected =
             "LOCK      REASON         AGE\nprod/web  fix the cart   3 min\n          of the shop\n";
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn no_line_is_wider_than_the_screen_or_has_a_control_character() {
+    fn table_lines_fit_screen_and_are_escaped() {
         let wide = "本\u{1b}[31m\n🔒 ".repeat(200);
         for width in 20..140 {
             let text = drawn(&[[&wide, &wide, &wide, "3 min"], ["a", "b", "c", &wide]], width);

@@ -1,5 +1,5 @@
-//! Dates and spans as people write them: `3 min`, `14:44`, `Thu 24 Dec 18:00`. Every sentence of a command and of a notice
-//! takes them from here. JSON keeps the times of the API.
+//! Human-readable times, such as `14:44` and `Thu 24 Dec 18:00`, for command output and
+//! notifications. JSON output keeps the timestamps of the API.
 
 use std::io::IsTerminal;
 
@@ -7,26 +7,27 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, Zoned};
 pub(crate) use oarlock_text::duration::{compact, span, span_ms};
 
-/// The present time and the time zone of a reader.
+/// The current time and the reader's time zone, relative to which times are formatted.
 #[derive(Debug, Clone)]
 pub(crate) struct Clock {
     now: Zoned,
-    /// Whether a moment ends with its zone, because the reader may be in another one.
+    /// True if times include the zone abbreviation, because the reader may be in a different zone.
     names_zone: bool,
 }
 
 impl Clock {
-    /// The clock of this machine. It names the zone unless a terminal shows the output: a log is read in other places.
+    /// Uses the local time zone. The zone is printed unless stdout is a terminal, because logs are
+    /// read elsewhere.
     pub(crate) fn local() -> Self {
         Self { now: Zoned::now(), names_zone: !std::io::stdout().is_terminal() }
     }
 
-    /// The clock of a zone that the user named.
+    /// Uses the given time zone, and always prints it.
     pub(crate) fn of(zone: TimeZone) -> Self {
         Self::at(Timestamp::now(), zone)
     }
 
-    /// A clock that stands at `now`, and names its zone.
+    /// Creates a clock that is fixed at `now` and always prints its zone.
     pub(crate) fn at(now: Timestamp, zone: TimeZone) -> Self {
         Self { now: now.to_zoned(zone), names_zone: true }
     }
@@ -35,23 +36,27 @@ impl Clock {
         self.now.timestamp()
     }
 
-    /// `14:44` today, `Thu 24 Dec 18:00` on another day, `Fri 1 Jan 2027 08:00` in another year.
+    /// Formats a time as `14:44` for today, `Thu 24 Dec 18:00` for another day, and
+    /// `Fri 1 Jan 2027 08:00` for another year.
     pub(crate) fn moment(&self, at: Timestamp) -> String {
         let at = self.zoned(at);
         self.with_zone(seen_from(&self.now, &at), &at)
     }
 
-    /// [`Self::moment`] of an end that is computed from a span. The answer took a moment, and 18:00 must not read 17:59.
+    /// Like [`Self::moment`], but rounds to the nearest minute. An end time that is computed from a
+    /// remaining duration is off by the request latency, and 18:00 must not print as 17:59.
     pub(crate) fn nearest_minute(&self, at: Timestamp) -> String {
         self.moment(at.round(jiff::Unit::Minute).unwrap_or(at))
     }
 
-    /// [`Self::moment`] of a time of the API. Returns a text that is no time as it is.
+    /// Like [`Self::moment`], for a timestamp string from the API. An unparsable string is returned
+    /// unchanged.
     pub(crate) fn moment_of(&self, text: &str) -> String {
         text.parse().map_or_else(|_| text.to_owned(), |at| self.moment(at))
     }
 
-    /// `Thu 24 Dec 18:00 to Sun 27 Dec 08:00`, or `Thu 24 Dec 18:00 to 22:00` within a day.
+    /// Formats a range as `Thu 24 Dec 18:00 to Sun 27 Dec 08:00`, or as `Thu 24 Dec 18:00 to 22:00`
+    /// within one day.
     pub(crate) fn window(&self, from: Timestamp, until: Timestamp) -> String {
         let from = self.zoned(from);
         let until = self.zoned(until);
@@ -63,7 +68,8 @@ impl Clock {
         format!("{begin} to {}", self.with_zone(seen_from(day, &until), &until))
     }
 
-    /// `until 14:44 (2 h)`: the end that is `left_ms` away. Below a minute, `for 20 s`.
+    /// Formats a remaining duration as `until 14:44 (2 h)`, or as `for 20 s` if it is under a
+    /// minute.
     pub(crate) fn until(&self, left_ms: u64) -> String {
         let left = SignedDuration::from_millis(i64::try_from(left_ms).unwrap_or(i64::MAX));
         match self.now().checked_add(left) {
@@ -74,32 +80,32 @@ impl Clock {
         }
     }
 
-    /// [`Self::until`], or `until it is lifted` for a freeze without an end.
+    /// Like [`Self::until`], but returns `until it is lifted` for an indefinite freeze.
     pub(crate) fn until_lifted(&self, left_ms: Option<u64>) -> String {
         left_ms.map_or_else(|| "until it is lifted".to_owned(), |ms| self.until(ms))
     }
 
-    /// `14:44`, whatever the day.
+    /// Formats a time as `14:44`, without the date.
     pub(crate) fn time_of_day(&self, at: Timestamp) -> String {
         self.zoned(at).strftime("%H:%M").to_string()
     }
 
-    /// `24 Dec`
+    /// Formats a date as `24 Dec`.
     pub(crate) fn day(&self, at: Timestamp) -> String {
         self.zoned(at).strftime("%-d %b").to_string()
     }
 
-    /// The time that the clock shows at a moment.
+    /// Returns the local time of day of `at` as a duration.
     pub(crate) fn since_midnight(&self, at: Timestamp) -> std::time::Duration {
         self.zoned(at).time().duration_since(jiff::civil::Time::midnight()).unsigned_abs()
     }
 
-    /// `2026-12-24 18:00:07`, for the first column of a log.
+    /// Formats a time as `2026-12-24 18:00:07`, for the first column of a log.
     pub(crate) fn stamp(&self, at: Timestamp) -> String {
         self.zoned(at).strftime("%Y-%m-%d %H:%M:%S").to_string()
     }
 
-    /// `CET`
+    /// Returns the zone abbreviation, such as `CET`.
     pub(crate) fn zone(&self) -> String {
         self.now.strftime("%Z").to_string()
     }
@@ -113,7 +119,7 @@ impl Clock {
     }
 }
 
-/// The moment without the parts of its date that `day` makes obvious.
+/// Formats `at`, omitting the date if it equals that of `day`, and the year if that is the same.
 fn seen_from(day: &Zoned, at: &Zoned) -> String {
     let form = if at.date() == day.date() {
         "%H:%M"
@@ -125,18 +131,18 @@ fn seen_from(day: &Zoned, at: &Zoned) -> String {
     at.strftime(form).to_string()
 }
 
-/// Wall clock of now, in milliseconds since 1970.
+/// Returns the wall-clock time in milliseconds since the Unix epoch.
 pub(crate) fn now_ms() -> u64 {
     u64::try_from(Timestamp::now().as_millisecond()).unwrap_or(0)
 }
 
-/// Reads a time of the API, in milliseconds since 1970.
+/// Parses an API timestamp into milliseconds since the Unix epoch.
 pub(crate) fn wall_ms(text: &str) -> Option<u64> {
     u64::try_from(text.parse::<Timestamp>().ok()?.as_millisecond()).ok()
 }
 
-/// The moment of a wall clock in milliseconds since 1970.
-pub(crate) fn of_wall_ms(ms: u64) -> Timestamp {
+/// Converts milliseconds since the Unix epoch into a timestamp.
+pub(crate) fn from_wall_ms(ms: u64) -> Timestamp {
     i64::try_from(ms)
         .ok()
         .and_then(|ms| Timestamp::from_millisecond(ms).ok())
@@ -157,7 +163,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_moment_has_day_and_year_only_if_they_differ_from_today() {
+    fn time_omits_current_date_and_year() {
         for (time, text) in [
             ("2026-12-22T13:44:59Z", "14:44 CET"),
             ("2026-12-22T23:30:00Z", "Wed 23 Dec 00:30 CET"),
@@ -172,7 +178,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_window_names_its_day_and_zone_once_if_they_stay() {
+    fn time_range_omits_duplicate_date_and_zone() {
         let window = |from, until| berlin().window(at(from), at(until));
         let evening = window("2026-12-24T17:00:00Z", "2026-12-24T21:00:00Z");
         assert_eq!(evening, "Thu 24 Dec 18:00 to 22:00 CET");
@@ -181,7 +187,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_end_is_a_time_of_day_unless_it_is_near() {
+    fn end_time_is_absolute_unless_under_one_minute() {
         assert_eq!(berlin().until(7_196_000), "until 14:44 CET (2 h)");
         assert_eq!(berlin().until(20_000), "for 20 s");
         assert!(berlin().until(u64::MAX).ends_with(" years"));

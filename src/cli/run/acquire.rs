@@ -1,8 +1,8 @@
-//! How `oarlock run` acquires its locks.
+//! Acquires the locks for `oarlock run`.
 //!
 //! It sends one request, and the server decides whether that joins a grant of the named holder,
 //! queues, or belongs to a tick that already ran. Only if the cluster is below feature level 7 and
-//! rejects the request does it fall back to [`Form::Legacy`].
+//! rejects the request does it fall back to [`RequestForm::Legacy`].
 
 use std::time::Duration;
 
@@ -14,28 +14,28 @@ use oarlock_client::{
 use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
 use tokio::time::sleep;
 
-use crate::cli::Failure;
-use crate::cli::cluster::caller::{Caller, settle_owner};
-use crate::cli::cluster::global_args::Target;
+use crate::cli::CliError;
+use crate::cli::cluster::caller::{Caller, resolve_owner};
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::cluster::holder::{OtherLeases, enclosing_leases, mark_inherited, report_losses};
 use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
 use crate::cli::cluster::{ci_build, legacy};
 use crate::cli::flags::holder::needed_by;
 use crate::cli::flags::time::ms;
-use crate::cli::output::rejection::{NOT_NOW, is_kept};
+use crate::cli::output::rejection::{RETRY_LATER, is_kept};
 use crate::cli::output::time_format::span;
 use crate::cli::run::finish::release;
 use crate::cli::run::probe::Probe;
 use crate::cli::run::setup::interruption;
 use crate::cli::run::terminal::Terminal;
-use crate::cli::run::{Run, say, skip};
+use crate::cli::run::{RunArgs, log_line, skip};
 use crate::cli::signals::Signals;
 
 /// Longest time between two attempts of a tick that waits for the previous run.
 const TICK_RETRY_MAX: Duration = Duration::from_secs(5);
 
-/// What all requests of one `oarlock run` share.
-pub(super) struct Asking<'a> {
+/// The state that all acquire attempts of one `oarlock run` share.
+pub(super) struct AcquireContext<'a> {
     pub(super) client: &'a Client,
     /// End of `--wait`, on the clock since boot.
     pub(super) until: Duration,
@@ -45,34 +45,36 @@ pub(super) struct Asking<'a> {
     pub(super) probe: &'a Probe,
 }
 
-/// Which fields a request uses.
+/// The set of fields that an acquire request uses.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum RequestForm {
     /// With the tick of `--once-per`, which all attempts share.
     Current(Option<Once>),
     /// Only the fields of feature level 6.
     Legacy,
 }
 
-impl Run {
-    /// Adds the options that `--ci` stands for.
-    pub(super) async fn complete(&mut self, client: &Client) -> Result<(), Failure> {
+impl RunArgs {
+    /// Fills in the options that `--ci` implies.
+    pub(super) async fn complete(&mut self, client: &Client) -> Result<(), CliError> {
         let Self { names, mode, held, owner, terms, metadata, .. } = self;
         let ordered = if *held { None } else { terms.ordered(names, mode.mode()) };
         match ci_build::complete(client, ordered, owner.as_deref(), terms, metadata).await {
-            Err(failure) if failure.code == NOT_NOW => Err(self.superseded(client, failure).await),
+            Err(failure) if failure.code == RETRY_LATER => {
+                Err(self.superseded(client, failure).await)
+            }
             completed => completed,
         }
     }
 
-    pub(super) fn caller(&self, target: &Target) -> Result<Caller, Failure> {
+    pub(super) fn caller(&self, globals: &GlobalArgs) -> Result<Caller, CliError> {
         // Instances that shared a name would all run.
         let is_singleton = self.once_per.is_some() || self.probe.probe.is_some();
         let holder = if is_singleton { None } else { self.holder.name()? };
         if self.held && holder.is_none() {
             return Err(needed_by("--held"));
         }
-        Ok(Caller::new(target, self.owner.clone(), holder))
+        Ok(Caller::new(globals, self.owner.clone(), holder))
     }
 
     /// Acquires the locks. Also returns the caller that holds them, which has no holder name if the
@@ -80,33 +82,33 @@ impl Run {
     pub(super) async fn take(
         &self,
         mut caller: Caller,
-        asking: &mut Asking<'_>,
-    ) -> Result<(LockGuard, Caller), Failure> {
+        context: &mut AcquireContext<'_>,
+    ) -> Result<(LockGuard, Caller), CliError> {
         if let Some(name) = &caller.holder {
-            self.reject_nested_keep(asking.client, name).await?;
+            self.reject_nested_keep(context.client, name).await?;
         } else if let Some(owner) = &mut caller.owner
             && !self.wait.is_zero()
         {
-            settle_owner(asking.client, owner).await;
+            resolve_owner(context.client, owner).await;
         }
         let mut result = match self.once_per {
-            Some(period) => self.take_tick(period, &caller, asking).await,
-            None => self.wait_for_locks(Form::Current(None), &caller, asking).await,
+            Some(period) => self.acquire_tick(period, &caller, context).await,
+            None => self.wait_for_locks(RequestForm::Current(None), &caller, context).await,
         };
-        let is_legacy = result.as_ref().is_err_and(Failure::may_be_unsupported);
+        let is_legacy = result.as_ref().is_err_and(CliError::may_be_unsupported);
         if is_legacy {
-            result = self.take_legacy(&mut caller, asking).await;
+            result = self.acquire_legacy(&mut caller, context).await;
         }
         let lock = match result {
             Ok(lock) => lock,
             Err(failure) => {
-                return Err(self.skip_taken_tick(asking.client, failure, is_legacy).await);
+                return Err(self.skip_taken_tick(context.client, failure, is_legacy).await);
             }
         };
         if let Some(name) = &caller.holder
             && !self.held
         {
-            report_losses(asking.client, name, lock.leases()).await;
+            report_losses(context.client, name, lock.leases()).await;
         }
         Ok((lock, caller))
     }
@@ -118,31 +120,31 @@ impl Run {
 
     /// `--on-failure keep` hands the whole grant over, which fails while an enclosing command
     /// shares it.
-    async fn reject_nested_keep(&self, client: &Client, name: &str) -> Result<(), Failure> {
+    async fn reject_nested_keep(&self, client: &Client, name: &str) -> Result<(), CliError> {
         if !self.others.keeps_after_failure() || enclosing_leases().is_empty() {
             return Ok(());
         }
         let others = OtherLeases::read(&client.holder(name), &[]).await?;
         let Some(lock) = self.names.iter().find(|lock| others.enclose(lock)) else { return Ok(()) };
-        Err(Failure::usage(format!(
+        Err(CliError::usage(format!(
             "an `oarlock run` around this one holds {lock}: put --on-failure keep on the outer `oarlock run`"
         )))
     }
 
     /// Acquires the locks for the current tick. A previous run that started late may still hold
     /// them, so this retries for half a period. A later start could cancel the next tick.
-    async fn take_tick(
+    async fn acquire_tick(
         &self,
         period: Duration,
         caller: &Caller,
-        asking: &mut Asking<'_>,
-    ) -> Result<LockGuard, Failure> {
-        let form = Form::Current(Some(tick_of_now(period)));
+        context: &mut AcquireContext<'_>,
+    ) -> Result<LockGuard, CliError> {
+        let form = RequestForm::Current(Some(tick_of_now(period)));
         let backoff = (period / 20).min(TICK_RETRY_MAX);
         let until = since_boot() + period / 2;
         let mut is_reported = false;
         loop {
-            let result = self.wait_for_locks(form, caller, asking).await;
+            let result = self.wait_for_locks(form, caller, context).await;
             let Err(failure) = &result else { return result };
             let is_behind =
                 failure.kind() == Some("lock-held") && failure.extensions.tick.is_some();
@@ -150,23 +152,28 @@ impl Run {
                 return result;
             }
             if !std::mem::replace(&mut is_reported, true) {
-                say(&format!(
+                log_line(&format!(
                     "waiting up to {} for the run of the previous tick",
                     span(period / 2)
                 ));
             }
             tokio::select! {
                 () = sleep(backoff) => {}
-                signal = interruption(asking.signals, asking.terminal) => {
+                signal = interruption(context.signals, context.terminal) => {
                     let text = "interrupted; the command did not run";
-                    return Err(Failure::exit(0, text).by_signal(signal));
+                    return Err(CliError::exit(0, text).by_signal(signal));
                 }
             }
         }
     }
 
     /// Turns the rejection of `--once-per` into a skip if another machine does the job.
-    async fn skip_taken_tick(&self, client: &Client, failure: Failure, is_legacy: bool) -> Failure {
+    async fn skip_taken_tick(
+        &self,
+        client: &Client,
+        failure: CliError,
+        is_legacy: bool,
+    ) -> CliError {
         let Some(problem) = failure.problem.as_deref() else { return failure };
         let is_taken = self.once_per.is_some()
             && !is_kept(problem)
@@ -183,15 +190,15 @@ impl Run {
 
     /// Acquires the locks from a cluster below feature level 7. Removes an inherited name from
     /// `caller` where it would let two commands run at the same time.
-    async fn take_legacy(
+    async fn acquire_legacy(
         &self,
         caller: &mut Caller,
-        asking: &mut Asking<'_>,
-    ) -> Result<LockGuard, Failure> {
+        context: &mut AcquireContext<'_>,
+    ) -> Result<LockGuard, CliError> {
         if let Some(name) = &caller.holder
             && self.is_inherited()
         {
-            let holder = asking.client.holder(name);
+            let holder = context.client.holder(name);
             // If two commands both released a shared grant, its minimum hold would close the lock
             // although neither ran.
             let may_use_name = self.terms.min_hold.is_none() || {
@@ -199,7 +206,7 @@ impl Run {
                 self.names.iter().any(|lock| others.cover(lock))
             };
             if may_use_name {
-                let lock = self.wait_for_locks(Form::Legacy, caller, asking).await?;
+                let lock = self.wait_for_locks(RequestForm::Legacy, caller, context).await?;
                 let is_shared = legacy::joined_parallel_command(&holder, lock.leases()).await;
                 if matches!(is_shared, Ok(false)) {
                     return Ok(lock);
@@ -209,10 +216,10 @@ impl Run {
             }
             *caller = caller.without_holder();
         }
-        self.wait_for_locks(Form::Legacy, caller, asking).await
+        self.wait_for_locks(RequestForm::Legacy, caller, context).await
     }
 
-    fn request(&self, form: Form, caller: &Caller, wait: Duration) -> LockRequest {
+    fn request(&self, form: RequestForm, caller: &Caller, wait: Duration) -> LockRequest {
         let mode = self.mode.mode();
         let claim = |name: &String| ClaimRequest {
             name: name.clone(),
@@ -226,11 +233,11 @@ impl Run {
         terms.inside = caller.holder.is_some().then_some(true);
         terms.held = self.held.then_some(true);
         match form {
-            Form::Current(_) if caller.holder.is_some() && self.is_inherited() => {
+            RequestForm::Current(_) if caller.holder.is_some() && self.is_inherited() => {
                 mark_inherited(&mut terms);
             }
-            Form::Current(tick) => terms.once = tick,
-            Form::Legacy => {
+            RequestForm::Current(tick) => terms.once = tick,
+            RequestForm::Legacy => {
                 terms.min_hold_ms = terms.min_hold_ms.or(self.once_per.map(shortest_hold).map(ms));
             }
         }
@@ -249,16 +256,19 @@ impl Run {
         LockRequest { with: wanted }
     }
 
-    /// Sends the request, and sends it again if it leaves the queue before `--wait` is over.
+    /// Sends the request, and resends it if it drops out of the queue before `--wait` has elapsed.
     async fn wait_for_locks(
         &self,
-        form: Form,
+        form: RequestForm,
         caller: &Caller,
-        asking: &mut Asking<'_>,
-    ) -> Result<LockGuard, Failure> {
-        let Asking { client, until, stop_before, terminal, probe, .. } = *asking;
-        let sender =
-            if form == Form::Legacy { client.clone() } else { client.without_upgrade_wait() };
+        context: &mut AcquireContext<'_>,
+    ) -> Result<LockGuard, CliError> {
+        let AcquireContext { client, until, stop_before, terminal, probe, .. } = *context;
+        let sender = if form == RequestForm::Legacy {
+            client.clone()
+        } else {
+            client.without_upgrade_wait()
+        };
         loop {
             let left = until.saturating_sub(since_boot());
             let wanted = self.request(form, caller, left);
@@ -267,7 +277,7 @@ impl Run {
                 &wanted,
                 true,
                 |is_frozen| probe.wait(is_frozen),
-                interruption(asking.signals, terminal),
+                interruption(context.signals, terminal),
             );
             let failed = match acquiring.await {
                 WaitEnd::Granted(leases, trust) => {
@@ -290,7 +300,7 @@ impl Run {
                 ClientError::Unknown(why) => {
                     let ttl = span(self.ttl);
                     let text = format!("{why}; if the lock was granted, it is free after {ttl}");
-                    return Err(Failure::unknown(text));
+                    return Err(CliError::unknown(text));
                 }
                 _ => return Err(wanted.failure(failed)),
             }

@@ -1,4 +1,4 @@
-//! Collects the children of this process that have ended, those that it adopted included.
+//! Reaps the child processes of this process, including adopted orphans.
 
 use std::future::Future;
 use std::io;
@@ -6,10 +6,11 @@ use std::io;
 use rustix::process::{Pid, WaitOptions, WaitStatus, wait};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The children of this process. No other part of the program may wait for one.
+/// The reaper of all child processes. No other code may wait for a child, because each exit status
+/// is delivered only once.
 pub(super) struct Children {
     changes: Signal,
-    /// Whether [`Children::next`] has said that there is none.
+    /// True once [`Children::next`] has reported that no children remain.
     is_end_reported: bool,
 }
 
@@ -18,7 +19,8 @@ impl Children {
         Ok(Self { changes: signal(SignalKind::child())?, is_end_reported: true })
     }
 
-    /// The next child that ended or stopped, or `None` when the last one has ended.
+    /// Waits for the next child that exits or stops. Returns `None` once when the last child has
+    /// been reaped.
     pub(super) async fn next(&mut self) -> Option<(Pid, WaitStatus)> {
         loop {
             match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
@@ -37,8 +39,9 @@ impl Children {
         }
     }
 
-    /// Does something else, and collects children meanwhile. The first process of a container gets all orphans.
-    pub(super) async fn beside<T>(&mut self, work: impl Future<Output = T>) -> T {
+    /// Runs `work` and reaps children in the meantime. As PID 1 of a container, this process
+    /// inherits all orphans.
+    pub(super) async fn reap_during<T>(&mut self, work: impl Future<Output = T>) -> T {
         tokio::pin!(work);
         loop {
             tokio::select! {

@@ -1,4 +1,5 @@
-//! What `oarlock run` does after its command: it keeps the lock for `--at-least`, releases it, and says how all ended.
+//! The final phase of `oarlock run`: holds the lock for `--at-least`, releases it, and determines
+//! the exit status.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -9,35 +10,36 @@ use oarlock_client::{Client, ClientError, LockGuard, since_boot, sleep_until};
 use rustix::process::{Signal, kill_current_process_group};
 use tokio::time::timeout;
 
-use crate::cli::Failure;
+use crate::cli::CliError;
 use crate::cli::output::time_format::span_ms;
 use crate::cli::run::setup::interruption;
-use crate::cli::run::supervise::{CommandEnd, Ending, names};
+use crate::cli::run::supervise::{CommandExit, ExitCause, names};
 use crate::cli::run::terminal::Terminal;
-use crate::cli::run::{LOST, OnLost, TOO_LONG, say};
-use crate::cli::signals::{Signals, asks_to_end, exit_code};
+use crate::cli::run::{LOST, OnLost, TOO_LONG, log_line};
+use crate::cli::signals::{Signals, exit_code, is_termination};
 
-/// How long a cluster that does not answer holds up the exit.
+/// Maximum time that an unresponsive cluster may delay the exit, per request.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Time for an answer about a lock that is nearly over.
+/// Minimum timeout of a release, even if the lease is about to expire.
 const DEADLINE_MIN: Duration = Duration::from_secs(1);
 
-/// What the end of a command has to say about its lock.
-pub(super) type Gone = Option<Box<Problem>>;
+/// The rejection that shows that the lock had already ended, or `None` if no loss was detected.
+pub(super) type LockLoss = Option<Box<Problem>>;
 
-/// Keeps the lock until that time since boot, or until a signal or an operator ends that, and releases it. Returns how
-/// the lock ended if that was before the end of the command.
-pub(super) async fn give_back(
+/// Holds the lock until `keep_until` (time since boot) and then releases it. A signal or the loss
+/// of the lock ends the wait early. Returns the loss if it had already happened when the command
+/// exited.
+pub(super) async fn release_after_at_least(
     client: &Client,
     lock: LockGuard,
     keep_until: Duration,
     signals: &mut Signals,
     terminal: Option<&Terminal>,
-) -> Gone {
+) -> LockLoss {
     if since_boot() >= keep_until {
         return release(lock).await;
     }
-    let gone = end_of(client, &lock).await;
+    let gone = check_lost(client, &lock).await;
     if gone.is_none() {
         tokio::select! {
             () = sleep_until(keep_until) => {}
@@ -46,16 +48,16 @@ pub(super) async fn give_back(
         }
     }
     if release(lock).await.is_some() && gone.is_none() {
-        say("the lock ended before --at-least was over, and after the command");
+        log_line("the lock ended before --at-least was over, and after the command");
     }
     gone
 }
 
-/// Asks the cluster whether the lock is held.
-async fn end_of(client: &Client, lock: &LockGuard) -> Gone {
+/// Renews each lease to check whether the lock is still held.
+async fn check_lost(client: &Client, lock: &LockGuard) -> LockLoss {
     for lease in lock.leases() {
         if let Ok(Err(error)) = timeout(DEADLINE, client.renew(&lease.lease_id)).await
-            && let Some(gone) = as_end(error)
+            && let Some(gone) = as_lease_end(error)
         {
             return Some(gone);
         }
@@ -63,8 +65,8 @@ async fn end_of(client: &Client, lock: &LockGuard) -> Gone {
     None
 }
 
-/// Gives the locks back. Returns how they ended if that was before.
-pub(super) async fn release(lock: LockGuard) -> Gone {
+/// Releases the locks. Returns the loss if they had already ended.
+pub(super) async fn release(lock: LockGuard) -> LockLoss {
     let left = lock.trust().left().unwrap_or(DEADLINE);
     let is_held = lock.is_held();
     let names = names(&lock);
@@ -72,8 +74,8 @@ pub(super) async fn release(lock: LockGuard) -> Gone {
         Ok(Ok(())) => return None,
         Ok(Err(error)) => {
             let why = error.to_string();
-            if let Some(gone) = as_end(error) {
-                // A command may hand its lock over.
+            if let Some(gone) = as_lease_end(error) {
+                // The command may have handed its lock over, which is not a loss.
                 return Some(gone).filter(|gone| gone.how.as_deref() != Some("handed-over"));
             }
             format!(": {why}")
@@ -82,12 +84,12 @@ pub(super) async fn release(lock: LockGuard) -> Gone {
     };
     if is_held {
         let left = span_ms(left.as_secs() * 1_000 + 1_000);
-        say(&format!("no node confirmed the release; {names} is free within {left}{why}"));
+        log_line(&format!("no node confirmed the release; {names} is free within {left}{why}"));
     }
     None
 }
 
-pub(super) fn as_end(error: ClientError) -> Gone {
+pub(super) fn as_lease_end(error: ClientError) -> LockLoss {
     match error {
         ClientError::Refused(problem)
             if ["lease-gone", "lease-unknown"].contains(&problem.kind.as_str()) =>
@@ -98,43 +100,44 @@ pub(super) fn as_end(error: ClientError) -> Gone {
     }
 }
 
-/// Says how the command and its lock ended, where the status of the command does not show it.
-pub(super) fn result(ended: CommandEnd, gone: Gone, names: &str, on_lost: OnLost) -> Failure {
-    if let (Some(gone), Ending::ByItself) = (gone, ended.ending) {
+/// Determines the exit status of `oarlock run` from the command's exit and the state of the lock.
+pub(super) fn result(ended: CommandExit, gone: LockLoss, names: &str, on_lost: OnLost) -> CliError {
+    if let (Some(gone), ExitCause::ByItself) = (gone, ended.cause) {
         let why = &gone.detail;
         let text = format!("{names}: the lock was lost before the command had ended: {why}");
         if on_lost == OnLost::End {
-            return Failure::exit(LOST, text).with_result();
+            return CliError::exit(LOST, text).with_result();
         }
-        say(&text);
+        log_line(&text);
     }
-    match ended.ending {
-        Ending::ByItself => of_status(ended.status, ended.had_terminal),
-        Ending::Lost => Failure::status(LOST),
-        Ending::TooLong => Failure::status(TOO_LONG),
+    match ended.cause {
+        ExitCause::ByItself => of_status(ended.status, ended.had_terminal),
+        ExitCause::Lost => CliError::status(LOST),
+        ExitCause::TooLong => CliError::status(TOO_LONG),
     }
 }
 
-/// Ends this process as the command ended.
-fn of_status(status: ExitStatus, had_terminal: bool) -> Failure {
+/// Mirrors the command's exit code or terminating signal.
+fn of_status(status: ExitStatus, had_terminal: bool) -> CliError {
     let Some(number) = status.signal() else {
         let code = status.code().and_then(|code| u8::try_from(code).ok());
-        return Failure::status(code.unwrap_or(1));
+        return CliError::status(code.unwrap_or(1));
     };
     match Signal::from_named_raw(number) {
-        Some(signal) if asks_to_end(signal) => {
+        Some(signal) if is_termination(signal) => {
             if had_terminal && matches!(signal, Signal::INT | Signal::QUIT) {
-                // The script around this process would have got the key, too.
+                // The key press reached only the command's process group. The calling script would
+                // normally have received the signal too.
                 let _ = kill_current_process_group(signal);
             }
-            Failure::status(0).by_signal(signal)
+            CliError::status(0).by_signal(signal)
         }
         Some(signal) => {
             if signal != Signal::PIPE {
-                say(&format!("signal {number} ended the command"));
+                log_line(&format!("signal {number} ended the command"));
             }
-            Failure::status(exit_code(signal))
+            CliError::status(exit_code(signal))
         }
-        None => Failure::status(u8::try_from(128 + number).unwrap_or(1)),
+        None => CliError::status(u8::try_from(128 + number).unwrap_or(1)),
     }
 }

@@ -15,15 +15,15 @@ use oarlock_client::{Client, ClientError, LockGuard, since_boot};
 use oarlock_core::limits::TTL_MS_MAX;
 use tokio::time::sleep;
 
-use crate::cli::Failure;
+use crate::cli::CliError;
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::holder::enclosing_leases;
 use crate::cli::flags::checks;
 use crate::cli::flags::time::ms;
-use crate::cli::run::acquire::Asking;
-use crate::cli::run::finish::{as_end, release};
+use crate::cli::run::acquire::AcquireContext;
+use crate::cli::run::finish::{as_lease_end, release};
 use crate::cli::run::setup::interruption;
-use crate::cli::run::{HELD, Run, say};
+use crate::cli::run::{HELD, RunArgs, log_line};
 
 /// Time between two polls of the frozen locks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ const NAMED_MAX: usize = 5;
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Deployments")]
-pub(super) struct OfFreeze {
+pub(super) struct RunFreezeArgs {
     /// While the command runs, keep new clients away from this lock, or with a slash at its end from all below it
     #[arg(long = "freeze", value_name = "NAME", value_parser = checks::covered)]
     covers: Option<String>,
@@ -45,17 +45,17 @@ pub(super) struct OfFreeze {
     pub(super) drain: bool,
 }
 
-impl OfFreeze {
+impl RunFreezeArgs {
     /// Creates the freeze and waits for the drain. The returned guard renews the freeze.
     pub(super) async fn begin(
         &self,
-        run: &Run,
+        run: &RunArgs,
         lock: &LockGuard,
         caller: &Caller,
-        asking: &mut Asking<'_>,
-    ) -> Result<Option<LockGuard>, Failure> {
+        context: &mut AcquireContext<'_>,
+    ) -> Result<Option<LockGuard>, CliError> {
         let Some(covers) = &self.covers else { return Ok(None) };
-        let client = asking.client;
+        let client = context.client;
         let mut request = FreezeRequest::default();
         request.name.clone_from(covers);
         // The freeze ends with this command, so it does not belong to a named holder.
@@ -76,11 +76,11 @@ impl OfFreeze {
         let drain = Drain { client, covers, lock, holder: caller.holder.as_deref() };
         let drained = tokio::select! {
             biased;
-            signal = interruption(asking.signals, asking.terminal) => {
-                Err(Failure::exit(0, "interrupted; the command did not run").by_signal(signal))
+            signal = interruption(context.signals, context.terminal) => {
+                Err(CliError::exit(0, "interrupted; the command did not run").by_signal(signal))
             }
             loss = freeze.lost() => Err(drain.freeze_ended(loss)),
-            drained = drain.wait(&frozen.lease_id, asking.until) => drained,
+            drained = drain.wait(&frozen.lease_id, context.until) => drained,
         };
         if let Err(failure) = drained {
             release(freeze).await;
@@ -101,7 +101,7 @@ struct Drain<'a> {
 
 impl Drain<'_> {
     /// Waits until no frozen lock is held by another client or is in its lock-delay.
-    async fn wait(&self, freeze_lease: &str, until: Duration) -> Result<(), Failure> {
+    async fn wait(&self, freeze_lease: &str, until: Duration) -> Result<(), CliError> {
         let covers = self.covers;
         let mut reported = BTreeSet::new();
         loop {
@@ -114,25 +114,26 @@ impl Drain<'_> {
             let others = if more > 0 { format!(" and {more} more") } else { String::new() };
             if since_boot() >= until {
                 let text = format!("{covers} was not free within --wait: {named}{others}");
-                return Err(Failure::exit(HELD, text));
+                return Err(CliError::exit(HELD, text));
             }
             if reported != busy {
-                say(&format!("{covers} is frozen; waiting for {named}{others}"));
+                log_line(&format!("{covers} is frozen; waiting for {named}{others}"));
                 reported = busy;
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn confirm_freeze(&self, freeze_lease: &str) -> Result<(), Failure> {
+    async fn confirm_freeze(&self, freeze_lease: &str) -> Result<(), CliError> {
         let Err(error) = self.client.renew(freeze_lease).await else { return Ok(()) };
-        Err(as_end(error.clone()).map_or_else(|| error.into(), |end| self.freeze_ended(end.detail)))
+        Err(as_lease_end(error.clone())
+            .map_or_else(|| error.into(), |end| self.freeze_ended(end.detail)))
     }
 
     /// Freezing again would undo the decision of the operator who lifted the freeze.
-    fn freeze_ended(&self, why: impl Display) -> Failure {
+    fn freeze_ended(&self, why: impl Display) -> CliError {
         let covers = self.covers;
-        Failure::exit(
+        CliError::exit(
             HELD,
             format!("the freeze of {covers} ended, so the command did not run: {why}"),
         )

@@ -1,4 +1,4 @@
-//! Keeps the locks of a command that failed, until a person releases them.
+//! `--on-failure keep`: retains the locks of a failed command until a user releases them.
 
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
@@ -11,22 +11,23 @@ use tokio::time::timeout;
 
 use crate::cli::cluster::holder::OtherLeases;
 use crate::cli::output::rejection::KEPT;
-use crate::cli::run::finish::{Gone, as_end, release};
-use crate::cli::run::say;
-use crate::cli::run::supervise::{CommandEnd, Ending};
+use crate::cli::run::finish::{LockLoss, as_lease_end, release};
+use crate::cli::run::log_line;
+use crate::cli::run::supervise::{CommandExit, ExitCause};
 
-/// How long one try to keep a lock may take, and how many there are.
+/// Timeout of one hand-over attempt.
 const DEADLINE: Duration = Duration::from_secs(5);
-const TRIES: u32 = 3;
-/// How long the question for a holder may hold up the first try.
-const LOOK_DEADLINE: Duration = Duration::from_secs(2);
+const ATTEMPTS_MAX: u32 = 3;
+/// Maximum time that checking the new holder name may delay the first attempt.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How the command failed, if it did while it had its locks, and no signal had asked it to end.
-pub(super) fn failure(ended: CommandEnd) -> Option<String> {
-    if ended.ending == Ending::TooLong {
+/// Describes the failure of the command. Returns `None` if it succeeded, lost its lock, or was told
+/// to stop by a signal.
+pub(super) fn failure(ended: CommandExit) -> Option<String> {
+    if ended.cause == ExitCause::TooLong {
         return Some("the command ran for longer than --at-most".to_owned());
     }
-    if ended.ending == Ending::Lost || ended.was_asked || ended.status.success() {
+    if ended.cause == ExitCause::Lost || ended.was_signalled || ended.status.success() {
         return None;
     }
     Some(match ended.status.signal() {
@@ -37,22 +38,25 @@ pub(super) fn failure(ended: CommandEnd) -> Option<String> {
     })
 }
 
-/// Hands the locks over to leases without an end. Returns how a lock ended if that was before.
+/// Hands each lock over to a lease that never expires. Returns the loss if a lock had already
+/// ended.
 ///
-/// A holder with a name gives the locks up: the release at the end of its pipeline must not open them. Each kept lock gets a
-/// holder of its own, so that the access token of the job can release it by name, without the lease id in its log.
+/// A named holder gives the locks up, because the release at the end of its pipeline must not free
+/// them. Each retained lock gets a new, dedicated holder. The job's access token can then release
+/// it by name, without the lease id from the job's log.
 pub(super) async fn keep(
     client: &Client,
     lock: LockGuard,
     holder: Option<&str>,
     why: &str,
-) -> Gone {
+) -> LockLoss {
     let others = match holder {
         Some(name) => OtherLeases::read(&client.holder(name), lock.leases()).await.ok(),
         None => None,
     };
     for lease in lock.leases() {
-        // While a parallel command shares the grant, the hand-over fails and the holder keeps the lock.
+        // While a parallel command shares the grant, the hand-over fails and the holder keeps the
+        // lock.
         let is_parallel = |it: &HolderLease| it.inside && it.lease.token == lease.token;
         if let Some(others) = &others
             && !others.on(&lease.lock).any(is_parallel)
@@ -70,26 +74,26 @@ pub(super) async fn keep(
             owner: Some(lease.owner.clone()),
             ttl_ms: TtlMs::Forever,
             session_id: None,
-            // A repeat after a lost answer finds the lease of the first try.
+            // Lets a retry after a lost response return the lease of the first attempt.
             request_id: Some(request_id()),
             metadata: Some(metadata),
         };
         let name = &lease.lock;
         let keeper = keeper(client, lease.token).await;
-        match handed_over(client, &lease.lease_id, keeper.as_deref(), &request).await {
-            Ok(id) => say(&format!(
+        match hand_over_with_retries(client, &lease.lease_id, keeper.as_deref(), &request).await {
+            Ok(id) => log_line(&format!(
                 "{name} stays locked, because {why}; release it: oarlock release {id}"
             )),
-            Err(Some(problem)) if problem.kind == "grant-shared" => say(&format!(
+            Err(Some(problem)) if problem.kind == "grant-shared" => log_line(&format!(
                 "{name} could not be kept, because its holder still uses it; it is free once the holder releases it"
             )),
             Err(Some(problem)) => {
-                say(&format!("{name} could not be kept, and is released: {}", problem.detail));
-                if let Some(gone) = as_end(ClientError::Refused(problem)) {
+                log_line(&format!("{name} could not be kept, and is released: {}", problem.detail));
+                if let Some(gone) = as_lease_end(ClientError::Refused(problem)) {
                     return Some(gone);
                 }
             }
-            Err(None) => say(&format!(
+            Err(None) => log_line(&format!(
                 "no node says whether {name} stays locked; look with `oarlock inspect {name}`, and open it with \
                  `oarlock force-release {name} --all --reason TEXT`"
             )),
@@ -98,21 +102,22 @@ pub(super) async fn keep(
     release(lock).await
 }
 
-/// The name of the holder that keeps the grant with this token. Clusters of earlier releases have no holders with a name.
+/// Returns a holder name for the retained grant. Returns `None` if the name is in use or cannot be
+/// checked, as on releases without named holders.
 async fn keeper(client: &Client, token: u64) -> Option<String> {
     let name = format!("failed-{token}");
-    let known = timeout(LOOK_DEADLINE, client.holder(&name).inspect()).await;
+    let known = timeout(LOOKUP_TIMEOUT, client.holder(&name).inspect()).await;
     matches!(known, Ok(Ok(None))).then_some(name)
 }
 
-/// The lease id of the new holder, or the refusal. Without either it is open what happened.
-async fn handed_over(
+/// Returns the new lease id, or the rejection. `Err(None)` means that the outcome is unknown.
+async fn hand_over_with_retries(
     client: &Client,
     lease_id: &str,
     keeper: Option<&str>,
     request: &HandOverRequest,
 ) -> Result<String, Option<Box<Problem>>> {
-    for _ in 0..TRIES {
+    for _ in 0..ATTEMPTS_MAX {
         match timeout(DEADLINE, client.hand_over_to(lease_id, keeper, request.clone())).await {
             Ok(Ok((kept, _))) => return Ok(kept.lease_id),
             Ok(Err(ClientError::Refused(problem))) => return Err(Some(problem)),

@@ -1,16 +1,35 @@
-//! `oarlock run`: runs a command while it holds locks.
+//! `oarlock run`: runs a command while holding locks.
+//!
+//! The command must stop before another client can acquire its locks. That has to hold even if the
+//! cluster is unreachable, or if `oarlock run` itself is killed or suspended. A separate watchdog
+//! process therefore enforces the lease deadline.
 //!
 //! ```text
 //!                  renewals
 //!  oarlock run <--------------> cluster
-//!       |  deadlines, through a socket
-//!  guard process        ends all below it at a deadline, or when the socket closes
+//!       |  deadlines, over a Unix socket
+//!   watchdog      terminates the tree at a deadline, or when the socket closes
 //!       |
-//!    command            with all that it starts, in whatever process group or session
+//!    command      and all its descendants, in any process group or session
 //! ```
 //!
-//! The guard process exists before the command, so that no moment is left in which the command runs unguarded. If one of
-//! the two is killed, the other one adopts the command and ends it.
+//! The watchdog starts before the command, so the command never runs unsupervised. If either
+//! `oarlock run` or the watchdog is killed, the other one terminates the command.
+//!
+//! # Phases
+//!
+//! 1. `program` checks that the command is executable, and `setup` starts the watchdog.
+//! 2. `acquire` obtains the locks. If that fails, `rejected` and `skip` choose the exit code.
+//! 3. `freeze` creates the freeze of `--freeze` and waits for `--drain`.
+//! 4. `supervise` sends each renewed deadline to the watchdog, forwards signals and handles job
+//!    control, until the command exits.
+//! 5. `finish` releases the locks, or `keep_on_failure` retains them.
+//!
+//! Without a renewal, the command gets SIGTERM `--stop-before` ahead of the local lease deadline,
+//! and SIGKILL shortly before that deadline. If the whole host is suspended, the command can still
+//! run briefly after its lease has expired. Only the fencing token protects against that.
+//!
+//! `probe` serves health checks for `--probe`, and `sidecar` holds the lock without a command.
 
 mod acquire;
 mod children;
@@ -41,26 +60,26 @@ use oarlock_client::{Client, LockGuard, since_boot};
 use oarlock_core::limits::{LOCK_DELAY_MS_MAX, MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN, TTL_MS_MAX};
 
 use crate::cli::cluster::caller::Caller;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::cluster::{diagnosis, holder};
 use crate::cli::commands::acquire::key_value;
 use crate::cli::commands::freeze_schedule;
 use crate::cli::flags::checks;
-use crate::cli::flags::holder::{self as named, OfHolder};
-use crate::cli::flags::mode::OfMode;
-use crate::cli::flags::terms::{CI_WAIT, OfTerms};
+use crate::cli::flags::holder::{self as named, HolderArgs};
+use crate::cli::flags::mode::ModeArgs;
+use crate::cli::flags::terms::{CI_WAIT, DeployArgs};
 use crate::cli::flags::time::{self, ms};
 use crate::cli::output::time_format::compact;
-use crate::cli::{Failure, note};
+use crate::cli::{CliError, note};
 
-use acquire::Asking;
-use finish::{give_back, release, result};
-use freeze::OfFreeze;
-use probe::OfProbe;
-use setup::Ready;
-use supervise::{CommandEnd, Job, names};
+use acquire::AcquireContext;
+use finish::{release, release_after_at_least, result};
+use freeze::RunFreezeArgs;
+use probe::ProbeArgs;
+use setup::RunSetup;
+use supervise::{CommandExit, Supervisor, names};
 pub(super) use watchdog::guard;
-use yield_flags::OfOthers;
+use yield_flags::YieldArgs;
 
 /// `EX_UNAVAILABLE` of sysexits.h.
 const NO_CLUSTER: u8 = 69;
@@ -72,14 +91,14 @@ const NOT_ALLOWED: u8 = 77;
 const LOST: u8 = 79;
 /// The second code after those of sysexits.h.
 const SUPERSEDED: u8 = 80;
-/// The code of `timeout` for a command that ran too long.
+/// The exit code that `timeout` uses for a command that ran too long.
 const TOO_LONG: u8 = 124;
-/// The code of shells for a command that cannot be executed.
+/// The exit code that shells use for a command that cannot be executed.
 const NOT_EXECUTABLE: u8 = 126;
-/// The code of shells for a command that was not found.
+/// The exit code that shells use for a command that was not found.
 const NOT_FOUND: u8 = 127;
 
-/// Headings of the help.
+/// Section headings in the help text.
 const WAITING: &str = "Waiting";
 const LOCK: &str = "The lock";
 const COMMAND: &str = "The command";
@@ -133,7 +152,7 @@ Only the token protects then: let what the command writes to refuse smaller ones
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 #[command(group(ArgGroup::new("about_the_command").multiple(true).requires("command").args(["at_least", "at_most", "covers", "give_way", "on_failure", "on_lost"])))]
-pub(super) struct Run {
+pub(super) struct RunArgs {
     /// Names of the locks; a name may hold slashes
     #[arg(required = true, value_name = "LOCK", value_parser = checks::lock_name)]
     names: Vec<String>,
@@ -154,9 +173,9 @@ pub(super) struct Run {
     #[arg(long, default_value = "30s", value_name = "TIME", value_parser = time::between(1_000, TTL_MS_MAX), help_heading = LOCK)]
     ttl: Duration,
     #[command(flatten, next_help_heading = LOCK)]
-    mode: OfMode,
+    mode: ModeArgs,
     #[command(flatten, next_help_heading = LOCK)]
-    holder: OfHolder,
+    holder: HolderArgs,
     /// With --as: run only if the holder still has the lock, instead of taking it anew
     #[arg(long, help_heading = LOCK)]
     held: bool,
@@ -184,7 +203,7 @@ pub(super) struct Run {
     #[arg(long, value_name = "TIME", value_parser = time::parse, help_heading = COMMAND)]
     stop_before: Option<Duration>,
     #[command(flatten)]
-    terms: OfTerms,
+    terms: DeployArgs,
     /// What to do if a newer build took the place of this one. The default is to fail, and with --ci to skip if that build
     /// is of the same pipeline
     #[arg(
@@ -196,11 +215,11 @@ pub(super) struct Run {
     )]
     if_superseded: Option<IfHeld>,
     #[command(flatten)]
-    others: OfOthers,
+    others: YieldArgs,
     #[command(flatten)]
-    freeze: OfFreeze,
+    freeze: RunFreezeArgs,
     #[command(flatten)]
-    probe: OfProbe,
+    probe: ProbeArgs,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -220,77 +239,80 @@ enum OnLost {
     Warn,
 }
 
-fn say(text: &str) {
+fn log_line(text: &str) {
     note(&format!("oarlock: {text}"));
 }
 
-impl Run {
-    /// Time between SIGTERM and the end of the lock.
-    fn stop_before(&self) -> Result<Duration, Failure> {
+impl RunArgs {
+    /// Validates the flags, and returns how long before the lease deadline the command gets
+    /// SIGTERM.
+    fn stop_before(&self) -> Result<Duration, CliError> {
         self.others.check(self.terms.ci || self.terms.build.is_some())?;
         if let (Some(least), Some(most)) = (self.at_least, self.terms.max_hold)
             && least > most
         {
-            return Err(Failure::usage("--at-least is longer than --max-hold"));
+            return Err(CliError::usage("--at-least is longer than --max-hold"));
         }
         let lives = self.terms.max_hold.map_or(self.ttl, |most| most.min(self.ttl));
         let stop_before = self.stop_before.unwrap_or(lives / 3);
         if stop_before > lives / 2 {
             let most = compact(ms(lives / 2));
             let of = if lives < self.ttl { "--max-hold" } else { "--ttl" };
-            return Err(Failure::usage(format!("--stop-before is at most half of {of}: {most}")));
+            return Err(CliError::usage(format!("--stop-before is at most half of {of}: {most}")));
         }
         Ok(stop_before)
     }
 }
 
-/// Runs the command under the locks. Its status comes back as a failure without a text.
-pub(super) async fn run(target: &Target, mut run: Run) -> Result<(), Failure> {
+/// Runs the command under the locks. The command's exit status, even 0, is returned as an error
+/// without a message.
+pub(super) async fn run(globals: &GlobalArgs, mut run: RunArgs) -> Result<(), CliError> {
     let stop_before = run.stop_before()?;
-    run.complete(&target.client()).await?;
-    let caller = run.caller(target)?;
+    run.complete(&globals.client()).await?;
+    let caller = run.caller(globals)?;
     let probe = &run.probe.listen().await?;
     if run.command.is_empty() {
-        return Err(sidecar::stand(target, &run, caller, stop_before, probe).await);
+        return Err(sidecar::campaign(globals, &run, caller, stop_before, probe).await);
     }
     program::check(&run.command)?;
-    let mut ready = Ready::new()?;
-    let client = target.client();
-    let Ready { signals, terminal, children, .. } = &mut ready;
+    let mut ready = RunSetup::new()?;
+    let client = globals.client();
+    let RunSetup { signals, terminal, children, .. } = &mut ready;
     let until = since_boot().saturating_add(run.wait);
-    let mut asking =
-        Asking { client: &client, until, stop_before, signals, terminal: terminal.as_ref(), probe };
-    let taking = diagnosis::explained(target, Box::pin(run.take(caller, &mut asking)));
-    let (lock, caller) = match children.beside(taking).await {
+    let mut context = AcquireContext {
+        client: &client,
+        until,
+        stop_before,
+        signals,
+        terminal: terminal.as_ref(),
+        probe,
+    };
+    let taking = diagnosis::with_diagnosis(globals, Box::pin(run.take(caller, &mut context)));
+    let (lock, caller) = match children.reap_during(taking).await {
         Ok(taken) => taken,
-        Err(failure) => return Err(run.not_taken(&client, failure).await),
+        Err(failure) => return Err(run.exit_without_lock(&client, failure).await),
     };
     let taken_at = since_boot();
-    let freezing = Box::pin(run.freeze.begin(&run, &lock, &caller, &mut asking));
-    let freezing = children.beside(freezing).await;
+    let freezing = Box::pin(run.freeze.begin(&run, &lock, &caller, &mut context));
+    let freezing = children.reap_during(freezing).await;
     let freeze = match freezing {
         Ok(freeze) => freeze,
         Err(failure) => {
             release(lock).await;
-            return Err(run.not_taken(&client, failure).await);
+            return Err(run.exit_without_lock(&client, failure).await);
         }
     };
-    let mut job = match Job::start(
-        &run,
-        stop_before,
-        ready,
-        &lock,
-        variables(lock.leases(), &caller),
-    )
-    .await
-    {
-        Ok(job) => job,
-        Err(failure) => {
-            release(lock).await;
-            lift(freeze).await;
-            return Err(failure);
-        }
-    };
+    let mut job =
+        match Supervisor::start(&run, stop_before, ready, &lock, variables(lock.leases(), &caller))
+            .await
+        {
+            Ok(job) => job,
+            Err(failure) => {
+                release(lock).await;
+                lift(freeze).await;
+                return Err(failure);
+            }
+        };
     if let Some(name) = run.names.first() {
         drop(tokio::spawn(freeze_schedule::warn_of_next(client.clone(), name.clone())));
     }
@@ -307,65 +329,75 @@ pub(super) async fn run(target: &Target, mut run: Run) -> Result<(), Failure> {
     probe.leave();
     let result = conclude(&run, &client, job.ready, ended, lock, &caller, taken_at).await;
     let was_lifted = lift(freeze).await;
-    Err(if was_lifted && needs_freeze && result.code == 0 { Failure::status(LOST) } else { result })
+    Err(if was_lifted && needs_freeze && result.code == 0 {
+        CliError::status(LOST)
+    } else {
+        result
+    })
 }
 
-/// Keeps or releases the locks of a command that has ended, and returns how this process ends.
+/// Releases or retains the locks after the command has exited, and returns the exit status for this
+/// process.
 async fn conclude(
-    run: &Run,
+    run: &RunArgs,
     client: &Client,
-    ready: Ready,
-    ended: CommandEnd,
+    ready: RunSetup,
+    ended: CommandExit,
     lock: LockGuard,
     caller: &Caller,
     taken_at: Duration,
-) -> Failure {
-    let Ready { mut signals, mut children, terminal, .. } = ready;
-    // A signal that ended the command also ends --at-least. Giving way to another client does not.
-    let is_interrupted = ended.was_asked && !ended.gave_way;
+) -> CliError {
+    let RunSetup { mut signals, mut children, terminal, .. } = ready;
+    // A signal that stopped the command also cancels `--at-least`. Yielding to another client does
+    // not.
+    let is_interrupted = ended.was_signalled && !ended.gave_way;
     let at_least = if is_interrupted { Duration::ZERO } else { run.at_least.unwrap_or_default() };
     let names = names(&lock);
     let keep_until = taken_at.saturating_add(at_least);
     let failure =
         if run.others.keeps_after_failure() { keep_on_failure::failure(ended) } else { None };
     let gone = if let Some(why) = failure {
-        children.beside(keep_on_failure::keep(client, lock, caller.holder.as_deref(), &why)).await
+        children
+            .reap_during(keep_on_failure::keep(client, lock, caller.holder.as_deref(), &why))
+            .await
     } else {
         if let (true, Some(holder)) = (ended.gave_way, &caller.holder) {
-            children.beside(yield_flags::release_kept(client, holder, &lock)).await;
+            children.reap_during(yield_flags::release_kept(client, holder, &lock)).await;
         }
-        let give_back = give_back(client, lock, keep_until, &mut signals, terminal.as_ref());
-        children.beside(give_back).await
+        let release_after_at_least =
+            release_after_at_least(client, lock, keep_until, &mut signals, terminal.as_ref());
+        children.reap_during(release_after_at_least).await
     };
     result(ended, gone, &names, run.on_lost)
 }
 
-/// Says when the freeze ends before the command does. The locks of the command stay its own.
+/// Prints a warning if the freeze ends while the command runs. The command's own locks are
+/// unaffected.
 async fn report_thaw(freeze: Option<&LockGuard>) -> Infallible {
     if let Some(freeze) = freeze {
         let why = freeze.lost().await;
-        say(&format!(
+        log_line(&format!(
             "the freeze has ended, and other clients get the locks that it covered: {why}"
         ));
     }
     std::future::pending().await
 }
 
-/// Lifts the freeze. Returns whether it had ended before.
+/// Lifts the freeze. Returns true if it had already ended.
 async fn lift(freeze: Option<LockGuard>) -> bool {
     let Some(freeze) = freeze else { return false };
-    // A loss that the guard has noticed was already reported.
+    // A loss that the `LockGuard` has detected was already reported.
     if !freeze.is_held() {
         return true;
     }
     let had_ended = release(freeze).await.is_some();
     if had_ended {
-        say("the freeze ended before the command");
+        log_line("the freeze ended before the command");
     }
     had_ended
 }
 
-/// What the command learns about its locks, beside the variables that both processes have.
+/// Returns the environment variables that describe the locks to the command.
 fn variables(leases: &[Lease], caller: &Caller) -> Vec<(OsString, OsString)> {
     let lines = |text: fn(&Lease) -> String| leases.iter().map(text).collect::<Vec<_>>();
     let lists = [
@@ -378,7 +410,7 @@ fn variables(leases: &[Lease], caller: &Caller) -> Vec<(OsString, OsString)> {
     });
     let mut pairs: Vec<(&str, String)> = of_locks.collect();
     pairs.extend(caller.holder.clone().map(|name| (named::VARIABLE, name)));
-    // The command inherits the name also if this process took its locks without it.
+    // The command inherits the holder name even if this process acquired its locks without it.
     if caller.holder.is_some() || std::env::var_os(named::VARIABLE).is_some_and(|it| !it.is_empty())
     {
         let enclosing = [holder::enclosing_leases(), lines(|lease| lease.lease_id.clone())];

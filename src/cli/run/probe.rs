@@ -34,20 +34,20 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::cli::Failure;
+use crate::cli::CliError;
 
 /// Maximum number of open connections. Further ones wait in the backlog.
 const CONNECTIONS_MAX: usize = 256;
-/// Longest life of a connection, so that silent ones make room.
+/// Maximum lifetime of a connection, so that idle connections cannot use up the limit.
 const CONNECTION_DEADLINE: Duration = Duration::from_secs(5);
-/// How long the command may take to say that it is ready.
+/// Timeout of the command's readiness check.
 const CHECK_DEADLINE: Duration = Duration::from_secs(2);
-/// Pause after a connection could not be accepted, as without a free file descriptor.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Backoff after a failed `accept`, for example when file descriptors are exhausted.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "The one active instance")]
-pub(super) struct OfProbe {
+pub(super) struct ProbeArgs {
     /// Answer HTTP at this address, such as 0.0.0.0:8081: /ready while it waits and is not frozen, or leads with a command
     /// that is ready; /leader while it leads; /live always. Without a command it only holds the lock
     #[arg(long, value_name = "IP:PORT", value_parser = address, conflicts_with = "as")]
@@ -78,23 +78,23 @@ fn http_url(given: &str) -> Result<Uri, String> {
 
 #[derive(Debug, Clone, Copy)]
 enum ProbePhase {
-    Away,
+    Inactive,
     Waiting,
     Frozen,
     Leading(Trust),
 }
 
-/// What the probes answer. Without `--probe` nothing reads it.
+/// Publishes the current phase to the probe server. Without `--probe`, it has no effect.
 pub(super) struct Probe(watch::Sender<ProbePhase>);
 
-impl OfProbe {
-    /// Listens for probes until the process ends.
-    pub(super) async fn listen(&self) -> Result<Probe, Failure> {
-        let (phase, reader) = watch::channel(ProbePhase::Away);
+impl ProbeArgs {
+    /// Starts the probe server if `--probe` is given. It runs until the process exits.
+    pub(super) async fn listen(&self) -> Result<Probe, CliError> {
+        let (phase, reader) = watch::channel(ProbePhase::Inactive);
         if let Some(address) = self.probe {
             let bound = TcpListener::bind(address).await;
             let listener =
-                bound.map_err(|error| Failure::usage(format!("--probe {address}: {error}")))?;
+                bound.map_err(|error| CliError::usage(format!("--probe {address}: {error}")))?;
             tokio::spawn(serve(
                 listener,
                 Arc::new(Responder { phase: reader, flags: self.clone() }),
@@ -116,17 +116,18 @@ impl OfProbe {
 }
 
 impl Probe {
-    /// The request is queued. `is_frozen` says whether a freeze would block its grant.
+    /// Reports the instance as a standby. `is_frozen` is true if a freeze would block its grant.
     pub(super) fn wait(&self, is_frozen: bool) {
         self.0.send_replace(if is_frozen { ProbePhase::Frozen } else { ProbePhase::Waiting });
     }
 
-    /// The instance neither leads nor waits.
+    /// Reports the instance as neither leader nor standby.
     pub(super) fn leave(&self) {
-        self.0.send_replace(ProbePhase::Away);
+        self.0.send_replace(ProbePhase::Inactive);
     }
 
-    /// Reports the instance as the leader until the lock is lost. The caller calls [`Self::leave`] before a release.
+    /// Reports the instance as the leader until the lock is lost. The caller calls [`Self::leave`]
+    /// before a release.
     pub(super) async fn lead(&self, lock: &LockGuard) -> Infallible {
         let mut renewals = lock.renewals();
         let mut trust = lock.is_held().then(|| lock.trust());
@@ -141,23 +142,23 @@ impl Probe {
 
 struct Responder {
     phase: watch::Receiver<ProbePhase>,
-    flags: OfProbe,
+    flags: ProbeArgs,
 }
 
 impl Responder {
     fn phase(&self) -> ProbePhase {
         match *self.phase.borrow() {
-            // A process that was suspended may answer before it notices the loss.
+            // After a suspension, a probe can arrive before the loss of the lock is detected.
             ProbePhase::Leading(trust)
                 if trust.until().is_some_and(|until| until <= since_boot()) =>
             {
-                ProbePhase::Away
+                ProbePhase::Inactive
             }
             phase => phase,
         }
     }
 
-    async fn answer(&self, path: &str) -> (StatusCode, &'static str) {
+    async fn route(&self, path: &str) -> (StatusCode, &'static str) {
         const NO: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
         match (path, self.phase()) {
             ("/live", _) => (StatusCode::OK, "live\n"),
@@ -171,7 +172,9 @@ impl Responder {
                     Ok(false) | Err(_) => (NO, "leader, and the command is not ready\n"),
                 }
             }
-            ("/ready" | "/leader", ProbePhase::Away) => (NO, "neither leader nor in the queue\n"),
+            ("/ready" | "/leader", ProbePhase::Inactive) => {
+                (NO, "neither leader nor in the queue\n")
+            }
             _ => (StatusCode::NOT_FOUND, "the paths are /ready, /leader and /live\n"),
         }
     }
@@ -180,7 +183,7 @@ impl Responder {
         &self,
         request: Request<Incoming>,
     ) -> Result<Response<Full<Bytes>>, Infallible> {
-        let (status, text) = self.answer(request.uri().path()).await;
+        let (status, text) = self.route(request.uri().path()).await;
         let mut response = Response::new(Full::from(text));
         *response.status_mut() = status;
         Ok(response)
@@ -195,7 +198,7 @@ async fn serve(listener: TcpListener, responder: Arc<Responder>) {
             connections.join_next().await;
         }
         let Ok((stream, _)) = listener.accept().await else {
-            sleep(ACCEPT_PAUSE).await;
+            sleep(ACCEPT_BACKOFF).await;
             continue;
         };
         let responder = Arc::clone(&responder);
@@ -205,13 +208,13 @@ async fn serve(listener: TcpListener, responder: Arc<Responder>) {
                 .keep_alive(false)
                 .half_close(true)
                 .serve_connection(TokioIo::new(stream), service);
-            // A prober that gets no answer counts that as a failure.
+            // Errors are ignored: the prober treats a missing response as a failure.
             let _ = timeout(CONNECTION_DEADLINE, serving).await;
         });
     }
 }
 
-/// The status of a `GET` of this URL.
+/// Sends a `GET` request and returns the response status.
 async fn status_of(url: &Uri) -> Option<StatusCode> {
     let host = url.host()?.trim_matches(['[', ']']);
     let stream = TcpStream::connect((host, url.port_u16().unwrap_or(80))).await.ok()?;

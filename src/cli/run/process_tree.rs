@@ -1,6 +1,8 @@
-//! The processes below one: everything that a command started, in whatever process group or session it is.
+//! Finds and signals all descendants of a process, across process groups and sessions.
 //!
-//! [`adopt_orphans`] keeps them below this process: a process that loses its parent becomes a child of this one.
+//! Signalling a process group is not enough, because a command can start processes in new groups or
+//! daemonize them. The tree is therefore read from `/proc`. [`adopt_orphans`] keeps it connected: a
+//! descendant whose parent exits is reparented to this process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,23 +11,24 @@ use std::os::fd::OwnedFd;
 use rustix::io::{Errno, Result};
 use rustix::process::{Pid, Signal, getpgid, kill_process, kill_process_group};
 
-/// The name of a guard process, which is not that of the program: `killall -9 oarlock` spares it, and it ends the
-/// commands.
-pub(super) const GUARD_NAME: &str = "run-guard";
-/// Programs that lead a process group of their own and pass signals on to it. Terraform and others take a second
-/// signal for the order to end without saving their work.
-const PASSES_ON: &str = "timeout";
-/// How often to look for processes that were started while others were stopped. More rounds would serve only a
-/// command that starts processes without end, and the next call finds the rest.
+/// The process name of the watchdog. It differs from the binary's name, so that the watchdog
+/// survives `killall -9 oarlock` and can terminate the command.
+pub(super) const WATCHDOG_NAME: &str = "run-guard";
+/// A program that leads its own process group and forwards signals to it. Only the leader is
+/// signalled, because Terraform and others treat a second signal as a request to exit without
+/// saving their state.
+const SIGNAL_FORWARDER: &str = "timeout";
+/// Maximum number of scans for processes that were forked while others were being stopped. Only a
+/// command that forks endlessly needs more, and the next call finds the remainder.
 const ROUNDS_MAX: usize = 50;
 
-/// Makes this process the parent of all orphans below it. Elsewhere than on Linux they leave the family.
+/// Makes this process a child subreaper. On systems other than Linux, orphans leave the tree.
 pub(super) fn adopt_orphans() {
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
 }
 
-/// A process as `/proc` shows it.
+/// The fields of `/proc/PID/stat` that are needed to walk the tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Process {
     pid: Pid,
@@ -33,12 +36,13 @@ struct Process {
     is_dead: bool,
     parent: i32,
     group: i32,
-    /// In clock ticks since boot. Tells a process from a later one with the same id.
-    begun: u64,
+    /// Start time in clock ticks since boot. Distinguishes the process from a later one that reuses
+    /// its id.
+    start_ticks: u64,
 }
 
 impl Process {
-    /// Reads `pid (name) state parent group …`, where the name may hold anything.
+    /// Parses `pid (name) state parent group …`. The name may contain spaces and parentheses.
     fn parse(stat: &str) -> Option<Self> {
         let (head, rest) = stat.rsplit_once(')')?;
         let (pid, name) = head.split_once(" (")?;
@@ -46,11 +50,12 @@ impl Process {
         Some(Self {
             pid: Pid::from_raw(pid.parse().ok()?)?,
             name: name.to_owned(),
-            // A process lives on without its first thread.
+            // A process whose main thread has exited shows as a zombie while its other threads
+            // still run.
             is_dead: ["Z", "X"].contains(fields.first()?) && ["0", "1"].contains(fields.get(17)?),
             parent: fields.get(1)?.parse().ok()?,
             group: fields.get(2)?.parse().ok()?,
-            begun: fields.get(19)?.parse().ok()?,
+            start_ticks: fields.get(19)?.parse().ok()?,
         })
     }
 
@@ -64,7 +69,7 @@ impl Process {
     }
 }
 
-/// The process group of a process, unless it is outside of this container.
+/// Returns the process group of a process, or `None` if the group is outside this container.
 pub(super) fn group_of(pid: Pid) -> Option<Pid> {
     match Process::read(&pid.as_raw_pid().to_string()) {
         Some(process) => Pid::from_raw(process.group),
@@ -72,22 +77,23 @@ pub(super) fn group_of(pid: Pid) -> Option<Pid> {
     }
 }
 
-/// All processes, or none where the system has no `/proc`.
+/// Lists all processes. The list is empty on a system without `/proc`.
 fn processes() -> Vec<Process> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| Process::read(entry.file_name().to_str()?)).collect()
 }
 
-/// One process, whatever later gets its id.
-pub(super) enum Handle {
+/// A reference to a process for sending signals. With a pidfd, it is safe against the reuse of
+/// process ids.
+pub(super) enum ProcessHandle {
     #[cfg(target_os = "linux")]
     File(OwnedFd),
-    /// For kernels without the call, and when there are too many open files.
+    /// Fallback if the kernel has no `pidfd_open`, or no file descriptor is available.
     Id(Pid),
 }
 
-impl Handle {
-    /// `None` if the process is gone.
+impl ProcessHandle {
+    /// Returns `None` if the process no longer exists.
     pub(super) fn open(pid: Pid) -> Option<Self> {
         #[cfg(target_os = "linux")]
         match rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()) {
@@ -107,40 +113,41 @@ impl Handle {
     }
 }
 
-/// Processes that belong to other users, so that this one cannot signal them: `name (id)` of each.
-pub(super) type OutOfReach = Vec<String>;
+/// Processes that cannot be signalled because they belong to another user, each as `name (pid)`.
+pub(super) type ForeignProcesses = Vec<String>;
 
-/// The processes below one, without that one.
-pub(super) struct Family {
+/// All descendants of a root process, excluding the root itself.
+pub(super) struct ProcessTree {
     root: Pid,
-    /// Children of the root that belong to others, with what they start.
-    strangers: BTreeSet<i32>,
-    /// Process groups that got the last signal.
+    /// Unrelated children of the root. They and their descendants are not part of the tree.
+    excluded: BTreeSet<i32>,
+    /// Process groups that have received the most recent signal.
     reached: BTreeSet<i32>,
-    /// Groups whose leader got it, and passes it on.
+    /// Process groups whose leader has received the most recent signal and forwards it.
     led: BTreeSet<i32>,
 }
 
-impl Family {
+impl ProcessTree {
     pub(super) fn below(root: Pid) -> Self {
-        let (strangers, reached, led) = Default::default();
-        Self { root, strangers, reached, led }
+        let (excluded, reached, led) = Default::default();
+        Self { root, excluded, reached, led }
     }
 
-    /// The family that the process has from now on: present children belong to others.
+    /// Creates a tree that excludes the current children of `root`.
     pub(super) fn from_now_on(root: Pid) -> Self {
         let root_id = root.as_raw_pid();
         let children = processes().into_iter().filter(|it| it.parent == root_id);
-        Self { strangers: children.map(|it| it.id()).collect(), ..Self::below(root) }
+        Self { excluded: children.map(|it| it.id()).collect(), ..Self::below(root) }
     }
 
-    /// Parents stand before their children.
+    /// Returns the descendants in breadth-first order, so parents precede their children. Skips
+    /// subtrees whose root fails `enters`.
     fn members<'a>(&self, all: &'a [Process], enters: fn(&Process) -> bool) -> Vec<&'a Process> {
         let mut children: BTreeMap<i32, Vec<&Process>> = BTreeMap::new();
         for process in all {
             children.entry(process.parent).or_default().push(process);
         }
-        let is_ours = |it: &&Process| !self.strangers.contains(&it.id()) && enters(it);
+        let is_ours = |it: &&Process| !self.excluded.contains(&it.id()) && enters(it);
         let mut of = |parent: i32| children.remove(&parent).unwrap_or_default();
         let mut members: Vec<&Process> =
             of(self.root.as_raw_pid()).into_iter().filter(is_ours).collect();
@@ -152,39 +159,41 @@ impl Family {
         members
     }
 
-    /// `name (id)` of each that runs.
+    /// Returns `name (pid)` for each live descendant.
     pub(super) fn names(&self) -> Vec<String> {
         let all = processes();
         let members = self.members(&all, |_| true).into_iter().filter(|it| !it.is_dead);
         members.map(name).collect()
     }
 
-    /// Sends a signal to all.
-    pub(super) fn signal(&mut self, signal: Signal) -> OutOfReach {
+    /// Sends a signal to all descendants.
+    pub(super) fn signal(&mut self, signal: Signal) -> ForeignProcesses {
         self.reached.clear();
         self.led.clear();
         self.signal_rest(signal)
     }
 
-    /// Sends a signal to those that the last one did not reach. What a process starts on a signal, such as to clean
-    /// up, is in its group and gets none.
+    /// Sends a signal to the process groups that the most recent one did not reach. A process that
+    /// is started in response to a signal, for example to clean up, is in an already signalled
+    /// group and is spared.
     ///
-    /// A group gets a signal at once, so that none of its members starts another one meanwhile. Another `oarlock run`
-    /// passes signals on itself.
-    pub(super) fn signal_rest(&mut self, signal: Signal) -> OutOfReach {
+    /// Where possible, a group is signalled atomically, so that no member can fork in between. The
+    /// subtree of a nested `oarlock run` is skipped, because that process forwards the signal
+    /// itself.
+    pub(super) fn signal_rest(&mut self, signal: Signal) -> ForeignProcesses {
         let all = processes();
         if all.is_empty() {
             let _ = send_to_group(self.root, signal);
         }
-        let mut out_of_reach = OutOfReach::new();
-        let family: BTreeSet<i32> = self.members(&all, |_| true).iter().map(|it| it.id()).collect();
+        let mut foreign = ForeignProcesses::new();
+        let tree: BTreeSet<i32> = self.members(&all, |_| true).iter().map(|it| it.id()).collect();
         let is_shared = |group: i32| {
             let mut members = all.iter().filter(|it| it.group == group);
-            members.any(|it| it.pid != self.root && !family.contains(&it.id()))
+            members.any(|it| it.pid != self.root && !tree.contains(&it.id()))
         };
-        for member in self.members(&all, |it| it.name != GUARD_NAME) {
+        for member in self.members(&all, |it| it.name != WATCHDOG_NAME) {
             let group = member.group;
-            let leader = all.iter().find(|it| it.id() == group && it.name == PASSES_ON);
+            let leader = all.iter().find(|it| it.id() == group && it.name == SIGNAL_FORWARDER);
             if self.reached.contains(&group) || (leader.is_some() && self.led.contains(&group)) {
                 continue;
             }
@@ -198,15 +207,15 @@ impl Family {
                 Pid::from_raw(group).map_or(Ok(()), |group| send_to_group(group, signal))
             };
             if sent == Err(Errno::PERM) && !member.is_dead {
-                out_of_reach.push(name(member));
+                foreign.push(name(member));
             }
         }
-        out_of_reach
+        foreign
     }
 
-    /// Sends SIGKILL to all. They are stopped first, so that none starts another one, or sees the end of another and
-    /// goes on with its next step.
-    pub(super) fn kill(&self) -> OutOfReach {
+    /// Sends SIGKILL to all descendants. They are all stopped first, so that none can fork, or
+    /// observe the death of another and proceed to its next step.
+    pub(super) fn kill(&self) -> ForeignProcesses {
         let mut stopped = Vec::new();
         let mut known = BTreeSet::new();
         let mut is_confirmed = false;
@@ -216,24 +225,27 @@ impl Family {
                 let _ = kill_process_group(self.root, Signal::KILL);
             }
             let members = self.members(&all, |_| true).into_iter();
-            let new: Vec<_> = members.filter(|it| known.insert((it.id(), it.begun))).collect();
-            // A process whose parent ends while the others are read belongs to none in that round.
+            let new: Vec<_> =
+                members.filter(|it| known.insert((it.id(), it.start_ticks))).collect();
+            // A scan misses a process whose parent exits during that scan, so two consecutive scans
+            // must find nothing new.
             if new.is_empty() && std::mem::replace(&mut is_confirmed, true) {
                 break;
             }
             is_confirmed = new.is_empty();
             for process in new.into_iter().filter(|it| !it.is_dead) {
-                let Some(handle) = Handle::open(process.pid) else { continue };
-                // The id may have passed on to another process before the handle was there.
+                let Some(handle) = ProcessHandle::open(process.pid) else { continue };
+                // The process id may have been reused before the handle was opened.
                 let now = Process::read(&process.id().to_string());
-                if now.is_some_and(|now| now.begun == process.begun) {
-                    // The SIGKILL below reports a failure.
+                if now.is_some_and(|now| now.start_ticks == process.start_ticks) {
+                    // If this fails, so does the SIGKILL below, which reports it.
                     let _ = handle.send(Signal::STOP);
                     stopped.push((name(process), handle));
                 }
             }
         }
-        // Children first: the kernel continues the stopped processes of a group that loses its last parent.
+        // Children are killed first, because the kernel resumes the stopped members of a process
+        // group that becomes orphaned.
         let killed = stopped.into_iter().rev();
         killed
             .filter(|(_, handle)| handle.send(Signal::KILL) == Err(Errno::PERM))
@@ -246,7 +258,8 @@ fn name(process: &Process) -> String {
     format!("{} ({})", process.name, process.id())
 }
 
-/// Sends a signal. A stopped process sees it once it goes on.
+/// Sends a signal followed by SIGCONT, because a stopped process handles signals only after it
+/// resumes.
 fn send(pid: Pid, signal: Signal) -> Result<()> {
     kill_process(pid, signal).and_then(|()| kill_process(pid, Signal::CONT))
 }
@@ -265,10 +278,10 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_read_whatever_its_name_holds() {
+    fn proc_stat_parses_with_any_process_name() {
         let read = process(9, 8, "a) S (b");
         assert_eq!((read.id(), read.name.as_str(), read.parent), (9, "a) S (b", 8));
-        assert_eq!((read.group, read.begun, read.is_dead), (7, 55, false));
+        assert_eq!((read.group, read.start_ticks, read.is_dead), (7, 55, false));
         assert_eq!(Process::parse("9 (a"), None);
         let zombie = |threads: &str| {
             let stat = format!("9 (a) Z 8 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 {threads} 0 55 0 0");
@@ -278,12 +291,12 @@ mod tests {
     }
 
     #[test]
-    fn the_family_is_all_below_the_root_parents_first_without_strangers() {
+    fn process_tree_lists_parents_first_and_skips_excluded() {
         let all = [(2, 4), (3, 1), (4, 3), (5, 9), (6, 1), (7, 6), (1, 0)]
             .map(|(pid, parent)| process(pid, parent, "a"));
-        let mut family = Family::below(Pid::INIT);
-        family.strangers.insert(6);
-        let members: Vec<i32> = family.members(&all, |_| true).iter().map(|it| it.id()).collect();
+        let mut tree = ProcessTree::below(Pid::INIT);
+        tree.excluded.insert(6);
+        let members: Vec<i32> = tree.members(&all, |_| true).iter().map(|it| it.id()).collect();
         assert_eq!(members, [3, 4, 2]);
     }
 }

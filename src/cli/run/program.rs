@@ -1,4 +1,5 @@
-//! Checks that a command can be run before a lock is taken for it, and starts it.
+//! Locates and spawns the command. It is checked first, so that no lock is acquired for a command
+//! that cannot run.
 
 use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
@@ -11,22 +12,22 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use rustix::process::Pid;
 
-use crate::cli::Failure;
+use crate::cli::CliError;
 use crate::cli::run::{NOT_EXECUTABLE, NOT_FOUND};
 
-/// Where systems look without a `PATH`.
+/// The search path if `PATH` is unset.
 const DEFAULT_PATH: &str = "/bin:/usr/bin";
 
-/// What is known of a path that may be a program.
+/// The kind of an existing path. The order ranks an executable above other matches in `PATH`.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum PathKind {
-    /// A file without the right to execute it, or a directory.
+    /// A directory, or a file without execute permission.
     Other,
     Program,
 }
 
-/// Refuses a command that does not exist, or that this user cannot execute.
-pub(super) fn check(command: &[OsString]) -> Result<(), Failure> {
+/// Fails if the command does not exist or the user cannot execute it.
+pub(super) fn check(command: &[OsString]) -> Result<(), CliError> {
     let name = command.first().map(OsString::as_os_str).unwrap_or_default();
     let path = env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
     let (code, why) = match find(name, &path) {
@@ -34,24 +35,25 @@ pub(super) fn check(command: &[OsString]) -> Result<(), Failure> {
         Some(PathKind::Other) => (NOT_EXECUTABLE, "it is not executable; try chmod +x"),
         None => (NOT_FOUND, "no such command; check its name and PATH"),
     };
-    Err(Failure::exit(code, format!("{}: {why}", name.display())))
+    Err(CliError::exit(code, format!("{}: {why}", name.display())))
 }
 
-/// Starts a command in the process group of this process.
+/// Spawns the command in the process group of the calling process.
 #[expect(clippy::needless_pass_by_value, reason = "the command alone keeps its input open")]
 pub(super) fn spawn(
     command: &[OsString],
     variables: Vec<(OsString, OsString)>,
     input: OwnedFd,
-) -> Result<Pid, Failure> {
-    let (program, arguments) = command.split_first().ok_or_else(|| Failure::usage("no command"))?;
+) -> Result<Pid, CliError> {
+    let (program, arguments) =
+        command.split_first().ok_or_else(|| CliError::usage("no command"))?;
     let start = |mut command: Command| {
         command.args(arguments).envs(variables.iter().map(|(name, value)| (name, value)));
         command.stdin(input.try_clone()?).spawn()
     };
     let mut started = start(Command::new(program));
     if started.as_ref().is_err_and(|it| it.raw_os_error() == Some(Errno::NOEXEC.raw_os_error())) {
-        // A script without a first line that names its interpreter, which shells run themselves.
+        // A script without a `#!` line. Shells run such a file as a shell script.
         let mut shell = Command::new("/bin/sh");
         shell.arg(program);
         started = start(shell);
@@ -59,22 +61,23 @@ pub(super) fn spawn(
     started.map(|child| Pid::from_child(&child)).map_err(|error| {
         let is_missing = error.kind() == io::ErrorKind::NotFound;
         let code = if is_missing { NOT_FOUND } else { NOT_EXECUTABLE };
-        Failure::exit(code, format!("{}: {error}", program.display()))
+        CliError::exit(code, format!("{}: {error}", program.display()))
     })
 }
 
-/// Looks for a program as shells do: by its path if the name has a slash, else in each directory of `PATH`.
+/// Resolves a program name like a shell: as a path if it contains a slash, and otherwise in each
+/// directory of `PATH`.
 fn find(name: &OsStr, path: &OsStr) -> Option<PathKind> {
     if name.is_empty() {
         return None;
     }
     if name.as_bytes().contains(&b'/') {
-        return look(Path::new(name));
+        return classify(Path::new(name));
     }
-    env::split_paths(path).filter_map(|directory| look(&directory.join(name))).max()
+    env::split_paths(path).filter_map(|directory| classify(&directory.join(name))).max()
 }
 
-fn look(path: &Path) -> Option<PathKind> {
+fn classify(path: &Path) -> Option<PathKind> {
     let metadata = std::fs::metadata(path).ok()?;
     let is_program = metadata.is_file() && access(path, Access::EXEC_OK).is_ok();
     Some(if is_program { PathKind::Program } else { PathKind::Other })
@@ -85,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_is_found_by_its_path_or_in_path() {
+    fn program_is_resolved_by_path_or_search_path() {
         let find = |name: &str, path: &str| find(OsStr::new(name), OsStr::new(path));
         assert_eq!(find("/bin/sh", ""), Some(PathKind::Program));
         assert_eq!(find("sh", "/nowhere:/bin"), Some(PathKind::Program));

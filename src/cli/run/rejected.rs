@@ -3,20 +3,20 @@
 use oarlock_client::Client;
 use oarlock_client::stream::Cause;
 
-use crate::cli::Failure;
+use crate::cli::CliError;
 use crate::cli::cluster::ci_build;
-use crate::cli::output::rejection::{NOT_DONE, NOT_NOW, UNKNOWN, is_kept};
-use crate::cli::run::{HELD, IfHeld, LOST, NO_CLUSTER, NOT_ALLOWED, Run, SUPERSEDED, skip};
+use crate::cli::output::rejection::{NOT_DONE, RETRY_LATER, UNKNOWN, is_kept};
+use crate::cli::run::{HELD, IfHeld, LOST, NO_CLUSTER, NOT_ALLOWED, RunArgs, SUPERSEDED, skip};
 
-/// Why `--ci` fails a job that it would otherwise skip.
+/// The explanation for a superseded `--ci` job that fails instead of being skipped.
 const UNKNOWN_PIPELINE: &str = "--ci skips only for a newer build of the same pipeline, and finds none. Run the job again if \
                                 another pipeline shares the lock. If the access token lacks the right `inspect`, grant it, \
                                 or add --if-superseded skip";
 
-impl Run {
-    /// Maps a failure to an exit code of `run`. These codes differ from those of other commands, so
-    /// that scripts can tell them from the usual exit codes of the command itself.
-    pub(super) async fn not_taken(&self, client: &Client, failure: Failure) -> Failure {
+impl RunArgs {
+    /// Maps an acquire error to an exit code of `run`. These codes differ from those of other
+    /// commands, so that scripts can distinguish them from typical exit codes of the child command.
+    pub(super) async fn exit_without_lock(&self, client: &Client, failure: CliError) -> CliError {
         if self.if_held == IfHeld::Skip
             && let Some(problem) = failure.problem.as_deref()
             && ["lock-held", "wait-timeout"].contains(&problem.kind.as_str())
@@ -37,25 +37,25 @@ impl Run {
                 && !ci_build::is_outdated(client, lock, &metadata).await
             {
                 let text = format!("{}\n{UNKNOWN_PIPELINE}", failure.text);
-                return Failure { code: SUPERSEDED, ..failure.saying(text) };
+                return CliError { code: SUPERSEDED, ..failure.with_message(text) };
             }
             return self.superseded(client, failure).await;
         }
         let code = match (failure.kind(), failure.code) {
             (Some("forbidden" | "unauthenticated"), _) => NOT_ALLOWED,
             (Some("not-held"), _) => LOST,
-            (_, NOT_NOW) => HELD,
+            (_, RETRY_LATER) => HELD,
             (_, NOT_DONE | UNKNOWN) => NO_CLUSTER,
             (_, code) => code,
         };
-        Failure { code, ..failure }
+        CliError { code, ..failure }
     }
 
     /// Fails or skips a build that a newer one has replaced.
-    pub(super) async fn superseded(&self, client: &Client, failure: Failure) -> Failure {
+    pub(super) async fn superseded(&self, client: &Client, failure: CliError) -> CliError {
         let default = if self.terms.ci { IfHeld::Skip } else { IfHeld::Fail };
         if self.if_superseded.unwrap_or(default) == IfHeld::Fail {
-            return Failure { code: SUPERSEDED, ..failure };
+            return CliError { code: SUPERSEDED, ..failure };
         }
         skip::skipped(&match (self.names.first(), failure.extensions.newer_build) {
             (Some(lock), Some(build)) => skip::superseded_by(client, lock, build).await,

@@ -1,36 +1,39 @@
-//! `oarlock run --probe` without a command: holds the lock for a program beside it, which asks `/leader`.
+//! `oarlock run --probe` without a command: holds the lock on behalf of another process, which
+//! polls `/leader`.
 //!
-//! Nothing ends that program when the lock is lost. It has to ask again before each piece of work.
+//! That process is not terminated when the lock is lost, so it must check `/leader` before each
+//! unit of work.
 
 use std::time::Duration;
 
 use oarlock_client::since_boot;
 
-use crate::cli::Failure;
+use crate::cli::CliError;
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::diagnosis;
-use crate::cli::cluster::global_args::Target;
-use crate::cli::run::acquire::Asking;
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::run::acquire::AcquireContext;
 use crate::cli::run::finish::release;
 use crate::cli::run::probe::Probe;
 use crate::cli::run::setup::interruption;
 use crate::cli::run::supervise::names;
-use crate::cli::run::{Run, say};
-use crate::cli::signals::{Signals, TO_PASS_ON};
+use crate::cli::run::{RunArgs, log_line};
+use crate::cli::signals::{FORWARDED_SIGNALS, Signals};
 
-/// Stands for the lock, and again after each loss, until a signal or a refusal ends that.
-pub(super) async fn stand(
-    target: &Target,
-    run: &Run,
+/// Acquires the lock, and queues for it again after each loss, until a signal arrives or the
+/// request is rejected.
+pub(super) async fn campaign(
+    globals: &GlobalArgs,
+    run: &RunArgs,
     caller: Caller,
     stop_before: Duration,
     probe: &Probe,
-) -> Failure {
-    let client = target.client();
-    let mut signals = Signals::of(&TO_PASS_ON);
+) -> CliError {
+    let client = globals.client();
+    let mut signals = Signals::of(&FORWARDED_SIGNALS);
     loop {
         let until = since_boot().saturating_add(run.wait);
-        let mut asking = Asking {
+        let mut context = AcquireContext {
             client: &client,
             until,
             stop_before,
@@ -38,16 +41,17 @@ pub(super) async fn stand(
             terminal: None,
             probe,
         };
-        let taking = diagnosis::explained(target, Box::pin(run.take(caller.clone(), &mut asking)));
+        let taking =
+            diagnosis::with_diagnosis(globals, Box::pin(run.take(caller.clone(), &mut context)));
         let lock = match taking.await {
             Ok((lock, _)) => lock,
-            Err(failure) => return run.not_taken(&client, failure).await,
+            Err(failure) => return run.exit_without_lock(&client, failure).await,
         };
-        say(&format!("{}: this instance leads, with token {}", names(&lock), lock.token()));
+        log_line(&format!("{}: this instance leads, with token {}", names(&lock), lock.token()));
         let signal = tokio::select! {
             signal = interruption(&mut signals, None) => Some(signal),
             loss = lock.lost() => {
-                say(&format!("{}: the lock is lost, and this instance stands again: {loss}", names(&lock)));
+                log_line(&format!("{}: the lock is lost, and this instance stands again: {loss}", names(&lock)));
                 None
             }
             never = probe.lead(&lock) => match never {},
@@ -55,7 +59,7 @@ pub(super) async fn stand(
         probe.leave();
         release(lock).await;
         if let Some(signal) = signal {
-            return Failure::status(0).by_signal(signal);
+            return CliError::status(0).by_signal(signal);
         }
     }
 }

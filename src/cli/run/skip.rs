@@ -1,7 +1,8 @@
 //! Reports that `oarlock run` exits with 0 without running its command.
 //!
 //! Such an exit looks like a success to cron and to CI systems, so it always prints one line that
-//! says why, which client does the work instead, and since when. Every skip goes through [`skipped`].
+//! says why, which client does the work instead, and since when. Every skip goes through
+//! [`skipped`].
 
 use std::time::Duration;
 
@@ -10,10 +11,10 @@ use oarlock_client::wire::{Metadata, PastGrant, Problem, Tick, who};
 use oarlock_core::history;
 use tokio::time::timeout;
 
-use crate::cli::output::escape::in_one_line;
+use crate::cli::output::escape::escape_line;
 use crate::cli::output::names::BUILD_KEY;
 use crate::cli::output::time_format::{Clock, span_ms};
-use crate::cli::{Failure, note};
+use crate::cli::{CliError, note};
 
 /// How long the search for the other client may delay the exit.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -21,15 +22,15 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 const HISTORY_MAX: u32 = 100;
 
 /// Prints why the command did not run, and returns exit code 0.
-pub(super) fn skipped(why: &str) -> Failure {
-    let line = in_one_line(&format!("oarlock: the command did not run: {why}"));
+pub(super) fn skipped(why: &str) -> CliError {
+    let line = escape_line(&format!("oarlock: the command did not run: {why}"));
     if std::env::var_os("GITHUB_ACTIONS").is_some_and(|value| value == "true") {
         // GitHub shows a notice in the summary of the run, where the step itself is only green.
         note(&format!("::notice::{}", line.replace('%', "%25")));
     } else {
         note(&line);
     }
-    Failure::status(0)
+    CliError::status(0)
 }
 
 /// Describes the run of this tick, or that of the previous tick if it still holds the lock.
@@ -71,8 +72,8 @@ pub(super) async fn held_by(client: &Client, rejection: &Problem) -> String {
     }
 }
 
-/// Describes the build that superseded this one. Without the right `inspect`, only its number is
-/// known.
+/// Describes the build that superseded this one. Without the `inspect` permission, only its number
+/// is known.
 pub(super) async fn superseded_by(client: &Client, lock: &str, build: u64) -> String {
     let number = build.to_string();
     let is_build = |metadata: &Metadata| {

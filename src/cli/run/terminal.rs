@@ -7,16 +7,17 @@ use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
 use crate::cli::run::process_tree::group_of;
 
-/// The controlling terminal of this process. One process group at a time reads from it and gets its signals.
+/// The controlling terminal of this process. Only its foreground process group can read from it and
+/// receives its signals.
 pub(super) struct Terminal(File);
 
 impl Terminal {
-    /// The terminal, if this process has one.
+    /// Returns `None` if this process has no controlling terminal.
     pub(super) fn open() -> Option<Self> {
         File::options().read(true).write(true).open("/dev/tty").ok().map(Self)
     }
 
-    /// Whether the group of this process has it.
+    /// Returns true if this process is in the foreground group.
     pub(super) fn is_here(&self) -> bool {
         group_of(getpid()).is_some_and(|group| self.is_at(group))
     }
@@ -25,12 +26,13 @@ impl Terminal {
         tcgetpgrp(&self.0).is_ok_and(|it| it == group)
     }
 
-    /// Whether it was closed, or the shell that had it has ended.
+    /// Returns true if the terminal was closed or its session leader has exited.
     pub(super) fn is_closed(&self) -> bool {
         tcgetpgrp(&self.0).is_err()
     }
 
-    /// Passes the terminal on to a group, if this process's own has it: the kernel stops others that try.
+    /// Makes `group` the foreground group. Does nothing unless this process is in the foreground,
+    /// because the kernel would suspend it.
     pub(super) fn pass_to(&self, group: Pid) -> bool {
         self.is_here() && tcsetpgrp(&self.0, group).is_ok()
     }

@@ -1,7 +1,11 @@
-//! The guard process: it starts the command, adopts the orphans below it, and ends all of them when `oarlock run` does
-//! not put that off in time or is gone.
+//! The watchdog process (`oarlock run-guard`), which is the parent of the command.
 //!
-//! It leads the process group of the command, so that it can pass the terminal back.
+//! `oarlock run` can be killed or suspended, and then cannot stop its command when the lease
+//! expires. The watchdog enforces the deadline independently: it terminates the whole process tree
+//! if `oarlock run` exits or fails to extend the deadline in time. It adopts orphans so that none
+//! escapes.
+//!
+//! The watchdog leads the command's process group, which allows it to hand the terminal back.
 
 use std::ffi::OsString;
 use std::io;
@@ -13,46 +17,50 @@ use oarlock_client::{since_boot, sleep_until};
 use rustix::process::{Pid, Signal, WaitStatus, getpid, getppid};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cli::Failure;
+use crate::cli::CliError;
 use crate::cli::run::children::Children;
-use crate::cli::run::process_tree::{Family, GUARD_NAME, OutOfReach, adopt_orphans, group_of};
+use crate::cli::run::process_tree::{
+    ForeignProcesses, ProcessTree, WATCHDOG_NAME, adopt_orphans, group_of,
+};
 use crate::cli::run::terminal::Terminal;
-use crate::cli::run::watchdog_ipc::{Deadlines, GuardReport, Link, Order, to_wrapper};
-use crate::cli::run::{program, say};
+use crate::cli::run::watchdog_ipc::{
+    Deadlines, IpcChannel, WatchdogCommand, WatchdogReport, to_wrapper,
+};
+use crate::cli::run::{log_line, program};
 use crate::cli::signals::ignored;
 
-/// Time between two rounds of SIGKILL, while processes are left.
+/// Interval at which SIGKILL is resent while processes remain.
 pub(super) const KILL_EVERY: Duration = Duration::from_millis(250);
 /// The highest number of a standard signal.
 const SIGNAL_MAX: i32 = 31;
 
-struct Guard {
-    wrapper: Link,
+struct Watchdog {
+    wrapper: IpcChannel,
     wrapper_group: Option<Pid>,
-    /// The standard input of the command, until it starts.
+    /// The command's stdin, held until the command starts.
     input: Option<OwnedFd>,
-    family: Family,
+    tree: ProcessTree,
     command: Option<Pid>,
     deadlines: Option<Deadlines>,
     is_stopping: bool,
-    /// `oarlock run` is gone.
-    is_alone: bool,
-    /// Nothing that the command started is left.
-    is_last: bool,
-    beyond_reach: ReachWarning,
+    /// `oarlock run` has exited.
+    is_orphaned: bool,
+    /// The command and all its descendants have exited.
+    is_tree_empty: bool,
+    permission_warning: PermissionWarning,
 }
 
-/// Whether the user was warned of processes that belong to other users.
+/// Tracks whether the user has been warned about processes that cannot be signalled.
 #[derive(Default)]
-pub(super) struct ReachWarning(bool);
+pub(super) struct PermissionWarning(bool);
 
-impl ReachWarning {
-    /// Says once that such processes cannot be signalled.
-    pub(super) fn warn_once(&mut self, processes: &OutOfReach) {
+impl PermissionWarning {
+    /// Prints the warning the first time that `processes` is not empty.
+    pub(super) fn warn_once(&mut self, processes: &ForeignProcesses) {
         if processes.is_empty() || std::mem::replace(&mut self.0, true) {
             return;
         }
-        say(&format!(
+        log_line(&format!(
             "THE COMMAND WORKS ON: {} and what it starts belong to another user, and `oarlock run` has no \
              right to end them; write `sudo oarlock run …` instead",
             processes.join(", ")
@@ -60,66 +68,68 @@ impl ReachWarning {
     }
 }
 
-/// Runs the guard process.
-pub(in crate::cli) async fn guard() -> Result<(), Failure> {
-    let failed = |error: io::Error| Failure::usage(format!("`oarlock run` starts this: {error}"));
-    outlive_signals();
+/// The entry point of the watchdog process.
+pub(in crate::cli) async fn guard() -> Result<(), CliError> {
+    let failed = |error: io::Error| CliError::usage(format!("`oarlock run` starts this: {error}"));
+    survive_signals();
     adopt_orphans();
-    // If this fails, the process keeps its name.
-    let _ = std::fs::write("/proc/self/comm", GUARD_NAME);
+    // This is best effort. On failure, the process keeps its name.
+    let _ = std::fs::write("/proc/self/comm", WATCHDOG_NAME);
     let mut children = Children::new().map_err(failed)?;
     let (wrapper, input) = to_wrapper().map_err(failed)?;
-    let mut guard = Guard {
+    let mut guard = Watchdog {
         wrapper,
         wrapper_group: getppid().and_then(group_of),
         input: Some(input),
-        family: Family::below(getpid()),
+        tree: ProcessTree::below(getpid()),
         command: None,
         deadlines: None,
         is_stopping: false,
-        is_alone: false,
-        is_last: false,
-        beyond_reach: ReachWarning::default(),
+        is_orphaned: false,
+        is_tree_empty: false,
+        permission_warning: PermissionWarning::default(),
     };
-    guard.wrapper.send(&GuardReport::Ready).await;
+    guard.wrapper.send(&WatchdogReport::Ready).await;
     while guard.next(&mut children).await.is_continue() {}
     Ok(())
 }
 
-impl Guard {
-    /// Waits for the next event. An order to end the command comes before its deadline, and a renewal before that of
-    /// the lock.
+impl Watchdog {
+    /// Handles the next event. Messages from `oarlock run` have priority over the timers, so that a
+    /// pending renewal or stop request is seen before a deadline fires.
     async fn next(&mut self, children: &mut Children) -> ControlFlow<()> {
         let (stop_at, kill_at) = self.deadlines.map(|it| (it.stop_at, it.kill_at)).unzip();
         tokio::select! {
             biased;
-            order = self.wrapper.next(), if !self.is_alone => return self.heed(order).await,
-            () = moment(stop_at), if !self.is_stopping => self.stop().await,
-            () = moment(kill_at), if !self.is_last => self.kill(),
-            child = children.next() => return self.heed_child(child).await,
+            order = self.wrapper.next(), if !self.is_orphaned => return self.on_command(order).await,
+            () = sleep_until_optional(stop_at), if !self.is_stopping => self.stop().await,
+            () = sleep_until_optional(kill_at), if !self.is_tree_empty => self.kill(),
+            child = children.next() => return self.on_child_event(child).await,
         }
         ControlFlow::Continue(())
     }
 
-    async fn heed(&mut self, order: Option<Order>) -> ControlFlow<()> {
+    async fn on_command(&mut self, order: Option<WatchdogCommand>) -> ControlFlow<()> {
         match order {
-            Some(Order::Start { command, variables }) => self.start(&command, variables).await,
-            // Once the command was asked to end, no renewal gives it more time.
-            Some(Order::Renewed(new)) => {
+            Some(WatchdogCommand::Start { command, variables }) => {
+                self.start(&command, variables).await
+            }
+            // After SIGTERM has been sent, a renewal no longer extends the deadline.
+            Some(WatchdogCommand::Renewed(new)) => {
                 if !self.is_stopping {
                     self.deadlines = Some(new);
                 }
             }
-            Some(Order::End { kill_at }) => self.end(kill_at).await,
-            Some(Order::ReturnTerminal) => {
+            Some(WatchdogCommand::End { kill_at }) => self.end(kill_at).await,
+            Some(WatchdogCommand::ReturnTerminal) => {
                 self.return_terminal();
-                self.wrapper.send(&GuardReport::TerminalReturned).await;
+                self.wrapper.send(&WatchdogReport::TerminalReturned).await;
             }
-            Some(Order::Done) => return ControlFlow::Break(()),
+            Some(WatchdogCommand::Done) => return ControlFlow::Break(()),
             None => {
-                self.is_alone = true;
-                let is_needed = self.command.is_some() && !self.is_last;
-                // Without deadlines the command runs on when its lock is lost.
+                self.is_orphaned = true;
+                let is_needed = self.command.is_some() && !self.is_tree_empty;
+                // Without deadlines, as with `--on-lost warn`, the command may outlive its lock.
                 let (true, Some(deadlines)) = (is_needed, self.deadlines) else {
                     return ControlFlow::Break(());
                 };
@@ -134,9 +144,9 @@ impl Guard {
         let report = match program::spawn(command, variables, input) {
             Ok(pid) => {
                 self.command = Some(pid);
-                GuardReport::Started(pid.as_raw_pid())
+                WatchdogReport::Started(pid.as_raw_pid())
             }
-            Err(failure) => GuardReport::NotStarted(failure.code, failure.text),
+            Err(failure) => WatchdogReport::NotStarted(failure.code, failure.text),
         };
         self.wrapper.send(&report).await;
     }
@@ -151,32 +161,32 @@ impl Guard {
 
     async fn stop(&mut self) {
         self.is_stopping = true;
-        self.wrapper.send(&GuardReport::Stopping).await;
-        self.beyond_reach.warn_once(&self.family.signal(Signal::TERM));
+        self.wrapper.send(&WatchdogReport::Stopping).await;
+        self.permission_warning.warn_once(&self.tree.signal(Signal::TERM));
     }
 
     fn kill(&mut self) {
         self.return_terminal();
-        self.beyond_reach.warn_once(&self.family.kill());
+        self.permission_warning.warn_once(&self.tree.kill());
         let again = since_boot() + KILL_EVERY;
         self.deadlines = self.deadlines.map(|it| Deadlines { kill_at: again, ..it });
     }
 
-    async fn heed_child(&mut self, child: Option<(Pid, WaitStatus)>) -> ControlFlow<()> {
+    async fn on_child_event(&mut self, child: Option<(Pid, WaitStatus)>) -> ControlFlow<()> {
         match child {
-            None if self.is_alone => return ControlFlow::Break(()),
+            None if self.is_orphaned => return ControlFlow::Break(()),
             None => {
-                self.is_last = true;
-                self.wrapper.send(&GuardReport::NoneLeft).await;
+                self.is_tree_empty = true;
+                self.wrapper.send(&WatchdogReport::NoneLeft).await;
             }
             Some((pid, status)) if Some(pid) == self.command => {
                 if let Some(signal) = status.stopping_signal() {
-                    self.wrapper.send(&GuardReport::Paused(signal)).await;
+                    self.wrapper.send(&WatchdogReport::Paused(signal)).await;
                     return ControlFlow::Continue(());
                 }
-                self.wrapper.send(&GuardReport::Ended(status.as_raw())).await;
+                self.wrapper.send(&WatchdogReport::Ended(status.as_raw())).await;
                 if self.is_stopping {
-                    self.family.signal_rest(Signal::TERM);
+                    self.tree.signal_rest(Signal::TERM);
                 }
             }
             Some(_adopted) => {}
@@ -191,20 +201,21 @@ impl Guard {
     }
 }
 
-/// Completes at a time since boot, or never.
-pub(super) async fn moment(at: Option<Duration>) {
+/// Completes at the given time since boot, or never if it is `None`.
+pub(super) async fn sleep_until_optional(at: Option<Duration>) {
     match at {
         Some(at) => sleep_until(at).await,
         None => std::future::pending().await,
     }
 }
 
-/// Signals to the group are for the command. A handler that does nothing keeps them from ending this process. The command
-/// inherits which ones are ignored.
-fn outlive_signals() {
+/// Installs no-op handlers, so that signals sent to the process group affect only the command.
+/// Signals that are already ignored stay ignored, and the command inherits that.
+fn survive_signals() {
     let ignored = ignored();
     for number in (1..=SIGNAL_MAX).filter(|number| !ignored.contains(*number)) {
-        // The handler stays when the stream is dropped. Some signals cannot have one.
+        // The handler stays installed after the stream is dropped. Some signals cannot be handled,
+        // so errors are ignored.
         drop(signal(SignalKind::from_raw(number)));
     }
 }

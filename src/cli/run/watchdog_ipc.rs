@@ -1,7 +1,9 @@
-//! What `oarlock run` and its guard process send each other: a line of JSON each, through a socket that is the
-//! standard input of the guard process. Its first message carries the standard input of the command.
+//! The protocol between `oarlock run` and its watchdog process.
 //!
-//! Deadlines are times since boot, so that a late reader does not lengthen them.
+//! Each message is one line of JSON on a Unix socket, which the watchdog receives as its stdin. The
+//! first message passes the real stdin as a file descriptor, for the command to inherit.
+//!
+//! Deadlines are absolute times since boot, so that a delay in reading them does not extend them.
 
 use std::ffi::OsString;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -24,113 +26,114 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
-/// When a command has to end.
+/// The times since boot at which the watchdog terminates the command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Deadlines {
-    /// SIGTERM.
+    /// Time of SIGTERM.
     pub(super) stop_at: Duration,
-    /// SIGKILL.
+    /// Time of SIGKILL.
     pub(super) kill_at: Duration,
 }
 
-/// What the wrapper asks for.
+/// A message from `oarlock run` to the watchdog.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Order {
-    /// Run a command, with variables beside those that both processes have.
+pub(super) enum WatchdogCommand {
+    /// Start the command, adding `variables` to the inherited environment.
     Start { command: Vec<OsString>, variables: Vec<(OsString, OsString)> },
-    /// The lock was renewed.
+    /// The lock was renewed, and these are the new deadlines.
     Renewed(Deadlines),
-    /// End the command now, and kill it at this time. No renewal takes that back.
+    /// Send SIGTERM now and SIGKILL at `kill_at`. Later renewals do not cancel this.
     End { kill_at: Duration },
-    /// Pass the terminal back to the wrapper's group.
+    /// Make the process group of `oarlock run` the foreground group again.
     ReturnTerminal,
-    /// What the command has left running may run on.
+    /// Exit, and leave any remaining processes running.
     Done,
 }
 
-/// What the guard process says.
+/// A message from the watchdog to `oarlock run`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum GuardReport {
-    /// Signals to the group do not end the guard process any more.
+pub(super) enum WatchdogReport {
+    /// Signal handlers are installed, so signals to the group no longer terminate the watchdog.
     Ready,
-    /// The command runs as this process.
+    /// The command has started with this process id.
     Started(i32),
-    /// With an exit code and the reason.
+    /// The command could not be started. Contains the exit code and the error message.
     NotStarted(u8, String),
-    /// A signal stopped the command, and it can go on.
+    /// The command was suspended by this signal.
     Paused(i32),
     TerminalReturned,
-    /// The command got SIGTERM.
+    /// The watchdog is sending SIGTERM to the command.
     Stopping,
-    /// The command has ended with this status, as the system has it.
+    /// The command has exited with this raw wait status.
     Ended(i32),
-    /// Nothing that the command started is left.
+    /// The command and all its descendants have exited.
     NoneLeft,
 }
 
-/// One end of the socket.
-pub(super) struct Link {
+/// One end of the socket between `oarlock run` and the watchdog.
+pub(super) struct IpcChannel {
     lines: Lines<BufReader<OwnedReadHalf>>,
     writer: OwnedWriteHalf,
 }
 
-impl Link {
+impl IpcChannel {
     fn new(socket: UnixStream) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         let (reader, writer) = tokio::net::UnixStream::from_std(socket)?.into_split();
         Ok(Self { lines: BufReader::new(reader).lines(), writer })
     }
 
-    /// Sends a message. A reader that is gone shows in [`Link::next`].
+    /// Sends a message. Errors are ignored, because [`IpcChannel::next`] detects a closed socket.
     pub(super) async fn send(&mut self, message: &impl Serialize) {
         let _ = self.writer.write_all(format!("{}\n", json!(message)).as_bytes()).await;
     }
 
-    /// The next message, or `None` if the other process has ended.
+    /// Receives the next message. Returns `None` if the other process has exited.
     pub(super) async fn next<T: DeserializeOwned>(&mut self) -> Option<T> {
         let line = self.lines.next_line().await.ok()??;
         serde_json::from_str(&line).ok()
     }
 }
 
-/// The guard process, as `oarlock run` sees it.
-pub(super) struct GuardProcess {
-    link: Link,
-    /// The process, and the process group of the command.
+/// The handle through which `oarlock run` controls its watchdog process.
+pub(super) struct WatchdogProcess {
+    link: IpcChannel,
+    /// The process id of the watchdog, which is also the process group id of the command.
     pub(super) pid: Pid,
 }
 
-impl GuardProcess {
-    /// Starts it in a process group of its own. It is ready after [`GuardReport::Ready`].
+impl WatchdogProcess {
+    /// Spawns the watchdog in a new process group. It sends [`WatchdogReport::Ready`] once it is
+    /// initialized.
     pub(super) fn start() -> io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
         pass(&ours, io::stdin())?;
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("run-guard").process_group(0).stdin(Stdio::from(OwnedFd::from(theirs)));
         let pid = Pid::from_child(&command.spawn()?);
-        Ok(Self { link: Link::new(ours)?, pid })
+        Ok(Self { link: IpcChannel::new(ours)?, pid })
     }
 
-    pub(super) async fn order(&mut self, order: Order) {
+    pub(super) async fn send_command(&mut self, order: WatchdogCommand) {
         self.link.send(&order).await;
-        // It may have been stopped together with the command.
+        // The watchdog may have been suspended together with the command.
         let _ = kill_process(self.pid, Signal::CONT);
     }
 
-    /// The next report, or `None` if the guard process has ended.
-    pub(super) async fn next(&mut self) -> Option<GuardReport> {
+    /// Receives the next report. Returns `None` if the watchdog has exited.
+    pub(super) async fn next(&mut self) -> Option<WatchdogReport> {
         self.link.next().await
     }
 }
 
-/// The socket of the guard process, and the standard input of the command.
-pub(super) fn to_wrapper() -> io::Result<(Link, OwnedFd)> {
+/// Called in the watchdog. Returns the channel to `oarlock run` and the stdin for the command.
+pub(super) fn to_wrapper() -> io::Result<(IpcChannel, OwnedFd)> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let input = receive(&socket)?;
-    Ok((Link::new(socket)?, input))
+    Ok((IpcChannel::new(socket)?, input))
 }
 
-/// Sends an open file to another process.
+/// Sends a file descriptor over the socket with `SCM_RIGHTS`.
 fn pass(socket: &UnixStream, file: impl AsFd) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let passed = [file.as_fd()];

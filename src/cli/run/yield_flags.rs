@@ -1,17 +1,18 @@
-//! The flags of `oarlock run` for people: it gives way to others, and keeps a lock after a failure.
+//! `--give-way` and `--on-failure`: yielding the lock to a waiter, and retaining it after a
+//! failure.
 
 use clap::{Args, ValueEnum};
 use oarlock_client::wire::{Wanted, who};
 use oarlock_client::{Client, ClientError, LockGuard};
 
-use crate::cli::Failure;
+use crate::cli::CliError;
 use crate::cli::cluster::holder::OtherLeases;
-use crate::cli::output::escape::in_one_line;
-use crate::cli::run::say;
+use crate::cli::output::escape::escape_line;
+use crate::cli::run::log_line;
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Deployments")]
-pub(super) struct OfOthers {
+pub(super) struct YieldArgs {
     /// Send SIGTERM to the command when another client waits for the lock, or only when a newer build does
     #[arg(long, value_enum, value_name = "any|newer", hide_possible_values = true, conflicts_with_all = ["shared", "permits"])]
     give_way: Option<GiveWay>,
@@ -32,19 +33,20 @@ enum OnFailure {
     Keep,
 }
 
-impl OfOthers {
-    /// Refuses options that say nothing together.
-    pub(super) fn check(&self, has_build: bool) -> Result<(), Failure> {
+impl YieldArgs {
+    /// Rejects `--give-way newer` without a build number to compare with.
+    pub(super) fn check(&self, has_build: bool) -> Result<(), CliError> {
         if self.give_way == Some(GiveWay::Newer) && !has_build {
-            return Err(Failure::usage(
+            return Err(CliError::usage(
                 "--give-way newer needs --ci, or --build with the number of this build",
             ));
         }
         Ok(())
     }
 
-    /// Says who waits. Returns whether the command has to end for them; `build` is its own.
-    pub(super) fn heed(&self, wanted: &Wanted, build: Option<u64>, names: &str) -> bool {
+    /// Reports a waiting client, and returns true if the command must yield to it. `build` is the
+    /// command's own build number.
+    pub(super) fn report_waiter(&self, wanted: &Wanted, build: Option<u64>, names: &str) -> bool {
         let gives_way = match self.give_way {
             None => false,
             Some(GiveWay::Any) => true,
@@ -58,18 +60,18 @@ impl OfOthers {
             reason.unwrap_or_default()
         );
         let end = if gives_way { "; the command is asked to end" } else { "" };
-        say(&format!("{}{end}", in_one_line(&text)));
+        log_line(&format!("{}{end}", escape_line(&text)));
         gives_way
     }
 
-    /// Whether the lock is kept if the command fails.
     pub(super) fn keeps_after_failure(&self) -> bool {
         self.on_failure == OnFailure::Keep
     }
 }
 
 /// Releases the leases with which a named holder keeps the locks of a command that gave way.
-/// Otherwise the command would have been ended, and the waiting client would still not get the lock.
+/// Otherwise the command would have been ended, and the waiting client would still not get the
+/// lock.
 pub(super) async fn release_kept(client: &Client, holder: &str, lock: &LockGuard) {
     let released: Result<(), ClientError> = async {
         let others = OtherLeases::read(&client.holder(holder), lock.leases()).await?;
@@ -80,6 +82,6 @@ pub(super) async fn release_kept(client: &Client, holder: &str, lock: &LockGuard
     }
     .await;
     if let Err(error) = released {
-        say(&format!("{holder} may still keep the lock: {error}"));
+        log_line(&format!("{holder} may still keep the lock: {error}"));
     }
 }

@@ -1,13 +1,14 @@
-//! The quoting of bash, which hands a completion the raw line and inserts its answers as they are.
+//! Bash quoting. Bash passes the raw command line to a completion function, and inserts the results
+//! without escaping them.
 
-/// A command line up to the cursor.
+/// A command line up to the cursor, split into words.
 #[derive(Debug, Default)]
 pub(super) struct TypedLine {
-    /// Without their quotes. The cursor stands in the last one, which may be empty.
+    /// The unquoted words. The cursor is in the last word, which may be empty.
     pub(super) words: Vec<String>,
     /// The quote that is open at the cursor.
     quote: Option<char>,
-    /// Whether the line ends with a backslash that escapes the next character.
+    /// True if the line ends with a backslash that escapes the next character.
     is_escaping: bool,
 }
 
@@ -34,11 +35,13 @@ impl TypedLine {
         line
     }
 
-    /// What to type at the cursor so that the word goes on with `rest`, and bash expands nothing of it.
+    /// Escapes `rest` for insertion at the cursor, so that bash expands none of it. Returns `None`
+    /// if a trailing backslash makes that impossible.
     pub(super) fn continued(&self, rest: &str) -> Option<String> {
         let escaped = |c: char| match (self.quote, c) {
             (Some('\''), '\'') => r"'\''".to_owned(),
-            // A backslash keeps the history out of double quotes, and then stays in the word.
+            // Within double quotes, a backslash prevents history expansion but remains in the word,
+            // so the quotes are closed around it.
             (Some('"'), '!') => r#""\!""#.to_owned(),
             (Some('"'), '"' | '$' | '`' | '\\') => format!("\\{c}"),
             (None, _) if c.is_ascii() && !c.is_ascii_alphanumeric() && !"/._-".contains(c) => {
@@ -56,14 +59,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_lose_their_quotes_and_the_last_one_may_be_empty() {
+    fn line_is_split_into_unquoted_words() {
         let words = |text| TypedLine::read(text).words;
         assert_eq!(words(r#"oarlock  a\ b 'c "d' "" e:f"#), ["oarlock", "a b", "c \"d", "", "e:f"]);
         assert_eq!(words("oarlock why "), ["oarlock", "why", ""]);
     }
 
     #[test]
-    fn the_rest_of_a_name_is_escaped_for_the_quote_that_is_open() {
+    fn completion_is_escaped_for_open_quote() {
         let after = |text| TypedLine::read(text).continued("$(x) '!ü");
         assert_eq!(after("why a").as_deref(), Some(r"\$\(x\)\ \'\!ü"));
         assert_eq!(after(r"why a\").as_deref(), Some(r"$\(x\)\ \'\!ü"));

@@ -1,6 +1,7 @@
-//! `oarlock completions` and `oarlock man`: made from the arguments themselves.
+//! `oarlock completions` and `oarlock man`, both generated from the clap definitions.
 //!
-//! The scripts for bash, zsh and fish first ask `oarlock complete-names`, which succeeds where the name of a lock belongs.
+//! The scripts for bash, zsh and fish first call `oarlock complete-names`, which succeeds if the
+//! cursor is at a lock name.
 
 mod bash;
 pub(in crate::cli) mod names;
@@ -11,9 +12,9 @@ use clap::{Args, Command};
 use clap_complete::Shell;
 use clap_mangen::Man;
 
-use crate::cli::{Failure, print};
+use crate::cli::{CliError, print};
 
-/// How the function begins that clap writes for bash and zsh.
+/// The first line of the function that clap generates for bash and zsh.
 const FUNCTION: &str = "_oarlock() {\n";
 
 const BASH: &str = r#"_oarlock_names() {
@@ -61,16 +62,16 @@ complete -c oarlock -n __fish_oarlock_names -f -a '$__fish_oarlock_found'
 ///
 /// Example: source <(oarlock completions bash)
 #[derive(Debug, Args)]
-pub(crate) struct Completions {
+pub(crate) struct CompletionsArgs {
     /// Shell that runs the script
     shell: Shell,
 }
 
-pub(crate) fn script(of: &Completions, mut command: Command) -> String {
+pub(crate) fn script(args: &CompletionsArgs, mut command: Command) -> String {
     let mut bytes = Vec::new();
-    clap_complete::generate(of.shell, &mut command, "oarlock", &mut bytes);
+    clap_complete::generate(args.shell, &mut command, "oarlock", &mut bytes);
     let script = String::from_utf8_lossy(&bytes).into_owned();
-    match of.shell {
+    match args.shell {
         Shell::Bash => script.replacen(FUNCTION, BASH, 1),
         Shell::Zsh => script.replacen(FUNCTION, ZSH, 1),
         Shell::Fish => script + FISH,
@@ -78,18 +79,18 @@ pub(crate) fn script(of: &Completions, mut command: Command) -> String {
     }
 }
 
-/// Prints the manual page, that of each command after it.
-pub(crate) fn man(command: Command) -> Result<(), Failure> {
+/// Prints the manual page, followed by a section for each command.
+pub(crate) fn man(command: Command) -> Result<(), CliError> {
     let mut page = Vec::new();
     write_pages(command, &mut page)
-        .map_err(|error| Failure::usage(format!("write the page: {error}")))?;
+        .map_err(|error| CliError::usage(format!("write the page: {error}")))?;
     print(&String::from_utf8_lossy(&page));
     Ok(())
 }
 
 fn write_pages(command: Command, page: &mut Vec<u8>) -> io::Result<()> {
     Man::new(command.clone()).render(page)?;
-    // The options of all commands stand once, above.
+    // The global options were rendered above, and are hidden in each command's section.
     let mut root = command.mut_args(|option| option.hide(true)).disable_help_subcommand(true);
     root.build();
     for part in root.get_subcommands().flat_map(|it| [it].into_iter().chain(it.get_subcommands())) {

@@ -1,7 +1,8 @@
-//! `oarlock complete-names`: the names of locks that go on from the word at the cursor, one in each line.
+//! `oarlock complete-names`: prints the lock names that complete the word at the cursor, one per
+//! line.
 //!
-//! It exits with 1 where no such name belongs, so that the shell completes commands and options. It prints no error, and
-//! waits only briefly for a cluster: the user is typing.
+//! It exits with 1 if no lock name is expected there, so that the shell completes commands and
+//! options instead. Because the user is typing, it prints no errors and uses a short timeout.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,22 +11,23 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use oarlock_client::Client;
 use tokio::time::timeout;
 
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::completions::bash::TypedLine;
-use crate::cli::output::escape::in_one_line;
-use crate::cli::{Failure, print};
+use crate::cli::output::escape::escape_line;
+use crate::cli::{CliError, print};
 
 const DEADLINE: Duration = Duration::from_millis(700);
 const LOCKS_MAX: u32 = 1_000;
-/// Stands for the word at the cursor. It is a valid name, and no value of any other kind.
+/// Placeholder for the word at the cursor. It is a valid lock name, and invalid as any other kind
+/// of value.
 const CURSOR: &str = "oarlock-cursor";
-/// The arguments that take the name of a lock or its beginning.
+/// The ids of the arguments that take a lock name or prefix.
 const ARGUMENTS: [&str; 6] = ["name", "names", "prefix", "word", "covers", "except"];
-/// The commands whose `name` is that of something else.
+/// The commands whose `name` argument is not a lock name.
 const OTHER_NAMES: [&str; 2] = ["tokens", "pki"];
 
 #[derive(Debug, Args)]
-pub(crate) struct CompleteNames {
+pub(crate) struct CompleteNamesArgs {
     /// The text that bash replaces; WORDS is then the raw line
     #[arg(long)]
     bash: Option<String>,
@@ -34,29 +36,30 @@ pub(crate) struct CompleteNames {
     words: Vec<String>,
 }
 
-pub(crate) async fn run(of: CompleteNames, command: Command) -> Result<(), Failure> {
-    let line = TypedLine::read(&of.words.concat());
-    let words = if of.bash.is_some() { &line.words } else { &of.words };
-    let (typed, before) = words.split_last().ok_or_else(|| Failure::status(1))?;
-    let matches = at_a_name(command, before, typed).ok_or_else(|| Failure::status(1))?;
-    let Some(target) = Target::from_arg_matches(&matches).ok().and_then(|it| it.identified().ok())
+pub(crate) async fn run(args: CompleteNamesArgs, command: Command) -> Result<(), CliError> {
+    let line = TypedLine::read(&args.words.concat());
+    let words = if args.bash.is_some() { &line.words } else { &args.words };
+    let (typed, before) = words.split_last().ok_or_else(|| CliError::status(1))?;
+    let matches = at_a_name(command, before, typed).ok_or_else(|| CliError::status(1))?;
+    let Some(globals) =
+        GlobalArgs::from_arg_matches(&matches).ok().and_then(|it| it.with_credentials().ok())
     else {
         return Ok(());
     };
     let only_frozen = matches.subcommand_name() == Some("thaw");
-    for name in choices(&known(&target.client(), typed, only_frozen).await, typed) {
-        let answer = match &of.bash {
+    for name in choices(&fetch_names(&globals.client(), typed, only_frozen).await, typed) {
+        let response = match &args.bash {
             Some(replaced) => {
                 line.continued(&name[typed.len()..]).map(|it| format!("{replaced}{it}"))
             }
             None => Some(name.to_owned()),
         };
-        print(&answer.map(|it| it + "\n").unwrap_or_default());
+        print(&response.map(|it| it + "\n").unwrap_or_default());
     }
     Ok(())
 }
 
-/// The arguments of the line, if the word after `before` is the name of a lock.
+/// Returns the parsed arguments if the word after `before` is a lock name.
 fn at_a_name(command: Command, before: &[String], typed: &str) -> Option<ArgMatches> {
     if typed.starts_with('-') {
         return None;
@@ -72,37 +75,38 @@ fn at_a_name(command: Command, before: &[String], typed: &str) -> Option<ArgMatc
     is_name.then_some(matches)
 }
 
-/// What is frozen, what is in use, and what was used lately: a lock that is free is in no listing.
-async fn known(client: &Client, typed: &str, only_frozen: bool) -> Vec<String> {
+/// Fetches the names of frozen, in-use and recently granted locks. The last are needed because
+/// listings omit free locks.
+async fn fetch_names(client: &Client, typed: &str, only_frozen: bool) -> Vec<String> {
     let frozen = async {
-        let answer = timeout(DEADLINE, client.freezes(typed)).await.ok()?.ok()?;
-        Some(answer.freezes.into_iter().map(|it| it.name).collect::<Vec<_>>())
+        let response = timeout(DEADLINE, client.freezes(typed)).await.ok()?.ok()?;
+        Some(response.freezes.into_iter().map(|it| it.name).collect::<Vec<_>>())
     };
     if only_frozen {
         return frozen.await.unwrap_or_default();
     }
     let listed = async {
-        let answer =
+        let response =
             timeout(DEADLINE, client.list_visible(typed, LOCKS_MAX, None)).await.ok()?.ok()?;
-        Some(answer.page.locks.into_iter().map(|it| it.lock).collect::<Vec<_>>())
+        Some(response.page.locks.into_iter().map(|it| it.lock).collect::<Vec<_>>())
     };
     let recent = async {
-        let folder = typed.rfind('/').map_or("/", |at| &typed[..=at]);
-        let answer = timeout(DEADLINE, client.recent_grants(folder)).await.ok()?.ok()?;
-        Some(answer.grants.into_iter().map(|it| it.lock).collect::<Vec<_>>())
+        let directory = typed.rfind('/').map_or("/", |at| &typed[..=at]);
+        let response = timeout(DEADLINE, client.recent_grants(directory)).await.ok()?.ok()?;
+        Some(response.grants.into_iter().map(|it| it.lock).collect::<Vec<_>>())
     };
-    let answers = tokio::join!(frozen, listed, recent);
-    <[_; 3]>::from(answers).into_iter().flatten().flatten().collect()
+    let results = tokio::join!(frozen, listed, recent);
+    <[_; 3]>::from(results).into_iter().flatten().flatten().collect()
 }
 
-/// The names up to their next slash, as shells complete paths. Leaves out those that would read as an option or
-/// change how the line looks.
+/// Truncates each name after its next slash, like path completion. Omits names that look like an
+/// option or contain characters that need escaping on a terminal.
 fn choices<'a>(names: &'a [String], typed: &str) -> BTreeSet<&'a str> {
     let up_to_a_slash = |name: &'a String| {
         let rest = name.strip_prefix(typed)?;
         Some(rest.find('/').map_or(name.as_str(), |at| &name[..=typed.len() + at]))
     };
-    let is_plain = |name: &&str| !name.starts_with('-') && in_one_line(name) == *name;
+    let is_plain = |name: &&str| !name.starts_with('-') && escape_line(name) == *name;
     let is_further = |name: &&str| *name != typed || !typed.ends_with('/');
     names.iter().filter_map(up_to_a_slash).filter(is_plain).filter(is_further).collect()
 }
@@ -115,10 +119,10 @@ mod tests {
     use crate::cli::{Arguments, help};
 
     #[test]
-    fn names_are_completed_only_where_a_lock_belongs() {
+    fn lock_names_are_completed_only_at_lock_arguments() {
         let is_name = |line: &str| {
             let before = TypedLine::read(&format!("oarlock {line}")).words;
-            at_a_name(help::for_people(Arguments::command()), &before, "").is_some()
+            at_a_name(help::human_readable(Arguments::command()), &before, "").is_some()
         };
         let commands = "acquire run lock unlock inspect show why list top watch history freeze thaw freezes \
                         force-release fence notify renew release";
@@ -140,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_completed_up_to_their_next_slash() {
+    fn completion_stops_at_next_slash() {
         let names = ["prod/", "prod/eu/web", "prod/eu/db", "prod/web", "--force", "a\u{202e}b"]
             .map(String::from);
         assert_eq!(Vec::from_iter(choices(&names, "")), ["prod/"]);

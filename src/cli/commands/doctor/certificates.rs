@@ -1,5 +1,4 @@
-//! Checks the certificates of one configuration: whether a node can use them, and whether others
-//! accept them.
+//! Checks that a node can load its certificates, and that peers and clients would accept them.
 
 use std::path::Path;
 
@@ -17,21 +16,21 @@ use super::{Check, Finding, fail, pass, warn};
 const RENEW: &str = "renew it with `oarlock pki node` where the authority is, and put it in place: it is used \
                      within seconds, without a restart";
 
-/// A finding for each certificate that is configured for the node with this id.
+/// Checks each configured certificate and certificate revocation list (CRL) of the given node.
 pub(super) fn examine(config: &Config, node_id: u64) -> Vec<Check> {
     let api = api_files(config).map(|files| {
-        let judged = of(files, ClientAuth::Optional, &|leaf, _| named_as_advertised(config, leaf));
-        judged.named("api cert")
+        let checked = of(files, ClientAuth::Optional, &|leaf, _| named_as_advertised(config, leaf));
+        checked.named("api cert")
     });
     let peers = peer_files(config).map(|files| {
         let signed_by = files.authority.clone();
-        let judged = of(files, ClientAuth::Required, &|leaf, chain| {
+        let checked = of(files, ClientAuth::Required, &|leaf, chain| {
             named_as_node(config, node_id, leaf)?;
             let Some(path) = signed_by.as_deref() else { return Ok(()) };
             signed(path, chain)?;
             is_distinct(config, path)
         });
-        judged.named("peer cert")
+        checked.named("peer cert")
     });
     let paths = [("api revoked", &config.tls_revoked), ("peer revoked", &config.peer_tls_revoked)];
     let lists = paths
@@ -41,7 +40,7 @@ pub(super) fn examine(config: &Config, node_id: u64) -> Vec<Check> {
     api.into_iter().chain(peers).chain(lists).collect()
 }
 
-/// Whether a list of revoked certificates can be read, and is not due for renewal.
+/// Checks that a CRL file is readable and not due for renewal.
 fn list(path: &Path) -> Finding {
     let shown = path.display();
     let text = std::fs::read(path).map_err(|error| format!("{shown}: {error}"));
@@ -56,7 +55,7 @@ fn list(path: &Path) -> Finding {
     listed(&shown.to_string(), next, now_s())
 }
 
-/// Judges the list that expires first; `None` if one of them has no date.
+/// Evaluates the validity of the CRL that expires first. `next` is `None` if any CRL has no date.
 fn listed(path: &str, next: Option<Validity>, now_s: i64) -> Finding {
     const RENEW: &str = "make it anew with `oarlock pki revoke` where the authority is, and put it in \
                          place; until then what was revoked since is let in";
@@ -73,10 +72,10 @@ fn listed(path: &str, next: Option<Validity>, now_s: i64) -> Finding {
     }
 }
 
-/// Checks the certificate and its whole chain.
-type Judge<'a> = &'a dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>]) -> Result<(), Finding>;
+/// An additional check of a leaf certificate and its chain.
+type ExtraCheck<'a> = &'a dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>]) -> Result<(), Finding>;
 
-fn of(files: TlsPaths, callers: ClientAuth, also: Judge<'_>) -> Finding {
+fn of(files: TlsPaths, callers: ClientAuth, also: ExtraCheck<'_>) -> Finding {
     let path = files.certificate.display().to_string();
     let material = match CertStore::read(files, callers, &[b"doctor"]) {
         Ok(material) => material,
@@ -87,20 +86,20 @@ fn of(files: TlsPaths, callers: ClientAuth, also: Judge<'_>) -> Finding {
         }
     };
     let chain = material.chain();
-    let judged = chain.first().map_or(Ok(()), |leaf| also(leaf, &chain));
-    let lasting = lasting(&path, material.validity(), now_s());
-    match judged {
-        // If the certificate has expired or is not valid yet, `lasting` explains that better than
-        // the check of the signature.
-        Err(finding) if lasting.verdict != super::Verdict::Fail => {
+    let checked = chain.first().map_or(Ok(()), |leaf| also(leaf, &chain));
+    let check_validity = check_validity(&path, material.validity(), now_s());
+    match checked {
+        // For a certificate outside its validity period, `check_validity` gives a clearer message
+        // than the signature check.
+        Err(finding) if check_validity.verdict != super::Verdict::Fail => {
             Finding { found: format!("{path}: {}", finding.found), ..finding }
         }
-        Err(_) | Ok(()) => lasting,
+        Err(_) | Ok(()) => check_validity,
     }
 }
 
-/// How long the certificate is valid.
-fn lasting(path: &str, validity: Validity, now_s: i64) -> Finding {
+/// Evaluates the remaining validity of a certificate.
+fn check_validity(path: &str, validity: Validity, now_s: i64) -> Finding {
     let left_s = validity.left_s(now_s);
     if left_s <= 0 {
         fail(format!("{path} expired {} ago", span(-left_s)), RENEW)
@@ -114,7 +113,7 @@ fn lasting(path: &str, validity: Validity, now_s: i64) -> Finding {
     }
 }
 
-/// Days, or hours where those would say little.
+/// Formats a duration in days, or in hours if it is under two days.
 pub(super) fn span(seconds: i64) -> String {
     match seconds {
         ..172_800 => format!("{} hours", seconds / 3_600),
@@ -122,7 +121,7 @@ pub(super) fn span(seconds: i64) -> String {
     }
 }
 
-/// Whether peers accept the certificate for this node.
+/// Checks that the certificate has the name that peers expect for this node.
 fn named_as_node(config: &Config, node_id: u64, leaf: &CertificateDer<'_>) -> Result<(), Finding> {
     let wanted = name::of_node(node_id, &config.cluster_name);
     match name::node_in(leaf, &config.cluster_name) {
@@ -139,7 +138,7 @@ fn named_as_node(config: &Config, node_id: u64, leaf: &CertificateDer<'_>) -> Re
     }
 }
 
-/// Whether clients accept the certificate for the address that this node advertises.
+/// Checks that the certificate is valid for the address that this node advertises to clients.
 fn named_as_advertised(config: &Config, leaf: &CertificateDer<'_>) -> Result<(), Finding> {
     let listed = config.members.iter().find(|member| member.id == config.node_id);
     let address = listed.map_or_else(|| config.advertised().1, |member| member.api_address.clone());
@@ -156,7 +155,7 @@ fn named_as_advertised(config: &Config, leaf: &CertificateDer<'_>) -> Result<(),
     ))
 }
 
-/// Whether peers with the same authority accept the certificate now.
+/// Checks that the chain currently verifies against the peer CA.
 fn signed(path: &Path, chain: &[CertificateDer<'_>]) -> Result<(), Finding> {
     let advice = "sign the certificates of all nodes with one authority, and configure that on all";
     let foreign = |why: &dyn std::fmt::Display| {
@@ -169,10 +168,11 @@ fn signed(path: &Path, chain: &[CertificateDer<'_>]) -> Result<(), Finding> {
     })
 }
 
-/// Whether nodes of other clusters have other names, if their authority may sign for them, too.
+/// Warns if the cluster has the default name and a CA that may be shared. A node of another cluster
+/// could then authenticate as a member of this one.
 fn is_distinct(config: &Config, authority: &Path) -> Result<(), Finding> {
     let text = std::fs::read(authority).unwrap_or_default();
-    // `oarlock pki init` names the authority after the cluster.
+    // `oarlock pki init` names the CA after the cluster.
     let own = format!("oarlock {}", config.cluster_name);
     let is_own = |certificate: CertificateDer<'_>| {
         let anchor = webpki::anchor_from_trusted_cert(&certificate);
@@ -200,23 +200,23 @@ mod tests {
     use crate::cli::commands::doctor::Verdict;
 
     #[test]
-    fn a_list_of_revoked_certificates_that_should_be_newer_is_warned_of() {
-        let judged = |now_s: i64| {
+    fn crl_near_or_past_expiry_warns() {
+        let checked = |now_s: i64| {
             let dates = Validity { from_s: 0, to_s: 300 * 86_400 };
             listed("ca.crl", Some(dates), now_s)
         };
-        assert_eq!(judged(86_400).verdict, Verdict::Pass);
-        let soon = judged(290 * 86_400);
+        assert_eq!(checked(86_400).verdict, Verdict::Pass);
+        let soon = checked(290 * 86_400);
         assert!(soon.verdict == Verdict::Warn && soon.found.contains("10 days"), "{soon:?}");
-        assert!(judged(310 * 86_400).found.contains("9 days ago"));
+        assert!(checked(310 * 86_400).found.contains("9 days ago"));
         assert_eq!(listed("ca.crl", None, 0).verdict, Verdict::Warn);
     }
 
     #[test]
-    fn a_usual_name_under_an_authority_of_others_is_warned_of() {
+    fn default_cluster_name_with_shared_ca_warns() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("ca.crt");
-        let told_apart = |authority: &str, cluster_name: &str| {
+        let is_accepted = |authority: &str, cluster_name: &str| {
             let key = rcgen::KeyPair::generate().expect("a key");
             let mut params = rcgen::CertificateParams::default();
             params.distinguished_name.push(rcgen::DnType::CommonName, authority);
@@ -226,21 +226,21 @@ mod tests {
             let config = Config { cluster_name: cluster_name.to_owned(), ..Config::default() };
             is_distinct(&config, &path).is_ok()
         };
-        assert!(told_apart("oarlock oarlock", "oarlock") && told_apart("Company CA", "locks"));
-        assert!(!told_apart("Company CA", "oarlock"));
+        assert!(is_accepted("oarlock oarlock", "oarlock") && is_accepted("Company CA", "locks"));
+        assert!(!is_accepted("Company CA", "oarlock"));
     }
 
     #[test]
-    fn a_certificate_that_is_short_lived_by_design_is_warned_of_in_its_last_third_alone() {
-        let judged = |life_h: i64, left_h: i64| {
+    fn short_lived_certificate_warns_only_in_last_third() {
+        let checked = |life_h: i64, left_h: i64| {
             let validity = Validity { from_s: 0, to_s: life_h * 3_600 };
-            lasting("a.crt", validity, (life_h - left_h) * 3_600)
+            check_validity("a.crt", validity, (life_h - left_h) * 3_600)
         };
-        assert_eq!(judged(24, 20).verdict, Verdict::Pass);
-        let soon = judged(24, 7);
+        assert_eq!(checked(24, 20).verdict, Verdict::Pass);
+        let soon = checked(24, 7);
         assert!(soon.verdict == Verdict::Warn && soon.found.contains("7 hours"), "{soon:?}");
-        assert_eq!(judged(24 * 365, 24 * 40).verdict, Verdict::Pass);
-        assert_eq!(judged(24 * 365, 24 * 29).verdict, Verdict::Warn);
-        assert_eq!(judged(24, -1).verdict, Verdict::Fail);
+        assert_eq!(checked(24 * 365, 24 * 40).verdict, Verdict::Pass);
+        assert_eq!(checked(24 * 365, 24 * 29).verdict, Verdict::Warn);
+        assert_eq!(checked(24, -1).verdict, Verdict::Fail);
     }
 }

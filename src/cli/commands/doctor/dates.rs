@@ -1,5 +1,5 @@
-//! Compares the date of this machine with those of nodes. Leases do not depend on dates; certificates, planned freezes and
-//! the times in the audit do.
+//! Compares the wall clock of this host with those of the nodes. Leases do not depend on wall
+//! clocks, but certificates, scheduled freezes and audit timestamps do.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,41 +10,42 @@ use super::{Finding, pass, warn};
 use crate::cli::cluster::probe;
 
 const DEADLINE: Duration = Duration::from_secs(2);
-/// Clocks that a time service keeps are much closer than this.
-const APART_MAX: Duration = Duration::from_secs(10);
+/// Clock skew that causes a warning. Synchronized clocks are much closer than this.
+const SKEW_MAX: Duration = Duration::from_secs(10);
 
-/// `None` if no node answers at these addresses.
+/// Returns `None` if no node responds at these addresses.
 #[expect(clippy::disallowed_methods, reason = "the check is about the wall clock")]
 pub(super) async fn examine(addresses: Vec<&str>, over_tls: bool) -> Option<Finding> {
-    let asking = addresses.into_iter().map(async |address| {
-        let asked_at = Instant::now();
-        let answer = timeout(DEADLINE, probe::ask(address, over_tls)).await.ok()?.ok()?;
-        Some((address, date_in(&answer)?, SystemTime::now() - asked_at.elapsed() / 2))
+    let requests = addresses.into_iter().map(async |address| {
+        let sent_at = Instant::now();
+        let response =
+            timeout(DEADLINE, probe::get_readiness(address, over_tls)).await.ok()?.ok()?;
+        Some((address, date_in(&response)?, SystemTime::now() - sent_at.elapsed() / 2))
     });
-    let dates: Vec<_> = join_all(asking).await.into_iter().flatten().collect();
+    let dates: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
     (!dates.is_empty()).then(|| compare(&dates))
 }
 
-fn date_in(answer: &str) -> Option<SystemTime> {
-    let mut headers = answer.lines().filter_map(|line| line.split_once(':'));
+fn date_in(response: &str) -> Option<SystemTime> {
+    let mut headers = response.lines().filter_map(|line| line.split_once(':'));
     let (_, date) = headers.find(|(name, _)| name.eq_ignore_ascii_case("date"))?;
     httpdate::parse_http_date(date.trim()).ok()
 }
 
-/// Judges addresses, each with its date and that of this machine at the same moment.
+/// Evaluates triples of an address, the node's time, and the local time at the same instant.
 fn compare(dates: &[(&str, SystemTime, SystemTime)]) -> Finding {
     let sentences = dates.iter().filter_map(|(address, there, here)| {
         let (by, side) = match there.duration_since(*here) {
             Ok(by) => (by, "ahead of"),
             Err(behind) => (behind.duration(), "behind"),
         };
-        (by > APART_MAX).then(|| format!("{address} is {} s {side} this machine", by.as_secs()))
+        (by > SKEW_MAX).then(|| format!("{address} is {} s {side} this machine", by.as_secs()))
     });
     let apart: Vec<String> = sentences.collect();
     if apart.is_empty() {
         return pass(format!(
             "the nodes that answer are within {} s of this machine",
-            APART_MAX.as_secs()
+            SKEW_MAX.as_secs()
         ));
     }
     warn(
@@ -60,11 +61,11 @@ mod tests {
     use crate::cli::commands::doctor::Verdict;
 
     #[test]
-    fn a_date_that_is_far_from_this_one_is_named() {
+    fn large_clock_skew_is_reported() {
         let there = date_in("HTTP/1.1 503 No\r\ndate: Thu, 17 Dec 2026 19:27:16 GMT\r\n\r\n")
             .expect("a date");
         let hour = Duration::from_hours(1);
-        assert_eq!(compare(&[("a:1", there, there + APART_MAX)]).verdict, Verdict::Pass);
+        assert_eq!(compare(&[("a:1", there, there + SKEW_MAX)]).verdict, Verdict::Pass);
         let found = compare(&[("a:1", there, there + hour), ("b:1", there, there - hour)]).found;
         assert_eq!(found, "a:1 is 3600 s behind this machine; b:1 is 3600 s ahead of this machine");
     }

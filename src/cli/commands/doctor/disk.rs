@@ -1,4 +1,4 @@
-//! Checks the disk of a data directory: its file system, space, permissions and speed.
+//! Checks the disk of a data directory: file system, free space, permissions and fsync latency.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -13,18 +13,18 @@ use tokio::time::timeout;
 
 use super::{Check, Finding, fail, pass, warn};
 
-/// The directory that systemd makes for `cluster/oarlock.service`.
+/// The directory that systemd creates for `cluster/oarlock.service`.
 pub(super) const STATE_DIRECTORY: &str = "/var/lib/oarlock";
 
-/// A disk that takes longer than this is too slow for a log.
+/// Timeout of all disk checks together. A disk that exceeds it is too slow for the Raft log.
 pub(super) const DISK_DEADLINE: Duration = Duration::from_secs(10);
-/// Syncs that are measured, and for how long at most.
+/// The number of fsyncs to measure, and the time limit for the measurement.
 const SYNCS: usize = 50;
 const SYNCS_MAX: Duration = Duration::from_secs(2);
-/// Roughly the size of one record of the log.
+/// Approximate size of one log record.
 const SYNC_BYTES: usize = 4096;
 
-/// Kinds of file systems by the numbers that Linux gives them.
+/// File system names by their Linux `statfs` magic number.
 #[rustfmt::skip]
 const FILE_SYSTEMS: &[(i64, &str)] = &[
     (0xef53, "ext4"), (0x5846_5342, "xfs"), (0x9123_683e, "btrfs"), (0x2fc1_2fc1, "zfs"),
@@ -32,7 +32,7 @@ const FILE_SYSTEMS: &[(i64, &str)] = &[
     (0x6969, "nfs"), (0xff53_4d42, "cifs"), (0xfe53_4d42, "smb2"), (0x6573_5546, "fuse"),
 ];
 
-/// The data directory, or its nearest parent that exists. The check creates no directory.
+/// Returns the data directory or its nearest existing ancestor. The check creates no directories.
 fn nearest(data_dir: &Path) -> PathBuf {
     let there =
         data_dir.ancestors().find(|dir| dir.exists()).filter(|dir| !dir.as_os_str().is_empty());
@@ -41,14 +41,14 @@ fn nearest(data_dir: &Path) -> PathBuf {
 
 pub(super) async fn examine(config: &Config) -> Vec<Check> {
     let config = config.clone();
-    let looking = tokio::task::spawn_blocking(move || {
+    let checking = tokio::task::spawn_blocking(move || {
         let dir = nearest(&config.data_dir);
         let mut checks =
             vec![kind(&dir).named("file system"), space(&dir, &config).named("disk space")];
         checks.extend(writing(&dir, &config));
         checks
     });
-    let stuck = match timeout(DISK_DEADLINE, looking).await {
+    let stuck = match timeout(DISK_DEADLINE, checking).await {
         Ok(Ok(checks)) => return checks,
         Ok(Err(error)) => fail(error.to_string(), "please report this"),
         Err(_) => {
@@ -92,12 +92,13 @@ fn space(dir: &Path, config: &Config) -> Finding {
     };
     let reserve = fs::metadata(config.data_dir.join("reserve"));
     let has_reserve = reserve.is_ok_and(|it| it.len() == config.reserve_bytes);
-    room(stat.f_bavail.saturating_mul(stat.f_frsize), has_reserve, config)
+    check_free_space(stat.f_bavail.saturating_mul(stat.f_frsize), has_reserve, config)
 }
 
-fn room(free: u64, has_reserve: bool, config: &Config) -> Finding {
+fn check_free_space(free: u64, has_reserve: bool, config: &Config) -> Finding {
     let found = format!("{} MiB free", free >> 20);
-    // With the reserve in place as much again must be free, and two segments are made in advance.
+    // A node needs the reserve file plus the same amount of free space. It also preallocates two
+    // log segments.
     let needed = config.reserve_bytes.saturating_mul(if has_reserve { 1 } else { 2 });
     let plenty =
         config.reserve_bytes.saturating_mul(4).saturating_add(config.log_segment_bytes * 4);
@@ -112,7 +113,7 @@ fn room(free: u64, has_reserve: bool, config: &Config) -> Finding {
     }
 }
 
-/// Checks the permissions of the directory, and how long a sync takes.
+/// Checks the directory's permissions and fsync latency by writing a temporary file.
 fn writing(dir: &Path, config: &Config) -> Vec<Check> {
     let probe = dir.join(format!(".oarlock-doctor-{}", std::process::id()));
     let measured = measure(&probe);
@@ -125,7 +126,7 @@ fn writing(dir: &Path, config: &Config) -> Vec<Check> {
     vec![permissions(dir, config).named("permissions"), syncs(&took, config).named("sync")]
 }
 
-/// Judges a directory in which this user cannot write: the data directory, or the nearest one above it.
+/// Evaluates a write error in `dir`, which is the data directory or its nearest existing ancestor.
 fn unwritable(dir: &Path, data_dir: &Path, error: &io::Error) -> Finding {
     let found = format!("{}: {error}", dir.display());
     if dir == data_dir {
@@ -147,9 +148,9 @@ fn unwritable(dir: &Path, data_dir: &Path, error: &io::Error) -> Finding {
 
 fn measure(probe: &Path) -> io::Result<Vec<Duration>> {
     let mut file = File::options().write(true).create_new(true).open(probe)?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut took = Vec::with_capacity(SYNCS);
-    while took.is_empty() || (took.len() < SYNCS && began.elapsed() < SYNCS_MAX) {
+    while took.is_empty() || (took.len() < SYNCS && started_at.elapsed() < SYNCS_MAX) {
         let start = Instant::now();
         file.write_all(&[0; SYNC_BYTES])?;
         file.sync_data()?;
@@ -177,7 +178,7 @@ fn permissions(dir: &Path, config: &Config) -> Finding {
             "the log holds lease ids, which are rights to release: chmod 700 this directory; a \
              running node does not mind",
         ),
-        // The node may get access by the group, as with the volumes of Kubernetes.
+        // Group access is allowed if another user owns the directory, as with Kubernetes volumes.
         mode if mode & 0o007 != 0 => warn(
             open,
             "the log holds lease ids, which are rights to release: chmod o= this directory, as its \
@@ -187,7 +188,7 @@ fn permissions(dir: &Path, config: &Config) -> Finding {
     }
 }
 
-/// Judges the sorted times of the syncs.
+/// Evaluates fsync latencies, which must be sorted.
 fn syncs(took: &[Duration], config: &Config) -> Finding {
     let (Some(most), median) = (took.last().copied(), took[took.len() / 2]) else {
         return fail("nothing was measured", "please report this");
@@ -211,58 +212,58 @@ mod tests {
     use crate::cli::commands::doctor::Verdict;
 
     #[test]
-    fn a_missing_directory_is_never_mended_by_giving_away_the_one_above_it() {
-        let judged = |data_dir: &str| {
+    fn advice_for_missing_data_dir_never_changes_parent() {
+        let checked = |data_dir: &str| {
             let denied = io::Error::from(io::ErrorKind::PermissionDenied);
             unwritable(Path::new("/var/lib"), Path::new(data_dir), &denied)
         };
-        assert_eq!(judged(STATE_DIRECTORY).verdict, Verdict::Pass);
-        let other = judged("/var/lib/locks");
+        assert_eq!(checked(STATE_DIRECTORY).verdict, Verdict::Pass);
+        let other = checked("/var/lib/locks");
         assert_eq!(other.verdict, Verdict::Fail);
         assert!(other.advice.is_some_and(|it| it.ends_with(" /var/lib/locks")));
     }
 
     #[test]
-    fn a_node_without_its_reserve_needs_room_for_it_twice() {
+    fn missing_reserve_file_doubles_required_space() {
         let config = Config { reserve_bytes: 64 << 20, ..Config::default() };
-        assert_eq!(room(121 << 20, false, &config).verdict, Verdict::Fail);
-        assert_eq!(room(121 << 20, true, &config).verdict, Verdict::Warn);
-        assert_eq!(room(128 << 20, false, &config).verdict, Verdict::Warn);
+        assert_eq!(check_free_space(121 << 20, false, &config).verdict, Verdict::Fail);
+        assert_eq!(check_free_space(121 << 20, true, &config).verdict, Verdict::Warn);
+        assert_eq!(check_free_space(128 << 20, false, &config).verdict, Verdict::Warn);
     }
 
     #[test]
-    fn syncs_are_judged_by_heartbeats_and_elections() {
+    fn fsync_latency_is_compared_with_raft_timeouts() {
         let config = Config::default();
         let ms = Duration::from_millis;
-        let judged = |took: &[Duration]| syncs(took, &config).verdict;
-        assert_eq!(judged(&[ms(1), ms(2), ms(3)]), Verdict::Pass);
-        assert_eq!(judged(&[ms(1), ms(2), ms(150)]), Verdict::Warn);
-        assert_eq!(judged(&[ms(1), ms(600), ms(700)]), Verdict::Fail);
+        let checked = |took: &[Duration]| syncs(took, &config).verdict;
+        assert_eq!(checked(&[ms(1), ms(2), ms(3)]), Verdict::Pass);
+        assert_eq!(checked(&[ms(1), ms(2), ms(150)]), Verdict::Warn);
+        assert_eq!(checked(&[ms(1), ms(600), ms(700)]), Verdict::Fail);
     }
 
     #[test]
-    fn a_data_directory_that_others_can_look_into_is_warned_of() {
+    fn data_dir_readable_by_others_warns() {
         let dir = tempfile::tempdir().expect("a directory");
         let config = Config { data_dir: dir.path().to_owned(), ..Config::default() };
-        let judged = |mode: u32| {
+        let checked = |mode: u32| {
             fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode))
                 .expect("its mode is set");
             permissions(dir.path(), &config)
         };
-        let open = judged(0o755);
+        let open = checked(0o755);
         assert!(open.advice.as_ref().is_some_and(|it| it.contains("chmod 700")), "{open:?}");
-        assert_eq!(judged(0o750).verdict, Verdict::Warn);
-        assert_eq!(judged(0o700).verdict, Verdict::Pass);
+        assert_eq!(checked(0o750).verdict, Verdict::Warn);
+        assert_eq!(checked(0o700).verdict, Verdict::Pass);
     }
 
     #[test]
-    fn the_memory_file_system_of_linux_is_no_disk() {
+    fn tmpfs_fails_file_system_check() {
         let shm = kind(Path::new("/dev/shm"));
         assert_eq!(shm.verdict, Verdict::Fail, "{shm:?}");
     }
 
     #[test]
-    fn a_directory_that_is_not_there_is_judged_by_the_one_above_it() {
+    fn missing_data_dir_falls_back_to_existing_ancestor() {
         let dir = tempfile::tempdir().expect("a directory");
         assert_eq!(nearest(&dir.path().join("a/b")), dir.path());
         assert_eq!(nearest(Path::new("not-there")), Path::new("."));

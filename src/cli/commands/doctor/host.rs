@@ -1,4 +1,4 @@
-//! Checks this machine before a node with one configuration starts on it.
+//! Checks whether this host is fit to run a node with a given configuration.
 
 use std::fs;
 use std::io;
@@ -21,13 +21,13 @@ use super::disk::{self, DISK_DEADLINE, STATE_DIRECTORY};
 use super::{Check, Finding, certificates, dates, fail, pass, warn};
 use crate::cli::cluster::probe;
 
-/// Descriptors that a node needs besides those of clients: for peers, log, state and snapshots.
+/// File descriptors that a node needs for peers, log, state and snapshots, in addition to client
+/// connections.
 const DESCRIPTORS_OWN: u64 = 256;
 
-/// How long the clocks are compared.
+/// Duration of the clock rate measurement.
 const CLOCKS_OVER: Duration = Duration::from_secs(1);
-/// Leases allow two clocks to differ by 1 %. NTP changes the rate of a clock by 500 parts in a
-/// million at most.
+/// Leases tolerate a clock drift of 1 %. NTP slews a clock by at most 500 ppm.
 const CLOCKS_FAIL_PPM: u64 = 10_000;
 const CLOCKS_WARN_PPM: u64 = 1_000;
 
@@ -42,7 +42,7 @@ pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
             return vec![invalid.named("configuration"), open_files(None).named("open files")];
         }
     };
-    let of_unit = heed_unit(path, &mut config);
+    let of_unit = apply_unit_data_dir(path, &mut config);
     let (configured, node_id) = configuration(path, &config).await;
     let mut checks = vec![configured.named("configuration")];
     let doubts = config.doubts.iter().map(|doubt| warn(doubt, "correct the file"));
@@ -57,12 +57,12 @@ pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
     checks.extend(date.map(|finding| finding.named("date")));
     checks.extend(foreign_addresses(&config).await.into_iter().map(|it| it.named("listeners")));
     checks.push(protection(&config).named("protection"));
-    let answered = if config.is_open_to_anybody() {
+    let access_probe = if config.is_open_to_anybody() {
         anonymous(&config, ca).await
     } else {
-        Anonymous::NotAsked
+        AnonymousAccess::NotProbed
     };
-    checks.push(access(&config, answered).named("access"));
+    checks.push(access(&config, access_probe).named("access"));
     checks.extend(certificates::examine(&config, node_id));
     checks.push(peers(&config).await.named("peers"));
     checks.extend(audit(&config).map(|finding| finding.named("audit")));
@@ -72,8 +72,9 @@ pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
     checks
 }
 
-/// The service keeps its data in the directory of its unit if its configuration names none, so the doctor looks there.
-fn heed_unit(path: &Path, config: &mut Config) -> Option<Finding> {
+/// Applies the systemd unit's state directory if the service's configuration sets no `data_dir`, as
+/// `serve` does.
+fn apply_unit_data_dir(path: &Path, config: &mut Config) -> Option<Finding> {
     let is_unset = config.data_dir == Config::default().data_dir && !config.data_dir.exists();
     if !is_unset || !path.starts_with("/etc/oarlock") {
         return None;
@@ -87,7 +88,7 @@ fn heed_unit(path: &Path, config: &mut Config) -> Option<Finding> {
     ))
 }
 
-/// Whether the audit file, if there is one, is kept from filling its disk.
+/// Checks that the audit file, if configured, is rotated and cannot fill its disk.
 fn audit(config: &Config) -> Option<Finding> {
     let name = config.audit_file.display();
     let retention = config.audit_retention();
@@ -102,15 +103,15 @@ fn audit(config: &Config) -> Option<Finding> {
     }
 }
 
-/// Whether the data directory is that of this machine, and the id of its node, which it may know better
-/// than the configuration.
+/// Checks that the node can start with its data directory. Also returns the node id, for which the
+/// data directory takes precedence over the configuration.
 async fn configuration(path: &Path, config: &Config) -> (Finding, u64) {
     let path = path.display();
-    let looked_at = config.clone();
-    let looking = tokio::task::spawn_blocking(move || {
-        oarlock_node::node_id(&looked_at, &FirstStart::default())
+    let node_config = config.clone();
+    let checking = tokio::task::spawn_blocking(move || {
+        oarlock_node::node_id(&node_config, &FirstStart::default())
     });
-    match timeout(DISK_DEADLINE, looking).await {
+    match timeout(DISK_DEADLINE, checking).await {
         Ok(Ok(Err(error))) => {
             let found = format!("{path} can be read, but the node does not start: {error}");
             let advice =
@@ -118,14 +119,14 @@ async fn configuration(path: &Path, config: &Config) -> (Finding, u64) {
             (fail(found, advice), config.node_id)
         }
         Ok(Ok(Ok(id))) => (pass(format!("{path} is valid: node {id}")), id),
-        // The checks of the disk report the details.
+        // The disk checks report the details.
         Ok(Err(_)) | Err(_) => {
             (pass(format!("{path} is valid: node {}", config.node_id)), config.node_id)
         }
     }
 }
 
-/// Warns root, who can read every file, that the service may not.
+/// Warns when run as root, because the service's user may be unable to read files that root can.
 fn user(config: &Config) -> Option<Finding> {
     let owner = fs::metadata(&config.data_dir).ok()?.uid();
     (geteuid().is_root() && owner != 0).then(|| {
@@ -137,7 +138,7 @@ fn user(config: &Config) -> Option<Finding> {
 }
 
 fn open_files(config: Option<&Config>) -> Finding {
-    // A node raises its limit as far as it may. No limit is more than enough.
+    // A node raises its soft limit to the hard limit. `None` means unlimited.
     let limit = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
     let clients = config.map_or(0, |config| u64::try_from(config.connections_max).unwrap_or(0));
     let found = format!(
@@ -156,8 +157,7 @@ fn open_files(config: Option<&Config>) -> Finding {
     }
 }
 
-/// Whether the clock that measures leases runs at the same rate as the other clocks of this
-/// machine.
+/// Checks that the clock that times leases runs at the same rate as the host's other clocks.
 async fn clocks() -> Finding {
     let read = || [ClockId::Monotonic, ClockId::MonotonicRaw, ClockId::Boottime].map(clock_gettime);
     let before = read();
@@ -188,53 +188,53 @@ fn compare(monotonic: Duration, raw: Duration, boot: Duration) -> Finding {
     }
 }
 
-/// How the node answers a request without credentials.
+/// The node's response to an unauthenticated request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Anonymous {
-    NotAsked,
-    LetIn,
+enum AnonymousAccess {
+    NotProbed,
+    Allowed,
     Refused,
-    Silent,
+    Unresponsive,
 }
 
-/// Asks the node of this configuration, if it runs. The first credential of a cluster closes it,
-/// whatever the configuration says.
-async fn anonymous(config: &Config, ca: Option<Vec<u8>>) -> Anonymous {
+/// Sends an unauthenticated request to the node, if it is running. The configuration alone is not
+/// conclusive, because a cluster requires authentication once it has its first credential.
+async fn anonymous(config: &Config, ca: Option<Vec<u8>>) -> AnonymousAccess {
     let mut identity = Identity::default();
     if !config.tls_cert.is_empty() {
-        // The authority of the clients usually signed the node's certificate as well.
+        // The client CA has usually signed the node's certificate too.
         let authority = ca.or_else(|| fs::read(&config.tls_client_ca).ok());
         let with = authority.and_then(|text| Identity::default().with_tls(&text, None).ok());
-        let Some(with) = with else { return Anonymous::Silent };
+        let Some(with) = with else { return AnonymousAccess::Unresponsive };
         identity = with;
     }
-    let endpoints = vec![probe::from_here(&config.api_address)];
+    let endpoints = vec![probe::local_address(&config.api_address)];
     let client = Client::new(Options { endpoints, deadline: CONNECT_DEADLINE, identity });
     match client.list_stale("", None).await {
-        Ok(_) => Anonymous::LetIn,
-        Err(ClientError::Refused(problem)) if problem.status == 401 => Anonymous::Refused,
-        Err(_) => Anonymous::Silent,
+        Ok(_) => AnonymousAccess::Allowed,
+        Err(ClientError::Refused(problem)) if problem.status == 401 => AnonymousAccess::Refused,
+        Err(_) => AnonymousAccess::Unresponsive,
     }
 }
 
-/// Whether the node requires credentials from other machines.
-fn access(config: &Config, anonymous: Anonymous) -> Finding {
+/// Checks that the node requires credentials from other hosts.
+fn access(config: &Config, anonymous: AnonymousAccess) -> Finding {
     const CLOSE: &str = "set auth_required = true on all nodes, restart them, and run `oarlock tokens \
                          init` on one of them; clients then bring a token or a certificate";
     let peers_clear = config.peer_tls_cert.is_empty() && !Config::is_loopback(&config.peer_address);
     let wide = &config.api_address;
-    let unsaid = anonymous == Anonymous::Refused && !config.auth_required;
-    if anonymous == Anonymous::LetIn {
+    let is_implicit = anonymous == AnonymousAccess::Refused && !config.auth_required;
+    if anonymous == AnonymousAccess::Allowed {
         fail(format!("{wide} is open to other machines without credentials"), CLOSE)
-    } else if anonymous == Anonymous::Silent {
+    } else if anonymous == AnonymousAccess::Unresponsive {
         let found = format!(
             "{wide} is for other machines, and open to them until there is a token; no node \
              answered here that would tell"
         );
         warn(found, CLOSE)
-    } else if unsaid && !peers_clear {
+    } else if is_implicit && !peers_clear {
         pass("callers must authenticate, because the cluster has tokens")
-    } else if (config.auth_required || unsaid) && peers_clear {
+    } else if (config.auth_required || is_implicit) && peers_clear {
         warn(
             format!(
                 "tokens are required, but {} accepts every machine as a node",
@@ -249,7 +249,8 @@ fn access(config: &Config, anonymous: Anonymous) -> Finding {
     }
 }
 
-/// The listeners whose address is not one of this machine. Any port will do, because the node may be running.
+/// Reports listen addresses that do not belong to this host. It binds port 0, because the node may
+/// be running on the configured port.
 async fn foreign_addresses(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (setting, address) in [
@@ -270,7 +271,7 @@ async fn foreign_addresses(config: &Config) -> Vec<Finding> {
     findings
 }
 
-/// Whether the listeners are encrypted.
+/// Checks that the listeners use TLS.
 fn protection(config: &Config) -> Finding {
     let clear = |encrypted: bool, name: &'static str| (!encrypted).then_some(name);
     let clients = clear(!config.tls_cert.is_empty(), "clients");
@@ -288,17 +289,18 @@ fn protection(config: &Config) -> Finding {
     }
 }
 
-/// Whether a running node answers clients of Redis.
+/// Checks that the Redis address is either free or served by a node.
 async fn redis(address: &str) -> Finding {
-    let ask = async {
+    let ping = async {
         let mut stream = TcpStream::connect(address).await?;
         stream.write_all(b"PING\r\n").await?;
         let mut reply = [0; 7];
         stream.read_exact(&mut reply).await?;
         Ok::<_, io::Error>(reply)
     };
-    match timeout(CONNECT_DEADLINE, ask).await {
-        // A node with tokens refuses a client without one, and a node with TLS a client without TLS.
+    match timeout(CONNECT_DEADLINE, ping).await {
+        // A node rejects the `PING` if it requires a token or TLS, which still shows that it is
+        // running.
         Ok(Ok(reply)) if [&b"+PONG\r\n"[..], b"-NOAUTH", b"-ERR th"].contains(&&reply[..]) => {
             pass(format!("{address} answers clients of Redis"))
         }
@@ -316,18 +318,18 @@ async fn redis(address: &str) -> Finding {
     }
 }
 
-/// Whether this machine can reach the other members. Tries all of them at once.
+/// Checks that this host can connect to the other members. The connections are made concurrently.
 async fn peers(config: &Config) -> Finding {
     let others = config.members.iter().filter(|member| member.id != config.node_id);
-    let asked = join_all(others.map(async |member| {
+    let attempts = join_all(others.map(async |member| {
         let address = member.peer_address.as_str();
         let reached = timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await;
         (address, matches!(reached, Ok(Ok(_))))
     }))
     .await;
-    let count = asked.len();
+    let count = attempts.len();
     let missed: Vec<&str> =
-        asked.into_iter().filter(|(_, listens)| !listens).map(|(address, _)| address).collect();
+        attempts.into_iter().filter(|(_, listens)| !listens).map(|(address, _)| address).collect();
     if missed.is_empty() {
         return pass(format!("all {count} others listen"));
     }
@@ -343,7 +345,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn clocks_apart_are_found_and_suspension_is_told_apart() {
+    fn clock_drift_is_distinguished_from_suspension() {
         let off = |ppm: u64| SECOND + Duration::from_micros(ppm);
         assert_eq!(compare(SECOND, off(200), SECOND).verdict, Verdict::Pass);
         assert_eq!(compare(SECOND, off(2_000), SECOND).verdict, Verdict::Warn);
@@ -353,31 +355,43 @@ mod tests {
     }
 
     #[test]
-    fn a_wide_api_that_asks_nobody_fails_and_peers_in_clear_are_warned_of() {
-        let judged_as = |text: &str, answered: Anonymous| {
-            access(&Config::parse(text, []).expect("valid"), answered)
+    fn open_api_fails_and_plaintext_peers_warn() {
+        let checked_as = |text: &str, access_probe: AnonymousAccess| {
+            access(&Config::parse(text, []).expect("valid"), access_probe)
         };
-        let judged = |text: &str| judged_as(text, Anonymous::NotAsked);
+        let checked = |text: &str| checked_as(text, AnonymousAccess::NotProbed);
         let wide = "api_address = \"0.0.0.0:7400\"\ntls_cert = \"a\"\ntls_key = \"b\"\n";
-        let open = judged_as(wide, Anonymous::LetIn);
+        let open = checked_as(wide, AnonymousAccess::Allowed);
         assert_eq!(open.verdict, Verdict::Fail, "{open:?}");
         assert!(open.advice.as_ref().is_some_and(|it| it.contains("auth_required")), "{open:?}");
-        assert_eq!(judged(&format!("{wide}auth_required = true")).verdict, Verdict::Pass);
-        assert_eq!(judged("").verdict, Verdict::Pass, "on loopback");
-        assert_eq!(judged_as(wide, Anonymous::Refused).verdict, Verdict::Pass, "there are tokens");
-        assert_eq!(judged_as(wide, Anonymous::Silent).verdict, Verdict::Warn, "who knows");
+        assert_eq!(checked(&format!("{wide}auth_required = true")).verdict, Verdict::Pass);
+        assert_eq!(checked("").verdict, Verdict::Pass, "on loopback");
+        assert_eq!(
+            checked_as(wide, AnonymousAccess::Refused).verdict,
+            Verdict::Pass,
+            "there are tokens"
+        );
+        assert_eq!(
+            checked_as(wide, AnonymousAccess::Unresponsive).verdict,
+            Verdict::Warn,
+            "who knows"
+        );
         let peers = "auth_required = true\ninsecure_bind = true\ninsecure_peers = true\n\
                      peer_address = \"0.0.0.0:7401\"";
-        assert_eq!(judged(peers).verdict, Verdict::Warn);
+        assert_eq!(checked(peers).verdict, Verdict::Warn);
         let tokens = peers.replace("auth_required = true\n", "api_address = \"0.0.0.0:7400\"\n");
-        assert_eq!(judged_as(&tokens, Anonymous::Refused).verdict, Verdict::Warn, "peers in clear");
+        assert_eq!(
+            checked_as(&tokens, AnonymousAccess::Refused).verdict,
+            Verdict::Warn,
+            "peers in clear"
+        );
     }
 
     #[test]
-    fn a_configuration_of_the_service_without_a_data_directory_has_that_of_the_unit() {
+    fn service_config_defaults_to_systemd_state_directory() {
         let mut config = Config::default();
-        assert_eq!(heed_unit(Path::new("node1.toml"), &mut config), None);
-        assert!(heed_unit(Path::new("/etc/oarlock/oarlock.toml"), &mut config).is_some());
+        assert_eq!(apply_unit_data_dir(Path::new("node1.toml"), &mut config), None);
+        assert!(apply_unit_data_dir(Path::new("/etc/oarlock/oarlock.toml"), &mut config).is_some());
         assert_eq!(config.data_dir, Path::new(STATE_DIRECTORY));
     }
 }

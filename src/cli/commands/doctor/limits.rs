@@ -1,4 +1,5 @@
-//! Checks what ends on a date or at a limit, from the metrics of the nodes. The thresholds are those of `cluster/alerts.yml`.
+//! Checks the nodes' metrics for upcoming expiries and nearly exhausted limits. The thresholds
+//! match `cluster/alerts.yml`.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +9,14 @@ use super::{Check, Finding, fail, pass, warn};
 
 const DAY_S: i64 = 86_400;
 const WARN_S: i64 = 14 * DAY_S;
-/// A program renews a certificate that is made for less than this, before its last third.
+/// A certificate with a shorter lifetime is assumed to be renewed automatically, and is reported
+/// only in the last third of its lifetime.
 const SHORT_LIFE_S: i64 = 9 * DAY_S;
 const WARN_PERCENT: i64 = 80;
 /// Maximum number of names in one finding.
 const NAMED_MAX: usize = 5;
 
-/// The id of a node and its page of metrics.
+/// A node id and the node's metrics text.
 pub(super) type NodePage<'a> = (u64, &'a str);
 
 pub(super) fn examine(pages: &[NodePage<'_>]) -> Vec<Check> {
@@ -25,7 +27,7 @@ pub(super) fn examine(pages: &[NodePage<'_>]) -> Vec<Check> {
         );
         return vec![unknown.named("limits")];
     }
-    let always = [fills(pages).named("limits"), tokens(pages).named("tokens")];
+    let always = [utilization(pages).named("limits"), tokens(pages).named("tokens")];
     let of_nodes = certificates(pages).map(|it| it.named("certificates"));
     always
         .into_iter()
@@ -34,7 +36,7 @@ pub(super) fn examine(pages: &[NodePage<'_>]) -> Vec<Check> {
         .collect()
 }
 
-fn fills(pages: &[NodePage<'_>]) -> Finding {
+fn utilization(pages: &[NodePage<'_>]) -> Finding {
     let mut high = BTreeMap::new();
     for (_, page) in pages {
         for (limit, used) in series(page, "oarlock_limit_used") {
@@ -57,7 +59,8 @@ fn fills(pages: &[NodePage<'_>]) -> Finding {
     warn(high.into_values().collect::<Vec<_>>().join("; "), advice)
 }
 
-/// Seconds by name over all nodes, each chosen among the values of the nodes.
+/// Collects a metric of remaining seconds by label, merging the values of different nodes with
+/// `choose`.
 fn by_name(
     pages: &[NodePage<'_>],
     metric: &str,
@@ -70,8 +73,9 @@ fn by_name(
     all.into_iter().map(|(name, left_s)| (left_s, format!("`{name}`"))).collect()
 }
 
-/// Warns of those that end soon, or else names the first end. `None` if there is none.
-fn first_ends(mut all: Vec<(i64, String)>, advice: &'static str) -> Option<Finding> {
+/// Warns about the items that expire soon, or otherwise reports the earliest expiry. Returns `None`
+/// for an empty list.
+fn earliest_expiries(mut all: Vec<(i64, String)>, advice: &'static str) -> Option<Finding> {
     all.sort_unstable();
     let sentence = |(left_s, name): &(i64, String)| match left_s {
         ..=0 => format!("{name} expired {} ago", span(-left_s)),
@@ -87,8 +91,8 @@ fn first_ends(mut all: Vec<(i64, String)>, advice: &'static str) -> Option<Findi
 }
 
 fn tokens(pages: &[NodePage<'_>]) -> Finding {
-    // The clock of a follower stands still between log entries, so the least time counts.
-    let mut finding = first_ends(
+    // A follower's clock advances only with log entries, so the minimum is the most current value.
+    let mut finding = earliest_expiries(
         by_name(pages, "oarlock_token_left_seconds", i64::min),
         "create a token of the same name and give it to its clients (`oarlock tokens create`), or revoke it if it is \
          meant to end",
@@ -103,8 +107,8 @@ fn tokens(pages: &[NodePage<'_>]) -> Finding {
 }
 
 fn clients(pages: &[NodePage<'_>]) -> Option<Finding> {
-    // One node that has seen the renewed certificate is enough.
-    first_ends(
+    // Use the maximum: the certificate has been renewed if any node has seen the new one.
+    earliest_expiries(
         by_name(pages, "oarlock_client_certificate_left_seconds", i64::max),
         "renew it with `oarlock pki client NAME` and give it to the client, or revoke it if it is meant to end",
     )
@@ -114,19 +118,19 @@ fn certificates(pages: &[NodePage<'_>]) -> Option<Finding> {
     const ADVICE: &str = "`oarlock pki node ID` renews a certificate and `oarlock pki revoke` a list; copy the file to \
                           the node, which needs no restart. docs/security.md shows how to replace an authority";
     let mut all = Vec::new();
-    let mut is_refused = false;
+    let mut has_expired = false;
     for (node, page) in pages {
         for (of, left_s) in series(page, "oarlock_certificate_left_seconds") {
             let life_s = labelled(page, "oarlock_certificate_life_seconds", of).unwrap_or(i64::MAX);
             let is_own = matches!(of, "api" | "peers");
-            is_refused |= is_own && left_s <= 0;
+            has_expired |= is_own && left_s <= 0;
             if life_s >= SHORT_LIFE_S || left_s <= life_s / 3 {
                 let kind = if is_own { "certificate for " } else { "" };
                 all.push((left_s, format!("the {kind}{of} of node {node}")));
             }
         }
     }
-    first_ends(all, ADVICE).map(|it| if is_refused { fail(it.found, ADVICE) } else { it })
+    earliest_expiries(all, ADVICE).map(|it| if has_expired { fail(it.found, ADVICE) } else { it })
 }
 
 #[cfg(test)]
@@ -139,14 +143,14 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_warned_of_at_four_fifths() {
-        let judged = |used| {
+    fn limit_warns_at_80_percent() {
+        let checked = |used| {
             let page = line("limit_used", "access-tokens", used)
                 + &line("limit_max", "access-tokens", 5_000);
-            fills(&[(1, &page)])
+            utilization(&[(1, &page)])
         };
-        assert_eq!(judged(3_999).verdict, Verdict::Pass);
-        let high = judged(4_000);
+        assert_eq!(checked(3_999).verdict, Verdict::Pass);
+        let high = checked(4_000);
         assert_eq!(
             (high.verdict, high.found.as_str()),
             (Verdict::Warn, "access-tokens: 4000 of 5000")
@@ -155,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_knows_the_end_of_a_token_and_any_node_a_renewed_client() {
+    fn token_expiry_uses_minimum_and_client_cert_uses_maximum() {
         let page = |days| {
             line("token_left_seconds", "ci", days * DAY_S)
                 + &line("client_certificate_left_seconds", "cd", days * DAY_S)
@@ -172,18 +176,18 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_a_program_renews_is_warned_of_in_its_last_third() {
-        let judged = |of, life_h: i64, left_h: i64| {
+    fn auto_renewed_certificate_warns_in_last_third() {
+        let checked = |of, life_h: i64, left_h: i64| {
             let page = line("certificate_left_seconds", of, left_h * 3_600)
                 + &line("certificate_life_seconds", of, life_h * 3_600);
             certificates(&[(1, &page)]).map(|it| it.verdict)
         };
-        assert_eq!((judged("api", 24, 20), judged("api", 24, 7)), (None, Some(Verdict::Warn)));
-        assert_eq!(judged("peers-authority", 9_000, 300), Some(Verdict::Warn));
-        assert_eq!(judged("peers", 9_000, 400), Some(Verdict::Pass));
-        assert_eq!(judged("peers", 9_000, -1), Some(Verdict::Fail));
+        assert_eq!((checked("api", 24, 20), checked("api", 24, 7)), (None, Some(Verdict::Warn)));
+        assert_eq!(checked("peers-authority", 9_000, 300), Some(Verdict::Warn));
+        assert_eq!(checked("peers", 9_000, 400), Some(Verdict::Pass));
+        assert_eq!(checked("peers", 9_000, -1), Some(Verdict::Fail));
         assert_eq!(
-            judged("api-revocation-list", 9_000, -1),
+            checked("api-revocation-list", 9_000, -1),
             Some(Verdict::Warn),
             "it stays in force"
         );

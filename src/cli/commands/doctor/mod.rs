@@ -1,7 +1,7 @@
-//! `oarlock doctor`: what could go wrong on this machine or in a cluster, each with what to do.
+//! `oarlock doctor`: checks this host or a running cluster, and gives advice for each problem.
 //!
-//! Changes nothing but a small file in the data directory, which it removes. Every check is bounded
-//! in time, so that a disk or a node that hangs is a finding and not a hanging doctor.
+//! Its only side effect is a small temporary file in the data directory. Every check has a timeout,
+//! so that a hung disk or node produces a finding instead of blocking the command.
 
 mod certificates;
 mod cluster;
@@ -17,8 +17,8 @@ use std::path::PathBuf;
 use clap::Args;
 use serde::Serialize;
 
-use crate::cli::Failure;
-use crate::cli::cluster::global_args::Target;
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
 
 const EXAMPLES: &str = "\
 Without --config it examines the cluster at the endpoints: nodes that answer, leader, quorum, members,
@@ -36,7 +36,7 @@ Examples:
 /// Find what is wrong with the cluster, or with this machine (--config), and say what to do
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Doctor {
+pub(crate) struct DoctorArgs {
     /// Examine this machine, for a node with this configuration, instead of the cluster
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
@@ -50,12 +50,12 @@ enum Verdict {
     Fail,
 }
 
-/// What one check found.
+/// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 struct Finding {
     verdict: Verdict,
     found: String,
-    /// What to do; nothing where all is well.
+    /// The suggested remedy. `None` if the check passed.
     #[serde(skip_serializing_if = "Option::is_none")]
     advice: Option<String>,
 }
@@ -87,30 +87,30 @@ fn fail(found: impl Into<String>, advice: impl Into<String>) -> Finding {
 }
 
 #[derive(Serialize)]
-struct Examined {
+struct DoctorReport {
     findings: Vec<Check>,
     warnings: usize,
     failures: usize,
 }
 
-pub(crate) async fn run(target: &Target, of: Doctor) -> Result<(), Failure> {
-    let findings = match &of.config {
-        Some(path) => host::examine(path, target.authority()).await,
-        None => cluster::examine(target).await,
+pub(crate) async fn run(globals: &GlobalArgs, args: DoctorArgs) -> Result<(), CliError> {
+    let findings = match &args.config {
+        Some(path) => host::examine(path, globals.authority()).await,
+        None => cluster::examine(globals).await,
     };
     let count = |verdict| findings.iter().filter(|it| it.finding.verdict == verdict).count();
     let warnings = count(Verdict::Warn);
     let failures = count(Verdict::Fail);
-    let findings = Examined { findings, warnings, failures };
-    target.show(&findings, described);
+    let findings = DoctorReport { findings, warnings, failures };
+    globals.show(&findings, described);
     match failures {
         0 => Ok(()),
-        1 => Err(Failure::refused("one check failed").with_result()),
-        many => Err(Failure::refused(format!("{many} checks failed")).with_result()),
+        1 => Err(CliError::refused("one check failed").with_result()),
+        many => Err(CliError::refused(format!("{many} checks failed")).with_result()),
     }
 }
 
-fn described(findings: &Examined) -> String {
+fn described(findings: &DoctorReport) -> String {
     let mut text = String::new();
     for Check { check, finding } in &findings.findings {
         let verdict = match finding.verdict {

@@ -1,4 +1,5 @@
-//! What `oarlock list` shows on a terminal: what is stopped, who has waited for longest, and then a row for each lock.
+//! The terminal view of `oarlock list`: freezes and lock-delays first, then the longest wait, then
+//! one row per lock.
 
 use std::time::Duration;
 
@@ -9,26 +10,27 @@ use oarlock_client::wire::{
 use oarlock_client::{Client, ClientError};
 use tokio::time::timeout;
 
-use crate::cli::Failure;
-use crate::cli::cluster::global_args::Target;
-use crate::cli::commands::list::ListLocks;
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::commands::list::ListArgs;
 use crate::cli::commands::tables::{covered, plan_times};
-use crate::cli::output::escape::of_part;
+use crate::cli::output::escape::partial_view_note;
 use crate::cli::output::names::short;
 use crate::cli::output::rejection::{KEPT, keeper};
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Cell, Fit, Table};
 use crate::cli::output::time_format::{Clock, span_ms};
 
-/// A node in touch with a leader knows a newer state than this.
+/// Maximum staleness of a node that is in contact with a leader.
 const FRESH_MS: u64 = 3_000;
-/// How long a node that is out of touch may hold up the board: for the state of another node, and for the freezes.
+/// Timeout of the extra requests after a stale response: for the other nodes' state, and for the
+/// freezes.
 const STALE_DEADLINE: Duration = Duration::from_secs(1);
-/// How long the locks may grow old while the board waits for the freezes.
+/// Timeout for fetching the freezes. It bounds how outdated the locks are when they are shown.
 const FREEZES_DEADLINE: Duration = Duration::from_secs(5);
-/// Freezes and closed locks that get a line above the table, of each kind.
+/// Maximum number of freezes, and of locks in lock-delay, that are listed above the table.
 const STOPS_MAX: usize = 5;
-/// A narrower screen gets a sentence for each lock in place of the table.
+/// On a narrower screen, each lock is shown as a paragraph instead of a table row.
 const TABLE_WIDTH_MIN: usize = 60;
 
 const COLUMNS: [(&str, Fit); 6] = [
@@ -42,37 +44,38 @@ const COLUMNS: [(&str, Fit); 6] = [
 
 pub(super) struct Board {
     overview: Overview,
-    /// The freezes that concern the prefix, if the cluster named them.
+    /// The freezes that overlap the prefix, or `None` if they could not be fetched.
     freezes: Option<Freezes>,
     shows_free: bool,
 }
 
 impl Board {
-    /// Returns `None` if the node is of a release without overviews.
+    /// Returns `None` if the node's release does not support overviews.
     pub(super) async fn read(
-        target: &Target,
+        globals: &GlobalArgs,
         client: &Client,
-        list: &ListLocks,
-    ) -> Result<Option<Self>, Failure> {
-        let ask = async |client: &Client| client.overview(&list.prefix, 0, list.limit).await;
-        let mut overview = match ask(client).await {
+        list: &ListArgs,
+    ) -> Result<Option<Self>, CliError> {
+        let query = async |client: &Client| client.overview(&list.prefix, 0, list.limit).await;
+        let mut overview = match query(client).await {
             Err(ClientError::Refused(problem)) if problem.kind == "not-found" => return Ok(None),
-            answer => answer?,
+            response => response?,
         };
         if !is_fresh(&overview) {
-            // Only this node may be cut off.
-            let nodes = target.addresses();
-            let asking =
-                nodes.iter().map(async |node| ask(&target.client_at(node, STALE_DEADLINE)).await);
+            // This node may be the only one that is partitioned, so try all endpoints.
+            let nodes = globals.addresses();
+            let requests = nodes
+                .iter()
+                .map(async |node| query(&globals.client_at(node, STALE_DEADLINE)).await);
             overview =
-                join_all(asking).await.into_iter().flatten().find(is_fresh).unwrap_or(overview);
+                join_all(requests).await.into_iter().flatten().find(is_fresh).unwrap_or(overview);
         }
-        let answer = if is_fresh(&overview) {
+        let response = if is_fresh(&overview) {
             timeout(FREEZES_DEADLINE, client.freezes("")).await
         } else {
             timeout(STALE_DEADLINE, client.stale_freezes("")).await
         };
-        let mut freezes = answer.ok().and_then(Result::ok);
+        let mut freezes = response.ok().and_then(Result::ok);
         if let Some(Freezes { freezes, plans, .. }) = &mut freezes {
             let concerns =
                 |name: &str| name.starts_with(&list.prefix) || covers(name, &list.prefix);
@@ -82,7 +85,7 @@ impl Board {
         Ok(Some(Self { overview, freezes, shows_free: list.all }))
     }
 
-    /// The board, with only as many rows as fit into `height` lines.
+    /// Renders the board, dropping rows until it fits into `height` lines.
     pub(super) fn draw(&self, screen: &Screen, clock: &Clock, height: usize) -> String {
         let paragraphs = |all: Vec<Cell>| -> String {
             all.iter().map(|(style, text)| screen.paragraph(*style, text, 3)).collect()
@@ -104,11 +107,11 @@ impl Board {
         }
     }
 
-    /// What changes with the state of the locks, and not with time alone.
-    pub(super) fn facts(&self) -> Vec<String> {
+    /// Returns a value that changes with the state of the locks, but not with the passage of time.
+    pub(super) fn fingerprint(&self) -> Vec<String> {
         let listed = self.overview.locks.iter();
-        let locks =
-            listed.map(|it| format!("{} {}", facts_of(&it.lock), it.reopens_in_ms.is_some()));
+        let locks = listed
+            .map(|it| format!("{} {}", lock_fingerprint(&it.lock), it.reopens_in_ms.is_some()));
         let freezes = self.in_force().iter().map(|it| format!("{} {:?}", it.token, it.reason));
         locks.chain(freezes).chain([is_fresh(&self.overview).to_string()]).collect()
     }
@@ -117,7 +120,7 @@ impl Board {
         self.freezes.as_ref().map_or(&[], |it| &it.freezes)
     }
 
-    /// What is stopped and until when, and what will be.
+    /// Returns the lines about conditions that block grants now, and about scheduled freezes.
     fn stops(&self, clock: &Clock) -> Vec<Cell> {
         let mut alarms = Vec::new();
         if !is_fresh(&self.overview) {
@@ -144,7 +147,7 @@ impl Board {
     fn summary(&self) -> Vec<Cell> {
         let Overview { held, waiting, longest, .. } = &self.overview;
         let frozen = match &self.freezes {
-            // An old state may lack a freeze.
+            // Stale state may be missing a freeze.
             _ if !is_fresh(&self.overview) => "",
             Some(all) if all.freezes.is_empty() && all.only.is_empty() => ", nothing frozen",
             Some(all) if all.freezes.is_empty() => ", no freeze of the names that you may see",
@@ -170,7 +173,7 @@ impl Board {
             (true, Some(_), _) => (Style::Alarm, "held, frozen"),
             (false, Some(_), _) => (Style::Alarm, "frozen"),
             (false, None, Some(_)) => (Style::Warning, "closed"),
-            // The first in the queue waits for other locks too.
+            // The first waiter is also waiting for other locks.
             (false, None, None) if lock.queue_length > 0 => (Style::Warning, "queued"),
             (false, None, None) => (Style::Faint, "free"),
         };
@@ -200,11 +203,11 @@ impl Board {
         ]
     }
 
-    /// What the table leaves out, and what to do next.
+    /// Returns the footer: omitted rows and suggested commands.
     fn notes(&self, row_count: usize) -> Vec<Cell> {
         let Overview { found, locks, only, .. } = &self.overview;
         let mut notes = Vec::new();
-        // Free locks come last.
+        // Free locks are sorted last.
         let is_rest_free = !self.shows_free && locks.get(row_count).is_some_and(is_free);
         match found.saturating_sub(row_count as u64) {
             0 => {}
@@ -214,7 +217,7 @@ impl Board {
             }
             left => notes.push(format!("Not shown: {left} more; name a prefix, or raise --limit")),
         }
-        notes.extend(of_part(only).lines().map(str::to_owned));
+        notes.extend(partial_view_note(only).lines().map(str::to_owned));
         notes.push(if row_count == 0 && self.in_force().is_empty() {
             "Take a lock: oarlock run LOCK -- COMMAND, or oarlock lock LOCK --for 1h".to_owned()
         } else {
@@ -224,7 +227,7 @@ impl Board {
     }
 }
 
-/// A row of the table as a paragraph.
+/// Formats a table row as a paragraph.
 fn in_lines(row: &[Cell; 6], screen: &Screen) -> String {
     let [state, lock, reason, who, age, waiting] = row.each_ref().map(|(_, text)| text.as_str());
     let parts = [(" by ", who), (" for ", age), (": ", reason), ("; waiting: ", waiting)];
@@ -233,8 +236,8 @@ fn in_lines(row: &[Cell; 6], screen: &Screen) -> String {
     screen.paragraph(row[0].0, &format!("{lock} {state}{rest}"), 4)
 }
 
-/// What changes with the state of a lock, and not with time alone.
-pub(super) fn facts_of(lock: &Lock) -> String {
+/// Returns a value that changes with the state of a lock, but not with the passage of time.
+pub(super) fn lock_fingerprint(lock: &Lock) -> String {
     let holders: Vec<_> = lock.holders.iter().map(|it| (it.token, &it.metadata)).collect();
     let waiters: Vec<_> = lock.waiters.iter().map(|it| &it.owner).collect();
     format!("{:?}", (&lock.lock, lock.holder_count, lock.queue_length, holders, waiters))
@@ -248,12 +251,12 @@ fn is_free(listed: &OverviewLock) -> bool {
     !listed.lock.held && listed.lock.queue_length == 0 && listed.reopens_in_ms.is_none()
 }
 
-/// Whether a freeze or an exception with this name is about the lock.
+/// Returns true if a freeze or exception called `name` applies to `lock`.
 fn covers(name: &str, lock: &str) -> bool {
     name == "/" || name == lock || (name.ends_with('/') && lock.starts_with(name))
 }
 
-/// A span without its small units, for a narrow column.
+/// Formats a duration without its minor units, for a narrow column.
 fn age(ms: u64) -> String {
     let unit_ms = [86_400_000, 3_600_000].into_iter().find(|unit_ms| ms / 2 >= *unit_ms);
     span_ms(ms - ms % unit_ms.unwrap_or(if ms < 60_000 { 1_000 } else { 60_000 }))
@@ -283,7 +286,7 @@ fn frozen(freeze: &Freeze, clock: &Clock) -> String {
     format!("FROZEN {} {end}, by {who}{reason}", covered(what, &freeze.except))
 }
 
-/// The plans that do not work, and the one that begins next.
+/// Returns lines for the scheduled freezes that have a problem, and for the next one to start.
 fn planned(plans: &[Plan], clock: &Clock) -> Vec<Cell> {
     let line = |plan: &Plan| format!("Planned freeze: {} {}", plan.name, plan_times(plan, clock));
     let (broken, sound): (Vec<&Plan>, Vec<&Plan>) =
@@ -356,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn stops_come_first_and_free_locks_are_folded_away() {
+    fn board_shows_freezes_first_and_hides_free_locks() {
         let expected = "\
 FROZEN prod/ except prod/status until 14:44 CET (2 h), by anna: migration
 CLOSED stage/db until 12:54 CET (10 min)
@@ -377,7 +380,7 @@ What keeps you out: oarlock why LOCK. What you may do: oarlock whoami
     }
 
     #[test]
-    fn a_narrow_screen_gets_sentences_and_a_kept_lock_is_an_alarm() {
+    fn narrow_board_uses_paragraphs_and_retained_lock_is_flagged() {
         let mut board = busy_day();
         let text = board.draw(&plain(59), &berlin(), usize::MAX);
         assert!(
@@ -390,13 +393,13 @@ What keeps you out: oarlock why LOCK. What you may do: oarlock whoami
     }
 
     #[test]
-    fn a_low_screen_loses_rows_and_says_so() {
+    fn short_screen_drops_rows_and_reports_count() {
         let text = busy_day().draw(&plain(100), &berlin(), 10);
         assert!(text.lines().count() == 10 && text.contains("Not shown: 11 more"), "{text}");
     }
 
     #[test]
-    fn what_is_not_known_never_reads_as_nothing_frozen() {
+    fn unknown_freezes_are_never_shown_as_nothing_frozen() {
         let mut board = Board { freezes: None, ..busy_day() };
         board.overview.staleness_ms = Some(Staleness::Unknown);
         let text = board.draw(&plain(100), &berlin(), usize::MAX);

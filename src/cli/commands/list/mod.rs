@@ -1,4 +1,4 @@
-//! `oarlock list`: a board for a person at a terminal, and one line for each lock on a pipe.
+//! `oarlock list`: shows an overview on a terminal, and one line per lock on a pipe.
 
 mod board;
 mod live;
@@ -9,11 +9,11 @@ use clap::Args;
 use oarlock_client::Client;
 use oarlock_client::wire::{ListedLocks, who};
 
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::graph;
-use crate::cli::output::escape::of_part;
+use crate::cli::output::escape::partial_view_note;
 use crate::cli::output::time_format::Clock;
-use crate::cli::{Failure, print};
+use crate::cli::{CliError, print};
 
 use board::Board;
 
@@ -26,7 +26,7 @@ use board::Board;
 ///
 /// Example: oarlock list --watch
 #[derive(Debug, Args)]
-pub(crate) struct ListLocks {
+pub(crate) struct ListArgs {
     /// Show only locks whose names start with this
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
@@ -47,53 +47,57 @@ pub(crate) struct ListLocks {
     graph: bool,
 }
 
-impl ListLocks {
+impl ListArgs {
     pub(crate) fn watched(self) -> Self {
         Self { watch: true, ..self }
     }
 }
 
-pub(crate) async fn list(target: &Target, list: ListLocks) -> Result<(), Failure> {
+pub(crate) async fn list(globals: &GlobalArgs, list: ListArgs) -> Result<(), CliError> {
     if list.graph {
-        return graph::show(target, &list.prefix).await;
+        return graph::show(globals, &list.prefix).await;
     }
-    let client = target.client();
+    let client = globals.client();
     if list.watch {
-        return live::follow(target, &client, &list).await;
+        return live::follow(globals, &client, &list).await;
     }
-    Listing::read(target, &client, &list).await?.print(target);
+    Listing::read(globals, &client, &list).await?.print(globals);
     Ok(())
 }
 
 enum Listing {
     Board(Box<Board>),
-    /// For scripts, and from a node that is too old for a board.
+    /// A plain page of locks, for scripts and for nodes that do not support overviews.
     Page(ListedLocks),
 }
 
 impl Listing {
-    async fn read(target: &Target, client: &Client, list: &ListLocks) -> Result<Self, Failure> {
-        if target.screen().is_some()
+    async fn read(
+        globals: &GlobalArgs,
+        client: &Client,
+        list: &ListArgs,
+    ) -> Result<Self, CliError> {
+        if globals.screen().is_some()
             && list.cursor.is_none()
-            && let Some(board) = Board::read(target, client, list).await?
+            && let Some(board) = Board::read(globals, client, list).await?
         {
             return Ok(Self::Board(Box::new(board)));
         }
         Ok(Self::Page(client.list_visible(&list.prefix, list.limit, list.cursor.as_deref()).await?))
     }
 
-    fn print(&self, target: &Target) {
+    fn print(&self, globals: &GlobalArgs) {
         match self {
             Self::Board(board) => {
-                let drawn = target.screen().map(|it| board.draw(&it, &Clock::local(), usize::MAX));
+                let drawn = globals.screen().map(|it| board.draw(&it, &Clock::local(), usize::MAX));
                 print(&drawn.unwrap_or_default());
             }
-            Self::Page(page) => target.show(page, lines),
+            Self::Page(page) => globals.show(page, lines),
         }
     }
 }
 
-/// The text that scripts read.
+/// Formats the plain text output, which scripts parse.
 fn lines(ListedLocks { page, only, .. }: &ListedLocks) -> String {
     let mut text = String::new();
     for lock in &page.locks {
@@ -104,5 +108,5 @@ fn lines(ListedLocks { page, only, .. }: &ListedLocks) -> String {
         let _ = writeln!(text, "more: --cursor '{cursor}'");
     }
     let text = if text.is_empty() { "no locks\n".to_owned() } else { text };
-    text + &of_part(only)
+    text + &partial_view_note(only)
 }

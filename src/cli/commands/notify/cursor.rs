@@ -1,57 +1,63 @@
-//! How far the notices have come. The lock of the instance that posts carries it as its value, so that a former holder
-//! cannot write it.
+//! The cursor, which records how far notifications have been posted. It is stored as the value of
+//! the notifier's lock, so an instance that has lost the lock cannot overwrite it.
 
 use std::cell::Cell;
 
 use oarlock_client::{Client, ClientError};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::{Failure, note};
+use crate::cli::{CliError, note};
 
-/// The value of the lock, in JSON. Earlier releases refuse a value with other fields.
+/// The cursor as it is stored in the lock's value, in JSON. Earlier releases reject additional
+/// fields, so the fields must not change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Saved {
-    /// All events up to this revision are posted. Without it, up to the write of this value.
+pub(super) struct CursorRecord {
+    /// All events up to this revision have been posted. If absent, it is the revision at which this
+    /// value was written.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) revision: Option<u64>,
-    /// Wall clock of the last look for long waits and holds whose notices were accepted.
+    /// Wall-clock time of the last threshold scan whose notifications were accepted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) looked_ms: Option<u64>,
 }
 
-/// The lock that carries the position.
-pub(super) struct OwnLock<'a> {
+/// The notifier's lock, whose value stores the cursor.
+pub(super) struct CursorLock<'a> {
     pub(super) client: &'a Client,
     pub(super) name: &'a str,
-    /// Whether the user chose the name, which may be that of a lock with another purpose.
+    /// True if the name comes from `--lock`. The lock may then belong to another application.
     is_chosen: bool,
-    /// How far this instance has come without the lock.
-    unsaved: Cell<Saved>,
+    /// The progress that this instance has made while posting without the lock.
+    unsaved: Cell<CursorRecord>,
 }
 
-impl<'a> OwnLock<'a> {
+impl<'a> CursorLock<'a> {
     pub(super) fn new(client: &'a Client, name: &'a str, is_chosen: bool) -> Self {
         Self { client, name, is_chosen, unsaved: Cell::default() }
     }
 }
 
-pub(super) struct Position<'a> {
-    lock: &'a OwnLock<'a>,
+pub(super) struct Cursor<'a> {
+    lock: &'a CursorLock<'a>,
     /// `None` while this instance posts without the lock.
     lease_id: Option<&'a str>,
-    pub(super) saved: Saved,
+    pub(super) saved: CursorRecord,
 }
 
-/// Whether the value of a lock is a position.
-pub(super) fn is_one(value: &str) -> bool {
-    serde_json::from_str::<Saved>(value).is_ok()
+/// Returns true if a lock's value parses as a cursor.
+pub(super) fn is_cursor(value: &str) -> bool {
+    serde_json::from_str::<CursorRecord>(value).is_ok()
 }
 
-impl<'a> Position<'a> {
-    /// Reads where the former instance ended, and writes it under this lease: that shows the others that an instance holds
-    /// the lock. The first one begins now.
-    pub(super) async fn open(lock: &'a OwnLock<'a>, lease_id: &'a str) -> Result<Self, Failure> {
+impl<'a> Cursor<'a> {
+    /// Reads the previous instance's cursor and rewrites it under this lease, which shows other
+    /// instances that a notifier holds the lock. Without a stored cursor, it starts at the current
+    /// revision.
+    pub(super) async fn open(
+        lock: &'a CursorLock<'a>,
+        lease_id: &'a str,
+    ) -> Result<Self, CliError> {
         let mut saved = read(lock).await?;
         let text = serde_json::to_string(&saved).unwrap_or_default();
         let written = lock.client.set_value(lock.name, lease_id, &text).await?;
@@ -60,8 +66,9 @@ impl<'a> Position<'a> {
         Ok(Self { lock, lease_id: Some(lease_id), saved })
     }
 
-    /// Reads where the former instance ended. The first one begins at the last event of the lock, such as its own request.
-    pub(super) async fn without_lock(lock: &'a OwnLock<'a>) -> Result<Self, Failure> {
+    /// Reads the previous instance's cursor without holding the lock. Without a stored cursor, it
+    /// starts at the lock's latest event, such as this instance's own request.
+    pub(super) async fn without_lock(lock: &'a CursorLock<'a>) -> Result<Self, CliError> {
         let mut saved = read(lock).await?;
         if saved.revision.is_none() {
             saved.revision = lock.client.inspect(lock.name, false).await?.revision;
@@ -70,13 +77,14 @@ impl<'a> Position<'a> {
         Ok(Self { lock, lease_id: None, saved })
     }
 
-    /// Saves that everything up to this revision is posted, and when the locks were looked at if they were. Fails if the lock
-    /// is lost. If no node answers, the next write makes up for this one.
+    /// Stores the last posted revision and the time of the last scan, where given. Fails if the
+    /// lock is lost. An unreachable cluster is not an error, because the next write supersedes this
+    /// one.
     pub(super) async fn save(
         &mut self,
         revision: Option<u64>,
         looked_ms: Option<u64>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         self.saved.revision = revision.or(self.saved.revision);
         self.saved.looked_ms = looked_ms.or(self.saved.looked_ms);
         let Some(lease_id) = self.lease_id else {
@@ -91,28 +99,30 @@ impl<'a> Position<'a> {
     }
 }
 
-/// The later of two positions: the one in the lock, and the one that this instance reached without the lock.
-async fn read(lock: &OwnLock<'_>) -> Result<Saved, Failure> {
+/// Returns the later of the stored cursor and the progress that this instance made without the
+/// lock.
+async fn read(lock: &CursorLock<'_>) -> Result<CursorRecord, CliError> {
     let own = lock.name;
     let unsaved = lock.unsaved.get();
     let value = match lock.client.value(own).await {
         Err(ClientError::Refused(problem)) if problem.kind == "no-value" => return Ok(unsaved),
         value => value?,
     };
-    let saved = match serde_json::from_str::<Saved>(&value.value) {
+    let saved = match serde_json::from_str::<CursorRecord>(&value.value) {
         Ok(saved) => saved,
         Err(_) if lock.is_chosen => {
             let text = format!("{own} carries a value of another program: choose another --lock");
-            return Err(Failure::usage(text));
+            return Err(CliError::usage(text));
         }
-        // The default lock belongs to the instances, and another client must not be able to stop them with a value.
+        // The default lock is reserved for notifiers, and another client must not be able to stop
+        // them by writing a value.
         Err(_) => {
             note(&format!(
                 "oarlock: WARNING: another program wrote the value of {own}; notices before that may be lost"
             ));
-            Saved::default()
+            CursorRecord::default()
         }
     };
     let revision = saved.revision.or(Some(value.revision)).max(unsaved.revision);
-    Ok(Saved { revision, looked_ms: saved.looked_ms.max(unsaved.looked_ms) })
+    Ok(CursorRecord { revision, looked_ms: saved.looked_ms.max(unsaved.looked_ms) })
 }

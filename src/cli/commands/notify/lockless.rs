@@ -1,49 +1,53 @@
-//! Posts without the lock while it keeps all instances out: it is frozen or closed for long, or another program holds it.
+//! Keeps notifications flowing while no instance can acquire the notifier's lock, because it is
+//! frozen, in a long lock-delay, or held by another application.
 //!
-//! The lock only prevents that a notice comes twice, and no notice at all is worse. Of the instances that wait, the first
-//! in the queue posts. It cannot save its position, so an instance that replaces it repeats its notices.
+//! The lock only prevents duplicates, and missing notifications are worse than duplicates. The
+//! first instance in the queue therefore posts without the lock. It cannot save its cursor, so its
+//! successor posts the same notifications again.
 
 use std::time::Duration;
 
 use oarlock_client::wire::InspectedLock;
 use tokio::time::sleep;
 
-use super::cursor::{self, Position};
-use super::watcher::Follower;
+use super::cursor::{self, Cursor};
+use super::watcher::EventWatcher;
 use super::{TTL, message};
 use crate::cli::flags::time::ms;
-use crate::cli::output::escape::in_one_line;
-use crate::cli::output::rejection::NEVER;
-use crate::cli::{Failure, note};
+use crate::cli::output::escape::escape_line;
+use crate::cli::output::rejection::PERMANENT;
+use crate::cli::{CliError, note};
 
-/// The key of metadata that marks the request of an instance. Its text tells the instances apart.
+/// The metadata key that marks a request as coming from a notifier. The value identifies the
+/// instance.
 pub(super) const INSTANCE_KEY: &str = "oarlock.notifier";
-/// Time between two looks at the lock. A new holder writes its position sooner.
-const LOOK_EVERY: Duration = Duration::from_secs(3);
+/// Interval between polls of the lock. A new holder writes its cursor in less time than this.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Runs beside the wait for the lock. Returns only a failure that no repetition avoids.
-pub(super) async fn stand_in(follower: &Follower<'_>, instance: &str) -> Failure {
-    let own = follower.own.name;
+/// Posts notifications whenever the lock is blocked. Runs concurrently with the wait for the lock,
+/// and returns only on a permanent error.
+pub(super) async fn post_without_lock(watcher: &EventWatcher<'_>, instance: &str) -> CliError {
+    let own = watcher.own.name;
     let mut is_announced = false;
     loop {
-        let why = kept_out(follower, instance).await;
+        let why = kept_out(watcher, instance).await;
         let text = format!(
             "{own} keeps `oarlock notify` out ({why}); notices go on, and some may come twice"
         );
-        note(&format!("oarlock: WARNING: {}", in_one_line(&text)));
+        note(&format!("oarlock: WARNING: {}", escape_line(&text)));
         let posting = async {
-            let position = match Position::without_lock(&follower.own).await {
+            let position = match Cursor::without_lock(&watcher.own).await {
                 Ok(position) => position,
                 Err(failure) => return failure,
             };
             if !is_announced {
-                follower.send(&[message::of_kept_out(own, &why)]).await;
+                watcher.send(&[message::of_kept_out(own, &why)]).await;
                 is_announced = true;
             }
-            follower.follow(Some(position)).await
+            watcher.follow(Some(position)).await
         };
         let failure = tokio::select! {
-            () = relieved(follower, instance) => None,
+            () = wait_until_unblocked(watcher, instance) => None,
             failure = posting => Some(failure),
         };
         match failure {
@@ -51,17 +55,17 @@ pub(super) async fn stand_in(follower: &Follower<'_>, instance: &str) -> Failure
                 note("oarlock: this instance no longer has to post without its lock");
                 is_announced = false;
             }
-            Some(failure) if failure.code == NEVER => return failure,
+            Some(failure) if failure.code == PERMANENT => return failure,
             Some(failure) => note(&format!("oarlock: {}; trying again", failure.text)),
         }
     }
 }
 
-/// Waits until two looks in a row find that this instance has to post, and returns why.
-async fn kept_out(follower: &Follower<'_>, instance: &str) -> String {
+/// Waits until two consecutive polls show that this instance has to post, and returns the reason.
+async fn kept_out(watcher: &EventWatcher<'_>, instance: &str) -> String {
     let mut was_kept_out = false;
     loop {
-        let why = next_look(follower).await.and_then(|lock| obstacle(&lock, instance));
+        let why = poll_lock(watcher).await.and_then(|lock| obstacle(&lock, instance));
         match why {
             Some(why) if was_kept_out => return why,
             why => was_kept_out = why.is_some(),
@@ -69,23 +73,26 @@ async fn kept_out(follower: &Follower<'_>, instance: &str) -> String {
     }
 }
 
-/// Waits until another instance posts, or the lock is about to reopen.
-async fn relieved(follower: &Follower<'_>, instance: &str) {
-    while next_look(follower).await.is_none_or(|lock| obstacle(&lock, instance).is_some()) {}
+/// Waits until another instance posts, or the lock is about to become available.
+async fn wait_until_unblocked(watcher: &EventWatcher<'_>, instance: &str) {
+    while poll_lock(watcher).await.is_none_or(|lock| obstacle(&lock, instance).is_some()) {}
 }
 
-async fn next_look(follower: &Follower<'_>) -> Option<InspectedLock> {
-    sleep(LOOK_EVERY).await;
-    follower.client.inspect_all(follower.own.name, false).await.ok()
+async fn poll_lock(watcher: &EventWatcher<'_>) -> Option<InspectedLock> {
+    sleep(POLL_INTERVAL).await;
+    watcher.client.inspect_all(watcher.own.name, false).await.ok()
 }
 
-/// What keeps all instances from the lock, if this is the one that has to post meanwhile.
+/// Returns the reason why the lock is blocked, if this instance is the one that has to post in the
+/// meantime.
 fn obstacle(inspected: &InspectedLock, instance: &str) -> Option<String> {
     let lock = &inspected.lock;
-    // The instances of every release write their position when they get the lock.
-    let is_at_work = lock.value.as_ref().is_some_and(|it| it.current && cursor::is_one(&it.value));
+    // Notifiers of every release write their cursor as soon as they acquire the lock.
+    let is_at_work =
+        lock.value.as_ref().is_some_and(|it| it.current && cursor::is_cursor(&it.value));
     let first = lock.waiters.iter().find_map(|waiter| waiter.metadata.get(INSTANCE_KEY));
-    // The lock of an instance that was lost is closed for at most its TTL, and that instance may post until then.
+    // After an instance is lost, the lock-delay lasts at most its TTL, and that instance may still
+    // be posting until then.
     let reopens_in_ms = lock.why.as_ref().and_then(|why| why.reopens_in_ms);
     let reopens_soon = reopens_in_ms.is_some_and(|left_ms| left_ms <= ms(TTL));
     let has_to_post = !is_at_work && !reopens_soon && first.is_none_or(|first| first == instance);
@@ -114,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_holder_that_has_written_a_position_is_an_instance() {
+    fn holder_is_notifier_only_if_it_wrote_cursor() {
         assert_eq!(obstacle(&lock(r#"{"revision":7}"#, true, &[]), "me"), None);
         for other in [lock(r#"{"revision":7}"#, false, &[]), lock("mine", true, &[])] {
             assert_eq!(obstacle(&other, "me").as_deref(), Some("held by eve"));
@@ -122,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_instance_in_the_queue_posts() {
+    fn first_queued_instance_posts_without_lock() {
         let queue =
             [json!({}), json!({ INSTANCE_KEY: "first" }), json!({ INSTANCE_KEY: "second" })];
         let lock = lock("{}", false, &queue);

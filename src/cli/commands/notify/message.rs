@@ -1,4 +1,4 @@
-//! The texts of the notices. Parts that clients wrote stay text in one line, without control characters, and are cut.
+//! The texts of notifications. Client-supplied parts are escaped to a single line and truncated.
 
 use jiff::tz::TimeZone;
 use oarlock_client::Client;
@@ -6,35 +6,36 @@ use oarlock_client::stream::WatchEvent;
 use oarlock_client::wire::{Freeze, Holder, Metadata, PastGrant, Waiter, who};
 use oarlock_core::history::MAX_HOLD_KEY;
 
-use super::On;
-use crate::cli::output::escape::in_one_line;
+use super::EventFilter;
+use crate::cli::output::escape::escape_line;
 use crate::cli::output::names::short;
-use crate::cli::output::time_format::{Clock, now_ms, of_wall_ms, span_ms, wall_ms};
+use crate::cli::output::time_format::{Clock, from_wall_ms, now_ms, span_ms, wall_ms};
 
-/// Maximum number of notices in one message.
-pub(super) const TOGETHER_MAX: usize = 20;
-/// Longest part of a text that a client wrote, in characters.
+/// Maximum number of notifications in one message.
+pub(super) const BATCH_MAX: usize = 20;
+/// Maximum length of a client-supplied part, in characters.
 const PART_MAX: usize = 300;
-/// Longest link; browsers and chats take no longer ones.
+/// Maximum length of a link. Browsers and chat services reject longer ones.
 const LINK_BYTES_MAX: usize = 2_000;
-/// An older notice states its age. Clocks of machines differ by less.
+/// Age from which a notification includes its age. It is larger than the expected clock skew.
 const OLD_MS: u64 = 120_000;
 
-/// One report to the webhook.
+/// One notification. A webhook message contains one or more.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Notice {
-    /// For programs: an event of `--on`, or `left-queue`, `waiting`, `held`, `gap`, `kept-out` or `others`.
+pub(super) struct Notification {
+    /// The machine-readable type: an event of `--on`, or `left-queue`, `waiting`, `held`, `gap`,
+    /// `kept-out` or `others`.
     pub(super) kind: &'static str,
     pub(super) lock: String,
     pub(super) text: String,
-    /// The job of the holder.
+    /// The link to the holder's CI job.
     pub(super) link: Option<String>,
-    /// Wall clock of what happened.
+    /// Wall-clock time of the event.
     pub(super) at_ms: Option<u64>,
 }
 
-impl Notice {
-    /// The text, with its age if the webhook gets it late.
+impl Notification {
+    /// Returns the text, with its age appended if it is delivered late.
     pub(super) fn line(&self, now_ms: u64) -> String {
         let age_ms = self.at_ms.map_or(0, |at_ms| now_ms.saturating_sub(at_ms)) / 1_000 * 1_000;
         if age_ms < OLD_MS {
@@ -44,8 +45,8 @@ impl Notice {
     }
 }
 
-impl On {
-    /// The category of an event, if it has a notice.
+impl EventFilter {
+    /// Returns the `--on` category of an event, or `None` if it never causes a notification.
     pub(super) fn of(kind: &str, how: Option<&str>, is_background: bool) -> Option<Self> {
         match kind {
             "frozen" => Some(Self::Frozen),
@@ -54,26 +55,26 @@ impl On {
             "expired" | "session-expired" | "command-expired" => Some(Self::Expired),
             "granted" if how == Some("override") => Some(Self::Override),
             "granted" if how == Some("background") => Some(Self::Granted),
-            // Without a notice, the person would keep waiting for a grant that never comes.
+            // Without a notification, the user would keep waiting for a grant that never comes.
             "left-queue" if is_background && how != Some("released") => Some(Self::Granted),
             _ => None,
         }
     }
 }
 
-/// What the cluster knows besides the event.
+/// Details of a grant or freeze that its event does not contain.
 #[derive(Debug, Default)]
 struct Details {
     metadata: Metadata,
     at_ms: Option<u64>,
-    /// For how long a freeze was made.
+    /// The total duration of a freeze.
     lasts_ms: Option<u64>,
 }
 
 impl Details {
-    async fn of(client: &Client, on: On, event: &WatchEvent) -> Self {
+    async fn of(client: &Client, on: EventFilter, event: &WatchEvent) -> Self {
         let Some(token) = event.token else { return Self::default() };
-        if on == On::Frozen {
+        if on == EventFilter::Frozen {
             let freezes =
                 client.freezes(&event.lock).await.map(|it| it.freezes).unwrap_or_default();
             let freeze = freezes.into_iter().find(|freeze| freeze.token == token);
@@ -89,8 +90,8 @@ impl Details {
         Self { metadata: freeze.metadata, at_ms, lasts_ms }
     }
 
-    fn of_grant(grant: PastGrant, on: On) -> Self {
-        let at = if matches!(on, On::Override | On::Granted) {
+    fn of_grant(grant: PastGrant, on: EventFilter) -> Self {
+        let at = if matches!(on, EventFilter::Override | EventFilter::Granted) {
             Some(&grant.since)
         } else {
             grant.until.as_ref()
@@ -100,45 +101,53 @@ impl Details {
     }
 }
 
-/// The notice of an event, with what the cluster still knows of it.
-pub(super) async fn of_event(client: &Client, on: On, event: &WatchEvent) -> Notice {
-    // The readers of a chat may be anywhere, so the zone is always named.
+/// Builds the notification for an event, with any details that the cluster still has.
+pub(super) async fn of_event(client: &Client, on: EventFilter, event: &WatchEvent) -> Notification {
+    // Readers of a chat can be in any time zone, so the zone is always printed.
     with_details(on, event, &Details::of(client, on, event).await, &Clock::of(TimeZone::system()))
 }
 
-fn with_details(on: On, event: &WatchEvent, details: &Details, clock: &Clock) -> Notice {
+fn with_details(
+    on: EventFilter,
+    event: &WatchEvent,
+    details: &Details,
+    clock: &Clock,
+) -> Notification {
     let lock = name(&event.lock);
-    // An event has the name of the holder in its owner already.
+    // The owner in an event already includes the holder name.
     let owner = named(event.owner.as_deref().unwrap_or("a client"), &details.metadata);
     let after = event.held_ms.map_or_else(String::new, |ms| format!(" after {}", span_ms(ms)));
     let end = details.at_ms.zip(details.lasts_ms).map_or_else(String::new, |(at_ms, lasts_ms)| {
-        let end = of_wall_ms(at_ms.saturating_add(lasts_ms));
+        let end = from_wall_ms(at_ms.saturating_add(lasts_ms));
         format!(" for {}, until {}", span_ms(lasts_ms), clock.nearest_minute(end))
     });
-    // Only an operator who ends the grant of another client gives a reason for that.
+    // The event of a thaw or expiry has a reason only if an operator ended another client's grant.
+    // Otherwise, show the holder's own reason.
     let reason = match (&event.reason, on) {
-        (None, On::Thawed | On::Expired) => details.metadata.get("reason"),
+        (None, EventFilter::Thawed | EventFilter::Expired) => details.metadata.get("reason"),
         (given, _) => given.as_ref(),
     };
     let (kind, text) = match on {
-        On::Frozen => ("frozen", format!("{lock} frozen by {owner}{end}")),
-        On::Thawed => ("thawed", format!("{lock} thawed{after} (frozen by {owner})")),
-        On::Forced => ("forced", format!("{lock} taken from {owner}{after}")),
-        On::Expired if event.kind == "command-expired" => {
+        EventFilter::Frozen => ("frozen", format!("{lock} frozen by {owner}{end}")),
+        EventFilter::Thawed => ("thawed", format!("{lock} thawed{after} (frozen by {owner})")),
+        EventFilter::Forced => ("forced", format!("{lock} taken from {owner}{after}")),
+        EventFilter::Expired if event.kind == "command-expired" => {
             ("expired", format!("a command of {owner} was lost while it ran under {lock}"))
         }
-        On::Granted if event.kind == "left-queue" => {
+        EventFilter::Granted if event.kind == "left-queue" => {
             let how = part(event.how.as_deref().unwrap_or("expired"));
             ("left-queue", format!("{owner}, you no longer wait for {lock} ({how})"))
         }
-        On::Expired if details.metadata.contains_key(MAX_HOLD_KEY) => {
+        EventFilter::Expired if details.metadata.contains_key(MAX_HOLD_KEY) => {
             ("expired", format!("the time of {owner} with {lock} is over{after}"))
         }
-        On::Expired => ("expired", format!("{lock} lost by {owner}{after}")),
-        On::Override => ("override", format!("{lock} taken by {owner} with an override")),
-        On::Granted => ("granted", format!("{owner}, it is your turn: you hold {lock} now")),
+        EventFilter::Expired => ("expired", format!("{lock} lost by {owner}{after}")),
+        EventFilter::Override => ("override", format!("{lock} taken by {owner} with an override")),
+        EventFilter::Granted => {
+            ("granted", format!("{owner}, it is your turn: you hold {lock} now"))
+        }
     };
-    Notice {
+    Notification {
         kind,
         lock: event.lock.clone(),
         text: text + &why(reason.map(String::as_str)),
@@ -147,31 +156,31 @@ fn with_details(on: On, event: &WatchEvent, details: &Details, clock: &Clock) ->
     }
 }
 
-/// Reports that the cluster no longer has some events.
-pub(super) fn of_gap(prefix: &str) -> Notice {
+/// Reports that events were missed because the cluster has discarded them.
+pub(super) fn of_gap(prefix: &str) -> Notification {
     let about = if prefix.is_empty() { String::new() } else { format!(" about {}", part(prefix)) };
     let text = format!(
         "some notices{about} are missing: the cluster no longer has all events since the last one"
     );
-    Notice { kind: "gap", lock: prefix.to_owned(), text, ..Notice::default() }
+    Notification { kind: "gap", lock: prefix.to_owned(), text, ..Notification::default() }
 }
 
-/// Reports that an instance posts without its lock.
-pub(super) fn of_kept_out(own: &str, why: &str) -> Notice {
+/// Reports that an instance is posting without its lock.
+pub(super) fn of_kept_out(own: &str, why: &str) -> Notification {
     let text = format!(
         "{} keeps oarlock notify out ({}); notices go on, and some may come twice",
         part(own),
         part(why)
     );
-    Notice { kind: "kept-out", lock: own.to_owned(), text, ..Notice::default() }
+    Notification { kind: "kept-out", lock: own.to_owned(), text, ..Notification::default() }
 }
 
-/// A lock that one client has held for long.
-pub(super) fn of_hold(lock: &str, holder: &Holder) -> Notice {
+/// Reports a hold that has exceeded `--held`.
+pub(super) fn of_hold(lock: &str, holder: &Holder) -> Notification {
     let held = span_ms(holder.held_ms);
     let owner = client(&holder.owner, &holder.metadata);
     let reason = why(holder.metadata.get("reason").map(String::as_str));
-    Notice {
+    Notification {
         kind: "held",
         lock: lock.to_owned(),
         text: format!("{} held for {held} by {owner}{reason}", name(lock)),
@@ -180,15 +189,15 @@ pub(super) fn of_hold(lock: &str, holder: &Holder) -> Notice {
     }
 }
 
-/// A lock for which one client has waited for long.
-pub(super) fn of_wait(lock: &str, waiter: &Waiter, holder: Option<&Holder>) -> Notice {
+/// Reports a wait that has exceeded `--waiting`.
+pub(super) fn of_wait(lock: &str, waiter: &Waiter, holder: Option<&Holder>) -> Notification {
     let owner = part(&who(&waiter.owner, &waiter.metadata));
     let since = span_ms(waiter.waiting_ms);
     let held_by = |it: &Holder| {
         format!("; held by {} for {}", client(&it.owner, &it.metadata), span_ms(it.held_ms))
     };
     let held = holder.map_or_else(String::new, held_by);
-    Notice {
+    Notification {
         kind: "waiting",
         lock: lock.to_owned(),
         text: format!("{}: {owner} has waited for {since}{held}", name(lock)),
@@ -197,23 +206,23 @@ pub(super) fn of_wait(lock: &str, waiter: &Waiter, holder: Option<&Holder>) -> N
     }
 }
 
-/// There are more long waits and holds than fit into a message.
-pub(super) fn of_others(count: usize, prefix: &str) -> Notice {
+/// Summarizes the long waits and holds that did not fit into the message.
+pub(super) fn of_others(count: usize, prefix: &str) -> Notification {
     let text = format!("and {count} more; see `oarlock list {}`", part(prefix));
-    Notice { kind: "others", lock: prefix.to_owned(), text, ..Notice::default() }
+    Notification { kind: "others", lock: prefix.to_owned(), text, ..Notification::default() }
 }
 
-/// Stands for notices that the webhook cannot read.
-pub(super) fn of_refused(count: usize) -> Notice {
+/// The substitute for notifications that the webhook rejects as malformed.
+pub(super) fn of_rejected(count: usize) -> Notification {
     let text = format!("{count} notices are left out here; the log of `oarlock notify` has them");
-    Notice { kind: "others", text, ..Notice::default() }
+    Notification { kind: "others", text, ..Notification::default() }
 }
 
 fn client(owner: &str, metadata: &Metadata) -> String {
     named(&who(owner, metadata), metadata)
 }
 
-/// A job has a short name in the text if the notice carries its link.
+/// Formats an owner. A job link is abbreviated if the notification carries the link separately.
 fn named(owner: &str, metadata: &Metadata) -> String {
     let is_linked = link(metadata, Some(owner)).as_deref() == Some(owner);
     part(&if is_linked { short(owner, metadata) } else { owner.to_owned() })
@@ -227,16 +236,17 @@ fn why(reason: Option<&str>) -> String {
     reason.map_or_else(String::new, |reason| format!(": {}", part(reason)))
 }
 
-/// Text of a client in one line, not too long.
+/// Escapes and truncates client-supplied text.
 fn part(text: &str) -> String {
-    let text = in_one_line(text);
+    let text = escape_line(text);
     match text.char_indices().nth(PART_MAX) {
         Some((end, _)) => format!("{}\u{2026}", &text[..end]),
         None => text,
     }
 }
 
-/// The link to the job: from the metadata, or the owner itself, as CI systems get it by default.
+/// Returns the link to the job, from the metadata or from the owner, which in CI is the link by
+/// default.
 fn link(metadata: &Metadata, owner: Option<&str>) -> Option<String> {
     let given = ["job", "url"].iter().filter_map(|key| metadata.get(*key).map(String::as_str));
     given.chain(owner).find(|link| is_link(link)).map(str::to_owned)
@@ -264,43 +274,46 @@ mod tests {
         }
     }
 
-    fn notice(on: On, owner: &str, reason: &str) -> Notice {
+    fn notification(on: EventFilter, owner: &str, reason: &str) -> Notification {
         let at_ms = wall_ms("2026-12-22T11:44:00Z");
         let details = Details { lasts_ms: Some(7_199_990), at_ms, ..Details::default() };
         with_details(on, &event(owner, reason), &details, &berlin())
     }
 
     #[test]
-    fn a_notice_is_one_short_line() {
+    fn notification_is_one_short_line() {
         for (on, text) in [
-            (On::Frozen, "prod/ frozen by anna for 2 h, until 14:44 CET: migration"),
-            (On::Thawed, "prod/ thawed after 2 h (frozen by anna): migration"),
-            (On::Forced, "prod/ taken from anna after 2 h: migration"),
-            (On::Expired, "prod/ lost by anna after 2 h: migration"),
-            (On::Override, "prod/ taken by anna with an override: migration"),
+            (EventFilter::Frozen, "prod/ frozen by anna for 2 h, until 14:44 CET: migration"),
+            (EventFilter::Thawed, "prod/ thawed after 2 h (frozen by anna): migration"),
+            (EventFilter::Forced, "prod/ taken from anna after 2 h: migration"),
+            (EventFilter::Expired, "prod/ lost by anna after 2 h: migration"),
+            (EventFilter::Override, "prod/ taken by anna with an override: migration"),
         ] {
-            assert_eq!(notice(on, "anna", "migration").text, text);
+            assert_eq!(notification(on, "anna", "migration").text, text);
         }
-        let late = notice(On::Forced, "anna", "");
+        let late = notification(EventFilter::Forced, "anna", "");
         let at_ms = late.at_ms.expect("a time");
         assert_eq!(late.line(at_ms + 100_000), "prod/ taken from anna after 2 h");
         assert_eq!(late.line(at_ms + 720_000), "prod/ taken from anna after 2 h (12 min ago)");
     }
 
     #[test]
-    fn an_end_has_the_reason_of_the_holder_and_a_reservation_is_not_lost() {
+    fn end_event_shows_holder_reason_and_max_hold() {
         let texts = [("reason", "demo"), (MAX_HOLD_KEY, "over"), ("oarlock.as", "anna")];
         let metadata = texts.map(|(key, text)| (key.to_owned(), text.to_owned())).into();
         let details = Details { metadata, ..Details::default() };
         let text = |on| with_details(on, &event("anna (ci)", ""), &details, &berlin()).text;
-        assert_eq!(text(On::Thawed), "prod/ thawed after 2 h (frozen by anna (ci)): demo");
-        assert_eq!(text(On::Expired), "the time of anna (ci) with prod/ is over after 2 h: demo");
+        assert_eq!(text(EventFilter::Thawed), "prod/ thawed after 2 h (frozen by anna (ci)): demo");
+        assert_eq!(
+            text(EventFilter::Expired),
+            "the time of anna (ci) with prod/ is over after 2 h: demo"
+        );
     }
 
     #[test]
-    fn dropped_background_request_and_lost_command_have_notices() {
+    fn dropped_background_request_and_lost_command_are_reported() {
         let text = |kind: &str, how: &str, is_background| {
-            let on = On::of(kind, Some(how), is_background)?;
+            let on = EventFilter::of(kind, Some(how), is_background)?;
             let how = Some(how.to_owned());
             let event = WatchEvent { kind: kind.to_owned(), how, ..event("anna", "") };
             Some(with_details(on, &event, &Details::default(), &berlin()).text)
@@ -314,21 +327,21 @@ mod tests {
     }
 
     #[test]
-    fn texts_of_clients_stay_in_their_line_and_are_cut() {
-        let text = notice(On::Forced, "a\nb\u{202e}", &"x".repeat(1_000)).text;
+    fn client_text_is_escaped_and_truncated() {
+        let text = notification(EventFilter::Forced, "a\nb\u{202e}", &"x".repeat(1_000)).text;
         assert!(text.starts_with(r"prod/ taken from a\nb\u{202e} after 2 h: xxx"), "{text}");
         assert!(text.ends_with("x\u{2026}") && text.chars().count() < 400, "{text}");
     }
 
     #[test]
-    fn a_link_leads_to_the_job() {
+    fn job_link_comes_from_metadata_or_owner() {
         let metadata = |key: &str, link: &str| Metadata::from([(key.to_owned(), link.to_owned())]);
         let ci = Some("https://ci/7".to_owned());
         assert_eq!(link(&metadata("job", "https://ci/7"), Some("anna")), ci);
         assert_eq!(link(&metadata("url", "https://ci/7"), None), ci);
         assert_eq!(link(&Metadata::new(), Some("https://ci/7")), ci);
         let job = "https://github.com/acme/shop/actions/runs/17";
-        let forced = notice(On::Forced, job, "");
+        let forced = notification(EventFilter::Forced, job, "");
         assert_eq!(forced.text, "prod/ taken from acme/shop #17 after 2 h");
         assert_eq!(forced.link.as_deref(), Some(job));
         for wrong in ["javascript:alert(1)", "https://a|b", "https://a b", "https://a>", "build 7"]

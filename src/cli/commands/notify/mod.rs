@@ -1,15 +1,25 @@
-//! `oarlock notify`: posts to a webhook what happens to locks.
+//! `oarlock notify`: posts lock events to a webhook.
 //!
 //! ```text
-//!  watch ---+
-//!           +--> notices --> webhook        by the one instance that holds the lock
-//!  list  ---+                   | accepted
-//!                               v
-//!               position, in the value of the lock --> the next instance
+//! event watch --+
+//!               +--> notifications --> webhook     (only the instance that holds the lock)
+//! list scan ----+                         | accepted
+//!                                         v
+//!                       cursor, stored as the lock's value --> next instance
 //! ```
 //!
-//! No notice is kept in memory for long: while the webhook accepts nothing, the watch stands still, and later goes on
-//! where it stopped. A crash between an answer of the webhook and the write of the position sends notices twice.
+//! Multiple instances can run for high availability. They elect the one that posts by acquiring a
+//! lock. That instance stores the last posted revision, the cursor, as the value of the lock, and
+//! its successor resumes from there.
+//!
+//! Delivery is at least once: a crash between the webhook's response and the write of the cursor
+//! causes duplicates. Notifications are not buffered. While the webhook is failing, the watch is
+//! not read, and it resumes later at the same revision. If the cluster has discarded those events
+//! by then, a gap notification is posted.
+//!
+//! `watcher` and `thresholds` decide what to report, `message` and `payload` format it, and
+//! `webhook` delivers it. `permissions` chooses the lock, `cursor` stores the progress, and
+//! `lockless` keeps posting while the lock is blocked.
 
 mod cursor;
 mod lockless;
@@ -28,25 +38,25 @@ use oarlock_client::{Client, LockGuard, request_id};
 use oarlock_core::limits::MAX_HOLD_MS_MAX;
 use tokio::time::{sleep, timeout};
 
-use crate::cli::cluster::caller::{default_owner, settle_owner};
-use crate::cli::cluster::global_args::Target;
+use crate::cli::cluster::caller::{default_owner, resolve_owner};
+use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::{checks, time};
-use crate::cli::output::escape::in_one_line;
-use crate::cli::output::rejection::{NEVER, held_by};
-use crate::cli::{Failure, note, stop_signal};
+use crate::cli::output::escape::escape_line;
+use crate::cli::output::rejection::{PERMANENT, held_by};
+use crate::cli::{CliError, note, stop_signal};
 
 use lockless::INSTANCE_KEY;
-use payload::Form;
-use watcher::Follower;
-use webhook::Hook;
+use payload::PayloadFormat;
+use watcher::EventWatcher;
+use webhook::Webhook;
 
-/// Prefix of the locks of all instances. They cause no notices.
-const OWN: &str = "oarlock/notify/";
-/// How long the lock of an instance that dies stays held.
+/// The prefix of all notifier locks. Their events cause no notifications.
+const LOCK_PREFIX: &str = "oarlock/notify/";
+/// The TTL of the notifier's lock, which bounds how long a dead instance holds it.
 const TTL: Duration = Duration::from_secs(15);
-/// Pause before the cluster is asked again after a failure.
-const PAUSE: Duration = Duration::from_secs(1);
-/// How long a command that ends may take to release its lock.
+/// Time before a failed request to the cluster is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time spent on releasing the lock.
 const RELEASE_MAX: Duration = Duration::from_secs(2);
 
 /// Post to a chat, or to another webhook, when locks are frozen, lost, overridden or held for long
@@ -56,7 +66,7 @@ const RELEASE_MAX: Duration = Duration::from_secs(2);
 ///
 /// Example: oarlock notify prod/ --to-file hook-url.txt --format slack --waiting 10m --held 24h
 #[derive(Debug, Args)]
-pub(crate) struct Notify {
+pub(crate) struct NotifyArgs {
     /// Report only locks whose names start with this
     #[arg(default_value = "")]
     prefix: String,
@@ -64,8 +74,8 @@ pub(crate) struct Notify {
     #[arg(long, value_name = "FILE")]
     to_file: Option<PathBuf>,
     /// Send what this kind of webhook reads
-    #[arg(long, value_enum, default_value_t = Form::Json)]
-    format: Form,
+    #[arg(long, value_enum, default_value_t = PayloadFormat::Json)]
+    format: PayloadFormat,
     /// Report these events, separated by commas
     #[arg(
         long,
@@ -74,7 +84,7 @@ pub(crate) struct Notify {
         value_delimiter = ',',
         default_value = "frozen,thawed,forced,expired,override,granted"
     )]
-    on: Vec<On>,
+    on: Vec<EventFilter>,
     /// Report locks for which a request has waited for this long
     #[arg(long, value_name = "TIME", value_parser = time::between(1_000, MAX_HOLD_MS_MAX))]
     waiting: Option<Duration>,
@@ -91,7 +101,7 @@ pub(crate) struct Notify {
 
 /// An event to report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum On {
+enum EventFilter {
     /// A freeze begins
     Frozen,
     /// A freeze ends
@@ -106,98 +116,99 @@ enum On {
     Granted,
 }
 
-pub(crate) async fn run(target: &Target, notify: Notify) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalArgs, notify: NotifyArgs) -> Result<(), CliError> {
     if notify.prefix.contains("://") {
-        return Err(Failure::usage(
+        return Err(CliError::usage(
             "a URL stands in the place of a prefix; put that of the webhook into a file, and name the file \
              with --to-file",
         ));
     }
-    let client = target.client();
+    let client = globals.client();
     let stopped = stop_signal();
     tokio::pin!(stopped);
     if notify.dry_run {
-        let follower = Follower::new(&client, &notify, None, OWN);
+        let watcher = EventWatcher::new(&client, &notify, None, LOCK_PREFIX);
         return tokio::select! {
             () = stopped => Ok(()),
-            failure = follower.follow(None) => Err(failure),
+            failure = watcher.follow(None) => Err(failure),
         };
     }
-    let hook = Hook::open(notify.to_file.as_deref(), notify.format)?;
-    let mark = hook.mark(&notify.prefix);
+    let webhook = Webhook::open(notify.to_file.as_deref(), notify.format)?;
+    let mark = webhook.mark(&notify.prefix);
     let own = tokio::select! {
         () = &mut stopped => return Ok(()),
-        own = insist(|| permissions::own_lock(&client, &notify, &mark)) => own?,
+        own = retry(|| permissions::choose_lock(&client, &notify, &mark)) => own?,
     };
-    let follower = Follower::new(&client, &notify, Some(&hook), &own);
+    let watcher = EventWatcher::new(&client, &notify, Some(&webhook), &own);
     let instance = request_id();
     loop {
-        let turn = tokio::select! {
+        let election = tokio::select! {
             () = &mut stopped => Ok(None),
-            guard = turn(&client, &own, default_owner(target), &instance) => guard.map(Some),
-            failure = lockless::stand_in(&follower, &instance) => Err(failure),
+            guard = election(&client, &own, default_owner(globals), &instance) => guard.map(Some),
+            failure = lockless::post_without_lock(&watcher, &instance) => Err(failure),
         };
-        let Ok(Some(guard)) = turn else {
-            // The lock must not come to an instance that has ended.
+        let Ok(Some(guard)) = election else {
+            // Leave the queue, so that the lock is not granted to an instance that has exited.
             let _ = timeout(RELEASE_MAX, client.given_back()).await;
-            return turn.map(drop);
+            return election.map(drop);
         };
         let lease_id =
             guard.leases().first().map(|lease| lease.lease_id.clone()).unwrap_or_default();
         let ended = tokio::select! {
             () = &mut stopped => None,
-            // What hangs at the webhook is given up: another instance may post it already.
-            lost = guard.lost() => Some(Failure::refused(format!("{own} is lost: {lost}"))),
-            failure = follower.work(&lease_id) => Some(failure),
+            // Abandon any pending webhook request, because another instance may already be posting
+            // it.
+            lost = guard.lost() => Some(CliError::refused(format!("{own} is lost: {lost}"))),
+            failure = watcher.work(&lease_id) => Some(failure),
         };
-        // The lock may be lost already.
+        // The lock may have been lost already.
         let _ = timeout(RELEASE_MAX, guard.release()).await;
         let Some(failure) = ended else { return Ok(()) };
-        if failure.code == NEVER {
+        if failure.code == PERMANENT {
             return Err(failure);
         }
         note(&format!("oarlock: {}; trying again", failure.text));
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Waits without an end for the lock of the instance that posts. The lock has no holder with a name, whatever `OARLOCK_AS`
-/// says: instances with one name would all post.
-async fn turn(
+/// Waits indefinitely for the notifier's lock. `OARLOCK_AS` is ignored, because instances with the
+/// same holder name would all hold the lock and all post.
+async fn election(
     client: &Client,
     own: &str,
     mut owner: String,
     instance: &str,
-) -> Result<LockGuard, Failure> {
-    settle_owner(client, &mut owner).await;
-    insist(|| async {
+) -> Result<LockGuard, CliError> {
+    resolve_owner(client, &mut owner).await;
+    retry(|| async {
         let name = own.to_owned();
         let mut is_logged = false;
         let builder = client.lock(own).owner(&owner).metadata(INSTANCE_KEY, instance);
-        let asked = builder.ttl(TTL).wait(Duration::MAX).on_queued(move |queued| {
+        let request = builder.ttl(TTL).wait(Duration::MAX).on_queued(move |queued| {
             if !std::mem::replace(&mut is_logged, true) {
                 let why = &queued.place.why;
-                let state = held_by(&why.holders).unwrap_or_else(|| in_one_line(&why.text));
+                let state = held_by(&why.holders).unwrap_or_else(|| escape_line(&why.text));
                 note(&format!("oarlock: this instance waits for {name} to take over; {state}"));
             }
         });
-        Ok(asked.acquire().await?)
+        Ok(request.acquire().await?)
     })
     .await
 }
 
-/// Repeats an attempt until it succeeds, or fails for good.
-async fn insist<T, F>(attempt: impl Fn() -> F) -> Result<T, Failure>
+/// Retries `attempt` until it succeeds or fails permanently.
+async fn retry<T, F>(attempt: impl Fn() -> F) -> Result<T, CliError>
 where
-    F: Future<Output = Result<T, Failure>>,
+    F: Future<Output = Result<T, CliError>>,
 {
     loop {
         match attempt().await {
-            Err(failure) if failure.code != NEVER => {
+            Err(failure) if failure.code != PERMANENT => {
                 note(&format!("oarlock: {}; trying again", failure.text));
             }
             done => return done,
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }

@@ -1,29 +1,31 @@
-//! What webhooks read: those of Slack, Teams, Mattermost and Discord, and others that take JSON.
+//! Webhook payloads for Slack, Teams, Mattermost, Discord and generic JSON receivers.
 //!
-//! No text of a client becomes a mention, a link or markup. Slack and Teams have blocks without markup. Mattermost and
-//! Discord read Markdown, and get each notice as a code span. Slack's text for notifications has code spans, too, because
-//! Mattermost accepts that form, ignores its blocks and shows that text.
+//! Client-supplied text must never become a mention, a link or markup. Slack and Teams have
+//! plain-text blocks for this. Mattermost and Discord parse Markdown, so each notification is
+//! wrapped in a code span. Slack's fallback text uses code spans too, because Mattermost accepts
+//! Slack payloads, ignores their blocks and renders that text.
 
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
-use super::message::Notice;
+use super::message::Notification;
 
-/// Size of a card as [`escaped_size`] counts. Teams accepts a card first, and drops it later if its own copy, which has
-/// further fields, exceeds 28 KB.
+/// Maximum size of a Teams card, as measured by [`escaped_size`]. Teams accepts a card and later
+/// drops it if its internal copy, which has additional fields, exceeds 28 KB.
 const TEAMS_SIZE_MAX: usize = 16_000;
-/// Characters of one post. Old servers of Mattermost split a longer one, also within a code span.
+/// Maximum length of a Mattermost post. Old servers split longer posts, even inside a code span.
 const MATTERMOST_CHARS_MAX: usize = 4_000;
-/// Discord refuses a longer message.
+/// Maximum length of a Discord message. Longer ones are rejected.
 const DISCORD_CHARS_MAX: usize = 2_000;
-/// Characters of a notice and of its link in Markdown. Together they fit into one message of each chat.
+/// Maximum lengths of a notification and its link in Markdown. Together they fit into one message
+/// of every supported service.
 const CODE_CHARS_MAX: usize = 1_200;
 const LINK_CHARS_MAX: usize = 700;
-/// The age with the longest text, 23 h 30 min.
+/// The age whose formatted text is longest: 23 h 30 min.
 const LATE_MS: u64 = 84_600_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Form {
+pub(super) enum PayloadFormat {
     /// An incoming webhook of Slack
     Slack,
     /// A workflow of Teams that posts what a webhook receives
@@ -36,77 +38,86 @@ pub(super) enum Form {
     Json,
 }
 
-impl Form {
-    pub(super) fn body(self, notices: &[Notice], now_ms: u64) -> Value {
+impl PayloadFormat {
+    pub(super) fn body(self, notifications: &[Notification], now_ms: u64) -> Value {
         match self {
-            Self::Slack => slack(notices, now_ms),
-            Self::Teams => teams(notices, now_ms),
-            Self::Mattermost => json!({ "text": markdown(notices, now_ms) }),
-            // The flag turns previews of links off.
+            Self::Slack => slack(notifications, now_ms),
+            Self::Teams => teams(notifications, now_ms),
+            Self::Mattermost => json!({ "text": markdown(notifications, now_ms) }),
+            // The flag disables link previews.
             Self::Discord => {
-                json!({ "content": markdown(notices, now_ms), "allowed_mentions": { "parse": [] }, "flags": 4 })
+                json!({ "content": markdown(notifications, now_ms), "allowed_mentions": { "parse": [] }, "flags": 4 })
             }
             Self::Json => {
-                let one = |notice: &Notice| {
-                    json!({ "type": notice.kind, "lock": notice.lock, "text": notice.line(now_ms),
-                        "link": notice.link })
+                let one = |notification: &Notification| {
+                    json!({ "type": notification.kind, "lock": notification.lock, "text": notification.line(now_ms),
+                        "link": notification.link })
                 };
-                let all: Vec<Value> = notices.iter().map(one).collect();
-                json!({ "text": Self::text(notices, now_ms), "notices": all })
+                let all: Vec<Value> = notifications.iter().map(one).collect();
+                json!({ "text": Self::text(notifications, now_ms), "notices": all })
             }
         }
     }
 
-    /// Splits notices into messages that the chat posts. One notice alone always fits.
-    pub(super) fn messages(self, mut notices: &[Notice], now_ms: u64) -> Vec<&[Notice]> {
-        // A message may be accepted much later, and then each notice states its age.
+    /// Splits notifications into messages within the service's size limit. A single notification
+    /// always fits.
+    pub(super) fn messages(
+        self,
+        mut notifications: &[Notification],
+        now_ms: u64,
+    ) -> Vec<&[Notification]> {
+        // Reserve space for the age that is appended to each notification if delivery is delayed.
         let later_ms = now_ms.saturating_add(LATE_MS);
         let mut messages = Vec::new();
-        while !notices.is_empty() {
-            let fitting =
-                (2..=notices.len()).take_while(|count| self.fits(&notices[..*count], later_ms));
-            let (message, rest) = notices.split_at(fitting.last().unwrap_or(1));
+        while !notifications.is_empty() {
+            let fitting = (2..=notifications.len())
+                .take_while(|count| self.fits(&notifications[..*count], later_ms));
+            let (message, rest) = notifications.split_at(fitting.last().unwrap_or(1));
             messages.push(message);
-            notices = rest;
+            notifications = rest;
         }
         messages
     }
 
-    fn fits(self, notices: &[Notice], now_ms: u64) -> bool {
+    fn fits(self, notifications: &[Notification], now_ms: u64) -> bool {
         match self {
-            Self::Teams => escaped_size(&teams(notices, now_ms).to_string()) <= TEAMS_SIZE_MAX,
-            Self::Slack => length(&slack_text(notices, now_ms)) <= MATTERMOST_CHARS_MAX,
-            Self::Mattermost => length(&markdown(notices, now_ms)) <= MATTERMOST_CHARS_MAX,
-            Self::Discord => length(&markdown(notices, now_ms)) <= DISCORD_CHARS_MAX,
+            Self::Teams => {
+                escaped_size(&teams(notifications, now_ms).to_string()) <= TEAMS_SIZE_MAX
+            }
+            Self::Slack => length(&slack_text(notifications, now_ms)) <= MATTERMOST_CHARS_MAX,
+            Self::Mattermost => length(&markdown(notifications, now_ms)) <= MATTERMOST_CHARS_MAX,
+            Self::Discord => length(&markdown(notifications, now_ms)) <= DISCORD_CHARS_MAX,
             Self::Json => true,
         }
     }
 
-    /// The notices as plain lines.
-    pub(super) fn text(notices: &[Notice], now_ms: u64) -> String {
-        let line = |notice: &Notice| match &notice.link {
-            // An owner may be the link already.
-            Some(link) if !notice.text.contains(link.as_str()) => {
-                format!("{} {link}", notice.line(now_ms))
+    /// Formats the notifications as plain text lines.
+    pub(super) fn text(notifications: &[Notification], now_ms: u64) -> String {
+        let line = |notification: &Notification| match &notification.link {
+            // The text already contains the link if the link is the owner.
+            Some(link) if !notification.text.contains(link.as_str()) => {
+                format!("{} {link}", notification.line(now_ms))
             }
-            Some(_) | None => notice.line(now_ms),
+            Some(_) | None => notification.line(now_ms),
         };
-        notices.iter().map(line).collect::<Vec<_>>().join("\n")
+        notifications.iter().map(line).collect::<Vec<_>>().join("\n")
     }
 }
 
-fn slack(notices: &[Notice], now_ms: u64) -> Value {
+fn slack(notifications: &[Notification], now_ms: u64) -> Value {
     let mut parts = Vec::new();
-    for (at, notice) in notices.iter().enumerate() {
+    for (at, notification) in notifications.iter().enumerate() {
         let begin = if at == 0 { "" } else { "\n" };
-        parts.push(json!({ "type": "text", "text": format!("{begin}{}", notice.line(now_ms)) }));
-        if let Some(link) = &notice.link {
+        parts.push(
+            json!({ "type": "text", "text": format!("{begin}{}", notification.line(now_ms)) }),
+        );
+        if let Some(link) = &notification.link {
             parts.push(json!({ "type": "text", "text": " " }));
             parts.push(json!({ "type": "link", "url": link, "text": "job" }));
         }
     }
     json!({
-        "text": slack_text(notices, now_ms),
+        "text": slack_text(notifications, now_ms),
         "mrkdwn": false,
         "unfurl_links": false,
         "unfurl_media": false,
@@ -117,50 +128,53 @@ fn slack(notices: &[Notice], now_ms: u64) -> Value {
     })
 }
 
-/// The text for notifications, in which three characters begin all markup of Slack.
-fn slack_text(notices: &[Notice], now_ms: u64) -> String {
+/// Formats Slack's fallback text, escaping the three characters that introduce Slack markup.
+fn slack_text(notifications: &[Notification], now_ms: u64) -> String {
     let escaped = |text: &str| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    let line = |notice: &Notice| {
-        let job = target(notice).map(|link| format!(" <{}|job>", escaped(&link)));
-        escaped(&code_span(notice, now_ms)) + &job.unwrap_or_default()
+    let line = |notification: &Notification| {
+        let job = target(notification).map(|link| format!(" <{}|job>", escaped(&link)));
+        escaped(&code_span(notification, now_ms)) + &job.unwrap_or_default()
     };
-    notices.iter().map(line).collect::<Vec<_>>().join("\n")
+    notifications.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-fn markdown(notices: &[Notice], now_ms: u64) -> String {
-    let line = |notice: &Notice| {
-        let job = target(notice).map(|link| format!(" [job]({link})"));
-        code_span(notice, now_ms) + &job.unwrap_or_default()
+fn markdown(notifications: &[Notification], now_ms: u64) -> String {
+    let line = |notification: &Notification| {
+        let job = target(notification).map(|link| format!(" [job]({link})"));
+        code_span(notification, now_ms) + &job.unwrap_or_default()
     };
-    notices.iter().map(line).collect::<Vec<_>>().join("\n")
+    notifications.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// A notice as a code span of Markdown, in which no chat looks for mentions. Only a backtick or a new line would end it.
-fn code_span(notice: &Notice, now_ms: u64) -> String {
+/// Formats a notification as a Markdown code span, in which mentions are not parsed. Only a
+/// backtick or a line break could end the span.
+fn code_span(notification: &Notification, now_ms: u64) -> String {
     let mut text = String::new();
-    let mut room = CODE_CHARS_MAX;
-    for character in notice.line(now_ms).chars() {
-        let Some(rest) = room.checked_sub(character.len_utf16()) else {
+    let mut available = CODE_CHARS_MAX;
+    for character in notification.line(now_ms).chars() {
+        let Some(rest) = available.checked_sub(character.len_utf16()) else {
             return format!("`{text}\u{2026}`");
         };
-        room = rest;
+        available = rest;
         text.push(if character == '`' { '\'' } else { character });
     }
     format!("`{text}`")
 }
 
-/// The link of a notice as the target of a link in Markdown, which a parenthesis would end.
-fn target(notice: &Notice) -> Option<String> {
-    let link = notice.link.as_ref()?.replace('(', "%28").replace(')', "%29");
+/// Returns a notification's link as a Markdown link target, with parentheses escaped.
+fn target(notification: &Notification) -> Option<String> {
+    let link = notification.link.as_ref()?.replace('(', "%28").replace(')', "%29");
     (link.len() <= LINK_CHARS_MAX).then_some(link)
 }
 
-/// The length of a text in UTF-16, which no chat exceeds in its count of characters.
+/// Returns the length in UTF-16 code units, which is an upper bound for every service's character
+/// count.
 fn length(text: &str) -> usize {
     text.encode_utf16().count()
 }
 
-/// The size of JSON that is stored as a string within JSON, with all but ASCII escaped: the most that Teams can count.
+/// Returns the size of `json` when it is embedded in a JSON string with all non-ASCII characters
+/// escaped. This is an upper bound for how Teams measures it.
 fn escaped_size(json: &str) -> usize {
     let size = |character: char| match character {
         '"' | '\\' => 2,
@@ -170,17 +184,17 @@ fn escaped_size(json: &str) -> usize {
     json.chars().map(size).sum()
 }
 
-fn teams(notices: &[Notice], now_ms: u64) -> Value {
-    let one = |notice: &Notice| {
-        let mut parts = vec![json!({ "type": "TextRun", "text": notice.line(now_ms) })];
-        if let Some(link) = &notice.link {
+fn teams(notifications: &[Notification], now_ms: u64) -> Value {
+    let one = |notification: &Notification| {
+        let mut parts = vec![json!({ "type": "TextRun", "text": notification.line(now_ms) })];
+        if let Some(link) = &notification.link {
             parts.push(json!({ "type": "TextRun", "text": " " }));
             let open = json!({ "type": "Action.OpenUrl", "url": link });
             parts.push(json!({ "type": "TextRun", "text": "job", "selectAction": open }));
         }
         json!({ "type": "RichTextBlock", "inlines": parts })
     };
-    let blocks: Vec<Value> = notices.iter().map(one).collect();
+    let blocks: Vec<Value> = notifications.iter().map(one).collect();
     json!({
         "type": "message",
         "attachments": [{
@@ -201,53 +215,63 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_text_of_a_client_leaves_its_code_span_or_its_link() {
+    fn client_text_cannot_escape_code_span_or_link() {
         let text = "a: ` @channel `` **b** ~town https://evil".to_owned();
         let link = Some("https://ci/7)@all![x](https://evil/p.png".to_owned());
-        let notices = [Notice { text, link, ..Notice::default() }];
+        let notifications = [Notification { text, link, ..Notification::default() }];
         let code = "`a: ' @channel '' **b** ~town https://evil`";
         let link = "https://ci/7%29@all![x]%28https://evil/p.png";
         assert_eq!(
-            Form::Mattermost.body(&notices, 0),
+            PayloadFormat::Mattermost.body(&notifications, 0),
             json!({ "text": format!("{code} [job]({link})") })
         );
-        assert_eq!(Form::Slack.body(&notices, 0)["text"], format!("{code} <{link}|job>"));
-        let discord = Form::Discord.body(&notices, 0);
+        assert_eq!(
+            PayloadFormat::Slack.body(&notifications, 0)["text"],
+            format!("{code} <{link}|job>")
+        );
+        let discord = PayloadFormat::Discord.body(&notifications, 0);
         assert_eq!(discord["content"], format!("{code} [job]({link})"));
         assert_eq!(discord["allowed_mentions"], json!({ "parse": [] }));
     }
 
     #[test]
-    fn long_notices_are_split_into_messages_that_each_chat_posts() {
+    fn long_notifications_are_split_within_size_limits() {
         for (text, link_length) in [("\u{65e5}".repeat(297), 20), ("\u{1f600}".repeat(903), 1_990)]
         {
             let link = Some(format!("https://{}", "a".repeat(link_length)));
-            let notice = |number: u64| Notice {
+            let notification = |number: u64| Notification {
                 text: format!("{number}{text}"),
                 link: link.clone(),
-                ..Notice::default()
+                ..Notification::default()
             };
-            let notices: Vec<_> = (0..20).map(notice).collect();
-            for form in [Form::Teams, Form::Slack, Form::Mattermost, Form::Discord] {
-                let messages = form.messages(&notices, 0);
+            let notifications: Vec<_> = (0..20).map(notification).collect();
+            for form in [
+                PayloadFormat::Teams,
+                PayloadFormat::Slack,
+                PayloadFormat::Mattermost,
+                PayloadFormat::Discord,
+            ] {
+                let messages = form.messages(&notifications, 0);
                 assert!(
                     messages.len() > 1 && messages.iter().all(|it| form.fits(it, 0)),
                     "{form:?}"
                 );
-                assert_eq!(messages.concat(), notices);
+                assert_eq!(messages.concat(), notifications);
             }
         }
-        let short = vec![Notice { text: "prod/ thawed".to_owned(), ..Notice::default() }; 20];
-        assert_eq!(Form::Teams.messages(&short, 0).len(), 1);
+        let short =
+            vec![Notification { text: "prod/ thawed".to_owned(), ..Notification::default() }; 20];
+        assert_eq!(PayloadFormat::Teams.messages(&short, 0).len(), 1);
     }
 
     #[test]
-    fn no_text_of_a_client_becomes_markup() {
+    fn client_text_never_becomes_markup() {
         let text = "a: <!channel> & *b* [c](https://d)".to_owned();
         let link = Some("https://ci/7?a=1&b=2".to_owned());
-        let notice = Notice { kind: "frozen", text: text.clone(), link, ..Notice::default() };
-        let notices = [notice.clone(), notice];
-        let slack = Form::Slack.body(&notices, 0);
+        let notification =
+            Notification { kind: "frozen", text: text.clone(), link, ..Notification::default() };
+        let notifications = [notification.clone(), notification];
+        let slack = PayloadFormat::Slack.body(&notifications, 0);
         let shown = "`a: &lt;!channel&gt; &amp; *b* [c](https://d)` <https://ci/7?a=1&amp;b=2|job>";
         assert_eq!(slack["text"], format!("{shown}\n{shown}"));
         assert_eq!(slack["mrkdwn"], false);
@@ -255,11 +279,11 @@ mod tests {
         assert_eq!(parts[0], json!({ "type": "text", "text": text }));
         assert_eq!(parts[2]["url"], "https://ci/7?a=1&b=2");
         assert_eq!(parts[3]["text"], format!("\n{text}"));
-        let teams = Form::Teams.body(&notices, 0);
+        let teams = PayloadFormat::Teams.body(&notifications, 0);
         let blocks = &teams["attachments"][0]["content"]["body"];
         assert_eq!(blocks[1]["inlines"][0], json!({ "type": "TextRun", "text": text }));
         assert_eq!(blocks[1]["inlines"][2]["selectAction"]["url"], "https://ci/7?a=1&b=2");
-        let others = Form::Json.body(&notices, 0);
+        let others = PayloadFormat::Json.body(&notifications, 0);
         assert_eq!(
             (&others["notices"][1]["type"], &others["notices"][1]["text"]),
             (&json!("frozen"), &json!(text))

@@ -1,55 +1,58 @@
-//! What the access token of an instance allows: which lock it takes, and whether it may see all that it is to report.
+//! Checks the notifier's permissions, and chooses a lock that it may acquire.
 //!
-//! An instance checks this at its start. A standby that learnt it at its turn would fail when it is needed.
+//! This runs at startup. A standby that checked only on taking over would fail at the moment it is
+//! needed.
 
 use oarlock_client::wire::{AcquireRequest, Terms, TtlMs, WithTerms};
 use oarlock_client::{Client, ClientError};
 
-use super::{Notify, OWN, TTL};
-use crate::cli::Failure;
+use super::{LOCK_PREFIX, NotifyArgs, TTL};
+use crate::cli::CliError;
 use crate::cli::flags::time::ms;
 
-pub(super) const SEES_A_PART: &str = "the access token may see only a part of these locks; name a prefix that it covers, \
+pub(super) const PARTIAL_ACCESS: &str = "the access token may see only a part of these locks; name a prefix that it covers, \
                                       such as `oarlock notify prod/`";
 
-/// Checks the rights, and returns the name of the lock of the instance that posts. `mark` tells webhooks apart.
+/// Checks that the credential can inspect the whole prefix, and returns the name of the notifier's
+/// lock. `mark` identifies the webhook.
 ///
-/// A token with a right over all of [`OWN`] takes the lock that earlier releases take, so that their instances and this one
-/// post each notice once. Any other token takes a lock in a folder of its prefix, which other teams need no right for.
-pub(super) async fn own_lock(
+/// A credential with permission for all of [`LOCK_PREFIX`] uses the same lock as earlier releases,
+/// so that instances of mixed releases post each notification once. Any other credential uses a
+/// lock under a sub-prefix derived from its own prefix, for which other teams need no permission.
+pub(super) async fn choose_lock(
     client: &Client,
-    notify: &Notify,
+    notify: &NotifyArgs,
     mark: &str,
-) -> Result<String, Failure> {
+) -> Result<String, CliError> {
     let locks = client.list_visible(&notify.prefix, 1, None).await?;
     if !locks.only.is_empty() {
-        return Err(Failure::usage(SEES_A_PART));
+        return Err(CliError::usage(PARTIAL_ACCESS));
     }
-    let folder = folder(&notify.prefix);
+    let lock_prefix = lock_prefix(&notify.prefix);
     let names = match &notify.lock {
         Some(name) => vec![name.clone()],
-        None => vec![format!("{OWN}{mark}"), format!("{folder}{mark}")],
+        None => vec![format!("{LOCK_PREFIX}{mark}"), format!("{lock_prefix}{mark}")],
     };
     for name in names {
         if may_use(client, &name).await? {
             return Ok(name);
         }
     }
-    let scope = notify.lock.as_ref().unwrap_or(&folder);
-    Err(Failure::usage(format!(
+    let scope = notify.lock.as_ref().unwrap_or(&lock_prefix);
+    Err(CliError::usage(format!(
         "the instance that posts holds a lock: its access token needs the rights acquire:{scope} and inspect:{scope}"
     )))
 }
 
-/// The folder for the locks of the instances that report a prefix.
-fn folder(prefix: &str) -> String {
+/// Returns the lock prefix for notifiers that report on `prefix`.
+fn lock_prefix(prefix: &str) -> String {
     match prefix.trim_matches('/') {
-        "" => OWN.to_owned(),
-        prefix => format!("{OWN}{prefix}/"),
+        "" => LOCK_PREFIX.to_owned(),
+        prefix => format!("{LOCK_PREFIX}{prefix}/"),
     }
 }
 
-/// Whether the token may take and read a lock.
+/// Returns true if the credential may acquire and inspect a lock.
 async fn may_use(client: &Client, name: &str) -> Result<bool, ClientError> {
     let owner = Some("oarlock notify".to_owned());
     let request = AcquireRequest { owner, ttl_ms: TtlMs::Ms(ms(TTL)), ..AcquireRequest::default() };
@@ -59,7 +62,7 @@ async fn may_use(client: &Client, name: &str) -> Result<bool, ClientError> {
     };
     match tried.await {
         Ok(found) => Ok(found.obstacles.iter().all(|obstacle| obstacle.kind != "forbidden")),
-        // Nodes without dry runs refuse the question. The acquire then has the last word.
+        // Nodes without dry runs reject the request. The real acquire then checks the permission.
         Err(ClientError::Refused(problem)) if problem.kind == "bad-request" => Ok(true),
         Err(ClientError::Refused(problem)) if problem.kind == "forbidden" => Ok(false),
         Err(error) => Err(error),

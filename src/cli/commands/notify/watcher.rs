@@ -1,4 +1,4 @@
-//! Follows the events, looks at the list of locks now and then, and passes on what is worth a notice.
+//! Turns lock events and periodic scans of the lock list into notifications.
 
 use std::time::Duration;
 
@@ -6,45 +6,46 @@ use oarlock_client::stream::WatchEvent;
 use oarlock_client::{Client, ClientError, StreamEvent, Watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::cursor::{OwnLock, Position};
-use super::message::{self, Notice, TOGETHER_MAX};
-use super::payload::Form;
-use super::permissions::SEES_A_PART;
-use super::thresholds::Long;
-use super::webhook::Hook;
-use super::{Notify, OWN, On, PAUSE};
-use crate::cli::output::rejection::NEVER;
+use super::cursor::{Cursor, CursorLock};
+use super::message::{self, BATCH_MAX, Notification};
+use super::payload::PayloadFormat;
+use super::permissions::PARTIAL_ACCESS;
+use super::thresholds::ThresholdTracker;
+use super::webhook::Webhook;
+use super::{EventFilter, LOCK_PREFIX, NotifyArgs, RETRY_INTERVAL};
+use crate::cli::output::rejection::PERMANENT;
 use crate::cli::output::time_format::now_ms;
-use crate::cli::{Failure, note, print_text};
+use crate::cli::{CliError, note, print_text};
 
-/// Time between two looks at the list of locks. It is longer if the list is so long that a look takes more than a tenth
+/// Minimum interval between scans of the lock list. It is extended if a scan takes more than 10 %
 /// of it.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
-/// How long events are collected for one message, such as those of a session with many locks.
-const COLLECTED_FOR: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// Time during which events are batched into one message, for example when a session with many
+/// locks expires.
+const BATCH_WINDOW: Duration = Duration::from_millis(200);
 
-pub(super) struct Follower<'a> {
+pub(super) struct EventWatcher<'a> {
     pub(super) client: &'a Client,
-    pub(super) notify: &'a Notify,
-    /// Without it, notices go to the terminal.
-    pub(super) hook: Option<&'a Hook>,
-    /// The lock of the instance that posts.
-    pub(super) own: OwnLock<'a>,
+    pub(super) notify: &'a NotifyArgs,
+    /// `None` in a dry run, which prints notifications to stdout.
+    pub(super) webhook: Option<&'a Webhook>,
+    /// The lock that elects the posting instance and stores the cursor.
+    pub(super) own: CursorLock<'a>,
 }
 
-impl<'a> Follower<'a> {
+impl<'a> EventWatcher<'a> {
     pub(super) fn new(
         client: &'a Client,
-        notify: &'a Notify,
-        hook: Option<&'a Hook>,
+        notify: &'a NotifyArgs,
+        webhook: Option<&'a Webhook>,
         own: &'a str,
     ) -> Self {
-        Self { client, notify, hook, own: OwnLock::new(client, own, notify.lock.is_some()) }
+        Self { client, notify, webhook, own: CursorLock::new(client, own, notify.lock.is_some()) }
     }
 
-    /// Goes on where the former instance ended. Returns only if that is not possible.
-    pub(super) async fn work(&self, lease_id: &str) -> Failure {
-        match Position::open(&self.own, lease_id).await {
+    /// Resumes from the previous instance's cursor. Returns only on an error.
+    pub(super) async fn work(&self, lease_id: &str) -> CliError {
+        match Cursor::open(&self.own, lease_id).await {
             Ok(position) => {
                 note(&format!(
                     "oarlock: this instance posts the notices, and holds {}",
@@ -56,108 +57,112 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Follows the events after a position, or from now on.
-    pub(super) async fn follow(&self, mut position: Option<Position<'_>>) -> Failure {
+    /// Processes the events after the cursor or, without a cursor, from now on.
+    pub(super) async fn follow(&self, mut position: Option<Cursor<'_>>) -> CliError {
         let saved = position.as_ref().map(|position| position.saved).unwrap_or_default();
-        let mut long = Long::new(saved.looked_ms);
+        let mut long = ThresholdTracker::new(saved.looked_ms);
         let from = saved.revision.map(|revision| revision.saturating_add(1));
         let mut watch = self.client.watch(&self.notify.prefix, from);
-        let mut look_at = Instant::now();
+        let mut scan_at = Instant::now();
         loop {
-            let done = if Instant::now() >= look_at {
-                let looked = self.look(&mut long, &mut position, &watch).await;
-                let pause = looked.as_ref().map_or(LOOK_EVERY, |took| LOOK_EVERY.max(10 * *took));
-                look_at = Instant::now() + pause;
-                looked.map(drop)
+            let done = if Instant::now() >= scan_at {
+                let scanned = self.scan(&mut long, &mut position, &watch).await;
+                let backoff =
+                    scanned.as_ref().map_or(POLL_INTERVAL, |took| POLL_INTERVAL.max(10 * *took));
+                scan_at = Instant::now() + backoff;
+                scanned.map(drop)
             } else {
-                match timeout_at(look_at, watch.next()).await {
+                match timeout_at(scan_at, watch.next()).await {
                     Err(_) => Ok(()),
                     Ok(Ok(event)) => self.announce(event, &mut position, &mut watch).await,
                     Ok(Err(error)) => self.resume(error, &mut position, &mut watch).await,
                 }
             };
             match done {
-                Err(failure) if position.is_some() || failure.code == NEVER => return failure,
+                Err(failure) if position.is_some() || failure.code == PERMANENT => return failure,
                 Err(failure) => {
                     note(&format!("oarlock: {}; trying again", failure.text));
-                    sleep(PAUSE).await;
+                    sleep(RETRY_INTERVAL).await;
                 }
                 Ok(()) => {}
             }
         }
     }
 
-    /// Posts notices about waits and holds that have become long. Returns how long it took to read the list.
-    async fn look(
+    /// Posts notifications for waits and holds that have exceeded their thresholds. Returns the
+    /// duration of the scan.
+    async fn scan(
         &self,
-        long: &mut Long,
-        position: &mut Option<Position<'_>>,
+        long: &mut ThresholdTracker,
+        position: &mut Option<Cursor<'_>>,
         watch: &Watch<'_>,
-    ) -> Result<Duration, Failure> {
-        let began = Instant::now();
+    ) -> Result<Duration, CliError> {
+        let started_at = Instant::now();
         let looked_ms = now_ms();
-        let notices = long.look(self.client, self.notify, self.own.name).await?;
-        let took = began.elapsed();
-        self.send(&notices).await;
+        let notifications = long.scan(self.client, self.notify, self.own.name).await?;
+        let took = started_at.elapsed();
+        self.send(&notifications).await;
         if let Some(position) = position {
             position.save(watch.revision(), Some(looked_ms)).await?;
         }
         Ok(took)
     }
 
-    /// Posts notices about an event, and about those that come with it.
+    /// Posts the notifications for `first` and for the events that follow within the batch window,
+    /// and then saves the cursor.
     async fn announce(
         &self,
         first: StreamEvent,
-        position: &mut Option<Position<'_>>,
+        position: &mut Option<Cursor<'_>>,
         watch: &mut Watch<'_>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         if first.kind == "only" {
-            return Err(Failure::usage(SEES_A_PART));
+            return Err(CliError::usage(PARTIAL_ACCESS));
         }
         let mut wanted: Vec<_> = self.wanted(&first).into_iter().collect();
-        let until = Instant::now() + COLLECTED_FOR;
-        while !wanted.is_empty() && wanted.len() < TOGETHER_MAX && Instant::now() < until {
-            // A watch that failed fails again when it is asked next.
+        let until = Instant::now() + BATCH_WINDOW;
+        while !wanted.is_empty() && wanted.len() < BATCH_MAX && Instant::now() < until {
+            // An error can be ignored here, because the next read of the watch returns it again.
             let Ok(Ok(event)) = timeout_at(until, watch.next()).await else { break };
             wanted.extend(self.wanted(&event));
         }
         if wanted.is_empty() {
             return Ok(());
         }
-        let mut notices = Vec::with_capacity(wanted.len());
+        let mut notifications = Vec::with_capacity(wanted.len());
         for (on, event) in wanted {
-            notices.push(match on {
+            notifications.push(match on {
                 Some(on) => message::of_event(self.client, on, &event).await,
                 None => message::of_gap(&self.notify.prefix),
             });
         }
-        self.send(&notices).await;
+        self.send(&notifications).await;
         match position {
             Some(position) => position.save(watch.revision(), None).await,
             None => Ok(()),
         }
     }
 
-    /// The event if there is a notice about it. A gap has no kind.
-    fn wanted(&self, event: &StreamEvent) -> Option<(Option<On>, WatchEvent)> {
+    /// Returns the event and its category if it causes a notification. A gap has no category.
+    fn wanted(&self, event: &StreamEvent) -> Option<(Option<EventFilter>, WatchEvent)> {
         if event.kind == "gap" {
             return Some((None, WatchEvent::default()));
         }
         let is_background = event.data["background"] == true;
-        let on = On::of(&event.kind, event.data["how"].as_str(), is_background)?;
+        let on = EventFilter::of(&event.kind, event.data["how"].as_str(), is_background)?;
         let event: WatchEvent = serde_json::from_value(event.data.clone()).ok()?;
-        let is_own = event.lock == self.own.name || event.lock.starts_with(OWN);
+        let is_own = event.lock == self.own.name || event.lock.starts_with(LOCK_PREFIX);
         (!is_own && self.notify.on.contains(&on)).then_some((Some(on), event))
     }
 
-    /// Goes on after a failed watch, also if the nodes no longer have all events.
+    /// Recovers from `revision-gone` by posting a gap notification and restarting the watch at the
+    /// oldest retained revision. Other errors are returned.
     async fn resume(
         &self,
         error: ClientError,
-        position: &mut Option<Position<'_>>,
+        position: &mut Option<Cursor<'_>>,
         watch: &mut Watch<'a>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         let oldest = match &error {
             ClientError::Refused(problem) if problem.kind == "revision-gone" => {
                 problem.oldest_revision
@@ -173,12 +178,12 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Returns once the webhook has accepted the notices.
-    pub(super) async fn send(&self, notices: &[Notice]) {
-        match self.hook {
-            _ if notices.is_empty() => {}
-            Some(hook) => hook.send(notices).await,
-            None => print_text(&format!("{}\n", Form::text(notices, now_ms()))),
+    /// Returns once the webhook has accepted the notifications.
+    pub(super) async fn send(&self, notifications: &[Notification]) {
+        match self.webhook {
+            _ if notifications.is_empty() => {}
+            Some(webhook) => webhook.send(notifications).await,
+            None => print_text(&format!("{}\n", PayloadFormat::text(notifications, now_ms()))),
         }
     }
 }

@@ -1,6 +1,7 @@
-//! The webhook: reads its URL, posts to it, and repeats what it does not accept.
+//! Posts messages to the webhook, retrying until they are accepted.
 //!
-//! The URL is a secret, also in part: no message has it, its host, or an error that may quote them.
+//! The URL is a secret, and so is any part of it. No message contains the URL, its host, or an
+//! underlying error that could quote them.
 
 use std::error::Error;
 use std::io;
@@ -22,120 +23,124 @@ use rustls::crypto::ring::default_provider;
 use sha2::{Digest, Sha256};
 use tokio::time::{sleep, timeout};
 
-use super::message::{self, Notice};
-use super::payload::Form;
+use super::message::{self, Notification};
+use super::payload::PayloadFormat;
 use crate::cli::output::time_format::{now_ms, span};
-use crate::cli::{Failure, note};
+use crate::cli::{CliError, note};
 
-/// The variable that may hold the URL.
+/// The environment variable that can contain the URL.
 const VARIABLE: &str = "OARLOCK_WEBHOOK";
-/// How long one attempt may take.
+/// Timeout of one attempt.
 const ATTEMPT_MAX: Duration = Duration::from_secs(30);
-/// Pause after a failure that may pass. It doubles up to the greatest one.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_mins(1);
-/// Pause after an answer that stays the same until a person changes something.
-const PAUSE_OF_REFUSED: Duration = Duration::from_mins(5);
-/// Longest pause that a webhook may ask for.
-const PAUSE_ASKED_MAX: Duration = Duration::from_hours(1);
+/// Initial backoff after a transient failure. It doubles up to [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_mins(1);
+/// Backoff after a response that will not change until an operator intervenes.
+const BACKOFF_AFTER_REJECTION: Duration = Duration::from_mins(5);
+/// Maximum `Retry-After` that is honoured.
+const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
 
-/// Sends one request, over a new connection.
+/// Sends one request over a new connection.
 type Sender = Box<dyn Fn(Request<Full<Bytes>>) -> ResponseFuture>;
 
-pub(super) struct Hook {
+pub(super) struct Webhook {
     url: Uri,
-    form: Form,
+    form: PayloadFormat,
     sender: Sender,
 }
 
-/// Why the webhook did not accept a message.
+/// A failed attempt to post a message.
 #[derive(Debug, PartialEq, Eq)]
-struct HookRefusal {
+struct WebhookError {
     why: String,
-    /// The pause that the answer asks for or needs.
-    pause: Option<Duration>,
-    /// Whether another message may be accepted.
-    is_of_message: bool,
+    /// The backoff that the response requests or implies, if it overrides the default.
+    backoff: Option<Duration>,
+    /// True if this particular message was rejected, so that a different one may be accepted.
+    is_bad_message: bool,
 }
 
-impl Hook {
-    /// The webhook whose URL is in this file, or in the variable.
-    pub(super) fn open(file: Option<&Path>, form: Form) -> Result<Self, Failure> {
+impl Webhook {
+    /// Reads the URL from `file` or, without one, from the environment.
+    pub(super) fn open(file: Option<&Path>, form: PayloadFormat) -> Result<Self, CliError> {
         let url = url(file)?;
         let sender = sender(&url)?;
         Ok(Self { url, form, sender })
     }
 
-    /// Tells webhooks and prefixes apart in the names of locks. Too short to find the URL with it.
+    /// Returns a short hash of URL and prefix, for use in a lock name. At 32 bits, it is too short
+    /// to reveal the URL.
     pub(super) fn mark(&self, prefix: &str) -> String {
         let digest = Sha256::digest(format!("{}\n{prefix}", self.url));
         let mark = digest.iter().take(4).fold(0_u32, |mark, byte| mark << 8 | u32::from(*byte));
         format!("{mark:08x}")
     }
 
-    /// Returns once the webhook has accepted the notices, however long that takes.
-    pub(super) async fn send(&self, notices: &[Notice]) {
-        for message in self.form.messages(notices, now_ms()) {
+    /// Returns once the webhook has accepted the notifications. There is no time limit.
+    pub(super) async fn send(&self, notifications: &[Notification]) {
+        for message in self.form.messages(notifications, now_ms()) {
             self.send_message(message).await;
         }
     }
 
-    async fn send_message(&self, notices: &[Notice]) {
-        let mut pause = PAUSE_MIN;
+    async fn send_message(&self, notifications: &[Notification]) {
+        let mut backoff = BACKOFF_MIN;
         let mut logged = String::new();
         let mut is_substitute = false;
         loop {
-            let substitute = [message::of_refused(notices.len())];
-            let sent = if is_substitute { &substitute } else { notices };
+            let substitute = [message::of_rejected(notifications.len())];
+            let sent = if is_substitute { &substitute } else { notifications };
             let body = self.form.body(sent, now_ms()).to_string();
-            let Err(refusal) = self.post(body).await else { break };
-            // A message that the webhook cannot read holds up no others, if it reads others.
-            is_substitute = refusal.is_of_message && !is_substitute;
-            let next = if is_substitute { PAUSE_MIN } else { refusal.pause.unwrap_or(pause) };
-            if refusal.why != logged {
+            let Err(error) = self.post(body).await else { break };
+            // A malformed message must not block later ones. Alternate it with a simple substitute,
+            // and skip the message if the substitute is accepted.
+            is_substitute = error.is_bad_message && !is_substitute;
+            let next = if is_substitute { BACKOFF_MIN } else { error.backoff.unwrap_or(backoff) };
+            if error.why != logged {
                 let next = span(next);
-                note(&format!("oarlock: the webhook {}; trying again in {next}", refusal.why));
-                logged = refusal.why;
+                note(&format!("oarlock: the webhook {}; trying again in {next}", error.why));
+                logged = error.why;
             }
             sleep(next).await;
-            pause = PAUSE_MAX.min(2 * pause);
+            backoff = BACKOFF_MAX.min(2 * backoff);
         }
         if is_substitute {
-            let text = Form::text(notices, now_ms());
+            let text = PayloadFormat::text(notifications, now_ms());
             note(&format!("oarlock: the webhook accepts other messages; left out:\n{text}"));
         } else if !logged.is_empty() {
             note("oarlock: the webhook accepts notices again");
         }
     }
 
-    async fn post(&self, body: String) -> Result<(), HookRefusal> {
+    async fn post(&self, body: String) -> Result<(), WebhookError> {
         let request = Request::builder()
             .method(Method::POST)
             .uri(&self.url)
             .header(CONTENT_TYPE, "application/json")
             .header(USER_AGENT, concat!("oarlock/", env!("CARGO_PKG_VERSION")))
             .body(Full::from(body))
-            .map_err(|_| HookRefusal::passing("cannot be asked".to_owned()))?;
-        // Redirects are not followed: they could lead a secret URL or a notice to another place.
+            .map_err(|_| WebhookError::transient("cannot be asked".to_owned()))?;
+        // Redirects are not followed, because they could leak the secret URL or a notification to
+        // another host.
         match timeout(ATTEMPT_MAX, (self.sender)(request)).await {
-            Err(_) => {
-                Err(HookRefusal::passing(format!("does not answer within {}", span(ATTEMPT_MAX))))
-            }
-            Ok(Err(error)) => Err(HookRefusal::passing(cause(&error).to_owned())),
-            Ok(Ok(response)) => judged(response.status(), response.headers()),
+            Err(_) => Err(WebhookError::transient(format!(
+                "does not answer within {}",
+                span(ATTEMPT_MAX)
+            ))),
+            Ok(Err(error)) => Err(WebhookError::transient(cause(&error).to_owned())),
+            Ok(Ok(response)) => classify_response(response.status(), response.headers()),
         }
     }
 }
 
-impl HookRefusal {
-    /// A failure that may pass by itself.
-    fn passing(why: String) -> Self {
-        Self { why, pause: None, is_of_message: false }
+impl WebhookError {
+    /// Creates an error that is retried with the default backoff.
+    fn transient(why: String) -> Self {
+        Self { why, backoff: None, is_bad_message: false }
     }
 }
 
-/// Whether an answer means that the message was accepted.
-fn judged(status: StatusCode, headers: &HeaderMap) -> Result<(), HookRefusal> {
+/// Maps an HTTP response to success, or to an error with advice and a backoff.
+fn classify_response(status: StatusCode, headers: &HeaderMap) -> Result<(), WebhookError> {
     if status.is_success() {
         return Ok(());
     }
@@ -148,25 +153,32 @@ fn judged(status: StatusCode, headers: &HeaderMap) -> Result<(), HookRefusal> {
         400 | 413 | 415 | 422 => ": it cannot read the message; is --format right?",
         _ => "",
     };
-    let is_passing = matches!(status.as_u16(), 408 | 425 | 429 | 500..);
-    let pause =
-        if is_passing { headers.get(RETRY_AFTER).and_then(asked) } else { Some(PAUSE_OF_REFUSED) };
-    let is_of_message = matches!(status.as_u16(), 400 | 413 | 422);
-    Err(HookRefusal { why: format!("answers {}{advice}", status.as_u16()), pause, is_of_message })
+    let is_transient = matches!(status.as_u16(), 408 | 425 | 429 | 500..);
+    let backoff = if is_transient {
+        headers.get(RETRY_AFTER).and_then(retry_after)
+    } else {
+        Some(BACKOFF_AFTER_REJECTION)
+    };
+    let is_bad_message = matches!(status.as_u16(), 400 | 413 | 422);
+    Err(WebhookError {
+        why: format!("answers {}{advice}", status.as_u16()),
+        backoff,
+        is_bad_message,
+    })
 }
 
-/// The pause that `Retry-After` asks for, in seconds or until a date.
-fn asked(value: &HeaderValue) -> Option<Duration> {
+/// Parses `Retry-After`, which is a number of seconds or a date.
+fn retry_after(value: &HeaderValue) -> Option<Duration> {
     let value = value.to_str().ok()?.trim();
     let seconds = value.parse().map(Duration::from_secs).ok();
     let until = || {
         let date = httpdate::parse_http_date(value).ok()?.duration_since(std::time::UNIX_EPOCH);
         Some(date.ok()?.saturating_sub(Duration::from_millis(now_ms())))
     };
-    seconds.or_else(until).map(|pause| pause.clamp(PAUSE_MIN, PAUSE_ASKED_MAX))
+    seconds.or_else(until).map(|backoff| backoff.clamp(BACKOFF_MIN, RETRY_AFTER_MAX))
 }
 
-/// Why no answer came, without names and addresses.
+/// Describes a connection error without revealing host names or addresses.
 fn cause(error: &(dyn Error + 'static)) -> &'static str {
     let mut next = Some(error);
     while let Some(error) = next {
@@ -184,7 +196,7 @@ fn cause(error: &(dyn Error + 'static)) -> &'static str {
             Some(io::ErrorKind::ConnectionReset) => return "closed the connection",
             _ => {}
         }
-        // Errors of TLS travel inside those of sockets, which do not name them as their source.
+        // TLS errors are wrapped in `io::Error`, whose `source` skips the wrapped error.
         next = match socket.and_then(io::Error::get_ref) {
             Some(inner) => Some(inner),
             None => error.source(),
@@ -193,18 +205,18 @@ fn cause(error: &(dyn Error + 'static)) -> &'static str {
     "cannot be reached, or gives no answer in HTTP"
 }
 
-/// Reads the URL, and quotes nothing of it.
-fn url(file: Option<&Path>) -> Result<Uri, Failure> {
+/// Reads the URL. Errors never quote any part of it.
+fn url(file: Option<&Path>) -> Result<Uri, CliError> {
     let (source, bytes) = match file {
         Some(path) if path.to_string_lossy().contains("://") => {
             let text =
                 "--to-file names a file with the URL; it is not the URL itself, which is a secret";
-            return Err(Failure::usage(text));
+            return Err(CliError::usage(text));
         }
         Some(path) => {
             let source = path.display().to_string();
             let bytes = std::fs::read(path)
-                .map_err(|error| Failure::usage(format!("read {source}: {error}")))?;
+                .map_err(|error| CliError::usage(format!("read {source}: {error}")))?;
             (source, bytes)
         }
         None => {
@@ -212,12 +224,12 @@ fn url(file: Option<&Path>) -> Result<Uri, Failure> {
                 let text = format!(
                     "name the file with the URL of the webhook with --to-file, or put the URL into {VARIABLE}"
                 );
-                return Err(Failure::usage(text));
+                return Err(CliError::usage(text));
             };
             (VARIABLE.to_owned(), value.into_encoded_bytes())
         }
     };
-    read(&bytes).map_err(|why| Failure::usage(format!("{source} {why}")))
+    read(&bytes).map_err(|why| CliError::usage(format!("{source} {why}")))
 }
 
 fn read(bytes: &[u8]) -> Result<Uri, &'static str> {
@@ -235,9 +247,8 @@ fn read(bytes: &[u8]) -> Result<Uri, &'static str> {
     url.ok_or("holds no valid URL that begins with https:// or http://")
 }
 
-/// How requests get to the webhook: over TLS with the authorities of the system, and through the proxy that
-/// `HTTPS_PROXY` names.
-fn sender(url: &Uri) -> Result<Sender, Failure> {
+/// Builds the HTTP client. For HTTPS it uses the system's CAs and the proxy in `HTTPS_PROXY`.
+fn sender(url: &Uri) -> Result<Sender, CliError> {
     let mut plain = HttpConnector::new();
     plain.enforce_http(false);
     if url.scheme_str() == Some("http") {
@@ -245,7 +256,7 @@ fn sender(url: &Uri) -> Result<Sender, Failure> {
     }
     let tls = HttpsConnectorBuilder::new()
         .with_provider_and_native_roots(default_provider())
-        .map_err(|error| Failure::usage(format!("read the authorities of this system: {error}")))?
+        .map_err(|error| CliError::usage(format!("read the authorities of this system: {error}")))?
         .https_only()
         .enable_http1();
     let Some(proxy) = Matcher::from_env().intercept(url) else {
@@ -259,7 +270,8 @@ fn sender(url: &Uri) -> Result<Sender, Failure> {
 }
 
 fn through<C: Connect + Clone + Send + Sync + 'static>(connector: C) -> Sender {
-    // A connection that idled may be dead, and it would be unknown whether a notice arrived.
+    // Pooling is disabled: an idle connection may be dead, and it would then be unknown whether the
+    // message arrived.
     let client = Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(connector);
     Box::new(move |request| client.request(request))
 }
@@ -269,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_is_read_as_editors_save_it() {
+    fn url_file_tolerates_bom_quotes_and_line_ending() {
         for good in ["https://chat.example/a?b=c", "\u{feff}\"http://127.0.0.1:8080/a\"\r\n"] {
             assert!(read(good.as_bytes()).is_ok(), "{good}");
         }
@@ -279,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_certificate_is_named_however_deep_its_error_is() {
+    fn nested_certificate_error_is_detected() {
         let error = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
         let error = io::Error::other(io::Error::new(io::ErrorKind::InvalidData, error));
         assert!(cause(&error).contains("certificate"));
@@ -290,20 +302,24 @@ mod tests {
     }
 
     #[test]
-    fn answers_say_whether_and_when_to_try_again() {
-        let judged = |status: u16, after: Option<&'static str>| {
+    fn response_status_determines_backoff() {
+        let classify_response = |status: u16, after: Option<&'static str>| {
             let after = after.map(|after| (RETRY_AFTER, HeaderValue::from_static(after)));
-            judged(StatusCode::from_u16(status).expect("a status"), &after.into_iter().collect())
+            classify_response(
+                StatusCode::from_u16(status).expect("a status"),
+                &after.into_iter().collect(),
+            )
         };
-        let pause = |status, after| judged(status, after).expect_err("a refusal").pause;
-        assert_eq!(judged(202, None), Ok(()));
-        assert_eq!(pause(429, Some("7")), Some(Duration::from_secs(7)));
-        assert_eq!(pause(503, Some("999999")), Some(PAUSE_ASKED_MAX));
-        assert_eq!(pause(429, Some("Thu, 01 Jan 1970 00:00:00 GMT")), Some(PAUSE_MIN));
-        assert_eq!(pause(500, None), None);
+        let backoff =
+            |status, after| classify_response(status, after).expect_err("a refusal").backoff;
+        assert_eq!(classify_response(202, None), Ok(()));
+        assert_eq!(backoff(429, Some("7")), Some(Duration::from_secs(7)));
+        assert_eq!(backoff(503, Some("999999")), Some(RETRY_AFTER_MAX));
+        assert_eq!(backoff(429, Some("Thu, 01 Jan 1970 00:00:00 GMT")), Some(BACKOFF_MIN));
+        assert_eq!(backoff(500, None), None);
         for status in [302, 401, 404, 410] {
-            assert_eq!(pause(status, Some("1")), Some(PAUSE_OF_REFUSED), "{status}");
+            assert_eq!(backoff(status, Some("1")), Some(BACKOFF_AFTER_REJECTION), "{status}");
         }
-        assert!(judged(400, None).expect_err("a refusal").is_of_message);
+        assert!(classify_response(400, None).expect_err("a refusal").is_bad_message);
     }
 }

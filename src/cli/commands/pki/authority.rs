@@ -1,7 +1,8 @@
-//! The authority of a cluster: its name and its key, as the files of `oarlock pki init` hold them.
+//! Loads the CA's name and key from the files that `oarlock pki init` wrote.
 //!
-//! A certificate and a list of revoked ones refer to their authority by its name. So the authority that replaces
-//! another one of the same cluster has another name: nodes that trust both would use the list of the wrong one.
+//! Certificates and CRLs refer to their issuer by name. A CA that replaces another one must
+//! therefore have a different name, or nodes that trust both during the rotation would apply the
+//! wrong CRL.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,18 +13,18 @@ use oarlock_tls::pem::{TlsFileError, certificates, private_key};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 
 use super::failed;
-use crate::cli::Failure;
+use crate::cli::CliError;
 
-/// Bytes of the key in the name of an authority.
+/// Number of public key bytes that make a CA's name unique.
 const MARK_BYTES: usize = 4;
 
-/// The name of a new authority.
+/// Returns the common name for a new CA.
 pub(super) fn new_name(cluster_name: &str, key: &KeyPair) -> String {
     let key = key.public_key_raw();
     format!("oarlock {cluster_name} {}", hex(&key[key.len().saturating_sub(MARK_BYTES)..]))
 }
 
-/// The parameters of an authority.
+/// Returns the certificate parameters of a CA.
 pub(super) fn params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -32,37 +33,37 @@ pub(super) fn params(name: &str) -> CertificateParams {
     params
 }
 
-pub(super) fn cluster_name(dir: &Path) -> Result<String, Failure> {
+pub(super) fn cluster_name(dir: &Path) -> Result<String, CliError> {
     let (_, text) = kept(dir, "cluster-name")?;
     Ok(String::from_utf8_lossy(&text).trim().to_owned())
 }
 
-/// The authority as it signs: under the name in its own certificate.
-pub(super) fn issuer(dir: &Path) -> Result<Issuer<'static, KeyPair>, Failure> {
+/// Loads the CA for signing, with the name from its own certificate.
+pub(super) fn issuer(dir: &Path) -> Result<Issuer<'static, KeyPair>, CliError> {
     let (path, text) = kept(dir, "ca.key")?;
     let key = key_pair(&path, &text)?;
     let (path, text) = kept(dir, "ca.crt")?;
-    let all = certificates(&path, &text).map_err(|TlsFileError(why)| Failure::usage(why))?;
-    // The file may hold other authorities, which are trusted as well.
+    let all = certificates(&path, &text).map_err(|TlsFileError(why)| CliError::usage(why))?;
+    // The file may also contain other trusted CAs, so select the certificate by public key.
     let own = key.public_key_raw();
     let its = all.iter().find(|it| it.windows(own.len()).any(|part| part == own));
     let name = its.and_then(issuer_in).ok_or_else(|| {
-        Failure::usage(format!("{} holds no certificate of the key beside it", path.display()))
+        CliError::usage(format!("{} holds no certificate of the key beside it", path.display()))
     })?;
     Ok(Issuer::new(params(&name), key))
 }
 
-/// A file that `oarlock pki init` made.
-fn kept(dir: &Path, file: &str) -> Result<(PathBuf, Vec<u8>), Failure> {
+/// Reads a file that `oarlock pki init` created.
+fn kept(dir: &Path, file: &str) -> Result<(PathBuf, Vec<u8>), CliError> {
     let path = dir.join(file);
     let what = format!("{} (made by `oarlock pki init`)", path.display());
     let text = fs::read(&path).map_err(|error| failed(&what, error))?;
     Ok((path, text))
 }
 
-/// The key in a PEM text. No error says what the text holds.
-pub(super) fn key_pair(path: &Path, text: &[u8]) -> Result<KeyPair, Failure> {
-    let key = private_key(path, text).map_err(|TlsFileError(why)| Failure::usage(why))?;
+/// Parses a PEM private key. Errors never quote the contents.
+pub(super) fn key_pair(path: &Path, text: &[u8]) -> Result<KeyPair, CliError> {
+    let key = private_key(path, text).map_err(|TlsFileError(why)| CliError::usage(why))?;
     KeyPair::try_from(&key).map_err(|error| failed(&path.display().to_string(), error))
 }
 
@@ -71,7 +72,7 @@ mod tests {
     use super::*;
     use crate::cli::commands::pki::{init, node, write};
 
-    /// The name by which the certificate of node 1 refers to its authority.
+    /// Returns the issuer name in the certificate of node 1.
     fn issuer_of_node(dir: &Path) -> Option<String> {
         let text = fs::read(dir.join("node-1.crt")).expect("a certificate");
         let signed = certificates(Path::new("node-1.crt"), &text).expect("a certificate");
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn two_authorities_of_a_cluster_have_different_names() {
+    fn two_cas_of_one_cluster_have_different_names() {
         let dir = tempfile::tempdir().expect("a directory");
         let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
         for authority in [&old, &new] {
@@ -90,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_of_an_earlier_release_keeps_its_name() {
+    fn ca_from_earlier_release_keeps_its_name() {
         let dir = tempfile::tempdir().expect("a directory");
         let dir = dir.path();
         init(dir, "locks", 9).expect("an authority");

@@ -1,13 +1,12 @@
-//! The configuration of a node for which the authority made a certificate. Copied to the machine of the node, it is
-//! complete.
+//! Generates a complete configuration file for a node whose certificate the CA has signed.
 
 use std::net::IpAddr;
 
-/// Where clients and peers reach a node.
+/// A node's id and the host at which clients and peers reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Member {
     pub(super) id: u64,
-    /// A name or an IP address.
+    /// A DNS name or an IP address.
     pub(super) host: String,
 }
 
@@ -22,8 +21,8 @@ impl Member {
         }
     }
 
-    /// The address to listen on. The machine itself may know its name as a loopback address, so a node with a name
-    /// listens everywhere, for IPv4 as well.
+    /// Returns the listen address. A host may resolve its own name to loopback, so a node with a
+    /// DNS name listens on all IPv6 and IPv4 addresses.
     fn bound(&self, port: u16) -> String {
         if self.host.parse::<IpAddr>().is_ok() { self.at(port) } else { format!("[::]:{port}") }
     }
@@ -35,7 +34,7 @@ impl Member {
     }
 }
 
-/// The file `/etc/oarlock/oarlock.toml` of a node.
+/// Renders `/etc/oarlock/oarlock.toml` for a node.
 pub(super) fn text(node: &Member, members: &[Member], cluster_name: &str) -> String {
     let id = node.id;
     let api = node.bound(API_PORT);
@@ -62,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_configuration_of_a_node_is_complete() {
+    fn generated_node_config_is_valid() {
         let hosts = ["10.0.0.1", "2001:db8::2", "locks-3.example.com"];
         let members: Vec<Member> =
             (1..).zip(hosts).map(|(id, host)| Member { id, host: host.to_owned() }).collect();

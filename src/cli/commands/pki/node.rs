@@ -1,4 +1,4 @@
-//! Certificates of nodes, and the configurations that go with them.
+//! `oarlock pki node` and `pki forget`: node certificates and the matching configuration files.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -16,16 +16,17 @@ use super::authority::cluster_name;
 use super::configuration::{self, Member};
 use super::{DAY, LIST, at, failed, list, revoked_before, sign, write};
 use crate::cli::commands::renewal_reminder::reminder;
-use crate::cli::{Failure, print};
+use crate::cli::{CliError, print};
 
-/// Names in the certificate of every node beside its own.
+/// Subject alternative names that every node certificate includes.
 const ALWAYS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// Days until the first list of revoked certificates should be renewed.
+/// Validity of the initial CRL, in days.
 const LIST_DAYS: u32 = 365;
 
-/// Makes or renews the certificate of a node. Without `hosts`, those of the present certificate stay.
-pub(super) fn node(dir: &Path, id: u64, hosts: &[String], days: u32) -> Result<(), Failure> {
+/// Creates or renews a node certificate. If `hosts` is empty, the hosts of the existing certificate
+/// are retained.
+pub(super) fn node(dir: &Path, id: u64, hosts: &[String], days: u32) -> Result<(), CliError> {
     let cluster_name = cluster_name(dir)?;
     let present = hosts_of(dir, id, &cluster_name);
     let (hosts, present) = if hosts.is_empty() {
@@ -58,14 +59,15 @@ pub(super) fn node(dir: &Path, id: u64, hosts: &[String], days: u32) -> Result<(
     Ok(())
 }
 
-/// Takes a node out of the configurations. They list the nodes whose keys are here.
-pub(super) fn forget(dir: &Path, id: u64) -> Result<(), Failure> {
+/// Removes a node from the generated configurations, which list every node whose key is in the
+/// directory.
+pub(super) fn forget(dir: &Path, id: u64) -> Result<(), CliError> {
     let cluster_name = cluster_name(dir)?;
     let file = |extension: &str| dir.join(format!("node-{id}.{extension}"));
     if !file("crt").exists() {
-        return Err(Failure::usage(format!("{} has no certificate of node {id}", dir.display())));
+        return Err(CliError::usage(format!("{} has no certificate of node {id}", dir.display())));
     }
-    // `pki revoke` has moved the key if it came first.
+    // `pki revoke` may have renamed the key already.
     if file("key").exists() {
         fs::rename(file("key"), file("key-forgotten")).map_err(at(&file("key")))?;
     }
@@ -82,7 +84,7 @@ pub(super) fn forget(dir: &Path, id: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-fn alternative(host: &str) -> Result<SanType, Failure> {
+fn alternative(host: &str) -> Result<SanType, CliError> {
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(SanType::IpAddress(ip));
     }
@@ -90,7 +92,8 @@ fn alternative(host: &str) -> Result<SanType, Failure> {
     Ok(SanType::DnsName(name))
 }
 
-/// What the user does with the files. The configurations have `listed` members.
+/// Returns instructions for deploying the files. `listed` is the number of members in the
+/// configurations.
 fn next_steps(
     dir: &Path,
     id: u64,
@@ -137,23 +140,23 @@ fn next_steps(
     text
 }
 
-/// The hosts for which the present certificate of a node was made; `None` if there is none.
-fn hosts_of(dir: &Path, id: u64, cluster_name: &str) -> Result<Option<Vec<String>>, Failure> {
+/// Returns the hosts in a node's existing certificate, or `None` if it has no certificate.
+fn hosts_of(dir: &Path, id: u64, cluster_name: &str) -> Result<Option<Vec<String>>, CliError> {
     let path = dir.join(format!("node-{id}.crt"));
     let text = match fs::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.map_err(at(&path))?,
     };
-    let chain = certificates(&path, &text).map_err(|TlsFileError(why)| Failure::usage(why))?;
+    let chain = certificates(&path, &text).map_err(|TlsFileError(why)| CliError::usage(why))?;
     let own = name::of_node(id, cluster_name);
     let mut hosts = chain.first().map(name::hosts_in).unwrap_or_default();
     hosts.retain(|host| *host != own && !ALWAYS.contains(&host.as_str()));
     Ok(Some(hosts))
 }
 
-/// Writes the configurations of all nodes whose key and address are here, because each lists all of them. Returns
-/// their ids.
-fn configure(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, Failure> {
+/// Rewrites the configuration of every node that has a key and a host, because each file lists all
+/// members. Returns their ids.
+fn configure(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, CliError> {
     let mut members = Vec::new();
     for entry in fs::read_dir(dir).map_err(at(dir))? {
         let name = entry.map_err(at(dir))?.file_name();
@@ -162,7 +165,7 @@ fn configure(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, Failure> {
         let hosts = hosts_of(dir, id, cluster_name)?.unwrap_or_default();
         members.extend(hosts.into_iter().next().map(|host| Member { id, host }));
     }
-    // A machine whose disk was lost comes back under a new id.
+    // A host that lost its disk rejoins with a new id, so keep only the highest id per host.
     members.sort_unstable_by_key(|member| Reverse(member.id));
     let mut hosts = BTreeSet::new();
     members.retain(|member| hosts.insert(member.host.clone()));
@@ -180,7 +183,7 @@ mod tests {
     use crate::cli::commands::pki::init;
 
     #[test]
-    fn a_renewed_certificate_keeps_its_hosts_unless_others_are_named() {
+    fn renewed_certificate_keeps_hosts_by_default() {
         let dir = tempfile::tempdir().expect("a directory");
         let dir = dir.path();
         init(dir, "locks", 9).expect("an authority");
@@ -197,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configuration_of_each_node_lists_all_of_them() {
+    fn each_node_config_lists_all_members() {
         let dir = tempfile::tempdir().expect("a directory");
         let dir = dir.path();
         init(dir, "locks", 9).expect("an authority");
@@ -210,14 +213,15 @@ mod tests {
             assert_eq!((config.node_id, config.members.len()), (id, 3));
         }
         assert!(dir.join(LIST).exists(), "the configurations name it");
-        // Without the address of node 1, the others would form another cluster.
+        // Omitting node 1 from the configurations would make the others bootstrap a different
+        // cluster.
         fs::write(dir.join("node-1.crt"), "damaged").expect("written");
         let next_steps = node(dir, 2, &[], 9).expect_err("node 1 is missing").text;
         assert!(next_steps.contains("node-1.crt"), "{next_steps}");
     }
 
     #[test]
-    fn the_first_node_is_not_copied_before_the_others_are_made() {
+    fn instructions_warn_about_incomplete_member_list() {
         let steps =
             |listed| next_steps(Path::new("pki"), 1, &["10.0.0.1".to_owned()], None, listed);
         assert!(steps(1).contains("only 1 of the three") && steps(1).contains("First make"));
@@ -225,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_node_is_in_no_later_configuration() {
+    fn forgotten_node_is_removed_from_configs() {
         let dir = tempfile::tempdir().expect("a directory");
         let dir = dir.path();
         init(dir, "locks", 9).expect("an authority");

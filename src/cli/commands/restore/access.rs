@@ -1,18 +1,18 @@
-//! What a restore tells about access tokens, the rights of certificates, and the other records of the old cluster.
+//! Reports what a restore did with the old cluster's credentials and scheduled freezes.
 
 use std::collections::BTreeMap;
 
-use oarlock_service::auth::credential::Proof;
-use oarlock_service::restored::{AccessChoice, Carried};
+use oarlock_service::auth::credential::AuthMethod;
+use oarlock_service::restore::{AccessChoice, RestoredRecords};
 use serde::Serialize;
 
-/// Names in one sentence. `--output json` has all.
+/// Maximum number of names in one message. `--output json` lists all.
 const NAMES_MAX: usize = 20;
 
-/// The credentials and plans of the restored state.
+/// The credentials and scheduled freezes in the restored state.
 #[derive(Debug, Serialize)]
 pub(super) struct RestoredAccess {
-    /// Whether the credentials go on working, unless they have expired.
+    /// True if the unexpired credentials remain valid in the new cluster.
     access_kept: bool,
     credentials: Vec<RestoredCredential>,
     planned_freezes: usize,
@@ -24,14 +24,14 @@ struct RestoredCredential {
     name: String,
     certificate: bool,
     rights: Vec<String>,
-    /// 0 if it has expired.
+    /// 0 if the credential has expired.
     expires_in_ms: Option<u64>,
 }
 
 impl RestoredAccess {
-    pub(super) fn new(choice: AccessChoice, carried: Carried) -> Self {
+    pub(super) fn new(choice: AccessChoice, carried: RestoredRecords) -> Self {
         let credentials = carried.credentials.into_iter().map(|(it, left_ms)| RestoredCredential {
-            certificate: it.proof == Proof::Certificate,
+            certificate: it.proof == AuthMethod::Certificate,
             rights: it.rights.iter().map(ToString::to_string).collect(),
             token_id: it.id,
             name: it.name,
@@ -44,7 +44,8 @@ impl RestoredAccess {
         }
     }
 
-    /// What the operator has to know, a line each. `is_auth_required` is the setting of the node.
+    /// Returns the messages for the operator, one per line. `is_auth_required` is the node's
+    /// setting.
     pub(super) fn notes(&self, is_auth_required: bool) -> Vec<String> {
         let (expired, valid): (Vec<_>, Vec<_>) =
             self.credentials.iter().partition(|it| it.expires_in_ms == Some(0));
@@ -92,7 +93,7 @@ impl RestoredAccess {
     }
 }
 
-/// The names of these credentials, each once.
+/// Lists the distinct names of the credentials.
 fn names(credentials: &[&RestoredCredential]) -> String {
     let mut counts: BTreeMap<(&str, bool), usize> = BTreeMap::new();
     for credential in credentials {
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_names_who_keeps_access_and_who_loses_it() {
+    fn restore_reports_retained_and_dropped_credentials() {
         let names = "ci (2 tokens), root, web (certificate)\n";
         let kept = notes(true, false);
         assert!(kept.starts_with(&format!("access is kept for: {names}")), "{kept}");
