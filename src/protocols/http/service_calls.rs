@@ -11,17 +11,17 @@ use oarlock_core::command::Command;
 use oarlock_core::ids::LeaseId;
 use oarlock_core::query::LeaseView;
 use oarlock_observe::stopwatch::Stopwatch;
-use oarlock_service::call::{Call, Reply};
-use oarlock_service::called::repeats::RepeatKey;
-use oarlock_service::descriptor::Descriptor;
-use oarlock_service::error::ServiceError;
+use oarlock_service::gateway::duplicates::DedupKey;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::command_info::CommandInfo;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 
 use super::wire::error::ApiError;
 use super::wire::translate;
 
 use super::app::App;
-use oarlock_service::ask::{self, Ask, Proposal, Read};
+use oarlock_service::rpc::typed::{self, Proposal, TypedQuery, TypedRequest};
 
 /// Interval at which this node's state is polled to find out whether a request has been queued.
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -34,15 +34,15 @@ const MULTIPLEXED_WAIT_MAX: Duration = Duration::from_millis(150);
 /// the deduplication key that it shares with the original request.
 struct WaiterKey {
     lease_id: LeaseId,
-    dedup_key: Option<RepeatKey>,
+    dedup_key: Option<DedupKey>,
 }
 
 impl WaiterKey {
     /// Returns `None` unless the request is an acquire that may wait in a queue.
-    fn of(call: &Call) -> Option<Self> {
-        let Call::Propose(command) = call else { return None };
-        let lease_id = Descriptor::of(command).queueing?.lease_id;
-        Some(Self { lease_id, dedup_key: RepeatKey::of(command) })
+    fn of(call: &RpcRequest) -> Option<Self> {
+        let RpcRequest::Propose(command) = call else { return None };
+        let lease_id = CommandInfo::of(command).queueing?.lease_id;
+        Some(Self { lease_id, dedup_key: DedupKey::of(command) })
     }
 }
 
@@ -51,8 +51,8 @@ impl WaiterKey {
 ///
 /// This does not apply to a named holder's request for persistent leases, which is either rejected
 /// or queued in the background.
-fn duplicate_key(command: &Command) -> Option<RepeatKey> {
-    RepeatKey::of(command).filter(|key| matches!(key, RepeatKey::Request(_)))
+fn duplicate_key(command: &Command) -> Option<DedupKey> {
+    DedupKey::of(command).filter(|key| matches!(key, DedupKey::Request(_)))
 }
 
 impl<R: Replicator> App<R> {
@@ -60,10 +60,10 @@ impl<R: Replicator> App<R> {
     /// queue stops waiting when its client disconnects.
     pub(super) async fn call_leader<T>(
         &self,
-        typed: impl Into<Ask<T>>,
-    ) -> Result<Reply<T>, ApiError> {
-        let Ask { call, answer } = typed.into();
-        Ok(answer.of(self.call(call).await?)?)
+        typed: impl Into<TypedRequest<T>>,
+    ) -> Result<RpcResponse<T>, ApiError> {
+        let TypedRequest { call, decoder } = typed.into();
+        Ok(decoder.of(self.call(call).await?)?)
     }
 
     /// Sends a request to the leader, as part of the connection's batch if there is one.
@@ -71,7 +71,7 @@ impl<R: Replicator> App<R> {
     /// If the batch fails, the command is retried individually within what remains of its deadline.
     /// The batch may have been applied despite the error. In that case a retry that fails as "not
     /// applied" proves nothing, so the outcome is reported as unknown.
-    async fn call(&self, call: Call) -> Result<Reply, ApiError> {
+    async fn call(&self, call: RpcRequest) -> Result<RpcResponse, ApiError> {
         if let Some(waiter) = WaiterKey::of(&call) {
             // Boxed to keep this future small: most requests do not wait.
             return Box::pin(self.call_with_wait(call, waiter)).await;
@@ -95,7 +95,7 @@ impl<R: Replicator> App<R> {
         }
         let request = retry.as_ref().unwrap_or(&self.request);
         let key = match &call {
-            Call::Propose(command) if self.is_multiplexed => duplicate_key(command),
+            RpcRequest::Propose(command) if self.is_multiplexed => duplicate_key(command),
             _ => None,
         };
         let result = tokio::select! {
@@ -113,21 +113,25 @@ impl<R: Replicator> App<R> {
 
     /// Whether the command is a duplicate of a queued request, according to this node's state.
     pub(super) fn is_duplicate_of_waiter(&self, command: &Command) -> bool {
-        duplicate_key(command).is_some_and(|key| !self.service.waiting_of(&key).is_empty())
+        duplicate_key(command).is_some_and(|key| !self.service.queued_leases(&key).is_empty())
     }
 
     /// Completes once a request with this key is queued, and never if there is no key.
     ///
     /// The leader makes a duplicate wait together with the original. On a multiplexed connection,
     /// that would block all responses behind the duplicate.
-    async fn until_queued(&self, key: Option<RepeatKey>) {
+    async fn until_queued(&self, key: Option<DedupKey>) {
         let Some(key) = key else { return std::future::pending().await };
-        while self.service.waiting_of(&key).is_empty() {
+        while self.service.queued_leases(&key).is_empty() {
             tokio::time::sleep(QUEUE_POLL_INTERVAL).await;
         }
     }
 
-    async fn call_with_wait(&self, call: Call, waiter: WaiterKey) -> Result<Reply, ApiError> {
+    async fn call_with_wait(
+        &self,
+        call: RpcRequest,
+        waiter: WaiterKey,
+    ) -> Result<RpcResponse, ApiError> {
         tokio::select! {
             biased;
             reply = self.service.call_as(&self.request, call) => Ok(reply?),
@@ -164,18 +168,22 @@ impl<R: Replicator> App<R> {
 
     /// Whether the request is queued in this node's state, which may lag behind the leader.
     async fn is_queued(&self, waiter: &WaiterKey) -> bool {
-        if waiter.dedup_key.as_ref().is_some_and(|key| !self.service.waiting_of(key).is_empty()) {
+        if waiter.dedup_key.as_ref().is_some_and(|key| !self.service.queued_leases(key).is_empty())
+        {
             return true;
         }
-        let local = self.service.read_stale(self.caller(), ask::lease(waiter.lease_id)).await;
+        let local = self.service.read_stale(self.caller(), typed::lease(waiter.lease_id)).await;
         local.is_ok_and(|(reply, _)| matches!(reply.body, LeaseView::Waiting { .. }))
     }
 
     /// Proposes a command. A rejection by the state machine is returned as an error.
-    pub(super) async fn propose<T>(&self, proposal: Proposal<T>) -> Result<Reply<T>, ApiError> {
-        let Reply { now, body } = self.call_leader(proposal).await?;
+    pub(super) async fn propose<T>(
+        &self,
+        proposal: Proposal<T>,
+    ) -> Result<RpcResponse<T>, ApiError> {
+        let RpcResponse { now, body } = self.call_leader(proposal).await?;
         match body {
-            Ok(body) => Ok(Reply { now, body }),
+            Ok(body) => Ok(RpcResponse { now, body }),
             Err(rejection) => Err(Box::pin(self.rejection_error(&rejection, now)).await),
         }
     }
@@ -184,9 +192,9 @@ impl<R: Replicator> App<R> {
     /// read also returns the age of that state.
     pub(super) async fn read<T>(
         &self,
-        read: Read<T>,
+        read: TypedQuery<T>,
         is_stale: bool,
-    ) -> Result<(Reply<T>, Option<wire::Staleness>), ApiError> {
+    ) -> Result<(RpcResponse<T>, Option<wire::Staleness>), ApiError> {
         if is_stale {
             let (reply, age) = self.service.read_stale(self.caller(), read).await?;
             return Ok((reply, Some(translate::staleness(age))));

@@ -6,10 +6,12 @@ use oarlock_core::command::Mode;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::LockName;
 use oarlock_core::limits;
-use oarlock_core::outcome::{Contention, CycleStep, EndReason, Ended, Frozen, Rejection, TickRun};
+use oarlock_core::outcome::{
+    Contention, CycleStep, EndReason, FrozenLock, LeaseEnd, Rejection, TickRun,
+};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::labels;
-use oarlock_text::span::span_ms;
+use oarlock_service::telemetry::labels;
+use oarlock_text::duration::span_ms;
 
 use super::{ApiError, unexpected};
 use crate::http::wire::problems::{
@@ -89,7 +91,7 @@ impl ApiError {
         }
     }
 
-    pub(in crate::http) fn lease_gone(ended: &Ended) -> Self {
+    pub(in crate::http) fn lease_gone(ended: &LeaseEnd) -> Self {
         let (how, why) = labels::lease_end_with_sentence(ended.how);
         let kind = if ended.how == EndReason::Superseded { SUPERSEDED } else { LEASE_GONE };
         let detail = format!("the lease on `{}` ended: {why}", ended.name);
@@ -233,7 +235,7 @@ impl ApiError {
     /// The error for a wait that timed out. `contention` is absent if the leader did not report the
     /// current holders in time.
     pub(in crate::http) fn wait_timeout(
-        ended: &Ended,
+        ended: &LeaseEnd,
         contention: Option<&Contention>,
         now: LeaseTime,
     ) -> Self {
@@ -253,7 +255,7 @@ impl ApiError {
         }
     }
 
-    fn frozen(frozen: &Frozen, now: LeaseTime) -> Self {
+    fn frozen(frozen: &FrozenLock, now: LeaseTime) -> Self {
         let freezes: Vec<_> = frozen.freezes.iter().map(|it| translate::freeze(it, now)).collect();
         let holder = frozen.lock.holders.first();
         let held = holder
