@@ -56,9 +56,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::cli::cluster::diagnosis;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::{
-    acquire, audit, backup, bench, completions, dev, doctor, fence, force_transfer, freezes,
-    history_value_session, inspect, list, lock_unlock, members, notify, pki, prove, ready,
-    renew_release, restore, serve, status, tokens, watch, whoami, why,
+    acquire, audit, backup, bench, completions, dev, doctor, fence, force_release, freezes,
+    history, inspect, list, lock_unlock, members, notify, pki, prove, ready, renew_release,
+    restore, serve, session, status, tokens, transfer, value, watch, whoami, why,
 };
 pub(crate) use crate::cli::output::error::CliError;
 use crate::cli::output::escape::visible;
@@ -108,21 +108,21 @@ enum CliCommand {
     Fence(fence::FenceArgs),
     Watch(watch::WatchArgs),
     Notify(notify::NotifyArgs),
-    History(history_value_session::HistoryArgs),
+    History(history::HistoryArgs),
     /// Read or write the text that a lock carries
     #[command(subcommand)]
-    Value(history_value_session::ValueCommand),
+    Value(value::ValueCommand),
     /// Open, renew, close or show a session, which keeps many leases alive
     #[command(subcommand)]
-    Session(history_value_session::SessionCommand),
-    ForceRelease(force_transfer::ForceReleaseArgs),
+    Session(session::SessionCommand),
+    ForceRelease(force_release::ForceReleaseArgs),
     Status(status::StatusArgs),
     Ready(ready::ReadyArgs),
     Doctor(doctor::DoctorArgs),
     /// Verify the audit file of a node
     #[command(subcommand)]
     Audit(audit::AuditCommand),
-    Transfer(force_transfer::TransferArgs),
+    Transfer(transfer::TransferArgs),
     /// List, invite, promote, remove and replace the members of the cluster
     ///
     /// A new machine joins in three steps. `members add` prints a join token. `OARLOCK_JOIN_TOKEN=… oarlock
@@ -277,66 +277,46 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         CliCommand::Doctor(args) => on_runtime(1, doctor::run(globals, args)),
         CliCommand::Status(_) => on_runtime(1, status::status(globals)),
         CliCommand::Run(run) => on_runtime(1, run::run(globals, run)),
-        CliCommand::RunGuard => on_runtime(1, run::guard()),
+        CliCommand::RunGuard => on_runtime(1, run::run_watchdog()),
         // The load generators use all cores. One thread is enough for other client commands.
-        CliCommand::Bench(bench) => run_client_command(0, globals, bench::run(globals, bench)),
-        CliCommand::Prove(prove) => run_client_command(0, globals, prove::run(globals, prove)),
+        CliCommand::Bench(bench) => as_client(0, globals, bench::run(globals, bench)),
+        CliCommand::Prove(prove) => as_client(0, globals, prove::run(globals, prove)),
         CliCommand::Acquire(acquire) => {
-            run_client_command(1, globals, acquire::acquire(globals, acquire))
+            as_client(1, globals, acquire::acquire(globals, acquire))
                 // The session cannot come back, so retrying the same request never succeeds.
                 .map_err(|it| if it.kind() == Some("session-gone") { it.permanent() } else { it })
         }
-        CliCommand::HandOver(args) => {
-            run_client_command(1, globals, acquire::hand_over(globals, args))
-        }
-        CliCommand::Freeze(args) => run_client_command(1, globals, freezes::freeze(globals, args)),
-        CliCommand::Thaw(args) => run_client_command(1, globals, freezes::thaw(globals, args)),
-        CliCommand::Freezes(args) => run_client_command(1, globals, freezes::list(globals, args)),
-        CliCommand::Renew(args) => {
-            run_client_command(1, globals, renew_release::renew(globals, args))
-        }
-        CliCommand::Release(args) => {
-            run_client_command(1, globals, renew_release::release(globals, args))
-        }
-        CliCommand::Lock(args) => run_client_command(1, globals, lock_unlock::lock(globals, args)),
-        CliCommand::Unlock(args) => {
-            run_client_command(1, globals, lock_unlock::unlock(globals, args))
-        }
-        CliCommand::Inspect(args) => {
-            run_client_command(1, globals, inspect::inspect(globals, args))
-        }
-        CliCommand::Why(args) => run_client_command(1, globals, why::why(globals, args)),
-        CliCommand::List(args) => run_client_command(1, globals, list::list(globals, args)),
-        CliCommand::Top(args) => {
-            run_client_command(1, globals, list::list(globals, args.watched()))
-        }
-        CliCommand::Whoami => run_client_command(1, globals, whoami::whoami(globals)),
-        CliCommand::Fence(args) => run_client_command(1, globals, fence::run(globals, args)),
-        CliCommand::Watch(watch) => run_client_command(1, globals, watch::run(globals, watch)),
-        CliCommand::Notify(args) => run_client_command(1, globals, notify::run(globals, args)),
-        CliCommand::History(args) => {
-            run_client_command(1, globals, history_value_session::history(globals, args))
-        }
-        CliCommand::Value(args) => {
-            run_client_command(1, globals, history_value_session::value(globals, args))
-        }
-        CliCommand::Session(args) => {
-            run_client_command(1, globals, history_value_session::session(globals, args))
-        }
+        CliCommand::HandOver(args) => as_client(1, globals, acquire::hand_over(globals, args)),
+        CliCommand::Freeze(args) => as_client(1, globals, freezes::freeze(globals, args)),
+        CliCommand::Thaw(args) => as_client(1, globals, freezes::thaw(globals, args)),
+        CliCommand::Freezes(args) => as_client(1, globals, freezes::list(globals, args)),
+        CliCommand::Renew(args) => as_client(1, globals, renew_release::renew(globals, args)),
+        CliCommand::Release(args) => as_client(1, globals, renew_release::release(globals, args)),
+        CliCommand::Lock(args) => as_client(1, globals, lock_unlock::lock(globals, args)),
+        CliCommand::Unlock(args) => as_client(1, globals, lock_unlock::unlock(globals, args)),
+        CliCommand::Inspect(args) => as_client(1, globals, inspect::inspect(globals, args)),
+        CliCommand::Why(args) => as_client(1, globals, why::why(globals, args)),
+        CliCommand::List(args) => as_client(1, globals, list::list(globals, args)),
+        CliCommand::Top(args) => as_client(1, globals, list::list(globals, args.watched())),
+        CliCommand::Whoami => as_client(1, globals, whoami::whoami(globals)),
+        CliCommand::Fence(args) => as_client(1, globals, fence::run(globals, args)),
+        CliCommand::Watch(watch) => as_client(1, globals, watch::run(globals, watch)),
+        CliCommand::Notify(args) => as_client(1, globals, notify::run(globals, args)),
+        CliCommand::History(args) => as_client(1, globals, history::history(globals, args)),
+        CliCommand::Value(args) => as_client(1, globals, value::value(globals, args)),
+        CliCommand::Session(args) => as_client(1, globals, session::session(globals, args)),
         CliCommand::ForceRelease(force) => {
-            run_client_command(1, globals, force_transfer::force_release(globals, force))
+            as_client(1, globals, force_release::force_release(globals, force))
         }
-        CliCommand::Transfer(transfer) => {
-            run_client_command(1, globals, force_transfer::transfer(globals, transfer))
-        }
-        CliCommand::Members(args) => run_client_command(1, globals, members::run(globals, args)),
-        CliCommand::Tokens(args) => run_client_command(1, globals, tokens::run(globals, args)),
-        CliCommand::Backup(args) => run_client_command(1, globals, backup::backup(globals, args)),
+        CliCommand::Transfer(args) => as_client(1, globals, transfer::transfer(globals, args)),
+        CliCommand::Members(args) => as_client(1, globals, members::run(globals, args)),
+        CliCommand::Tokens(args) => as_client(1, globals, tokens::run(globals, args)),
+        CliCommand::Backup(args) => as_client(1, globals, backup::backup(globals, args)),
     }
 }
 
 /// Runs a command that contacts the cluster, with a diagnosis if no node responds.
-fn run_client_command(
+fn as_client(
     worker_threads: usize,
     globals: &GlobalArgs,
     work: impl Future<Output = Result<(), CliError>>,

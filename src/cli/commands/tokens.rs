@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use oarlock_client::wire::{AccessToken, AccessTokenInfo, AccessTokenRequest, AccessTokens};
-use oarlock_service::auth::access_token::AccessToken;
+use oarlock_service::auth::access_token;
 use oarlock_service::auth::credential::hex;
 use oarlock_service::gateway::tokens::{TTL_MS_MAX, TTL_MS_MIN};
 
@@ -153,7 +153,8 @@ pub(crate) fn break_glass() -> Result<(), CliError> {
     let [mut first, mut second] = [[0; 16]; 2];
     getrandom::fill(&mut first).map_err(failed)?;
     getrandom::fill(&mut second).map_err(failed)?;
-    let key = AccessToken::new(u128::from_be_bytes(first), u128::from_be_bytes(second));
+    let key =
+        access_token::AccessToken::new(u128::from_be_bytes(first), u128::from_be_bytes(second));
     print(&format!("{}\n", key.to_text()));
     note(&format!(
         "This is shown once. Lock it away. To let it in, put this into the configuration of a node and \

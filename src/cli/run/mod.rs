@@ -78,7 +78,7 @@ use freeze::RunFreezeArgs;
 use probe::ProbeArgs;
 use setup::RunSetup;
 use supervise::{CommandExit, Supervisor, names};
-pub(super) use watchdog::guard;
+pub(super) use watchdog::run_watchdog;
 use yield_flags::YieldArgs;
 
 /// `EX_UNAVAILABLE` of sysexits.h.

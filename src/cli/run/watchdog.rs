@@ -69,7 +69,7 @@ impl PermissionWarning {
 }
 
 /// The entry point of the watchdog process.
-pub(in crate::cli) async fn guard() -> Result<(), CliError> {
+pub(in crate::cli) async fn run_watchdog() -> Result<(), CliError> {
     let failed = |error: io::Error| CliError::usage(format!("`oarlock run` starts this: {error}"));
     survive_signals();
     adopt_orphans();
@@ -77,7 +77,7 @@ pub(in crate::cli) async fn guard() -> Result<(), CliError> {
     let _ = std::fs::write("/proc/self/comm", WATCHDOG_NAME);
     let mut children = Children::new().map_err(failed)?;
     let (wrapper, input) = to_wrapper().map_err(failed)?;
-    let mut guard = Watchdog {
+    let mut watchdog = Watchdog {
         wrapper,
         wrapper_group: getppid().and_then(group_of),
         input: Some(input),
@@ -89,8 +89,8 @@ pub(in crate::cli) async fn guard() -> Result<(), CliError> {
         is_tree_empty: false,
         permission_warning: PermissionWarning::default(),
     };
-    guard.wrapper.send(&WatchdogReport::Ready).await;
-    while guard.next(&mut children).await.is_continue() {}
+    watchdog.wrapper.send(&WatchdogReport::Ready).await;
+    while watchdog.next(&mut children).await.is_continue() {}
     Ok(())
 }
 

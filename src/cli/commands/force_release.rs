@@ -1,5 +1,4 @@
-//! `oarlock force-release`, which revokes a lock, and `oarlock transfer`, which transfers Raft
-//! leadership.
+//! `oarlock force-release`: revokes a lock from its holders.
 
 use std::time::Duration;
 
@@ -57,20 +56,5 @@ pub(crate) async fn force_release(
         1 => format!("{}: taken from 1 holder{now}\n", forced.lock),
         count => format!("{}: taken from {count} holders{now}\n", forced.lock),
     });
-    Ok(())
-}
-
-/// Hand leadership to another node
-///
-/// Example: oarlock transfer 2
-#[derive(Debug, Args)]
-pub(crate) struct TransferArgs {
-    /// Id of the node that takes over [default: the voter that is closest behind]
-    node: Option<u64>,
-}
-
-pub(crate) async fn transfer(globals: &GlobalArgs, args: TransferArgs) -> Result<(), CliError> {
-    let leader = globals.client().transfer_leader(args.node).await?;
-    globals.show(&leader, |leader| format!("node {} leads\n", leader.leader_id));
     Ok(())
 }
