@@ -1,5 +1,7 @@
-//! The break-glass key. Its hash comes from the configuration at the start, and again from the same
-//! file at SIGHUP, so that an operator who can write that file gets access without a restart.
+//! Loads the hash of the break-glass token from the configuration.
+//!
+//! The file is read again on SIGHUP, so that an operator who can write it regains access without
+//! restarting the node.
 
 use std::sync::Arc;
 
@@ -12,8 +14,8 @@ use tokio::task::JoinSet;
 
 use crate::config::Config;
 
-/// Sets the key, reports each use to the audit, and reads the key again at SIGHUP.
-pub(super) fn keep(
+/// Sets the hash, reports each use of the token to the audit log, and reloads the hash on SIGHUP.
+pub(super) fn install(
     tasks: &mut JoinSet<()>,
     config: &Config,
     service: &Arc<Service<RaftReplicator>>,

@@ -1,5 +1,6 @@
-//! Keeps the certificates of the listeners up to date, and announces their ends. The files are read again when they change
-//! or at SIGHUP. New handshakes use the new ones.
+//! Reloads the listeners' certificates, and warns before they expire.
+//!
+//! The files are reloaded when they change and on SIGHUP. New handshakes use the new certificates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,45 +11,50 @@ use oarlock_tls::cert_store::{CertStore, ReloadChanges};
 use oarlock_tls::validity::now_s;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Time between two checks of the certificate files. A new certificate is in use after this time.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Interval between two checks of the certificate files.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The labels of the certificate, the authority and the revocation lists of a listener.
+/// The metric labels of a listener's certificate, CA and CRLs.
 type Labels = [&'static str; 3];
 pub(super) const API: Labels = ["api", "api-authority", "api-revocation-list"];
 pub(super) const PEERS: Labels = ["peers", "peers-authority", "peers-revocation-list"];
 
-/// The certificate of a listener, and the last warnings about it.
-pub(super) struct Watched {
+/// The reloadable certificates of one listener, and the state that suppresses duplicate warnings.
+pub(super) struct WatchedCert {
     labels: Labels,
-    material: Arc<CertStore>,
-    /// Why the newest files cannot be used.
-    complaint: String,
-    /// The days that were left at the last warning.
+    cert_store: Arc<CertStore>,
+    /// The latest reload error that was logged.
+    last_error: String,
+    /// Days of validity that remained at the latest warning.
     warned_days: Option<i64>,
 }
 
-impl Watched {
-    pub(super) fn new(labels: Labels, material: &Arc<CertStore>) -> Self {
-        Self { labels, material: Arc::clone(material), complaint: String::new(), warned_days: None }
+impl WatchedCert {
+    pub(super) fn new(labels: Labels, cert_store: &Arc<CertStore>) -> Self {
+        Self {
+            labels,
+            cert_store: Arc::clone(cert_store),
+            last_error: String::new(),
+            warned_days: None,
+        }
     }
 
-    /// Reads the files, and returns which new ones are in use.
-    async fn look(&mut self) -> ReloadChanges {
-        let reading = Arc::clone(&self.material);
+    /// Reloads the files, and returns which of them changed.
+    async fn reload(&mut self) -> ReloadChanges {
+        let reading = Arc::clone(&self.cert_store);
         let read = tokio::task::spawn_blocking(move || reading.refresh()).await;
-        let certificate = self.material.path().display();
+        let certificate = self.cert_store.path().display();
         match read {
             Ok(Ok(renewed)) => {
-                self.complaint.clear();
+                self.last_error.clear();
                 return renewed;
             }
-            Ok(Err(error)) if self.complaint != error.0 => {
+            Ok(Err(error)) if self.last_error != error.0 => {
                 tracing::error!(
                     %certificate, %error,
                     "changed certificates cannot be used; those read before stay in use"
                 );
-                self.complaint = error.0;
+                self.last_error = error.0;
             }
             Ok(Err(_)) => {}
             Err(error) => tracing::error!(%error, "reading certificates panicked"),
@@ -57,9 +63,12 @@ impl Watched {
     }
 
     fn measure(&self, now_s: i64, metrics: &Metrics) {
-        let material = &self.material;
-        let all =
-            [Some(material.validity()), material.authority_validity(), material.list_validity()];
+        let cert_store = &self.cert_store;
+        let all = [
+            Some(cert_store.validity()),
+            cert_store.authority_validity(),
+            cert_store.list_validity(),
+        ];
         for (of, validity) in self.labels.into_iter().zip(all) {
             match validity {
                 Some(it) => metrics.certificate(of, it.left_s(now_s), it.left_s(it.from_s)),
@@ -69,25 +78,25 @@ impl Watched {
     }
 
     /// Warns once a day if the certificate is about to expire, has expired or is not valid yet.
-    fn judge(&mut self, now_s: i64) {
+    fn warn_of_expiry(&mut self, now_s: i64) {
         let [of, ..] = self.labels;
-        let validity = self.material.validity();
+        let validity = self.cert_store.validity();
         let left_s = validity.left_s(now_s);
         let days = left_s.div_euclid(86_400);
-        let is_news = self.warned_days.is_none_or(|warned| days != warned);
-        let certificate = self.material.path().display();
-        if left_s <= 0 && is_news {
+        let is_new = self.warned_days.is_none_or(|warned| days != warned);
+        let certificate = self.cert_store.path().display();
+        if left_s <= 0 && is_new {
             tracing::error!(
                 %certificate, of,
                 "this certificate has expired: clients and peers refuse this node; renew it now \
                  (`oarlock pki node`), it is used within seconds"
             );
-        } else if validity.from_s > now_s && is_news {
+        } else if validity.from_s > now_s && is_new {
             tracing::error!(
                 %certificate, of,
                 "this certificate is not valid yet: set the clock of this machine, or renew it"
             );
-        } else if validity.is_nearly_over(now_s) && is_news {
+        } else if validity.is_nearly_over(now_s) && is_new {
             tracing::warn!(
                 %certificate, of, days,
                 "this certificate runs out soon: renew it (`oarlock pki node`)"
@@ -99,15 +108,15 @@ impl Watched {
     }
 }
 
-/// Reads the certificates again every few seconds and at SIGHUP, without end.
-pub(super) async fn refresh(mut all: Vec<Watched>, metrics: Arc<Metrics>) {
+/// Reloads the certificates periodically and on SIGHUP, and updates their metrics. Never returns.
+pub(super) async fn refresh(mut all: Vec<WatchedCert>, metrics: Arc<Metrics>) {
     let mut hangup = signal(SignalKind::hangup()).ok();
     loop {
         let mut renewed = Vec::new();
         for watched in &mut all {
-            renewed.push(watched.look().await);
+            renewed.push(watched.reload().await);
             watched.measure(now_s(), &metrics);
-            watched.judge(now_s());
+            watched.warn_of_expiry(now_s());
         }
         if renewed.iter().any(|it| it.certificates) {
             tracing::info!("new certificates are in use");
@@ -115,12 +124,12 @@ pub(super) async fn refresh(mut all: Vec<Watched>, metrics: Arc<Metrics>) {
         if renewed.iter().any(|it| it.list) {
             tracing::info!("a new list of revoked certificates is in use");
         }
-        let clients = all.iter().flat_map(|it| it.material.clients.left_s(now_s()));
+        let clients = all.iter().flat_map(|it| it.cert_store.clients.left_s(now_s()));
         metrics.client_certificates(clients.collect());
         let hung_up = hangup.as_mut().map(Signal::recv);
         tokio::select! {
             Some(_) = OptionFuture::from(hung_up) => {}
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }

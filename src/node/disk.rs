@@ -1,4 +1,4 @@
-//! The tasks of a node that look at its disk: whether there is room, and how much is used.
+//! Background tasks that monitor free disk space and disk usage.
 
 use std::io;
 use std::sync::Arc;
@@ -11,35 +11,35 @@ use oarlock_storage::disk::reserve::{DiskReserve, DiskState};
 use oarlock_storage::log::LogStore;
 use oarlock_storage::snapshot::Snapshots;
 
-/// Longest time for handing over leadership, also before a stop. After that the other nodes elect a
-/// leader.
-pub(super) const HAND_OVER_DEADLINE: Duration = Duration::from_secs(2);
+/// Timeout of a leadership transfer, also at shutdown. If it expires, the other nodes hold an
+/// election.
+pub(super) const TRANSFER_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Time between two checks of the free disk space. The node alone does not fill the reserve so soon, and if another
-/// program does, the log takes it.
+/// Interval between two checks of the free space. The node cannot use up the reserve that fast. If
+/// another program fills the disk, the log releases the reserve itself.
 const DISK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Looks at the disk between the first offer of leadership by a node without room and its second one. They
-/// double with each offer, up to [`PAUSE_MAX`]: the others may have no room either.
-const PAUSE: u32 = 5;
-const PAUSE_MAX: u32 = 600;
+/// Number of disk checks between the first and the second transfer attempt. It doubles with each
+/// attempt, up to [`BACKOFF_CHECKS_MAX`], because the other nodes may be full as well.
+const BACKOFF_CHECKS_MIN: u32 = 5;
+const BACKOFF_CHECKS_MAX: u32 = 600;
 
-/// Pace of the disk use gauges.
+/// Update interval of the disk usage metrics.
 const SIZES_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Checks the free disk space. When it runs low, releases the reserve so that releases of locks and
-/// snapshots still work, and moves leadership to a node with enough space.
+/// Monitors the free disk space. When it is low, releases the reserve, so that lock releases and
+/// snapshots still work, and tries to transfer leadership.
 pub(super) async fn watch(
     reserve: Arc<DiskReserve>,
     replicator: Arc<RaftReplicator>,
     metrics: Arc<Metrics>,
 ) {
     let mut ticks = tokio::time::interval(DISK_INTERVAL);
-    let mut offers = Offers::default();
+    let mut backoff = TransferBackoff::default();
     loop {
         ticks.tick().await;
         let looking = Arc::clone(&reserve);
-        let looked = tokio::task::spawn_blocking(move || {
+        let checked = tokio::task::spawn_blocking(move || {
             let state = looking.check()?;
             if state == DiskState::Low {
                 looking.release()?;
@@ -48,42 +48,43 @@ pub(super) async fn watch(
         })
         .await;
         metrics.disk_low(reserve.state() == DiskState::Low);
-        match looked {
-            Ok(Ok(DiskState::Low)) => offers.make(&replicator).await,
-            Ok(Ok(DiskState::Enough)) => offers = Offers::default(),
+        match checked {
+            Ok(Ok(DiskState::Low)) => backoff.try_transfer(&replicator).await,
+            Ok(Ok(DiskState::Enough)) => backoff = TransferBackoff::default(),
             Ok(Err(error)) => tracing::warn!(%error, "looking at the disk failed"),
             Err(error) => tracing::error!(%error, "looking at the disk panicked"),
         }
     }
 }
 
-/// What a leader without room does to be replaced. It cannot know who has room, so it offers its place to
-/// one voter after the other.
+/// Paces the leadership transfers of a leader whose disk is nearly full. The leader does not know
+/// which voter has free space, so it tries each in turn, with exponential backoff.
 #[derive(Default)]
-struct Offers {
-    made: u32,
-    /// Looks at the disk until the next one is due.
-    pause: u32,
+struct TransferBackoff {
+    attempts: u32,
+    /// Disk checks that remain until the next attempt.
+    checks_left: u32,
 }
 
-impl Offers {
-    async fn make(&mut self, replicator: &RaftReplicator) {
-        self.pause = self.pause.saturating_sub(1);
+impl TransferBackoff {
+    async fn try_transfer(&mut self, replicator: &RaftReplicator) {
+        self.checks_left = self.checks_left.saturating_sub(1);
         let serves = replicator.leadership().borrow().serving_here;
         let successors = replicator.successors();
-        if !serves || successors.is_empty() || self.pause > 0 {
+        if !serves || successors.is_empty() || self.checks_left > 0 {
             return;
         }
-        let to = successors[self.made as usize % successors.len()];
-        self.pause = PAUSE.saturating_mul(1 << self.made.min(16)).min(PAUSE_MAX);
-        self.made += 1;
+        let to = successors[self.attempts as usize % successors.len()];
+        self.checks_left =
+            BACKOFF_CHECKS_MIN.saturating_mul(1 << self.attempts.min(16)).min(BACKOFF_CHECKS_MAX);
+        self.attempts += 1;
         let transfer = replicator.transfer(Some(to), "its disk is nearly full");
-        // If the transfer takes too long, an election follows.
-        let _ = tokio::time::timeout(HAND_OVER_DEADLINE, transfer).await;
+        // If the transfer times out, an election follows.
+        let _ = tokio::time::timeout(TRANSFER_DEADLINE, transfer).await;
     }
 }
 
-/// Updates the metrics of disk use. No decision depends on them.
+/// Updates the disk usage metrics. No decision depends on them.
 pub(super) async fn measure(log: LogStore, snapshots: Arc<Snapshots>, metrics: Arc<Metrics>) {
     let mut ticks = tokio::time::interval(SIZES_INTERVAL);
     loop {

@@ -1,16 +1,16 @@
-//! Why a node ends.
+//! The error with which a node exits.
 
 use std::fmt;
 use std::io;
 
-use oarlock_raft::presence::ClusterRefusal;
+use oarlock_raft::startup::peer_check::NodeRejectedError;
 
-/// Why a node cannot run; the text says what to do.
+/// The reason why a node cannot run. The message includes the operator's next step.
 #[derive(Debug)]
 pub enum NodeError {
-    /// It could not start or go on. Another start may succeed.
+    /// The node failed to start or to continue. A restart may succeed.
     Failed(String),
-    /// The cluster refuses it at every start.
+    /// The cluster rejects the node, and a restart will not change that.
     Refused(String),
 }
 
@@ -23,15 +23,19 @@ impl fmt::Display for NodeError {
 
 impl std::error::Error for NodeError {}
 
-impl From<ClusterRefusal> for NodeError {
-    fn from(refusal: ClusterRefusal) -> Self {
-        Self::Refused(refusal.0)
+impl From<NodeRejectedError> for NodeError {
+    fn from(rejection: NodeRejectedError) -> Self {
+        Self::Refused(rejection.0)
     }
 }
 
-pub(crate) fn because(what: &str) -> impl FnOnce(io::Error) -> NodeError {
+pub(crate) fn context(what: &str) -> impl FnOnce(io::Error) -> NodeError {
     move |error| {
         let why = format!("{what}: {error}");
-        if ClusterRefusal::is_in(&error) { NodeError::Refused(why) } else { NodeError::Failed(why) }
+        if NodeRejectedError::is_in(&error) {
+            NodeError::Refused(why)
+        } else {
+            NodeError::Failed(why)
+        }
     }
 }

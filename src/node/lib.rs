@@ -1,30 +1,45 @@
-//! A node: its configuration, and the composition root, which starts and stops all parts.
+//! Assembles and runs an oarlock node.
+//!
+//! This crate is internal to oarlock and has no stable API. Applications use `oarlock-client`.
+//!
+//! The other crates provide the components: storage, Raft, the lock service and the client
+//! protocols. This crate reads the [`config`], connects the components and handles the process
+//! environment.
+//!
+//! - [`run`] starts a node and stops it again. The module `server` describes the order of both.
+//! - `startup` decides between restart, join and bootstrap, and `store` opens the data directory
+//!   and verifies that it belongs to this node.
+//! - `listeners` binds the sockets and serves clients. `protocols` mounts the protocols of other
+//!   lock systems, and `local_peers` restricts a plaintext peer listener on loopback.
+//! - `certificates` and `break_glass` reload credentials while the node runs.
+//! - `disk` reacts to low disk space, and `systemd` reports readiness.
+//! - [`restore()`] prepares a data directory from a backup, while the node is stopped.
 
-mod arrival;
-mod assembly;
 mod break_glass;
 mod certificates;
 pub mod config;
 mod disk;
 mod error;
 mod listeners;
-mod neighbours;
+mod local_peers;
+mod protocols;
 mod restore;
 mod runtime;
+mod server;
+mod startup;
 mod store;
-mod surfaces;
 mod systemd;
 
-pub use arrival::{FirstStart, node_id};
-pub use assembly::run;
 pub use error::NodeError;
 pub use listeners::{api_files, peer_files};
-pub use oarlock_storage::progress::RestoreStep;
-pub use oarlock_storage::restore::{Given, Prepared};
-pub use oarlock_storage::source::{Origin, Source, Summary};
+pub use oarlock_storage::restore::progress::RestoreStep;
+pub use oarlock_storage::restore::source::{Origin, Source, Summary};
+pub use oarlock_storage::restore::{PreparedRestore, TokenBound};
 pub use restore::{RestoreOptions, inspect, restore};
 pub use runtime::block_on;
+pub use server::run;
+pub use startup::{FirstStart, node_id};
 
-/// Here and not in the program, whose own code a first build does not optimize.
+/// The allocator is set here because the binary crate is not optimized in a development build.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -1,4 +1,4 @@
-//! The listeners of a node and their TLS. Certificates are read here, at the start.
+//! Binds the node's listeners, loads their TLS configuration, and serves clients on them.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -12,15 +12,15 @@ use oarlock_protocols::net::listener::{self, Limits};
 use oarlock_protocols::redis::Redis;
 use oarlock_raft::clock;
 use oarlock_raft::replicator::RaftReplicator;
-use oarlock_raft::transport::inbound::{self, Handlers};
-use oarlock_raft::transport::local::Local;
+use oarlock_raft::transport::local_node::LocalNode;
+use oarlock_raft::transport::server::{self, Handlers};
 use oarlock_raft::transport::stream::{Connector, Tcp};
-use oarlock_raft::transport::tls::{Secured, SecuredListener};
+use oarlock_raft::transport::tls::{PeerTls, PeerTlsListener};
 use oarlock_service::Service;
-use oarlock_service::call::NodeId;
-use oarlock_service::called::node_state::NodeState;
+use oarlock_service::gateway::status::NodeState;
 use oarlock_service::replicator::Replicator as _;
-use oarlock_service::traces::Traces;
+use oarlock_service::rpc::messages::NodeId;
+use oarlock_service::telemetry::traces::Traces;
 use oarlock_tls::cert_store::{CertStore, ClientAuth, TlsPaths};
 use oarlock_tls::name;
 use oarlock_tls::pem::TlsFileError;
@@ -28,45 +28,45 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::certificates::{API, PEERS, Watched, refresh};
+use crate::certificates::{API, PEERS, WatchedCert, refresh};
 use crate::config::{Config, Protocol};
-use crate::disk::HAND_OVER_DEADLINE;
+use crate::disk::TRANSFER_DEADLINE;
 use crate::error::NodeError;
-use crate::neighbours::OwnNodes;
-use crate::surfaces;
+use crate::local_peers::SameUserListener;
+use crate::protocols;
 
-/// Longest time for answering open calls at a stop.
+/// Time limit for completing open requests at shutdown.
 const DRAIN_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Connections to the administration listener. Clients cannot use them up.
+/// Connection limit of the admin listener. It is separate, so that clients cannot exhaust it.
 const ADMIN_CONNECTIONS_MAX: usize = 256;
 
-/// The files of the certificate for clients, if one is configured.
+/// Returns the paths of the API's TLS files, if TLS is configured.
 pub fn api_files(config: &Config) -> Option<TlsPaths> {
     TlsPaths::of(&config.tls_cert, &config.tls_key, &config.tls_client_ca, &config.tls_revoked)
 }
 
-/// The files of the certificate for peers, if one is configured.
+/// Returns the paths of the peer listener's TLS files, if TLS is configured.
 pub fn peer_files(config: &Config) -> Option<TlsPaths> {
     let certificate = &config.peer_tls_cert;
     let key = &config.peer_tls_key;
     TlsPaths::of(certificate, key, &config.peer_tls_ca, &config.peer_tls_revoked)
 }
 
-/// The certificates of the listeners, if they are configured.
-pub(super) struct Secure {
+/// The certificates of the client and peer listeners. `None` means plaintext.
+pub(super) struct TlsConfig {
     pub(super) api: Option<Arc<CertStore>>,
-    peers: Option<Secured>,
-    /// Whether only processes of the same user may be nodes.
-    admits_own_nodes: bool,
+    peers: Option<PeerTls>,
+    /// Whether peers must be processes of the same user on this host; see `local_peers`.
+    requires_same_user: bool,
 }
 
-impl Secure {
-    /// Reads the configured certificates, and warns of listeners that are not protected.
+impl TlsConfig {
+    /// Loads the configured certificates, and warns about unprotected listeners.
     pub(super) fn read(config: &Config) -> Result<Self, NodeError> {
         let unusable =
             |error: TlsFileError| NodeError::Failed(format!("use the certificates: {error}"));
-        // Clients that speak both get HTTP/1.1, which has the fast path.
+        // HTTP/1.1 is preferred, because only it has the fast path.
         let protocols: &'static [&'static [u8]] = if config.surfaces.contains(&Protocol::Tracker) {
             &[b"http/1.1", b"h2"]
         } else {
@@ -77,17 +77,18 @@ impl Secure {
         let peers = peer_files(config)
             .map(|files| CertStore::read(files, ClientAuth::Required, &[b"oarlock/1"]));
         let cluster_name = config.cluster_name.as_str().into();
-        let peer_material = peers.transpose().map_err(unusable)?;
-        let peers = peer_material.map(|material| Secured { material, cluster_name });
-        let admits_own_nodes = config.auth_required
+        let peer_cert_store = peers.transpose().map_err(unusable)?;
+        let peers = peer_cert_store.map(|cert_store| PeerTls { cert_store, cluster_name });
+        let requires_same_user = config.auth_required
             && !config.insecure_peers
             && peers.is_none()
             && Config::is_loopback(&config.peer_address);
-        let secure = Self { api: api.transpose().map_err(unusable)?, peers, admits_own_nodes };
+        let tls_config =
+            Self { api: api.transpose().map_err(unusable)?, peers, requires_same_user };
         for (setting, address, encrypted) in [
-            ("api_address", &config.api_address, secure.api.is_some()),
-            ("admin_address", &config.admin_address, secure.api.is_some()),
-            ("redis_address", &config.redis_address, secure.api.is_some()),
+            ("api_address", &config.api_address, tls_config.api.is_some()),
+            ("admin_address", &config.admin_address, tls_config.api.is_some()),
+            ("redis_address", &config.redis_address, tls_config.api.is_some()),
         ] {
             if !encrypted && !address.is_empty() && !Config::is_loopback(address) {
                 tracing::warn!(
@@ -105,27 +106,30 @@ impl Secure {
                  the members; set auth_required = true on all nodes, then `oarlock tokens init`"
             );
         }
-        if secure.peers.is_none() && !Config::is_loopback(&config.peer_address) {
+        if tls_config.peers.is_none() && !Config::is_loopback(&config.peer_address) {
             tracing::warn!(
                 address = config.peer_address,
                 "peer_address is open to other machines without TLS (insecure_bind, insecure_peers): \
                  TOKENS PROTECT NOTHING from them, because the cluster accepts each of them as a node"
             );
         }
-        Ok(secure)
+        Ok(tls_config)
     }
 
-    /// Checks whether the certificate among peers is of this node, because they refuse it otherwise. A member
-    /// goes on and uses the next certificate. A node that is none yet would only ask in vain.
+    /// Checks that the peer certificate was issued for this node, since peers would otherwise
+    /// reject it.
+    ///
+    /// A member only logs a warning, because it reloads a corrected certificate. A node that is not
+    /// a member yet fails, because all its join or bootstrap attempts would be rejected.
     pub(super) fn check_name(&self, node_id: NodeId, is_member: bool) -> Result<(), NodeError> {
-        let Some(Secured { material, cluster_name }) = &self.peers else { return Ok(()) };
-        let chain = material.chain();
+        let Some(PeerTls { cert_store, cluster_name }) = &self.peers else { return Ok(()) };
+        let chain = cert_store.chain();
         let named = chain.first().and_then(|leaf| name::node_in(leaf, cluster_name));
         let Some(other) = named.filter(|id| *id != node_id) else { return Ok(()) };
         let why = format!(
             "this is node {node_id}, and {} is the certificate of node {other}: peers refuse it. Put one of \
              node {node_id} in its place (`oarlock pki node`)",
-            material.path().display()
+            cert_store.path().display()
         );
         if is_member {
             tracing::warn!("{why}: it is used within seconds");
@@ -137,7 +141,7 @@ impl Secure {
         )))
     }
 
-    /// Opens connections to peers, with TLS if it is configured.
+    /// Returns the connector for outbound peer connections, with TLS if it is configured.
     pub(super) fn connector(&self) -> Arc<dyn Connector> {
         match &self.peers {
             Some(secured) => Arc::new(secured.clone()),
@@ -145,34 +149,35 @@ impl Secure {
         }
     }
 
-    /// Accepts peers, and keeps the certificates of all listeners up to date.
+    /// Spawns the peer listener, and the task that reloads the certificates of all listeners.
     pub(super) fn listen_to_peers(
         &self,
         tasks: &mut JoinSet<()>,
         listener: TcpListener,
-        local: &Arc<Local>,
+        local: &Arc<LocalNode>,
         handlers: &Arc<Handlers>,
         metrics: &Arc<Metrics>,
     ) {
         let local = Arc::clone(local);
         let handlers = Arc::clone(handlers);
         if let Some(secured) = self.peers.clone() {
-            let listener = SecuredListener::new(listener, secured);
-            tasks.spawn(inbound::listen(listener, local, handlers));
-        } else if self.admits_own_nodes {
-            tasks.spawn(inbound::listen(OwnNodes::new(listener), local, handlers));
+            let listener = PeerTlsListener::new(listener, secured);
+            tasks.spawn(server::listen(listener, local, handlers));
+        } else if self.requires_same_user {
+            tasks.spawn(server::listen(SameUserListener::new(listener), local, handlers));
         } else {
-            tasks.spawn(inbound::listen(listener, local, handlers));
+            tasks.spawn(server::listen(listener, local, handlers));
         }
-        let peers = self.peers.iter().map(|secured| Watched::new(PEERS, &secured.material));
-        let api = self.api.iter().map(|material| Watched::new(API, material));
+        let peers = self.peers.iter().map(|secured| WatchedCert::new(PEERS, &secured.cert_store));
+        let api = self.api.iter().map(|cert_store| WatchedCert::new(API, cert_store));
         let all: Vec<_> = api.chain(peers).collect();
-        // Needed even without certificates: without a handler SIGHUP would end the node.
+        // This is needed even without certificates: an unhandled SIGHUP would terminate the
+        // process.
         tasks.spawn(refresh(all, Arc::clone(metrics)));
     }
 }
 
-/// The sockets for clients.
+/// The bound sockets on which the node serves clients.
 pub(super) struct Listeners {
     api: TcpListener,
     /// The listener for administration and metrics, if one is configured.
@@ -181,7 +186,7 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
-    /// Opens all sockets of the node. The other one is for peers.
+    /// Binds all sockets of the node. The second result is the peer listener.
     pub(super) async fn bind(config: &Config) -> Result<(Self, TcpListener), NodeError> {
         let listeners = Self {
             api: bind(&config.api_address, "api_address").await?,
@@ -198,7 +203,7 @@ async fn bind_if_set(address: &str, setting: &str) -> Result<Option<TcpListener>
 
 async fn bind(address: &str, setting: &str) -> Result<TcpListener, NodeError> {
     let mut bound = TcpListener::bind(address).await;
-    // A system without IPv6 does not have the address that takes both.
+    // A host without IPv6 cannot bind the dual-stack wildcard, so fall back to IPv4.
     if let (Err(_), Some(port)) = (&bound, address.strip_prefix("[::]:")) {
         bound = TcpListener::bind(format!("0.0.0.0:{port}")).await.or(bound);
     }
@@ -215,7 +220,7 @@ async fn bind(address: &str, setting: &str) -> Result<TcpListener, NodeError> {
     })
 }
 
-/// The parts of a node that answer its clients.
+/// The components that the client protocols need to serve requests.
 pub(super) struct Backend<'a> {
     pub(super) service: &'a Arc<Service<RaftReplicator>>,
     pub(super) replicator: &'a Arc<RaftReplicator>,
@@ -223,7 +228,8 @@ pub(super) struct Backend<'a> {
     pub(super) traces: &'a Traces,
 }
 
-/// Serves clients until the node stops. Then hands over leadership while open calls are answered.
+/// Serves clients until `stop` is cancelled, and then transfers leadership and drains open
+/// requests.
 pub(super) async fn serve_clients(
     Listeners { api, admin, redis }: Listeners,
     tls: Option<Arc<CertStore>>,
@@ -241,10 +247,11 @@ pub(super) async fn serve_clients(
     let drained = CancellationToken::new();
     let draining = async {
         stop.cancelled().await;
-        // Leadership first, to the voter that is closest behind: it then answers the calls that still arrive.
+        // Transfer leadership before draining, so that the new leader serves the requests that
+        // still arrive.
         if replicator.leadership().borrow().serving_here {
             let transfer = replicator.transfer(None, "it stops");
-            if tokio::time::timeout(HAND_OVER_DEADLINE, transfer).await.is_err() {
+            if tokio::time::timeout(TRANSFER_DEADLINE, transfer).await.is_err() {
                 tracing::warn!(
                     "no other node took over leadership in time; they will elect a leader"
                 );
@@ -263,7 +270,7 @@ pub(super) async fn serve_clients(
         listener::serve(listener, surface, limits, tls.clone(), drained.cancelled())
     });
     let app = if for_admins.is_some() { app.for_clients() } else { app };
-    let surface = http::Api::new(app).mount(surfaces::open(config, service));
+    let surface = http::Api::new(app).mount(protocols::mount(config, service));
     let for_clients = listener::serve(api, surface, limits, tls.clone(), drained.cancelled());
     tokio::join!(
         draining,

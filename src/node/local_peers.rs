@@ -1,7 +1,7 @@
-//! Admits nodes on this machine only if they run as the user of this node, or as root.
+//! Admits peers on loopback only if they run as the same user as this node, or as root.
 //!
-//! Without TLS, every process that reaches `peer_address` can speak as a node. On loopback these are the processes of
-//! all users of the machine, and of all containers of a pod. Tokens are to keep them out.
+//! Without TLS, any process that can reach `peer_address` can act as a node and bypass access
+//! tokens. On loopback that includes all users of the host, and all containers of a pod.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,21 +12,21 @@ use oarlock_observe::socket_owner;
 use oarlock_raft::transport::stream::{Acceptor, Stream};
 use tokio::net::TcpListener;
 
-/// A listener for peers on loopback.
-pub(super) struct OwnNodes {
+/// A loopback peer listener that closes connections from processes of other users.
+pub(super) struct SameUserListener {
     listener: TcpListener,
-    /// Whether the connection between these addresses comes from a process of the same user.
+    /// Returns whether the connection between these addresses belongs to an admitted user.
     is_own: fn(SocketAddr, SocketAddr) -> bool,
     has_warned: bool,
 }
 
-impl OwnNodes {
+impl SameUserListener {
     pub(super) fn new(listener: TcpListener) -> Self {
         Self { listener, is_own: socket_owner::is_own, has_warned: false }
     }
 }
 
-impl Acceptor for OwnNodes {
+impl Acceptor for SameUserListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>> {
         async move {
             let at = self.listener.local_addr()?;
@@ -34,12 +34,12 @@ impl Acceptor for OwnNodes {
                 let (stream, from) = Acceptor::accept(&mut self.listener).await?;
                 let is_own = self.is_own;
 let address = from.parse().map_err(io::Error::other)?;
-                // It reads a table of the kernel.
+                // The check reads the kernel's socket table, which blocks.
                 let looked = tokio::task::spawn_blocking(move || is_own(address, at)).await;
                 if looked.map_err(io::Error::other)? {
                     return Ok((stream, from));
                 }
-                // Nodes try again all the time.
+                // Peers retry continually, so warn only once.
                 if !std::mem::replace(&mut self.has_warned, true) {
                     tracing::warn!(
                         from,
@@ -61,10 +61,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_process_of_another_user_is_no_node() {
+    async fn peer_process_of_another_user_is_rejected() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let at = listener.local_addr().expect("an address");
-        let mut listener = OwnNodes::new(listener);
+        let mut listener = SameUserListener::new(listener);
         let own = TcpStream::connect(at).await.expect("connected");
         let (_, from) = listener.accept().await.expect("it is this process");
         assert_eq!(from, own.local_addr().expect("an address").to_string());

@@ -1,4 +1,4 @@
-//! The protocols of other lock systems that the configuration opens at `api_address`.
+//! Mounts the protocols of other lock systems that the `surfaces` setting enables on `api_address`.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use oarlock_service::Service;
 
 use crate::config::{Config, Protocol};
 
-pub(super) fn open(config: &Config, service: &Arc<Service<RaftReplicator>>) -> MountedProtocols {
+pub(super) fn mount(config: &Config, service: &Arc<Service<RaftReplicator>>) -> MountedProtocols {
     let open = |protocol: &Protocol| -> Box<dyn HttpProtocol> {
         let service = Arc::clone(service);
         match protocol {

@@ -1,32 +1,34 @@
-//! Restores a node: prepares the state offline, and makes it the new cluster's at the first start.
+//! Restores a node: prepares the state offline, and installs it in the new cluster at the first
+//! start.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use oarlock_core::machine::Machine;
-use oarlock_raft::join::save_joined;
-use oarlock_raft::transport::local::Local;
+use oarlock_raft::clock;
+use oarlock_raft::startup::join::save_joined;
+use oarlock_raft::startup::replaced_cluster;
+use oarlock_raft::transport::local_node::LocalNode;
 use oarlock_raft::transport::stream::Connector;
-use oarlock_raft::{clock, replaced_cluster};
-use oarlock_service::restored::{
-    AccessChoice, Carried, carry_over, forget_replaced_clusters, record_replaced_cluster,
+use oarlock_service::restore::{
+    AccessChoice, RestoredRecords, carry_over, forget_replaced_clusters, record_replaced_cluster,
     replaced_clusters,
 };
 use oarlock_storage::disk::DirectoryLock;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::LogStore;
-use oarlock_storage::progress::OnProgress;
-use oarlock_storage::restore::{self, Given, Prepared};
-use oarlock_storage::source::{Source, Summary};
+use oarlock_storage::restore::progress::OnProgress;
+use oarlock_storage::restore::source::{Source, Summary};
+use oarlock_storage::restore::{self, PreparedRestore, TokenBound};
 
 use crate::config::Config;
-use crate::error::{NodeError, because};
+use crate::error::{NodeError, context};
 use crate::store::first_members;
 
 /// The operator's choices for a restore.
 #[derive(Debug, Clone, Copy)]
 pub struct RestoreOptions {
-    pub given: Given,
+    pub given: TokenBound,
     pub access: AccessChoice,
     /// Whether the source cluster is meant to keep running. Otherwise its nodes exit when they
     /// meet the restored cluster.
@@ -35,7 +37,7 @@ pub struct RestoreOptions {
 
 /// Verifies a backup or the data directory of a stopped node, and summarizes its content.
 pub fn inspect(source: &Source<'_>, on_progress: OnProgress<'_>) -> Result<Summary, NodeError> {
-    source.inspect(on_progress).map_err(because("read the state"))
+    source.inspect(on_progress).map_err(context("read the state"))
 }
 
 /// Prepares the data directory, so that the node bootstraps a new cluster with the source's state.
@@ -44,14 +46,14 @@ pub fn restore(
     source: &Source<'_>,
     options: RestoreOptions,
     on_progress: OnProgress<'_>,
-) -> Result<(Prepared, Carried), NodeError> {
+) -> Result<(PreparedRestore, RestoredRecords), NodeError> {
     let dir = &config.data_dir;
-    restore::refuse_unless_lowest(config.node_id, &first_members(config))
+    restore::require_lowest_id(config.node_id, &first_members(config))
         .and_then(|()| source.create_target(dir))
-        .map_err(because("restore"))?;
-    let _directory_lock = DirectoryLock::take(dir).map_err(because("open the data directory"))?;
+        .map_err(context("restore"))?;
+    let _directory_lock = DirectoryLock::take(dir).map_err(context("open the data directory"))?;
     let now_ms = clock::wall_ms();
-    let mut carried = Carried::default();
+    let mut carried = RestoredRecords::default();
     let amend = |machine: &mut Machine, summary: &Summary| {
         let written_ms = source.written_wall_ms(summary).unwrap_or(now_ms);
         carried = carry_over(machine, options.access, now_ms.saturating_sub(written_ms));
@@ -62,18 +64,18 @@ pub fn restore(
         }
     };
     let prepared = restore::prepare(dir, source, options.given, now_ms, amend, on_progress);
-    Ok((prepared.map_err(because("restore"))?, carried))
+    Ok((prepared.map_err(context("restore"))?, carried))
 }
 
 /// Installs the prepared state, if there is one, and returns the updated identity.
-pub(crate) async fn begin_restored(
+pub(crate) async fn install_restored_state(
     identity: Identity,
     log: &LogStore,
     dir: &Path,
-    local: &Local,
+    local: &LocalNode,
     connector: Arc<dyn Connector>,
 ) -> Result<Identity, NodeError> {
-    let failed = || because("begin with a restored state");
+    let failed = || context("begin with a restored state");
     let Some(mut seed) = restore::load_seed(dir, &identity).map_err(failed())? else {
         return Ok(identity);
     };
@@ -89,7 +91,7 @@ pub(crate) async fn begin_restored(
     seed.install(dir, &identity, log).await.map_err(failed())?;
     // Saving this before Raft writes to the log ensures that a restart never installs the seed over
     // entries of the new cluster.
-    let identity = save_joined(&identity, dir, local).map_err(because("write the identity"))?;
-    restore::clear(dir).map_err(because("forget the backup that was restored"))?;
+    let identity = save_joined(&identity, dir, local).map_err(context("write the identity"))?;
+    restore::clear(dir).map_err(context("forget the backup that was restored"))?;
     Ok(identity)
 }

@@ -1,12 +1,13 @@
-//! The runtime. It stands here and not in the program, whose own code a first build does not optimize.
+//! Creates the tokio runtime. It is in this crate because the binary crate is not optimized in a
+//! development build.
 
 use std::io;
 
 use futures_util::future::LocalBoxFuture;
 use tokio::runtime::Builder;
 
-/// Runs the work on this number of threads; 0 means one per core. With one thread, tasks, timers and sockets stay on
-/// the calling thread, which saves wake-ups.
+/// Runs `work` on a runtime with this many worker threads; 0 means one per core. With one thread,
+/// tasks, timers and I/O stay on the calling thread, which saves wake-ups.
 pub fn block_on(worker_threads: usize, work: LocalBoxFuture<'_, ()>) -> io::Result<()> {
     let mut builder = match worker_threads {
         1 => Builder::new_current_thread(),
@@ -17,7 +18,7 @@ pub fn block_on(worker_threads: usize, work: LocalBoxFuture<'_, ()>) -> io::Resu
     }
     let runtime = builder.enable_all().build()?;
     runtime.block_on(work);
-    // Reads of standard input cannot be interrupted; nothing else is left.
+    // Only reads of standard input can remain. They cannot be interrupted, so do not wait for them.
     runtime.shutdown_background();
     Ok(())
 }

@@ -1,5 +1,18 @@
-//! The composition root: opens the store, starts Raft, the service and the surfaces, and stops them
-//! in reverse order. The only place that knows all parts.
+//! Starts, supervises and stops all components of a node.
+//!
+//! This is the composition root, the only module that knows all components. Startup proceeds in
+//! this order:
+//!
+//! 1. Lock the data directory, bind the listeners, read the certificates and open the log.
+//! 2. Start the peer listener, which a bootstrap needs before Raft exists.
+//! 3. Obtain an identity: load it, join a cluster, or bootstrap one. Install a restored state.
+//! 4. Recover the state machine, and perform a handshake with the members, so that a node with a
+//!    reverted disk is rejected before it votes.
+//! 5. Create the service, start Raft and the background tasks, and serve clients.
+//!
+//! On shutdown, a leader first transfers leadership. The node then drains client requests, stops
+//! Raft and the background tasks, and flushes the state store. If Raft stops unexpectedly or a
+//! background task panics, the node shuts down with an error.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,20 +24,20 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use oarlock_observe::audit::Audit;
 use oarlock_observe::metrics::Metrics;
-use oarlock_raft::applied::for_observers;
-use oarlock_raft::birth::{random_u64, random_u128};
 use oarlock_raft::clock;
-use oarlock_raft::join::{remember_joining, save_joined};
-use oarlock_raft::presence;
-use oarlock_raft::replicator::{Parts, RaftReplicator};
+use oarlock_raft::convert::to_applied_entry;
+use oarlock_raft::random::{random_u64, random_u128};
+use oarlock_raft::replicator::{RaftReplicator, ReplicatorParams};
 use oarlock_raft::settings::{self, Timing};
-use oarlock_raft::transport::inbound::Handlers;
-use oarlock_raft::transport::local::Local;
+use oarlock_raft::startup::join::{save_joined, save_joined_when_durable};
+use oarlock_raft::startup::peer_check;
+use oarlock_raft::transport::local_node::LocalNode;
+use oarlock_raft::transport::server::Handlers;
 use oarlock_raft::transport::wire::PROTOCOL;
 use oarlock_raft::transport::{NetworkFactory, Peers};
-use oarlock_service::call::NodeId;
-use oarlock_service::replicator::{BoxFuture, Upcalls};
-use oarlock_service::traces::Traces;
+use oarlock_service::replicator::{BoxFuture, ReplicationCallbacks};
+use oarlock_service::rpc::messages::NodeId;
+use oarlock_service::telemetry::traces::Traces;
 use oarlock_service::{Options, Service};
 use oarlock_storage::disk::DirectoryLock;
 use oarlock_storage::disk::reserve::{DiskReserve, DiskState};
@@ -37,20 +50,22 @@ use oarlock_storage::types::Member;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::arrival::{self, FirstStart, own_addresses};
 use crate::break_glass;
 use crate::config::Config;
 use crate::disk;
-use crate::error::{NodeError, because};
-use crate::listeners::{Backend, Listeners, Secure, serve_clients};
-use crate::restore::begin_restored;
+use crate::error::{NodeError, context};
+use crate::listeners::{Backend, Listeners, TlsConfig, serve_clients};
+use crate::restore::install_restored_state;
+use crate::startup::{self, FirstStart, own_addresses};
 use crate::store::{Store, first_members, state_options};
 use crate::systemd;
 
-/// Longest time for writing the state to disk at a stop. The next start does the rest.
-const VIEW_DEADLINE: Duration = Duration::from_secs(3);
+/// Time limit for flushing the state store at shutdown. The next start replays the rest from the
+/// log.
+const FLUSH_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Runs a node until `stop`. The future is boxed, so that a node is compiled for this package alone.
+/// Runs a node until `stop` is cancelled. The future is boxed, so that it is compiled only in this
+/// crate.
 pub fn run(
     config: Config,
     first_start: FirstStart,
@@ -68,93 +83,99 @@ async fn run_all(
 ) -> Result<(), NodeError> {
     #[cfg(feature = "proof")]
     oarlock_storage::disk::faults::obey(std::env::var_os("OARLOCK_FAULTS"))
-        .map_err(because("read the orders to fail"))?;
+        .map_err(context("read the orders to fail"))?;
     let dir = config.data_dir.clone();
-    let _directory_lock = DirectoryLock::take(&dir).map_err(because("open the data directory"))?;
+    let _directory_lock = DirectoryLock::take(&dir).map_err(context("open the data directory"))?;
     let (listeners, peer_listener) = Listeners::bind(&config).await?;
-    let secure = Secure::read(&config)?;
+    let tls_config = TlsConfig::read(&config)?;
     let metrics = Metrics::new();
     metrics.speaks(PROTOCOL);
     let store = Store::open(&config, &metrics)?;
 
     let addresses = first_members(&config).into_iter().map(|(id, m)| (id, m.peer_address));
-    let (node_id, token) = first_start.who(&config, store.identity.as_ref())?;
-    secure.check_name(node_id, store.identity.is_some())?;
-    let local = Local::new(node_id, addresses.collect(), store.identity.clone());
+    let (node_id, token) = first_start.resolve_id(&config, store.identity.as_ref())?;
+    tls_config.check_name(node_id, store.identity.is_some())?;
+    let local = LocalNode::new(node_id, addresses.collect(), store.identity.clone());
     local.rejection.set_store(store.rejection_writer());
-    local.levels.hold_at(config.behaviour_level_max);
-    let peers = Peers::new(Arc::clone(&local), secure.connector());
+    local.levels.pin_at(config.behaviour_level_max);
+    let peers = Peers::new(Arc::clone(&local), tls_config.connector());
     let handlers = Arc::new(Handlers::default());
     let mut tasks = JoinSet::new();
-    presence::show(&store.log, store.snapshots.clone(), &local, store.starts.clone());
-    secure.listen_to_peers(&mut tasks, peer_listener, &local, &handlers, &metrics);
+    let incarnations = store.incarnations.clone();
+    peer_check::register_disk(&store.log, store.snapshots.clone(), &local, incarnations);
+    tls_config.listen_to_peers(&mut tasks, peer_listener, &local, &handlers, &metrics);
 
-    let arriving = first_start.arrive(&config, token, &store, &peers, &handlers);
-    let Some(arrived) = stop.run_until_cancelled(arriving).await else { return Ok(()) };
-    let identity = arrived.map_err(because("become part of a cluster"))?;
+    let joining = first_start.join_or_bootstrap(&config, token, &store, &peers, &handlers);
+    let Some(joined) = stop.run_until_cancelled(joining).await else { return Ok(()) };
+    let identity = joined.map_err(context("become part of a cluster"))?;
 
     let log = store.log.clone();
     let reserve = Arc::clone(&store.reserve);
-    let identity = begin_restored(identity, &log, &dir, &local, secure.connector()).await?;
+    let identity =
+        install_restored_state(identity, &log, &dir, &local, tls_config.connector()).await?;
     let (raft, machine, audit) = start_raft(&config, store, &identity, &peers, &metrics).await?;
-    presence::greet(&identity, &peers, &machine).await?;
-    reserve.begin().map_err(because("take the disk reserve"))?;
+    peer_check::handshake_with_members(&identity, &peers, &machine).await?;
+    reserve.begin().map_err(context("take the disk reserve"))?;
     let replicator = replicator(&config, &raft, &log, &machine, &reserve, &peers, &metrics);
     let options = Options { auth_required: config.auth_required, ..Options::default() };
     let service =
         Service::new(Arc::clone(&replicator), metrics.clone(), Box::new(random_u128), options);
-    let reached = (raft.clone(), machine.snapshots(), log.synced());
-    wire(&handlers, traces, &machine, &service, &replicator, reached);
+    let raft_peer = (raft.clone(), machine.snapshots(), log.synced());
+    register_handlers(&handlers, traces, &machine, &service, &replicator, raft_peer);
     settings::run(&raft, random_u64(), machine.snapshots(), log.bytes()).await;
     initialise(&identity, &raft).await?;
     let serving = tokio::spawn(until_stopped(Arc::clone(&replicator).run(), stop.clone()));
-    tasks.spawn(presence::stop_if_refused(Arc::clone(&local), raft.clone(), stop.clone()));
+    tasks.spawn(peer_check::stop_if_rejected(Arc::clone(&local), raft.clone(), stop.clone()));
     let addresses = own_addresses(&config, node_id);
-    arrival::warn_of_other_ports(&config, addresses.as_ref());
-    look_after_place(&mut tasks, &service, &replicator, &peers, addresses);
-    keep_up(&mut tasks, &service, &audit);
-    break_glass::keep(&mut tasks, &config, &service, &audit);
+    startup::warn_of_other_ports(&config, addresses.as_ref());
+    spawn_membership_tasks(&mut tasks, &service, &replicator, &peers, addresses);
+    spawn_service_tasks(&mut tasks, &service, &audit);
+    break_glass::install(&mut tasks, &config, &service, &audit);
     tasks.spawn(disk::watch(reserve, Arc::clone(&replicator), Arc::clone(&metrics)));
 
     let known = Arc::clone(&local);
     let save = move || save_joined(&identity, &dir, &known).map(drop);
-    tasks.spawn(remember_joining(Arc::clone(&local), raft.clone(), log.synced(), save));
+    tasks.spawn(save_joined_when_durable(Arc::clone(&local), raft.clone(), log.synced(), save));
     tasks.spawn(disk::measure(log, machine.snapshots(), Arc::clone(&metrics)));
     tasks.spawn(systemd::report_start(Arc::clone(&service), Arc::clone(&replicator)));
     tracing::info!(api = %config.api_address, peers = %config.peer_address, "serving");
     let backend = Backend { service: &service, replicator: &replicator, metrics: &metrics, traces };
-    let answers = serve_clients(listeners, secure.api, &config, backend, &stop);
-    let attended = attend(&mut tasks, &stop, answers).await;
+    let clients = serve_clients(listeners, tls_config.api, &config, backend, &stop);
+    let supervised = supervise(&mut tasks, &stop, clients).await;
     shut_down(&replicator, &mut tasks, machine, &audit).await?;
     serving.await.map_err(|error| NodeError::Failed(format!("run Raft: {error}")))??;
-    attended.and_then(|()| Ok(presence::refused(&local)?))
+    supervised.and_then(|()| Ok(peer_check::check_not_rejected(&local)?))
 }
 
-/// Serves until the stop. If a task panics, the node stops and another node leads: without the
-/// task, leases might no longer expire, or a full disk might go unnoticed.
-async fn attend(
+/// Awaits `serving`, and stops the node if a background task panics. Without that task, leases
+/// might never expire or a full disk might go undetected, so another node has to take over.
+async fn supervise(
     tasks: &mut JoinSet<()>,
     stop: &CancellationToken,
     serving: impl Future<Output = ()>,
 ) -> Result<(), NodeError> {
     tokio::pin!(serving);
-    let mut attended = Ok(());
+    let mut supervised = Ok(());
     loop {
         tokio::select! {
-            () = &mut serving => return attended,
+            () = &mut serving => return supervised,
             Some(ended) = tasks.join_next(), if !tasks.is_empty() => {
                 if let Err(error) = ended && error.is_panic() {
                     tracing::error!(%error, "a task panicked: this node stops");
                     stop.cancel();
-                    attended = Err(NodeError::Failed(format!("a task panicked: {error}; please report it")));
+                    supervised = Err(NodeError::Failed(format!("a task panicked: {error}; please report it")));
                 }
             }
         }
     }
 }
 
-/// Reports all calls to the audit, if there is one, and starts the periodic tasks of the service.
-fn keep_up(tasks: &mut JoinSet<()>, service: &Arc<Service<RaftReplicator>>, audit: &Arc<Audit>) {
+/// Connects the audit log to client requests, and spawns the service's periodic tasks.
+fn spawn_service_tasks(
+    tasks: &mut JoinSet<()>,
+    service: &Arc<Service<RaftReplicator>>,
+    audit: &Arc<Audit>,
+) {
     if audit.is_on() {
         let observer = Arc::clone(audit);
         service.on_call(Box::new(move |called| observer.called(called, clock::wall_ms())));
@@ -163,14 +184,15 @@ fn keep_up(tasks: &mut JoinSet<()>, service: &Arc<Service<RaftReplicator>>, audi
     let credentials = Arc::clone(service);
     let ends = Arc::clone(service);
     let pauses = Arc::clone(&service.pauses);
-    tasks.spawn(async move { ends.watch_ends().await });
+    tasks.spawn(async move { ends.watch_credential_expiry().await });
     tasks.spawn(async move { expires.expire().await });
     tasks.spawn(async move { credentials.watch_credentials().await });
     tasks.spawn(async move { pauses.watch().await });
 }
 
-/// Tells the leader where this node is now, and gives way to an older cluster of the same nodes.
-fn look_after_place(
+/// Spawns the tasks that announce this node's addresses to the leader, and that stop the node if an
+/// older cluster of the same hosts returns.
+fn spawn_membership_tasks(
     tasks: &mut JoinSet<()>,
     service: &Arc<Service<RaftReplicator>>,
     replicator: &Arc<RaftReplicator>,
@@ -185,16 +207,19 @@ fn look_after_place(
             Box::pin(async move { peers.join_through_any(join).await })
         };
         tasks.spawn(async move {
-            service.announce_addresses(peer_address, api_address, through_members).await;
+            service.advertise_addresses(peer_address, api_address, through_members).await;
         });
     }
     let replicator = Arc::clone(replicator);
-    tasks.spawn(presence::give_way(Arc::clone(&peers.local), move || replicator.cluster_age()));
+    tasks.spawn(peer_check::stop_if_older_cluster_returns(Arc::clone(&peers.local), move || {
+        replicator.cluster_age()
+    }));
 }
 
-/// Runs everything that depends on Raft, which must not end or panic before the stop: Raft would keep
-/// leadership while no task proposes entries, or the node could only reject requests. Then the node
-/// stops with an error, because the operator has to know.
+/// Runs the replicator, and stops the node with an error if it returns or panics before `stop`.
+///
+/// Otherwise Raft could keep its leadership while no task proposes entries, or the node could keep
+/// running and reject every request.
 async fn until_stopped(
     runs: impl Future<Output = ()>,
     stop: CancellationToken,
@@ -219,7 +244,7 @@ fn replicator(
 ) -> Arc<RaftReplicator> {
     let metrics = Arc::clone(metrics);
     let reserve = Arc::clone(reserve);
-    RaftReplicator::new(Parts {
+    RaftReplicator::new(ReplicatorParams {
         raft: raft.clone(),
         machine: machine.clone(),
         peers: Arc::clone(peers),
@@ -254,9 +279,9 @@ async fn start_raft(
     };
     let opened =
         opening.await.map_err(|error| NodeError::Failed(format!("open the state: {error}")))?;
-    let (machine, handle) = opened.map_err(because("open the state"))?;
+    let (machine, handle) = opened.map_err(context("open the state"))?;
     let audit =
-        audit(config, identity.cluster_id, &handle, metrics).map_err(because("open audit_file"))?;
+        audit(config, identity.cluster_id, &handle, metrics).map_err(context("open audit_file"))?;
     let building = settings::build(
         identity.node_id,
         random_u64(),
@@ -274,7 +299,7 @@ async fn start_raft(
     Ok((raft, handle, audit))
 }
 
-/// Starts the audit, before the first entry is applied.
+/// Starts the audit log. This must happen before the first entry is applied.
 fn audit(
     config: &Config,
     cluster_id: u128,
@@ -290,13 +315,13 @@ fn audit(
         Audit::start(&config.audit_file, retention, cluster_id, applied, Arc::clone(metrics))?;
     let observer = Arc::clone(&audit);
     machine.on_entries(Box::new(move |entry, applied| {
-        observer.record_entry(entry.log_id.index, &for_observers(entry, applied));
+        observer.record_entry(entry.log_id.index, &to_applied_entry(entry, applied));
     }));
     Ok(audit)
 }
 
-/// Passes calls of peers and applied entries to the service.
-fn wire(
+/// Connects peer requests and applied entries to the service.
+fn register_handlers(
     handlers: &Handlers,
     traces: &Traces,
     machine: &MachineHandle,
@@ -304,7 +329,7 @@ fn wire(
     replicator: &Arc<RaftReplicator>,
     raft: (RaftHandle, Arc<Snapshots>, SyncWaitFn),
 ) {
-    // Weak, because the service holds the state machine: they would keep each other alive.
+    // The service holds the state machine, so a strong reference would create a cycle.
     let upcalls = Arc::downgrade(service);
     machine.on_events(Box::new(move |events, outcomes| {
         if let Some(upcalls) = upcalls.upgrade() {
@@ -313,23 +338,23 @@ fn wire(
     }));
     let upcalls = Arc::clone(service);
     let traces = traces.clone();
-    let answer = move |by, call| traces.forwarded(Upcalls::call(&*upcalls, by, call));
-    let _ = handlers.call.set(Box::new(answer));
+    let handler = move |by, call| traces.forwarded(ReplicationCallbacks::call(&*upcalls, by, call));
+    let _ = handlers.call.set(Box::new(handler));
     let receiver = Arc::clone(replicator);
     let _ = handlers.beacon.set(Box::new(move |beacon| receiver.receive_beacon(beacon)));
     let _ = handlers.raft.set(Arc::new(raft));
-    let asks = Arc::downgrade(service);
+    let weak_service = Arc::downgrade(service);
     let _ = handlers.join.set(Box::new(move |join| {
-        let asks = Weak::clone(&asks);
+        let weak_service = Weak::clone(&weak_service);
         Box::pin(async move {
-            let service = asks.upgrade().ok_or("it is stopping")?;
-            service.join_elsewhere(join).await.map_err(|error| error.to_string())
+            let service = weak_service.upgrade().ok_or("it is stopping")?;
+            service.forward_join(join).await.map_err(|error| error.to_string())
         })
     }));
 }
 
-/// The first member with the lowest id initialises Raft once. If it crashed before that, it does so
-/// now.
+/// Initializes Raft's membership on the initial member with the lowest id. This runs at every
+/// start, in case the node crashed between bootstrap and initialization.
 async fn initialise(identity: &Identity, raft: &RaftHandle) -> Result<(), NodeError> {
     let lowest = identity.members.iter().map(|(id, _)| *id).min() == Some(identity.node_id);
     if !lowest || identity.joined || identity.invited {
@@ -344,7 +369,7 @@ async fn initialise(identity: &Identity, raft: &RaftHandle) -> Result<(), NodeEr
     done.map_err(|error| NodeError::Failed(format!("initialise the cluster: {error}")))
 }
 
-/// Stops Raft and everything that this node runs.
+/// Stops Raft and the background tasks, and closes the state machine and the audit log.
 async fn shut_down(
     replicator: &Arc<RaftReplicator>,
     tasks: &mut JoinSet<()>,
@@ -355,7 +380,7 @@ async fn shut_down(
         tracing::warn!(%error, "Raft did not stop cleanly");
     }
     tasks.shutdown().await;
-    let closed = tokio::task::spawn_blocking(move || machine.close(VIEW_DEADLINE)).await;
+    let closed = tokio::task::spawn_blocking(move || machine.close(FLUSH_DEADLINE)).await;
     audit.finish().await;
     closed.map_err(|error| NodeError::Failed(format!("close the state: {error}")))
 }
@@ -364,8 +389,8 @@ async fn shut_down(
 mod tests {
     use super::*;
 
-    /// What a node without other members runs on.
-    struct Alone {
+    /// The components of a node without peers.
+    struct SingleNode {
         _dir: tempfile::TempDir,
         raft: RaftHandle,
         machine: MachineHandle,
@@ -373,7 +398,7 @@ mod tests {
         synced: SyncWaitFn,
     }
 
-    async fn alone() -> Alone {
+    async fn alone() -> SingleNode {
         let dir = tempfile::tempdir().expect("a directory");
         let config =
             Config { data_dir: dir.path().to_owned(), reserve_bytes: 0, ..Config::default() };
@@ -383,25 +408,33 @@ mod tests {
         let log_bytes = store.log.bytes();
         let log = store.log.clone();
         let identity = Identity { node_id: config.node_id, cluster_id: 7, ..Identity::default() };
-        let local = Local::new(config.node_id, Vec::new(), Some(identity.clone()));
-        let peers = Peers::new(local, Secure::read(&config).expect("no certificates").connector());
+        let local = LocalNode::new(config.node_id, Vec::new(), Some(identity.clone()));
+        let peers =
+            Peers::new(local, TlsConfig::read(&config).expect("no certificates").connector());
         let raft = start_raft(&config, store, &identity, &peers, &metrics).await;
         let (raft, machine, _) = raft.expect("Raft starts");
         let replicator = replicator(&config, &raft, &log, &machine, &reserve, &peers, &metrics);
         settings::run(&raft, 7, machine.snapshots(), log_bytes).await;
-        Alone { _dir: dir, raft, machine, replicator, synced }
+        SingleNode { _dir: dir, raft, machine, replicator, synced }
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_stopped_node_leaves_nothing_behind() {
-        let Alone { _dir, raft, machine, replicator, synced } = alone().await;
+    async fn stopped_node_drops_service_and_replicator() {
+        let SingleNode { _dir, raft, machine, replicator, synced } = alone().await;
         let running = tokio::spawn(Arc::clone(&replicator).run());
         let observer = Metrics::new();
         let ids = Box::new(random_u128);
         let service = Service::new(Arc::clone(&replicator), observer, ids, Options::default());
         let handlers = Handlers::default();
-        let reached = (raft.clone(), machine.snapshots(), synced);
-        wire(&handlers, &Traces::default(), &machine, &service, &replicator, reached);
+        let raft_peer = (raft.clone(), machine.snapshots(), synced);
+        register_handlers(
+            &handlers,
+            &Traces::default(),
+            &machine,
+            &service,
+            &replicator,
+            raft_peer,
+        );
         raft.shutdown().await.expect("Raft stops");
         running.await.expect("it runs to its end");
         machine.close(Duration::MAX);
@@ -412,26 +445,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_that_panics_ends_the_node_with_an_error() {
+    async fn task_panic_stops_node_with_error() {
         let (mut tasks, stop) = (JoinSet::new(), CancellationToken::new());
         tasks.spawn(async {});
         tasks.spawn(async { panic!("injected") });
         tasks.spawn(std::future::pending());
-        let ended = attend(&mut tasks, &stop, stop.cancelled()).await;
+        let ended = supervise(&mut tasks, &stop, stop.cancelled()).await;
         let ended = ended.expect_err("nobody asked for it");
         assert!(stop.is_cancelled() && ended.to_string().contains("a task panicked"), "{ended}");
     }
 
     #[tokio::test]
-    async fn a_panic_beside_raft_ends_the_node_with_an_error() {
+    async fn replicator_panic_stops_node_with_error() {
         let stop = CancellationToken::new();
         let ended = until_stopped(async { panic!("injected") }, stop.clone()).await;
         assert!(ended.is_err() && stop.is_cancelled());
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_raft_that_ends_by_itself_ends_the_node_with_an_error() {
-        let Alone { _dir, raft, machine, replicator, .. } = alone().await;
+    async fn unexpected_raft_shutdown_stops_node_with_error() {
+        let SingleNode { _dir, raft, machine, replicator, .. } = alone().await;
         let stop = CancellationToken::new();
         let serving = tokio::spawn(until_stopped(replicator.run(), stop.clone()));
         raft.shutdown().await.expect("Raft stops");

@@ -1,16 +1,16 @@
-//! How a node becomes part of a cluster, and which id and addresses it has there.
+//! Determines a node's id and addresses, and makes it a member of a cluster.
 //!
-//! The configured `node_id` is the number of a machine. At the birth of a cluster it becomes the id
-//! of the node. A machine that joins a running cluster has the id of its join token instead, because
-//! ids are never used twice and a machine may have a fixed number, as in Kubernetes.
+//! The configured `node_id` identifies a host. At bootstrap it becomes the Raft node id. A host
+//! that joins a running cluster takes the id from its join token instead, because node ids are
+//! never reused, while a host's number may be fixed, as in a Kubernetes `StatefulSet`.
 
 use std::io;
 use std::time::Duration;
 
-use oarlock_raft::join::Newcomer;
+use oarlock_raft::startup::join::StartingNode;
 use oarlock_raft::transport::Peers;
-use oarlock_raft::transport::inbound::Handlers;
-use oarlock_service::call::{JoinToken, NodeId};
+use oarlock_raft::transport::server::Handlers;
+use oarlock_service::rpc::messages::{JoinToken, NodeId};
 use oarlock_storage::identity::Identity;
 use oarlock_storage::types::Member;
 
@@ -19,19 +19,19 @@ use crate::error::NodeError;
 use crate::store::{self, Store, first_members};
 use crate::systemd;
 
-/// How a node without data becomes part of a cluster. By itself it forms a new one with the other
-/// first members, unless an older cluster calls them.
+/// Options for the first start of a node without data. By default the node bootstraps a new cluster
+/// with the other initial members, unless an existing cluster contacts them.
 #[derive(Debug, Default)]
 pub struct FirstStart {
-    /// Lets the node join a running cluster.
+    /// Joins a running cluster with this token instead of bootstrapping.
     pub join_token: Option<String>,
-    /// Forms a new cluster even so.
+    /// Bootstraps even if an existing cluster contacts the initial members.
     pub new_cluster: bool,
 }
 
 impl FirstStart {
-    /// The id of this node, and the join token if it needs one.
-    pub(super) fn who(
+    /// Returns the node id, and the parsed join token if the node has no identity yet.
+    pub(super) fn resolve_id(
         &self,
         config: &Config,
         identity: Option<&Identity>,
@@ -44,8 +44,8 @@ impl FirstStart {
         Ok((token.as_ref().map_or(config.node_id, |token| token.node_id), token))
     }
 
-    /// Returns the identity of this node once it has one.
-    pub(super) async fn arrive(
+    /// Returns this node's identity, after joining or bootstrapping a cluster if necessary.
+    pub(super) async fn join_or_bootstrap(
         self,
         config: &Config,
         token: Option<JoinToken>,
@@ -62,39 +62,40 @@ impl FirstStart {
         if store.identity.is_none() {
             systemd::report_first_start();
         }
-        let newcomer = Newcomer {
+        let starting_node = StartingNode {
             first_members: first_members(config),
             token,
             number: config.node_id,
-            is_new_asked_for: self.new_cluster || store.is_restored,
+            force_new_cluster: self.new_cluster || store.is_restored,
             leader_lease: Duration::from_millis(config.election_timeout_max_ms),
             address: own_addresses(config, peers.local.node_id)
                 .map_or_else(|| advertised(config), Ok),
             dir: &config.data_dir,
         };
-        let identity = newcomer.join_or_form(store.identity.clone(), peers, handlers).await?;
+        let identity =
+            starting_node.join_or_bootstrap(store.identity.clone(), peers, handlers).await?;
         let cluster = format!("{:032x}", identity.cluster_id);
         tracing::info!(cluster, "this node is part of a cluster");
         Ok(identity)
     }
 }
 
-/// The id of the node with this configuration. Fails if its data directory is that of another
-/// machine.
+/// Returns the id that a node with this configuration has. Fails if the data directory belongs to
+/// another host.
 pub fn node_id(config: &Config, first_start: &FirstStart) -> Result<NodeId, NodeError> {
-    Ok(first_start.who(config, store::identity(config)?.as_ref())?.0)
+    Ok(first_start.resolve_id(config, store::identity(config)?.as_ref())?.0)
 }
 
-/// The addresses of this node as its configuration gives them to the others, if it does. The list
-/// `members` may have them under its number.
+/// Returns the addresses at which others reach this node, if the configuration has usable ones.
+/// `members` may list them under the node id or under the configured `node_id`.
 pub(super) fn own_addresses(config: &Config, node_id: NodeId) -> Option<Member> {
     let mut members = first_members(config);
     let listed = members.remove(&node_id).or_else(|| members.remove(&config.node_id));
     listed.or_else(|| advertised(config).ok())
 }
 
-/// Says so if others are told another port than this node listens on. Behind a proxy or in a container that
-/// is meant, elsewhere `api_address` or `peer_address` was forgotten.
+/// Warns if an advertised port differs from the listening port. That is intended behind a proxy or
+/// in a container, but otherwise means that `api_address` or `peer_address` was not set.
 pub(super) fn warn_of_other_ports(config: &Config, advertised: Option<&Member>) {
     let Some(advertised) = advertised else { return };
     let port = |address: &str| address.rsplit(':').next().map(str::to_owned);
@@ -111,7 +112,7 @@ pub(super) fn warn_of_other_ports(config: &Config, advertised: Option<&Member>) 
     }
 }
 
-/// The addresses of a node that joins.
+/// Returns the advertised addresses, or an error if one is a wildcard such as `0.0.0.0`.
 fn advertised(config: &Config) -> Result<Member, String> {
     let (peer_address, api_address) = config.advertised();
     for (setting, address) in

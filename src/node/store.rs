@@ -1,40 +1,40 @@
-//! Opens the files of a node, and refuses those of another node or with a part missing.
+//! Opens the data directory, and rejects one that is incomplete or belongs to another node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use oarlock_observe::metrics::Metrics;
-use oarlock_raft::birth::random_u64;
-use oarlock_raft::presence::explain_rejection;
-use oarlock_service::call::NodeId;
+use oarlock_raft::random::random_u64;
+use oarlock_raft::startup::peer_check::explain_rejection;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::disk::Files;
 use oarlock_storage::disk::directory::on_disk;
 use oarlock_storage::disk::reserve::DiskReserve;
-use oarlock_storage::identity::{Identity, load_number};
+use oarlock_storage::identity::{Identity, load_configured_id};
+use oarlock_storage::incarnation::IncarnationLog;
 use oarlock_storage::log::{Fatal, LogOptions, LogStore};
 use oarlock_storage::options::Options;
 use oarlock_storage::rejection;
 use oarlock_storage::restore;
 use oarlock_storage::snapshot::Snapshots;
-use oarlock_storage::starts::Starts;
 use oarlock_storage::state_machine::recovery;
 use oarlock_storage::types::Member;
 
 use crate::config::{Config, MemberConfig};
-use crate::error::{NodeError, because};
+use crate::error::{NodeError, context};
 
-/// The opened and verified files of the node.
+/// The opened and verified contents of the data directory.
 pub(super) struct Store {
-    /// `None` before the node is part of a cluster.
+    /// `None` until the node has bootstrapped or joined a cluster.
     pub(super) identity: Option<Identity>,
     pub(super) log: LogStore,
     pub(super) reserve: Arc<DiskReserve>,
-    /// Only of a node that is already part of a cluster.
+    /// `None` unless the node already belongs to a cluster.
     pub(super) snapshots: Option<Arc<Snapshots>>,
-    /// Whether the cluster that this node forms begins with a restored state.
+    /// Whether a restored state is waiting to seed the cluster that this node bootstraps.
     pub(super) is_restored: bool,
     pub(super) fatal: Fatal,
-    pub(super) starts: Starts,
+    pub(super) incarnations: IncarnationLog,
     /// The data directory itself.
     root: Arc<dyn Files>,
 }
@@ -53,24 +53,24 @@ impl Store {
         });
         let joined = identity.as_ref().is_some_and(|identity| identity.joined);
         let is_restored = restore::check(dir, joined, config.node_id, &first_members(config))
-            .map_err(because("begin with a restored state"))?;
+            .map_err(context("begin with a restored state"))?;
         let reserve = Arc::new(DiskReserve::find(dir, config.reserve_bytes));
         let root =
-            on_disk(dir, Some(Arc::clone(&reserve))).map_err(because("open the data directory"))?;
-        let rejected = rejection::load(&*root).map_err(because("read the file `rejected`"))?;
+            on_disk(dir, Some(Arc::clone(&reserve))).map_err(context("open the data directory"))?;
+        let rejected = rejection::load(&*root).map_err(context("read the file `rejected`"))?;
         if let Some(why) = rejected {
             let file = dir.join(rejection::FILE_NAME);
             let explanation = explain_rejection(&why, true);
             return Err(NodeError::Refused(format!("{} exists: {explanation}", file.display())));
         }
         let files = on_disk(&dir.join("log"), Some(Arc::clone(&reserve)))
-            .map_err(because("open the log directory"))?;
+            .map_err(context("open the log directory"))?;
         let options =
             LogOptions { segment_bytes: config.log_segment_bytes, ..LogOptions::default() };
         let observer = Arc::clone(metrics);
         let observe = Box::new(move |took, _bytes| observer.fsync(took));
         let log = LogStore::open(files, options, observe, Arc::clone(&fatal))
-            .map_err(because("open the log"))?;
+            .map_err(context("open the log"))?;
         match &identity {
             None if !log.is_empty() => Err(NodeError::Failed(format!(
                 "{} holds a log and no identity: the identity file was removed; restore it, or \
@@ -88,10 +88,19 @@ impl Store {
                 let opened = part_of_one.map(|identity| {
                     recovery::open_snapshots(&state_options(config, identity), log.bounds().1)
                 });
-                let snapshots = opened.transpose().map_err(because("open the snapshots"))?;
-                let starts =
-                    Starts::begin(&*root, random_u64()).map_err(because("note this start"))?;
-                Ok(Self { identity, log, reserve, snapshots, is_restored, fatal, starts, root })
+                let snapshots = opened.transpose().map_err(context("open the snapshots"))?;
+                let incarnations = IncarnationLog::begin(&*root, random_u64())
+                    .map_err(context("note this start"))?;
+                Ok(Self {
+                    identity,
+                    log,
+                    reserve,
+                    snapshots,
+                    is_restored,
+                    fatal,
+                    incarnations,
+                    root,
+                })
             }
         }
     }
@@ -107,13 +116,13 @@ impl Store {
     }
 }
 
-/// Returns the identity in the data directory. Returns `None` if the node was never part of a cluster,
-/// also if it asked to join one and was not let in. Refuses the directory of another machine.
+/// Loads the identity from the data directory. Returns `None` if the node has none, or if its join
+/// request was never accepted. Fails if the directory belongs to another host.
 pub(super) fn identity(config: &Config) -> Result<Option<Identity>, NodeError> {
-    let identity = Identity::load(&config.data_dir).map_err(because("read the identity"))?;
+    let identity = Identity::load(&config.data_dir).map_err(context("read the identity"))?;
     let Some(identity) = identity.filter(|it| !it.is_pending()) else { return Ok(None) };
     let stored =
-        load_number(&config.data_dir).map_err(because("read the number of this machine"))?;
+        load_configured_id(&config.data_dir).map_err(context("read the number of this machine"))?;
     let number = if identity.invited { stored } else { None };
     if [Some(identity.node_id), number].contains(&Some(config.node_id)) {
         return Ok(Some(identity));

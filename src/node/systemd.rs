@@ -1,8 +1,9 @@
-//! Reports to systemd when the start of this node is over (`Type=notify`).
+//! Notifies systemd when startup is complete (`Type=notify`).
 //!
-//! An operator who restarts one node after the other takes the next one down at that moment. So the start lasts until this
-//! node has caught up with a leader, however long that takes. It ends sooner only if there is no leader to wait for, because
-//! the operator then has to go on and start the other nodes.
+//! In a rolling restart, the operator stops the next node as soon as this one reports readiness.
+//! Startup therefore lasts until the node has caught up with a leader, however long that takes. It
+//! completes earlier only if no quorum is running, because the operator must then be able to
+//! continue and start the other nodes.
 
 use std::ffi::OsStr;
 use std::io;
@@ -19,13 +20,13 @@ use oarlock_service::replicator::ClusterStatus;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-/// Time between two looks at the node.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Time between two looks at the other nodes. An election ends within it.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Interval between two readiness checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time to wait for readiness before the other nodes are checked. An election completes within it.
+const LEADER_WAIT: Duration = Duration::from_secs(5);
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The socket of systemd, if it started this process and waits for a report.
+/// Returns the notification socket, if systemd started this process and expects a notification.
 fn socket() -> Option<std::ffi::OsString> {
     std::env::var_os("NOTIFY_SOCKET").filter(|it| !it.is_empty())
 }
@@ -48,12 +49,13 @@ fn send(socket: &OsStr, message: &str) -> io::Result<()> {
     sender.send_to_addr(message.as_bytes(), &address).map(drop)
 }
 
-/// Ends the start of a node without data: it waits for other machines, which the operator may start later.
+/// Completes the startup of a node without data. It waits for other nodes, which the operator may
+/// start only afterwards.
 pub(super) fn report_first_start() {
     report("READY=1\nSTATUS=waits until it is part of a cluster; its log says for what");
 }
 
-/// Ends the start once the node is ready or has no leader to wait for. Returns once it is ready.
+/// Completes the startup when the node is ready or no quorum is running. Returns when it is ready.
 pub(super) async fn report_start(
     service: Arc<Service<RaftReplicator>>,
     replicator: Arc<RaftReplicator>,
@@ -64,11 +66,11 @@ pub(super) async fn report_start(
     report("STATUS=waits for a leader");
     let ready = async || {
         while service.readiness().is_err() {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    while timeout(PATIENCE, ready()).await.is_err() {
-        report(if replicator.contact_age().is_some_and(|age| age < PATIENCE) {
+    while timeout(LEADER_WAIT, ready()).await.is_err() {
+        report(if replicator.contact_age().is_some_and(|age| age < LEADER_WAIT) {
             "STATUS=catches up with the leader"
         } else if majority_listens(&service.status()).await {
             "STATUS=a majority of the nodes runs, and this one reaches no leader; its log says why"

@@ -1,14 +1,20 @@
-//! Turns many commands into few log entries.
+//! Batches client commands into log entries on the leader.
 //!
-//! A command is stamped with lease time when it arrives, and queued. Commands that arrive while
-//! entries are in flight share the next one. When nothing is in flight only patient commands wait, for
-//! a few milliseconds after an entry: renewals, and requests for a lock that others wait for.
+//! Every log entry costs an fsync and a round trip, whatever it carries, so one entry per command
+//! would limit throughput. The batcher timestamps each command with the lease clock when it arrives
+//! and queues it. Commands that arrive while entries are in flight share the next entry. If nothing
+//! is in flight, a command is proposed immediately, unless it is *deferrable*: a renewal, or an
+//! acquire that would only join a wait queue. Those may wait a few milliseconds for other commands.
 //!
-//! Stamps belong to one leadership: commands that are still queued when it ends are answered *not done*
-//! and never proposed under the next one. Queued commands are also answered *not done* when the leader
-//! loses touch with a majority, so that callers need not wait for their deadlines.
+//! # Leadership
+//!
+//! A timestamp is valid only in the leadership that issued it. When a leadership ends, commands
+//! that are still queued fail with `ProposeError::NotLeader` and are never proposed under the next
+//! one. They also fail when the leader loses its quorum, so that clients can retry elsewhere
+//! without waiting for their deadlines. A queued command was certainly not applied. The outcome of
+//! a command in an entry that is in flight is unknown until Raft commits that entry.
 
-mod room;
+mod capacity;
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -20,7 +26,7 @@ use oarlock_core::limits::COMMANDS_PER_ENTRY_MAX;
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LeaseTime;
 use oarlock_service::replicator::ProposeError;
-use oarlock_service::stoppage::Stoppage;
+use oarlock_service::rpc::alarm::Alarm;
 use oarlock_storage::mutex::lock;
 use oarlock_storage::state_machine::RaftHandle;
 use oarlock_storage::types::{Callback, CommittedLeaderId, Outcomes, Proposal, TypeConfig};
@@ -30,36 +36,39 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::clock::{self, LeaseClock};
-use crate::size::{ENTRY_BYTES_MAX, command_bytes};
-use crate::transport::levels;
+use crate::entry_size::{ENTRY_BYTES_MAX, command_bytes};
+use crate::transport::feature_levels;
 
-/// Maximum number of entries in flight. With one the disk would idle while the followers' responses
-/// travel.
+/// Maximum number of entries in flight. With only one, the leader's disk would be idle while it
+/// waits for the followers' responses.
 const ENTRIES_IN_FLIGHT_MAX: usize = 3;
 
-/// Fewest commands in an entry that is sent while others are in flight. Each entry costs about 600
-/// us of CPU over all nodes, whatever it carries, so small ones would cost more than the overlap
+/// Minimum number of commands in an entry that is proposed while others are in flight. Each entry
+/// costs about 600 us of CPU over all nodes, so a smaller one would cost more than pipelining
 /// gains.
-const FURTHER_ENTRY_COMMANDS_MIN: usize = 32;
+const PIPELINED_ENTRY_COMMANDS_MIN: usize = 32;
 
-/// How often the batcher yields to other tasks before it sends an entry, so that requests that have
-/// already arrived join it. Each yield is a system call, so none follows an entry of one command: its client is alone.
-const GATHER_TURNS: usize = 4;
+/// Number of times the batcher yields before it proposes an entry, so that requests that are
+/// already in the socket buffers can join it. Each yield is a system call, so the batcher skips
+/// them after an entry with a single command, which suggests that there is only one client.
+const GATHER_YIELDS: usize = 4;
 
-/// Shortest time between an entry and the next if that carries only a few patient commands. A renewal
-/// counts from its arrival, so a lease loses nothing. Without this pause ten thousand sessions would make
-/// an entry of each renewal, and the release of a busy lock would wait behind an entry with one more waiter.
-const PATIENT_APART: Duration = Duration::from_millis(5);
+/// Minimum interval before an entry that carries only a few deferrable commands.
+///
+/// A renewal takes effect at its arrival time, so the delay does not shorten the lease. Without it,
+/// ten thousand sessions would create an entry per renewal, and the release of a contended lock
+/// would wait behind an entry that only adds one more waiter.
+const DEFERRAL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The log to which the batcher writes.
+/// The interface through which the batcher proposes entries. Tests replace Raft with a fake.
 pub(crate) trait EntryLog {
-    /// Proposes an entry, under the leadership `leader` only. Returns false, and drops the
-    /// callback, once the log accepts no more entries.
+    /// Proposes an entry, provided that `leader` is still the current leadership. Returns false and
+    /// drops the callback if the log has shut down.
     fn write(
         &self,
         leader: CommittedLeaderId,
         entry: Entry,
-        landed: Callback<ClientWriteResult<TypeConfig>>,
+        on_result: Callback<ClientWriteResult<TypeConfig>>,
     ) -> impl Future<Output = bool> + Send;
 }
 
@@ -68,103 +77,105 @@ impl EntryLog for RaftHandle {
         &self,
         leader: CommittedLeaderId,
         entry: Entry,
-        landed: Callback<ClientWriteResult<TypeConfig>>,
+        on_result: Callback<ClientWriteResult<TypeConfig>>,
     ) -> bool {
         Self::write(self, Proposal(entry.into()))
             .with_leader(leader)
-            .responder(landed)
+            .responder(on_result)
             .await
             .is_ok()
     }
 }
 
-/// Returns the number of waiters before a request that would not get its lock now.
+/// Returns the number of waiters ahead of an acquire, or `None` if it would be granted now.
 type WaitersAhead = Box<dyn Fn(&Acquire) -> Option<usize> + Send + Sync>;
 
 type ReplySender = oneshot::Sender<Result<Outcome, ProposeError>>;
 
-struct Item {
+/// A timestamped command, its estimated size, and the channel for its outcome.
+struct QueuedCommand {
     at: LeaseTime,
     command: Command,
     bytes: usize,
-    /// Nothing ends sooner if it has an entry of its own.
-    is_patient: bool,
+    /// Whether the command can wait for others without delaying a grant or shortening a lease.
+    is_deferrable: bool,
     reply: Option<ReplySender>,
 }
 
+/// The mutable state of the batcher. The clock and the queue share one mutex, so that timestamps
+/// never decrease along the queue.
 #[derive(Default)]
-struct Inbox {
+struct PendingCommands {
     clock: LeaseClock,
     leader: Option<CommittedLeaderId>,
-    /// Whether the leadership's first command is applied, so that others may follow.
+    /// Whether client commands are accepted. False until the leadership's `DetachAll` is applied.
     open: bool,
-    items: VecDeque<Item>,
-    /// Encoded size of all items.
+    items: VecDeque<QueuedCommand>,
+    /// Estimated encoded size of `items`.
     bytes: usize,
     in_flight: usize,
-    /// When the last entry was sent.
-    flown_at: Option<Instant>,
-    /// Level of the log, which never falls during a leadership.
+    last_proposed_at: Option<Instant>,
+    /// Feature level of the log. It never decreases during a leadership.
     level: u16,
 }
 
-impl Inbox {
-    /// Returns how long the queued commands wait before they are sent as an entry, or `None` if
-    /// they wait for something other than time.
+impl PendingCommands {
+    /// Returns the delay until the queued commands are proposed. `None` means that the batcher has
+    /// to wait for more commands or for an entry in flight to complete.
     fn next_entry_after(&self) -> Option<Duration> {
-        let many = self.items.len() >= FURTHER_ENTRY_COMMANDS_MIN;
+        let many = self.items.len() >= PIPELINED_ENTRY_COMMANDS_MIN;
         match self.in_flight {
             0 if self.items.is_empty() => None,
-            0 if many || !self.items.iter().all(|item| item.is_patient) => Some(Duration::ZERO),
-            0 => Some(self.flown_at.map_or(Duration::ZERO, |at| {
-                PATIENT_APART.saturating_sub(clock::now().saturating_duration_since(at))
+            0 if many || !self.items.iter().all(|item| item.is_deferrable) => Some(Duration::ZERO),
+            0 => Some(self.last_proposed_at.map_or(Duration::ZERO, |at| {
+                DEFERRAL_INTERVAL.saturating_sub(clock::now().saturating_duration_since(at))
             })),
             ENTRIES_IN_FLIGHT_MAX.. => None,
             _ => many.then_some(Duration::ZERO),
         }
     }
 
-    /// Raises the log's level to what all members know, if that is higher, and returns it.
-    fn rise(&mut self, known_to_all: u16) -> u16 {
+    /// Raises the log's feature level to the level that all members support, if that is higher.
+    /// Returns the resulting level.
+    fn raise_level(&mut self, common_level: u16) -> u16 {
         let from = self.level;
-        if known_to_all > from && from > 0 {
+        if common_level > from && from > 0 {
             tracing::info!(
                 from,
-                to = known_to_all,
+                to = common_level,
                 "all members know a higher level: the log rises"
             );
         }
-        self.level = self.level.max(known_to_all);
+        self.level = self.level.max(common_level);
         self.level
     }
 
-    fn push(&mut self, item: Item) {
+    fn push(&mut self, item: QueuedCommand) {
         self.bytes += item.bytes;
         self.items.push_back(item);
     }
 
-    /// Takes the commands of the next entry from the front of the queue, within the limits of an
-    /// entry.
-    fn take_entry(&mut self) -> Vec<Item> {
+    /// Removes as many commands from the front of the queue as fit into one entry.
+    fn take_entry(&mut self) -> Vec<QueuedCommand> {
         let mut bytes = 0;
-        let fits = |item: &&Item| {
+        let fits = |item: &&QueuedCommand| {
             bytes += item.bytes;
             bytes <= ENTRY_BYTES_MAX
         };
         let count = self.items.iter().take(COMMANDS_PER_ENTRY_MAX).take_while(fits).count().max(1);
-        let taken: Vec<Item> = self.items.drain(..count.min(self.items.len())).collect();
+        let taken: Vec<QueuedCommand> = self.items.drain(..count.min(self.items.len())).collect();
         self.bytes -= taken.iter().map(|item| item.bytes).sum::<usize>();
-        // Keeps memory for the next entry, but not for a burst.
+        // Keep capacity for the next entry, but release the memory of a burst.
         self.items.shrink_to(COMMANDS_PER_ENTRY_MAX);
         taken
     }
 }
 
-/// The queue in front of the log.
+/// The leader's queue of commands that have not been proposed yet. It also owns the lease clock.
 pub(crate) struct Batcher {
-    inbox: Mutex<Inbox>,
+    pending: Mutex<PendingCommands>,
     wake: Notify,
-    counts_until: Box<dyn Fn() -> Instant + Send + Sync>,
+    lease_end: Box<dyn Fn() -> Instant + Send + Sync>,
     level: Box<dyn Fn() -> u16 + Send + Sync>,
     wall_ms: fn() -> u64,
     ahead: WaitersAhead,
@@ -172,26 +183,31 @@ pub(crate) struct Batcher {
 }
 
 impl Batcher {
-    /// `counts_until` returns the end of the leader lease, `level` the level that all members know,
-    /// and `wall_ms` the time that entries carry for display. `observe` receives the commit latency and the
-    /// number of commands of each entry.
+    /// Creates a batcher that rejects all commands until a leadership begins.
+    ///
+    /// - `lease_end` returns the end of the leader lease.
+    /// - `level` returns the feature level that all members support.
+    /// - `wall_ms` returns the wall-clock time that entries carry for display.
+    /// - `observe` receives the commit latency and the number of commands of each entry.
     pub(crate) fn new(
         clock: LeaseClock,
-        counts_until: Box<dyn Fn() -> Instant + Send + Sync>,
+        lease_end: Box<dyn Fn() -> Instant + Send + Sync>,
         level: Box<dyn Fn() -> u16 + Send + Sync>,
         wall_ms: fn() -> u64,
         ahead: WaitersAhead,
         observe: Box<dyn Fn(Duration, usize) + Send + Sync>,
     ) -> Arc<Self> {
-        let inbox = Mutex::new(Inbox { clock, ..Inbox::default() });
+        let pending = Mutex::new(PendingCommands { clock, ..PendingCommands::default() });
         let wake = Notify::new();
-        Arc::new(Self { inbox, wake, counts_until, level, wall_ms, ahead, observe })
+        Arc::new(Self { pending, wake, lease_end, level, wall_ms, ahead, observe })
     }
 
-    /// Begins a leadership: starts the clock at `base`, sets the log's `level`, and proposes
-    /// `DetachAll` alone. The caller waits for its outcome and then calls [`Self::open`]; other
-    /// commands are rejected until then. A detach that came after a new waiter's attach would cut
-    /// off a connected client.
+    /// Begins a leadership: starts the lease clock at `base` and proposes `DetachAll`, which marks
+    /// the waiters of the previous leader as disconnected.
+    ///
+    /// The caller waits for the outcome and then calls [`Self::open`]. Other commands are rejected
+    /// until then, because a `DetachAll` that followed the attach of a new waiter would detach a
+    /// connected client.
     pub(crate) fn begin(
         &self,
         leader: CommittedLeaderId,
@@ -199,104 +215,109 @@ impl Batcher {
         level: u16,
     ) -> oneshot::Receiver<Result<Outcome, ProposeError>> {
         let (reply, reply_rx) = oneshot::channel();
-        let until = (self.counts_until)();
-        let mut inbox = lock(&self.inbox);
-        debug_assert!(inbox.items.is_empty(), "the former leadership was ended");
-        inbox.leader = Some(leader);
-        inbox.level = level;
-        inbox.clock.start(base, clock::now(), until);
+        let until = (self.lease_end)();
+        let mut pending = lock(&self.pending);
+        debug_assert!(pending.items.is_empty(), "the former leadership was ended");
+        pending.leader = Some(leader);
+        pending.level = level;
+        pending.clock.start(base, clock::now(), until);
         let command = Command::DetachAll;
         let reply = Some(reply);
         let bytes = command_bytes(&command);
-        inbox.push(Item { at: base, command, bytes, is_patient: false, reply });
-        drop(inbox);
+        pending.push(QueuedCommand { at: base, command, bytes, is_deferrable: false, reply });
+        drop(pending);
         self.wake.notify_one();
         reply_rx
     }
 
-    /// Accepts commands from now on: the first command of `leader` is applied.
+    /// Starts to accept client commands, if `leader` is still the current leadership.
     pub(crate) fn open(&self, leader: CommittedLeaderId) {
-        let mut inbox = lock(&self.inbox);
-        inbox.open = inbox.leader == Some(leader);
+        let mut pending = lock(&self.pending);
+        pending.open = pending.leader == Some(leader);
     }
 
-    /// Proposes another `DetachAll` after one that left waiters attached. `reply` receives the
-    /// outcome of the last one.
-    fn detach_others(&self, leader: CommittedLeaderId, reply: Option<ReplySender>) {
-        let until = (self.counts_until)();
-        let mut inbox = lock(&self.inbox);
-        let now = inbox.clock.read(clock::now(), until);
-        let Some(at) = (if inbox.leader == Some(leader) { now } else { None }) else {
-            drop(inbox);
+    /// Proposes another `DetachAll`, because the previous one detached only some of the waiters.
+    /// `reply` receives the outcome of the last one.
+    fn continue_detaching(&self, leader: CommittedLeaderId, reply: Option<ReplySender>) {
+        let until = (self.lease_end)();
+        let mut pending = lock(&self.pending);
+        let now = pending.clock.read(clock::now(), until);
+        let Some(at) = (if pending.leader == Some(leader) { now } else { None }) else {
+            drop(pending);
             return send_reply(reply, Err(ProposeError::NotLeader(None)));
         };
         let command = Command::DetachAll;
         let bytes = command_bytes(&command);
-        inbox.push(Item { at, command, bytes, is_patient: false, reply });
-        drop(inbox);
+        pending.push(QueuedCommand { at, command, bytes, is_deferrable: false, reply });
+        drop(pending);
         self.wake.notify_one();
     }
 
-    /// Ends a leadership and answers all queued commands *not done*.
+    /// Ends the leadership, stops the lease clock, and fails all queued commands as not applied.
     pub(crate) fn end(&self) {
-        let mut inbox = lock(&self.inbox);
-        inbox.leader = None;
-        inbox.open = false;
-        inbox.clock.stop();
-        inbox.bytes = 0;
-        let dropped = std::mem::take(&mut inbox.items);
-        drop(inbox);
+        let mut pending = lock(&self.pending);
+        pending.leader = None;
+        pending.open = false;
+        pending.clock.stop();
+        pending.bytes = 0;
+        let dropped = std::mem::take(&mut pending.items);
+        drop(pending);
         for item in dropped {
             send_reply(item.reply, Err(ProposeError::NotLeader(None)));
         }
     }
 
-    /// Answers queued commands *not done* once the leader has lost touch with a majority, because
-    /// entries in flight may stay there as long as that lasts. Commands without a waiting caller
-    /// stay queued.
-    pub(crate) fn refuse_if_cut_off(&self) {
-        if clock::now() <= (self.counts_until)() {
+    /// Fails the queued commands as not applied if the leader lease has expired.
+    ///
+    /// Without a quorum the entries in flight do not complete, so the commands behind them would
+    /// wait indefinitely. Commands that have no waiting caller stay queued, because nothing would
+    /// retry them.
+    pub(crate) fn reject_if_quorum_lost(&self) {
+        if clock::now() <= (self.lease_end)() {
             return;
         }
-        let mut inbox = lock(&self.inbox);
-        let waiting = std::mem::take(&mut inbox.items);
-        let (refused, kept): (VecDeque<_>, VecDeque<_>) =
+        let mut pending = lock(&self.pending);
+        let waiting = std::mem::take(&mut pending.items);
+        let (rejected, kept): (VecDeque<_>, VecDeque<_>) =
             waiting.into_iter().partition(|item| item.reply.is_some());
-        inbox.bytes = kept.iter().map(|item| item.bytes).sum();
-        inbox.items = kept;
-        drop(inbox);
-        for item in refused {
+        pending.bytes = kept.iter().map(|item| item.bytes).sum();
+        pending.items = kept;
+        drop(pending);
+        for item in rejected {
             send_reply(item.reply, Err(ProposeError::NotLeader(None)));
         }
     }
 
-    /// Returns lease time now, or `None` while this node does not lead.
+    /// Returns the current lease time, or `None` if this node is not the leader.
     pub(crate) fn lease_now(&self) -> Option<LeaseTime> {
-        let until = (self.counts_until)();
-        lock(&self.inbox).clock.read(clock::now(), until)
+        let until = (self.lease_end)();
+        lock(&self.pending).clock.read(clock::now(), until)
     }
 
-    /// Whether commands are rejected, because too many wait.
+    /// Returns whether the queue is at, or within one entry of, its capacity.
     pub(crate) fn is_full(&self) -> bool {
-        let inbox = lock(&self.inbox);
-        room::is_lacking(inbox.items.len(), inbox.bytes.saturating_add(ENTRY_BYTES_MAX))
+        let pending = lock(&self.pending);
+        capacity::is_exceeded(pending.items.len(), pending.bytes.saturating_add(ENTRY_BYTES_MAX))
     }
 
-    /// The highest level that every member can read now.
-    pub(crate) fn known_to_all(&self) -> u16 {
+    /// Returns the highest feature level that all members currently support.
+    pub(crate) fn common_level(&self) -> u16 {
         (self.level)()
     }
 
-    /// Whether every member can read commands of this level now. Does not raise the level of the log:
-    /// only an entry does, because a member may come back with an older build until there is one.
+    /// Returns whether a command of this feature level would be accepted now.
+    ///
+    /// This does not raise the level of the log. Until an entry of the higher level is written, a
+    /// member may still restart with an older release.
     pub(crate) fn writes_level(&self, level: u16) -> bool {
-        let known_to_all = (self.level)();
-        let inbox = lock(&self.inbox);
-        inbox.open && inbox.level.max(known_to_all) >= level
+        let common_level = (self.level)();
+        let pending = lock(&self.pending);
+        pending.open && pending.level.max(common_level) >= level
     }
 
-    /// Whether nothing ends sooner if the command gets an entry of its own.
-    fn is_patient(&self, command: &Command) -> bool {
+    /// Returns whether the command can wait for others without delaying a grant or shortening a
+    /// lease.
+    fn is_deferrable(&self, command: &Command) -> bool {
         let acquire = if let Command::Acquire(acquire) = command {
             acquire
         } else if let Command::Charged(charged) = command
@@ -308,18 +329,19 @@ impl Batcher {
         };
         match (self.ahead)(acquire) {
             None => false,
-            // The request is queued or refused also if an entry in flight hands the lock over.
+            // With several waiters ahead, the request is queued or rejected even if an entry in
+            // flight grants the lock to the next waiter.
             Some(2..) => true,
-            // While an entry is in flight, the state does not show who holds the lock after it.
+            // An entry in flight may free the lock, which the state machine does not show yet.
             Some(_) => {
-                Duration::from_millis(acquire.wait.ms()) > PATIENT_APART
-                    && lock(&self.inbox).in_flight == 0
+                Duration::from_millis(acquire.wait.ms()) > DEFERRAL_INTERVAL
+                    && lock(&self.pending).in_flight == 0
             }
         }
     }
 
-    /// Stamps and queues a command. `reply` receives its outcome. Rejects a command that not every
-    /// member can read.
+    /// Timestamps and queues a command. `reply` receives its outcome. Fails if this node is not the
+    /// leader, if the queue is full, or if a member does not support the command's feature level.
     pub(crate) fn submit(
         &self,
         command: Command,
@@ -328,80 +350,85 @@ impl Batcher {
         self.submit_all([(command, reply)])
     }
 
-    /// Stamps and queues commands that enter the log in this order: all of them, or none.
+    /// Like [`Self::submit`], but queues either all commands, in order, or none.
     pub(crate) fn submit_all<C>(&self, commands: C) -> Result<(), ProposeError>
     where
         C: IntoIterator<Item = (Command, Option<ReplySender>)> + AsRef<[C::Item]>,
     {
         let all = || commands.as_ref().iter().map(|(command, _)| command);
-        let needed = all().map(Command::level).max().unwrap_or(levels::FIRST);
-        let known_to_all = if needed > levels::FIRST { (self.level)() } else { levels::FIRST };
-        let until = (self.counts_until)();
+        let needed = all().map(Command::level).max().unwrap_or(feature_levels::FIRST);
+        let common_level =
+            if needed > feature_levels::FIRST { (self.level)() } else { feature_levels::FIRST };
+        let until = (self.lease_end)();
         let count = commands.as_ref().len();
         let bytes: usize = all().map(command_bytes).sum();
-        // Detaches are bounded by the calls that wait here, and a lost one would keep a dead
-        // waiter. There is one advance at a time, and without it no space becomes free.
+        // Two commands are exempt from the capacity limit. The number of `Detach` commands is
+        // bounded by the waiting requests, and dropping one would leave a dead waiter in a queue.
+        // There is only one `Advance` at a time, and it is needed to free space.
         let is_bounded =
             all().any(|command| !matches!(command, Command::Detach { .. } | Command::Advance));
-        let is_patient = all().all(|command| self.is_patient(command));
-        let mut inbox = lock(&self.inbox);
-        let at = match inbox.clock.read(clock::now(), until) {
-            Some(at) if inbox.open => at,
+        let is_deferrable = all().all(|command| self.is_deferrable(command));
+        let mut pending = lock(&self.pending);
+        let at = match pending.clock.read(clock::now(), until) {
+            Some(at) if pending.open => at,
             Some(_) | None => return Err(ProposeError::NotLeader(None)),
         };
-        // Raise the log's level now, not when the entry is written: a member may come back with an
-        // older build in between, and must not receive an entry that it cannot read.
-        if needed > levels::FIRST && needed > inbox.rise(known_to_all) {
-            return Err(ProposeError::NotDone(levels::NOT_RISEN));
+        // Raise the log's level now, not when the entry is written. A member may restart with an
+        // older release in between, and must not receive an entry that it cannot decode.
+        if needed > feature_levels::FIRST && needed > pending.raise_level(common_level) {
+            return Err(ProposeError::NotDone(feature_levels::LEVEL_NOT_RAISED));
         }
-        if is_bounded && room::is_lacking(inbox.items.len(), inbox.bytes.saturating_add(bytes)) {
-            return Err(ProposeError::NotDone(Stoppage::LogBehind.detail()));
+        if is_bounded
+            && capacity::is_exceeded(pending.items.len(), pending.bytes.saturating_add(bytes))
+        {
+            return Err(ProposeError::NotDone(Alarm::LogBehind.detail()));
         }
         for (command, reply) in commands {
             let bytes = if count == 1 { bytes } else { command_bytes(&command) };
-            inbox.push(Item { at, command, bytes, is_patient, reply });
+            pending.push(QueuedCommand { at, command, bytes, is_deferrable, reply });
         }
-        let after = inbox.next_entry_after();
-        let is_first = inbox.items.len() == count;
-        drop(inbox);
+        let after = pending.next_entry_after();
+        let is_first = pending.items.len() == count;
+        drop(pending);
         if after.is_some_and(|after| after.is_zero() || is_first) {
             self.wake.notify_one();
         }
         Ok(())
     }
 
-    /// Writes entries until the log accepts no more, or until the caller drops this future.
+    /// Proposes entries until the log shuts down or the future is dropped.
     pub(crate) async fn run(self: Arc<Self>, log: impl EntryLog) {
-        let mut turns = GATHER_TURNS;
+        let mut yields = GATHER_YIELDS;
         loop {
             let (leader, items) = match self.take() {
                 Ok(taken) => taken,
                 Err(within) => {
-                    self.woken(within, turns).await;
+                    self.wait_for_commands(within, yields).await;
                     continue;
                 }
             };
-            turns = if items.len() == 1 { 0 } else { GATHER_TURNS };
+            yields = if items.len() == 1 { 0 } else { GATHER_YIELDS };
             let (commands, replies): (Vec<_>, Vec<_>) =
                 items.into_iter().map(|item| ((item.at, item.command), item.reply)).unzip();
-            let known_to_all = (self.level)();
-            let level = lock(&self.inbox).rise(known_to_all);
+            let common_level = (self.level)();
+            let level = lock(&self.pending).raise_level(common_level);
             let wall_ms = (self.wall_ms)();
             let entry = Entry { level, wall_ms, commands };
-            let flight =
-                Flight { batcher: Arc::clone(&self), leader, replies, since: clock::now() };
-            let callback = Callback::new(move |result| flight.land(result));
+            let inflight =
+                InflightEntry { batcher: Arc::clone(&self), leader, replies, since: clock::now() };
+            let callback = Callback::new(move |result| inflight.complete(result));
             if !log.write(leader, entry, callback).await {
-                // The dropped callback answers the callers in this entry; this answers those still
-                // queued.
+                // Dropping the callback has notified the callers of this entry. Fail the queued
+                // ones too.
                 self.end();
                 return;
             }
         }
     }
 
-    /// Sleeps until a wake-up, at most for `within`, and then yields so that more commands arrive.
-    async fn woken(&self, within: Option<Duration>, turns: usize) {
+    /// Waits for a notification, for at most `within`, and then yields so that more commands
+    /// arrive.
+    async fn wait_for_commands(&self, within: Option<Duration>, yields: usize) {
         let notified = self.wake.notified();
         match within {
             None => notified.await,
@@ -409,37 +436,37 @@ impl Batcher {
                 let _ = tokio::time::timeout(within, notified).await;
             }
         }
-        for _ in 0..turns {
+        for _ in 0..yields {
             tokio::task::yield_now().await;
         }
     }
 
-    /// Takes the next entry. If there is none, returns how long to wait, or `None` to wait for a
-    /// wake-up.
-    fn take(&self) -> Result<(CommittedLeaderId, Vec<Item>), Option<Duration>> {
-        let mut inbox = lock(&self.inbox);
-        let leader = inbox.leader.ok_or(None)?;
-        match inbox.next_entry_after() {
+    /// Removes the commands of the next entry from the queue. If no entry is due, the error is the
+    /// time to wait, or `None` to wait for a notification.
+    fn take(&self) -> Result<(CommittedLeaderId, Vec<QueuedCommand>), Option<Duration>> {
+        let mut pending = lock(&self.pending);
+        let leader = pending.leader.ok_or(None)?;
+        match pending.next_entry_after() {
             Some(Duration::ZERO) => {}
             later => return Err(later),
         }
-        inbox.in_flight += 1;
-        inbox.flown_at = Some(clock::now());
-        Ok((leader, inbox.take_entry()))
+        pending.in_flight += 1;
+        pending.last_proposed_at = Some(clock::now());
+        Ok((leader, pending.take_entry()))
     }
 }
 
-/// An entry in flight, with the callers that wait for it. If it is dropped without a result, they
-/// learn that the outcome is unknown.
-struct Flight {
+/// A proposed entry and the callers that wait for its outcomes. If it is dropped without a result,
+/// their channels close, which they report as an unknown outcome.
+struct InflightEntry {
     batcher: Arc<Batcher>,
     leader: CommittedLeaderId,
     replies: Vec<Option<ReplySender>>,
     since: Instant,
 }
 
-impl Flight {
-    fn land(mut self, result: ClientWriteResult<TypeConfig>) {
+impl InflightEntry {
+    fn complete(mut self, result: ClientWriteResult<TypeConfig>) {
         let replies = std::mem::take(&mut self.replies);
         match result {
             Ok(response) => {
@@ -448,7 +475,7 @@ impl Flight {
                 assert_eq!(outcomes.len(), replies.len(), "one outcome per command");
                 for (outcome, reply) in outcomes.into_iter().zip(replies) {
                     if outcome == Outcome::DetachedSome {
-                        self.batcher.detach_others(self.leader, reply);
+                        self.batcher.continue_detaching(self.leader, reply);
                     } else {
                         send_reply(reply, Ok(outcome));
                     }
@@ -464,12 +491,12 @@ impl Flight {
     }
 }
 
-impl Drop for Flight {
+impl Drop for InflightEntry {
     fn drop(&mut self) {
-        let mut inbox = lock(&self.batcher.inbox);
-        inbox.in_flight -= 1;
-        let is_awaited = !inbox.items.is_empty();
-        drop(inbox);
+        let mut pending = lock(&self.batcher.pending);
+        pending.in_flight -= 1;
+        let is_awaited = !pending.items.is_empty();
+        drop(pending);
         if is_awaited {
             self.batcher.wake.notify_one();
         }
@@ -478,14 +505,14 @@ impl Drop for Flight {
 
 fn send_reply(reply: Option<ReplySender>, result: Result<Outcome, ProposeError>) {
     if let Some(reply) = reply {
-        // The caller may be gone.
+        // The caller may have stopped waiting.
         let _ = reply.send(result);
     }
 }
 
 fn propose_error(error: &ClientWriteError<TypeConfig>) -> ProposeError {
     match error {
-        // Rejected at the proposal: nothing was appended.
+        // Raft rejected the proposal before appending it.
         ClientWriteError::ForwardToLeader(forward) => ProposeError::NotLeader(forward.leader_id),
         ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_) => {
             ProposeError::NotDone("the membership refused the proposal")

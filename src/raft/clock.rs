@@ -1,11 +1,18 @@
-//! The lease clock of a leader, and the only place of the server that reads clocks for a decision.
+//! The leader's lease clock, and the server's access to the system clocks.
 //!
-//! The clock runs on the leader alone. It starts from the state machine's clock, follows monotonic
-//! time, and advances only while a majority has acknowledged the leader recently: time in which no
-//! client could renew is not counted. Each interval is bounded by the leader lease as known when
-//! the interval began. Acknowledgements that arrive late, after a pause or a partition, would
-//! otherwise count time in which the leader could not be reached. A pause of the process counts at
-//! most one step. The wall clock is read for display, and for the windows of planned freezes.
+//! Leases expire by *lease time*, which the leader writes into the log with each command. A lease
+//! must not expire during an outage, because its holder could not have renewed it. The lease clock
+//! therefore runs only on the leader, starts from the state machine's time, and follows the
+//! monotonic clock only while the leader lease is valid, that is, while a quorum has recently
+//! acknowledged the leader.
+//!
+//! Each interval between two readings is bounded by the leader lease as it was known at the start
+//! of the interval. Otherwise acknowledgements that arrive late, after a process pause or a
+//! partition, would retroactively count time in which the leader was unreachable. A process pause
+//! adds at most one step.
+//!
+//! The wall clock is used only for display and for the windows of scheduled freezes. No other
+//! module of the server reads a clock to make a decision.
 
 use std::time::Duration;
 
@@ -14,32 +21,33 @@ use oarlock_core::time::{LeaseTime, ms};
 use oarlock_storage::disk::faults;
 use tokio::time::Instant;
 
-/// Turns monotonic time into lease time for one leadership at a time.
+/// Converts monotonic time to lease time during one leadership.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseClock {
-    running: Option<Running>,
-    /// Longest time that one reading may add; the minimum election timeout.
+    running: Option<ClockState>,
+    /// Maximum time that one reading may add. It equals the minimum election timeout.
     step_max: Duration,
 }
 
+/// A running lease clock: it showed `now` at the monotonic time `seen_at`.
 #[derive(Debug)]
-struct Running {
+struct ClockState {
     now: LeaseTime,
     seen_at: Instant,
-    /// End of the leader lease, as known at `seen_at`.
-    counts_until: Instant,
+    /// End of the leader lease, as it was known at `seen_at`.
+    lease_end: Instant,
 }
 
 impl LeaseClock {
-    /// A stopped clock. `step_max` bounds what one reading may add.
+    /// Creates a stopped clock.
     pub(crate) fn new(step_max: Duration) -> Self {
         Self { running: None, step_max }
     }
 
-    /// Starts at `base`, the state machine's clock after the first entry of this leadership. Time
-    /// after `counts_until`, the end of the leader lease, is not counted.
-    pub(crate) fn start(&mut self, base: LeaseTime, at: Instant, counts_until: Instant) {
-        self.running = Some(Running { now: base, seen_at: at, counts_until });
+    /// Starts the clock at `base`, the state machine's time after the first entry of this
+    /// leadership. Time after `lease_end` is not counted.
+    pub(crate) fn start(&mut self, base: LeaseTime, at: Instant, lease_end: Instant) {
+        self.running = Some(ClockState { now: base, seen_at: at, lease_end });
     }
 
     /// Stops the clock when leadership ends.
@@ -47,21 +55,22 @@ impl LeaseClock {
         self.running = None;
     }
 
-    /// Returns lease time at `at`, or `None` while stopped. `counts_until` is the end of the leader
-    /// lease as known now: the next reading counts no time after it. The caller must read at least
-    /// once in each leader lease, or the clock falls behind.
-    pub(crate) fn read(&mut self, at: Instant, counts_until: Instant) -> Option<LeaseTime> {
+    /// Returns the lease time at `at`, or `None` if the clock is stopped.
+    ///
+    /// `lease_end` is the current end of the leader lease, and bounds the next reading. The caller
+    /// must read at least once per leader lease, or the clock falls behind.
+    pub(crate) fn read(&mut self, at: Instant, lease_end: Instant) -> Option<LeaseTime> {
         let running = self.running.as_mut()?;
-        let counted = at.min(running.counts_until).saturating_duration_since(running.seen_at);
+        let counted = at.min(running.lease_end).saturating_duration_since(running.seen_at);
         let step_us = u64::try_from(counted.min(self.step_max).as_micros()).unwrap_or(u64::MAX);
         running.now = LeaseTime(running.now.0.saturating_add(step_us));
         running.seen_at = running.seen_at.max(at);
-        running.counts_until = counts_until;
+        running.lease_end = lease_end;
         Some(running.now)
     }
 }
 
-/// Monotonic time, simulated where tokio's clock is.
+/// Returns the monotonic time. It is simulated if tokio's clock is.
 pub(crate) fn now() -> Instant {
     let now = Instant::now();
     #[cfg(feature = "proof")]
@@ -69,12 +78,12 @@ pub(crate) fn now() -> Instant {
     now
 }
 
-/// Monotonic time for deadlines of timers. Fault injection changes [`now`], but not this clock.
+/// Returns the monotonic time for timer deadlines. Fault injection affects [`now`], but not this.
 pub(crate) fn timer_now() -> Instant {
     Instant::now()
 }
 
-/// Age of an instant of openraft.
+/// Returns the time elapsed since one of openraft's instants.
 pub(crate) fn age_of(at: impl openraft::async_runtime::Instant) -> Duration {
     let age = at.elapsed();
     #[cfg(feature = "proof")]
@@ -82,7 +91,7 @@ pub(crate) fn age_of(at: impl openraft::async_runtime::Instant) -> Duration {
     age
 }
 
-/// Wall clock in milliseconds since 1970; zero before 1970.
+/// Returns the wall-clock time in Unix milliseconds, or zero before 1970.
 #[expect(clippy::disallowed_methods, reason = "the one reading of the wall clock")]
 pub fn wall_ms() -> u64 {
     let wall_ms = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, ms);
@@ -102,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stopped_clock_stamps_nothing() {
+    fn stopped_lease_clock_returns_no_time() {
         let at = now();
         let mut clock = LeaseClock::new(STEP);
         assert_eq!(clock.read(at, at), None);
@@ -112,20 +121,21 @@ mod tests {
     }
 
     #[test]
-    fn time_without_a_quorum_is_never_counted() {
+    fn lease_clock_skips_time_without_quorum() {
         let t0 = now();
         let at = |ms| t0 + Duration::from_millis(ms);
         let mut clock = LeaseClock::new(STEP);
         clock.start(LeaseTime(1_000_000), t0, at(150));
         assert_eq!(ms(&mut clock, at(100), at(150)), 1100);
-        // The lease ends at 150; the reading at 400 counts 50 and the rest is lost for good.
+        // The leader lease ends at 150, so the reading at 400 adds only 50. The rest is never
+        // counted.
         assert_eq!(ms(&mut clock, at(400), at(150)), 1150);
         assert_eq!(ms(&mut clock, at(420), at(1000)), 1150);
         assert_eq!(ms(&mut clock, at(470), at(1000)), 1200);
     }
 
     #[test]
-    fn what_a_majority_said_counts_from_when_it_was_heard() {
+    fn late_acknowledgements_do_not_advance_lease_clock_retroactively() {
         let t0 = now();
         let at = |ms| t0 + Duration::from_millis(ms);
         let mut clock = LeaseClock::new(STEP);
@@ -138,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_counts_one_step_at_most() {
+    fn process_pause_adds_at_most_one_step() {
         let t0 = now();
         let mut clock = LeaseClock::new(STEP);
         clock.start(LeaseTime(0), t0, t0 + 2 * STEP);

@@ -1,13 +1,13 @@
-//! What replication stores, in the form in which the service knows it, and back.
+//! Conversions between the types that Raft stores and the types that the service uses.
 
-use oarlock_core::machine::Applied;
-use oarlock_service::call::KnownMember;
-use oarlock_service::observer::AppliedEntry;
+use oarlock_core::machine::ApplyResult;
+use oarlock_service::rpc::messages::KnownMember;
+use oarlock_service::telemetry::observer::AppliedEntry;
 use oarlock_storage::types::{LogEntry, Member};
 use openraft::EntryPayload;
 
-/// Converts an applied entry of the log, with its results, for the audit log.
-pub fn for_observers<'a>(entry: &'a LogEntry, applied: &'a Applied) -> AppliedEntry<'a> {
+/// Converts an applied log entry and its outcomes to the form that the audit log records.
+pub fn to_applied_entry<'a>(entry: &'a LogEntry, applied: &'a ApplyResult) -> AppliedEntry<'a> {
     match &entry.payload {
         EntryPayload::Blank => AppliedEntry::Blank,
         EntryPayload::Membership(members) => AppliedEntry::Members {
@@ -18,8 +18,8 @@ pub fn for_observers<'a>(entry: &'a LogEntry, applied: &'a Applied) -> AppliedEn
     }
 }
 
-/// A member as Raft stores it.
-pub(crate) fn member_of(known: KnownMember) -> Member {
+/// Converts the service's description of a member to the node record in Raft's membership.
+pub(crate) fn to_raft_member(known: KnownMember) -> Member {
     let KnownMember { node_id: _, peer_address, api_address, instance_id } = known;
     Member { peer_address, api_address, instance_id }
 }

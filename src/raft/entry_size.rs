@@ -1,27 +1,25 @@
-//! Estimates the size of commands in the log without encoding them, and says which a full disk
-//! rejects.
+//! Estimates the encoded size of commands, and classifies the commands that a full disk rejects.
 //!
-//! An entry is written, sent and applied as a whole, so its size needs a bound: one that does not
-//! fit into a frame between peers would stop replication for good.
+//! An entry is written, sent and applied as a unit, so its size must be bounded. An entry that does
+//! not fit into a transport frame would stop replication permanently.
 
-use oarlock_core::command::{Command, Step};
+use oarlock_core::command::{Command, TxnOp};
 use oarlock_core::ids::{Metadata, RequestId};
-use oarlock_service::descriptor::Descriptor;
+use oarlock_service::rpc::command_info::CommandInfo;
 
-/// Maximum encoded bytes of commands in one entry. A single larger command gets an entry of its own.
-/// Larger entries delay all later ones at disk and network; smaller ones split a burst into more
-/// entries.
+/// Maximum encoded size of the commands in one entry. A single larger command gets its own entry.
+/// Larger entries would delay all later ones on disk and network, and smaller ones would split a
+/// burst into more entries.
 pub(crate) const ENTRY_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Bytes besides texts (ids, times, lengths) of a command, of a claim or step, and of a metadata
-/// text.
+/// Overhead for ids, times and lengths: per command, per lock or step, and per metadata string.
 const FIXED_BYTES: usize = 128;
 const CLAIM_BYTES: usize = 64;
 const TEXT_LENGTH_BYTES: usize = 3;
 
-/// Returns a close upper bound of the bytes that the command and its time stamp take in the log.
+/// Returns a tight upper bound of the encoded size of a command and its timestamp.
 pub(crate) fn command_bytes(command: &Command) -> usize {
-    let it = Descriptor::of(command);
+    let it = CommandInfo::of(command);
     let names: usize = it.locks().map(|name| name.as_str().len()).sum();
     let owner = it.owner.map_or(0, |owner| owner.as_str().len());
     let steps: usize = it.steps.iter().map(step_bytes).sum();
@@ -29,15 +27,15 @@ pub(crate) fn command_bytes(command: &Command) -> usize {
     FIXED_BYTES + (it.claims.len() + it.steps.len()) * CLAIM_BYTES + texts
 }
 
-/// Whether a node with a full disk rejects the command, because it makes the state grow.
-pub(crate) fn takes_room(command: &Command, is_known: impl Fn(RequestId) -> bool) -> bool {
-    let Descriptor { grows_state, request_id, .. } = Descriptor::of(command);
-    // A repeated request creates nothing, and its client must not get the answer *not done*.
+/// Returns whether the command grows the state, so that a node with a full disk must reject it.
+pub(crate) fn needs_disk_space(command: &Command, is_known: impl Fn(RequestId) -> bool) -> bool {
+    let CommandInfo { grows_state, request_id, .. } = CommandInfo::of(command);
+    // A retry of a known request creates nothing, and must not be reported as not applied.
     grows_state && !request_id.is_some_and(is_known)
 }
 
-/// Length of the texts and values of a step, without the name of its lock.
-fn step_bytes(step: &Step) -> usize {
+/// Returns the size of a step's owner and payloads, without its lock name.
+fn step_bytes(step: &TxnOp) -> usize {
     step.put().map_or(0, |put| put.owner.as_str().len()) + step.payload_bytes()
 }
 
@@ -50,8 +48,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use oarlock_core::command::{
-        Acquire, AcquireMany, Change, Claim, Expect, Expected, ForceTarget, HandOver, LeaseTerm,
-        Message, Mode, NewTtl, OpenSession, Put, Step, Transact,
+        Acquire, AcquireMany, Claim, ForceTarget, HandOver, LeaseLifetime, Message, Mode, Mutation,
+        NewTtl, OpenSession, Precondition, Put, RecordPrecondition, Txn, TxnOp,
     };
     use oarlock_core::ids::{
         LeaseId, LockName, Owner, Payload, Permits, Reason, RecordKey, RecordValue, RequestId,
@@ -69,7 +67,8 @@ mod tests {
 
     use super::*;
 
-    /// As many entries as fit. Short keys without values have the most overhead beside their texts.
+    /// Builds metadata with as many entries as fit. Short keys without values have the most
+    /// overhead.
     fn most_metadata() -> Metadata {
         let mut map = BTreeMap::new();
         let mut bytes = 0;
@@ -84,18 +83,18 @@ mod tests {
         Metadata::try_from(map).expect("metadata")
     }
 
-    fn term() -> LeaseTerm {
-        LeaseTerm::Session(SessionId(u128::MAX))
+    fn term() -> LeaseLifetime {
+        LeaseLifetime::Session(SessionId(u128::MAX))
     }
 
     /// A transaction with the greatest number of steps and bytes.
-    fn largest_transact(name: &LockName, owner: &Owner) -> Transact {
+    fn largest_transact(name: &LockName, owner: &Owner) -> Txn {
         let bytes = TRANSACT_BYTES_MAX / STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 / 2;
         let payload = |bytes| Payload::new(&vec![7; bytes]).expect("a payload");
-        let step = Step {
+        let step = TxnOp {
             name: name.clone(),
-            expect: Expect::Is(payload(bytes)),
-            change: Change::Put(Put {
+            expect: Precondition::Is(payload(bytes)),
+            change: Mutation::Put(Put {
                 lease_id: LeaseId(u128::MAX),
                 owner: owner.clone(),
                 payload: payload(bytes),
@@ -103,13 +102,13 @@ mod tests {
             }),
         };
         let message = Message { channel: payload(0), text: payload(0) };
-        Transact {
+        Txn {
             steps: vec![step; STEPS_PER_TRANSACT_MAX_AT_LEVEL_5],
             messages: vec![message; MESSAGES_PER_TRANSACT_MAX],
         }
     }
 
-    /// The largest command of every kind that has texts.
+    /// Returns the largest command of each kind that has variable-length fields.
     fn largest() -> Vec<Command> {
         let name = LockName::new(&"n".repeat(NAME_BYTES_MAX)).expect("a name");
         let owner = Owner::new(&"o".repeat(OWNER_BYTES_MAX)).expect("an owner");
@@ -172,7 +171,7 @@ mod tests {
             Command::PutRecord {
                 key: RecordKey::new(&"k".repeat(RECORD_KEY_BYTES_MAX)).expect("a key"),
                 value: RecordValue::new(&[7; RECORD_BYTES_MAX]).ok(),
-                expected: Expected::At(Revision(u64::MAX)),
+                expected: RecordPrecondition::At(Revision(u64::MAX)),
             },
             Command::Renew { lease_id },
             Command::CloseSession { session_id: SessionId(u128::MAX) },
@@ -180,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn no_command_takes_more_bytes_in_the_log_than_it_is_counted_for() {
+    fn size_estimate_bounds_encoded_size() {
         for command in largest() {
             let encoded = codec::encode(&(LeaseTime(u64::MAX), &command)).len();
             let counted = command_bytes(&command);

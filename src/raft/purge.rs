@@ -1,16 +1,18 @@
-//! Purges the log.
+//! Decides how much of the log to purge after a snapshot.
 //!
-//! It goes back to the snapshot before the newest. If the newest turns out to be damaged at a start, the node continues
-//! from the one before it, and needs the log from there on. openraft could keep a fixed number of entries, but the
-//! distance of two snapshots has no bound: a snapshot waits until the view has all changes.
+//! The log is kept back to the second-latest snapshot. If the latest one is found to be corrupt at
+//! startup, the node recovers from the previous one and needs the entries after it. openraft could
+//! keep a fixed number of entries, but the distance between two snapshots is unbounded, because a
+//! snapshot waits until the state store has flushed all changes.
 //!
-//! It goes back further while a member receives a snapshot, because the member then needs the entries after it. If the
-//! leader made two snapshots in that time, it would have to send another one, and so on for ever.
+//! Nothing is purged while a member is receiving a snapshot, because that member then needs the
+//! entries after it. If the leader took two snapshots during each transfer, the member would never
+//! catch up.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use oarlock_service::call::NodeId;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::snapshot::{SnapshotFile, Snapshots};
 use oarlock_storage::state_machine::RaftHandle;
 use oarlock_storage::types::TypeConfig;
@@ -19,14 +21,15 @@ use openraft::metrics::RaftDataMetrics;
 
 use crate::replicator::acknowledged_within;
 
-/// What the log may take on disk for members that receive a snapshot, unless the snapshot is larger. Beyond that,
-/// another snapshot is cheaper, and a member that cannot install any must not fill the disk of the leader.
-const ROOM_MIN: u64 = 64 * 1024 * 1024;
+/// Size up to which the log may grow for members that are receiving a snapshot, or the size of the
+/// snapshot if that is larger. Beyond it, sending another snapshot is cheaper. The limit also keeps
+/// a member that cannot install snapshots from filling the leader's disk.
+const RETAINED_BYTES_MIN: u64 = 64 * 1024 * 1024;
 
-/// A member that acknowledged nothing for this long is gone.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// No entries are retained for a member that has acknowledged nothing for this long.
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
 
-/// Purges the log after each snapshot, until Raft ends.
+/// Purges the log after each snapshot, until Raft shuts down.
 pub(crate) async fn purge(
     raft: RaftHandle,
     snapshots: Arc<Snapshots>,
@@ -34,9 +37,11 @@ pub(crate) async fn purge(
 ) {
     let mut newest = snapshots.watch();
     while newest.changed().await.is_ok() {
-        let room = newest.borrow().as_ref().map_or(0, SnapshotFile::bytes).max(ROOM_MIN);
-        let responsive = acknowledged_within(&raft, SILENCE_MAX);
-        if log_bytes() < room && needs_snapshot(&raft.data_metrics().borrow_watched(), &responsive)
+        let retained_bytes_max =
+            newest.borrow().as_ref().map_or(0, SnapshotFile::bytes).max(RETAINED_BYTES_MIN);
+        let responsive = acknowledged_within(&raft, UNRESPONSIVE_AFTER);
+        if log_bytes() < retained_bytes_max
+            && needs_snapshot(&raft.data_metrics().borrow_watched(), &responsive)
         {
             continue;
         }
@@ -54,7 +59,7 @@ pub(crate) async fn purge(
     }
 }
 
-/// Whether one of these members of a leader lacks entries that are not in the log any more.
+/// Returns whether any of `members` is missing entries that the leader has already purged.
 fn needs_snapshot(metrics: &RaftDataMetrics<TypeConfig>, members: &[NodeId]) -> bool {
     let mut matched = metrics.replication.iter().flatten();
     matched.any(|(id, last)| *last < metrics.purged && members.contains(id))
@@ -72,7 +77,7 @@ mod tests {
     type LeaderId = <TypeConfig as openraft::RaftTypeConfig>::LeaderId;
 
     #[test]
-    fn a_member_needs_a_snapshot_if_it_lives_and_lacks_what_was_purged() {
+    fn responsive_member_behind_purge_point_needs_snapshot() {
         let id = |index| Some(LogId::new(LeaderId::new_committed(1, 1), index));
         let replication = BTreeMap::from([(1, id(90)), (2, id(50)), (3, id(49)), (4, None)]);
         let replication = Some(replication);

@@ -1,23 +1,36 @@
-//! Implements the service's replication port with openraft.
+//! Implements the service's [`Replicator`] trait with openraft.
 //!
 //! ```text
-//!  propose -> batcher -> openraft -> log + peers -> apply -> callback of the batcher -> outcome
-//!  leadership: openraft's metrics -> this file -> clock and batcher start -> `serving_here`
+//! propose -> batcher -> openraft -> log + peers -> apply -> batcher's callback -> outcome
+//! openraft's metrics -> follow_leadership -> lease clock and batcher start -> `serving_here`
 //! ```
 //!
-//! A node serves as leader only after the first entry of its leadership (`DetachAll`) is applied:
-//! before that its lease clock has no base and stamps nothing.
+//! Winning an election is not enough to serve clients. The new leader first waits until its blank
+//! entry is applied, which gives the lease clock its base, and then commits `DetachAll`
+//! (`leader_init`). Only then does it publish `Leadership::serving_here`.
+//!
+//! [`RaftReplicator::run`] drives the batcher and the background loops, which are in submodules:
+//!
+//! - `elections` campaigns as soon as the lease of a lost leader expires, and `slow_votes` keeps
+//!   slow disks from causing endless elections.
+//! - `commit_stall` detects a leader that exchanges heartbeats but cannot commit.
+//! - `transfer` transfers leadership, and `membership` adds, promotes and removes members.
+//! - `staleness` bounds the age of a follower's state, from the leader's periodic status message
+//!   (the *beacon*).
+//! - `hash_check` compares the state hashes of the members.
+//! - `incarnations` records the data with which peers detect a reverted or cloned disk.
+//! - `tick` does per-heartbeat housekeeping, and `leader_log` logs leader changes.
 
-mod accounts;
-mod agreement;
-mod beacons;
-mod begin;
 mod commit_stall;
 mod elections;
-mod leaders;
-mod lookout;
-mod members;
+mod hash_check;
+mod incarnations;
+mod leader_init;
+mod leader_log;
+mod membership;
 mod slow_votes;
+mod staleness;
+mod tick;
 mod transfer;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,12 +44,14 @@ use oarlock_core::ids::Revision;
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::{LeaseTime, ms};
-use oarlock_service::call::{Call, MembersRefusal, NodeId, Reply, Transfer};
 use oarlock_service::replicator::{
     Backup, BoxFuture, ClusterStatus, ForwardError, Leadership, MemberChange, ProposeError,
     Replicator,
 };
-use oarlock_service::stoppage::Stoppage;
+use oarlock_service::rpc::alarm::Alarm;
+use oarlock_service::rpc::messages::{
+    MembershipError, NodeId, RpcRequest, RpcResponse, TransferResult,
+};
 use oarlock_storage::mutex::lock;
 use oarlock_storage::snapshot::SnapshotFile;
 use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
@@ -47,23 +62,23 @@ use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::vote::RaftLeaderId;
 use tokio::sync::{oneshot, watch};
 
-use self::agreement::Verdict;
-use self::beacons::Beacons;
 use self::commit_stall::StallDetector;
+use self::hash_check::HashCheckResult;
+use self::staleness::StalenessTracker;
 pub(crate) use self::transfer::acknowledged_within;
 use crate::batcher::Batcher;
 use crate::clock::{self, LeaseClock};
-use crate::size::takes_room;
-use crate::transport::levels::LEVEL_OF_INCUMBENTS;
+use crate::entry_size::needs_disk_space;
+use crate::transport::feature_levels::LEVEL_OF_INCUMBENTS;
 use crate::transport::{Beacon, Peers};
 
-/// Pause before a snapshot for a backup is requested again: openraft may be building another one.
+/// Interval between snapshot requests for a backup. openraft may be building another snapshot.
 const BACKUP_RETRY: Duration = Duration::from_millis(50);
 
 const STOPPING: &str = "this node is stopping";
 
-/// Parts of a [`RaftReplicator`].
-pub struct Parts {
+/// The components and settings from which a [`RaftReplicator`] is built.
+pub struct ReplicatorParams {
     pub raft: RaftHandle,
     pub machine: MachineHandle,
     pub peers: Arc<Peers>,
@@ -72,11 +87,11 @@ pub struct Parts {
     pub heartbeat_interval: Duration,
     pub election_timeout_min: Duration,
     pub election_timeout_max: Duration,
-    /// Whether the disk of this node has no space left but its reserve.
+    /// Returns whether this node's disk is full except for its reserve.
     pub disk_is_low: Box<dyn Fn() -> bool + Send + Sync>,
-    /// The wall clock in milliseconds since 1970, for display and for planned freezes.
+    /// Returns the wall-clock time in Unix milliseconds, for display and for scheduled freezes.
     pub wall_ms: fn() -> u64,
-    /// Receives commit latency and number of commands of each entry.
+    /// Receives the commit latency and the number of commands of each entry.
     pub observe_commit: Box<dyn Fn(Duration, usize) + Send + Sync>,
 }
 
@@ -91,11 +106,11 @@ pub struct RaftReplicator {
     batcher: Arc<Batcher>,
     leadership: watch::Sender<Leadership>,
     alone: Arc<AtomicBool>,
-    /// The leadership that was offered to another node.
-    offered: watch::Sender<Option<CommittedLeaderId>>,
-    beacons: Mutex<Beacons>,
-    /// How the states of the members compare.
-    verdict: Mutex<Verdict>,
+    /// The leadership that is being transferred. This node no longer serves under it.
+    transferring: watch::Sender<Option<CommittedLeaderId>>,
+    staleness_tracker: Mutex<StalenessTracker>,
+    /// Result of the latest comparison of state hashes.
+    hash_check: Mutex<HashCheckResult>,
     stall_detector: Mutex<StallDetector>,
     is_saving_vote: watch::Receiver<bool>,
     /// Duration of the latest sync of this node's vote.
@@ -106,11 +121,11 @@ pub struct RaftReplicator {
 
 impl RaftReplicator {
     /// Builds the replicator. Nothing runs before [`Self::run`].
-    pub fn new(parts: Parts) -> Arc<Self> {
+    pub fn new(parts: ReplicatorParams) -> Arc<Self> {
         let node_id = parts.peers.local.node_id;
         let leader_lease = parts.election_timeout_max;
         let alone = Arc::new(AtomicBool::new(false));
-        let counts_until = {
+        let lease_end = {
             let raft = parts.raft.clone();
             let alone = Arc::clone(&alone);
             let metrics = raft.data_metrics();
@@ -143,7 +158,7 @@ impl RaftReplicator {
         let observe = parts.observe_commit;
         let machine = parts.machine.clone();
         let ahead = Box::new(move |acquire: &Acquire| machine.with(|it| it.waiters_ahead(acquire)));
-        let batcher = Batcher::new(lease_clock, counts_until, level, wall_ms, ahead, observe);
+        let batcher = Batcher::new(lease_clock, lease_end, level, wall_ms, ahead, observe);
         let replicator = Self {
             raft: parts.raft,
             wall_ms,
@@ -155,15 +170,19 @@ impl RaftReplicator {
             batcher,
             leadership: watch::Sender::new(Leadership::default()),
             alone,
-            offered: watch::Sender::new(None),
-            beacons: Mutex::new(Beacons::new(parts.heartbeat_interval, clock::now())),
-            verdict: Mutex::default(),
+            transferring: watch::Sender::new(None),
+            staleness_tracker: Mutex::new(StalenessTracker::new(
+                parts.heartbeat_interval,
+                clock::now(),
+            )),
+            hash_check: Mutex::default(),
             stall_detector: Mutex::default(),
             is_saving_vote: parts.is_saving_vote,
             vote_sync_time: Mutex::default(),
             disk_is_low: parts.disk_is_low,
         };
-        // No peer may connect before this node knows who was removed, and the newest start of each member.
+        // The transport needs the removed members and the recorded incarnations before any peer
+        // connects.
         replicator.publish_members(&mut Revision::default());
         Arc::new(replicator)
     }
@@ -172,18 +191,18 @@ impl RaftReplicator {
         &self.raft
     }
 
-    /// Stores a beacon of the leader: its clock, quorum and state.
+    /// Records a status message from the leader, which bounds the age of this node's state.
     pub fn receive_beacon(&self, beacon: Beacon) {
-        lock(&self.beacons).receive_beacon(beacon, clock::now());
+        lock(&self.staleness_tracker).receive_beacon(beacon, clock::now());
     }
 
-    /// The age of the cluster, as far as this node knows.
+    /// Returns the latest lease time that this node has seen, which approximates the cluster's age.
     pub fn cluster_age(&self) -> LeaseTime {
-        self.lease_now().max(lock(&self.beacons).lease_time())
+        self.lease_now().max(lock(&self.staleness_tracker).lease_time())
     }
 
-    /// Runs the batcher, follows leadership and sends beacons until Raft stops, by a shutdown or an
-    /// error. Then this node no longer serves, and all waiting commands are answered.
+    /// Runs the batcher and all background loops until Raft shuts down or fails. Then the node
+    /// stops serving, and all queued commands fail.
     pub fn run(self: Arc<Self>) -> BoxFuture<()> {
         Box::pin(self.run_all())
     }
@@ -192,19 +211,20 @@ impl RaftReplicator {
         let parts = [
             Arc::clone(&self.batcher).run(self.raft.clone()).boxed(),
             self.follow_leadership().boxed(),
-            self.stand_in_turn().boxed(),
+            self.campaign_after_leader_loss().boxed(),
             self.pause_elections_during_vote_syncs().boxed(),
             self.watch_commits().boxed(),
             self.keep_connected().boxed(),
-            self.beat().boxed(),
-            self.finish_changes().boxed(),
-            self.look_around().boxed(),
-            self.keep_comparing().boxed(),
+            self.send_beacons().boxed(),
+            self.finish_joint_changes().boxed(),
+            self.run_ticks().boxed(),
+            self.check_hashes_periodically().boxed(),
             self.log_leaders().boxed(),
-            self.record_starts().boxed(),
+            self.record_incarnations().boxed(),
             self.report_disk().boxed(),
         ];
-        // Polls only the part that was woken. `select!` would poll all of them for each entry.
+        // `FuturesUnordered` polls only the future that was woken. `select!` would poll all of them
+        // for each entry.
         FuturesUnordered::from_iter(parts).next().await;
         self.log_end();
         self.batcher.end();
@@ -213,14 +233,14 @@ impl RaftReplicator {
         });
     }
 
-    /// Advances the lease clock and sends a beacon to the followers at every heartbeat.
-    async fn beat(&self) {
+    /// At every heartbeat, advances the lease clock and sends a beacon to the followers.
+    async fn send_beacons(&self) {
         let mut ticks = tokio::time::interval(self.heartbeat_interval);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            lock(&self.beacons).wake(clock::now());
-            self.batcher.refuse_if_cut_off();
+            lock(&self.staleness_tracker).wake(clock::now());
+            self.batcher.reject_if_quorum_lost();
             if let Some(lease_time) = self.batcher.lease_now() {
                 let leadership = *self.leadership.borrow();
                 let beacon = Beacon {
@@ -238,19 +258,19 @@ impl RaftReplicator {
 
     async fn follow_leadership(&self) {
         let mut metrics = self.raft.server_metrics();
-        let mut offered = self.offered.subscribe();
+        let mut transferring = self.transferring.subscribe();
         let mut served: Option<CommittedLeaderId> = None;
         loop {
-            let leads = leads_by(&metrics.borrow_watched().vote, self.node_id);
-            let is_offered = leads.is_some() && *offered.borrow_and_update() == leads;
-            if served.is_some() && (leads != served || is_offered) {
+            let leads = own_leader_id(&metrics.borrow_watched().vote, self.node_id);
+            let is_transferring = leads.is_some() && *transferring.borrow_and_update() == leads;
+            if served.is_some() && (leads != served || is_transferring) {
                 self.batcher.end();
                 served = None;
             }
             self.publish(served.is_some());
             if let Some(leader) = leads
                 && served.is_none()
-                && !is_offered
+                && !is_transferring
             {
                 tokio::select! {
                     () = self.begin(leader) => { served = Some(leader); continue; }
@@ -259,14 +279,14 @@ impl RaftReplicator {
                         if changed.is_err() { return; }
                         continue;
                     }
-                    _ = offered.changed() => { self.batcher.end(); continue; }
+                    _ = transferring.changed() => { self.batcher.end(); continue; }
                 }
             }
             tokio::select! {
                 changed = metrics.changed() => if changed.is_err() { return; },
                 // Never fails: `self` owns the sender.
-                _ = offered.changed() => {}
-                () = self.offer_for_ever(), if is_offered => {}
+                _ = transferring.changed() => {}
+                () = self.retry_transfer(), if is_transferring => {}
             }
         }
     }
@@ -289,21 +309,24 @@ impl RaftReplicator {
         self.leadership.send_if_modified(|known| std::mem::replace(known, now) != now);
     }
 
-    /// Why the state must not grow: this leader may not know all holders, or its disk is nearly full.
-    fn without_room(&self) -> impl Iterator<Item = Stoppage> {
-        let doubt = lock(&self.verdict).is_doubtful.then_some(Stoppage::StatesDiffer);
-        doubt.into_iter().chain((self.disk_is_low)().then_some(Stoppage::DiskFull))
+    /// Returns the alarms that forbid the state to grow: this leader's state has diverged from the
+    /// quorum, so it may be missing holders, or its disk is nearly full.
+    fn growth_alarms(&self) -> impl Iterator<Item = Alarm> {
+        let doubt = lock(&self.hash_check).lacks_quorum.then_some(Alarm::StatesDiffer);
+        doubt.into_iter().chain((self.disk_is_low)().then_some(Alarm::DiskFull))
     }
 
-    /// Rejects a command that makes the state grow while it must not.
-    fn has_room(&self, command: &Command) -> Result<(), ProposeError> {
-        let is_known = |id| self.with_machine(|machine| machine.knows_request(id));
-        let stoppage = self.without_room().find(|_| takes_room(command, is_known));
+    /// Rejects a command that would grow the state while an alarm forbids that.
+    fn check_may_grow(&self, command: &Command) -> Result<(), ProposeError> {
+        let is_known = |id| self.with_machine(|machine| machine.is_duplicate_request(id));
+        let stoppage = self.growth_alarms().find(|_| needs_disk_space(command, is_known));
         stoppage.map_or(Ok(()), |it| Err(ProposeError::NotDone(it.detail())))
     }
 
-    /// Time since a quorum acknowledged this leader; `None` on a follower. During a commit stall,
-    /// heartbeats do not count. Followers get the age in beacons, so no node stays ready.
+    /// Returns the time since a quorum acknowledged this leader, or `None` on a follower.
+    ///
+    /// During a commit stall, acknowledged heartbeats are ignored. Followers receive the age in
+    /// beacons, so all nodes become unready.
     fn quorum_age(&self) -> Option<Duration> {
         if !self.leadership.borrow().serving_here {
             return None;
@@ -320,21 +343,22 @@ impl RaftReplicator {
         self.machine.with_position(|_, at| at.last_log_id.map_or(0, |id| id.index))
     }
 
-    /// Returns the greatest age of this node's state while it does not lead: that of the newest beacon
-    /// whose state it has applied.
+    /// Returns an upper bound of the age of a follower's state, based on the latest beacon whose
+    /// applied index this node has reached.
     fn beacon_age(&self) -> Option<Duration> {
         let applied = self.applied_index();
-        let mut beacons = lock(&self.beacons);
-        let (beacon, sent_at) = beacons.reached(applied)?;
+        let mut staleness_tracker = lock(&self.staleness_tracker);
+        let (beacon, sent_at) = staleness_tracker.reached(applied)?;
         let quorum_age = Duration::from_millis(beacon.quorum_age_ms?);
         Some(quorum_age + clock::now().saturating_duration_since(*sent_at))
     }
 }
 
-/// Returns this node's leadership, if `vote` stands for one. Take the vote from the metrics whose
-/// change was awaited: openraft's `as_leader` reads metrics that are updated later, so a new leader
-/// could miss that it leads.
-fn leads_by(vote: &Vote, node_id: NodeId) -> Option<CommittedLeaderId> {
+/// Returns the leader id if `vote` makes `node_id` the leader.
+///
+/// Pass the vote from the same metrics channel whose change was awaited. openraft's `as_leader`
+/// reads metrics that are updated later, so a new leader could miss its own election.
+fn own_leader_id(vote: &Vote, node_id: NodeId) -> Option<CommittedLeaderId> {
     let leader = vote.leader_id();
     let leads = vote.is_committed() && *leader.node_id() == node_id;
     leads.then(|| leader.to_committed())
@@ -348,7 +372,7 @@ fn as_backup(file: SnapshotFile) -> Backup {
 
 impl Replicator for RaftReplicator {
     async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        self.has_room(&command)?;
+        self.check_may_grow(&command)?;
         let (reply, outcome) = oneshot::channel();
         self.batcher.submit(command, Some(reply))?;
         outcome.await.unwrap_or(Err(ProposeError::Unknown(STOPPING)))
@@ -358,7 +382,7 @@ impl Replicator for RaftReplicator {
         let mut submitted = Vec::with_capacity(commands.len());
         let mut outcomes = Vec::with_capacity(commands.len());
         for command in commands {
-            outcomes.push(self.has_room(&command).map(|()| {
+            outcomes.push(self.check_may_grow(&command).map(|()| {
                 let (reply, outcome) = oneshot::channel();
                 submitted.push((command, Some(reply)));
                 outcome
@@ -383,7 +407,7 @@ impl Replicator for RaftReplicator {
     }
 
     fn propose_detached(&self, command: Command) {
-        // If this node does not lead, the next leader detaches all waiters anyway.
+        // If this node is not the leader, the next leader detaches all waiters anyway.
         let _ = self.batcher.submit(command, None);
     }
 
@@ -400,7 +424,7 @@ impl Replicator for RaftReplicator {
         }
     }
 
-    async fn transfer_leader(&self, to: Option<NodeId>) -> Result<Transfer, ProposeError> {
+    async fn transfer_leader(&self, to: Option<NodeId>) -> Result<TransferResult, ProposeError> {
         self.transfer(to, "a caller asked for it").await
     }
 
@@ -411,7 +435,7 @@ impl Replicator for RaftReplicator {
     async fn change_members(
         &self,
         change: MemberChange,
-    ) -> Result<Result<(), MembersRefusal>, ProposeError> {
+    ) -> Result<Result<(), MembershipError>, ProposeError> {
         self.change(change).await
     }
 
@@ -427,7 +451,7 @@ impl Replicator for RaftReplicator {
             if let Some(file) = newest() {
                 return Ok(as_backup(file));
             }
-            // openraft ignores the request while it builds another snapshot, so repeat it.
+            // openraft ignores the request while it is building another snapshot, so retry.
             self.raft.trigger().snapshot().await.map_err(|_| stopping())?;
             tokio::time::sleep(BACKUP_RETRY).await;
         }
@@ -457,8 +481,8 @@ impl Replicator for RaftReplicator {
         &self,
         to: NodeId,
         by: Option<String>,
-        call: Call,
-    ) -> Result<Reply, ForwardError> {
+        call: RpcRequest,
+    ) -> Result<RpcResponse, ForwardError> {
         self.peers.forward(to, by, call).await
     }
 
@@ -476,7 +500,7 @@ impl Replicator for RaftReplicator {
         });
         let stalled_recently = lock(&self.stall_detector).stalled_recently();
         let conflicting = self.peers.local.admission.conflicting_peers();
-        // This one may wait for the log.
+        // Read this before the borrow as well: it may wait for the log.
         let cluster_id = self.peers.local.identity().map(|identity| identity.cluster_id);
         let level = self.peers.local.levels.status(self.node_id, members.iter().map(|it| it.id));
         let watched = self.raft.data_metrics();
@@ -493,7 +517,7 @@ impl Replicator for RaftReplicator {
             quorum_age,
             answering,
             different: if leadership.serving_here {
-                lock(&self.verdict).different.iter().copied().collect()
+                lock(&self.hash_check).different.iter().copied().collect()
             } else {
                 Vec::new()
             },
@@ -504,14 +528,14 @@ impl Replicator for RaftReplicator {
         }
     }
 
-    fn stoppages(&self) -> Vec<Stoppage> {
-        let mut stoppages: Vec<Stoppage> = self.without_room().collect();
+    fn alarms(&self) -> Vec<Alarm> {
+        let mut stoppages: Vec<Alarm> = self.growth_alarms().collect();
         let is_stalled = self.is_commit_stalled();
         // Older members cannot decode `CommitStalled`.
         if is_stalled && self.peers.local.levels.in_use() >= LEVEL_OF_INCUMBENTS {
-            stoppages.push(Stoppage::CommitStalled);
+            stoppages.push(Alarm::CommitStalled);
         } else if is_stalled || self.batcher.is_full() {
-            stoppages.push(Stoppage::LogBehind);
+            stoppages.push(Alarm::LogBehind);
         }
         stoppages
     }

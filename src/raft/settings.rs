@@ -1,11 +1,12 @@
-//! Configures openraft.
+//! Configures and starts openraft.
 //!
-//! The futures are boxed, so that openraft is compiled for this package alone and not for its callers as well.
+//! The futures are boxed, so that openraft's generic code is compiled only in this crate and not
+//! again in its callers.
 
 use std::sync::Arc;
 
-use oarlock_service::call::NodeId;
 use oarlock_service::replicator::BoxFuture;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::log::LogStore;
 use oarlock_storage::snapshot::Snapshots;
 use oarlock_storage::state_machine::{RaftHandle, StateMachine};
@@ -19,16 +20,16 @@ use crate::transport::NetworkFactory;
 /// Heartbeat and election times of a cluster, in milliseconds.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
-    /// Time between two heartbeats of the leader.
+    /// Interval between the leader's heartbeats.
     pub heartbeat_interval_ms: u64,
-    /// Shortest time until a follower stands for election again, after one without a winner.
+    /// Minimum time before a follower campaigns again after an election without a winner.
     pub election_timeout_min_ms: u64,
-    /// Longest such time, and the leader lease.
+    /// Maximum of that time. It is also the leader lease.
     pub election_timeout_max_ms: u64,
 }
 
-/// Builds Raft over the recovered log and state machine. Nothing runs before [`run`]. Election
-/// jitter comes from the seeds given to both.
+/// Builds Raft on the recovered log and state machine. Nothing runs before [`run`]. The seeds that
+/// are passed to both functions determine the election jitter.
 pub fn build(
     node_id: NodeId,
     seed: u64,
@@ -47,13 +48,13 @@ pub fn build(
         heartbeat_interval: timing.heartbeat_interval_ms,
         election_timeout_min: timing.election_timeout_min_ms,
         election_timeout_max: timing.election_timeout_max_ms,
-        // A node that was cut off must not depose a healthy leader when it comes back.
+        // Pre-vote keeps a partitioned node from deposing a healthy leader when it reconnects.
         enable_pre_vote: Some(true),
-        // Ends the deadlock of a leader that receives from one half of the members and reaches only
-        // the other.
+        // Resolves the deadlock in which a leader can receive from one half of the members and send
+        // only to the other.
         quorum_loss_probe_interval: Some(2 * timing.election_timeout_max_ms),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_log_entries),
-        // `purge` decides what the log keeps.
+        // The `purge` module decides how much of the log is kept.
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: snapshot_log_entries.saturating_mul(2),
         // A restarted leader must win an election, because its lease clock has no base.
@@ -64,8 +65,10 @@ pub fn build(
     Box::pin(SeededRuntime::scope(seed, built))
 }
 
-/// Starts Raft. Its tasks inherit their seed from the task that spawns them, so start it only here. `log_bytes` reads the
-/// size of the log.
+/// Starts Raft and the log purger. `log_bytes` returns the size of the log.
+///
+/// Raft's tasks inherit their random seed from the task that spawns them, so Raft must be started
+/// only through this function.
 pub fn run(
     raft: &RaftHandle,
     seed: u64,

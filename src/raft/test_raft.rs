@@ -1,11 +1,11 @@
-//! A real Raft without peers, whose disk the test moves.
+//! A test fixture: a real Raft node without peers, whose disk writes the test completes manually.
 
 use std::io;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use oarlock_service::call::NodeId;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::log::manual_writer::{self, ManualLogWriter};
 use oarlock_storage::log::{Fatal, LogOptions, LogStore};
 use oarlock_storage::state_machine::recovery::LogFacts;
@@ -15,29 +15,29 @@ use oarlock_storage::testing::manual_flusher::{self, ManualFlusher};
 use tokio::task::JoinHandle;
 
 use crate::settings::{self, Timing};
-use crate::transport::local::Local;
+use crate::transport::local_node::LocalNode;
 use crate::transport::stream::{Connector, Stream};
 use crate::transport::{NetworkFactory, Peers};
 
 pub(crate) const CLUSTER: u128 = 7;
 
-/// Longer than any test.
+/// Timeouts that no test reaches.
 const NEVER: Timing = Timing {
     heartbeat_interval_ms: 100_000,
     election_timeout_min_ms: 500_000,
     election_timeout_max_ms: 600_000,
 };
 
-/// Refuses every connection.
-struct Refusing;
+/// A connector that fails every connection attempt.
+struct NoNetwork;
 
-impl Connector for Refusing {
+impl Connector for NoNetwork {
     fn connect(&self, _to: NodeId, _address: String) -> BoxFuture<'static, io::Result<Stream>> {
         std::future::ready(Err(io::ErrorKind::ConnectionRefused.into())).boxed()
     }
 }
 
-pub(crate) struct SteppedRaft {
+pub(crate) struct TestRaft {
     pub(crate) raft: RaftHandle,
     pub(crate) machine: MachineHandle,
     pub(crate) log: LogStore,
@@ -45,8 +45,8 @@ pub(crate) struct SteppedRaft {
     pub(crate) keeper: ManualFlusher,
 }
 
-impl SteppedRaft {
-    /// Starts a node that never stands for election.
+impl TestRaft {
+    /// Starts a node that never campaigns.
     pub(crate) async fn start(node_id: NodeId) -> Self {
         let fatal: Fatal = Arc::new(|why: &str| panic!("{why}"));
         let files = || Arc::new(MemoryFiles::new());
@@ -56,7 +56,7 @@ impl SteppedRaft {
         let facts = LogFacts { has: &|id| log.has(id), last_purged: None };
         let state = manual_flusher::open(files(), files(), CLUSTER, &facts, fatal);
         let (state, machine, keeper) = state.expect("a state");
-        let peers = Peers::new(Local::new(node_id, Vec::new(), None), Arc::new(Refusing));
+        let peers = Peers::new(LocalNode::new(node_id, Vec::new(), None), Arc::new(NoNetwork));
         let network = NetworkFactory::new(peers, log.newest());
         let building = settings::build(node_id, 7, NEVER, 1_000, network, log.clone(), state);
         let raft = building.await.expect("Raft");
@@ -64,7 +64,7 @@ impl SteppedRaft {
         Self { raft, machine, log, writer, keeper }
     }
 
-    /// Writes and installs whatever waits until the task is done.
+    /// Completes pending log writes and snapshot installations until the task finishes.
     pub(crate) async fn drive<T>(&mut self, task: JoinHandle<T>) -> T {
         while !task.is_finished() {
             self.writer.begin();
@@ -76,7 +76,7 @@ impl SteppedRaft {
     }
 }
 
-/// Lets all tasks go on until they wait.
+/// Yields until all other tasks are blocked.
 pub(crate) async fn settle() {
     for _ in 0..100 {
         tokio::task::yield_now().await;

@@ -1,4 +1,6 @@
-//! The identity of a node: saved when it first gets one, verified at every start.
+//! The identity file, which binds a data directory to one node of one cluster.
+//!
+//! It is written at bootstrap or join, and verified at every start.
 
 use std::io;
 use std::path::Path;
@@ -11,23 +13,25 @@ use crate::types::{Member, NodeId};
 
 const KIND_IDENTITY: u8 = 0x41;
 const KIND_INVITED: u8 = 0x4a;
-const KIND_NUMBER: u8 = 0x4e;
+const KIND_CONFIGURED_ID: u8 = 0x4e;
 const FILE_NAME: &str = "identity";
-/// Apart from the identity, so that earlier releases can read that.
-const NUMBER_FILE: &str = "joined-as";
+/// File for the configured `node_id` of a node that joined. It is separate, so that the identity
+/// file remains readable by earlier releases.
+const CONFIGURED_ID_FILE: &str = "joined-as";
 
-/// The identity of a node in its cluster. Persisted.
+/// The persistent identity of a node: its cluster, its id, and the members at the time it was
+/// created.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub cluster_id: u128,
     pub node_id: NodeId,
-    /// The members when the node got its identity, each with its instance id.
+    /// The members at bootstrap or join, each with its instance id.
     pub members: Vec<(NodeId, Member)>,
-    /// Whether the log of this node was ever in use. If it was and is empty now, the vote is lost
-    /// with it and the node must not take part.
+    /// Whether this node's log was ever in use. If it was and the log is now empty, the node has
+    /// lost its vote and must not take part in Raft.
     pub joined: bool,
-    /// Whether the node was invited and did not form the cluster. The file stores this in the kind
-    /// of its frame.
+    /// Whether the node joined with a token, and did not bootstrap. The file encodes this in the
+    /// frame kind.
     #[serde(skip)]
     pub invited: bool,
 }
@@ -52,7 +56,7 @@ impl Identity {
         })
     }
 
-    /// Writes the identity so that a crash leaves the old or the new one.
+    /// Replaces the identity file atomically and durably.
     pub fn save(&self, dir: &Path) -> io::Result<()> {
         let mut bytes = Vec::new();
         let kind = if self.invited { KIND_INVITED } else { KIND_IDENTITY };
@@ -60,30 +64,33 @@ impl Identity {
         replace(&Disk::open(dir)?, FILE_NAME, &bytes)
     }
 
-    /// Whether the node asked to join and is not a member yet: it knows only itself.
+    /// Returns whether the node has requested to join and has not been added yet. It then lists
+    /// only itself as a member.
     pub fn is_pending(&self) -> bool {
         self.invited && !self.joined && self.members.len() == 1
     }
 
-    /// The instance id of this node.
+    /// Returns this node's instance id, or zero if it is unknown.
     pub fn instance_id(&self) -> u128 {
         let own = self.members.iter().find(|(id, _)| *id == self.node_id);
         own.map_or(0, |(_, member)| member.instance_id)
     }
 }
 
-/// Writes the configured `node_id` of a node that joins. The node has the id of its join token.
-pub fn save_number(number: NodeId, dir: &Path) -> io::Result<()> {
+/// Stores the configured `node_id` of a joining node, whose actual id comes from its join token.
+pub fn save_configured_id(number: NodeId, dir: &Path) -> io::Result<()> {
     let mut bytes = Vec::new();
-    codec::frame(KIND_NUMBER, 0, &mut bytes, |out| codec::encode_into(&number, out));
-    replace(&Disk::open(dir)?, NUMBER_FILE, &bytes)
+    codec::frame(KIND_CONFIGURED_ID, 0, &mut bytes, |out| codec::encode_into(&number, out));
+    replace(&Disk::open(dir)?, CONFIGURED_ID_FILE, &bytes)
 }
 
-/// Returns the configured `node_id` with which the node of a data directory joined. Returns `None` if
-/// that is not known, because the node did not join, or did so with an earlier release.
-pub fn load_number(dir: &Path) -> io::Result<Option<NodeId>> {
-    let Some(bytes) = if_exists(std::fs::read(dir.join(NUMBER_FILE)))? else { return Ok(None) };
-    let frame = codec::parse(&bytes, 0).ok().filter(|frame| frame.kind == KIND_NUMBER);
+/// Returns the configured `node_id` with which the node joined. Returns `None` if the node did not
+/// join, if an earlier release did not store the value, or if the file is corrupt.
+pub fn load_configured_id(dir: &Path) -> io::Result<Option<NodeId>> {
+    let Some(bytes) = if_exists(std::fs::read(dir.join(CONFIGURED_ID_FILE)))? else {
+        return Ok(None);
+    };
+    let frame = codec::parse(&bytes, 0).ok().filter(|frame| frame.kind == KIND_CONFIGURED_ID);
     Ok(frame.and_then(|frame| codec::decode(frame.payload).ok()))
 }
 
@@ -92,21 +99,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_number_is_not_known() {
+    fn corrupt_configured_id_is_treated_as_missing() {
         let dir = tempfile::tempdir().expect("directory");
-        assert_eq!(load_number(dir.path()).expect("load"), None);
-        save_number(2, dir.path()).expect("save");
-        assert_eq!(load_number(dir.path()).expect("load"), Some(2));
-        let path = dir.path().join(NUMBER_FILE);
+        assert_eq!(load_configured_id(dir.path()).expect("load"), None);
+        save_configured_id(2, dir.path()).expect("save");
+        assert_eq!(load_configured_id(dir.path()).expect("load"), Some(2));
+        let path = dir.path().join(CONFIGURED_ID_FILE);
         let mut bytes = std::fs::read(&path).expect("read");
-        assert_eq!(bytes[..7], [1, KIND_NUMBER, 1, 0, 0, 0, 2], "other builds read them");
+        assert_eq!(bytes[..7], [1, KIND_CONFIGURED_ID, 1, 0, 0, 0, 2], "other builds read them");
         bytes[6] = 3;
         std::fs::write(&path, bytes).expect("write");
-        assert_eq!(load_number(dir.path()).expect("load"), None);
+        assert_eq!(load_configured_id(dir.path()).expect("load"), None);
     }
 
     #[test]
-    fn a_damaged_identity_is_refused_at_every_bit_and_length() {
+    fn corrupt_or_truncated_identity_is_rejected() {
         let dir = tempfile::tempdir().expect("directory");
         assert!(Identity::load(dir.path()).expect("load").is_none());
         let member = Member { instance_id: 9 << 90, ..Member::default() };

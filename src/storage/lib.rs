@@ -37,8 +37,8 @@
 //!
 //! [`codec`] defines the checksummed frame that all formats use. [`disk`] abstracts the file
 //! system, so that [`testing`] and the crash tests can cut the power at any operation. [`identity`]
-//! and [`starts`] persist the node's identity and its incarnations. [`restore`] seeds a new cluster
-//! from a [`source`]: a backup, or the data directory of a stopped node.
+//! and [`incarnation`] persist the node's identity and its process lifetimes. [`restore`] seeds a
+//! new cluster from a backup, or from the data directory of a stopped node.
 
 pub mod codec;
 #[cfg(test)]
@@ -47,18 +47,15 @@ mod conformance_tests;
 mod crash_tests;
 pub mod disk;
 pub mod identity;
+pub mod incarnation;
 pub mod log;
 pub mod options;
-pub mod progress;
 pub mod rejection;
 pub mod restore;
 pub mod runtime;
 pub mod snapshot;
-pub mod source;
-pub mod starts;
 pub mod state_machine;
 mod state_store;
-mod stopped_node;
 pub mod testing;
 pub mod types;
 mod util;

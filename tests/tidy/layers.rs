@@ -44,7 +44,7 @@ const TIMERS: &[&str] = &[
     "src/observe/",
 ];
 
-const RANDOMNESS: &[&str] = &["src/raft/startup/bootstrap.rs", "src/client/", "src/cli/", "src/bench/"];
+const RANDOMNESS: &[&str] = &["src/raft/random.rs", "src/client/", "src/cli/", "src/bench/"];
 
 const FILES: &[&str] = &[
     "src/storage/",

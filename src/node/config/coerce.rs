@@ -1,7 +1,9 @@
-//! Settings as users write them in the file and in variables, brought into the type of their default.
+//! Merges environment variables into the configuration file, and coerces strings to the settings'
+//! types.
 //!
-//! Variables are text, and templates put numbers and truth values into quotes. The default of a setting tells
-//! what its value is: `OARLOCK_CLUSTER_NAME=2024` is a name, `OARLOCK_NODE_ID=2` a number.
+//! Environment variables are always strings, and templates often quote numbers and booleans. The
+//! default value of a setting determines its type: `OARLOCK_CLUSTER_NAME=2024` is a string, and
+//! `OARLOCK_NODE_ID=2` is a number.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -13,10 +15,11 @@ use toml::{Table, Value};
 /// Prefix of the environment variables that override the file.
 pub const ENVIRONMENT_PREFIX: &str = "OARLOCK_";
 
-/// Names below this likeness, from 0 to 1, do not mean each other.
-const LIKENESS_MIN: f64 = 0.8;
+/// Minimum Jaro-Winkler similarity at which a setting is suggested for a misspelled name.
+const SIMILARITY_MIN: f64 = 0.8;
 
-/// The variables that override a setting, or the name of one that is not UTF-8.
+/// Returns the environment variables that override a setting. The error is the name of such a
+/// variable whose value is not UTF-8.
 pub(super) fn variables(
     environment: impl Iterator<Item = (OsString, OsString)>,
     defaults: &Table,
@@ -30,15 +33,15 @@ pub(super) fn variables(
     read.collect()
 }
 
-/// The setting that a variable overrides. Other programs use the prefix too: the command line for its
-/// endpoints and tokens, and users' scripts.
+/// Returns the setting that a variable overrides. Unknown names are ignored, because the CLI and
+/// users' scripts use the same prefix.
 fn setting(defaults: &Table, variable: &str) -> Option<String> {
     let setting = variable.strip_prefix(ENVIRONMENT_PREFIX)?.to_lowercase();
     defaults.contains_key(&setting).then_some(setting)
 }
 
-/// Puts the variables over the settings of the file. A variable that is set and empty counts as not set.
-/// Returns a sentence for each value that does not fit.
+/// Coerces the file's values and applies the variables on top. An empty variable is treated as
+/// unset. Returns an error message for each value of the wrong type.
 pub(super) fn merge(
     table: &mut Table,
     defaults: &Table,
@@ -49,8 +52,8 @@ pub(super) fn merge(
         if let Some(default) = defaults.get(setting)
             && let Value::String(given) = &*value
         {
-            match fitted(given, default) {
-                Ok(fitted) => *value = fitted,
+            match coerced(given, default) {
+                Ok(coerced) => *value = coerced,
                 Err(kind) => problems.push(format!("{setting} is {kind}, not {given:?}.")),
             }
         }
@@ -60,7 +63,7 @@ pub(super) fn merge(
         if text::value(&given).is_empty() {
             continue;
         }
-        match fitted(&given, &defaults[&setting]) {
+        match coerced(&given, &defaults[&setting]) {
             Ok(value) => drop(table.insert(setting, value)),
             Err(kind) => problems.push(format!("{name} is {kind}, not {given:?}.")),
         }
@@ -68,18 +71,19 @@ pub(super) fn merge(
     problems
 }
 
-/// Variables that images and operators set beside a whole configuration.
-const BESIDE_A_FILE: [&str; 4] =
+/// Variables that container images and operators set in addition to a complete configuration file.
+/// They do not show that the node is configured by variables.
+const AUXILIARY_VARIABLES: [&str; 4] =
     ["OARLOCK_DATA_DIR", "OARLOCK_BEHAVIOUR_LEVEL_MAX", "OARLOCK_LOG_LEVEL", "OARLOCK_LOG_FORMAT"];
 
-/// Says so if neither the file nor a variable configures the node.
-pub(super) fn emptiness(
+/// Returns a warning if neither the file nor a variable configures the node.
+pub(super) fn empty_file_warning(
     path: &Path,
     text: &str,
     variables: &BTreeMap<String, String>,
 ) -> Option<String> {
     let counts = |(name, given): (&String, &String)| {
-        !BESIDE_A_FILE.contains(&name.as_str()) && !text::value(given).is_empty()
+        !AUXILIARY_VARIABLES.contains(&name.as_str()) && !text::value(given).is_empty()
     };
     let is_empty = text.parse::<Table>().is_ok_and(|table| table.is_empty());
     (is_empty && !variables.iter().any(counts)).then(|| {
@@ -91,35 +95,36 @@ pub(super) fn emptiness(
     })
 }
 
-/// A sentence for each setting of the file that does not exist.
+/// Returns an error message for each unknown setting in the file.
 pub(super) fn unknown(table: &Table, defaults: &Table) -> Vec<String> {
     let is_unknown = |name: &&String| !defaults.contains_key(*name);
-    table.keys().filter(is_unknown).map(|name| misnamed(name, defaults)).collect()
+    table.keys().filter(is_unknown).map(|name| describe_unknown_setting(name, defaults)).collect()
 }
 
-fn misnamed(name: &str, defaults: &Table) -> String {
-    let likeness = |setting: &&String| strsim::jaro_winkler(name, setting);
-    let nearest = defaults.keys().max_by(|a, b| likeness(a).total_cmp(&likeness(b)));
-    match nearest.filter(|setting| likeness(setting) > LIKENESS_MIN) {
+fn describe_unknown_setting(name: &str, defaults: &Table) -> String {
+    let similarity = |setting: &&String| strsim::jaro_winkler(name, setting);
+    let nearest = defaults.keys().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
+    match nearest.filter(|setting| similarity(setting) > SIMILARITY_MIN) {
         Some(nearest) => format!("there is no setting `{name}`; `{nearest}` is the nearest."),
         None => format!("there is no setting `{name}`; cluster/sample.toml lists all."),
     }
 }
 
-/// Where and why a text is no TOML. The error of the library quotes the line, which may hold a secret.
-pub(super) fn misread(text: &str, error: &toml::de::Error) -> String {
+/// Describes a TOML syntax error. The parser's own message is not used, because it quotes the line,
+/// which may contain a secret.
+pub(super) fn describe_syntax_error(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
     let number = before.split('\n').count();
     let line = text.lines().nth(number - 1).unwrap_or_default();
     let left_side = line.split_once('=').map(|(setting, _)| setting.trim());
-    // A line of a key that was pasted in may end with `=`, too.
+    // A line of a pasted base64 key may also contain `=`, so quote only what looks like a setting.
     let name = left_side.filter(|it| it.chars().all(|c| c.is_ascii_lowercase() || c == '_'));
     let setting = name.map(|it| format!(" (`{it}`)")).unwrap_or_default();
     format!("line {number}{setting} is no TOML: {}.", error.message())
 }
 
-/// A text as a value of the default's type, or what the type is called.
-fn fitted(given: &str, default: &Value) -> Result<Value, &'static str> {
+/// Parses a string as a value of the default's type. The error describes the expected type.
+fn coerced(given: &str, default: &Value) -> Result<Value, &'static str> {
     let given = text::value(given);
     let literal = || format!("value = {given}").parse::<Table>().ok()?.remove("value");
     match default {
@@ -129,7 +134,7 @@ fn fitted(given: &str, default: &Value) -> Result<Value, &'static str> {
             (Err(_), _) => Err("a whole number"),
         },
         Value::Float(_) => given.parse().map(Value::Float).map_err(|_| "a number"),
-        // The list of members has tables, every other list has words.
+        // `members` is a list of tables. All other lists contain strings, and are empty by default.
         Value::Array(items) if items.is_empty() && !given.starts_with('[') => {
             let words = given.split(',').map(|word| text::value(word).to_lowercase());
             Ok(Value::Array(words.filter(|word| !word.is_empty()).map(Value::String).collect()))
@@ -150,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_of_any_encoding_are_read_and_the_unreadable_ones_named() {
+    fn non_utf8_variable_is_reported_only_if_it_is_a_setting() {
         let bytes = |text: &[u8]| OsString::from_vec(text.to_vec());
         let environment = [
             (bytes(b"PATH"), bytes(b"\xff")),
@@ -166,14 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_a_setting_is_doubted_unless_variables_configure_the_node() {
-        let is_doubted = |text, name: &str, given: &str| {
+    fn empty_file_warns_unless_variables_configure_node() {
+        let warns = |text, name: &str, given: &str| {
             let variables = [(name.to_owned(), given.to_owned())].into();
-            emptiness(Path::new("a.toml"), text, &variables).is_some()
+            empty_file_warning(Path::new("a.toml"), text, &variables).is_some()
         };
-        assert!(is_doubted("# A comment.\n\n", "OARLOCK_NODE_ID", ""));
-        assert!(is_doubted("", "OARLOCK_DATA_DIR", "/var/lib/oarlock"));
-        assert!(!is_doubted("", "OARLOCK_NODE_ID", "2"));
-        assert!(!is_doubted("node_id = 1", "OARLOCK_NODE_ID", ""));
+        assert!(warns("# A comment.\n\n", "OARLOCK_NODE_ID", ""));
+        assert!(warns("", "OARLOCK_DATA_DIR", "/var/lib/oarlock"));
+        assert!(!warns("", "OARLOCK_NODE_ID", "2"));
+        assert!(!warns("node_id = 1", "OARLOCK_NODE_ID", ""));
     }
 }

@@ -1,11 +1,12 @@
-//! Names the characters of a configuration file that an editor does not show. They come with text that was copied from a
-//! page or a chat.
+//! Reports invisible characters in a configuration file. They typically come from text that was
+//! copied from a web page or a chat.
 
-/// Maximum number of lines that are named.
+/// Maximum number of reported lines.
 const LINES_MAX: usize = 5;
 
-/// A sentence for each line with such a character. Only control characters do harm in a comment.
-pub(super) fn sentences(text: &str) -> impl Iterator<Item = String> {
+/// Returns a warning for each line with an invisible character. In comments, only control
+/// characters are reported.
+pub(super) fn warnings(text: &str) -> impl Iterator<Item = String> {
     let of_line = |(number, line): (usize, &str)| {
         let comment = line.find('#').unwrap_or(line.len());
         let harmful =
@@ -46,7 +47,7 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn an_invisible_character_is_named_whether_the_file_is_valid_or_not() {
+    fn invisible_character_is_reported_in_valid_and_invalid_files() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("node.toml");
         let load = |text: &str| {

@@ -1,10 +1,10 @@
-//! The configuration of a node: a TOML file, overridden by environment variables, checked whole.
+//! The node's configuration: a TOML file with overrides from environment variables.
 //!
-//! Every setting has a default, so an empty file runs the first of three nodes on loopback. Every
-//! setting `x` can be overridden by the variable `OARLOCK_X` (upper case); an empty variable counts as not set.
-//! `cluster/sample.toml` lists them all; a test keeps it equal to the defaults here.
+//! Every setting has a default, so an empty file runs the first of three nodes on loopback. The
+//! variable `OARLOCK_X` overrides the setting `x`, and an empty variable is treated as unset.
+//! `cluster/sample.toml` documents all settings, and a test keeps it equal to the defaults here.
 
-mod given;
+mod coerce;
 mod invisible;
 #[cfg(test)]
 mod tests;
@@ -18,9 +18,9 @@ use oarlock_observe::audit::rotation::Retention;
 use oarlock_text::text;
 use serde::{Deserialize, Serialize};
 
-pub use given::ENVIRONMENT_PREFIX;
+pub use coerce::ENVIRONMENT_PREFIX;
 
-/// A first member of the cluster.
+/// An initial member of the cluster, as listed in `members`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberConfig {
@@ -31,7 +31,7 @@ pub struct MemberConfig {
     pub api_address: String,
 }
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
@@ -41,7 +41,7 @@ pub enum LogFormat {
     Json,
 }
 
-/// Who rotates the audit file.
+/// Selects whether the node or an external program rotates the audit file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AuditRotation {
@@ -51,7 +51,7 @@ pub enum AuditRotation {
     External,
 }
 
-/// A protocol of another lock system that `api_address` can serve as well.
+/// The protocol of another lock system, which the node can serve on `api_address`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
@@ -69,97 +69,99 @@ impl Protocol {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Number of this machine, and the id of its node when the cluster is formed. A node that joins later
-    /// gets its id from its join token.
+    /// Identifies this host, and becomes the node id at bootstrap. A node that joins later takes
+    /// its id from the join token.
     pub node_id: u64,
-    /// Where log, snapshots and state are kept.
+    /// Directory for the log, the snapshots and the state store.
     pub data_dir: PathBuf,
-    /// `host:port` to serve the HTTP API on.
+    /// `host:port` of the HTTP API.
     pub api_address: String,
-    /// `host:port` to serve administration and metrics on, away from clients; empty for `api_address`.
+    /// `host:port` of a separate listener for administration and metrics; empty to use
+    /// `api_address`.
     pub admin_address: String,
-    /// `host:port` to serve clients of Redis on; empty for nowhere.
+    /// `host:port` of the Redis protocol listener; empty to disable it.
     pub redis_address: String,
-    /// Further names under which browsers reach the API while no credentials are required.
+    /// Additional host names under which browsers may reach the API while authentication is off.
     pub api_names: Vec<String>,
-    /// Clients of these other lock systems are served at `api_address`, too.
+    /// Protocols of other lock systems that are also served on `api_address`.
     pub surfaces: Vec<Protocol>,
-    /// `host:port` to serve peers on.
+    /// `host:port` of the peer listener.
     pub peer_address: String,
     /// `host:port` at which clients reach the API of a node that joins; empty for `api_address`.
     pub advertise_api_address: String,
     /// `host:port` at which peers reach a node that joins; empty for `peer_address`.
     pub advertise_peer_address: String,
-    /// Who forms the cluster, or whom a node that joins asks; equal on all that form it.
+    /// The initial members, equal on all nodes that bootstrap. A joining node contacts these nodes.
     pub members: Vec<MemberConfig>,
-    /// Time between two heartbeats of the leader; also the pace of the lease clock.
+    /// Interval between the leader's heartbeats, at which the lease clock also advances.
     pub heartbeat_interval_ms: u64,
-    /// After an election without a winner, a follower stands again after this long, at least.
+    /// Minimum time before a follower campaigns again after an election without a winner.
     pub election_timeout_min_ms: u64,
-    /// … and at most this long. It is the leader lease, too.
+    /// Maximum of that time. It is also the leader lease.
     pub election_timeout_max_ms: u64,
-    /// The log does not rise above this behaviour level, so that an upgrade can be undone; 0 for no limit.
+    /// Pins the feature level of the log, so that a downgrade remains possible; 0 for no limit.
     pub behaviour_level_max: u8,
-    /// Log entries between two snapshots; as many stay in the log.
+    /// Number of log entries between two snapshots. At least as many are kept in the log.
     pub snapshot_log_entries: u64,
     /// Size of one log segment.
     pub log_segment_bytes: u64,
-    /// Page cache of the state view.
+    /// Size of the state store's page cache.
     pub sled_cache_bytes: u64,
-    /// Disk space kept in reserve. With less than that free, no new locks are granted.
+    /// Size of the disk reserve. No new locks are granted while less than this is free.
     pub reserve_bytes: u64,
-    /// Client connections at once.
+    /// Maximum number of concurrent client connections.
     pub connections_max: usize,
-    /// Threads that serve clients and peers; 0 for one per core. Disk and state have their own.
+    /// Threads that serve clients and peers; 0 for one per core. Storage has dedicated threads.
     pub worker_threads: usize,
-    /// Part of the names in the certificates of peers; equal on all nodes.
+    /// The cluster name in peer certificates; equal on all nodes.
     pub cluster_name: String,
-    /// Certificate chain of the API, in PEM; empty for none, and then no TLS.
+    /// PEM certificate chain of the API; empty to disable TLS.
     pub tls_cert: String,
     /// Private key of `tls_cert`, in PEM.
     pub tls_key: String,
-    /// Authority of client certificates; empty for none.
+    /// CA for client certificates; empty for none.
     pub tls_client_ca: String,
-    /// Lists of client certificates that it revoked; empty for none.
+    /// CRLs for client certificates; empty for none.
     pub tls_revoked: String,
-    /// Certificate of this node among its peers; empty for none, and then no TLS.
+    /// This node's certificate for peer connections; empty to disable TLS between peers.
     pub peer_tls_cert: String,
     /// Private key of `peer_tls_cert`, in PEM.
     pub peer_tls_key: String,
-    /// Authority of the certificates of peers.
+    /// CA for peer certificates.
     pub peer_tls_ca: String,
-    /// Lists of those that it revoked; empty for none.
+    /// CRLs for peer certificates; empty for none.
     pub peer_tls_revoked: String,
-    /// Hash of a key with all rights, for administrators who lost all others; empty for none.
+    /// Hash of an emergency token with all permissions; empty for none.
     pub break_glass_hash: String,
-    /// Rejects callers without credentials, even while no token exists.
+    /// Rejects unauthenticated clients, even while no access token exists.
     pub auth_required: bool,
-    /// Allows a listener on other than loopback addresses without TLS.
+    /// Allows plaintext listeners on addresses other than loopback.
     pub insecure_bind: bool,
-    /// Allows that with `auth_required` for peers, too: tokens then protect nothing from their network.
+    /// Allows a plaintext peer listener together with `auth_required`. Any host on the peer network
+    /// can then bypass authentication.
     pub insecure_peers: bool,
-    /// Where this node writes who took, lost or forced which lock, and every change of the members;
-    /// empty for nowhere. Its folder must exist.
+    /// Path of the audit log, which records lock operations and membership changes; empty to
+    /// disable it. Its directory must exist.
     pub audit_file: PathBuf,
     /// `node`, or `external` for a program such as logrotate.
     pub audit_rotation: AuditRotation,
-    /// Bytes of the audit file and its rotated files together; 0 for the default.
+    /// Maximum total size of the audit file and its rotated files; 0 for the default.
     pub audit_bytes_max: u64,
     /// `error`, `warn`, `info`, `debug` or `trace`, or a filter of the tracing crate.
     pub log_level: String,
     /// `text` or `json`.
     pub log_format: LogFormat,
-    /// Collector that takes traces by OTLP over plain HTTP; empty for no traces. For builds with the
-    /// feature `otel`.
+    /// OTLP collector for traces, over plain HTTP; empty to disable tracing. Requires the `otel`
+    /// feature.
     pub traces_endpoint: String,
-    /// Part of the traces that begin at this node, 0 to 1, that is kept.
+    /// Fraction, from 0 to 1, of the traces starting at this node that are sampled.
     pub traces_sample_ratio: f64,
     /// `service.name` of the traces.
     pub traces_service_name: String,
-    /// The file that this was read from, to read it again; no setting.
+    /// Path of the file from which this was loaded, for reloading. Not a setting.
     #[serde(skip)]
     pub source: Option<PathBuf>,
-    /// What is valid in that file and may not be meant, a sentence each; no setting.
+    /// Warnings about content that is valid but probably unintended. Not a setting.
     #[serde(skip)]
     pub doubts: Vec<String>,
 }
@@ -220,7 +222,7 @@ impl Default for Config {
     }
 }
 
-/// Everything that is wrong with a configuration, a sentence each.
+/// All errors in a configuration, one message each.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigErrors(pub Vec<String>);
 
@@ -233,27 +235,28 @@ impl fmt::Display for ConfigErrors {
 
 impl std::error::Error for ConfigErrors {}
 
-/// Whether an address can be bound but not connected to, such as `0.0.0.0`.
+/// Returns whether an address is a wildcard such as `0.0.0.0`, which others cannot connect to.
 pub fn is_anywhere(address: &str) -> bool {
     text::host(address).parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
 }
 
 impl Config {
-    /// Whether only this machine can reach an address.
+    /// Returns whether an address is reachable only from this host.
     pub fn is_loopback(address: &str) -> bool {
         let Some((host, _)) = validate::port_of(address) else { return false };
         let bare = host.trim_start_matches('[').trim_end_matches(']');
         bare == "localhost" || bare.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
 
-    /// Whether other machines can reach the API without credentials until the first token is made.
+    /// Returns whether other hosts can use the API unauthenticated until the first token is
+    /// created.
     pub fn is_open_to_anybody(&self) -> bool {
         let own = [&self.api_address, &self.admin_address, &self.redis_address];
         let is_wide = |address: &&String| !address.is_empty() && !Self::is_loopback(address);
         !self.auth_required && own.iter().any(is_wide)
     }
 
-    /// The addresses at which others reach the peer listener and the API of this node.
+    /// Returns the advertised peer address and API address, in this order.
     pub fn advertised(&self) -> (String, String) {
         let or = |advertised: &String, bound: &String| {
             if advertised.is_empty() { bound.clone() } else { advertised.clone() }
@@ -264,7 +267,7 @@ impl Config {
         )
     }
 
-    /// The hosts of all addresses of the API that this node knows, and its further names.
+    /// Returns the hosts of all configured API addresses, and `api_names`.
     pub fn known_names(&self) -> impl Iterator<Item = String> {
         let own = [&self.api_address, &self.admin_address, &self.advertise_api_address];
         let listed = self.members.iter().map(|member| &member.api_address);
@@ -273,7 +276,7 @@ impl Config {
         hosts.chain(self.api_names.iter().map(String::as_str)).map(str::to_owned)
     }
 
-    /// How much of the audit the node keeps.
+    /// Returns the retention policy of the audit log.
     pub fn audit_retention(&self) -> Retention {
         match (self.audit_rotation, self.audit_bytes_max) {
             (AuditRotation::External, _) => Retention::External,
@@ -282,34 +285,34 @@ impl Config {
         }
     }
 
-    /// Reads a file and the environment, and checks the whole.
+    /// Loads and validates the configuration from a file and the process environment.
     pub fn load(path: Option<&Path>) -> Result<Self, ConfigErrors> {
         let bytes = path.map_or(Ok(Vec::new()), |path| {
             std::fs::read(path).map_err(|error| unreadable(path, &error))
         })?;
         let text = text::decode(&bytes)
             .map_err(|error| unreadable(path.unwrap_or(Path::new("")), &error))?;
-        let variables = given::variables(std::env::vars_os(), &defaults()?)
+        let variables = coerce::variables(std::env::vars_os(), &defaults()?)
             .map_err(|name| ConfigErrors(vec![format!("{name} is not UTF-8.")]))?;
-        let empty = path.and_then(|path| given::emptiness(path, text, &variables));
-        let doubts = empty.into_iter().chain(invisible::sentences(text)).collect();
+        let empty = path.and_then(|path| coerce::empty_file_warning(path, text, &variables));
+        let doubts = empty.into_iter().chain(invisible::warnings(text)).collect();
         match Self::parse(text, variables) {
             Ok(config) => Ok(Self { source: path.map(Path::to_owned), doubts, ..config }),
             Err(ConfigErrors(problems)) => Err(ConfigErrors([problems, doubts].concat())),
         }
     }
 
-    /// Reads a text and overriding variables, and checks the whole.
+    /// Parses and validates the configuration from TOML text and environment variables.
     pub fn parse(
         text: &str,
         variables: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, ConfigErrors> {
         let mut table = text
             .parse::<toml::Table>()
-            .map_err(|error| ConfigErrors(vec![given::misread(text, &error)]))?;
+            .map_err(|error| ConfigErrors(vec![coerce::describe_syntax_error(text, &error)]))?;
         let defaults = defaults()?;
-        let mut unfit = given::unknown(&table, &defaults);
-        unfit.extend(given::merge(&mut table, &defaults, variables));
+        let mut unfit = coerce::unknown(&table, &defaults);
+        unfit.extend(coerce::merge(&mut table, &defaults, variables));
         if !unfit.is_empty() {
             return Err(ConfigErrors(unfit));
         }
@@ -324,7 +327,7 @@ impl Config {
     }
 }
 
-/// Every setting with its default; the type of each tells how to read what users write.
+/// Returns every setting with its default value, whose type guides the coercion of strings.
 fn defaults() -> Result<toml::Table, ConfigErrors> {
     toml::Table::try_from(Config::default()).map_err(|error| wrong(&error))
 }

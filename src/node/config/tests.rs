@@ -1,9 +1,9 @@
-//! Settings from files and variables, and what is said of wrong ones.
+//! Tests of parsing, environment overrides and validation messages.
 
 use super::*;
 
 #[test]
-fn the_sample_lists_every_setting_with_its_default_and_variable() {
+fn sample_config_lists_every_setting_with_default_and_variable() {
     let sample = include_str!("../../../cluster/sample.toml");
     let config = Config::parse(sample, []).expect("the sample is valid");
     assert_eq!(config, Config::default());
@@ -17,13 +17,13 @@ fn the_sample_lists_every_setting_with_its_default_and_variable() {
 }
 
 #[test]
-fn an_address_is_a_host_and_a_port_and_nothing_else() {
+fn address_must_be_host_and_port() {
     for bad in
         ["https://10.0.0.1:7400", "10.0.0.1:7400/", "me@10.0.0.1:7400", "::1:7400", "a b:7400"]
     {
         let text = format!("insecure_bind = true\napi_address = \"{bad}\"");
-        let told = Config::parse(&text, []).expect_err(bad).to_string();
-        assert!(told.contains("api_address is host:port"), "{told}");
+        let message = Config::parse(&text, []).expect_err(bad).to_string();
+        assert!(message.contains("api_address is host:port"), "{message}");
         let members =
             format!("members = [{{ id = 1, peer_address = \"a:1\", api_address = \"{bad}\" }}]");
         assert!(Config::parse(&members, []).is_err(), "{bad}");
@@ -33,22 +33,22 @@ fn an_address_is_a_host_and_a_port_and_nothing_else() {
 }
 
 #[test]
-fn all_errors_are_told_at_once() {
+fn all_config_errors_are_reported_together() {
     let text = "node_id = 0\nheartbeat_interval_ms = 400\napi_address = \"nonsense\"";
     let errors = Config::parse(text, []).expect_err("it is wrong in three ways");
     assert!(errors.0.len() >= 3, "{errors}");
 }
 
 #[test]
-fn an_unknown_setting_is_named() {
-    let told = |text: &str| Config::parse(text, []).expect_err(text).to_string();
-    let both = told("tls_crt = \"a\"\nrack = 7");
+fn unknown_setting_is_reported_with_suggestion() {
+    let message = |text: &str| Config::parse(text, []).expect_err(text).to_string();
+    let both = message("tls_crt = \"a\"\nrack = 7");
     assert!(both.contains("`tls_crt`; `tls_cert` is the nearest"), "{both}");
     assert!(both.contains("`rack`; cluster/sample.toml") && both.lines().count() == 3, "{both}");
 }
 
 #[test]
-fn no_error_quotes_a_secret() {
+fn config_errors_do_not_quote_secrets() {
     for text in [
         "node_id = 1\nbreak_glass_hash = oarkey1-77-secret",
         "break_glass_hash = \"oarkey1-77-secret",
@@ -57,16 +57,16 @@ fn no_error_quotes_a_secret() {
         "tls_key = -----BEGIN PRIVATE KEY----- secret",
         "peer_tls_key = '''-----BEGIN PRIVATE KEY-----\nsecret'''",
     ] {
-        let told = Config::parse(text, []).expect_err(text).to_string();
-        assert!(!told.contains("secret"), "{told}");
-        assert!(told.contains("break_glass_hash") || told.contains("tls_key"), "{told}");
+        let message = Config::parse(text, []).expect_err(text).to_string();
+        assert!(!message.contains("secret"), "{message}");
+        assert!(message.contains("break_glass_hash") || message.contains("tls_key"), "{message}");
     }
     let key = Config::parse("MIGHsecretAgEAMBMGByqGSM49=\n", []).expect_err("no setting");
     assert!(!key.to_string().contains("secret"), "{key}");
 }
 
 #[test]
-fn a_variable_overrides_the_file() {
+fn variable_overrides_config_file() {
     let variable = ("OARLOCK_LOG_LEVEL".to_owned(), "debug".to_owned());
     let number = ("OARLOCK_SNAPSHOT_LOG_ENTRIES".to_owned(), "77".to_owned());
     let config = Config::parse("log_level = \"warn\"", [variable, number]).expect("valid");
@@ -74,7 +74,7 @@ fn a_variable_overrides_the_file() {
 }
 
 #[test]
-fn variables_are_read_as_people_and_ci_systems_write_them() {
+fn variables_are_trimmed_and_coerced() {
     let parse = |name: &str, value: &str| {
         let variable = (format!("{ENVIRONMENT_PREFIX}{name}"), value.to_owned());
         Config::parse("log_level = \"warn\"\ntls_cert = \"a\"\ntls_key = \"b\"", [variable])
@@ -98,21 +98,24 @@ fn variables_are_read_as_people_and_ci_systems_write_them() {
     for words in ["werf,lockgate", " Werf, lockgate ", "[\"werf\", \"lockgate\"]"] {
         assert_eq!(parse("SURFACES", words).expect(words).surfaces, surfaces, "{words}");
     }
-    let told = parse("SURFACES", "werf,consul").expect_err("it is unknown").to_string();
-    assert!(told.contains("consul") && told.contains("lockgate"), "{told}");
+    let message = parse("SURFACES", "werf,consul").expect_err("it is unknown").to_string();
+    assert!(message.contains("consul") && message.contains("lockgate"), "{message}");
     for (name, value, kind) in [
         ("NODE_ID", "one", "a whole number"),
         ("AUTH_REQUIRED", "flase", "true or false"),
         ("TRACES_SAMPLE_RATIO", "all", "a number"),
         ("MEMBERS", "node-1", "a list"),
     ] {
-        let told = parse(name, value).expect_err(value).to_string();
-        assert!(told.contains(name) && told.contains(kind) && told.contains(value), "{told}");
+        let message = parse(name, value).expect_err(value).to_string();
+        assert!(
+            message.contains(name) && message.contains(kind) && message.contains(value),
+            "{message}"
+        );
     }
 }
 
 #[test]
-fn a_file_is_read_as_editors_and_templates_write_it() {
+fn config_file_accepts_bom_and_quoted_values_but_not_utf16() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("node.toml");
     let text =
@@ -123,12 +126,12 @@ fn a_file_is_read_as_editors_and_templates_write_it() {
     assert_eq!(read, (2, true, "prod"));
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     std::fs::write(&path, utf16).expect("written");
-    let told = Config::load(Some(&path)).expect_err("it is UTF-16").to_string();
-    assert!(told.contains("node.toml") && told.contains("UTF-16"), "{told}");
+    let message = Config::load(Some(&path)).expect_err("it is UTF-16").to_string();
+    assert!(message.contains("node.toml") && message.contains("UTF-16"), "{message}");
 }
 
 #[test]
-fn an_address_that_nobody_can_reach_is_known() {
+fn advertised_address_defaults_and_wildcards() {
     assert!(["0.0.0.0:7401", "[::]:7401"].into_iter().all(is_anywhere));
     assert!(!["127.0.0.1:7401", "node-1:7401", "[::1]:7401"].into_iter().any(is_anywhere));
     let text = "node_id = 4\npeer_address = \"127.0.0.1:7431\"";
@@ -142,7 +145,7 @@ fn an_address_that_nobody_can_reach_is_known() {
 }
 
 #[test]
-fn a_name_of_the_api_is_a_host() {
+fn api_names_must_be_host_names() {
     let text = "api_names = [\"locks.example\"]\nadvertise_api_address = \"node-4.example:7400\"\n\
                 node_id = 4";
     let config = Config::parse(text, []).expect("valid");
@@ -157,9 +160,9 @@ fn a_name_of_the_api_is_a_host() {
 }
 
 #[test]
-fn traces_are_refused_where_they_are_not_built_in_or_make_no_sense() {
+fn invalid_or_unsupported_trace_settings_are_rejected() {
     let endpoint = Config::parse("traces_endpoint = \"http://127.0.0.1:4318\"", []);
-    assert_eq!(endpoint.is_ok(), oarlock_service::traces::IS_BUILT_IN);
+    assert_eq!(endpoint.is_ok(), oarlock_service::telemetry::traces::IS_BUILT_IN);
     for ratio in ["-0.1", "1.5", "nan"] {
         let errors = Config::parse(&format!("traces_sample_ratio = {ratio}"), []);
         assert!(errors.expect_err(ratio).to_string().contains("traces_sample_ratio"));
@@ -168,13 +171,13 @@ fn traces_are_refused_where_they_are_not_built_in_or_make_no_sense() {
 }
 
 #[test]
-fn variables_of_others_are_left_alone() {
+fn unrelated_variables_are_ignored() {
     let variable = ("OARLOCK_BIN".to_owned(), "/usr/bin/oarlock".to_owned());
     assert_eq!(Config::parse("", [variable]), Ok(Config::default()));
 }
 
 #[test]
-fn a_public_address_needs_an_explicit_word() {
+fn public_address_requires_tls_or_insecure_bind() {
     let text = "api_address = \"0.0.0.0:7400\"";
     let errors = Config::parse(text, []).expect_err("it is not loopback");
     assert!(errors.to_string().contains("insecure_bind"), "{errors}");
@@ -187,11 +190,11 @@ fn a_public_address_needs_an_explicit_word() {
 }
 
 #[test]
-fn tokens_are_not_asked_for_while_peers_speak_in_clear() {
+fn auth_required_rejects_public_plaintext_peer_listener() {
     let text = "auth_required = true\ninsecure_bind = true\npeer_address = \"0.0.0.0:7401\"";
     let errors = Config::parse(text, []).expect_err("whoever reaches the peers is asked nothing");
-    let told = errors.to_string();
-    assert!(told.contains("peer_tls_cert") && told.contains("insecure_peers"), "{told}");
+    let message = errors.to_string();
+    assert!(message.contains("peer_tls_cert") && message.contains("insecure_peers"), "{message}");
     assert!(Config::parse(&format!("{text}\ninsecure_peers = true"), []).is_ok());
     let tls = "peer_tls_cert = \"a\"\npeer_tls_key = \"b\"\npeer_tls_ca = \"c\"";
     assert!(Config::parse(&format!("{text}\n{tls}"), []).is_ok());
@@ -199,14 +202,14 @@ fn tokens_are_not_asked_for_while_peers_speak_in_clear() {
 }
 
 #[test]
-fn who_is_asked_for_nothing_is_known() {
+fn public_listener_is_open_unless_auth_required() {
     let open = |text: &str| Config::parse(text, []).expect("valid").is_open_to_anybody();
     let wide = "api_address = \"0.0.0.0:7400\"\ntls_cert = \"a\"\ntls_key = \"b\"";
     assert!(open(wide) && !open(&format!("{wide}\nauth_required = true")) && !open(""));
 }
 
 #[test]
-fn a_listener_for_administration_is_judged_as_that_of_clients() {
+fn admin_and_redis_addresses_are_validated_like_api_address() {
     let parse = |text: &str| Config::parse(text, []);
     assert!(parse("admin_address = \"127.0.0.1:7409\"").is_ok());
     for (bad, why) in [
@@ -223,7 +226,7 @@ fn a_listener_for_administration_is_judged_as_that_of_clients() {
 }
 
 #[test]
-fn half_of_a_certificate_is_none() {
+fn incomplete_tls_settings_are_rejected() {
     for half in [
         "tls_cert = \"a\"",
         "tls_key = \"a\"",

@@ -1,13 +1,13 @@
-//! Checks a configuration, and reports all problems at once as plain sentences.
+//! Validates a configuration, and reports all errors together.
 
 use std::collections::BTreeSet;
 
-use oarlock_service::traces;
+use oarlock_service::telemetry::traces;
 use oarlock_text::text;
 
 use crate::config::{Config, MemberConfig};
 
-/// Everything that is wrong, a sentence each.
+/// Returns one message per error.
 pub(super) fn problems(config: &Config) -> Vec<String> {
     let mut problems = Vec::new();
     addresses(config, &mut problems);
@@ -15,11 +15,11 @@ pub(super) fn problems(config: &Config) -> Vec<String> {
     members(config, &mut problems);
     timing(config, &mut problems);
     sizes(config, &mut problems);
-    traced(config, &mut problems);
+    tracing_settings(config, &mut problems);
     problems
 }
 
-/// The host and the port of an address without a scheme, a user or a path.
+/// Splits `host:port`. Returns `None` if the address has a scheme, a user or a path.
 pub(super) fn port_of(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     let is_ip_v6 = host.starts_with('[') && host.ends_with(']');
@@ -30,7 +30,7 @@ pub(super) fn port_of(address: &str) -> Option<(&str, u16)> {
     Some((host, port.parse().ok()?))
 }
 
-/// Settings of listeners that a node may lack.
+/// Listeners that are disabled if their address is empty.
 const OPTIONAL: [&str; 2] = ["admin_address", "redis_address"];
 
 fn addresses(config: &Config, problems: &mut Vec<String>) {
@@ -106,7 +106,7 @@ fn certificates(config: &Config, problems: &mut Vec<String>) {
         ("peer_tls_ca", &config.peer_tls_ca),
         ("peer_tls_revoked", &config.peer_tls_revoked),
     ] {
-        // A message about a file quotes its path.
+        // Error messages quote paths, so a pasted private key must not be treated as one.
         if text::is_secret(path) {
             problems.push(format!("{setting} is the path of a file, and holds the text of one."));
         }
@@ -169,7 +169,7 @@ fn members(config: &Config, problems: &mut Vec<String>) {
     }
 }
 
-/// The members list has the addresses of first members, so they must not advertise others.
+/// An initial member's advertised addresses must match its entry in `members`.
 fn advertised(config: &Config, problems: &mut Vec<String>) {
     let own = config.members.iter().find(|member| member.id == config.node_id);
     let listed = |of: fn(&MemberConfig) -> &String| own.map(of);
@@ -234,7 +234,7 @@ fn sizes(config: &Config, problems: &mut Vec<String>) {
     problems.extend(broken.map(|(_, rule)| rule.to_owned()));
 }
 
-fn traced(config: &Config, problems: &mut Vec<String>) {
+fn tracing_settings(config: &Config, problems: &mut Vec<String>) {
     if !config.traces_endpoint.is_empty() {
         problems.extend(traces::problem(&config.traces_endpoint));
     }

@@ -1,9 +1,9 @@
-//! Tests of the batcher with a log in which the test completes each entry by hand.
+//! Tests of the batcher, with a fake log in which the test completes each entry.
 
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use oarlock_core::command::{Entry, LEVEL, LeaseTerm, Message, Mode, Transact};
+use oarlock_core::command::{Entry, LEVEL, LeaseLifetime, Message, Mode, Txn};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Payload, Value};
 use oarlock_core::time::{Grace, LockDelay, Wait};
 use oarlock_storage::types::LogId;
@@ -13,35 +13,40 @@ use openraft::vote::RaftLeaderId;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::room::{QUEUED_BYTES_MAX, QUEUED_COMMANDS_MAX};
+use super::capacity::{QUEUED_BYTES_MAX, QUEUED_COMMANDS_MAX};
 use super::*;
 
-type Landed = Callback<ClientWriteResult<TypeConfig>>;
-type Heard = oneshot::Receiver<Result<Outcome, ProposeError>>;
+type ResultCallback = Callback<ClientWriteResult<TypeConfig>>;
+type OutcomeReceiver = oneshot::Receiver<Result<Outcome, ProposeError>>;
 
 /// An entry in flight.
-struct Proposed {
+struct ProposedEntry {
     leader: CommittedLeaderId,
     entry: Entry,
-    landed: Landed,
+    on_result: ResultCallback,
 }
 
-/// A log that passes every entry to the test, until the test ends.
-struct Hands(mpsc::Sender<Proposed>);
+/// A log that passes every proposed entry to the test.
+struct ManualLog(mpsc::Sender<ProposedEntry>);
 
-impl EntryLog for Hands {
-    async fn write(&self, leader: CommittedLeaderId, entry: Entry, landed: Landed) -> bool {
-        self.0.send(Proposed { leader, entry, landed }).await.is_ok()
+impl EntryLog for ManualLog {
+    async fn write(
+        &self,
+        leader: CommittedLeaderId,
+        entry: Entry,
+        on_result: ResultCallback,
+    ) -> bool {
+        self.0.send(ProposedEntry { leader, entry, on_result }).await.is_ok()
     }
 }
 
-impl Proposed {
+impl ProposedEntry {
     fn commands(&self) -> Vec<&Command> {
         self.entry.commands.iter().map(|(_, command)| command).collect()
     }
 
-    /// Applies the entry.
-    fn land(self) {
+    /// Completes the entry successfully.
+    fn complete(self) {
         let outcomes = Outcomes(vec![Outcome::Done; self.entry.commands.len()]);
         self.end(Ok(outcomes));
     }
@@ -49,7 +54,7 @@ impl Proposed {
     fn end(self, result: Result<Outcomes, ClientWriteError<TypeConfig>>) {
         use openraft::raft::responder::Responder;
         let log_id = LogId::new(self.leader, 1);
-        self.landed.on_complete(result.map(|data| ClientWriteResponse {
+        self.on_result.on_complete(result.map(|data| ClientWriteResponse {
             log_id,
             data,
             membership: None,
@@ -57,18 +62,18 @@ impl Proposed {
     }
 }
 
-/// A running batcher, and the entries that it sends.
-struct Bench {
+/// A running batcher, and the entries that it proposes.
+struct Fixture {
     batcher: Arc<Batcher>,
-    entries: mpsc::Receiver<Proposed>,
-    /// When the leader loses touch with a majority, as time since the start.
-    in_touch: Arc<Mutex<Duration>>,
-    /// The level that all members know.
+    entries: mpsc::Receiver<ProposedEntry>,
+    /// End of the leader lease, as time since the start of the test.
+    lease_length: Arc<Mutex<Duration>>,
+    /// The feature level that all members support.
     level: Arc<AtomicU16>,
     running: JoinHandle<()>,
 }
 
-impl Drop for Bench {
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.running.abort();
     }
@@ -85,16 +90,16 @@ fn release(id: u128) -> Command {
     Command::Release { lease_id: LeaseId(id) }
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
-        let in_touch = Arc::new(Mutex::new(YEAR));
-        let (started, until) = (clock::now(), Arc::clone(&in_touch));
+        let lease_length = Arc::new(Mutex::new(YEAR));
+        let (started, until) = (clock::now(), Arc::clone(&lease_length));
         let level = Arc::new(AtomicU16::new(LEVEL));
-        let known_to_all = Arc::clone(&level);
+        let common_level = Arc::clone(&level);
         let batcher = Batcher::new(
             LeaseClock::new(Duration::from_secs(1)),
             Box::new(move || started + *until.lock().expect("unpoisoned")),
-            Box::new(move || known_to_all.load(Ordering::Relaxed)),
+            Box::new(move || common_level.load(Ordering::Relaxed)),
             clock::wall_ms,
             Box::new(|acquire| match acquire.name.as_str() {
                 "busy" => Some(0),
@@ -104,46 +109,46 @@ impl Bench {
             Box::new(|_, _| {}),
         );
         let (sender, entries) = mpsc::channel(16);
-        let running = tokio::spawn(Arc::clone(&batcher).run(Hands(sender)));
-        Self { batcher, entries, in_touch, level, running }
+        let running = tokio::spawn(Arc::clone(&batcher).run(ManualLog(sender)));
+        Self { batcher, entries, lease_length, level, running }
     }
 
-    /// A bench whose leadership has begun.
+    /// Creates a fixture whose batcher accepts commands.
     async fn open() -> Self {
-        let mut bench = Self::new();
-        bench.lead(1).await;
-        bench
+        let mut fixture = Self::new();
+        fixture.lead(1).await;
+        fixture
     }
 
     async fn lead(&mut self, term: u64) {
         let begun = self.batcher.begin(leader(term), LeaseTime(1_000_000), 0);
         let first = self.next().await;
         assert_eq!((first.commands(), first.leader), (vec![&Command::DetachAll], leader(term)));
-        first.land();
+        first.complete();
         assert_eq!(begun.await, Ok(Ok(Outcome::Done)));
         self.batcher.open(leader(term));
     }
 
-    async fn next(&mut self) -> Proposed {
-        // Paused time moves only when nothing else is left to do.
+    async fn next(&mut self) -> ProposedEntry {
+        // The paused clock advances only when all tasks are idle.
         let next = tokio::time::timeout(Duration::from_hours(1), self.entries.recv()).await;
         next.expect("an entry goes out").expect("the batcher runs")
     }
 
-    /// Lets all ready tasks run, and checks that no entry was sent.
-    async fn nothing_flies(&mut self) {
+    /// Lets all ready tasks run, and asserts that no entry was proposed.
+    async fn assert_no_entry(&mut self) {
         tokio::time::sleep(Duration::from_millis(1)).await;
         let more = self.entries.try_recv();
         assert!(more.is_err(), "another entry went out: {:?}", more.map(|it| it.entry));
     }
 
-    fn submit(&self, command: Command) -> Heard {
-        let (reply, heard) = oneshot::channel();
+    fn submit(&self, command: Command) -> OutcomeReceiver {
+        let (reply, outcome) = oneshot::channel();
         self.batcher.submit(command, Some(reply)).expect("it is taken");
-        heard
+        outcome
     }
 
-    fn submit_many(&self, ids: std::ops::Range<u128>) -> Vec<Heard> {
+    fn submit_many(&self, ids: std::ops::Range<u128>) -> Vec<OutcomeReceiver> {
         ids.map(|id| self.submit(release(id))).collect()
     }
 }
@@ -153,81 +158,82 @@ fn not_leader<T>() -> Result<T, ProposeError> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_has_arrived_joins_the_entry_that_goes_out_unless_the_last_client_was_alone() {
-    let mut bench = Bench::open().await;
-    // The entry that begins a leadership has one command, so the first client does not wait for the others.
+async fn batcher_yields_for_more_commands_unless_last_entry_had_one() {
+    let mut fixture = Fixture::open().await;
+    // The leadership's first entry has one command, so the batcher does not yield for the first
+    // client.
     for expected in [&[1, 3][..], &[4]] {
-        bench.nothing_flies().await;
-        let _first = bench.submit(release(0));
+        fixture.assert_no_entry().await;
+        let _first = fixture.submit(release(0));
         // The batcher is awake. These tasks are ready and run after it.
         for id in 1..=3 {
-            let batcher = Arc::clone(&bench.batcher);
+            let batcher = Arc::clone(&fixture.batcher);
             tokio::spawn(async move { batcher.submit(release(id), None) });
         }
         for count in expected {
-            let entry = bench.next().await;
+            let entry = fixture.next().await;
             assert_eq!(entry.commands().len(), *count);
-            entry.land();
+            entry.complete();
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_waits_when_nothing_is_in_flight() {
-    let mut bench = Bench::open().await;
+async fn idle_batcher_proposes_immediately() {
+    let mut fixture = Fixture::open().await;
     for id in 0..3 {
         let begun = clock::now();
-        let heard = bench.submit(release(id));
-        let entry = bench.next().await;
+        let outcome = fixture.submit(release(id));
+        let entry = fixture.next().await;
         assert_eq!(clock::now(), begun, "not even a millisecond");
         assert_eq!(entry.commands(), [&release(id)]);
         assert_eq!(entry.entry.level, LEVEL);
-        entry.land();
-        assert_eq!(heard.await, Ok(Ok(Outcome::Done)));
+        entry.complete();
+        assert_eq!(outcome.await, Ok(Ok(Outcome::Done)));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn patient_commands_wait_for_company_only_closely_after_an_entry() {
+async fn deferrable_commands_wait_only_shortly_after_an_entry() {
     let renew = |id| Command::Renew { lease_id: LeaseId(id) };
-    let mut bench = Bench::open().await;
-    let flown_at = clock::now();
-    let _heard = bench.submit(renew(1));
-    bench.nothing_flies().await;
-    let _heard = bench.submit(renew(2));
-    let entry = bench.next().await;
+    let mut fixture = Fixture::open().await;
+    let last_proposed_at = clock::now();
+    let _outcome = fixture.submit(renew(1));
+    fixture.assert_no_entry().await;
+    let _outcome = fixture.submit(renew(2));
+    let entry = fixture.next().await;
     assert_eq!(entry.commands(), [&renew(1), &renew(2)]);
-    assert_eq!(clock::now() - flown_at, PATIENT_APART);
-    entry.land();
+    assert_eq!(clock::now() - last_proposed_at, DEFERRAL_INTERVAL);
+    entry.complete();
 
-    let _heard = bench.submit(renew(3));
-    bench.nothing_flies().await;
-    let (begun, _heard) = (clock::now(), bench.submit(release(4)));
-    let entry = bench.next().await;
+    let _outcome = fixture.submit(renew(3));
+    fixture.assert_no_entry().await;
+    let (begun, _outcome) = (clock::now(), fixture.submit(release(4)));
+    let entry = fixture.next().await;
     assert_eq!(entry.commands(), [&renew(3), &release(4)], "whatever else comes takes them along");
     assert_eq!(clock::now(), begun);
-    entry.land();
+    entry.complete();
 
-    let many: Vec<_> = (0..32).map(|id| bench.submit(renew(id))).collect();
-    let entry = bench.next().await;
+    let many: Vec<_> = (0..32).map(|id| fixture.submit(renew(id))).collect();
+    let entry = fixture.next().await;
     assert_eq!((entry.commands().len(), clock::now()), (many.len(), begun), "many do not wait");
-    entry.land();
+    entry.complete();
 
-    tokio::time::sleep(PATIENT_APART).await;
-    let (begun, _heard) = (clock::now(), bench.submit(renew(5)));
-    assert_eq!(bench.next().await.commands(), [&renew(5)]);
+    tokio::time::sleep(DEFERRAL_INTERVAL).await;
+    let (begun, _outcome) = (clock::now(), fixture.submit(renew(5)));
+    assert_eq!(fixture.next().await.commands(), [&renew(5)]);
     assert_eq!(clock::now(), begun, "nor does one that comes later");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_only_joins_a_queue_holds_up_no_release() {
+async fn acquire_that_would_queue_does_not_delay_release() {
     let acquire = |name: &str| {
         Command::Acquire(Acquire {
             lease_id: LeaseId(1),
             name: LockName::new(name).expect("a name"),
             owner: Owner::new("me").expect("an owner"),
             mode: Mode::Exclusive,
-            term: LeaseTerm::Forever,
+            term: LeaseLifetime::Forever,
             wait: Wait::new(60_000).expect("a wait"),
             grace: Grace::NONE,
             request_id: None,
@@ -235,107 +241,107 @@ async fn a_request_that_only_joins_a_queue_holds_up_no_release() {
             lock_delay: LockDelay::NONE,
         })
     };
-    let mut bench = Bench::open().await;
-    let _heard = bench.submit(acquire("busy"));
-    bench.nothing_flies().await;
-    let _heard = bench.submit(release(2));
-    let entry = bench.next().await;
+    let mut fixture = Fixture::open().await;
+    let _outcome = fixture.submit(acquire("busy"));
+    fixture.assert_no_entry().await;
+    let _outcome = fixture.submit(release(2));
+    let entry = fixture.next().await;
     assert_eq!(entry.commands(), [&acquire("busy"), &release(2)]);
     // The entry in flight may free the lock.
-    let _heard = bench.submit(acquire("busy"));
-    entry.land();
+    let _outcome = fixture.submit(acquire("busy"));
+    entry.complete();
     let begun = clock::now();
-    let entry = bench.next().await;
+    let entry = fixture.next().await;
     assert_eq!((entry.commands(), clock::now()), (vec![&acquire("busy")], begun));
-    entry.land();
-    let _heard = bench.submit(acquire("free"));
-    let entry = bench.next().await;
+    entry.complete();
+    let _outcome = fixture.submit(acquire("free"));
+    let entry = fixture.next().await;
     assert_eq!((entry.commands(), clock::now()), (vec![&acquire("free")], begun));
-    // No entry in flight empties a long queue.
-    let _heard = bench.submit(acquire("crowded"));
-    entry.land();
-    bench.nothing_flies().await;
-    let _heard = bench.submit(release(3));
-    assert_eq!(bench.next().await.commands(), [&acquire("crowded"), &release(3)]);
+    // An entry in flight cannot empty a long queue.
+    let _outcome = fixture.submit(acquire("crowded"));
+    entry.complete();
+    fixture.assert_no_entry().await;
+    let _outcome = fixture.submit(release(3));
+    assert_eq!(fixture.next().await.commands(), [&acquire("crowded"), &release(3)]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn entries_are_written_at_the_level_that_all_members_know() {
-    let mut bench = Bench::open().await;
+async fn entries_use_common_feature_level() {
+    let mut fixture = Fixture::open().await;
     let mut written = Vec::new();
     for known in [LEVEL, LEVEL + 1, LEVEL] {
-        bench.level.store(known, Ordering::Relaxed);
-        let heard = bench.submit(release(1));
-        let entry = bench.next().await;
+        fixture.level.store(known, Ordering::Relaxed);
+        let outcome = fixture.submit(release(1));
+        let entry = fixture.next().await;
         written.push(entry.entry.level);
-        entry.land();
-        assert_eq!(heard.await, Ok(Ok(Outcome::Done)));
+        entry.complete();
+        assert_eq!(outcome.await, Ok(Ok(Outcome::Done)));
     }
     assert_eq!(written, [LEVEL, LEVEL + 1, LEVEL + 1], "it never falls within a leadership");
-    bench.batcher.end();
-    let _begun = bench.batcher.begin(leader(2), LeaseTime(2_000_000), LEVEL);
-    assert_eq!(bench.next().await.entry.level, LEVEL, "the next one decides anew");
+    fixture.batcher.end();
+    let _begun = fixture.batcher.begin(leader(2), LeaseTime(2_000_000), LEVEL);
+    assert_eq!(fixture.next().await.entry.level, LEVEL, "the next one decides anew");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_command_that_not_every_member_can_read_is_not_written() {
+async fn command_above_common_feature_level_is_rejected() {
     let payload = || Payload::new(b"x").expect("a payload");
     let messages = vec![Message { channel: payload(), text: payload() }];
-    let transact = Command::Transact(Transact { steps: vec![], messages });
+    let transact = Command::Transact(Txn { steps: vec![], messages });
     let needed = transact.level();
-    let mut bench = Bench::new();
-    bench.level.store(needed - 1, Ordering::Relaxed);
-    bench.lead(1).await;
-    let refused = bench.batcher.submit(transact.clone(), None);
-    assert!(matches!(refused, Err(ProposeError::NotDone(_))), "{refused:?}");
-    bench.nothing_flies().await;
+    let mut fixture = Fixture::new();
+    fixture.level.store(needed - 1, Ordering::Relaxed);
+    fixture.lead(1).await;
+    let rejected = fixture.batcher.submit(transact.clone(), None);
+    assert!(matches!(rejected, Err(ProposeError::NotDone(_))), "{rejected:?}");
+    fixture.assert_no_entry().await;
 
-    bench.level.store(needed, Ordering::Relaxed);
-    let _heard = bench.submit(transact.clone());
-    // A member comes back with an older build before the entry is written.
-    bench.level.store(needed - 1, Ordering::Relaxed);
-    let entry = bench.next().await;
+    fixture.level.store(needed, Ordering::Relaxed);
+    let _outcome = fixture.submit(transact.clone());
+    // A member restarts with an older release before the entry is written.
+    fixture.level.store(needed - 1, Ordering::Relaxed);
+    let entry = fixture.next().await;
     assert_eq!((entry.commands(), entry.entry.level), (vec![&transact], needed));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_look_at_the_level_does_not_raise_it() {
-    let mut bench = Bench::new();
-    bench.level.store(LEVEL - 1, Ordering::Relaxed);
-    bench.lead(1).await;
-    bench.level.store(LEVEL, Ordering::Relaxed);
-    assert!(bench.batcher.writes_level(LEVEL));
-    // No entry followed, so a member may come back with an older build.
-    bench.level.store(LEVEL - 1, Ordering::Relaxed);
-    assert!(!bench.batcher.writes_level(LEVEL));
-    let _heard = bench.submit(release(1));
-    assert_eq!(bench.next().await.entry.level, LEVEL - 1);
+async fn querying_feature_level_does_not_raise_it() {
+    let mut fixture = Fixture::new();
+    fixture.level.store(LEVEL - 1, Ordering::Relaxed);
+    fixture.lead(1).await;
+    fixture.level.store(LEVEL, Ordering::Relaxed);
+    assert!(fixture.batcher.writes_level(LEVEL));
+    // No entry was written, so a member may still restart with an older release.
+    fixture.level.store(LEVEL - 1, Ordering::Relaxed);
+    assert!(!fixture.batcher.writes_level(LEVEL));
+    let _outcome = fixture.submit(release(1));
+    assert_eq!(fixture.next().await.entry.level, LEVEL - 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leadership_opens_once_no_waiter_of_the_former_one_is_attached() {
-    let mut bench = Bench::new();
-    let mut begun = bench.batcher.begin(leader(1), LeaseTime(1_000_000), LEVEL);
+async fn detach_all_is_proposed_until_no_waiter_is_attached() {
+    let mut fixture = Fixture::new();
+    let mut begun = fixture.batcher.begin(leader(1), LeaseTime(1_000_000), LEVEL);
     for outcome in [Outcome::DetachedSome, Outcome::DetachedSome, Outcome::Done] {
         assert!(begun.try_recv().is_err(), "waiters are left");
-        let entry = bench.next().await;
+        let entry = fixture.next().await;
         assert_eq!(entry.commands(), [&Command::DetachAll]);
         entry.end(Ok(Outcomes(vec![outcome])));
     }
     assert_eq!(begun.await, Ok(Ok(Outcome::Done)));
 
-    let begun = bench.batcher.begin(leader(2), LeaseTime(2_000_000), LEVEL);
-    let entry = bench.next().await;
-    bench.batcher.end();
+    let begun = fixture.batcher.begin(leader(2), LeaseTime(2_000_000), LEVEL);
+    let entry = fixture.next().await;
+    fixture.batcher.end();
     entry.end(Ok(Outcomes(vec![Outcome::DetachedSome])));
     assert_eq!(begun.await, Ok(not_leader()), "the next leader detaches the others");
 }
 
 /// Captured log output.
 #[derive(Clone, Default)]
-struct Logged(Arc<Mutex<Vec<u8>>>);
+struct LogCapture(Arc<Mutex<Vec<u8>>>);
 
-impl std::io::Write for Logged {
+impl std::io::Write for LogCapture {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0.lock().expect("unpoisoned").extend(bytes);
         Ok(bytes.len())
@@ -347,20 +353,20 @@ impl std::io::Write for Logged {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rise_at_the_first_entry_of_a_leadership_is_told_once_from_where_to_where() {
-    let logged = Logged::default();
+async fn feature_level_increase_is_logged_once() {
+    let logged = LogCapture::default();
     let writer = logged.clone();
-    let told = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone());
-    let _guard = tracing::subscriber::set_default(told.finish());
-    let mut bench = Bench::new();
-    bench.level.store(LEVEL + 1, Ordering::Relaxed);
-    let _begun = bench.batcher.begin(leader(1), LeaseTime(0), LEVEL);
-    let first = bench.next().await;
+    let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone());
+    let _guard = tracing::subscriber::set_default(subscriber.finish());
+    let mut fixture = Fixture::new();
+    fixture.level.store(LEVEL + 1, Ordering::Relaxed);
+    let _begun = fixture.batcher.begin(leader(1), LeaseTime(0), LEVEL);
+    let first = fixture.next().await;
     assert_eq!(first.entry.level, LEVEL + 1);
-    first.land();
-    bench.batcher.open(leader(1));
-    let _heard = bench.submit(release(1));
-    assert_eq!(bench.next().await.entry.level, LEVEL + 1);
+    first.complete();
+    fixture.batcher.open(leader(1));
+    let _outcome = fixture.submit(release(1));
+    assert_eq!(fixture.next().await.entry.level, LEVEL + 1);
     let text = String::from_utf8(logged.0.lock().expect("unpoisoned").clone()).expect("text");
     let lines: Vec<&str> = text.lines().filter(|line| line.contains("the log rises")).collect();
     assert_eq!(lines.len(), 1, "{text}");
@@ -368,116 +374,116 @@ async fn a_rise_at_the_first_entry_of_a_leadership_is_told_once_from_where_to_wh
 }
 
 #[tokio::test(start_paused = true)]
-async fn commands_that_come_while_an_entry_is_in_flight_share_the_next_one() {
-    let mut bench = Bench::open().await;
-    let _first = bench.submit(release(0));
-    let entry = bench.next().await;
-    let later = bench.submit_many(1..FURTHER_ENTRY_COMMANDS_MIN as u128);
-    bench.nothing_flies().await;
-    entry.land();
-    let entry = bench.next().await;
-    let expected: Vec<_> = (1..FURTHER_ENTRY_COMMANDS_MIN as u128).map(release).collect();
+async fn commands_queued_behind_inflight_entry_share_next_entry() {
+    let mut fixture = Fixture::open().await;
+    let _first = fixture.submit(release(0));
+    let entry = fixture.next().await;
+    let later = fixture.submit_many(1..PIPELINED_ENTRY_COMMANDS_MIN as u128);
+    fixture.assert_no_entry().await;
+    entry.complete();
+    let entry = fixture.next().await;
+    let expected: Vec<_> = (1..PIPELINED_ENTRY_COMMANDS_MIN as u128).map(release).collect();
     assert_eq!(entry.commands(), expected.iter().collect::<Vec<_>>(), "all of them, in order");
     assert!(entry.entry.commands.is_sorted_by_key(|(at, _)| *at), "stamps do not decrease");
-    entry.land();
-    for heard in later {
-        assert_eq!(heard.await, Ok(Ok(Outcome::Done)));
+    entry.complete();
+    for outcome in later {
+        assert_eq!(outcome.await, Ok(Ok(Outcome::Done)));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_further_entry_needs_many_commands_and_there_are_three_at_most() {
-    let mut bench = Bench::open().await;
-    let many = FURTHER_ENTRY_COMMANDS_MIN as u128;
-    let _first = bench.submit(release(0));
-    let first = bench.next().await;
-    let _waiting = bench.submit_many(1..many);
-    bench.nothing_flies().await;
-    let _full = bench.submit(release(many));
-    let second = bench.next().await;
-    assert_eq!(second.entry.commands.len(), FURTHER_ENTRY_COMMANDS_MIN);
-    let _more = bench.submit_many(0..many);
-    let third = bench.next().await;
-    let _too_many = bench.submit_many(0..10 * many);
-    bench.nothing_flies().await;
-    second.land();
-    let fourth = bench.next().await;
-    assert_eq!(fourth.entry.commands.len(), 10 * FURTHER_ENTRY_COMMANDS_MIN);
+async fn pipelining_needs_minimum_batch_and_is_limited_to_three_entries() {
+    let mut fixture = Fixture::open().await;
+    let many = PIPELINED_ENTRY_COMMANDS_MIN as u128;
+    let _first = fixture.submit(release(0));
+    let first = fixture.next().await;
+    let _waiting = fixture.submit_many(1..many);
+    fixture.assert_no_entry().await;
+    let _full = fixture.submit(release(many));
+    let second = fixture.next().await;
+    assert_eq!(second.entry.commands.len(), PIPELINED_ENTRY_COMMANDS_MIN);
+    let _more = fixture.submit_many(0..many);
+    let third = fixture.next().await;
+    let _too_many = fixture.submit_many(0..10 * many);
+    fixture.assert_no_entry().await;
+    second.complete();
+    let fourth = fixture.next().await;
+    assert_eq!(fourth.entry.commands.len(), 10 * PIPELINED_ENTRY_COMMANDS_MIN);
     drop((first, third, fourth));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_leadership_says_not_done_of_what_waited_and_unknown_of_what_was_proposed() {
-    let mut bench = Bench::open().await;
-    let proposed = bench.submit(release(0));
-    let entry = bench.next().await;
-    let waited = bench.submit(release(1));
-    bench.batcher.end();
+async fn leadership_loss_fails_queued_commands_and_leaves_proposed_unknown() {
+    let mut fixture = Fixture::open().await;
+    let proposed = fixture.submit(release(0));
+    let entry = fixture.next().await;
+    let waited = fixture.submit(release(1));
+    fixture.batcher.end();
     assert_eq!(waited.await, Ok(not_leader()));
-    let (reply, _heard) = oneshot::channel();
-    assert_eq!(bench.batcher.submit(release(2), Some(reply)), not_leader(), "nobody leads here");
+    let (reply, _outcome) = oneshot::channel();
+    assert_eq!(fixture.batcher.submit(release(2), Some(reply)), not_leader(), "nobody leads here");
 
-    // No queued command is sent under the next leadership, though the entry in flight ends only
-    // then.
-    let begun = bench.batcher.begin(leader(2), LeaseTime(0), 0);
+    // Queued commands are not proposed under the next leadership, although the entry in flight
+    // completes only then.
+    let begun = fixture.batcher.begin(leader(2), LeaseTime(0), 0);
     drop(entry);
     assert!(proposed.await.is_err(), "a dropped reply stands for unknown");
-    let first = bench.next().await;
+    let first = fixture.next().await;
     assert_eq!((first.commands(), first.leader), (vec![&Command::DetachAll], leader(2)));
-    first.land();
+    first.complete();
     assert_eq!(begun.await, Ok(Ok(Outcome::Done)));
-    bench.nothing_flies().await;
+    fixture.assert_no_entry().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_proposal_is_not_done_and_a_discarded_one_is_unknown() {
-    let mut bench = Bench::open().await;
-    let heard = bench.submit(release(0));
-    let refused = ClientWriteError::ForwardToLeader(ForwardToLeader::empty());
-    bench.next().await.end(Err(refused));
-    assert_eq!(heard.await, Ok(not_leader()));
-    let heard = bench.submit(release(1));
-    let entry = bench.next().await;
+async fn rejected_proposal_is_not_applied_and_discarded_entry_is_unknown() {
+    let mut fixture = Fixture::open().await;
+    let outcome = fixture.submit(release(0));
+    let rejected = ClientWriteError::ForwardToLeader(ForwardToLeader::empty());
+    fixture.next().await.end(Err(rejected));
+    assert_eq!(outcome.await, Ok(not_leader()));
+    let outcome = fixture.submit(release(1));
+    let entry = fixture.next().await;
     entry.end(Err(ClientWriteError::LogEntryDiscarded(ForwardToLeader::empty())));
-    assert!(matches!(heard.await, Ok(Err(ProposeError::Unknown(_)))));
+    assert!(matches!(outcome.await, Ok(Err(ProposeError::Unknown(_)))));
 }
 
 #[tokio::test(start_paused = true)]
-async fn commands_are_taken_only_once_the_first_one_of_the_leadership_is_applied() {
-    let mut bench = Bench::new();
-    let refused = |bench: &Bench| {
-        let (reply, _heard) = oneshot::channel();
-        assert_eq!(bench.batcher.submit(release(0), Some(reply)), not_leader());
+async fn commands_are_rejected_until_leadership_is_open() {
+    let mut fixture = Fixture::new();
+    let rejected = |fixture: &Fixture| {
+        let (reply, _outcome) = oneshot::channel();
+        assert_eq!(fixture.batcher.submit(release(0), Some(reply)), not_leader());
     };
-    refused(&bench);
-    let _begun = bench.batcher.begin(leader(1), LeaseTime(0), 0);
-    refused(&bench);
-    bench.batcher.open(leader(2));
-    refused(&bench);
-    bench.next().await.land();
-    bench.batcher.open(leader(1));
-    let _heard = bench.submit(release(0));
-    assert_eq!(bench.next().await.commands(), [&release(0)]);
+    rejected(&fixture);
+    let _begun = fixture.batcher.begin(leader(1), LeaseTime(0), 0);
+    rejected(&fixture);
+    fixture.batcher.open(leader(2));
+    rejected(&fixture);
+    fixture.next().await.complete();
+    fixture.batcher.open(leader(1));
+    let _outcome = fixture.submit(release(0));
+    assert_eq!(fixture.next().await.commands(), [&release(0)]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_entry_holds_so_many_commands_and_so_many_bytes() {
-    let mut bench = Bench::open().await;
-    let _first = bench.submit(release(0));
-    let first = bench.next().await;
-    // More commands than fit into one entry. They are sent while the first entry is in flight,
+async fn entry_is_limited_in_commands_and_bytes() {
+    let mut fixture = Fixture::open().await;
+    let _first = fixture.submit(release(0));
+    let first = fixture.next().await;
+    // These commands exceed one entry. They are proposed while the first entry is in flight,
     // because there are at least 32.
-    let mut flying = vec![lock(&bench.batcher.inbox).in_flight];
+    let mut in_flight = vec![lock(&fixture.batcher.pending).in_flight];
     let count = COMMANDS_PER_ENTRY_MAX as u128 + 5;
-    let _small = bench.submit_many(0..count);
-    let entry = bench.next().await;
+    let _small = fixture.submit_many(0..count);
+    let entry = fixture.next().await;
     assert_eq!(entry.entry.commands.len(), COMMANDS_PER_ENTRY_MAX);
-    entry.land();
-    first.land();
-    let rest = bench.next().await;
+    entry.complete();
+    first.complete();
+    let rest = fixture.next().await;
     assert_eq!(rest.entry.commands.len(), 5);
-    flying.push(lock(&bench.batcher.inbox).in_flight);
-    assert_eq!(flying, [1, 1]);
+    in_flight.push(lock(&fixture.batcher.pending).in_flight);
+    assert_eq!(in_flight, [1, 1]);
 
     let text = "v".repeat(oarlock_core::limits::VALUE_BYTES_MAX);
     let large = Command::SetValue {
@@ -487,33 +493,33 @@ async fn an_entry_holds_so_many_commands_and_so_many_bytes() {
     };
     let fit = ENTRY_BYTES_MAX / command_bytes(&large);
     assert!(fit < COMMANDS_PER_ENTRY_MAX);
-    let _large: Vec<_> = (0..=fit).map(|_| bench.submit(large.clone())).collect();
-    let entry = bench.next().await;
+    let _large: Vec<_> = (0..=fit).map(|_| fixture.submit(large.clone())).collect();
+    let entry = fixture.next().await;
     assert_eq!(entry.entry.commands.len(), fit, "as many as fit into the bytes of an entry");
     drop((entry, rest));
-    assert_eq!(bench.next().await.commands(), [&large]);
+    assert_eq!(fixture.next().await.commands(), [&large]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_waits_is_bounded_but_for_what_makes_room() {
-    let mut bench = Bench::open().await;
-    let _in_flight: Vec<Heard> = bench.submit_many(0..1);
-    let _first = bench.next().await;
-    let _second = (bench.submit_many(0..32), bench.next().await);
-    let _third = (bench.submit_many(0..32), bench.next().await);
-    let _queued = bench.submit_many(0..QUEUED_COMMANDS_MAX as u128);
-    let refuses = |bench: &Bench| {
-        let (reply, _heard) = oneshot::channel();
-        matches!(bench.batcher.submit(release(0), Some(reply)), Err(ProposeError::NotDone(_)))
+async fn full_queue_rejects_all_but_detach_and_advance() {
+    let mut fixture = Fixture::open().await;
+    let _in_flight: Vec<OutcomeReceiver> = fixture.submit_many(0..1);
+    let _first = fixture.next().await;
+    let _second = (fixture.submit_many(0..32), fixture.next().await);
+    let _third = (fixture.submit_many(0..32), fixture.next().await);
+    let _queued = fixture.submit_many(0..QUEUED_COMMANDS_MAX as u128);
+    let rejects = |fixture: &Fixture| {
+        let (reply, _outcome) = oneshot::channel();
+        matches!(fixture.batcher.submit(release(0), Some(reply)), Err(ProposeError::NotDone(_)))
     };
-    assert!(refuses(&bench));
-    takes_what_makes_room(&bench);
+    assert!(rejects(&fixture));
+    assert_accepts_internal_commands(&fixture);
 
     // The queue is limited in bytes, too.
-    let mut bench = Bench::open().await;
-    let _in_flight = (bench.submit(release(0)), bench.next().await);
-    let _second = (bench.submit_many(0..32), bench.next().await);
-    let _third = (bench.submit_many(0..32), bench.next().await);
+    let mut fixture = Fixture::open().await;
+    let _in_flight = (fixture.submit(release(0)), fixture.next().await);
+    let _second = (fixture.submit_many(0..32), fixture.next().await);
+    let _third = (fixture.submit_many(0..32), fixture.next().await);
     let text = "v".repeat(oarlock_core::limits::VALUE_BYTES_MAX);
     let large = Command::SetValue {
         name: LockName::new("n").expect("a name"),
@@ -521,58 +527,58 @@ async fn what_waits_is_bounded_but_for_what_makes_room() {
         value: Some(Value::new(&text).expect("a value")),
     };
     let fit = QUEUED_BYTES_MAX / command_bytes(&large);
-    let _queued: Vec<_> = (0..fit).map(|_| bench.submit(large.clone())).collect();
-    let (reply, _heard) = oneshot::channel();
-    let answer = bench.batcher.submit(large, Some(reply));
-    assert!(matches!(answer, Err(ProposeError::NotDone(_))), "{answer:?}");
-    // A nearly full queue accepts the smallest command of a client until nothing fits.
-    let mut heard = Vec::new();
+    let _queued: Vec<_> = (0..fit).map(|_| fixture.submit(large.clone())).collect();
+    let (reply, _outcome) = oneshot::channel();
+    let result = fixture.batcher.submit(large, Some(reply));
+    assert!(matches!(result, Err(ProposeError::NotDone(_))), "{result:?}");
+    // Fill the remaining bytes with the smallest client command.
+    let mut outcome = Vec::new();
     let full = loop {
-        let (reply, answered) = oneshot::channel();
-        heard.push(answered);
-        if let Err(refused) = bench.batcher.submit(release(0), Some(reply)) {
-            break refused;
+        let (reply, receiver) = oneshot::channel();
+        outcome.push(receiver);
+        if let Err(rejected) = fixture.batcher.submit(release(0), Some(reply)) {
+            break rejected;
         }
     };
     assert!(matches!(full, ProposeError::NotDone(_)), "{full:?}");
-    takes_what_makes_room(&bench);
+    assert_accepts_internal_commands(&fixture);
 }
 
-/// Checks that a full queue accepts the commands that make room, which no client sends.
-fn takes_what_makes_room(bench: &Bench) {
+/// Asserts that a full queue accepts the internal commands that free capacity.
+fn assert_accepts_internal_commands(fixture: &Fixture) {
     for command in [Command::Detach { lease_id: LeaseId(1) }, Command::Advance] {
-        let taken = bench.batcher.submit(command.clone(), None);
+        let taken = fixture.batcher.submit(command.clone(), None);
         assert_eq!(taken, Ok(()), "{command:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_without_a_majority_refuses_what_waits_behind_its_entries() {
-    let mut bench = Bench::open().await;
-    let proposed = bench.submit(release(0));
-    let entry = bench.next().await;
-    let waiting = bench.submit(release(1));
+async fn quorum_loss_fails_queued_commands() {
+    let mut fixture = Fixture::open().await;
+    let proposed = fixture.submit(release(0));
+    let entry = fixture.next().await;
+    let waiting = fixture.submit(release(1));
     let detach = Command::Detach { lease_id: LeaseId(1) };
-    bench.batcher.submit(detach.clone(), None).expect("taken");
-    bench.batcher.refuse_if_cut_off();
-    bench.nothing_flies().await;
-    *bench.in_touch.lock().expect("unpoisoned") = Duration::ZERO;
-    bench.batcher.refuse_if_cut_off();
+    fixture.batcher.submit(detach.clone(), None).expect("taken");
+    fixture.batcher.reject_if_quorum_lost();
+    fixture.assert_no_entry().await;
+    *fixture.lease_length.lock().expect("unpoisoned") = Duration::ZERO;
+    fixture.batcher.reject_if_quorum_lost();
     assert_eq!(waiting.await, Ok(not_leader()), "it was never proposed");
-    // The majority is back, under the same leader: the entry in flight is applied, once.
-    entry.land();
+    // The quorum returns under the same leader, and the entry in flight is applied once.
+    entry.complete();
     assert_eq!(proposed.await, Ok(Ok(Outcome::Done)));
-    assert_eq!(bench.next().await.commands(), [&detach], "nobody repeats a detach");
+    assert_eq!(fixture.next().await.commands(), [&detach], "nobody repeats a detach");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_log_that_takes_no_more_leaves_nobody_waiting() {
-    let mut bench = Bench::open().await;
+async fn log_shutdown_fails_all_callers() {
+    let mut fixture = Fixture::open().await;
     let (_dropped, closed) = mpsc::channel(1);
-    let entries = std::mem::replace(&mut bench.entries, closed);
+    let entries = std::mem::replace(&mut fixture.entries, closed);
     drop(entries);
-    let in_the_entry = bench.submit(release(0));
+    let in_the_entry = fixture.submit(release(0));
     assert!(in_the_entry.await.is_err(), "its outcome is unknown");
-    let (reply, _heard) = oneshot::channel();
-    assert_eq!(bench.batcher.submit(release(1), Some(reply)), not_leader());
+    let (reply, _outcome) = oneshot::channel();
+    assert_eq!(fixture.batcher.submit(release(1), Some(reply)), not_leader());
 }

@@ -15,7 +15,7 @@ use oarlock_storage::mutex::lock;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
-use super::{RaftReplicator, leads_by};
+use super::{RaftReplicator, own_leader_id};
 use crate::clock;
 
 /// Shortest time without a commit that is reported as a stall.
@@ -24,10 +24,10 @@ const STALL_MIN: Duration = Duration::from_secs(3);
 /// Time between reporting a stall and stepping down.
 const STEP_DOWN_AFTER: Duration = Duration::from_secs(2);
 
-/// How long a slow commit raises the threshold.
+/// Time for which a slow commit raises the threshold.
 const LATENCY_RETENTION: Duration = Duration::from_mins(1);
 
-/// How long a stall stays visible after it ended, so that `doctor` and Prometheus see it even
+/// Time for which an ended stall stays visible, so that `doctor` and Prometheus see it even
 /// though the cluster recovered within seconds.
 const REPORT_RETENTION: Duration = Duration::from_mins(5);
 
@@ -110,7 +110,7 @@ impl RaftReplicator {
     /// Returns the applied index if this node leads a quorum and has unapplied entries.
     fn blocked_at(&self) -> Option<u64> {
         let vote = self.raft.server_metrics().borrow_watched().vote;
-        leads_by(&vote, self.node_id)?;
+        own_leader_id(&vote, self.node_id)?;
         let watched = self.raft.data_metrics();
         let data = watched.borrow_watched();
         let quorum_age = clock::age_of(data.last_quorum_acked?.into_inner());
@@ -127,11 +127,11 @@ impl RaftReplicator {
         let voters = self.members().iter().filter(|member| member.voter).count();
         let successors = self.successors();
         let vote = self.raft.server_metrics().borrow_watched().vote;
-        let is_offered = *self.offered.borrow() == leads_by(&vote, self.node_id);
-        if successors.len() > voters / 2 && !is_offered {
+        let is_transferring = *self.transferring.borrow() == own_leader_id(&vote, self.node_id);
+        if successors.len() > voters / 2 && !is_transferring {
             tracing::warn!("this node gives up leadership, because it cannot commit");
             // The offer fails only if this node is stopping.
-            let _ = self.offer(successors[0]).await;
+            let _ = self.trigger_transfer(successors[0]).await;
         }
     }
 }

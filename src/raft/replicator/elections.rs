@@ -1,17 +1,20 @@
-//! Stands for election as soon as the lease of a lost leader has ended.
+//! Starts an election as soon as the lease of a lost leader expires.
 //!
 //! ```text
 //!  last message of the leader ── leader lease ──┬─ step ─┬─ step ─┬─ step ─┬─ …
 //!                                     lease ends    node 3   node 2   node 3
 //! ```
-//! openraft waits for a random election timeout after the lease, so that two followers seldom stand at once. Turns do the
-//! same without the wait. A turn is only a pre-vote, which voters refuse while their own lease lasts or if their log is
-//! longer. So a follower that cannot win costs one step, and disturbs no leader. If all turns fail, openraft's timer goes on.
+//!
+//! openraft adds a random election timeout to the lease, so that two followers rarely campaign at
+//! the same time. This module avoids that wait by giving each follower fixed time slots. A slot
+//! starts only a pre-vote, which a voter rejects while its own view of the lease is valid or if its
+//! log is longer. A follower that cannot win therefore costs one step and disturbs no leader. If
+//! all slots fail, openraft's timer takes over.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use oarlock_service::call::NodeId;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::types::TypeConfig;
 use openraft::RaftState;
 use openraft::type_config::alias::InstantOf;
@@ -21,30 +24,32 @@ use tokio::time::sleep;
 use super::RaftReplicator;
 use crate::clock;
 
-/// Turns in one heartbeat. A step of 25 ms is long enough for an election within a region. With longer ways two followers
-/// stand at once, and the higher id wins.
+/// Number of election slots per heartbeat interval. The default step of 25 ms is enough for an
+/// election within a region. With higher latency two followers campaign concurrently, and the
+/// higher id wins.
 const STEPS_PER_HEARTBEAT: u32 = 4;
 
-/// Turns of each follower. Together they outlast one heartbeat, by which the leases of two followers may differ.
+/// Number of slots per follower. Together they last longer than one heartbeat interval, which is
+/// how far the lease ends of two followers may differ.
 const ROUNDS: u32 = 3;
 
-/// A voter that follows a leader.
+/// A voting follower's last contact with its leader, and its rank among the candidates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Following {
+struct FollowerState {
     contact_at: InstantOf<TypeConfig>,
-    order: Order,
+    rank: ElectionRank,
 }
 
-/// The place of a node among the voters that may succeed a leader.
+/// A follower's position in the election order: `ahead` of the `all` voting followers precede it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Order {
+struct ElectionRank {
     ahead: u32,
     all: u32,
 }
 
-impl Order {
-    /// Higher ids come first, because they win a tie: a later turn then cannot displace a candidate. `None` if the node is
-    /// the leader or has no vote.
+impl ElectionRank {
+    /// Ranks higher ids first. They win a tie, so a later slot cannot displace a candidate. Returns
+    /// `None` for the leader and for learners.
     fn of(node_id: NodeId, leader: NodeId, voters: impl Iterator<Item = NodeId>) -> Option<Self> {
         let followers: Vec<NodeId> = voters.filter(|id| *id != leader).collect();
         let ahead = followers.iter().filter(|id| **id > node_id).count().try_into().ok()?;
@@ -52,26 +57,28 @@ impl Order {
         followers.contains(&node_id).then_some(Self { ahead, all })
     }
 
-    /// The turns of this node, in steps after the end of the lease.
-    fn turns(self) -> impl Iterator<Item = u32> {
+    /// Returns this node's slots, in steps after the end of the leader lease.
+    fn slots(self) -> impl Iterator<Item = u32> {
         (0..ROUNDS).map(move |round| round * self.all + self.ahead + 1)
     }
 }
 
 impl RaftReplicator {
-    /// Never returns.
-    pub(super) async fn stand_in_turn(&self) {
+    /// Triggers a pre-vote in each of this node's slots while the leader is unresponsive. Never
+    /// returns.
+    pub(super) async fn campaign_after_leader_loss(&self) {
         loop {
-            let Some((following, turn)) = self.next_turn().await else {
-                // The first turn after a new leader is a whole lease away.
+            let Some((follower_state, slot)) = self.next_slot().await else {
+                // The first slot under a new leader is at least one lease away.
                 sleep(self.leader_lease / 2).await;
                 continue;
             };
-            let silence = || clock::age_of(following.contact_at);
-            sleep(turn.saturating_sub(silence())).await;
-            // A node that wakes late was paused itself, and messages of the leader may wait in its sockets.
-            if self.following().await == Some(following)
-                && silence() < turn + self.heartbeat_interval
+            let silence = || clock::age_of(follower_state.contact_at);
+            sleep(slot.saturating_sub(silence())).await;
+            // If this task wakes late, the process was paused, and the leader's messages may be
+            // waiting in the socket buffers.
+            if self.follower_state().await == Some(follower_state)
+                && silence() < slot + self.heartbeat_interval
                 && !self.peers.local.are_elections_paused.load(Ordering::Relaxed)
             {
                 // This fails only if the node is stopping.
@@ -80,25 +87,25 @@ impl RaftReplicator {
         }
     }
 
-    /// Returns for how long the leader has to be silent until the next turn of this node.
-    async fn next_turn(&self) -> Option<(Following, Duration)> {
-        let following = self.following().await?;
-        let silence = clock::age_of(following.contact_at);
+    /// Returns this node's next slot, as the time since the last contact with the leader.
+    async fn next_slot(&self) -> Option<(FollowerState, Duration)> {
+        let follower_state = self.follower_state().await?;
+        let silence = clock::age_of(follower_state.contact_at);
         let step = self.heartbeat_interval / STEPS_PER_HEARTBEAT;
-        let mut turns = following.order.turns().map(|steps| self.leader_lease + step * steps);
-        Some((following, turns.find(|turn| *turn > silence)?))
+        let mut slots = follower_state.rank.slots().map(|steps| self.leader_lease + step * steps);
+        Some((follower_state, slots.find(|slot| *slot > silence)?))
     }
 
-    /// `None` also once this node has voted for a candidate, or is one.
-    async fn following(&self) -> Option<Following> {
+    /// Returns `None` unless this node is a voter that follows an elected leader.
+    async fn follower_state(&self) -> Option<FollowerState> {
         let node_id = self.node_id;
-        let look = move |state: &RaftState<TypeConfig>| {
+        let read = move |state: &RaftState<TypeConfig>| {
             let vote = Some(state.vote_ref()).filter(|vote| vote.is_committed())?;
             let voters = state.membership_state.effective().voter_ids();
-            let order = Order::of(node_id, *vote.leader_id().node_id(), voters)?;
-            Some(Following { contact_at: state.vote_last_modified()?, order })
+            let rank = ElectionRank::of(node_id, *vote.leader_id().node_id(), voters)?;
+            Some(FollowerState { contact_at: state.vote_last_modified()?, rank })
         };
-        self.raft.with_raft_state(look).await.ok().flatten()
+        self.raft.with_raft_state(read).await.ok().flatten()
     }
 }
 
@@ -107,13 +114,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn followers_take_turns_and_the_leader_and_learners_have_none() {
-        let turns = |node_id| {
-            let order = Order::of(node_id, 2, [1, 2, 7].into_iter());
-            order.map(|order| order.turns().collect::<Vec<_>>())
+    fn only_voting_followers_get_election_slots() {
+        let slots = |node_id| {
+            let rank = ElectionRank::of(node_id, 2, [1, 2, 7].into_iter());
+            rank.map(|rank| rank.slots().collect::<Vec<_>>())
         };
-        assert_eq!(turns(7), Some(vec![1, 3, 5]));
-        assert_eq!(turns(1), Some(vec![2, 4, 6]));
-        assert_eq!((turns(2), turns(9)), (None, None));
+        assert_eq!(slots(7), Some(vec![1, 3, 5]));
+        assert_eq!(slots(1), Some(vec![2, 4, 6]));
+        assert_eq!((slots(2), slots(9)), (None, None));
     }
 }

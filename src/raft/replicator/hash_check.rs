@@ -1,57 +1,61 @@
-//! Compares the state of this leader with those of the other members.
+//! Detects diverged replicas by comparing state hashes.
 //!
-//! Members that applied the same entries have the same rows. Each one knows the sum of its rows at some
-//! entries. If two sums of one entry differ, a disk or a memory is damaged, or an earlier build stored
-//! a wrong state, and a member may have forgotten who holds a lock. A leader grants nothing unless a
-//! majority agrees with it, and gives way to a member with which a majority agrees.
+//! Members that applied the same entries must have the same rows, and each member keeps the hash of
+//! its rows at some recent log indexes. Different hashes at one index mean corrupt memory, a
+//! corrupt disk, or a wrong state that an earlier release stored. A diverged member may have lost a
+//! holder, and would grant that lock again.
+//!
+//! If any member differs from the leader, the leader grants locks only while a quorum agrees with
+//! it. Otherwise it raises the `states-differ` alarm, and transfers leadership if a quorum agrees
+//! with another member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use oarlock_service::call::{Call, NodeId, Reply, ReplyBody};
-use oarlock_service::stoppage::Stoppage;
+use oarlock_service::rpc::alarm::Alarm;
+use oarlock_service::rpc::messages::{NodeId, ResponseBody, RpcRequest, RpcResponse};
 use oarlock_storage::mutex::lock;
 use oarlock_storage::state_machine::StateHash;
 
 use super::RaftReplicator;
 
-/// Time between two comparisons.
+/// Interval between two periodic checks.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// A member that has not answered by then is compared the next time.
-const ANSWER_DEADLINE: Duration = Duration::from_millis(200);
+/// A member that does not respond within this time is skipped until the next check.
+const RESPONSE_DEADLINE: Duration = Duration::from_millis(200);
 
-/// A new leader waits so long at most until it can compare its state with a majority. Usually that takes
-/// one round trip.
+/// Maximum time that a new leader spends on the check before it serves. The check usually takes one
+/// round trip.
 const FIRST_DEADLINE: Duration = Duration::from_millis(300);
 
-/// Pause before members are asked again that had no sum of a common entry.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Delay before a new leader retries a check in which a member had no hash at a common index.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What the last comparison found.
+/// The result of comparing the leader's state hashes with those of the other voters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Verdict {
-    /// Members whose state differs from that of this leader.
+pub(super) struct HashCheckResult {
+    /// Members whose state differs from the leader's.
     pub(super) different: BTreeSet<NodeId>,
-    /// Whether no majority agrees with this leader, although some members could be compared.
-    pub(super) is_doubtful: bool,
-    /// A member with which a majority agrees.
-    better: Option<NodeId>,
+    /// Whether some member differs and no quorum agrees with the leader.
+    pub(super) lacks_quorum: bool,
+    /// A differing member with which a quorum agrees, and which should therefore be the leader.
+    successor: Option<NodeId>,
 }
 
-type Sums = BTreeMap<NodeId, Vec<StateHash>>;
+type MemberHashes = BTreeMap<NodeId, Vec<StateHash>>;
 
-/// Whether two members have the same state at the newest entry of which both know the sum; `None` if
-/// there is none.
+/// Compares two members at the latest index for which both have a hash. Returns `None` if there is
+/// no such index.
 fn agree(one: &[StateHash], other: &[StateHash]) -> Option<bool> {
     let sum_at = |index| other.iter().rev().find(|(at, _)| *at == index).map(|(_, sum)| *sum);
     one.iter().rev().find_map(|(index, sum)| Some(sum_at(*index)? == *sum))
 }
 
-/// Judges the state of the member `own`. `voters` are those of the cluster.
-fn judge(own: NodeId, sums: &Sums, voters: &BTreeSet<NodeId>) -> Verdict {
+/// Evaluates the collected hashes from the point of view of the leader `own`.
+fn evaluate(own: NodeId, sums: &MemberHashes, voters: &BTreeSet<NodeId>) -> HashCheckResult {
     let compare = |one: NodeId, other: NodeId| agree(sums.get(&one)?, sums.get(&other)?);
     let supporters = |of: NodeId| {
         voters.iter().filter(|id| **id == of || compare(of, **id) == Some(true)).count()
@@ -59,26 +63,32 @@ fn judge(own: NodeId, sums: &Sums, voters: &BTreeSet<NodeId>) -> Verdict {
     let different: BTreeSet<NodeId> =
         sums.keys().copied().filter(|id| *id != own && compare(own, *id) == Some(false)).collect();
     let needed = voters.len() / 2 + 1;
-    let is_doubtful = !different.is_empty() && supporters(own) < needed;
+    let lacks_quorum = !different.is_empty() && supporters(own) < needed;
     let mut others = different.iter().copied().filter(|id| voters.contains(id));
-    let better = others.find(|id| is_doubtful && supporters(*id) >= needed);
-    Verdict { different, is_doubtful, better }
+    let successor = others.find(|id| lacks_quorum && supporters(*id) >= needed);
+    HashCheckResult { different, lacks_quorum, successor }
 }
 
-/// Whether a member has another state than `own`. Then the others have to decide.
-fn any_differs(own: NodeId, sums: &Sums) -> bool {
+/// Returns whether any member differs from `own`, in which case all voters have to be queried.
+fn any_differs(own: NodeId, sums: &MemberHashes) -> bool {
     sums.values().any(|other| agree(&sums[&own], other) == Some(false))
 }
 
-/// Whether a member that differed could not be compared this time. Its silence proves nothing.
-fn is_silent(before: &Verdict, own: NodeId, sums: &Sums, voters: &BTreeSet<NodeId>) -> bool {
+/// Returns whether a voter that differed in the previous check could not be compared in this one.
+/// The previous result then remains in force.
+fn is_inconclusive(
+    before: &HashCheckResult,
+    own: NodeId,
+    sums: &MemberHashes,
+    voters: &BTreeSet<NodeId>,
+) -> bool {
     let compared = |id| sums.get(id).and_then(|other| agree(&sums[&own], other));
     before.different.iter().any(|id| voters.contains(id) && compared(id).is_none())
 }
 
 impl RaftReplicator {
-    /// Compares the states again and again while this node leads.
-    pub(super) async fn keep_comparing(&self) {
+    /// Checks the hashes periodically while this node is the leader. Never returns.
+    pub(super) async fn check_hashes_periodically(&self) {
         let mut ticks = tokio::time::interval(INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -89,74 +99,77 @@ impl RaftReplicator {
         }
     }
 
-    /// Compares the states before a new leader serves. Ends when a majority is compared, or when waiting
-    /// longer would cost clients more than it tells.
-    pub(super) async fn compare_first(&self) {
-        *lock(&self.verdict) = Verdict::default();
+    /// Checks the hashes before a new leader serves. Returns when a quorum was compared, or after
+    /// [`FIRST_DEADLINE`], because clients are waiting.
+    pub(super) async fn check_hashes_before_serving(&self) {
+        *lock(&self.hash_check) = HashCheckResult::default();
         let compared = async {
             while !self.compare(|voters| voters / 2 + 1).await {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
-        // The caller goes on after the deadline, too.
+        // The leader also serves if the deadline passes.
         let _ = tokio::time::timeout(FIRST_DEADLINE, compared).await;
     }
 
-    /// Compares the states of as many voters as `enough` says, this leader among them. Returns whether a
-    /// majority is compared. A member that is down or runs an older build cannot be, and counts.
+    /// Queries voters until `enough(voters)` have responded, the leader included, or all of them if
+    /// one differs.
+    ///
+    /// Returns false if a response had no index in common with the leader, so that a retry may
+    /// help. A member that is down or runs an older release does not cause a retry.
     async fn compare(&self, enough: impl Fn(usize) -> usize) -> bool {
         let voters: BTreeSet<NodeId> =
             self.members().iter().filter(|member| member.voter).map(|member| member.id).collect();
-        let mut sums = Sums::from([(self.node_id, self.machine.sums())]);
+        let mut sums = MemberHashes::from([(self.node_id, self.machine.sums())]);
         let others = voters.iter().copied().filter(|id| *id != self.node_id);
-        let mut asked: FuturesUnordered<_> = others.map(|id| self.sums_of(id)).collect();
+        let mut requests: FuturesUnordered<_> = others.map(|id| self.fetch_hashes(id)).collect();
         while (sums.len() < enough(voters.len()) || any_differs(self.node_id, &sums))
-            && let Some((id, found)) = asked.next().await
+            && let Some((id, found)) = requests.next().await
         {
             sums.extend(found.map(|found| (id, found)));
         }
-        drop(asked);
+        drop(requests);
         let own = &sums[&self.node_id];
         let waits = sums.values().any(|other| agree(own, other).is_none());
-        let before = lock(&self.verdict).clone();
-        if !is_silent(&before, self.node_id, &sums, &voters) {
-            self.conclude(judge(self.node_id, &sums, &voters)).await;
+        let before = lock(&self.hash_check).clone();
+        if !is_inconclusive(&before, self.node_id, &sums, &voters) {
+            self.conclude(evaluate(self.node_id, &sums, &voters)).await;
         }
         !waits
     }
 
-    async fn sums_of(&self, id: NodeId) -> (NodeId, Option<Vec<StateHash>>) {
-        let request = self.peers.forward(id, None, Call::StateSums);
-        let answer = tokio::time::timeout(ANSWER_DEADLINE, request).await;
-        let found = match answer {
-            Ok(Ok(Reply { body: ReplyBody::StateSums(found), .. })) => Some(found),
+    async fn fetch_hashes(&self, id: NodeId) -> (NodeId, Option<Vec<StateHash>>) {
+        let request = self.peers.forward(id, None, RpcRequest::StateHashes);
+        let response = tokio::time::timeout(RESPONSE_DEADLINE, request).await;
+        let found = match response {
+            Ok(Ok(RpcResponse { body: ResponseBody::StateHashes(found), .. })) => Some(found),
             Ok(Ok(_) | Err(_)) | Err(_) => None,
         };
         (id, found)
     }
 
-    async fn conclude(&self, verdict: Verdict) {
-        let before = std::mem::replace(&mut *lock(&self.verdict), verdict.clone());
-        if before == verdict {
+    async fn conclude(&self, result: HashCheckResult) {
+        let before = std::mem::replace(&mut *lock(&self.hash_check), result.clone());
+        if before == result {
             return;
         }
-        let Verdict { different, is_doubtful, better } = verdict;
+        let HashCheckResult { different, lacks_quorum, successor } = result;
         if different.is_empty() {
             tracing::info!("the states of the members agree again");
-        } else if !is_doubtful {
+        } else if !lacks_quorum {
             tracing::error!(
                 ?different,
                 "members have another state than the majority: replace them"
             );
-        } else if let Some(to) = better {
+        } else if let Some(to) = successor {
             tracing::error!(
                 to,
                 "this leader has another state than the majority: it gives way; replace it"
             );
-            // The offer fails only if this node is stopping.
-            let _ = self.offer(to).await;
+            // This fails only if the node is stopping.
+            let _ = self.trigger_transfer(to).await;
         } else {
-            tracing::error!(?different, "{}", Stoppage::StatesDiffer.detail());
+            tracing::error!(?different, "{}", Alarm::StatesDiffer.detail());
         }
     }
 }
@@ -165,40 +178,52 @@ impl RaftReplicator {
 mod tests {
     use super::*;
 
-    fn verdict(sums: [&[StateHash]; 3]) -> Verdict {
+    fn result(sums: [&[StateHash]; 3]) -> HashCheckResult {
         let sums = (1..).zip(sums.map(<[StateHash]>::to_vec)).collect();
-        judge(1, &sums, &BTreeSet::from([1, 2, 3]))
+        evaluate(1, &sums, &BTreeSet::from([1, 2, 3]))
     }
 
     #[test]
-    fn a_leader_serves_unless_no_majority_agrees_with_it() {
+    fn diverged_leader_needs_quorum_of_matching_hashes() {
         let same: &[StateHash] = &[(1_024, 5), (1_100, 6)];
         let other: &[StateHash] = &[(1_024, 7)];
         let third: &[StateHash] = &[(1_024, 8), (1_030, 6)];
-        assert_eq!(verdict([same, same, same]), Verdict::default());
-        assert_eq!(verdict([same, same, &[]]), Verdict::default());
-        assert_eq!(verdict([same, &[], &[]]), Verdict::default(), "they may run an older build");
-        assert_eq!(verdict([same, &[(9, 1)], &[]]), Verdict::default(), "no common entry");
-        let one = Verdict { different: BTreeSet::from([3]), ..Verdict::default() };
-        assert_eq!(verdict([same, same, other]), one);
-        let outvoted =
-            Verdict { different: BTreeSet::from([2, 3]), is_doubtful: true, better: Some(2) };
-        assert_eq!(verdict([same, other, other]), outvoted);
-        assert_eq!(verdict([same, other, third]), Verdict { better: None, ..outvoted });
-        let alone = Verdict { different: BTreeSet::from([2]), is_doubtful: true, better: None };
-        assert_eq!(verdict([same, other, &[]]), alone, "the third one may be down");
+        assert_eq!(result([same, same, same]), HashCheckResult::default());
+        assert_eq!(result([same, same, &[]]), HashCheckResult::default());
+        assert_eq!(
+            result([same, &[], &[]]),
+            HashCheckResult::default(),
+            "they may run an older build"
+        );
+        assert_eq!(result([same, &[(9, 1)], &[]]), HashCheckResult::default(), "no common entry");
+        let one = HashCheckResult { different: BTreeSet::from([3]), ..HashCheckResult::default() };
+        assert_eq!(result([same, same, other]), one);
+        let outvoted = HashCheckResult {
+            different: BTreeSet::from([2, 3]),
+            lacks_quorum: true,
+            successor: Some(2),
+        };
+        assert_eq!(result([same, other, other]), outvoted);
+        assert_eq!(result([same, other, third]), HashCheckResult { successor: None, ..outvoted });
+        let alone =
+            HashCheckResult { different: BTreeSet::from([2]), lacks_quorum: true, successor: None };
+        assert_eq!(result([same, other, &[]]), alone, "the third one may be down");
     }
 
     #[test]
-    fn the_silence_of_a_member_that_differed_changes_no_verdict() {
+    fn hash_check_is_inconclusive_if_diverged_member_is_unresponsive() {
         let voters = BTreeSet::from([1, 2, 3]);
-        let before = Verdict { different: BTreeSet::from([2]), is_doubtful: true, better: None };
+        let before =
+            HashCheckResult { different: BTreeSet::from([2]), lacks_quorum: true, successor: None };
         let own = (1, vec![(1_024, 5)]);
-        let silent = |sums: Sums| is_silent(&before, 1, &sums, &voters);
-        assert!(silent(Sums::from([own.clone()])));
-        assert!(silent(Sums::from([own.clone(), (2, vec![(9, 5)])])), "no common entry");
-        assert!(!silent(Sums::from([own.clone(), (2, vec![(1_024, 5)])])), "it was replaced");
-        assert!(any_differs(1, &Sums::from([own.clone(), (2, vec![(1_024, 7)])])));
-        assert!(!any_differs(1, &Sums::from([own, (2, vec![(1_024, 5)])])));
+        let silent = |sums: MemberHashes| is_inconclusive(&before, 1, &sums, &voters);
+        assert!(silent(MemberHashes::from([own.clone()])));
+        assert!(silent(MemberHashes::from([own.clone(), (2, vec![(9, 5)])])), "no common entry");
+        assert!(
+            !silent(MemberHashes::from([own.clone(), (2, vec![(1_024, 5)])])),
+            "it was replaced"
+        );
+        assert!(any_differs(1, &MemberHashes::from([own.clone(), (2, vec![(1_024, 7)])])));
+        assert!(!any_differs(1, &MemberHashes::from([own, (2, vec![(1_024, 5)])])));
     }
 }

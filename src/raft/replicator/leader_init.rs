@@ -1,4 +1,4 @@
-//! Begins a leadership: what a new leader does before it serves.
+//! The steps that a newly elected leader takes before it serves clients.
 
 use std::time::Duration;
 
@@ -9,12 +9,13 @@ use openraft::async_runtime::WatchReceiver;
 
 use super::RaftReplicator;
 
-/// Pause before the first entry of a leadership is proposed again after a refusal.
+/// Delay before the first command of a leadership is proposed again after a failure.
 const BEGIN_RETRY: Duration = Duration::from_millis(20);
 
 impl RaftReplicator {
-    /// Waits for the blank entry of this leadership, starts the lease clock from the state machine,
-    /// and has `DetachAll` applied. The caller drops this future when the leadership changes.
+    /// Waits until the blank entry of this leadership is applied, starts the lease clock from the
+    /// state machine's time, commits `DetachAll` and checks the state hashes. The caller drops this
+    /// future if the leadership changes.
     pub(super) async fn begin(&self, leader: CommittedLeaderId) {
         let mut metrics = self.raft.data_metrics();
         loop {
@@ -30,17 +31,17 @@ impl RaftReplicator {
             let (base, level) = self.machine.with(|machine| (machine.now(), machine.level()));
             self.peers.local.levels.applied(level);
             if base == LeaseTime(0) {
-                self.await_builds().await;
+                self.await_feature_levels().await;
             }
             match self.batcher.begin(leader, base, level).await {
                 Ok(Ok(_)) => {
-                    self.compare_first().await;
+                    self.check_hashes_before_serving().await;
                     return self.batcher.open(leader);
                 }
                 // Leadership is already being transferred to another node.
                 Ok(Err(ProposeError::NotLeader(Some(to)))) if to != self.node_id => {
                     self.batcher.end();
-                    self.offered.send_replace(Some(leader));
+                    self.transferring.send_replace(Some(leader));
                     return std::future::pending().await;
                 }
                 Ok(Err(_)) | Err(_) => self.batcher.end(),
@@ -49,15 +50,17 @@ impl RaftReplicator {
         }
     }
 
-    /// Waits until the first leader of a new cluster has heard which build each member runs. The log then
-    /// begins at the level of this build, and a node that says it is ready refuses no command for it.
-    async fn await_builds(&self) {
+    /// Waits until every member of a new cluster has announced its feature level.
+    ///
+    /// The log then starts at the level of this release. Otherwise a node could report that it is
+    /// ready and still reject commands that need a higher level.
+    async fn await_feature_levels(&self) {
         let all_know = async {
-            while self.batcher.known_to_all() < self.peers.local.levels.aim() {
+            while self.batcher.common_level() < self.peers.local.levels.target() {
                 tokio::time::sleep(self.heartbeat_interval / 4).await;
             }
         };
-        // A member that died at once, or runs an older build, must not keep the others from serving.
+        // A member that is down or runs an older release must not keep the cluster from serving.
         let _ = tokio::time::timeout(2 * self.leader_lease, all_know).await;
     }
 }

@@ -1,10 +1,12 @@
-//! Logs who leads and why: one line for each leader, one when no leader with a majority is in reach,
-//! and one when there is one again.
+//! Logs leader changes and their causes.
+//!
+//! A node logs one line for each new leader, one when it loses contact with any leader that has a
+//! quorum, and one when contact is restored.
 
 use std::time::Duration;
 
-use oarlock_service::call::NodeId;
 use oarlock_service::replicator::Leadership;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::mutex::lock;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
@@ -13,27 +15,28 @@ use tokio::time::Instant;
 use super::RaftReplicator;
 use crate::clock;
 
-/// Age of the last contact up to which a leader is in reach, as for `/readyz`.
-const IN_REACH: Duration = Duration::from_secs(3);
+/// Maximum age of the last contact at which a leader is considered reachable, as for `/readyz`.
+const CONTACT_AGE_MAX: Duration = Duration::from_secs(3);
 
-/// An election ends within this time.
-const ELECTED: Duration = Duration::from_secs(5);
+/// Time for which a missing leader is not logged, because an election completes within it.
+const ELECTION_GRACE: Duration = Duration::from_secs(5);
 
-/// A node that has just started waits this long for a leader: the other nodes may still be starting.
-const STARTED: Duration = Duration::from_secs(10);
+/// The same grace period after startup, when the other nodes may still be starting.
+const STARTUP_GRACE: Duration = Duration::from_secs(10);
 
 /// A leader and its term.
 type Leader = (NodeId, u64);
 
-/// What the log said last.
+/// Tracks what was logged about leaders, so that each event is logged once.
 struct LeaderLog {
     leader: Option<Leader>,
-    /// Since when no leader with a majority is in reach.
+    /// The time since which no leader with a quorum has been reachable.
     lost_at: Option<Instant>,
-    /// The newest contact with such a leader. A deposed leader falls back to an older one.
+    /// The latest contact with such a leader. It is stored because the age that a deposed leader
+    /// reports falls back to an older contact.
     reached_at: Instant,
     is_loss_logged: bool,
-    patience: Duration,
+    grace: Duration,
 }
 
 impl LeaderLog {
@@ -43,23 +46,27 @@ impl LeaderLog {
             lost_at: Some(started_at),
             reached_at: started_at,
             is_loss_logged: false,
-            patience: STARTED,
+            grace: STARTUP_GRACE,
         }
     }
 
-    /// Says why there is another leader. `offers` are the last ones that offered their role. `None` if
-    /// the leader is known.
-    fn news(&mut self, leader: Leader, offers: [Option<Leader>; 2]) -> Option<String> {
+    /// Returns the cause of a leader change, or `None` if `leader` was already logged. `transfers`
+    /// are the latest leaders that started a leadership transfer.
+    fn describe_change(
+        &mut self,
+        leader: Leader,
+        transfers: [Option<Leader>; 2],
+    ) -> Option<String> {
         let before = self.leader.replace(leader);
         if before == Some(leader) {
             return None;
         }
         let (id, term) = leader;
-        // The newest leader that this node knows offered its role, and not an earlier one.
+        // A transfer explains the change only if no later leader was seen after it.
         let is_cause = |(from, at): &Leader| {
             *from != id && *at < term && before.is_none_or(|(_, known)| known <= *at)
         };
-        Some(match (offers.into_iter().flatten().find(is_cause), before) {
+        Some(match (transfers.into_iter().flatten().find(is_cause), before) {
             (Some((from, _)), _) => format!("node {from} handed leadership over"),
             (_, Some((last, _))) if last != id => format!("elected, because node {last} was lost"),
             (_, Some(_)) => "elected again".to_owned(),
@@ -67,15 +74,15 @@ impl LeaderLog {
         })
     }
 
-    /// Compares the age of the last contact with a leader that has a majority. Returns a line that is
-    /// due: how long there was none, and whether there is one again.
-    fn touch(&mut self, age: Option<Duration>, now: Instant) -> Option<(Duration, bool)> {
-        // A new leader begins without an age.
+    /// Records the age of the last contact with a leader that has a quorum. If a line has to be
+    /// logged, returns the duration of the outage and whether it has ended.
+    fn observe_contact(&mut self, age: Option<Duration>, now: Instant) -> Option<(Duration, bool)> {
+        // A new leader has no quorum age yet.
         let contact_at = now.checked_sub(age.unwrap_or_default()).unwrap_or(now);
-        if age.is_some_and(|age| age <= IN_REACH) {
+        if age.is_some_and(|age| age <= CONTACT_AGE_MAX) {
             self.reached_at = contact_at;
             let lost_at = self.lost_at.take();
-            self.patience = ELECTED;
+            self.grace = ELECTION_GRACE;
             if !std::mem::take(&mut self.is_loss_logged) {
                 return None;
             }
@@ -83,7 +90,7 @@ impl LeaderLog {
         }
         let lost_at = *self.lost_at.get_or_insert(contact_at.max(self.reached_at));
         let lasted = now.saturating_duration_since(lost_at);
-        if self.is_loss_logged || lasted < self.patience {
+        if self.is_loss_logged || lasted < self.grace {
             return None;
         }
         self.is_loss_logged = true;
@@ -92,12 +99,13 @@ impl LeaderLog {
 }
 
 impl RaftReplicator {
-    /// Time since this node knew of a leader with a majority. A node that catches up knows of one.
+    /// Returns the time since this node last had contact with a leader that has a quorum. Unlike
+    /// the staleness, this is also low on a follower that is still catching up.
     pub fn contact_age(&self) -> Option<Duration> {
-        self.quorum_age().or_else(|| lock(&self.beacons).contact_age(clock::now()))
+        self.quorum_age().or_else(|| lock(&self.staleness_tracker).contact_age(clock::now()))
     }
 
-    /// Never returns.
+    /// Logs leader changes and outages. Never returns.
     pub(super) async fn log_leaders(&self) {
         let mut leadership = self.leadership.subscribe();
         let mut ticks = tokio::time::interval(self.heartbeat_interval);
@@ -105,19 +113,19 @@ impl RaftReplicator {
         let mut logged = LeaderLog::new(clock::now());
         loop {
             let Leadership { leader_id, term, serving_here } = *leadership.borrow_and_update();
-            // A node that won an election leads once it serves.
+            // A node that won an election is logged as the leader only once it serves.
             let leader = leader_id.filter(|id| *id != self.node_id || serving_here);
-            let offers = self.peers.local.last_offers();
+            let transfers = self.peers.local.last_transfers();
             let contact_age = self.contact_age();
-            // After a start, the stored vote names a leader that may be gone.
+            // After a restart, the stored vote may name a leader that no longer exists.
             let is_confirmed = logged.leader.is_some() || contact_age.is_some();
             if let Some(leader) = leader
                 && is_confirmed
-                && let Some(why) = logged.news((leader, term), offers)
+                && let Some(why) = logged.describe_change((leader, term), transfers)
             {
                 tracing::info!(leader, term, "node {leader} leads: {why}");
             }
-            match logged.touch(contact_age, clock::now()) {
+            match logged.observe_contact(contact_age, clock::now()) {
                 Some((lasted, false)) => tracing::warn!(
                     "no leader with a majority is in reach for {} s: this node grants and releases no lock. If a majority \
                      is lost for good, see `oarlock restore --help`",
@@ -137,7 +145,7 @@ impl RaftReplicator {
         }
     }
 
-    /// Logs why Raft ended, unless it was asked to.
+    /// Logs the error that stopped Raft, unless it was a regular shutdown.
     pub(super) fn log_end(&self) {
         let watched = self.raft.metrics();
         let metrics = watched.borrow_watched();
@@ -154,36 +162,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_leader_is_told_once_with_the_reason() {
+    fn leader_change_is_logged_once_with_cause() {
         let mut logged = LeaderLog::new(clock::now());
-        let mut news = |leader, offer| logged.news(leader, [None, offer]).unwrap_or_default();
-        assert!(news((1, 1), None).contains("first"));
-        assert_eq!(news((1, 1), None), "");
-        assert_eq!(news((2, 2), Some((1, 1))), "node 1 handed leadership over");
-        assert_eq!(news((2, 2), Some((1, 1))), "");
-        assert_eq!(news((3, 4), Some((1, 1))), "elected, because node 2 was lost");
-        assert_eq!(news((3, 6), Some((1, 1))), "elected again");
+        let mut describe_change =
+            |leader, transfer| logged.describe_change(leader, [None, transfer]).unwrap_or_default();
+        assert!(describe_change((1, 1), None).contains("first"));
+        assert_eq!(describe_change((1, 1), None), "");
+        assert_eq!(describe_change((2, 2), Some((1, 1))), "node 1 handed leadership over");
+        assert_eq!(describe_change((2, 2), Some((1, 1))), "");
+        assert_eq!(describe_change((3, 4), Some((1, 1))), "elected, because node 2 was lost");
+        assert_eq!(describe_change((3, 6), Some((1, 1))), "elected again");
     }
 
     #[test]
-    fn a_lost_majority_is_told_once_and_so_is_its_return() {
+    fn quorum_loss_and_recovery_are_logged_once() {
         let started = clock::now();
         let at = |s| started + Duration::from_secs(s);
         let mut logged = LeaderLog::new(started);
         let (fresh, old) = (Some(Duration::ZERO), Some(Duration::from_secs(4)));
-        assert_eq!(logged.touch(None, at(5)), None, "the others start as well");
-        assert_eq!(logged.touch(fresh, at(6)), None);
-        assert_eq!(logged.touch(Some(Duration::from_secs(2)), at(8)), None, "an election");
-        assert_eq!(logged.touch(None, at(9)), None, "a new leader");
-        assert_eq!(logged.touch(fresh, at(10)), None);
-        assert_eq!(logged.touch(old, at(14)), None);
-        assert_eq!(logged.touch(old, at(15)), Some((ELECTED, false)));
-        assert_eq!(logged.touch(old, at(20)), None);
-        assert_eq!(logged.touch(fresh, at(30)), Some((Duration::from_secs(20), true)));
-        assert_eq!(logged.touch(fresh, at(31)), None);
+        assert_eq!(logged.observe_contact(None, at(5)), None, "the others start as well");
+        assert_eq!(logged.observe_contact(fresh, at(6)), None);
+        assert_eq!(
+            logged.observe_contact(Some(Duration::from_secs(2)), at(8)),
+            None,
+            "an election"
+        );
+        assert_eq!(logged.observe_contact(None, at(9)), None, "a new leader");
+        assert_eq!(logged.observe_contact(fresh, at(10)), None);
+        assert_eq!(logged.observe_contact(old, at(14)), None);
+        assert_eq!(logged.observe_contact(old, at(15)), Some((ELECTION_GRACE, false)));
+        assert_eq!(logged.observe_contact(old, at(20)), None);
+        assert_eq!(logged.observe_contact(fresh, at(30)), Some((Duration::from_secs(20), true)));
+        assert_eq!(logged.observe_contact(fresh, at(31)), None);
         let before_loss = Some(Duration::from_secs(22));
-        assert_eq!(logged.touch(before_loss, at(32)), None, "deposed right after its return");
+        assert_eq!(
+            logged.observe_contact(before_loss, at(32)),
+            None,
+            "deposed right after its return"
+        );
         let mut alone = LeaderLog::new(started);
-        assert_eq!(alone.touch(None, at(10)), Some((STARTED, false)));
+        assert_eq!(alone.observe_contact(None, at(10)), Some((STARTUP_GRACE, false)));
     }
 }

@@ -1,14 +1,14 @@
-//! The members as Raft knows them, and changes to them, one at a time.
+//! Membership changes, one at a time.
 //!
-//! A change of voters takes two entries: the first requires both the old and the new majority, the
-//! second ends the old one. If the leader is lost or the caller gives up between them, the current
-//! leader completes the change.
+//! A change of voters uses joint consensus and takes two entries. After the first, commits need a
+//! quorum of both the old and the new voters. The second drops the old set. If the leader fails or
+//! the request is cancelled between the two, the current leader completes the change.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use oarlock_service::call::{MembersRefusal, NodeId, Transfer};
 use oarlock_service::replicator::{MemberChange, MemberStatus, ProposeError};
+use oarlock_service::rpc::messages::{MembershipError, NodeId, TransferResult};
 use oarlock_storage::types::{Member, StoredMembership, TypeConfig};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
@@ -18,20 +18,20 @@ use tokio::time::timeout;
 
 use super::transfer::acknowledged_within;
 use super::{RaftReplicator, STOPPING};
-use crate::applied::member_of;
+use crate::convert::to_raft_member;
 
-/// Longest wait for a learner to catch up before it becomes a voter. The caller may try again.
+/// Maximum wait for a learner to catch up before its promotion. The client may retry.
 const CATCH_UP_MAX: Duration = Duration::from_secs(7);
 
-/// With fewer voters the loss of one stops the cluster.
+/// With fewer voters, a single failure stops the cluster.
 const VOTERS_MIN: usize = 3;
 
-/// After this many leader leases the leader completes an unfinished change, because its caller has
-/// given up.
-const HALF_WAY_TIMEOUTS: u32 = 2;
+/// Number of leader leases after which the leader treats a joint configuration as abandoned and
+/// completes it.
+const JOINT_CONFIG_LEASES: u32 = 2;
 
-/// Result of a change of members.
-type Changed = Result<Result<(), MembersRefusal>, ProposeError>;
+/// Result of a membership change. The inner error is a rejection by the safety checks.
+type ChangeResult = Result<Result<(), MembershipError>, ProposeError>;
 
 type WriteError = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
 
@@ -47,7 +47,7 @@ impl RaftReplicator {
             if id == self.node_id {
                 return data.replication.as_ref().map(|_| 0);
             }
-            // A new leader does not know how far a member is until that member answers.
+            // A new leader does not know a member's progress until that member responds.
             let matched = data.replication.as_ref()?.get(&id)?.as_ref()?.index;
             Some(last.saturating_sub(matched))
         };
@@ -67,17 +67,19 @@ impl RaftReplicator {
         members
     }
 
-    /// Makes a change, unless it would put the cluster at risk.
-    pub(super) async fn change(&self, change: MemberChange) -> Changed {
+    /// Performs a membership change, unless it would endanger the quorum.
+    pub(super) async fn change(&self, change: MemberChange) -> ChangeResult {
         let Some(membership) = self.settled_membership() else {
-            return Ok(Err(MembersRefusal::Busy));
+            return Ok(Err(MembershipError::Busy));
         };
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
         let is_member = |id: NodeId| membership.nodes().any(|(known, _)| *known == id);
         match change {
             MemberChange::Add(member) => {
-                self.write(ChangeMembers::AddNodes([(member.node_id, member_of(member))].into()))
-                    .await
+                self.write(ChangeMembers::AddNodes(
+                    [(member.node_id, to_raft_member(member))].into(),
+                ))
+                .await
             }
             MemberChange::Move(member) => {
                 let mut nodes = membership.nodes();
@@ -85,15 +87,18 @@ impl RaftReplicator {
                     *id == member.node_id && known.instance_id == member.instance_id
                 });
                 if !is_same {
-                    return Ok(Err(MembersRefusal::NoSuchMember(member.node_id)));
+                    return Ok(Err(MembershipError::NoSuchMember(member.node_id)));
                 }
-                // openraft warns of this change because another node could answer at the new
-                // address. Here every connection verifies the node and its instance.
-                self.write(ChangeMembers::SetNodes([(member.node_id, member_of(member))].into()))
-                    .await
+                // openraft warns against this change because a different node could respond at the
+                // new address. This transport verifies the node id and instance id on every
+                // connection.
+                self.write(ChangeMembers::SetNodes(
+                    [(member.node_id, to_raft_member(member))].into(),
+                ))
+                .await
             }
             MemberChange::Promote(id) if !is_member(id) => {
-                Ok(Err(MembersRefusal::NoSuchMember(id)))
+                Ok(Err(MembershipError::NoSuchMember(id)))
             }
             MemberChange::Promote(id) if voters.contains(&id) => Ok(Ok(())),
             MemberChange::Promote(id) => {
@@ -109,10 +114,10 @@ impl RaftReplicator {
             }
             MemberChange::Remove { node_id, force } => {
                 let left = voters.iter().copied().filter(|id| *id != node_id).collect();
-                if let Some(refusal) = self.at_risk(&left, force) {
-                    return Ok(Err(refusal));
+                if let Some(error) = self.check_remaining_voters(&left, force) {
+                    return Ok(Err(error));
                 }
-                self.unless_leader(node_id).await?;
+                self.step_down_if(node_id).await?;
                 self.write(ChangeMembers::RemoveVoters([node_id].into())).await
             }
             MemberChange::Replace { old, new } => {
@@ -128,12 +133,12 @@ impl RaftReplicator {
         voters: &BTreeSet<NodeId>,
         is_old: bool,
         is_new: bool,
-    ) -> Changed {
+    ) -> ChangeResult {
         if !is_old && voters.contains(&new) {
             return Ok(Ok(()));
         }
         if let Some(missing) = [(old, is_old), (new, is_new)].iter().find(|(_, known)| !known) {
-            return Ok(Err(MembersRefusal::NoSuchMember(missing.0)));
+            return Ok(Err(MembershipError::NoSuchMember(missing.0)));
         }
         let behind = self.catch_up(new).await?;
         if behind.is_err() {
@@ -141,11 +146,11 @@ impl RaftReplicator {
         }
         let others = voters.iter().copied().filter(|id| *id != old);
         let left = others.chain([new]).collect();
-        // The number of voters stays, so only check that a majority responds.
-        if let Some(refusal) = self.out_of_touch(&left) {
-            return Ok(Err(refusal));
+        // The number of voters does not shrink, so only check that a quorum is responsive.
+        if let Some(error) = self.check_quorum_responds(&left) {
+            return Ok(Err(error));
         }
-        self.unless_leader(old).await?;
+        self.step_down_if(old).await?;
         let mut steps = vec![ChangeMembers::AddVoterIds([new].into())];
         steps.push(if voters.contains(&old) {
             ChangeMembers::RemoveVoters([old].into())
@@ -155,7 +160,7 @@ impl RaftReplicator {
         self.write(ChangeMembers::Batch(steps)).await
     }
 
-    /// Returns the members, or `None` while a change of voters is unfinished.
+    /// Returns the membership, or `None` during joint consensus.
     fn settled_membership(&self) -> Option<StoredMembership> {
         let watched = self.raft.server_metrics();
         let metrics = watched.borrow_watched();
@@ -164,8 +169,8 @@ impl RaftReplicator {
         (!joint).then(|| membership.clone())
     }
 
-    /// Waits until a member has the entries that the leader has now.
-    async fn catch_up(&self, id: NodeId) -> Changed {
+    /// Waits until a member has replicated the leader's current last entry.
+    async fn catch_up(&self, id: NodeId) -> ChangeResult {
         let mut metrics = self.raft.data_metrics();
         let wanted = metrics.borrow_watched().last_log.as_ref().map_or(0, |id| id.index);
         let matched = |metrics: &RaftDataMetrics<TypeConfig>| {
@@ -189,51 +194,56 @@ impl RaftReplicator {
         let metrics = self.raft.data_metrics();
         let matched = matched(&metrics.borrow_watched());
         let entries = matched.map(|index| wanted.saturating_sub(index));
-        Ok(Err(MembersRefusal::Behind { node_id: id, entries }))
+        Ok(Err(MembershipError::Behind { node_id: id, entries }))
     }
 
-    /// Returns why the cluster would be at risk with only the voters in `left`.
-    fn at_risk(&self, left: &BTreeSet<NodeId>, force: bool) -> Option<MembersRefusal> {
+    /// Returns the reason why the cluster must not be reduced to the voters in `left`, if any.
+    fn check_remaining_voters(
+        &self,
+        left: &BTreeSet<NodeId>,
+        force: bool,
+    ) -> Option<MembershipError> {
         if left.is_empty() || (left.len() < VOTERS_MIN && !force) {
-            return Some(MembersRefusal::TooFew { left: left.len() as u64 });
+            return Some(MembershipError::TooFew { left: left.len() as u64 });
         }
-        if force { None } else { self.out_of_touch(left) }
+        if force { None } else { self.check_quorum_responds(left) }
     }
 
-    /// Returns a refusal if fewer than a majority of `voters` acknowledged this leader recently.
-    fn out_of_touch(&self, voters: &BTreeSet<NodeId>) -> Option<MembersRefusal> {
+    /// Returns an error if fewer than a quorum of `voters` acknowledged this leader recently.
+    fn check_quorum_responds(&self, voters: &BTreeSet<NodeId>) -> Option<MembershipError> {
         let responsive = acknowledged_within(&self.raft, self.leader_lease);
-        let answers = |id: &NodeId| *id == self.node_id || responsive.contains(id);
-        let answer = voters.iter().filter(|id| answers(id)).count() as u64;
+        let responds = |id: &NodeId| *id == self.node_id || responsive.contains(id);
+        let answer = voters.iter().filter(|id| responds(id)).count() as u64;
         let needed = voters.len() as u64 / 2 + 1;
-        (answer < needed).then_some(MembersRefusal::OutOfTouch { answer, needed })
+        (answer < needed).then_some(MembershipError::OutOfTouch { answer, needed })
     }
 
-    /// Transfers leadership if `id` is this node, so that the next leader can remove it.
-    async fn unless_leader(&self, id: NodeId) -> Result<(), ProposeError> {
+    /// If `id` is this node, transfers leadership and fails with `NotLeader`, so that the request
+    /// is retried at the next leader.
+    async fn step_down_if(&self, id: NodeId) -> Result<(), ProposeError> {
         if id != self.node_id {
             return Ok(());
         }
         match self.transfer(None, "it is removed from the cluster").await? {
-            Transfer::To(leader) => Err(ProposeError::NotLeader(Some(leader))),
+            TransferResult::To(leader) => Err(ProposeError::NotLeader(Some(leader))),
             // There is no other voter, or none took over.
-            Transfer::NoSuchVoter | Transfer::NotInTime | Transfer::Unresponsive => {
-                Err(ProposeError::NotDone(
-                    "the leader cannot remove itself, and no other voter took leadership over in time",
-                ))
-            }
+            TransferResult::NoSuchVoter
+            | TransferResult::NotInTime
+            | TransferResult::Unresponsive => Err(ProposeError::NotDone(
+                "the leader cannot remove itself, and no other voter took leadership over in time",
+            )),
         }
     }
 
-    async fn write(&self, change: ChangeMembers<NodeId, Member>) -> Changed {
+    async fn write(&self, change: ChangeMembers<NodeId, Member>) -> ChangeResult {
         match self.raft.change_membership(change, false).await {
             Ok(_) => Ok(Ok(())),
-            Err(error) => refused(error, self.node_id),
+            Err(error) => map_write_error(error, self.node_id),
         }
     }
 
-    /// Completes unfinished changes of voters while this node leads. Never returns.
-    pub(super) async fn finish_changes(&self) {
+    /// Completes abandoned joint configurations while this node is the leader. Never returns.
+    pub(super) async fn finish_joint_changes(&self) {
         let mut metrics = self.raft.server_metrics();
         let mut leadership = self.leadership.subscribe();
         loop {
@@ -248,19 +258,20 @@ impl RaftReplicator {
                 continue;
             }
             let before = self.raft.server_metrics().borrow_watched().membership_config.clone();
-            tokio::time::sleep(self.leader_lease * HALF_WAY_TIMEOUTS).await;
+            tokio::time::sleep(self.leader_lease * JOINT_CONFIG_LEASES).await;
             if self.raft.server_metrics().borrow_watched().membership_config == before {
-                // An empty change only ends the joint configuration: the newer set of voters stays.
+                // An empty change only leaves the joint configuration, and keeps the new set of
+                // voters.
                 let finish = ChangeMembers::AddVoterIds(BTreeSet::new());
-                // After a failure the loop tries again.
+                // The loop retries after a failure.
                 let _ = timeout(self.leader_lease, self.write(finish)).await;
             }
         }
     }
 }
 
-/// Translates an error of openraft for the caller.
-fn refused(error: WriteError, own: NodeId) -> Changed {
+/// Converts openraft's error for a membership change to the service's result.
+fn map_write_error(error: WriteError, own: NodeId) -> ChangeResult {
     let error = match error {
         RaftError::Fatal(_) => return Err(ProposeError::NotDone(STOPPING)),
         RaftError::APIError(error) => error,
@@ -270,9 +281,9 @@ fn refused(error: WriteError, own: NodeId) -> Changed {
             Err(ProposeError::NotLeader(forward.leader_id.filter(|id| *id != own)))
         }
         ClientWriteError::ChangeMembershipError(error) => Ok(Err(match error {
-            ChangeMembershipError::LearnerNotFound(it) => MembersRefusal::NoSuchMember(it.node_id),
-            ChangeMembershipError::EmptyMembership(_) => MembersRefusal::TooFew { left: 0 },
-            _ => MembersRefusal::Busy,
+            ChangeMembershipError::LearnerNotFound(it) => MembershipError::NoSuchMember(it.node_id),
+            ChangeMembershipError::EmptyMembership(_) => MembershipError::TooFew { left: 0 },
+            _ => MembershipError::Busy,
         })),
         ClientWriteError::LogEntryDiscarded(_) | ClientWriteError::PreconditionFailed(_) => {
             Err(ProposeError::Unknown("the leader was lost before the change was committed"))

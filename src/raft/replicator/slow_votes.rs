@@ -40,7 +40,7 @@ impl RaftReplicator {
             }
             self.set_elections_paused(false);
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     fn set_elections_paused(&self, is_paused: bool) {
@@ -64,7 +64,7 @@ impl RaftReplicator {
         loop {
             sleep(self.heartbeat_interval).await;
             let term = self.leadership.borrow().term;
-            if lock(&self.beacons).term() >= term {
+            if lock(&self.staleness_tracker).term() >= term {
                 return;
             }
         }

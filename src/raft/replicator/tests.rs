@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use futures_util::FutureExt;
-use oarlock_service::call::Query;
-use oarlock_service::observer::Silent;
+use oarlock_service::rpc::messages::Query;
+use oarlock_service::telemetry::observer::NoopObserver;
 use oarlock_service::{Options, Service};
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::{LogOptions, LogStore};
@@ -20,29 +20,29 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::birth::random_u128;
 use crate::clock;
-use crate::presence;
+use crate::random::random_u128;
 use crate::settings::{self, Timing};
+use crate::startup::peer_check;
 use crate::transport::NetworkFactory;
-use crate::transport::local::Local;
+use crate::transport::local_node::LocalNode;
 use crate::transport::stream::{Connector, Stream};
 
 type LeaderId = <TypeConfig as openraft::RaftTypeConfig>::LeaderId;
 
 const CLUSTER: u128 = 7;
 
-/// Longer than anything here takes, on any machine.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// A timeout that no step reaches, even on a slow host.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longer than any test.
+/// An election timeout that no test reaches.
 const NEVER_MS: u64 = 600_000;
 
-/// Refuses every connection, and records the addresses.
+/// A connector that fails every attempt and records the addresses.
 #[derive(Default)]
-struct Nobody(Mutex<BTreeSet<String>>);
+struct NoNetwork(Mutex<BTreeSet<String>>);
 
-impl Connector for Nobody {
+impl Connector for NoNetwork {
     fn connect(
         &self,
         _to: NodeId,
@@ -53,7 +53,7 @@ impl Connector for Nobody {
     }
 }
 
-/// The disk of a node, which outlives it.
+/// A node's storage, which survives restarts.
 pub(crate) struct Disk {
     log: MemoryFiles,
     dir: tempfile::TempDir,
@@ -70,13 +70,13 @@ pub(crate) struct Node {
     pub(crate) raft: RaftHandle,
     pub(crate) machine: MachineHandle,
     pub(crate) replicator: Arc<RaftReplicator>,
-    asked: Arc<Nobody>,
+    connector: Arc<NoNetwork>,
     pub(crate) running: JoinHandle<()>,
 }
 
 impl Node {
-    /// `patience_ms` is the shortest election timeout.
-    pub(crate) async fn start(disk: &Disk, patience_ms: u64) -> Self {
+    /// Starts the node with this minimum election timeout.
+    pub(crate) async fn start(disk: &Disk, election_timeout_ms: u64) -> Self {
         let log = LogStore::open(
             Arc::new(disk.log.clone()),
             LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() },
@@ -90,20 +90,20 @@ impl Node {
         let facts = LogFacts { has: &|id| log.has(id), last_purged };
         let fatal = Arc::new(|why: &str| panic!("{why}"));
         let (state, machine) = recovery::open(&options, snapshots, &facts, fatal).expect("a state");
-        let asked = Arc::new(Nobody::default());
+        let connector = Arc::new(NoNetwork::default());
         let identity = Identity { cluster_id: CLUSTER, node_id: 1, ..Identity::default() };
-        let local = Local::new(1, vec![(1, "p1:1".to_owned())], Some(identity));
-        let peers = Peers::new(local, Arc::clone(&asked) as Arc<dyn Connector>);
+        let local = LocalNode::new(1, vec![(1, "p1:1".to_owned())], Some(identity));
+        let peers = Peers::new(local, Arc::clone(&connector) as Arc<dyn Connector>);
         let timing = Timing {
             heartbeat_interval_ms: 50,
-            election_timeout_min_ms: patience_ms,
-            election_timeout_max_ms: 2 * patience_ms,
+            election_timeout_min_ms: election_timeout_ms,
+            election_timeout_max_ms: 2 * election_timeout_ms,
         };
         let network = NetworkFactory::new(Arc::clone(&peers), log.newest());
         let log_bytes = log.bytes();
         let is_saving_vote = log.is_saving_vote();
         let raft = settings::build(1, 7, timing, 1_000, network, log, state).await.expect("Raft");
-        let replicator = RaftReplicator::new(Parts {
+        let replicator = RaftReplicator::new(ReplicatorParams {
             raft: raft.clone(),
             machine: machine.clone(),
             peers,
@@ -117,10 +117,10 @@ impl Node {
         });
         settings::run(&raft, 7, machine.snapshots(), log_bytes).await;
         let running = tokio::spawn(Arc::clone(&replicator).run());
-        Self { raft, machine, replicator, asked, running }
+        Self { raft, machine, replicator, connector, running }
     }
 
-    /// Stops Raft first, then the replicator and the machine, as a node does.
+    /// Stops Raft, the replicator and the state machine, in the same order as a real node.
     pub(crate) async fn stop(self) {
         self.raft.shutdown().await.expect("Raft stops");
         self.running.abort();
@@ -129,15 +129,16 @@ impl Node {
     }
 
     /// Waits until the node tries to reach node `id` at `address`.
-    async fn finds(&self, id: NodeId, address: &str) {
+    async fn await_dial(&self, id: NodeId, address: &str) {
         let query = Query::Locks { prefix: String::new(), after: None, limit: 1 };
         let found = async {
-            while !self.asked.0.lock().expect("unpoisoned").contains(address) {
-                let _nobody = self.replicator.forward(id, None, Call::Read(query.clone())).await;
+            while !self.connector.0.lock().expect("unpoisoned").contains(address) {
+                let _nobody =
+                    self.replicator.forward(id, None, RpcRequest::Read(query.clone())).await;
                 tokio::task::yield_now().await;
             }
         };
-        let waited = tokio::time::timeout(PATIENCE, found).await;
+        let waited = tokio::time::timeout(TIMEOUT, found).await;
         assert!(waited.is_ok(), "node {id} was not looked for at {address}");
     }
 }
@@ -150,8 +151,9 @@ fn log_id(index: u64) -> LogId {
     LogId::new(LeaderId::new_committed(1, 2), index)
 }
 
-/// Returns a request of node 2, the leader: an entry with the members 1 to 3, the last at `third`.
-fn told_members(index: u64, third: &str) -> AppendEntriesRequest<TypeConfig> {
+/// Builds an append from leader 2 with a membership of nodes 1 to 3. Node 3 has the address
+/// `third`.
+fn membership_append(index: u64, third: &str) -> AppendEntriesRequest<TypeConfig> {
     let nodes = BTreeMap::from([(1, member("p1:1")), (2, member("p2:1")), (3, member(third))]);
     let voters = vec![BTreeSet::from([1, 2, 3])];
     let membership = Membership::new(voters, nodes).expect("a membership");
@@ -165,41 +167,40 @@ fn told_members(index: u64, third: &str) -> AppendEntriesRequest<TypeConfig> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_finds_the_members_of_which_the_log_tells() {
+async fn follower_dials_members_from_its_log() {
     let disk = Disk::new();
-    // This node never stands for election, because openraft would then pass all voters to the
-    // transport.
+    // This node must not campaign, because openraft would then pass all voters to the transport.
     let node = Node::start(&disk, NEVER_MS).await;
-    let answer = node.raft.append_entries(told_members(0, "p3:1")).await;
-    assert!(answer.expect("Raft runs").is_success());
-    node.finds(2, "p2:1").await;
-    node.finds(3, "p3:1").await;
-    let answer = node.raft.append_entries(told_members(1, "moved:1")).await;
-    assert!(answer.expect("Raft runs").is_success());
-    node.finds(3, "moved:1").await;
+    let response = node.raft.append_entries(membership_append(0, "p3:1")).await;
+    assert!(response.expect("Raft runs").is_success());
+    node.await_dial(2, "p2:1").await;
+    node.await_dial(3, "p3:1").await;
+    let response = node.raft.append_entries(membership_append(1, "moved:1")).await;
+    assert!(response.expect("Raft runs").is_success());
+    node.await_dial(3, "moved:1").await;
     node.stop().await;
 
-    // After a restart the node knows the members from its own log.
+    // After a restart the node reads the members from its own log.
     let node = Node::start(&disk, NEVER_MS).await;
-    node.finds(3, "moved:1").await;
+    node.await_dial(3, "moved:1").await;
     node.stop().await;
 }
 
 impl Node {
-    /// Starts a cluster of this node alone.
+    /// Starts a single-node cluster and waits until it serves.
     pub(crate) async fn alone(disk: &Disk) -> Self {
         let node = Self::start(disk, 100).await;
         let members = BTreeMap::from([(1, member("p1:1"))]);
         node.raft.initialize(members).await.expect("a cluster");
         let mut leadership = node.replicator.leadership();
         let serving = leadership.wait_for(|now| now.serving_here);
-        tokio::time::timeout(PATIENCE, serving).await.expect("it leads").expect("it runs");
+        tokio::time::timeout(TIMEOUT, serving).await.expect("it leads").expect("it runs");
         node
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_steps_down_knows_the_age_of_its_state() {
+async fn deposed_leader_has_staleness_bound() {
     let disk = Disk::new();
     let node = Node::alone(&disk).await;
     let has_beaten = async {
@@ -207,27 +208,27 @@ async fn a_leader_that_steps_down_knows_the_age_of_its_state() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, has_beaten).await.expect("it hears itself");
-    let answer = node.raft.append_entries(AppendEntriesRequest {
+    tokio::time::timeout(TIMEOUT, has_beaten).await.expect("it hears itself");
+    let response = node.raft.append_entries(AppendEntriesRequest {
         vote: Vote::new_committed(9, 2),
         prev_log_id: None,
         entries: Vec::new(),
         leader_commit: None,
     });
-    assert!(answer.await.expect("Raft runs").is_success());
+    assert!(response.await.expect("Raft runs").is_success());
     let mut leadership = node.replicator.leadership();
     let follows = leadership.wait_for(|now| !now.serving_here);
-    tokio::time::timeout(PATIENCE, follows).await.expect("in time").expect("it runs");
-    assert!(node.replicator.staleness().is_some_and(|age| age < PATIENCE));
+    tokio::time::timeout(TIMEOUT, follows).await.expect("in time").expect("it runs");
+    assert!(node.replicator.staleness().is_some_and(|age| age < TIMEOUT));
     node.stop().await;
 }
 
 /// If `status` borrowed the metrics in the wrong order, Raft would deadlock within a second.
 #[tokio::test(flavor = "multi_thread")]
-async fn looks_at_the_status_never_hold_up_raft() {
+async fn status_reads_do_not_deadlock_raft() {
     let disk = Disk::new();
     let node = Node::alone(&disk).await;
-    // A node that is alone does not read the age of its quorum.
+    // A single voter would skip reading the quorum age.
     node.replicator.alone.store(false, Ordering::Release);
     let replicator = Arc::clone(&node.replicator);
     let looks = std::thread::spawn(move || {
@@ -236,35 +237,35 @@ async fn looks_at_the_status_never_hold_up_raft() {
         }
     });
     while !looks.is_finished() {
-        let answered = node.replicator.propose(Command::Advance);
-        let _done_or_refused = tokio::time::timeout(PATIENCE, answered).await.expect("in time");
+        let proposal = node.replicator.propose(Command::Advance);
+        let _done_or_refused = tokio::time::timeout(TIMEOUT, proposal).await.expect("in time");
     }
     looks.join().expect("no panic");
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_raft_stopped_serves_no_more_and_says_so() {
+async fn replicator_stops_serving_after_raft_shutdown() {
     let disk = Disk::new();
     let mut node = Node::alone(&disk).await;
     assert_eq!(node.replicator.propose(Command::Advance).await, Ok(Outcome::Done));
     node.raft.shutdown().await.expect("Raft stops");
-    let ended = tokio::time::timeout(PATIENCE, &mut node.running).await;
+    let ended = tokio::time::timeout(TIMEOUT, &mut node.running).await;
     ended.expect("run returns").expect("without a panic");
     let now = *node.replicator.leadership().borrow();
     assert_eq!((now.leader_id, now.serving_here), (None, false));
-    let refused = node.replicator.propose(Command::Advance).await;
-    assert_eq!(refused, Err(ProposeError::NotLeader(None)));
+    let rejected = node.replicator.propose(Command::Advance).await;
+    assert_eq!(rejected, Err(ProposeError::NotLeader(None)));
     node.machine.close(Duration::MAX);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_has_every_write_that_was_acknowledged_before_it() {
+async fn backup_contains_all_acknowledged_writes() {
     let disk = Disk::new();
     let node = Node::alone(&disk).await;
     let ids = Box::new(random_u128);
     let replicator = Arc::clone(&node.replicator);
-    let service = Service::new(replicator, Arc::new(Silent), ids, Options::default());
+    let service = Service::new(replicator, Arc::new(NoopObserver), ids, Options::default());
     let mut before = 0;
     for _ in 0..3 {
         // From the second round on there is an older snapshot.
@@ -272,8 +273,8 @@ async fn a_backup_has_every_write_that_was_acknowledged_before_it() {
         let acknowledged = node.replicator.status().applied_index;
         assert!(acknowledged > before);
         let backup = tokio::time::timeout(
-            PATIENCE,
-            service.backup(&oarlock_service::request::Request::default()),
+            TIMEOUT,
+            service.backup(&oarlock_service::request::RequestContext::default()),
         )
         .await
         .expect("in time");
@@ -285,14 +286,14 @@ async fn a_backup_has_every_write_that_was_acknowledged_before_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_without_a_target_is_given_to_nobody_who_is_not_heard_from() {
+async fn leadership_is_not_transferred_to_unresponsive_voter() {
     let disk = Disk::new();
     let node = Node::alone(&disk).await;
     let learner = openraft::ChangeMembers::AddNodes([(2, member("p2:1"))].into());
     node.raft.change_membership(learner, false).await.expect("it is a learner");
     let raft = node.raft.clone();
-    // The change is never committed, because the second voter never responds, but it counts at
-    // once.
+    // The change never commits, because the second voter does not respond, but it takes effect
+    // immediately.
     let voter = openraft::ChangeMembers::AddVoterIds([2].into());
     let waits = tokio::spawn(async move { raft.change_membership(voter, false).await.is_ok() });
     let is_voter = async {
@@ -300,34 +301,38 @@ async fn leadership_without_a_target_is_given_to_nobody_who_is_not_heard_from() 
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, is_voter).await.expect("it votes");
+    tokio::time::timeout(TIMEOUT, is_voter).await.expect("it votes");
     for to in [None, Some(2)] {
-        assert_eq!(node.replicator.transfer_leader(to).await, Ok(Transfer::Unresponsive), "{to:?}");
+        assert_eq!(
+            node.replicator.transfer_leader(to).await,
+            Ok(TransferResult::Unresponsive),
+            "{to:?}"
+        );
     }
-    assert_eq!(node.replicator.transfer_leader(Some(3)).await, Ok(Transfer::NoSuchVoter));
+    assert_eq!(node.replicator.transfer_leader(Some(3)).await, Ok(TransferResult::NoSuchVoter));
     waits.abort();
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn raft_of_a_node_that_is_refused_ends_before_the_rest_of_it() {
+async fn rejection_shuts_down_raft_immediately() {
     let disk = Disk::new();
     let mut node = Node::alone(&disk).await;
-    let (local, stop) = (Local::new(1, Vec::new(), None), CancellationToken::new());
+    let (local, stop) = (LocalNode::new(1, Vec::new(), None), CancellationToken::new());
     let raft = node.raft.clone();
-    let refused = presence::stop_if_refused(Arc::clone(&local), raft, stop.clone());
-    let refused = tokio::spawn(refused);
+    let rejected = peer_check::stop_if_rejected(Arc::clone(&local), raft, stop.clone());
+    let rejected = tokio::spawn(rejected);
     local.reject("its disk went back to an earlier state: …");
-    tokio::time::timeout(PATIENCE, refused).await.expect("in time").expect("no panic");
+    tokio::time::timeout(TIMEOUT, rejected).await.expect("in time").expect("no panic");
     assert!(stop.is_cancelled(), "the rest of the node stops, too");
-    let ended = tokio::time::timeout(PATIENCE, &mut node.running).await;
+    let ended = tokio::time::timeout(TIMEOUT, &mut node.running).await;
     ended.expect("nothing votes or acknowledges any more").expect("no panic");
     node.machine.close(Duration::MAX);
 }
 
 #[test]
-fn only_a_committed_vote_for_this_node_means_that_it_leads() {
-    let leads = |vote| leads_by(&vote, 1).map(|id| id.term);
+fn only_committed_own_vote_means_leadership() {
+    let leads = |vote| own_leader_id(&vote, 1).map(|id| id.term);
     assert_eq!(leads(Vote::new_committed(3, 1)), Some(3));
     assert_eq!(leads(Vote::new(3, 1)), None, "a candidate does not lead");
     assert_eq!(leads(Vote::new_committed(3, 2)), None, "another one does");

@@ -1,27 +1,31 @@
-//! What a node looks after at every heartbeat, whether it leads or not: the level of the log, the
-//! removed members, and peers that it has not heard for long.
+//! Housekeeping that leaders and followers run at every heartbeat.
+//!
+//! It passes the applied feature level and the member records to the transport, and dials peers
+//! with which the node would otherwise exchange no messages.
 
 use std::collections::BTreeSet;
 
 use oarlock_core::ids::Revision;
 use oarlock_core::machine::Machine;
-use oarlock_service::call::NodeId;
 use oarlock_service::replicator::{Leadership, MemberStatus};
+use oarlock_service::rpc::messages::NodeId;
 
 use super::RaftReplicator;
 use super::transfer::acknowledged_within;
-use crate::{clock, presence};
+use crate::clock;
+use crate::startup::peer_check;
 
-/// After this many leader leases without a leader, a node asks its peers whether it was removed.
-const LOST_TIMEOUTS: u32 = 4;
+/// After this many leader leases without a leader, a node dials all members to find out whether it
+/// was removed.
+const LEADERLESS_LEASES: u32 = 4;
 
 impl RaftReplicator {
-    /// Never returns.
-    pub(super) async fn look_around(&self) {
+    /// Runs the housekeeping loop. Never returns.
+    pub(super) async fn run_ticks(&self) {
         let mut ticks = tokio::time::interval(self.heartbeat_interval);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // The first call comes before this node can win an election.
-        let mut called_at = None;
+        // The first round of dialing happens before this node can win an election.
+        let mut dialed_at = None;
         let mut seen_at = Revision::default();
         let mut unlisted = BTreeSet::new();
         loop {
@@ -30,15 +34,15 @@ impl RaftReplicator {
             self.publish_members(&mut seen_at);
             self.warn_of_unlisted(&mut unlisted);
             let is_due = |at| clock::now().saturating_duration_since(at) > self.leader_lease;
-            if called_at.is_none_or(is_due) {
-                self.call_others().await;
-                called_at = Some(clock::now());
+            if dialed_at.is_none_or(is_due) {
+                self.dial_idle_peers().await;
+                dialed_at = Some(clock::now());
             }
         }
     }
 
     /// Keeps a control connection to every other member, also on followers. The connections show
-    /// which process answers at each address, and which members are down. Never returns.
+    /// which process responds at each address, and which members are down. Never returns.
     pub(super) async fn keep_connected(&self) {
         let mut ticks = tokio::time::interval(self.heartbeat_interval);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -50,23 +54,26 @@ impl RaftReplicator {
         }
     }
 
-    /// Passes the removed nodes and the newest start of each member to the transport, if a record was written since the
-    /// revision `known`.
+    /// Passes the removed members and the recorded incarnations to the transport, if any cluster
+    /// record was written since the revision `known`.
     pub(super) fn publish_members(&self, known: &mut Revision) {
         let revision = self.machine.with(Machine::record_revision);
         if std::mem::replace(known, revision) == revision {
             return;
         }
-        presence::know_members(&self.peers, &self.machine);
+        peer_check::sync_member_records(&self.peers, &self.machine);
     }
 
-    /// Says hello to those whom no other message reaches. The leader calls removed members, so that
-    /// their machines form no cluster of their own, and so does every node without a leader. Such a
-    /// node calls the members as well after a while: if it was removed, they refuse it.
+    /// Performs handshakes with peers that receive no other messages.
     ///
-    /// A member may live at the address of a removed one, whose number its machine still has. If it
-    /// does not answer, it may have lost its disk, and then it only knows that number.
-    async fn call_others(&self) {
+    /// The leader, and every node without a leader, dials the removed members, so that their hosts
+    /// do not bootstrap a second cluster. A node that has had no leader for a while also dials the
+    /// current members, which reject it if it was removed.
+    ///
+    /// A current member may run at the address of a removed one, and still be configured with the
+    /// removed id. That address is dialed unless the member is responsive, because after a disk
+    /// loss the host would accept only the old id.
+    async fn dial_idle_peers(&self) {
         let Leadership { serving_here, .. } = *self.leadership.borrow();
         let beacon_age = self.beacon_age();
         let lacks_leader_for = |leases: u32| {
@@ -81,16 +88,17 @@ impl RaftReplicator {
         }
         let members = self.members().into_iter().filter(|member| answering.contains(&member.id));
         let in_use = members.map(|member| member.peer_address).collect();
-        if lacks_leader_for(LOST_TIMEOUTS) {
-            tokio::join!(self.peers.greet(), self.peers.call_former(&in_use));
+        if lacks_leader_for(LEADERLESS_LEASES) {
+            tokio::join!(self.peers.handshake_with_all(), self.peers.dial_removed_members(&in_use));
         } else {
-            self.peers.call_former(&in_use).await;
+            self.peers.dial_removed_members(&in_use).await;
         }
     }
 
-    /// Warns of members that this node's configuration does not list, whenever there are others
-    /// than before. If all listed machines lost their disks, they would form a cluster beside the
-    /// members that are not listed. A machine that joined again may be listed under its old id.
+    /// Warns when the cluster gains members that this node's configuration does not list.
+    ///
+    /// If all listed hosts lost their disks, they would bootstrap a second cluster next to the
+    /// unlisted members. A host that rejoined under a new id is recognized by its address.
     fn warn_of_unlisted(&self, known: &mut BTreeSet<NodeId>) {
         let first_members = &self.peers.local.first_members;
         let unlisted: BTreeSet<NodeId> = {

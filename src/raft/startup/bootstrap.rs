@@ -1,76 +1,88 @@
-//! Forms a new cluster once, and detects when a node must not form one.
+//! Bootstraps a new cluster from the initial members in the configuration.
 //!
-//! An empty node probes every configured first member. Once all answer that they are empty and have
-//! the same list of members, they listen together for a while. Then the node with the lowest id
-//! creates the identities and offers them. Each node saves its identity before it accepts. The node
-//! with the lowest id saves its own last and initialises Raft. It offers the same identities until
-//! all have them, however slow a disk is. A node that already has an identity while others still
-//! wait reports it, so that an attempt interrupted by a crash is completed with the same cluster id.
+//! Bootstrap is automatic, and that is dangerous: a node that lost its disk looks exactly like a
+//! new one. If it rejoined under its old id, it could vote twice in one term. If several such nodes
+//! bootstrapped, two clusters would grant the same locks.
 //!
-//! Two signs show that a node is not new but has lost its disk, and its vote with it:
-//! - A first member already *runs* a cluster. The node ends, and never takes part again under this
-//!   id.
-//! - A running cluster calls one of the first members. No cluster is formed, unless a person asks
-//!   for it.
+//! # Protocol
 //!
-//! What no node can find out: whether there was a cluster all of whose members are down or empty.
-//! So each birth is logged as a warning.
+//! 1. A node without data probes all initial members. Every one of them must respond, must have no
+//!    running cluster, and must be configured with the same member list.
+//! 2. The nodes wait for a few seconds, so that an existing cluster has time to contact them.
+//! 3. The node with the lowest id creates the cluster id and the instance ids, and offers each node
+//!    its identity. A node persists its identity before it accepts.
+//! 4. The node with the lowest id persists its own identity last, and then initializes Raft.
+//!
+//! Retries offer the same identities, however slow a disk is. A node that already has an identity
+//! reports it in its probe response, so a bootstrap that a crash interrupted completes with the
+//! same cluster id.
+//!
+//! # Detecting a lost disk
+//!
+//! - If an initial member already runs a cluster, this node exits. It has to join under a new id.
+//! - If a running cluster connects to any initial member, no cluster is bootstrapped unless the
+//!   operator passes `--new-cluster`.
+//!
+//! An earlier cluster whose members are all down or empty cannot be detected. Every automatic
+//! bootstrap is therefore logged as a warning.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use oarlock_service::call::NodeId;
 use oarlock_service::replicator::BoxFuture;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::types::Member;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::clock;
-use crate::presence::{self, WITH_TOKEN};
-use crate::successors;
+use crate::startup::peer_check::{self, JOIN_HINT};
+use crate::startup::replaced_members;
 use crate::transport::Peers;
-use crate::transport::claims::Claim;
-use crate::transport::inbound::Handlers;
-use crate::transport::local::Local;
+use crate::transport::foreign_cluster::ForeignCluster;
+use crate::transport::local_node::LocalNode;
+use crate::transport::server::Handlers;
 use crate::transport::wire::ProbeReply;
 
-/// Pause between two rounds of probes.
-const ROUND_PAUSE: Duration = Duration::from_millis(100);
+/// Interval between two rounds of probes.
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long the first members listen, besides two leader leases. A member without a leader calls
-/// all others once in each lease, and may wait a second for those that are down.
-const LISTEN: Duration = Duration::from_millis(1_500);
+/// Time that the initial members wait for an existing cluster to contact them, in addition to two
+/// leader leases. A member without a leader dials all others once per lease, and may spend a second
+/// on those that are down.
+const FOREIGN_CLUSTER_WAIT: Duration = Duration::from_millis(1_500);
 
-/// An offered identity, and where to say whether it was accepted.
+/// An offered identity, and the channel for accepting or rejecting it.
 type Offer = (Identity, oneshot::Sender<Result<(), String>>);
 
-/// Offers that wait while this node saves one: the sender repeats it every two seconds.
+/// Maximum number of offers that are queued while one is being persisted. The sender retries every
+/// two seconds.
 const OFFERS_MAX: usize = 4;
 
-/// What a node knows before its birth, and what it needs.
-pub struct Expecting<'a> {
+/// The configuration and the callbacks that a node needs to bootstrap a cluster.
+pub struct BootstrapParams<'a> {
     pub first_members: &'a BTreeMap<NodeId, Member>,
-    /// Whether a person asked for a new cluster: the signs of another one do not count then.
-    pub is_asked_for: bool,
+    /// Whether the operator requested a new cluster, with `--new-cluster` or by a restore.
+    /// Connections from another running cluster then do not prevent the bootstrap.
+    pub is_forced: bool,
     pub leader_lease: Duration,
-    /// Saves the identity. Returns once it is on the disk.
+    /// Persists the identity, and returns once it is durable.
     pub save: &'a (dyn Fn(Identity) -> BoxFuture<io::Result<()>> + Send + Sync),
     /// Returns 128 random bits.
     pub random: &'a (dyn Fn() -> u128 + Send + Sync),
 }
 
-/// Waits until this node has an identity, created here or offered by the first member with the
-/// lowest id.
-pub async fn await_birth(
-    expecting: &Expecting<'_>,
+/// Takes part in the bootstrap, and returns this node's identity once it is persisted. The node
+/// with the lowest id creates its identity; the others accept an offer.
+pub async fn bootstrap_cluster(
+    params: &BootstrapParams<'_>,
     peers: &Peers,
     handlers: &Handlers,
 ) -> io::Result<Identity> {
     let (offered, offers) = mpsc::channel(OFFERS_MAX);
-    let _ = handlers.birth.set(Box::new(move |identity| {
+    let _ = handlers.bootstrap.set(Box::new(move |identity| {
         let offered = offered.clone();
         Box::pin(async move {
             let (reply, reply_rx) = oneshot::channel();
@@ -80,71 +92,78 @@ pub async fn await_birth(
         })
     }));
     tokio::select! {
-        // An accepted offer ends the search at once: the next answer may come from the cluster that
-        // it formed.
+        // Stop probing as soon as an offer is accepted. The next probe response could come from the
+        // cluster that was just bootstrapped, and would look like proof of a lost disk.
         biased;
-        born = take_offers(expecting, &peers.local, offers) => born,
-        born = look_for_others(expecting, peers) => born,
+        bootstrapped = accept_offers(params, &peers.local, offers) => bootstrapped,
+        bootstrapped = probe_initial_members(params, peers) => bootstrapped,
     }
 }
 
-/// Probes the other first members until this node can form a cluster with them. Only the one with
-/// the lowest id does.
-async fn look_for_others(expecting: &Expecting<'_>, peers: &Peers) -> io::Result<Identity> {
-    let Expecting { first_members, is_asked_for, leader_lease, save, random } = *expecting;
+/// Probes the other initial members until a bootstrap is safe, and then performs it. On all nodes
+/// except the one with the lowest id, this returns only with an error.
+async fn probe_initial_members(
+    params: &BootstrapParams<'_>,
+    peers: &Peers,
+) -> io::Result<Identity> {
+    let BootstrapParams { first_members, is_forced, leader_lease, save, random } = *params;
     let local = &peers.local;
     let lowest = first_members.keys().next() == Some(&local.node_id);
     let mut rounds = 0_u32;
-    let mut minted = None;
-    // Since when all first members are there and empty.
+    let mut created = None;
+    // The time since which all initial members have been reachable and empty.
     let mut agreed_at: Option<Instant> = None;
     loop {
-        tokio::time::sleep(ROUND_PAUSE).await;
-        let answers = probe_all(peers, rounds).await;
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        let replies = probe_all(peers, rounds).await;
         rounds = rounds.saturating_add(1);
-        // A peer refuses this node if its id was removed.
-        presence::refused(local)?;
-        answers.iter().try_for_each(|answer| refuse_if_lost(local, answer))?;
-        if answers.len() + 1 < first_members.len() || is_claimed(expecting, local, rounds) {
+        // A peer rejects this node permanently if its id was removed.
+        peer_check::check_not_rejected(local)?;
+        replies.iter().try_for_each(|reply| check_probe_reply(local, reply))?;
+        if replies.len() + 1 < first_members.len()
+            || is_blocked_by_foreign_cluster(params, local, rounds)
+        {
             agreed_at = None;
             continue;
         }
         let now = clock::timer_now();
         let listened = now - *agreed_at.get_or_insert(now);
-        if lowest && (is_asked_for || listened >= 2 * leader_lease + LISTEN) {
-            let found = answers.iter().find_map(|answer| answer.identity.clone());
-            let begun = found.filter(|identity| !identity.joined).or(minted);
-            let chosen = begun.unwrap_or_else(|| mint(first_members, is_asked_for, random));
+        if lowest && (is_forced || listened >= 2 * leader_lease + FOREIGN_CLUSTER_WAIT) {
+            let found = replies.iter().find_map(|reply| reply.identity.clone());
+            let begun = found.filter(|identity| !identity.joined).or(created);
+            let chosen = begun.unwrap_or_else(|| new_identity(first_members, is_forced, random));
             let identity = Identity { node_id: local.node_id, joined: false, ..chosen };
-            minted = Some(identity.clone());
-            if offer_all(peers, &identity, is_asked_for).await {
+            created = Some(identity.clone());
+            if offer_all(peers, &identity, is_forced).await {
                 save(identity.clone()).await?;
                 local.set_identity(identity.clone());
-                announce(is_asked_for);
+                log_bootstrap(is_forced);
                 return Ok(identity);
             }
         }
     }
 }
 
-/// Saves the first identity that can be accepted, and returns it. It goes on if the sender gives up
-/// meanwhile. The next attempt of the sender waits, so that one identity never replaces another.
-async fn take_offers(
-    expecting: &Expecting<'_>,
-    local: &Local,
+/// Persists and returns the first acceptable identity that is offered.
+///
+/// The write continues even if the sender times out. Offers are handled one at a time, so a retry
+/// never replaces an identity that is being written.
+async fn accept_offers(
+    params: &BootstrapParams<'_>,
+    local: &LocalNode,
     mut offers: mpsc::Receiver<Offer>,
 ) -> io::Result<Identity> {
     while let Some((offer, reply)) = offers.recv().await {
-        let is_asked_for = offer.joined;
-        let refusal = match local.claims.first() {
-            Some(claim) if !is_asked_for => format!("cluster {:032x} calls it", claim.cluster_id),
+        let is_forced = offer.joined;
+        let rejection = match local.foreign_cluster.first() {
+            Some(foreign) if !is_forced => format!("cluster {:032x} calls it", foreign.cluster_id),
             Some(_) | None => {
                 let identity = Identity { node_id: local.node_id, joined: false, ..offer };
-                match (expecting.save)(identity.clone()).await {
+                match (params.save)(identity.clone()).await {
                     Ok(()) => {
                         local.set_identity(identity.clone());
-                        announce(is_asked_for);
-                        // The caller may have given up.
+                        log_bootstrap(is_forced);
+                        // The sender may have timed out.
                         let _ = reply.send(Ok(()));
                         return Ok(identity);
                     }
@@ -152,15 +171,15 @@ async fn take_offers(
                 }
             }
         };
-        // The caller may have given up.
-        let _ = reply.send(Err(refusal));
+        // The sender may have timed out.
+        let _ = reply.send(Err(rejection));
     }
     Err(io::Error::other("no node can offer an identity"))
 }
 
-/// Warns that a cluster begins which knows nothing of an earlier one.
-fn announce(is_asked_for: bool) {
-    if is_asked_for {
+/// Logs the bootstrap. An automatic one is a warning, because it may hide the loss of a cluster.
+fn log_bootstrap(is_forced: bool) {
+    if is_forced {
         tracing::info!("a new cluster begins, as it was asked for");
     } else {
         tracing::warn!(
@@ -171,15 +190,21 @@ fn announce(is_asked_for: bool) {
     }
 }
 
-/// Whether a running cluster calls a first member, and no person asked for another one. Logs it
-/// after 1, 2, 4, … rounds.
-fn is_claimed(expecting: &Expecting<'_>, local: &Local, rounds: u32) -> bool {
-    let Some(Claim { cluster_id, by }) = local.claims.first() else { return false };
-    if expecting.is_asked_for {
+/// Returns whether a running cluster has contacted an initial member and the bootstrap is not
+/// forced. Logs the reason in rounds 1, 2, 4 and so on.
+fn is_blocked_by_foreign_cluster(
+    params: &BootstrapParams<'_>,
+    local: &LocalNode,
+    rounds: u32,
+) -> bool {
+    let Some(ForeignCluster { cluster_id, by }) = local.foreign_cluster.first() else {
+        return false;
+    };
+    if params.is_forced {
         return false;
     }
     if rounds.is_power_of_two() {
-        let lowest = expecting.first_members.keys().next().copied().unwrap_or_default();
+        let lowest = params.first_members.keys().next().copied().unwrap_or_default();
         tracing::error!(
             cluster = format!("{cluster_id:032x}"),
             by,
@@ -194,100 +219,72 @@ fn is_claimed(expecting: &Expecting<'_>, local: &Local, rounds: u32) -> bool {
 }
 
 async fn probe_all(peers: &Peers, rounds: u32) -> Vec<ProbeReply> {
-    let mut answers = Vec::new();
+    let mut replies = Vec::new();
     for id in peers.configured() {
-        match successors::probe(peers, id).await {
-            Ok(reply) => answers.push(reply),
-            // Log first after about ten seconds, then at doubling intervals: waiting for the others
-            // is normal at first.
+        match replaced_members::probe(peers, id).await {
+            Ok(reply) => replies.push(reply),
+            // Waiting for the other nodes is normal at first. Log after about ten seconds, and then
+            // at doubling intervals.
             Err(error) if rounds >= 63 && (rounds + 1).is_power_of_two() => {
                 tracing::info!(peer = id, %error, "waiting for all first members before forming the cluster");
             }
             Err(_) => {}
         }
     }
-    answers
+    replies
 }
 
-/// Fails if the peer runs a cluster already, or is configured to form another one. Notes a running
-/// cluster that calls the peer.
-fn refuse_if_lost(local: &Local, answer: &ProbeReply) -> io::Result<()> {
-    match &answer.identity {
+/// Fails if the peer already runs a cluster or has a different list of initial members. If the peer
+/// reports that a running cluster has contacted it, records that cluster.
+fn check_probe_reply(local: &LocalNode, reply: &ProbeReply) -> io::Result<()> {
+    match &reply.identity {
         Some(Identity { joined: true, cluster_id, node_id, members, .. }) if members.is_empty() => {
-            local.claims.note(Claim { cluster_id: *cluster_id, by: *node_id });
+            local.foreign_cluster.note(ForeignCluster { cluster_id: *cluster_id, by: *node_id });
         }
         Some(Identity { joined: true, cluster_id, .. }) => {
             return Err(io::Error::other(format!(
                 "node {} already runs cluster {cluster_id:032x}, and this machine has no data. To let it \
-                 join under a new id, start it {WITH_TOKEN}; node_id may stay as it is. If it was node \
+                 join under a new id, start it {JOIN_HINT}; node_id may stay as it is. If it was node \
                  {} and lost its disk, its vote is lost, too: it must not vote again under that id",
-                answer.node_id, local.node_id
+                reply.node_id, local.node_id
             )));
         }
         Some(_) | None => {}
     }
-    if answer.first_members != local.first_members {
+    if reply.first_members != local.first_members {
         return Err(io::Error::other(format!(
             "node {} is configured with other first members than this node: make the `members` \
              lists equal on all nodes",
-            answer.node_id
+            reply.node_id
         )));
     }
     Ok(())
 }
 
-/// Returns the identity of a new cluster. The last bit of its id says whether a person asked for it.
-fn mint(
+/// Creates the identity of a new cluster. The lowest bit of the cluster id is set if the bootstrap
+/// was forced; `stop_if_older_cluster_returns` reads it.
+fn new_identity(
     first_members: &BTreeMap<NodeId, Member>,
-    is_asked_for: bool,
+    is_forced: bool,
     random: &(dyn Fn() -> u128 + Send + Sync),
 ) -> Identity {
     let with_instance = |member: &Member| Member { instance_id: random(), ..member.clone() };
     Identity {
-        cluster_id: random() & !1 | u128::from(is_asked_for),
+        cluster_id: random() & !1 | u128::from(is_forced),
         members: first_members.iter().map(|(id, m)| (*id, with_instance(m))).collect(),
         ..Identity::default()
     }
 }
 
-async fn offer_all(peers: &Peers, identity: &Identity, is_asked_for: bool) -> bool {
+async fn offer_all(peers: &Peers, identity: &Identity, is_forced: bool) -> bool {
     for id in peers.configured() {
-        let offer = Identity { joined: is_asked_for, ..identity.clone() };
-        if let Err(error) = peers.offer_birth(id, offer).await {
+        let offer = Identity { joined: is_forced, ..identity.clone() };
+        if let Err(error) = peers.offer_identity(id, offer).await {
             tracing::warn!(peer = id, %error, "a first member did not take its identity yet");
             return false;
         }
     }
     true
-}
-
-/// Random numbers fetched with one system call. Every acquire needs one.
-const RANDOM_AT_ONCE: usize = 64;
-
-thread_local! {
-    /// Random numbers that are not used yet.
-    static RANDOM: RefCell<Vec<u128>> = const { RefCell::new(Vec::new()) };
-}
-
-/// Returns 128 random bits. Panics if the system has no randomness, because ids would not be
-/// unique.
-pub fn random_u128() -> u128 {
-    RANDOM.with_borrow_mut(|unused| {
-        loop {
-            if let Some(number) = unused.pop() {
-                return number;
-            }
-            let mut bytes = [0; 16 * RANDOM_AT_ONCE];
-            let filled = getrandom::fill(&mut bytes);
-            assert!(filled.is_ok(), "the system has no randomness: {filled:?}");
-            unused.extend(bytes.as_chunks().0.iter().copied().map(u128::from_le_bytes));
-        }
-    })
-}
-
-/// Returns a random number, as for a seed or to tell two processes apart.
-pub fn random_u64() -> u64 {
-    u64::try_from(random_u128() >> 64).unwrap_or_default()
 }
 
 #[cfg(test)]

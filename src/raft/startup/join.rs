@@ -1,10 +1,12 @@
-//! How a machine with an invitation joins a running cluster.
+//! Joins a running cluster with a join token.
 //!
-//! The node has the id of its join token, whatever its configuration says. It saves its identity
-//! before it asks, so that it asks as the same instance after a crash: an invitation is bound to the
-//! first instance that uses it. It asks the configured nodes in turn until the cluster has added it
-//! or refused it for good. The answer lists the members. From then on the node needs no invitation,
-//! and the leader sends it log and state. Once its log is in use, the node saves that, too.
+//! The node takes its id from the token, whatever its configuration says. A token is bound to the
+//! first instance that uses it, so the node persists its identity before it sends the request, and
+//! retries as the same instance after a crash. It tries the configured members in turn until the
+//! cluster adds it or rejects it permanently.
+//!
+//! The response lists the members. From then on the node needs no token, and the leader replicates
+//! to it. Once the first entry is durable, the node sets `Identity::joined`.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -13,44 +15,47 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use oarlock_service::call::{Join, JoinToken, MembersRefusal, MembersReply, NodeId, TokenProblem};
 use oarlock_service::replicator::BoxFuture;
+use oarlock_service::rpc::messages::{
+    JoinRequest, JoinToken, JoinTokenError, MembershipError, MembershipResponse, NodeId,
+};
 use oarlock_storage::blocking::blocking;
-use oarlock_storage::identity::{Identity, save_number};
+use oarlock_storage::identity::{Identity, save_configured_id};
 use oarlock_storage::log::SyncWaitFn;
 use oarlock_storage::state_machine::RaftHandle;
 use oarlock_storage::types::Member;
 
-use crate::applied::member_of;
-use crate::birth::{self, Expecting, random_u128};
-use crate::presence::{self, ClusterRefusal, WITH_TOKEN};
-use crate::successors;
+use crate::convert::to_raft_member;
+use crate::random::random_u128;
+use crate::startup::bootstrap::{self, BootstrapParams};
+use crate::startup::peer_check::{self, JOIN_HINT, NodeRejectedError};
+use crate::startup::replaced_members;
 use crate::transport::Peers;
-use crate::transport::inbound::Handlers;
-use crate::transport::local::Local;
+use crate::transport::local_node::LocalNode;
+use crate::transport::server::Handlers;
 
-/// Pause between two rounds of asking.
-const ROUND_PAUSE: Duration = Duration::from_millis(250);
+/// Interval between two rounds of join requests.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A starting node, which may have no identity yet.
-pub struct Newcomer<'a> {
+/// The inputs from which a starting node decides whether to restart, join or bootstrap.
+pub struct StartingNode<'a> {
     pub dir: &'a Path,
-    /// The members that form a new cluster.
+    /// The initial members from the configuration.
     pub first_members: BTreeMap<NodeId, Member>,
     pub token: Option<JoinToken>,
-    /// The configured `node_id`, which a node that joins keeps besides its id.
+    /// The configured `node_id`. A joining node stores it in addition to the id from its token.
     pub number: NodeId,
-    /// Whether a person asked for a new cluster, though an older one may still run.
-    pub is_new_asked_for: bool,
+    /// Whether to bootstrap even if an older cluster may still be running.
+    pub force_new_cluster: bool,
     pub leader_lease: Duration,
-    /// Addresses at which peers reach this node, or why they cannot.
+    /// The addresses that this node advertises, or the reason why they are unusable.
     pub address: Result<Member, String>,
 }
 
-impl Newcomer<'_> {
-    /// Returns the identity of this node: the known one, the invited one, or one from forming a new
-    /// cluster.
-    pub async fn join_or_form(
+impl StartingNode<'_> {
+    /// Returns this node's identity. A node without a stored identity joins a cluster if it has a
+    /// token, and otherwise takes part in a bootstrap.
+    pub async fn join_or_bootstrap(
         self,
         known: Option<Identity>,
         peers: &Peers,
@@ -60,14 +65,14 @@ impl Newcomer<'_> {
         match (known, self.token) {
             (Some(identity), _) => Ok(identity),
             (None, Some(token)) => {
-                let address = self.address.map_err(ClusterRefusal)?;
-                refuse_if_taken(peers, self.number, &self.first_members).await?;
-                let identity = begin(self.dir, &token, &address, self.number)?;
-                await_invitation(self.dir, peers, &token, &address, identity).await
+                let address = self.address.map_err(NodeRejectedError)?;
+                check_address_not_taken(peers, self.number, &self.first_members).await?;
+                let identity = save_pending_identity(self.dir, &token, &address, self.number)?;
+                await_admission(self.dir, peers, &token, &address, identity).await
             }
-            (None, None) if !self.first_members.contains_key(&node_id) => Err(refused(format!(
+            (None, None) if !self.first_members.contains_key(&node_id) => Err(rejected(format!(
                 "node {node_id} is not among the `members` that form the cluster: to join one that \
-                     runs, start it {WITH_TOKEN}"
+                     runs, start it {JOIN_HINT}"
             ))),
             (None, None) => {
                 let dir = self.dir.to_owned();
@@ -75,27 +80,27 @@ impl Newcomer<'_> {
                     let dir = dir.clone();
                     Box::pin(blocking(move || identity.save(&dir)))
                 };
-                let expecting = Expecting {
+                let params = BootstrapParams {
                     first_members: &self.first_members,
-                    is_asked_for: self.is_new_asked_for,
+                    is_forced: self.force_new_cluster,
                     leader_lease: self.leader_lease,
                     save: &save,
                     random: &random_u128,
                 };
-                birth::await_birth(&expecting, peers, handlers).await
+                bootstrap::bootstrap_cluster(&params, peers, handlers).await
             }
         }
     }
 }
 
-/// The error of a start that cannot succeed before an operator changes something.
-fn refused(why: impl Display) -> io::Error {
-    ClusterRefusal(why.to_string()).into()
+/// Creates the error for a start that cannot succeed until the operator changes something.
+fn rejected(why: impl Display) -> io::Error {
+    NodeRejectedError(why.to_string()).into()
 }
 
-/// Fails if another node answers where `members` has the machine with this number: the others
-/// would look for this node there.
-async fn refuse_if_taken(
+/// Fails if another node responds at the address that `members` lists for the configured `node_id`.
+/// The other members would dial that address to reach this node.
+async fn check_address_not_taken(
     peers: &Peers,
     number: NodeId,
     first_members: &BTreeMap<NodeId, Member>,
@@ -105,9 +110,9 @@ async fn refuse_if_taken(
         return Ok(());
     }
     let Some(listed) = first_members.get(&number) else { return Ok(()) };
-    // This node itself refuses the probe, because its id is another one.
-    match successors::probe(peers, number).await {
-        Ok(there) => Err(refused(format!(
+    // If the address is this node's own, the probe is rejected, because the id differs.
+    match replaced_members::probe(peers, number).await {
+        Ok(there) => Err(rejected(format!(
             "node_id = {number} says that this machine is at {}, and node {} answers there: set \
              node_id = {own}",
             listed.peer_address, there.node_id
@@ -116,66 +121,71 @@ async fn refuse_if_taken(
     }
 }
 
-/// Waits until the cluster has added this node, which its peers reach at `address`.
-async fn await_invitation(
+/// Sends join requests until the cluster adds this node or rejects it permanently.
+async fn await_admission(
     dir: &Path,
     peers: &Peers,
     token: &JoinToken,
     address: &Member,
     identity: Identity,
 ) -> io::Result<Identity> {
-    let join = Join {
+    let join = JoinRequest {
         token: token.clone(),
         instance_id: identity.instance_id(),
         peer_address: address.peer_address.clone(),
         api_address: address.api_address.clone(),
     };
-    let mut said = BTreeMap::new();
+    let mut logged = BTreeMap::new();
     loop {
         for id in peers.configured() {
-            let mut answer = peers.join(id, join.clone()).await;
-            if let Err(error) = &answer
-                && let Some(other) = successors::find(peers, id, error)
+            let mut response = peers.join(id, join.clone()).await;
+            if let Err(error) = &response
+                && let Some(other) = replaced_members::find(peers, id, error)
             {
-                answer = peers.join(other, join.clone()).await;
+                response = peers.join(other, join.clone()).await;
             }
-            let why = match answer {
-                Ok(Ok(MembersReply::Joined(members))) => {
+            let why = match response {
+                Ok(Ok(MembershipResponse::Joined(members))) => {
                     let members =
-                        members.into_iter().map(|it| (it.node_id, member_of(it))).collect();
+                        members.into_iter().map(|it| (it.node_id, to_raft_member(it))).collect();
                     return peers.local.adopt(Identity { members, ..identity }, dir);
                 }
-                Ok(Ok(MembersReply::Refused(MembersRefusal::Token(problem)))) => {
-                    return Err(refused(sentence(problem, token)));
+                Ok(Ok(MembershipResponse::Rejected(MembershipError::Token(problem)))) => {
+                    return Err(rejected(explain_token_problem(problem, token)));
                 }
-                Ok(Ok(MembersReply::Refused(MembersRefusal::Address(address)))) => {
-                    return Err(refused(format!(
+                Ok(Ok(MembershipResponse::Rejected(MembershipError::Address(address)))) => {
+                    return Err(rejected(format!(
                         "node {} is not let in: no member can reach it at {address}; say in \
                          advertise_peer_address and advertise_api_address where the others do",
                         token.node_id
                     )));
                 }
-                Ok(Ok(MembersReply::Refused(_))) => "the members change just now".to_owned(),
-                Ok(Ok(MembersReply::Invited { .. } | MembersReply::Changed)) => {
+                Ok(Ok(MembershipResponse::Rejected(_))) => "the members change just now".to_owned(),
+                Ok(Ok(MembershipResponse::Invited { .. } | MembershipResponse::Changed)) => {
                     "it gave another answer".to_owned()
                 }
                 Ok(Err(why)) => why,
                 Err(error) => error.to_string(),
             };
-            presence::refused(&peers.local)?;
+            peer_check::check_not_rejected(&peers.local)?;
             // Log a reason only when it changes.
-            if said.get(&id) != Some(&why) {
+            if logged.get(&id) != Some(&why) {
                 tracing::info!(asked = id, why, "not let in yet; asking again");
-                said.insert(id, why);
+                logged.insert(id, why);
             }
         }
-        tokio::time::sleep(ROUND_PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Saves the identity with which the node asks. It is the same instance as in an earlier attempt
-/// with this token.
-fn begin(dir: &Path, token: &JoinToken, address: &Member, number: NodeId) -> io::Result<Identity> {
+/// Persists the identity with which the node requests to join. The instance id of an earlier
+/// attempt with the same token is reused.
+fn save_pending_identity(
+    dir: &Path,
+    token: &JoinToken,
+    address: &Member,
+    number: NodeId,
+) -> io::Result<Identity> {
     let begun = Identity::load(dir)?;
     let same = |it: &Identity| it.cluster_id == token.cluster_id && it.node_id == token.node_id;
     let instance_id = begun.filter(same).map_or_else(random_u128, |it| it.instance_id());
@@ -187,21 +197,23 @@ fn begin(dir: &Path, token: &JoinToken, address: &Member, number: NodeId) -> io:
         joined: false,
         invited: true,
     };
-    save_number(number, dir)?;
+    save_configured_id(number, dir)?;
     identity.save(dir)?;
     Ok(identity)
 }
 
-/// Saves that this node's log is in use.
-pub fn save_joined(identity: &Identity, dir: &Path, local: &Local) -> io::Result<Identity> {
+/// Persists that this node's log is in use, and returns the updated identity.
+pub fn save_joined(identity: &Identity, dir: &Path, local: &LocalNode) -> io::Result<Identity> {
     local.adopt(Identity { joined: true, ..identity.clone() }, dir)
 }
 
-/// Has `save` note that the log is in use, unless that is known. A node with that note refuses to
-/// start without a log, so an entry has to be on the disk before. Peers check log and vote at the
-/// next start.
-pub async fn remember_joining(
-    local: Arc<Local>,
+/// Calls `save` to set `Identity::joined` once the first log entry is durable, unless it is already
+/// set.
+///
+/// A node with that flag refuses to start with an empty log, so the flag must not reach the disk
+/// before the entry does. At the next start, peers verify the node's log and vote.
+pub async fn save_joined_when_durable(
+    local: Arc<LocalNode>,
     raft: RaftHandle,
     synced: SyncWaitFn,
     save: impl FnOnce() -> io::Result<()>,
@@ -209,7 +221,7 @@ pub async fn remember_joining(
     if local.identity().is_some_and(|identity| identity.joined) {
         return;
     }
-    // openraft says so, and answers `initialize`, before the entry is on the disk.
+    // openraft reports the entry, and returns from `initialize`, before the entry is durable.
     let used = raft.wait(None).metrics(|m| m.last_log_index.is_some(), "the log is used").await;
     if used.is_ok()
         && let Err(error) = synced().await.and_then(|_| save())
@@ -218,18 +230,20 @@ pub async fn remember_joining(
     }
 }
 
-/// Says why the cluster refused the token, and what to do.
-fn sentence(problem: TokenProblem, token: &JoinToken) -> String {
+/// Builds the message for a rejected join token, including the operator's next step.
+fn explain_token_problem(problem: JoinTokenError, token: &JoinToken) -> String {
     let why = match problem {
-        TokenProblem::OtherCluster => {
+        JoinTokenError::OtherCluster => {
             return "the join token is of another cluster than the nodes in `members`: correct the \
                     list, or get a token from that cluster with `oarlock members add`"
                 .to_owned();
         }
-        TokenProblem::Unknown => "the cluster knows no such join token",
-        TokenProblem::Expired => "the join token has expired",
-        TokenProblem::Used => "the join token was used by another machine or another directory",
-        TokenProblem::Removed => "the node of this join token was removed, and an id is used once",
+        JoinTokenError::Unknown => "the cluster knows no such join token",
+        JoinTokenError::Expired => "the join token has expired",
+        JoinTokenError::Used => "the join token was used by another machine or another directory",
+        JoinTokenError::Removed => {
+            "the node of this join token was removed, and an id is used once"
+        }
     };
     format!("node {} is not let in: {why}; get a new one with `oarlock members add`", token.node_id)
 }

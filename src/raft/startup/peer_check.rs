@@ -1,37 +1,38 @@
-//! Checks a starting node against its peers, and stops a node that its cluster rejects.
+//! Verifies a starting node against its peers, and stops a node that its cluster rejects.
 //!
 //! A node is rejected permanently if its disk was reverted (`transport::admission`), if it was
-//! removed, if a restore replaced its cluster, or if its young cluster meets an older one.
+//! removed, if a restore replaced its cluster, or if its newly bootstrapped cluster is contacted by
+//! an older one.
 
 use std::fmt;
 use std::io;
 use std::sync::Arc;
 
 use oarlock_core::time::LeaseTime;
-use oarlock_service::call::NodeId;
 use oarlock_service::members::{REMOVED, STARTED, removed_address, removed_id, started};
-use oarlock_service::restored::replaced_clusters;
+use oarlock_service::restore::replaced_clusters;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::identity::Identity;
+use oarlock_storage::incarnation::{Incarnation, IncarnationLog};
 use oarlock_storage::log::{CommittedIds, DurableState, LogStore};
 use oarlock_storage::snapshot::Snapshots;
-use oarlock_storage::starts::{Start, Starts};
 use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
 use oarlock_storage::types::LogId;
 use tokio_util::sync::CancellationToken;
 
 use crate::transport::Peers;
 use crate::transport::admission::OwnDisk;
-use crate::transport::claims::Claim;
-use crate::transport::local::Local;
+use crate::transport::foreign_cluster::ForeignCluster;
+use crate::transport::local_node::LocalNode;
 use crate::transport::rejection::{OLDER_CLUSTER, REPLACED, is_removal};
 
-/// How a machine without data becomes a member of a running cluster.
-pub(crate) const WITH_TOKEN: &str =
+/// The part of an error message that tells the operator how to join a running cluster.
+pub(crate) const JOIN_HINT: &str =
     "with a token of `oarlock members add`, as --join or OARLOCK_JOIN_TOKEN";
 
-/// Age up to which a cluster gives way. It is longer than machines take to start after a loss of
-/// power, and short enough that few depend on the new cluster.
-const YOUNG: LeaseTime = LeaseTime(15 * 60 * 1_000_000);
+/// Maximum age at which a cluster stops in favor of an older one. It is longer than hosts take to
+/// boot after a power loss, and short enough that few clients depend on the new cluster.
+const YIELDING_AGE_MAX: LeaseTime = LeaseTime(15 * 60 * 1_000_000);
 
 /// The log and the snapshots of this node, as the handshake reads them.
 struct LogAndSnapshots {
@@ -56,55 +57,62 @@ impl OwnDisk for LogAndSnapshots {
 
 /// Gives the handshake access to this node's disk. Call it before the peer listener starts.
 /// `snapshots` is `None` for a node that is not a member yet.
-pub fn show(log: &LogStore, snapshots: Option<Arc<Snapshots>>, local: &Local, starts: Starts) {
+pub fn register_disk(
+    log: &LogStore,
+    snapshots: Option<Arc<Snapshots>>,
+    local: &LocalNode,
+    incarnations: IncarnationLog,
+) {
     let committed_ids = log.committed_ids();
     let disk = LogAndSnapshots { log: Box::new(log.durable()), committed_ids, snapshots };
-    local.admission.set_own(starts, disk);
+    local.admission.set_own(incarnations, disk);
 }
 
-/// Why the cluster refuses this node, now and at every later start. The text says what to do.
+/// The cluster rejects this node, and a restart will not change that. The message includes the
+/// operator's next step.
 #[derive(Debug)]
-pub struct ClusterRefusal(pub String);
+pub struct NodeRejectedError(pub String);
 
-impl fmt::Display for ClusterRefusal {
+impl fmt::Display for NodeRejectedError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for ClusterRefusal {}
+impl std::error::Error for NodeRejectedError {}
 
-impl ClusterRefusal {
-    /// Whether an error stands for a refusal.
+impl NodeRejectedError {
+    /// Returns whether an I/O error wraps a rejection.
     pub fn is_in(error: &io::Error) -> bool {
         matches!(error.get_ref(), Some(inner) if inner.is::<Self>())
     }
 }
 
-impl From<ClusterRefusal> for io::Error {
-    fn from(refusal: ClusterRefusal) -> Self {
-        Self::other(refusal)
+impl From<NodeRejectedError> for io::Error {
+    fn from(rejection: NodeRejectedError) -> Self {
+        Self::other(rejection)
     }
 }
 
-/// Says hello to all members if this node was part of the cluster. Fails if one refuses the node. The
-/// state knows the members better than the configuration, which may list former ones.
-pub async fn greet(
+/// Performs a handshake with every member, if this node's log was in use, and fails if the node is
+/// rejected. The members come from the state machine, because the configuration may be outdated.
+pub async fn handshake_with_members(
     identity: &Identity,
     peers: &Peers,
     machine: &MachineHandle,
-) -> Result<(), ClusterRefusal> {
+) -> Result<(), NodeRejectedError> {
     if identity.joined {
-        know_members(peers, machine);
+        sync_member_records(peers, machine);
         let members = machine.with_position(|_, at| at.last_membership.clone());
         peers.set_members(members.nodes().map(|(id, member)| (*id, member)));
-        peers.greet().await;
+        peers.handshake_with_all().await;
     }
-    refused(&peers.local)
+    check_not_rejected(&peers.local)
 }
 
-/// Passes the removed nodes and the newest start of each member to the transport.
-pub(crate) fn know_members(peers: &Peers, machine: &MachineHandle) {
+/// Copies the removed members, the replaced clusters and each member's latest incarnation from the
+/// state machine to the transport.
+pub(crate) fn sync_member_records(peers: &Peers, machine: &MachineHandle) {
     let removed: Vec<(NodeId, Option<String>)> = machine.with(|machine| {
         let records = machine.cluster_records(REMOVED);
         let removed = records.filter_map(|(key, record)| {
@@ -114,20 +122,23 @@ pub(crate) fn know_members(peers: &Peers, machine: &MachineHandle) {
     });
     for (id, address) in &removed {
         if let Some(address) = address {
-            peers.know_former(*id, address);
+            peers.add_removed_member(*id, address);
         }
     }
-    let starts = machine.with(|machine| {
-        let starts = machine.cluster_records(STARTED).filter_map(|(key, it)| started(key, it));
-        starts.map(|(member, number, process)| (member, Start { number, process })).collect()
+    let incarnations = machine.with(|machine| {
+        let incarnations =
+            machine.cluster_records(STARTED).filter_map(|(key, it)| started(key, it));
+        incarnations
+            .map(|(member, number, process)| (member, Incarnation { number, process }))
+            .collect()
     });
-    peers.local.admission.set_recorded(starts);
+    peers.local.admission.set_recorded(incarnations);
     peers.local.set_replaced_clusters(machine.with(replaced_clusters));
     peers.set_removed(removed.into_iter().map(|(id, _)| id).collect());
 }
 
 /// Fails if this node was rejected permanently.
-pub fn refused(local: &Local) -> Result<(), ClusterRefusal> {
+pub fn check_not_rejected(local: &LocalNode) -> Result<(), NodeRejectedError> {
     match local.rejection.reason() {
         Some(why) => Err(explain_rejection(&why, local.identity().is_some())),
         None => Ok(()),
@@ -135,8 +146,8 @@ pub fn refused(local: &Local) -> Result<(), ClusterRefusal> {
 }
 
 /// Adds the operator's next step to the reason for a permanent rejection.
-pub fn explain_rejection(why: &str, has_data: bool) -> ClusterRefusal {
-    ClusterRefusal(if why.starts_with(OLDER_CLUSTER) {
+pub fn explain_rejection(why: &str, has_data: bool) -> NodeRejectedError {
+    NodeRejectedError(if why.starts_with(OLDER_CLUSTER) {
         why.to_owned()
     } else if let Some(cluster) = why.strip_prefix(REPLACED) {
         format!(
@@ -149,7 +160,7 @@ pub fn explain_rejection(why: &str, has_data: bool) -> ClusterRefusal {
     } else if is_removal(why) && !has_data {
         format!(
             "a peer refused this node: {why}. This machine has no data: to let it join under a new id, \
-             start it {WITH_TOKEN}; node_id may stay as it is"
+             start it {JOIN_HINT}; node_id may stay as it is"
         )
     } else if is_removal(why) {
         format!(
@@ -167,9 +178,11 @@ pub fn explain_rejection(why: &str, has_data: bool) -> ClusterRefusal {
     })
 }
 
-/// Stops the node when it learns this after the start: the peer that knows it was out of reach before. Raft
-/// is shut down at once, because votes and acknowledgements of this node are unreliable.
-pub async fn stop_if_refused(local: Arc<Local>, raft: RaftHandle, stop: CancellationToken) {
+/// Waits for a permanent rejection and then stops the node.
+///
+/// A rejection can arrive long after startup, if the peer that has the evidence was unreachable.
+/// Raft is shut down immediately, because this node's votes and acknowledgements are unreliable.
+pub async fn stop_if_rejected(local: Arc<LocalNode>, raft: RaftHandle, stop: CancellationToken) {
     let why = local.rejection.wait().await;
     if is_removal(&why) {
         tracing::warn!(why, "this node was removed from the cluster, and stops");
@@ -182,14 +195,16 @@ pub async fn stop_if_refused(local: Arc<Local>, raft: RaftHandle, stop: Cancella
     }
 }
 
-/// Stops this node if its cluster formed by itself while all members of an older one were away, and
-/// one of them calls now. Two clusters would give out the same locks and tokens. A cluster for which
-/// a person asked goes on, and so does one that is no longer young.
-pub async fn give_way(local: Arc<Local>, age: impl Fn() -> LeaseTime) {
-    let Claim { cluster_id, by } = local.claims.wait_for_first().await;
+/// Rejects this node if an older cluster contacts it after an automatic bootstrap.
+///
+/// This happens if the initial members lost their disks and bootstrapped while all surviving
+/// members were down. Both clusters would grant the same locks and fencing tokens, so the younger
+/// one stops. It keeps running if the bootstrap was forced, or if its `age` has reached 15 minutes.
+pub async fn stop_if_older_cluster_returns(local: Arc<LocalNode>, age: impl Fn() -> LeaseTime) {
+    let ForeignCluster { cluster_id, by } = local.foreign_cluster.wait_for_first().await;
     let own = local.identity().unwrap_or_default();
     let formed_by_itself = own.cluster_id & 1 == 0 && !own.invited;
-    if formed_by_itself && age() < YOUNG {
+    if formed_by_itself && age() < YIELDING_AGE_MAX {
         local.reject(&format!(
             "{OLDER_CLUSTER}: node {by} of cluster {cluster_id:032x} calls this node, whose own cluster {:032x} formed \
              while that one was away. Two clusters would give the same locks and tokens twice. To keep \

@@ -9,11 +9,11 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use oarlock_service::call::NodeId;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::restore::SourceCluster;
 
 use crate::transport::Peers;
-use crate::transport::local::{Local, REJECTED_BY_PEER};
+use crate::transport::local_node::{LocalNode, REJECTED_BY_PEER};
 use crate::transport::stream::Connector;
 
 /// Returns whether a quorum of the source cluster's voters responds at their old addresses.
@@ -21,13 +21,13 @@ use crate::transport::stream::Connector;
 /// `local` is the restored node. Addresses of the new cluster's own members are not probed.
 pub async fn is_running(
     source: &SourceCluster,
-    local: &Local,
+    local: &LocalNode,
     connector: Arc<dyn Connector>,
 ) -> bool {
     let is_reused = |address: &String| local.first_members.iter().any(|(_, at)| at == address);
     let voters: Vec<(NodeId, String)> =
         source.voters.iter().filter(|(_, address)| !is_reused(address)).cloned().collect();
-    let peers = Peers::new(Local::new(local.node_id, voters.clone(), None), connector);
+    let peers = Peers::new(LocalNode::new(local.node_id, voters.clone(), None), connector);
     let probes = join_all(voters.iter().map(|(id, _)| peers.probe(*id))).await;
     let responsive = probes.into_iter().filter(|probe| match probe {
         Ok(reply) => reply.identity.as_ref().is_some_and(|it| it.cluster_id == source.cluster_id),

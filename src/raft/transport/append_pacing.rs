@@ -1,15 +1,17 @@
-//! Decides when a stream of appends asks openraft for its next request.
+//! Coalesces appends by delaying the moment at which the next request is taken from openraft.
 //!
-//! An append costs both ends a wake-up and the follower a sync, however little it carries. Two kinds of request can wait
-//! and travel with others: one with only a new commit index, and entries for a follower that the majority does not need.
+//! Every append costs both nodes a wake-up and the follower an fsync, however little it carries.
+//! Two kinds of append can be delayed and merged with later ones: those that carry only a new
+//! commit index, and those for a *spare* follower, which the quorum does not need.
 //!
 //! ```text
-//!  entries    1  2  3  4  5  6  7  8
-//!  follower A 1  2  3  4  5  6  7  8     answers first, and makes the majority with the leader
-//!  follower B 1        2-4      5-7      answered when the entry was committed already: a spare
+//! entries    1  2  3  4  5  6  7  8
+//! follower A 1  2  3  4  5  6  7  8     responds first, and forms the quorum with the leader
+//! follower B 1        2-4      5-7      responded after the entry was committed: the spare
 //! ```
-//! No node chooses the spare. If commits stop, because A stalls, B gets its entries early. Its answer then commits
-//! something, and B gets each entry at once again.
+//!
+//! No follower is designated as the spare. If A stalls and commits stop, B receives its entries
+//! early. Its response then commits an entry, so B is no longer delayed.
 
 use std::time::Duration;
 
@@ -20,20 +22,21 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::clock;
 
-/// How long to hold back an append that carries only a new commit index. openraft has one after each entry, and the next
-/// entry carries the index for free. Only watchers and readers of old state at the follower wait for it.
-const COMMIT_NEWS_PAUSE: Duration = Duration::from_millis(10);
+/// Delay of an append that carries only a new commit index. openraft produces one after each entry,
+/// and the next entry would carry the index anyway. Only watches and stale reads on the follower
+/// see the delay.
+const COMMIT_ONLY_DELAY: Duration = Duration::from_millis(10);
 
-/// Time between two appends to a spare follower while entries are committed without it. A follower that is far behind
-/// is a spare, too: it catches up by 100 appends a second, each of at most 300 entries and 1 MiB.
-const SPARE_APART: Duration = Duration::from_millis(10);
+/// Interval between appends to a spare follower. A follower that lags far behind is also a spare.
+/// It catches up with 100 appends per second, each of at most 300 entries and 1 MiB.
+const SPARE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long an entry may stay uncommitted before the spare follower is needed. The leader checks this often, so the stall of
-/// another follower delays one commit by twice as long at most.
+/// Time for which an entry may stay uncommitted before the spare follower is used. It is also the
+/// polling interval, so a stalled follower delays one commit by at most twice this time.
 const STALLED_AFTER: Duration = Duration::from_millis(3);
 
-/// The pace of one stream of appends. Before its first request it waits for nothing.
-pub(super) struct Pace {
+/// Delays the appends of one replication stream so that they are coalesced.
+pub(super) struct AppendPacer {
     log: watch::Receiver<SubmittedState>,
     sent: Option<LastSent>,
     is_spare: bool,
@@ -41,48 +44,52 @@ pub(super) struct Pace {
 
 #[derive(Debug, Clone, Copy)]
 struct LastSent {
-    /// Index of its last entry.
+    /// Index of the request's last entry.
     index: u64,
     at: Instant,
     is_first: bool,
 }
 
-impl Pace {
+impl AppendPacer {
     pub(super) fn new(log: watch::Receiver<SubmittedState>) -> Self {
         Self { log, sent: None, is_spare: false }
     }
 
-    /// Notes a request that ends with this entry.
+    /// Records that a request ending with this entry was sent.
     pub(super) fn sent(&mut self, last: Option<LogId>) {
         let index = last.map_or(0, |last| last.index);
         self.sent = Some(LastSent { index, at: clock::timer_now(), is_first: self.sent.is_none() });
     }
 
-    /// Notes that the follower has stored the entries after `prev` up to `last`.
+    /// Records that the follower has stored the entries after `prev` up to `last`.
     pub(super) fn stored(&mut self, prev: Option<LogId>, last: Option<LogId>) {
         if last > prev {
             self.is_spare = self.log.borrow().committed >= last;
         }
     }
 
-    /// Waits until the log has more than was sent, or until a new commit index was held back for long
-    /// enough. openraft must not be asked earlier: it dates a request when it creates it, and an older
-    /// answer would count for that request. For the same reason only new entries end the wait while an
-    /// answer is outstanding: a request with only a commit index would hold that answer back.
-    pub(super) async fn due(&mut self, is_answered: bool) {
-        // A stream that only probes ends after its first request, and openraft waits for that end.
+    /// Waits until the log has unsent entries, or until a commit-only append was delayed long
+    /// enough.
+    ///
+    /// The request must not be taken from openraft before the wait. openraft timestamps a request
+    /// when it creates it, and would credit an older response to that time. For the same reason,
+    /// only new entries end the wait unless the stream `is_idle`: a commit-only request would cause
+    /// the outstanding response to be suppressed.
+    pub(super) async fn due(&mut self, is_idle: bool) {
+        // A probing stream ends after its first request, and openraft waits for that, so do not
+        // delay it.
         let Some(LastSent { index, at, is_first: false }) = self.sent else { return };
-        self.rest_while_spare(at + SPARE_APART).await;
+        self.rest_while_spare(at + SPARE_INTERVAL).await;
         let grown = self.log.wait_for(|newest| newest.last.is_some_and(|last| last.index > index));
-        // An error means that the log is gone.
-        if is_answered {
-            let _ = timeout_at(at + COMMIT_NEWS_PAUSE, grown).await;
+        // An error means that the log has shut down.
+        if is_idle {
+            let _ = timeout_at(at + COMMIT_ONLY_DELAY, grown).await;
         } else {
             let _ = grown.await;
         }
     }
 
-    /// Waits until that time, unless the follower is needed before.
+    /// Waits until `until`, or until commits stall without this follower.
     async fn rest_while_spare(&mut self, until: Instant) {
         while self.is_spare && clock::timer_now() < until {
             let last = self.log.borrow().last;
@@ -106,39 +113,39 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn entries_wait_only_for_a_follower_whose_last_answer_committed_nothing() {
+    async fn appends_are_delayed_only_for_spare_follower() {
         let (log, newest) = watch::channel(SubmittedState::default());
-        let mut pace = Pace::new(newest);
-        pace.sent(Some(entry(1)));
-        let answers = [(2, 1, Duration::ZERO), (3, 4, SPARE_APART), (4, 3, Duration::ZERO)];
-        for (index, committed, waited) in answers {
+        let mut pacer = AppendPacer::new(newest);
+        pacer.sent(Some(entry(1)));
+        let responses = [(2, 1, Duration::ZERO), (3, 4, SPARE_INTERVAL), (4, 3, Duration::ZERO)];
+        for (index, committed, waited) in responses {
             let began = clock::timer_now();
-            pace.sent(Some(entry(index)));
+            pacer.sent(Some(entry(index)));
             let (last, committed) = (Some(entry(index + 1)), Some(entry(committed)));
             log.send_replace(SubmittedState { vote: None, last, committed });
-            pace.stored(Some(entry(index - 1)), Some(entry(index)));
-            // The answer to a request without entries says nothing about the race.
-            pace.stored(committed, committed);
-            pace.due(true).await;
+            pacer.stored(Some(entry(index - 1)), Some(entry(index)));
+            // A response to a request without entries does not show which follower is faster.
+            pacer.stored(committed, committed);
+            pacer.due(true).await;
             assert_eq!(clock::timer_now() - began, waited, "after entry {index}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_spare_follower_gets_its_entries_early_once_commits_stop() {
+    async fn spare_follower_gets_entries_early_when_commits_stall() {
         let newest = |last, committed| SubmittedState {
             vote: None,
             last: Some(entry(last)),
             committed: Some(entry(committed)),
         };
         let (log, watched) = watch::channel(newest(2, 2));
-        let mut pace = Pace::new(watched);
-        pace.sent(Some(entry(1)));
-        pace.sent(Some(entry(2)));
-        pace.stored(Some(entry(1)), Some(entry(2)));
+        let mut pacer = AppendPacer::new(watched);
+        pacer.sent(Some(entry(1)));
+        pacer.sent(Some(entry(2)));
+        pacer.stored(Some(entry(1)), Some(entry(2)));
         let began = clock::timer_now();
-        // The worst case: the entry comes just after a check.
-        tokio::join!(biased; pace.due(true), async {
+        // The worst case: the entry arrives just after a check.
+        tokio::join!(biased; pacer.due(true), async {
             log.send_replace(newest(3, 2));
         });
         assert_eq!(clock::timer_now() - began, 2 * STALLED_AFTER);

@@ -1,17 +1,21 @@
-//! One connection to a peer for one purpose, made when it is needed and again after it broke.
+//! A multiplexed connection to one peer for one purpose, which connects and reconnects on demand.
 //!
 //! ```text
-//!  start -> queue of frames -> writer          one task per connection; when one of these
-//!  wait  <- pending by id   <- reader          ends, the others do, too, and all callers
-//!           ping, every second -> queue        that wait learn that the connection broke
+//! start             -> frame queue         -> writer
+//! wait              <- in-flight requests  <- reader
+//! ping, each second -> frame queue
 //! ```
-//! A request that was queued before the connection broke may have arrived: its caller learns that
-//! the connection broke, not that the request failed. An attempt to connect belongs to the link,
-//! not to the caller that began it, so that callers with short deadlines do not undo each other's
-//! attempts.
 //!
-//! The membership says where a peer is. If it does not answer there, it may have moved: then the
-//! link tries the address in this node's own configuration.
+//! The writer, the reader and the pinger run in one task. When any of them ends, the connection
+//! closes and all waiting callers get an error. A request that was already queued may have reached
+//! the peer, so that error means an unknown outcome, not a failure.
+//!
+//! A connection attempt belongs to the channel, not to the caller that triggered it. Otherwise
+//! callers with short deadlines would keep cancelling each other's attempts.
+//!
+//! The peer's address comes from the membership. If the peer does not respond there, it may have
+//! moved, and the channel also tries the address that the peer announced or that the configuration
+//! lists.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,11 +25,11 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::{FutureExt, TryFutureExt};
-use oarlock_service::call::{NodeId, Reply};
-use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::ForwardError;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::messages::{NodeId, RpcResponse};
+use oarlock_storage::incarnation::Incarnation;
 use oarlock_storage::mutex::lock;
-use oarlock_storage::starts::Start;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
@@ -34,57 +38,56 @@ use tokio::time::{sleep, timeout};
 use crate::transport::admission::displaced;
 use crate::transport::frame::{self, FrameReader};
 use crate::transport::handshake::{self, HandshakeResult};
-use crate::transport::local::{Local, REJECTED_BY_PEER, passes};
+use crate::transport::local_node::{LocalNode, REJECTED_BY_PEER, is_transient};
 use crate::transport::rejection::is_permanent;
 use crate::transport::stream::Connector;
 use crate::transport::wire::{
     self, Hello, HelloReply, KIND_HELLO, KIND_RESPONSE, KIND_WELCOME, Purpose, Request, Response,
 };
 
-/// Longest time to make a connection, hello included.
+/// Timeout for a connection attempt, including the handshake.
 pub(super) const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 
-/// Pause before the second attempt in a row. It doubles for each further one, up to eight times as
-/// long.
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
+/// Backoff before the second consecutive attempt. It doubles with each failure, up to eight times
+/// this value.
+const BACKOFF_BASE: Duration = Duration::from_millis(10);
 
-/// After this many failures in a row, which take about a second, a link logs that it cannot reach a
-/// peer to which the control link has a connection.
+/// Number of consecutive failures, about one second's worth, after which a channel warns that it
+/// cannot connect although the peer's control connection works.
 const FAILURES_LOGGED: u32 = 10;
 
-/// A member's address counts as silent after this many attempts in a row without a welcome. A single
-/// attempt can time out merely because this process was paused.
+/// A member's address is treated as unresponsive after this many consecutive attempts without a
+/// welcome. A single attempt can time out merely because this process was paused.
 const SILENT_ATTEMPTS: u32 = 2;
 
-/// Maximum number of frames that wait to be written to one connection. Beyond it callers wait.
+/// Capacity of the outgoing frame queue. Callers wait when it is full.
 const QUEUED_FRAMES_MAX: usize = 4096;
 
-/// Maximum number of requests of one connection that wait for an answer. Beyond it callers are
-/// rejected.
+/// Maximum number of in-flight requests per connection. Further requests are rejected.
 const PENDING_MAX: usize = 65_536;
 
-/// Time between pings. They detect within some seconds a peer that is cut off and cannot say so,
-/// and they keep the other end from hanging up.
+/// Interval between pings. They detect a partitioned peer within seconds, and keep the peer's idle
+/// timeout from expiring.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a peer may leave even pings unanswered before it counts as gone. Appends and snapshots
-/// are handled in order, so a ping waits for the disk there.
+/// Returns the read timeout of a connection. It is longer for appends and snapshots, where a ping
+/// can be queued behind requests that wait for the disk.
 const fn silence_max(purpose: Purpose) -> Duration {
     match purpose {
-        Purpose::Control | Purpose::Birth => Duration::from_secs(3),
+        Purpose::Control | Purpose::Bootstrap => Duration::from_secs(3),
         Purpose::Append | Purpose::Snapshot => Duration::from_secs(10),
     }
 }
 
-/// Waiting callers by request id, in the order of their requests. When the connection ends they
-/// learn it in that order. `None` once the connection broke.
-type Pending = Arc<Mutex<Option<BTreeMap<u64, oneshot::Sender<Response>>>>>;
+/// The response channels of in-flight requests by request id, or `None` once the connection has
+/// closed. The map is ordered, so callers are notified of a failure in request order.
+type InflightRequests = Arc<Mutex<Option<BTreeMap<u64, oneshot::Sender<Response>>>>>;
 
-/// An open connection. Clones share it; it ends with the last of them.
+/// A shared handle to an open connection, which closes when the last handle is dropped.
 #[derive(Clone)]
 pub(super) struct PeerConnection {
     frames: mpsc::Sender<Vec<u8>>,
-    pending: Pending,
+    pending: InflightRequests,
     task: Arc<Task>,
 }
 
@@ -98,59 +101,60 @@ impl Drop for Task {
 }
 
 impl PeerConnection {
-    /// Closes the connection. All callers that wait learn it, and the next caller makes another
-    /// one.
+    /// Closes the connection and fails all in-flight requests. The next request reconnects.
     pub(super) fn close(&self) {
         *lock(&self.pending) = None;
         self.task.0.abort();
     }
 }
 
-/// Why there is no connection, shared by all callers that waited for it.
+/// The error of a connection attempt, shared by all callers that waited for it.
 type Failure = Arc<io::Error>;
 
-/// One attempt to connect, running or done.
+/// A running or completed connection attempt.
 struct Attempt {
     made: Shared<BoxFuture<'static, Result<PeerConnection, Failure>>>,
-    /// How many attempts failed in a row before this one.
+    /// Number of consecutive failures before this attempt.
     failures: u32,
     _task: Task,
 }
 
-/// A connection to one peer for one purpose.
-pub(super) struct Link {
+/// A reconnecting connection to one peer for one [`Purpose`].
+pub(super) struct PeerChannel {
     end: Arc<RemoteEnd>,
     attempt: Mutex<Option<Attempt>>,
     next_id: AtomicU64,
 }
 
-/// The other end, and how to reach it.
+/// The peer of a channel, and the state that connection attempts share.
 struct RemoteEnd {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     connector: Arc<dyn Connector>,
     to: NodeId,
     purpose: Purpose,
-    place: Mutex<PeerLocation>,
-    /// The last refusal, which is logged once.
-    refused: Mutex<String>,
+    location: Mutex<PeerLocation>,
+    /// The latest rejection reason, so that each is logged once.
+    last_rejection: Mutex<String>,
     /// Attempts that were started since the peer last sent a welcome.
     attempts_since_welcome: AtomicU32,
 }
 
-/// Where a peer is.
+/// The addresses at which a peer may be found, and the instance that is expected there.
 #[derive(Default)]
 struct PeerLocation {
-    /// `host:port`, as the membership says.
+    /// `host:port` according to the membership.
     address: String,
-    /// The instance that must answer there; zero if none is known.
+    /// The instance id that the peer must present; zero if unknown.
     instance_id: u128,
-    /// Where the peer said that it is, before the membership says so.
+    /// A new address that the peer announced, and that is not in the membership yet.
     announced: Option<String>,
-    /// Whether the peer answered last at the announced or configured address and not at the other one.
+    /// Whether the last successful connection used the announced or configured address, which is
+    /// then tried first.
     has_moved: bool,
 }
 
-/// A request in flight. With `cancel_on_drop`, dropping it before the answer cancels the request.
+/// A request in flight. With `cancel_on_drop`, dropping it before the response cancels the request
+/// at the peer.
 pub(super) struct PendingResponse {
     reply_rx: oneshot::Receiver<Response>,
     id: u64,
@@ -159,7 +163,7 @@ pub(super) struct PendingResponse {
 }
 
 impl PendingResponse {
-    /// Waits for the answer. Fails if the connection breaks first.
+    /// Waits for the response. Fails if the connection closes first.
     pub(super) async fn wait(&mut self) -> io::Result<Response> {
         let result = (&mut self.reply_rx).await;
         self.cancel_on_drop = false;
@@ -173,7 +177,8 @@ impl Drop for PendingResponse {
             pending.remove(&self.id);
         }
         if self.cancel_on_drop {
-            // A full queue means a dead or stuck peer, which notices when the connection ends.
+            // If the queue is full, the peer is dead or stuck, and closing the connection cancels
+            // the request.
             let cancel = wire::request(self.id, &Request::Cancel);
             // A cancellation is best effort.
             let _ = self.connection.frames.try_send(cancel);
@@ -185,51 +190,51 @@ fn broken() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "the connection broke")
 }
 
-impl Link {
+impl PeerChannel {
     pub(super) fn new(
-        local: Arc<Local>,
+        local: Arc<LocalNode>,
         connector: Arc<dyn Connector>,
         to: NodeId,
         address: String,
         purpose: Purpose,
     ) -> Self {
-        let place = Mutex::new(PeerLocation { address, ..PeerLocation::default() });
+        let location = Mutex::new(PeerLocation { address, ..PeerLocation::default() });
         let end = RemoteEnd {
             local,
             connector,
             to,
             purpose,
-            place,
-            refused: Mutex::default(),
+            location,
+            last_rejection: Mutex::default(),
             attempts_since_welcome: AtomicU32::new(0),
         };
         Self { end: Arc::new(end), attempt: Mutex::default(), next_id: AtomicU64::new(1) }
     }
 
-    pub(super) fn set_place(&self, address: &str, instance_id: u128) {
-        let mut place = lock(&self.end.place);
-        if place.address != address {
-            address.clone_into(&mut place.address);
-            place.has_moved = false;
+    pub(super) fn set_location(&self, address: &str, instance_id: u128) {
+        let mut location = lock(&self.end.location);
+        if location.address != address {
+            address.clone_into(&mut location.address);
+            location.has_moved = false;
         }
-        // The membership has caught up. From here on the configuration has the other address.
-        place.announced.take_if(|announced| announced == address);
-        place.instance_id = instance_id;
+        // The membership has the announced address now, so the fallback is the configured one
+        // again.
+        location.announced.take_if(|announced| announced == address);
+        location.instance_id = instance_id;
     }
 
-    /// Looks for the peer also at this address.
+    /// Sets an additional address at which to dial the peer.
     pub(super) fn expect_at(&self, address: &str) {
-        lock(&self.end.place).announced = Some(address.to_owned());
+        lock(&self.end.location).announced = Some(address.to_owned());
     }
 
-    /// The address of the peer, as the membership says.
+    /// Returns the peer's address according to the membership.
     pub(super) fn address(&self) -> String {
-        lock(&self.end.place).address.clone()
+        lock(&self.end.location).address.clone()
     }
 
-    /// Sends a request. After an error nothing was sent; its kind is `QuotaExceeded` if too many
-    /// requests already wait for an answer. If the future is dropped early, nothing was sent
-    /// either.
+    /// Queues a request for sending. If this fails or is cancelled, nothing was sent. The error
+    /// kind is `QuotaExceeded` if too many requests are in flight.
     pub(super) async fn start(
         &self,
         request: &Request,
@@ -251,48 +256,52 @@ impl Link {
             Some(pending) => pending.insert(id, reply),
             None => return Err(broken()),
         };
-        let mut answer = PendingResponse { reply_rx, id, connection, cancel_on_drop: false };
-        answer.connection.frames.send(frame).await.map_err(|_| broken())?;
-        answer.cancel_on_drop = cancel_on_drop;
-        Ok(answer)
+        let mut inflight = PendingResponse { reply_rx, id, connection, cancel_on_drop: false };
+        inflight.connection.frames.send(frame).await.map_err(|_| broken())?;
+        inflight.cancel_on_drop = cancel_on_drop;
+        Ok(inflight)
     }
 
-    /// Forwards a call. Dropping the future cancels it at the other node.
-    pub(super) async fn call(&self, request: &Request) -> Result<Reply, ForwardError> {
+    /// Forwards a client request. Dropping the future cancels the request at the peer.
+    pub(super) async fn call(&self, request: &Request) -> Result<RpcResponse, ForwardError> {
         let not_sent = |error: io::Error| ForwardError::NotSent(error.to_string());
         let started = timeout(CONNECT_DEADLINE, self.start(request, true)).await;
-        let mut answer = match started.map_err(|elapsed| not_sent(elapsed.into()))? {
+        let mut inflight = match started.map_err(|elapsed| not_sent(elapsed.into()))? {
             Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => {
                 return Err(ForwardError::Remote(ServiceError::Overloaded(error.to_string())));
             }
             started => started.map_err(not_sent)?,
         };
-        match answer.wait().await {
+        match inflight.wait().await {
             Ok(Response::Call(result)) => result.map_err(ForwardError::Remote),
             Ok(other) => Err(ForwardError::Broken(other.unexpected().to_string())),
             Err(error) => Err(ForwardError::Broken(error.to_string())),
         }
     }
 
-    /// Sends a request and waits for the answer, within a deadline that includes connecting.
-    pub(super) async fn ask(&self, request: &Request, deadline: Duration) -> io::Result<Response> {
-        let answer = async { self.start(request, false).await?.wait().await };
-        timeout(deadline, answer).await?
+    /// Sends a request and waits for the response. The deadline includes connecting.
+    pub(super) async fn request(
+        &self,
+        request: &Request,
+        deadline: Duration,
+    ) -> io::Result<Response> {
+        let inflight = async { self.start(request, false).await?.wait().await };
+        timeout(deadline, inflight).await?
     }
 
-    /// Sends a message without an answer if the connection is up and has room.
+    /// Sends a one-way message, or drops it if the connection is down or its queue is full.
     pub(super) fn notify(&self, request: &Request) {
         let attempt = lock(&self.attempt);
         if let Some(Attempt { made, .. }) = &*attempt
             && let Some(Ok(connection)) = made.peek()
         {
             let frame = wire::request(0, request);
-            // If this message is dropped, the next one makes up for it.
+            // The next message supersedes a dropped one.
             let _ = connection.frames.try_send(frame);
         }
     }
 
-    /// Starts an attempt to connect unless the link is connected or connecting.
+    /// Starts a connection attempt unless the channel is connected or connecting.
     pub(super) fn keep_connected(&self) {
         // The first poll collects the result of a finished attempt, and the second one retries.
         for _ in 0..2 {
@@ -306,8 +315,8 @@ impl Link {
         matches!(made, Some(Ok(connection)) if lock(&connection.pending).is_some())
     }
 
-    /// Returns the connection, and makes it if there is none. Concurrent callers wait for the same
-    /// attempt, which continues when they give up.
+    /// Returns the connection, and connects if necessary. Concurrent callers share one attempt,
+    /// which continues even if they all time out.
     pub(super) async fn connection(&self) -> io::Result<PeerConnection> {
         let made = {
             let mut slot = lock(&self.attempt);
@@ -336,7 +345,7 @@ impl Link {
         let end = Arc::clone(&self.end);
         let task = tokio::spawn(async move {
             if failures > 0 {
-                sleep(RETRY_PAUSE * (1 << failures.min(4)) / 2).await;
+                sleep(BACKOFF_BASE * (1 << failures.min(4)) / 2).await;
             }
             end.attempts_since_welcome.fetch_add(1, Ordering::Relaxed);
             let opened = timeout(CONNECT_DEADLINE, end.open()).await.unwrap_or_else(|_| {
@@ -361,12 +370,12 @@ impl Link {
 }
 
 impl RemoteEnd {
-    /// Connects to the peer where the membership says that it is, or where the peer or else the
-    /// configuration does. Each address gets an equal part of the time.
+    /// Connects to the address in the membership, or to the announced or configured address if that
+    /// differs. Each address gets half of the timeout.
     async fn open(self: &Arc<Self>) -> io::Result<PeerConnection> {
         let (replicated, announced, has_moved) = {
-            let place = lock(&self.place);
-            (place.address.clone(), place.announced.clone(), place.has_moved)
+            let location = lock(&self.location);
+            (location.address.clone(), location.announced.clone(), location.has_moved)
         };
         let mut listed = self.local.first_members.iter().filter(|(id, _)| *id == self.to);
         let other = announced.or_else(|| listed.next().map(|(_, address)| address.clone()));
@@ -382,7 +391,7 @@ impl RemoteEnd {
             let opened = timeout(CONNECT_DEADLINE / 2, self.open_at(address)).await;
             match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(connection) => {
-                    lock(&self.place).has_moved = is_other;
+                    lock(&self.location).has_moved = is_other;
                     return Ok(connection);
                 }
                 Err(error) => {
@@ -398,7 +407,7 @@ impl RemoteEnd {
         let connected = self.connector.connect(self.to, address.to_owned()).await;
         let mut stream = connected.inspect_err(|error| {
             if error.kind() == io::ErrorKind::InvalidData {
-                self.note(address, Some(&error.to_string()));
+                self.log_rejection(address, Some(&error.to_string()));
             }
         })?;
         let hello = self.local.hello(self.to, self.purpose);
@@ -407,19 +416,19 @@ impl RemoteEnd {
         let silence = silence_max(self.purpose);
         let mut reader = FrameReader::new(stream.reader, bytes_max, silence);
         let (_, reply) = reader.next::<HelloReply>(KIND_WELCOME).await?;
-        let met = self.handshake(&hello, reply, &mut reader, &mut stream.writer).await?;
-        self.note(address, met.as_ref().err());
-        let process = met.map_err(|why| io::Error::other(format!("{address}: {why}")))?;
+        let admitted = self.handshake(&hello, reply, &mut reader, &mut stream.writer).await?;
+        self.log_rejection(address, admitted.as_ref().err());
+        let process = admitted.map_err(|why| io::Error::other(format!("{address}: {why}")))?;
 
         let (frames, queue) = mpsc::channel(QUEUED_FRAMES_MAX);
-        let pending: Pending = Arc::new(Mutex::new(Some(BTreeMap::new())));
+        let pending: InflightRequests = Arc::new(Mutex::new(Some(BTreeMap::new())));
         let pings = frames.clone();
         let waiting = Arc::clone(&pending);
         let end = Arc::clone(self);
         let task = tokio::spawn(async move {
             let ended = tokio::select! {
                 written = frame::write_frames(queue, stream.writer) => written,
-                read = read_answers(reader, &waiting, &end) => read,
+                read = read_responses(reader, &waiting, &end) => read,
                 () = ping(pings) => Ok(()),
                 () = displaced(process.as_ref()) => Err(io::Error::other("a later process of that node is there")),
             };
@@ -450,7 +459,7 @@ impl RemoteEnd {
                 return Ok(Err(format!("{REJECTED_BY_PEER}: {why}")));
             }
         };
-        let instance_id = lock(&self.place).instance_id;
+        let instance_id = lock(&self.location).instance_id;
         if let Err(why) = local.check(&welcome, self.to, instance_id, self.purpose) {
             return Ok(Err(why));
         }
@@ -459,8 +468,8 @@ impl RemoteEnd {
         if let Some(state) = welcome.mark
             && self.sets_incumbent()
         {
-            let start = Start { number: 0, process: state.process };
-            local.admission.processes.set_incumbent(self.to, start);
+            let incarnation = Incarnation { number: 0, process: state.process };
+            local.admission.processes.set_incumbent(self.to, incarnation);
         }
         if handshake::has_reports(hello, &welcome) {
             handshake::dial(local, hello, &welcome, self.sets_incumbent(), reader, writer).await
@@ -469,31 +478,30 @@ impl RemoteEnd {
         }
     }
 
-    /// Returns whether this link determines which process answers at the member's address.
+    /// Returns whether this channel determines which process responds at the member's address.
     fn sets_incumbent(&self) -> bool {
         self.purpose == Purpose::Control && !self.local.is_removed(self.to)
     }
 
-    /// Notes that a connection ended or could not be made, after this many failures in a row. Only
-    /// control connections show whether the peer is there, because every node redials them at every
-    /// heartbeat.
+    /// Records that a connection ended or could not be established. Only control connections affect
+    /// the peer's reachability, because every node redials them at every heartbeat.
     fn missed(&self, why: &str, failures: u32) {
         tracing::debug!(peer = self.to, purpose = ?self.purpose, why, "no connection to a peer");
         if self.purpose == Purpose::Control {
-            let address = lock(&self.place).address.clone();
+            let address = lock(&self.location).address.clone();
             self.local.missed(self.to, &address, why);
-        } else if failures == FAILURES_LOGGED && !self.local.contacts.is_missing(self.to) {
+        } else if failures == FAILURES_LOGGED && !self.local.reachability.is_missing(self.to) {
             let peer = self.to;
             tracing::warn!(peer, purpose = ?self.purpose, why, "node {peer} answers, but no entry reaches it");
         }
     }
 
-    /// Logs why a peer was refused, or refused this node, once for each reason: attempts repeat. A node that
-    /// joins needs no line, and neither does a refusal for good, after which this node stops.
-    fn note(&self, address: &str, why: Option<&String>) {
+    /// Logs a failed handshake once per reason. Transient rejections are not logged, and neither is
+    /// a permanent rejection of this node, which is logged when the node stops.
+    fn log_rejection(&self, address: &str, why: Option<&String>) {
         let why = why.cloned().unwrap_or_default();
-        let is_logged = passes(&why) || self.local.rejection.reason().is_some();
-        let mut known = lock(&self.refused);
+        let is_logged = is_transient(&why) || self.local.rejection.reason().is_some();
+        let mut known = lock(&self.last_rejection);
         if !why.is_empty() && *known != why && !is_logged {
             tracing::warn!(peer = self.to, address, why, "no connection to a peer");
         }
@@ -501,26 +509,25 @@ impl RemoteEnd {
     }
 }
 
-async fn read_answers(
+async fn read_responses(
     mut reader: FrameReader<impl AsyncRead + Unpin>,
-    pending: &Pending,
+    pending: &InflightRequests,
     end: &RemoteEnd,
 ) -> io::Result<()> {
     loop {
         let (id, response) = reader.next::<Response>(KIND_RESPONSE).await?;
         if matches!(response, Response::Pong) {
-            end.local.contacts.note_activity(end.to);
+            end.local.reachability.note_activity(end.to);
         }
         let reply = lock(pending).as_mut().and_then(|pending| pending.remove(&id));
         if let Some(reply) = reply {
-            // The caller may be gone.
+            // The caller may have stopped waiting.
             let _ = reply.send(response);
         }
     }
 }
 
-/// Pings until the connection ends. With a full queue no ping is needed: the queue shows whether
-/// the peer still reads.
+/// Sends pings until the connection closes.
 async fn ping(frames: mpsc::Sender<Vec<u8>>) {
     let mut ticks = tokio::time::interval(PING_INTERVAL);
     loop {
@@ -528,7 +535,7 @@ async fn ping(frames: mpsc::Sender<Vec<u8>>) {
         if frames.is_closed() {
             return;
         }
-        // A full queue needs no ping.
+        // A full queue needs no ping: the write timeout detects a peer that stops reading.
         let _ = frames.try_send(wire::request(0, &Request::Ping));
     }
 }

@@ -1,7 +1,8 @@
-//! Connects to a peer at a `host:port`.
+//! Resolves a peer's `host:port` and opens a TCP connection.
 //!
-//! Peers give each other a second. A name server may take longer, so a look-up goes on when its caller gives up, and its
-//! result is remembered. One address of a name may be silent, so the next ones are tried beside it.
+//! A connection attempt has one second, and DNS may take longer. A lookup therefore continues after
+//! its caller times out, and its result is cached. One address of a name may be unreachable, so the
+//! others are tried concurrently after a short delay.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,30 +16,30 @@ use oarlock_storage::mutex::lock;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
 
-/// How long a look-up may take before the addresses of the last one are used.
-const PATIENCE: Duration = Duration::from_millis(100);
-/// Time until the next address of a name is tried as well.
-const STAGGER: Duration = Duration::from_millis(100);
+/// Time to wait for a lookup before the cached addresses are used.
+const LOOKUP_WAIT: Duration = Duration::from_millis(100);
+/// Delay between the connection attempts to successive addresses of a name.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 
-type Found = Result<Vec<SocketAddr>, String>;
+type LookupResult = Result<Vec<SocketAddr>, String>;
 
-/// What is known of a name.
+/// The last resolved addresses of a host name, and the lookup in progress.
 #[derive(Default)]
-struct Name {
+struct CacheEntry {
     last: Vec<SocketAddr>,
-    look_up: Option<Shared<BoxFuture<'static, Found>>>,
+    look_up: Option<Shared<BoxFuture<'static, LookupResult>>>,
 }
 
-static NAMES: Mutex<BTreeMap<String, Name>> = Mutex::new(BTreeMap::new());
+static DNS_CACHE: Mutex<BTreeMap<String, CacheEntry>> = Mutex::new(BTreeMap::new());
 
 pub(super) async fn dial(address: &str) -> io::Result<TcpStream> {
     let addresses = match address.parse() {
         Ok(address) => vec![address],
-        Err(_) => find(address).await.map_err(io::Error::other)?,
+        Err(_) => resolve(address).await.map_err(io::Error::other)?,
     };
     let attempt = |(address, nth): (SocketAddr, u32)| {
         Box::pin(async move {
-            sleep(STAGGER * nth).await;
+            sleep(ATTEMPT_DELAY * nth).await;
             TcpStream::connect(address).await
         })
     };
@@ -46,10 +47,10 @@ pub(super) async fn dial(address: &str) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// At least one address of a name.
-async fn find(name: &str) -> Found {
+/// Resolves a name to at least one address.
+async fn resolve(name: &str) -> LookupResult {
     let (last, found) = {
-        let mut names = lock(&NAMES);
+        let mut names = lock(&DNS_CACHE);
         let known = names.entry(name.to_owned()).or_default();
         let begin = || look_up_in_background(name.to_owned());
         (known.last.clone(), known.look_up.get_or_insert_with(begin).clone())
@@ -57,18 +58,18 @@ async fn find(name: &str) -> Found {
     if last.is_empty() {
         return found.await;
     }
-    Ok(timeout(PATIENCE, found).await.ok().and_then(Result::ok).unwrap_or(last))
+    Ok(timeout(LOOKUP_WAIT, found).await.ok().and_then(Result::ok).unwrap_or(last))
 }
 
-fn look_up_in_background(name: String) -> Shared<BoxFuture<'static, Found>> {
+fn look_up_in_background(name: String) -> Shared<BoxFuture<'static, LookupResult>> {
     let looking = tokio::spawn(async move {
         let resolved = lookup_host(&name).await.map_err(|error| error.to_string());
         let found = resolved.map(Iterator::collect::<Vec<_>>).and_then(|found| {
             if found.is_empty() { Err(format!("{name} has no address")) } else { Ok(found) }
         });
-        let mut names = lock(&NAMES);
+        let mut names = lock(&DNS_CACHE);
         let known = names.entry(name).or_default();
-        // The next connection looks again.
+        // The next connection starts a new lookup.
         known.look_up = None;
         if let Ok(found) = &found {
             known.last.clone_from(found);
@@ -85,23 +86,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_look_up_that_hangs_leaves_the_addresses_of_the_last_one() {
+    async fn hung_dns_lookup_falls_back_to_cached_addresses() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let at = listener.local_addr().expect("an address");
         let name = "peer.example:1".to_owned();
         let look_up = Some(std::future::pending().boxed().shared());
-        lock(&NAMES).insert(name.clone(), Name { last: vec![at], look_up });
+        lock(&DNS_CACHE).insert(name.clone(), CacheEntry { last: vec![at], look_up });
         let stream = timeout(Duration::from_secs(5), dial(&name)).await.expect("in time");
         assert_eq!(stream.expect("connected").peer_addr().expect("a peer"), at);
     }
 
     #[tokio::test]
-    async fn a_name_is_looked_up_again_for_each_connection() {
+    async fn name_is_resolved_for_each_connection() {
         let listener = TcpListener::bind("localhost:0").await.expect("a port");
         let name = format!("localhost:{}", listener.local_addr().expect("an address").port());
         for _ in 0..2 {
             dial(&name).await.expect("connected");
         }
-        assert!(!lock(&NAMES)[&name].last.is_empty());
+        assert!(!lock(&DNS_CACHE)[&name].last.is_empty());
     }
 }

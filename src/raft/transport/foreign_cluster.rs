@@ -1,24 +1,24 @@
-//! Running clusters that call this node, although it is not part of them.
+//! Detects a running cluster that connects to this node although the node does not belong to it.
 //!
-//! A node that lost its disk, or that was removed and emptied, looks like a new one. The members of
-//! its cluster still call it, and their hellos name that cluster. Such a node must not help to form
-//! another cluster beside the first one (`birth.rs`).
+//! A node that lost its disk, or that was removed and wiped, looks like a new one. The members of
+//! its former cluster still dial it, and their hellos carry the cluster id. Such a node must not
+//! help to bootstrap a second cluster; see `startup::bootstrap`.
 
-use oarlock_service::call::NodeId;
+use oarlock_service::rpc::messages::NodeId;
 use tokio::sync::watch;
 
 use crate::transport::wire::Hello;
 
-/// A running cluster that takes this node for one of its members.
+/// A running cluster that treats this node as one of its members, although it is not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Claim {
+pub struct ForeignCluster {
     pub cluster_id: u128,
-    /// The member that called, or that another first member heard.
+    /// The member that connected to this node or to another initial member.
     pub by: NodeId,
 }
 
-impl Claim {
-    /// Returns the claim in a hello. A node whose log has no entry runs no cluster yet.
+impl ForeignCluster {
+    /// Returns the sender's cluster, unless its log is empty and the cluster is not running yet.
     pub(super) fn of(hello: &Hello) -> Option<Self> {
         let has_log = hello.mark.is_some_and(|mark| mark.last.is_some());
         let cluster_id = hello.cluster_id?;
@@ -26,34 +26,34 @@ impl Claim {
     }
 }
 
-/// The first claim since this process started. It stays, because the cluster behind it may only
-/// pause.
+/// Holds the first foreign cluster that this process saw. It is never cleared, because that cluster
+/// may be only temporarily unreachable.
 #[derive(Default)]
-pub struct Claims(watch::Sender<Option<Claim>>);
+pub struct ForeignClusterSlot(watch::Sender<Option<ForeignCluster>>);
 
-impl Claims {
-    /// Notes a claim, unless there is one already.
-    pub fn note(&self, claim: Claim) {
+impl ForeignClusterSlot {
+    /// Records a foreign cluster, unless one is already recorded.
+    pub fn note(&self, foreign: ForeignCluster) {
         self.0.send_if_modified(|known| {
             let is_first = known.is_none();
-            known.get_or_insert(claim);
+            known.get_or_insert(foreign);
             is_first
         });
     }
 
-    pub fn first(&self) -> Option<Claim> {
+    pub fn first(&self) -> Option<ForeignCluster> {
         *self.0.borrow()
     }
 
-    /// Waits for the first claim.
-    pub async fn wait_for_first(&self) -> Claim {
-        let mut claims = self.0.subscribe();
+    /// Waits until a foreign cluster is recorded.
+    pub async fn wait_for_first(&self) -> ForeignCluster {
+        let mut foreign_cluster = self.0.subscribe();
         loop {
-            if let Some(claim) = *claims.borrow_and_update() {
-                return claim;
+            if let Some(foreign) = *foreign_cluster.borrow_and_update() {
+                return foreign;
             }
             // Never fails: `self` owns the sender.
-            let _ = claims.changed().await;
+            let _ = foreign_cluster.changed().await;
         }
     }
 }

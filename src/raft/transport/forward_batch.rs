@@ -1,12 +1,13 @@
-//! Commands of several clients on their way to the leader as one call.
+//! Batches the commands of several clients into one RPC from a follower to the leader.
 //!
 //! ```text
-//!  client A ─ forward ─┐                                    ┌─> outcome of A
-//!  client B ─ forward ─┼─> after one turn of other tasks ──>┼─> outcome of B
-//!  client C ─ forward ─┘   one call with all of them        └─> C has to be forwarded alone
+//! client A ─ forward ─┐                                    ┌─> outcome of A
+//! client B ─ forward ─┼─> yield to other tasks, then ─────>┼─> outcome of B
+//! client C ─ forward ─┘   one RPC with all commands        └─> C must be forwarded separately
 //! ```
-//! A call costs both nodes more than a command in it, so with many clients a follower forwards for less. A command that
-//! finds no others leaves at once.
+//!
+//! An RPC costs both nodes more than a command in it, so batching makes forwarding cheaper under
+//! load. No timer is involved: a command that finds no others is sent immediately.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,36 +16,36 @@ use futures_util::future::join_all;
 use oarlock_core::command::Command;
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LeaseTime;
-use oarlock_service::call::{Call, Reply, ReplyBody};
-use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::ForwardError;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
 use oarlock_storage::mutex::lock;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 
-use crate::transport::link::Link;
+use crate::transport::channel::PeerChannel;
 use crate::transport::wire::Request;
 
-/// Maximum number of commands in one call. The refusal of each may name ten holders with their
-/// metadata, and all fit into a frame.
-const TOGETHER_MAX: usize = 64;
+/// Maximum number of commands per RPC. Each rejection may list ten holders with their metadata, and
+/// the whole response must fit into a frame.
+const BATCH_COMMANDS_MAX: usize = 64;
 
-type Forwarded = Result<Reply, ForwardError>;
+type ForwardResult = Result<RpcResponse, ForwardError>;
 
-/// A command, the credential of its client, and who waits for the outcome. An error returns a command that has to be
-/// forwarded alone.
-struct Part {
+/// A command in a batch, with its client's credential and the channel for its outcome. An `Err` on
+/// the channel returns the command to the caller, which must forward it separately.
+struct ForwardItem {
     by: Option<String>,
     command: Command,
-    answer: oneshot::Sender<Result<Forwarded, Command>>,
+    response: oneshot::Sender<Result<ForwardResult, Command>>,
 }
 
-/// The commands for one peer that were not sent yet.
+/// The commands that are waiting to be forwarded to one peer.
 #[derive(Default)]
-pub(super) struct Bundle(Mutex<Vec<Part>>);
+pub(super) struct ForwardBatch(Mutex<Vec<ForwardItem>>);
 
-/// Whether a command may travel with others: it is frequent, and it never waits at the leader.
-pub(super) fn takes(command: &Command) -> bool {
+/// Returns whether a command may be batched: it is frequent, and never waits at the leader.
+pub(super) fn is_batchable(command: &Command) -> bool {
     match command {
         Command::Acquire(acquire) => acquire.wait.ms() == 0,
         Command::Renew { .. } | Command::RenewSession { .. } | Command::Release { .. } => true,
@@ -52,74 +53,77 @@ pub(super) fn takes(command: &Command) -> bool {
     }
 }
 
-impl Bundle {
-    /// Forwards a command with those of other clients. An error returns one that has to be forwarded alone.
+impl ForwardBatch {
+    /// Forwards a command together with those of other clients. Returns the command as the error if
+    /// it must be forwarded separately.
     pub(super) async fn forward(
         &self,
-        link: &Arc<Link>,
+        channel: &Arc<PeerChannel>,
         by: Option<String>,
         command: Command,
-    ) -> Result<Forwarded, Command> {
-        let (answer, answered) = oneshot::channel();
-        lock(&self.0).push(Part { by, command, answer });
+    ) -> Result<ForwardResult, Command> {
+        let (response, receiver) = oneshot::channel();
+        lock(&self.0).push(ForwardItem { by, command, response });
         yield_now().await;
-        // The first caller to come back sends all commands. Should it be dropped before, the next one does.
-        let mut parts = std::mem::take(&mut *lock(&self.0));
-        if parts.len() == 1
-            && let Some(alone) = parts.pop()
+        // The first caller that resumes sends all commands. If it was dropped, the next one does.
+        let mut items = std::mem::take(&mut *lock(&self.0));
+        if items.len() == 1
+            && let Some(alone) = items.pop()
         {
-            let _ = alone.answer.send(Err(alone.command));
+            let _ = alone.response.send(Err(alone.command));
         }
-        while !parts.is_empty() {
-            let rest = parts.split_off(parts.len().min(TOGETHER_MAX));
-            tokio::spawn(send(Arc::clone(link), std::mem::replace(&mut parts, rest)));
+        while !items.is_empty() {
+            let rest = items.split_off(items.len().min(BATCH_COMMANDS_MAX));
+            tokio::spawn(send(Arc::clone(channel), std::mem::replace(&mut items, rest)));
         }
         let ended = |_| Ok(Err(ForwardError::Broken("this node is stopping".to_owned())));
-        answered.await.unwrap_or_else(ended)
+        receiver.await.unwrap_or_else(ended)
     }
 }
 
-async fn send(link: Arc<Link>, parts: Vec<Part>) {
-    // Connecting may take a while. The calls say why if it fails.
-    let _ = link.connection().await;
+async fn send(channel: Arc<PeerChannel>, items: Vec<ForwardItem>) {
+    // Connect first, since that may take a while. If it fails, the RPCs report the error.
+    let _ = channel.connection().await;
     let mut by_client: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    // A client that hung up in the meantime gets no lock. What it gives back is sent all the same.
+    // Drop the acquires of clients that disconnected meanwhile. Their other commands are still
+    // sent.
     let is_wanted =
-        |it: &Part| !(it.answer.is_closed() && matches!(it.command, Command::Acquire(_)));
-    for Part { by, command, answer } in parts.into_iter().filter(is_wanted) {
-        by_client.entry(by).or_default().push((command, answer));
+        |it: &ForwardItem| !(it.response.is_closed() && matches!(it.command, Command::Acquire(_)));
+    for ForwardItem { by, command, response } in items.into_iter().filter(is_wanted) {
+        by_client.entry(by).or_default().push((command, response));
     }
-    join_all(by_client.into_iter().map(|(by, parts)| {
-        let (commands, mut answers): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
-        let link = &link;
-        // What clients give back is carried out without them.
+    join_all(by_client.into_iter().map(|(by, items)| {
+        let (commands, mut senders): (Vec<_>, Vec<_>) = items.into_iter().unzip();
+        let channel = &channel;
+        // Releases and renewals complete even if their clients disconnect.
         let may_cancel = commands.iter().all(|it| matches!(it, Command::Acquire(_)));
         async move {
-            let request = Request::call(by, Call::ProposeAll(commands));
-            let answer = tokio::select! {
+            let request = Request::call(by, RpcRequest::ProposeAll(commands));
+            let response = tokio::select! {
                 biased;
-                answer = link.call(&request) => answer,
-                // No client waits any more, so the call is cancelled.
-                _ = join_all(answers.iter_mut().map(oneshot::Sender::closed)), if may_cancel => return,
+                response = channel.call(&request) => response,
+                // All clients have disconnected, so cancel the RPC.
+                _ = join_all(senders.iter_mut().map(oneshot::Sender::closed)), if may_cancel => return,
             };
-            let results = outcomes(answer, answers.len());
+            let results = outcomes(response, senders.len());
             let (Request::Call(call) | Request::CallAs(_, call)) = request else { return };
-            let Call::ProposeAll(commands) = call else { return };
-            for ((command, answer), result) in commands.into_iter().zip(answers).zip(results) {
-                let _ = answer.send(result.ok_or(command));
+            let RpcRequest::ProposeAll(commands) = call else { return };
+            for ((command, response), result) in commands.into_iter().zip(senders).zip(results) {
+                let _ = response.send(result.ok_or(command));
             }
         }
     }))
     .await;
 }
 
-/// The answer to each command; `None` if it has to be forwarded alone.
-fn outcomes(answer: Forwarded, count: usize) -> Vec<Option<Forwarded>> {
-    match answer {
-        Ok(Reply { now, body: ReplyBody::Outcomes(results) }) => {
+/// Splits a response into the result of each command. `None` means that the command must be
+/// forwarded separately.
+fn outcomes(response: ForwardResult, count: usize) -> Vec<Option<ForwardResult>> {
+    match response {
+        Ok(RpcResponse { now, body: ResponseBody::Outcomes(results) }) => {
             results.into_iter().map(|result| outcome(now, result)).collect()
         }
-        // Perhaps not all of them are denied.
+        // The denial may apply to only some of the commands.
         Err(ForwardError::Remote(error)) if error.is_denial() => vec![None; count],
         Err(error) => vec![Some(Err(error)); count],
         Ok(_) => {
@@ -129,15 +133,16 @@ fn outcomes(answer: Forwarded, count: usize) -> Vec<Option<Forwarded>> {
     }
 }
 
-/// A repeated request may stand in a queue, where it needs a call of its own.
-fn outcome(now: LeaseTime, result: Result<Outcome, ServiceError>) -> Option<Forwarded> {
+/// Converts the outcome of one command. A retried request may already be in a wait queue, and then
+/// needs its own RPC to wait on.
+fn outcome(now: LeaseTime, result: Result<Outcome, ServiceError>) -> Option<ForwardResult> {
     match result {
         Ok(Outcome::Queued(_) | Outcome::QueuedMany(_)) => None,
-        // The service then asks what became of the lease.
+        // Report an ambiguous result, so that the service looks up the state of the lease.
         Ok(Outcome::Granted(grant)) if grant.deadline.is_some_and(|at| at <= now) => {
             Some(Err(ForwardError::Broken("the grant has expired".to_owned())))
         }
-        Ok(outcome) => Some(Ok(Reply { now, body: ReplyBody::Outcome(outcome) })),
+        Ok(outcome) => Some(Ok(RpcResponse { now, body: ResponseBody::Outcome(outcome) })),
         Err(error) => Some(Err(ForwardError::Remote(error))),
     }
 }

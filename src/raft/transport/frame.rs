@@ -1,9 +1,14 @@
-//! Frames over a byte stream, in both directions.
+//! Reads and writes frames on a byte stream.
 //!
-//! A frame is the codec's: `[version u8][kind u8][length u32][request id u64, message][CRC32C u32]`.
-//! Reading allocates for what arrived, never for what a length claims, and gives up on a peer that
-//! is silent, between frames or inside one. Writing gathers what is queued into one write and gives
-//! up on a peer that does not read.
+//! A frame has the storage codec's format:
+//!
+//! ```text
+//! [version u8][kind u8][length u32][request id u64, message][CRC32C u32]
+//! ```
+//!
+//! The reader allocates memory for the bytes that have arrived, never for the announced length. It
+//! times out if the peer stops sending, between frames or inside one. The writer coalesces queued
+//! frames into one write, and times out if the peer stops reading.
 
 use std::io;
 use std::time::Duration;
@@ -15,23 +20,22 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// Version, kind and length in front of a payload.
+/// Size of the version, kind and length fields.
 const HEADER_BYTES: usize = 6;
 
-/// Space for one read. Larger saves calls while much arrives, smaller saves memory for each peer.
+/// Buffer space for one read. More saves system calls under load, and costs memory per connection.
 const READ_BYTES: usize = 64 * 1024;
 
-/// A peer that sends nothing for this long inside a frame is disconnected: no network pauses like
-/// that.
+/// A peer that sends nothing for this long in the middle of a frame is disconnected.
 const STALL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Frames are gathered into one write up to about this size.
+/// Frames are coalesced into one write up to about this size.
 const WRITE_BYTES: usize = 256 * 1024;
 
-/// A peer that takes no byte of a write for this long counts as stuck.
+/// A write fails if the peer accepts no bytes for this long.
 const WRITE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Reads frames. Dropping a pending read loses nothing.
+/// Reads frames from a stream. Reads are cancellation safe.
 pub(super) struct FrameReader<R> {
     reader: R,
     buffer: BytesMut,
@@ -40,25 +44,26 @@ pub(super) struct FrameReader<R> {
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
-    /// `silence_max` is how long nothing may arrive between two frames.
+    /// `silence_max` is the idle timeout between two frames.
     pub(super) fn new(reader: R, frame_bytes_max: usize, silence_max: Duration) -> Self {
         Self { reader, buffer: BytesMut::new(), frame_bytes_max, silence_max }
     }
 
-    /// Sets other bounds, once the purpose of the connection is known.
+    /// Changes the limits, once the purpose of the connection is known.
     pub(super) fn set_bounds(&mut self, frame_bytes_max: usize, silence_max: Duration) {
         self.frame_bytes_max = frame_bytes_max;
         self.silence_max = silence_max;
     }
 
-    /// Returns the stream below, for tests that act as a peer.
+    /// Returns the underlying stream, for tests that act as a peer.
     #[cfg(test)]
     pub(super) fn stream_mut(&mut self) -> &mut R {
         &mut self.reader
     }
 
-    /// Returns the next message and its request id. `UnexpectedEof` means that the peer hung up
-    /// between two frames, `InvalidData` that it sent something else than a message of this kind.
+    /// Returns the next request id and message. The error is `UnexpectedEof` if the peer
+    /// disconnected between two frames, and `InvalidData` if the data is not a valid message of
+    /// this kind.
     pub(super) async fn next<T: DeserializeOwned>(&mut self, kind: u8) -> io::Result<(u64, T)> {
         loop {
             let length = self.frame_bytes()?;
@@ -71,7 +76,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// Returns the length of the frame at the front, once it is known.
+    /// Returns the length of the next frame, once its header has arrived.
     fn frame_bytes(&self) -> io::Result<Option<usize>> {
         let Some(header) = self.buffer.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
         let payload = u32::from_le_bytes([header[2], header[3], header[4], header[5]]) as usize;
@@ -116,7 +121,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8], kind: u8) -> io::Result<(u64, T)> {
     Ok((u64::from_le_bytes(*id), codec::decode(message)?))
 }
 
-/// Writes queued frames until the queue is closed or the peer takes no more.
+/// Writes queued frames until the queue is closed or a write fails.
 pub(super) async fn write_frames(
     mut queue: mpsc::Receiver<Vec<u8>>,
     mut writer: impl AsyncWrite + Unpin,
@@ -125,7 +130,7 @@ pub(super) async fn write_frames(
     while let Some(mut frame) = queue.recv().await {
         gathered.clear();
         gathered.shrink_to(2 * WRITE_BYTES);
-        // A frame that came alone is written without a copy.
+        // A single frame is written without a copy.
         while frame.len() + gathered.len() < WRITE_BYTES
             && let Ok(next) = queue.try_recv()
         {
@@ -141,7 +146,7 @@ pub(super) async fn write_frames(
     Ok(())
 }
 
-/// Writes bytes, unless the peer takes none for too long.
+/// Writes and flushes all bytes. Fails if the peer accepts none for [`WRITE_DEADLINE`].
 pub(super) async fn write_all(
     writer: &mut (impl AsyncWrite + Unpin),
     bytes: &[u8],
@@ -156,6 +161,6 @@ pub(super) async fn write_all(
         }
         rest = &rest[written..];
     }
-    // A TLS stream may hold bytes back.
+    // A TLS stream may buffer the bytes.
     writer.flush().await
 }

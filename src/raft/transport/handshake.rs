@@ -18,16 +18,16 @@
 
 use std::io;
 
-use oarlock_service::call::NodeId;
-use oarlock_storage::starts::Start;
+use oarlock_service::rpc::messages::NodeId;
+use oarlock_storage::incarnation::Incarnation;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::transport::admission::{
     ConnectionGuard, Contradiction, DurableMark, HelloState, PeerReport,
 };
+use crate::transport::feature_levels::{LEVEL_OF_INCUMBENTS, LEVEL_OF_REPORTS, known};
 use crate::transport::frame::{self, FrameReader};
-use crate::transport::levels::{LEVEL_OF_INCUMBENTS, LEVEL_OF_REPORTS, known};
-use crate::transport::local::{Local, REJECTED_BY_PEER, STARTING};
+use crate::transport::local_node::{LocalNode, REJECTED_BY_PEER, STARTING};
 use crate::transport::wire::{
     self, Hello, KIND_REQUEST, KIND_RESPONSE, Request, Response, Welcome,
 };
@@ -52,7 +52,7 @@ impl InboundPeer {
     }
 
     /// Trusts the report of the peer `from`, which has shown that it accepted this node.
-    pub(super) fn confirm(&self, local: &Local, from: NodeId) {
+    pub(super) fn confirm(&self, local: &LocalNode, from: NodeId) {
         self.guard.confirm();
         local.admission.memory.raise(from, self.durable);
     }
@@ -67,7 +67,7 @@ pub(super) fn has_reports(hello: &Hello, welcome: &Welcome) -> bool {
 /// Runs the dialer's side. `sets_incumbent` is true for the connection that determines which
 /// process answers at the peer's address.
 pub(super) async fn dial(
-    local: &Local,
+    local: &LocalNode,
     hello: &Hello,
     welcome: &Welcome,
     sets_incumbent: bool,
@@ -79,7 +79,7 @@ pub(super) async fn dial(
     let is_current = known(hello.level).min(known(welcome.level)) >= LEVEL_OF_INCUMBENTS;
     let own = admission.report(peer);
     let request = if is_current {
-        Request::ReportWithStarts(own, admission.known_starts())
+        Request::ReportWithIncarnations(own, admission.known_incarnations())
     } else {
         Request::Report(own)
     };
@@ -89,10 +89,10 @@ pub(super) async fn dial(
         other => return Err(other.unexpected()),
     };
     if sets_incumbent {
-        admission.processes.set_incumbent(peer, report.start);
+        admission.processes.set_incumbent(peer, report.incarnation);
     }
     if rejection.as_deref() == Some(DIVERGED) {
-        admission.conflicts.diverged(peer, report.start.process);
+        admission.conflicts.diverged(peer, report.incarnation.process);
         return Ok(Err(DIVERGED.to_owned()));
     }
     if let Err(reason) = check_report(local, peer, &report) {
@@ -104,7 +104,7 @@ pub(super) async fn dial(
     if let Some(reason) = rejection {
         return Ok(Err(format!("{REJECTED_BY_PEER}: {reason}")));
     }
-    Ok(admit(local, peer, report.start, &[]).await.map(|guard| {
+    Ok(admit(local, peer, report.incarnation, &[]).await.map(|guard| {
         guard.confirm();
         admission.memory.raise(peer, report.durable);
         Some(guard)
@@ -114,21 +114,21 @@ pub(super) async fn dial(
 /// Runs the listener's side. A node that `is_starting` has not loaded the recorded incarnations
 /// yet, so it admits no peer.
 pub(super) async fn accept(
-    local: &Local,
+    local: &LocalNode,
     peer: NodeId,
     is_starting: bool,
     reader: &mut FrameReader<impl AsyncRead + Unpin>,
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<HandshakeResult<InboundPeer>> {
-    let (id, report, known_starts) = match reader.next::<Request>(KIND_REQUEST).await? {
+    let (id, report, known_incarnations) = match reader.next::<Request>(KIND_REQUEST).await? {
         (id, Request::Report(report)) => (id, report, Vec::new()),
-        (id, Request::ReportWithStarts(report, starts)) => (id, report, starts),
+        (id, Request::ReportWithIncarnations(report, incarnations)) => (id, report, incarnations),
         _ => return Err(io::Error::other("the peer sent no report")),
     };
     let admitted = match check_report(local, peer, &report) {
         Err(reason) => Err(reason),
         Ok(()) if is_starting => Err(STARTING.to_owned()),
-        Ok(()) => admit(local, peer, report.start, &known_starts).await,
+        Ok(()) => admit(local, peer, report.incarnation, &known_incarnations).await,
     };
     let response = Response::Report(local.admission.report(peer), admitted.as_ref().err().cloned());
     frame::write_all(writer, &wire::response(id, &response)).await?;
@@ -136,26 +136,26 @@ pub(super) async fn accept(
     if admitted.is_err()
         && let Ok((_, Request::Diverged)) = reader.next::<Request>(KIND_REQUEST).await
     {
-        local.admission.conflicts.diverged(peer, report.start.process);
+        local.admission.conflicts.diverged(peer, report.incarnation.process);
     }
     Ok(admitted.map(|guard| InboundPeer { guard, durable: report.durable }))
 }
 
 /// Admits a peer that exchanges no reports, by the state in its hello or welcome.
 pub(super) async fn admit_legacy(
-    local: &Local,
+    local: &LocalNode,
     peer: NodeId,
     state: Option<HelloState>,
 ) -> HandshakeResult {
     let Some(state) = state else { return Ok(None) };
     local.admission.check_legacy_peer(peer, state)?;
-    admit(local, peer, Start { number: 0, process: state.process }, &[]).await.map(Some)
+    admit(local, peer, Incarnation { number: 0, process: state.process }, &[]).await.map(Some)
 }
 
 /// Checks a peer's report, and rejects this node permanently if a genuine peer proves it stale.
-fn check_report(local: &Local, peer: NodeId, report: &PeerReport) -> Result<(), String> {
+fn check_report(local: &LocalNode, peer: NodeId, report: &PeerReport) -> Result<(), String> {
     let admission = &local.admission;
-    let process = report.start.process;
+    let process = report.incarnation.process;
     match admission.check_report(local.node_id, report) {
         Ok(()) => Ok(()),
         Err(Contradiction::Diverged) => {
@@ -174,18 +174,18 @@ fn check_report(local: &Local, peer: NodeId, report: &PeerReport) -> Result<(), 
 }
 
 async fn admit(
-    local: &Local,
+    local: &LocalNode,
     peer: NodeId,
-    start: Start,
-    known_starts: &[(NodeId, Start)],
+    incarnation: Incarnation,
+    known_incarnations: &[(NodeId, Incarnation)],
 ) -> Result<ConnectionGuard, String> {
     if local.rejection.reason().is_some() {
         return Err(format!("node {} is stopping", local.node_id));
     }
     let admission = &local.admission;
-    let own = (local.node_id, admission.start());
-    admission.processes.admit(peer, start, known_starts, own).await.ok_or_else(|| {
-        admission.conflicts.duplicate(peer, start.process);
+    let own = (local.node_id, admission.incarnation());
+    admission.processes.admit(peer, incarnation, known_incarnations, own).await.ok_or_else(|| {
+        admission.conflicts.duplicate(peer, incarnation.process);
         format!(
             "another process of node {peer} is connected: does a copy of its data run? Stop the \
              copy, empty its directory, and let it join with a token of `oarlock members add`"

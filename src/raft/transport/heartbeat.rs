@@ -23,7 +23,7 @@ use crate::transport::admission::Admission;
 use crate::transport::raft_peer::RaftPeer;
 use crate::transport::wire::{Request, Response};
 
-/// How long a heartbeat waits for openraft's own response. A healthy disk needs less.
+/// Time that a heartbeat waits for openraft's own response. A healthy disk needs less.
 const SYNC_WAIT: Duration = Duration::from_millis(10);
 
 /// A disk counts as hung if no sync completes for this long.
@@ -58,7 +58,7 @@ pub(super) async fn respond(
     };
     tokio::select! {
         biased;
-        response = raft.answer(Request::Append(heartbeat)) => {
+        response = raft.respond(Request::Append(heartbeat)) => {
             *lock(&progress.0) = None;
             response
         }

@@ -1,4 +1,4 @@
-//! What a node says about itself to its peers, and which of them it accepts.
+//! This node's identity as its peers see it, and the identity checks of the handshake.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -6,60 +6,68 @@ use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
-use oarlock_service::call::NodeId;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::mutex::lock;
 use oarlock_storage::types::Member;
 use tokio::sync::watch;
 
 use crate::transport::admission::Admission;
-use crate::transport::claims::{Claim, Claims};
-use crate::transport::contact::Contacts;
+use crate::transport::feature_levels::FeatureLevels;
+use crate::transport::foreign_cluster::{ForeignCluster, ForeignClusterSlot};
 use crate::transport::heartbeat::SyncProgress;
-use crate::transport::levels::Levels;
+use crate::transport::reachability::Reachability;
 use crate::transport::rejection::{REMOVED, REPLACED, Rejection};
 use crate::transport::wire::{Hello, PROTOCOL, ProbeReply, Purpose, Welcome};
 
-/// Ends the reason of a refusal that passes: one of the two nodes is about to join.
+/// Suffix of a transient rejection: one of the two nodes has no identity yet. Part of the peer
+/// protocol.
 pub(super) const NOT_YET: &str = "is not part of a cluster yet";
 
-/// Ends the reason of a refusal that passes: the node does not know the state of the cluster yet.
+/// Suffix of a transient rejection: the listener has not loaded its state yet. Part of the peer
+/// protocol.
 pub(super) const STARTING: &str = "this node is starting";
 
-/// Introduces the reason that a peer gave for rejecting a connection.
+/// Precedes the reason in the error for a connection that the peer rejected. `replaced_cluster`
+/// matches it to tell a running node from an unreachable one.
 pub(crate) const REJECTED_BY_PEER: &str = "it refused this node";
 
-/// Whether a peer was refused for a moment only, as happens at each start.
-pub(super) fn passes(why: &str) -> bool {
+/// Precedes this node's id at the end of the rejection of a hello that is addressed to another id.
+/// The dialer parses the id to find a member that rejoined. Part of the peer protocol.
+pub(crate) const ACTUAL_NODE_ID: &str = "this is node ";
+
+/// Returns whether a rejection is temporary and expected during startup.
+pub(super) fn is_transient(why: &str) -> bool {
     why.ends_with(NOT_YET) || why.ends_with(STARTING)
 }
 
-/// What this node says about itself, and which nodes may connect to it.
+/// The state of this node that all its peer connections share: its identity, and the information
+/// with which it admits or rejects peers.
 #[derive(Default)]
-pub struct Local {
+pub struct LocalNode {
     pub node_id: NodeId,
-    /// The configured first members, each with its peer address.
+    /// The initial members from the configuration, with their peer addresses.
     pub first_members: Vec<(NodeId, String)>,
     identity: Mutex<Option<Identity>>,
     pub admission: Admission,
     pub rejection: Rejection,
-    pub levels: Levels,
-    /// Other clusters that call this node.
-    pub claims: Claims,
-    pub(super) contacts: Contacts,
+    pub levels: FeatureLevels,
+    /// The first other cluster that connected to this node.
+    pub foreign_cluster: ForeignClusterSlot,
+    pub(super) reachability: Reachability,
     pub(super) sync_progress: SyncProgress,
     /// Set while an election is waiting for slow disks. The node then grants no pre-vote.
     pub(crate) are_elections_paused: AtomicBool,
     /// Ids of the clusters that a restore has replaced with this one.
     replaced_clusters: Mutex<BTreeSet<u128>>,
-    /// The last two leaders that offered their role to another node, and their terms.
-    offers: Mutex<[Option<(NodeId, u64)>; 2]>,
-    /// Members that were removed for good.
+    /// The last two leaders that started a leadership transfer, with their terms.
+    transfers: Mutex<[Option<(NodeId, u64)>; 2]>,
+    /// Ids of removed members. They are never reused.
     pub(super) removed: watch::Sender<BTreeSet<NodeId>>,
 }
 
-impl Local {
-    /// Describes a node, which may have no identity yet.
+impl LocalNode {
+    /// Creates the state of a node. `identity` is `None` before bootstrap or join.
     pub fn new(
         node_id: NodeId,
         first_members: Vec<(NodeId, String)>,
@@ -74,7 +82,8 @@ impl Local {
         lock(&self.identity).clone()
     }
 
-    /// Whether an offered identity is the one that this node has; `None` if it has none.
+    /// Checks an offered identity against the one that this node already has. Returns `None` if it
+    /// has none.
     pub fn confirm(&self, offer: &Identity) -> Option<Result<(), String>> {
         let known = self.identity()?;
         let is_same = known.cluster_id == offer.cluster_id && known.members == offer.members;
@@ -85,7 +94,7 @@ impl Local {
         *lock(&self.identity) = Some(identity);
     }
 
-    /// Saves the identity of this node, and shows it to peers from then on. Blocks for the disk.
+    /// Persists the identity, and presents it to peers from then on. Blocks on the disk.
     pub fn adopt(&self, identity: Identity, dir: &Path) -> io::Result<Identity> {
         identity.save(dir)?;
         self.set_identity(identity.clone());
@@ -94,10 +103,11 @@ impl Local {
 
     pub(super) fn hello(&self, to: NodeId, purpose: Purpose) -> Hello {
         let Welcome { cluster_id, node_id: from, instance_id, mark, level } = self.welcome();
-        // Before the node is part of the cluster it has nothing to show, and its id may still be
-        // another's. A member shows its mark also where it asks to move: a copy of it must not.
+        // A node that is not a member yet has no durable state to compare, and its id may still
+        // belong to another node. A member also sends its state when it requests an address change
+        // over a bootstrap connection, so that a clone cannot move it.
         let is_member = self.identity().is_some_and(|identity| identity.joined);
-        let mark = if purpose != Purpose::Birth || is_member { mark } else { None };
+        let mark = if purpose != Purpose::Bootstrap || is_member { mark } else { None };
         Hello { protocol: PROTOCOL, purpose, cluster_id, from, instance_id, to, mark, level }
     }
 
@@ -112,22 +122,22 @@ impl Local {
         }
     }
 
-    /// Answers a probe. A node without an identity that is called by a running cluster passes that
-    /// on, as an identity without members.
+    /// Builds the response to a probe. A node without an identity relays a foreign cluster that has
+    /// contacted it, encoded as an identity without members.
     pub(super) fn probe(&self) -> ProbeReply {
-        let hearsay = || {
-            let Claim { cluster_id, by: node_id } = self.claims.first()?;
+        let relayed = || {
+            let ForeignCluster { cluster_id, by: node_id } = self.foreign_cluster.first()?;
             Some(Identity { cluster_id, node_id, joined: true, ..Identity::default() })
         };
         ProbeReply {
             node_id: self.node_id,
             first_members: self.first_members.clone(),
-            identity: self.identity().or_else(hearsay),
+            identity: self.identity().or_else(relayed),
         }
     }
 
-    /// Checks a hello. The error says why the connection is refused. `member` is the sender as the
-    /// membership knows it.
+    /// Validates the hello of an inbound connection, and returns the reason for rejecting it.
+    /// `member` is the sender's entry in the membership.
     pub(super) fn admit(&self, hello: &Hello, member: Option<&Member>) -> Result<(), String> {
         if hello.protocol != PROTOCOL {
             return Err(format!("it speaks protocol {}, this node {PROTOCOL}", hello.protocol));
@@ -136,26 +146,31 @@ impl Local {
             return Err(format!("{REPLACED} {id:032x}"));
         }
         if hello.to != self.node_id {
-            return Err(format!("it looks for node {}, this is node {}", hello.to, self.node_id));
+            return Err(format!(
+                "it looks for node {}, {ACTUAL_NODE_ID}{}",
+                hello.to, self.node_id
+            ));
         }
         if hello.from == self.node_id {
             return Err(format!("it calls itself node {}, as this node does", hello.from));
         }
         let own = self.identity().map(|identity| identity.cluster_id);
-        if let Some(claim) = Claim::of(hello).filter(|claim| Some(claim.cluster_id) != own) {
-            self.claims.note(claim);
+        if let Some(foreign) =
+            ForeignCluster::of(hello).filter(|foreign| Some(foreign.cluster_id) != own)
+        {
+            self.foreign_cluster.note(foreign);
         }
         let expected = member.map_or(0, |member| member.instance_id);
         let Hello { cluster_id, from: node_id, instance_id, mark, level, .. } = *hello;
         let peer = Welcome { cluster_id, node_id, instance_id, mark, level };
-        self.same_cluster(&peer, expected, hello.purpose)?;
-        // Only after that check: a node of another cluster would believe that it was removed from
-        // its own.
-        self.still_member(node_id)?;
-        self.knows_log(&peer, hello.purpose)
+        self.check_same_cluster(&peer, expected, hello.purpose)?;
+        // This must follow the cluster check. A node of another cluster would otherwise conclude
+        // that it was removed from its own.
+        self.check_not_removed(node_id)?;
+        self.check_feature_level(&peer, hello.purpose)
     }
 
-    /// Checks the answer to a hello. The error says why this is not the expected node.
+    /// Validates the welcome of an outbound connection: the peer must be the expected node.
     pub(super) fn check(
         &self,
         welcome: &Welcome,
@@ -166,14 +181,15 @@ impl Local {
         if welcome.node_id != to {
             return Err(format!("node {} answers there instead of node {to}", welcome.node_id));
         }
-        self.same_cluster(welcome, expected, purpose)?;
-        self.knows_log(welcome, purpose)
+        self.check_same_cluster(welcome, expected, purpose)?;
+        self.check_feature_level(welcome, purpose)
     }
 
-    /// Fails if the peer cannot apply the log. Notes its level, but not before birth: then a node may claim any id.
-    fn knows_log(&self, peer: &Welcome, purpose: Purpose) -> Result<(), String> {
+    /// Fails if the peer's release cannot apply the log. Records its level, except on a bootstrap
+    /// connection, where the node id is not verified.
+    fn check_feature_level(&self, peer: &Welcome, purpose: Purpose) -> Result<(), String> {
         self.levels.check(peer.node_id, peer.level)?;
-        if purpose != Purpose::Birth {
+        if purpose != Purpose::Bootstrap {
             self.levels.announced(peer.node_id, peer.level);
         }
         Ok(())
@@ -191,33 +207,34 @@ impl Local {
 
     pub(super) fn set_removed(&self, removed: BTreeSet<NodeId>) {
         self.levels.forget(&removed);
-        self.contacts.forget(&removed);
+        self.reachability.forget(&removed);
         for id in &removed {
             self.admission.processes.clear_incumbent(*id);
         }
         self.removed.send_replace(removed);
     }
 
-    /// Notes that a control connection to the peer ended or could not be made.
+    /// Records that a control connection to the peer ended or could not be established.
     pub(super) fn missed(&self, peer: NodeId, address: &str, why: &str) {
-        // Attempts that were under way at the removal of a member fail after it. A node that is refused itself
-        // stops, and says why.
+        // Failures are expected for a removed member. A node that was itself rejected logs that
+        // instead.
         if !self.is_removed(peer) && self.rejection.reason().is_none() {
-            self.contacts.missed(peer, address, why);
+            self.reachability.missed(peer, address, why);
         }
     }
 
-    /// Notes that a leader offers its role to another node. Every voter hears it.
-    pub fn offers(&self, leader: NodeId, term: u64) {
-        let mut offers = lock(&self.offers);
-        if offers[1] != Some((leader, term)) {
-            *offers = [offers[1], Some((leader, term))];
+    /// Records that a leader has started a leadership transfer. Every voter is notified of a
+    /// transfer.
+    pub fn record_transfer(&self, leader: NodeId, term: u64) {
+        let mut transfers = lock(&self.transfers);
+        if transfers[1] != Some((leader, term)) {
+            *transfers = [transfers[1], Some((leader, term))];
         }
     }
 
-    /// The last two leaders that offered their role, and their terms.
-    pub fn last_offers(&self) -> [Option<(NodeId, u64)>; 2] {
-        *lock(&self.offers)
+    /// Returns the last two leaders that started a transfer, with their terms.
+    pub fn last_transfers(&self) -> [Option<(NodeId, u64)>; 2] {
+        *lock(&self.transfers)
     }
 
     pub(super) fn is_removed(&self, node_id: NodeId) -> bool {
@@ -225,18 +242,18 @@ impl Local {
     }
 
     /// Fails if that node was removed from the cluster.
-    fn still_member(&self, node_id: NodeId) -> Result<(), String> {
+    fn check_not_removed(&self, node_id: NodeId) -> Result<(), String> {
         if !self.is_removed(node_id) {
             return Ok(());
         }
         Err(format!("{REMOVED}: node {node_id} is no member any more, and an id is used once"))
     }
 
-    /// Waits until that node is removed, and returns the reason for its refusal.
+    /// Waits until that node is removed, and returns the reason for rejecting it.
     pub(super) async fn removed(&self, node_id: NodeId) -> String {
         let mut removed = self.removed.subscribe();
         loop {
-            if let Err(why) = self.still_member(node_id) {
+            if let Err(why) = self.check_not_removed(node_id) {
                 return why;
             }
             // Never fails: `self` owns the sender.
@@ -245,14 +262,19 @@ impl Local {
     }
 
     /// Fails unless the peer is the expected instance of a node in this cluster.
-    fn same_cluster(&self, peer: &Welcome, expected: u128, purpose: Purpose) -> Result<(), String> {
+    fn check_same_cluster(
+        &self,
+        peer: &Welcome,
+        expected: u128,
+        purpose: Purpose,
+    ) -> Result<(), String> {
         let Welcome { cluster_id, node_id, instance_id, .. } = *peer;
         let identity = lock(&self.identity);
         let (identity, cluster_id) = match (&*identity, cluster_id) {
             (Some(identity), Some(cluster_id)) => (identity, cluster_id),
-            // Before birth there is nothing to compare, and the connection serves only `Birth`
+            // Without an identity there is nothing to compare. The connection serves only bootstrap
             // requests.
-            (None, _) | (_, None) if purpose == Purpose::Birth => return Ok(()),
+            (None, _) | (_, None) if purpose == Purpose::Bootstrap => return Ok(()),
             (None, _) => return Err(format!("this node {NOT_YET}")),
             (_, None) => return Err(format!("node {node_id} {NOT_YET}")),
         };
@@ -261,11 +283,33 @@ impl Local {
         }
         let first = identity.members.iter().find(|(id, _)| *id == node_id);
         let expected = first.map_or(expected, |(_, member)| member.instance_id);
-        // A node that joined later may not know the instance it was given.
+        // The instance id of a node that joined later may be unknown to either side.
         let unknown = first.is_none() && (expected == 0 || instance_id == 0);
         if unknown || expected == instance_id {
             return Ok(());
         }
         Err(format!("node {node_id} was formed with another disk; it must join under a new id"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::handshake::DIVERGED;
+
+    #[test]
+    fn matched_rejection_texts_have_fixed_bytes() {
+        assert_eq!(NOT_YET, "is not part of a cluster yet");
+        assert_eq!(STARTING, "this node is starting");
+        assert_eq!(REJECTED_BY_PEER, "it refused this node");
+        assert_eq!(ACTUAL_NODE_ID, "this is node ");
+        assert_eq!(DIVERGED, "the two nodes have committed different entries");
+    }
+
+    #[test]
+    fn hello_for_another_id_is_rejected_with_actual_id_at_the_end() {
+        let hello = LocalNode::new(1, Vec::new(), None).hello(2, Purpose::Bootstrap);
+        let reason = LocalNode::new(14, Vec::new(), None).admit(&hello, None);
+        assert_eq!(reason, Err("it looks for node 2, this is node 14".to_owned()));
     }
 }

@@ -1,40 +1,51 @@
-//! Messages between nodes: length-delimited frames over TCP, on a listener of their own.
+//! The peer transport: framed RPCs over TCP, on a dedicated listener.
 //!
 //! ```text
-//!  openraft -> network ─┐                                      ┌─> raft_peer -> openraft
-//!                       ├─> link -> frame ~~ stream ~~ frame -> inbound
-//!  service  -> peers   ─┘                                      └─> handlers  -> service
+//! openraft -> network ─┐                                          ┌─> raft_peer -> openraft
+//!                      ├─> channel -> frame ~~ stream ~~ frame -> server
+//! service  -> peers   ─┘                                          └─> handlers  -> service
 //! ```
-//! Each peer has three connections, so that nothing small waits behind something large: an ordered
-//! stream for appends, one for control (votes, heartbeats, forwarded calls, beacons) and one for
-//! snapshots. Each begins with a hello in which both sides identify themselves. A node of another
-//! cluster, under another id, or with another instance than the membership knows is refused with a
-//! reason before anything else is read. Then [`admission`] checks that neither side runs on a
-//! copied or reverted disk. Every call has a deadline or ends when pings find that the
-//! peer is gone. Every queue has a bound.
 //!
-//! Frames are not encrypted, and a hello proves no identity. The module `tls` adds both.
+//! # Connections
+//!
+//! A node opens three connections to each peer, to avoid head-of-line blocking: one for log
+//! entries, one for snapshots, and a control connection for votes, heartbeats, forwarded client
+//! requests and beacons. Bootstrap and join requests use short-lived connections. [`wire`] defines
+//! the messages.
+//!
+//! Every RPC either has a deadline or fails when pings show that the peer is unresponsive. Every
+//! queue is bounded.
+//!
+//! # Handshake
+//!
+//! The dialer sends a *hello*, and the listener responds with a *welcome*. [`local_node`] rejects a
+//! peer of another cluster, with an unexpected node id or instance id, or with an outdated [feature
+//! level](feature_levels), before any request is read. [`admission`] then checks that neither side
+//! runs on a cloned or reverted disk. A rejection is sent as text, and peers match parts of that
+//! text, so those parts are protocol constants.
+//!
+//! Frames are not encrypted, and a hello is not authenticated. [`tls`] adds both.
 
 pub mod admission;
+mod append_pacing;
 mod append_timeout;
-mod bundle;
-pub mod claims;
-mod contact;
+mod channel;
 mod dial;
+pub mod feature_levels;
+pub mod foreign_cluster;
+mod forward_batch;
 mod frame;
 mod handshake;
 mod heartbeat;
-pub mod inbound;
-pub mod levels;
-mod link;
-pub mod local;
+pub mod local_node;
 pub mod network;
-mod pace;
 pub mod peers;
 pub mod raft_peer;
-mod receiving;
-mod refusals;
+mod reachability;
 pub mod rejection;
+mod rejection_log;
+pub mod server;
+mod snapshot_receiver;
 pub mod stream;
 #[cfg(test)]
 mod tests;

@@ -1,9 +1,8 @@
-//! Implements openraft's network over this transport.
+//! Implements openraft's network traits on the peer transport.
 //!
-//! The client of a peer uses all its connections. Log entries go over the append stream, snapshots
-//! over their own, and heartbeats, votes and transfers of leadership over the control stream. A
-//! request that could not be sent or was refused is `Unreachable`, so that openraft waits before it
-//! tries again.
+//! Log entries use the append connection, and snapshots the snapshot connection. Heartbeats, votes
+//! and leadership transfers use the control connection. A request that could not be sent or was
+//! rejected is reported as `Unreachable`, so that openraft backs off before it retries.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -13,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, Stream, StreamExt};
-use oarlock_service::call::NodeId;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::blocking::blocking;
 use oarlock_storage::log::SubmittedState;
 use oarlock_storage::runtime::without_raft_timeout;
@@ -35,52 +34,53 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::clock;
 use crate::transport::admission::AppendAck;
-use crate::transport::link::{Link, PendingResponse};
-use crate::transport::local::Local;
-use crate::transport::pace::Pace;
-use crate::transport::peers::{PeerLinks, Peers};
+use crate::transport::append_pacing::AppendPacer;
+use crate::transport::channel::{PeerChannel, PendingResponse};
+use crate::transport::local_node::LocalNode;
+use crate::transport::peers::{PeerChannels, Peers};
 use crate::transport::wire::{Bytes, CHUNK_BYTES, Request, Response};
 
-/// Maximum number of appends in flight to one follower. The rest waits in openraft, which may merge it.
+/// Maximum number of appends in flight to one follower. Further entries wait in openraft, which may
+/// merge them into one request.
 const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
 /// Longest wait for a vote, which the voter has to sync first. Waiting delays no other election:
 /// Raft's timer runs on, and it ignores a vote for an election that has ended.
 const VOTE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Maximum number of pieces of a snapshot in flight. Several hide the round trip; the limit bounds the
-/// receiver's memory.
+/// Maximum number of snapshot chunks in flight. Pipelining hides the round trip, and the limit
+/// bounds the receiver's memory.
 const CHUNKS_IN_FLIGHT_MAX: usize = 4;
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
-/// Creates the clients that openraft asks for.
+/// Creates openraft's RPC client for each peer.
 pub struct NetworkFactory {
     peers: Arc<Peers>,
     log: watch::Receiver<SubmittedState>,
 }
 
-/// A client of one peer.
+/// openraft's RPC client for one peer.
 pub struct Network {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     target: NodeId,
-    links: Arc<PeerLinks>,
-    /// Whether its appends are heartbeats.
+    channels: Arc<PeerChannels>,
+    /// Whether openraft uses this client for heartbeats, and not for entries.
     heartbeat: bool,
     log: watch::Receiver<SubmittedState>,
 }
 
 impl NetworkFactory {
-    /// `log` watches the newest vote and entry in this node's log.
+    /// `log` watches the latest vote and entry that were submitted to this node's log.
     pub fn new(peers: Arc<Peers>, log: watch::Receiver<SubmittedState>) -> Self {
         Self { peers, log }
     }
 
     fn client(&self, target: NodeId, node: &Member, heartbeat: bool) -> Network {
-        let links = self.peers.know(target, &node.peer_address, node.instance_id);
+        let channels = self.peers.upsert(target, &node.peer_address, node.instance_id);
         let local = Arc::clone(&self.peers.local);
         let log = self.log.clone();
-        Network { local, target, links, heartbeat, log }
+        Network { local, target, channels, heartbeat, log }
     }
 }
 
@@ -105,33 +105,34 @@ fn broken(error: &io::Error) -> RPCError<TypeConfig> {
 }
 
 impl Network {
-    fn append_link(&self) -> &Link {
-        if self.heartbeat { &self.links.control } else { &self.links.append }
+    fn append_channel(&self) -> &PeerChannel {
+        if self.heartbeat { &self.channels.control } else { &self.channels.append }
     }
 
-    /// Sends a request over the control stream and waits for its answer.
-    async fn ask(&self, request: &Request, deadline: Duration) -> RpcResult<Response> {
-        let answer = self.links.control.ask(request, deadline).await;
-        answer.map_err(|error| unreachable(&error))
+    /// Sends a request on the control connection and waits for the response.
+    async fn request(&self, request: &Request, deadline: Duration) -> RpcResult<Response> {
+        let reply = self.channels.control.request(request, deadline).await;
+        reply.map_err(|error| unreachable(&error))
     }
 
     /// Sends a snapshot and waits until the peer has installed it.
     ///
-    /// No step has a deadline. The connection breaks when the peer ends or falls silent. Until then the
-    /// peer works on the snapshot, and would only begin anew with another copy, on the same slow disk.
+    /// There is no deadline: the connection closes if the peer exits or stops responding to pings.
+    /// Until then the peer is making progress, and a timeout would only restart the transfer on the
+    /// same slow disk.
     async fn send_snapshot(
         &self,
         vote: Vote,
         snapshot: SnapshotOf<TypeConfig, SnapshotFile>,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
         let file = snapshot.snapshot;
-        let link = &self.links.snapshot;
+        let channel = &self.channels.snapshot;
         let total = file.bytes();
         let begin = Request::SnapshotBegin { vote, meta: snapshot.meta, bytes: total };
         let mut offset = 0;
-        let mut waiting = VecDeque::from([link.start(&begin, false).await?]);
-        while let Some(mut answer) = waiting.pop_front() {
-            match answer.wait().await? {
+        let mut waiting = VecDeque::from([channel.start(&begin, false).await?]);
+        while let Some(mut reply) = waiting.pop_front() {
+            match reply.wait().await? {
                 Response::SnapshotWanted => {}
                 Response::Snapshot(done) => return Ok(done),
                 other => return Err(other.unexpected()),
@@ -140,7 +141,7 @@ impl Network {
                 let bytes = read_chunk(file.clone(), offset).await?;
                 let length = bytes.len() as u64;
                 let chunk = Request::SnapshotChunk { offset, bytes: Bytes(bytes) };
-                waiting.push_back(link.start(&chunk, false).await?);
+                waiting.push_back(channel.start(&chunk, false).await?);
                 offset += length;
             }
         }
@@ -158,55 +159,56 @@ async fn read_chunk(file: SnapshotFile, offset: u64) -> io::Result<Vec<u8>> {
     .await
 }
 
-/// Appends in flight, answered in the order in which they were sent.
+/// A pipelined stream of appends to one follower. Responses arrive in request order.
 struct Pipeline<'a, S> {
     network: &'a Network,
     /// `None` once the input has ended.
     input: Option<S>,
-    waiting: VecDeque<Sent>,
+    waiting: VecDeque<SentAppend>,
     /// openraft's timeout for one request.
     rpc_timeout: Duration,
-    /// When the last answer came, or the first of the waiting requests was sent.
+    /// The time of the last response, or of the first request if the pipeline was idle before.
     progress_at: Instant,
-    /// A stream of heartbeats tells it nothing, and so never waits.
-    pace: Pace,
+    /// Heartbeat streams record nothing in the pacer, so it never delays them.
+    pacer: AppendPacer,
     ended: bool,
 }
 
-struct Sent {
-    answer: PendingResponse,
+/// An append that waits for its response. It carries the entries after `prev` up to `last`.
+struct SentAppend {
+    reply: PendingResponse,
     prev: Option<LogId>,
     last: Option<LogId>,
-    /// What the follower has durably if it accepts.
+    /// The state that is durable on the follower if it accepts the request.
     acknowledged: AppendAck,
 }
 
 enum AppendEvent<T> {
     Input(Option<AppendEntriesRequest<TypeConfig>>),
-    Answered(T),
+    Reply(T),
 }
 
 impl<S> Pipeline<'_, S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    /// Heartbeats keep openraft's timeout of one heartbeat interval. Entries have to be synced, which
-    /// can take much longer.
+    /// Heartbeats keep openraft's timeout of one heartbeat interval. Entries have to be synced,
+    /// which can take much longer.
     fn deadline(&self) -> Duration {
         if self.network.heartbeat {
             return self.rpc_timeout;
         }
-        self.rpc_timeout.max(self.network.links.append_timeout.get())
+        self.rpc_timeout.max(self.network.channels.append_timeout.get())
     }
 
-    /// Returns the next answer, or `None` once all were returned or one was an error.
+    /// Returns the next result, or `None` after the last one or after an error.
     async fn next(&mut self) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
         loop {
             if self.ended || (self.input.is_none() && self.waiting.is_empty()) {
                 return None;
             }
             let result = match self.step().await {
-                AppendEvent::Answered(answer) => self.take(answer),
+                AppendEvent::Reply(reply) => self.take(reply),
                 AppendEvent::Input(Some(request)) if self.is_outdated(&request) => {
                     self.ended = true;
                     None
@@ -224,22 +226,22 @@ where
         }
     }
 
-    /// Waits for an answer, or for the next request while there is room. Cancelling it loses
-    /// nothing.
+    /// Waits for a response, or for the next request if the pipeline has capacity. Cancellation
+    /// safe.
     async fn step(&mut self) -> AppendEvent<io::Result<Response>> {
         let full = self.waiting.len() >= APPENDS_IN_FLIGHT_MAX;
-        let is_answered = self.waiting.is_empty();
+        let is_idle = self.waiting.is_empty();
         let give_up_at = self.progress_at + self.deadline();
-        let answered = async {
+        let responded = async {
             match self.waiting.front_mut() {
-                Some(sent) => timeout_at(give_up_at, sent.answer.wait()).await,
+                Some(sent) => timeout_at(give_up_at, sent.reply.wait()).await,
                 None => std::future::pending().await,
             }
         };
         let input = async {
             match &mut self.input {
                 Some(input) if !full => {
-                    self.pace.due(is_answered).await;
+                    self.pacer.due(is_idle).await;
                     input.next().await
                 }
                 Some(_) | None => std::future::pending().await,
@@ -247,18 +249,18 @@ where
         };
         tokio::select! {
             biased;
-            answer = answered => AppendEvent::Answered(answer.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))),
+            reply = responded => AppendEvent::Reply(reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))),
             request = input => AppendEvent::Input(request),
         }
     }
 
-    /// Whether this node has voted since its leadership for which the request was made.
+    /// Returns whether this node has voted since the leadership for which the request was built.
     ///
-    /// openraft checks that the node leads, and then reads the commit index. A thread may stand still
-    /// in between while the node loses an election and wins another. The request then has entries of
-    /// the former leadership and the commit index of the later one, and a follower would commit what
-    /// no majority has. A node saves its vote before it commits anything as the next leader, so the
-    /// log has a newer vote by now.
+    /// openraft checks that the node is the leader, and then reads the commit index. Its thread may
+    /// be descheduled in between, while the node loses one election and wins another. The request
+    /// then combines entries of the earlier leadership with the commit index of the later one, and
+    /// a follower would commit entries that no quorum has. A node saves its vote before it commits
+    /// anything as the next leader, so a newer vote in the log reveals this case.
     fn is_outdated(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         self.network.log.borrow().vote > Some(request.vote)
     }
@@ -268,45 +270,47 @@ where
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         let acknowledged = AppendAck { vote: request.vote, last, committed: request.leader_commit };
         let request = Request::Append(request);
-        let starting = timeout(self.deadline(), self.network.append_link().start(&request, false));
+        let starting =
+            timeout(self.deadline(), self.network.append_channel().start(&request, false));
         let started = starting.await.map_err(io::Error::from).flatten();
-        let answer = started.map_err(|error| unreachable(&error))?;
+        let reply = started.map_err(|error| unreachable(&error))?;
         if self.waiting.is_empty() {
             self.progress_at = clock::timer_now();
         }
         if !self.network.heartbeat {
-            self.pace.sent(last);
+            self.pacer.sent(last);
         }
-        self.waiting.push_back(Sent { answer, prev, last, acknowledged });
+        self.waiting.push_back(SentAppend { reply, prev, last, acknowledged });
         Ok(())
     }
 
-    /// Returns the meaning of an answer, or `None` if a later answer will give it.
+    /// Converts a response for openraft, or returns `None` if a later response supersedes it.
     ///
-    /// openraft identifies an answered request by its last entry alone. It assumes that the
-    /// follower heard this leader when the newest request with that entry was sent. A request
-    /// without entries has the last entry of the one before it. So when both are in flight the
-    /// first answer is held back: after a pause it may be old, and would count as a recent one.
+    /// openraft matches a response to a request only by its last log id, and assumes that the
+    /// follower acknowledged the leader when the latest request with that id was sent. A request
+    /// without entries has the same last id as the request before it. If both are in flight, the
+    /// first response is therefore suppressed. After a pause it may be old, and would wrongly
+    /// extend the leader lease.
     fn take(
         &mut self,
-        answer: io::Result<Response>,
+        reply: io::Result<Response>,
     ) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
         let Some(sent) = self.waiting.pop_front() else {
             return Some(Err(broken(&io::ErrorKind::BrokenPipe.into())));
         };
-        let result = self.meaning(&sent, answer);
+        let result = self.interpret(&sent, reply);
         let repeated = self.waiting.iter().any(|later| later.last <= sent.last);
         if repeated && matches!(result, Ok(Ok(_))) { None } else { Some(result) }
     }
 
-    fn meaning(
+    fn interpret(
         &mut self,
-        sent: &Sent,
-        answer: io::Result<Response>,
+        sent: &SentAppend,
+        reply: io::Result<Response>,
     ) -> RpcResult<StreamAppendResult<TypeConfig>> {
         let now = clock::timer_now();
         let waited = now - std::mem::replace(&mut self.progress_at, now);
-        match answer {
+        match reply {
             Ok(Response::Append(AppendEntriesResponse::Conflict)) if sent.prev.is_none() => {
                 Err(broken(&io::Error::other("the peer disagrees about the start of the log")))
             }
@@ -314,18 +318,18 @@ where
                 if matches!(response, AppendEntriesResponse::Success) && !self.network.heartbeat {
                     let network = &self.network;
                     network.local.admission.memory.acknowledged(network.target, sent.acknowledged);
-                    network.links.append_timeout.responded_after(waited);
-                    self.pace.stored(sent.prev, sent.last);
+                    network.channels.append_timeout.responded_after(waited);
+                    self.pacer.stored(sent.prev, sent.last);
                 }
                 Ok(response.into_stream_result(sent.prev, sent.last))
             }
             Ok(other) => Err(unreachable(&other.unexpected())),
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                // Forwarded calls share the control stream, so it stays open. Pings detect a lost
-                // peer there.
+                // Forwarded requests share the control connection, so a heartbeat timeout leaves it
+                // open. Pings detect a lost peer there.
                 if !self.network.heartbeat {
-                    sent.answer.connection.close();
-                    self.network.links.append_timeout.expired();
+                    sent.reply.connection.close();
+                    self.network.channels.append_timeout.expired();
                 }
                 let id = self.network.local.node_id;
                 let target = self.network.target;
@@ -345,8 +349,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let answer = self.append_link().ask(&Request::Append(rpc), option.soft_ttl()).await;
-        match answer.map_err(|error| unreachable(&error))? {
+        let reply = self.append_channel().request(&Request::Append(rpc), option.soft_ttl()).await;
+        match reply.map_err(|error| unreachable(&error))? {
             Response::Append(response) => Ok(response),
             other => Err(unreachable(&other.unexpected())),
         }
@@ -363,20 +367,20 @@ impl RaftNetworkV2<TypeConfig> for Network {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let pace = Pace::new(self.log.clone());
+        let pacer = AppendPacer::new(self.log.clone());
         let pipeline = Pipeline {
             network: self,
             input: Some(input),
             waiting: VecDeque::new(),
             rpc_timeout: option.hard_ttl(),
             progress_at: clock::timer_now(),
-            pace,
+            pacer,
             ended: false,
         };
-        let answers = stream::unfold(pipeline, |mut pipeline| async move {
-            pipeline.next().await.map(|answer| (answer, pipeline))
+        let responses = stream::unfold(pipeline, |mut pipeline| async move {
+            pipeline.next().await.map(|reply| (reply, pipeline))
         });
-        std::future::ready(Ok(answers.boxed())).boxed()
+        std::future::ready(Ok(responses.boxed())).boxed()
     }
 
     async fn vote(
@@ -385,7 +389,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         let vote = rpc.vote;
-        match without_raft_timeout(self.ask(&Request::Vote(rpc), VOTE_TIMEOUT)).await? {
+        match without_raft_timeout(self.request(&Request::Vote(rpc), VOTE_TIMEOUT)).await? {
             Response::Vote(response) => {
                 if response.vote_granted {
                     self.local.admission.memory.voted(self.target, vote);
@@ -401,7 +405,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        match self.ask(&Request::PreVote(rpc), option.soft_ttl()).await? {
+        match self.request(&Request::PreVote(rpc), option.soft_ttl()).await? {
             Response::Vote(response) => Ok(response),
             other => Err(unreachable(&other.unexpected())),
         }
@@ -427,7 +431,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
-        match self.ask(&Request::Transfer(req), option.soft_ttl()).await? {
+        match self.request(&Request::Transfer(req), option.soft_ttl()).await? {
             Response::Transfer(response) => Ok(response),
             other => Err(unreachable(&other.unexpected())),
         }

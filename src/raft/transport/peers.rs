@@ -1,4 +1,4 @@
-//! All peers of a node, and the requests to them that do not come from Raft.
+//! The channels to all peers, and the RPCs that are not part of Raft.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -6,164 +6,170 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use oarlock_service::call::{Call, Join, MembersReply, NodeId, Reply};
-use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::ForwardError;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::messages::{
+    JoinRequest, MembershipResponse, NodeId, RpcRequest, RpcResponse,
+};
 use oarlock_storage::identity::Identity;
 use oarlock_storage::mutex::lock;
 use oarlock_storage::types::Member;
 
 use crate::transport::append_timeout::AppendTimeout;
-use crate::transport::bundle::{self, Bundle};
-use crate::transport::levels::{self, LEVEL_OF_REPORTS};
-use crate::transport::link::Link;
-use crate::transport::local::Local;
+use crate::transport::channel::PeerChannel;
+use crate::transport::feature_levels::{self, LEVEL_OF_REPORTS};
+use crate::transport::forward_batch::{self, ForwardBatch};
+use crate::transport::local_node::LocalNode;
 use crate::transport::stream::Connector;
 use crate::transport::wire::{Beacon, JoinReply, ProbeReply, Purpose, Request, Response};
 
-/// Longest wait for the answer to a probe or an offer of an identity. The caller then tries again.
-const BIRTH_DEADLINE: Duration = Duration::from_secs(2);
+/// Timeout of a probe or an identity offer. The caller retries.
+const BOOTSTRAP_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Longest wait for the answer to a request to join, the leader's work included. The caller then
-/// tries again.
+/// Timeout of a join request, including the membership change on the leader. The caller retries.
 const JOIN_DEADLINE: Duration = Duration::from_secs(15);
 
-/// Maximum number of removed members that are called: those with the highest ids. All members of a list
-/// have to be up and empty to form a cluster, so one of them that is called is enough.
-const FORMER_MAX: usize = 32;
+/// Maximum number of removed members that are dialed; the highest ids are kept. A bootstrap needs
+/// all initial members, so reaching one of them is enough to prevent it.
+const REMOVED_MEMBERS_MAX: usize = 32;
 
-pub(super) struct PeerLinks {
-    pub(super) append: Link,
-    pub(super) control: Arc<Link>,
-    pub(super) snapshot: Link,
+/// The three channels to one peer, and the state of the requests that use them.
+pub(super) struct PeerChannels {
+    pub(super) append: PeerChannel,
+    pub(super) control: Arc<PeerChannel>,
+    pub(super) snapshot: PeerChannel,
     pub(super) append_timeout: AppendTimeout,
-    bundle: Bundle,
+    batch: ForwardBatch,
 }
 
-/// Connections to every peer.
+/// The outbound connections of a node to all its peers.
 pub struct Peers {
-    pub local: Arc<Local>,
+    pub local: Arc<LocalNode>,
     connector: Arc<dyn Connector>,
-    links: Mutex<BTreeMap<NodeId, Arc<PeerLinks>>>,
-    /// A link to each removed member whose address is known.
-    former: Mutex<BTreeMap<NodeId, Arc<Link>>>,
+    channels: Mutex<BTreeMap<NodeId, Arc<PeerChannels>>>,
+    /// A channel to each removed member whose address is known.
+    removed_members: Mutex<BTreeMap<NodeId, Arc<PeerChannel>>>,
 }
 
 impl Peers {
-    /// Knows the configured first members. Others become known through the membership.
-    pub fn new(local: Arc<Local>, connector: Arc<dyn Connector>) -> Arc<Self> {
-        let former = Mutex::default();
-        let peers = Self { local, connector, links: Mutex::default(), former };
+    /// Creates channels to the initial members. Other peers are added from the membership.
+    pub fn new(local: Arc<LocalNode>, connector: Arc<dyn Connector>) -> Arc<Self> {
+        let removed_members = Mutex::default();
+        let peers = Self { local, connector, channels: Mutex::default(), removed_members };
         for (id, address) in &peers.local.first_members {
-            peers.know(*id, address, 0);
+            peers.upsert(*id, address, 0);
         }
         Arc::new(peers)
     }
 
-    /// Adds the members and their addresses. openraft names only the nodes to which it replicates,
-    /// but a follower may have to forward calls to any member.
+    /// Adds or updates the members' addresses. openraft reports only the nodes to which it
+    /// replicates, but a follower may have to forward requests to any member.
     pub fn set_members<'a>(&self, members: impl Iterator<Item = (NodeId, &'a Member)>) {
         let removed = self.local.removed.borrow().clone();
         let others = |id: &NodeId| *id != self.local.node_id && !removed.contains(id);
         for (id, member) in members.filter(|(id, _)| others(id)) {
-            self.know(id, &member.peer_address, member.instance_id);
+            self.upsert(id, &member.peer_address, member.instance_id);
         }
     }
 
-    /// Sets the nodes that were removed for good. This node drops its links to them and refuses
-    /// theirs. It only goes on to say hello.
+    /// Sets the removed members. This node closes its channels to them and rejects their
+    /// connections. It still dials them with [`Self::dial_removed_members`].
     pub fn set_removed(&self, removed: BTreeSet<NodeId>) {
-        let mut links = lock(&self.links);
-        for (id, gone) in links.extract_if(.., |id, _| removed.contains(id)) {
-            self.know_former(id, &gone.control.address());
+        let mut channels = lock(&self.channels);
+        for (id, gone) in channels.extract_if(.., |id, _| removed.contains(id)) {
+            self.add_removed_member(id, &gone.control.address());
         }
-        drop(links);
+        drop(channels);
         self.local.set_removed(removed);
     }
 
     /// Sets the address of a removed member, unless one is known.
-    pub fn know_former(&self, id: NodeId, address: &str) {
+    pub fn add_removed_member(&self, id: NodeId, address: &str) {
         if id == self.local.node_id {
             return;
         }
-        let mut former = lock(&self.former);
-        former.entry(id).or_insert_with(|| Arc::new(self.link(id, address, Purpose::Control)));
-        while former.len() > FORMER_MAX {
-            former.pop_first();
+        let mut removed_members = lock(&self.removed_members);
+        removed_members
+            .entry(id)
+            .or_insert_with(|| Arc::new(self.channel(id, address, Purpose::Control)));
+        while removed_members.len() > REMOVED_MEMBERS_MAX {
+            removed_members.pop_first();
         }
     }
 
-    /// Says hello to the machines of removed members, and nothing more. If one comes back with an empty
-    /// directory, it learns from the hello that it must not form a cluster of its own. A member may live
-    /// at the address of a removed one: `in_use` has the addresses that are not called.
-    pub async fn call_former(&self, in_use: &BTreeSet<String>) {
-        let links: Vec<_> = lock(&self.former).values().cloned().collect();
-        let left = links.into_iter().filter(|link| !in_use.contains(&link.address()));
-        let calls = left.map(|link| async move {
-            if let Ok(connection) = link.connection().await {
+    /// Performs a handshake with each removed member's address that is not `in_use` by a current
+    /// member.
+    ///
+    /// If such a host restarts with an empty data directory, the hello shows it that the cluster
+    /// exists, and keeps it from bootstrapping a second one.
+    pub async fn dial_removed_members(&self, in_use: &BTreeSet<String>) {
+        let channels: Vec<_> = lock(&self.removed_members).values().cloned().collect();
+        let left = channels.into_iter().filter(|channel| !in_use.contains(&channel.address()));
+        let calls = left.map(|channel| async move {
+            if let Ok(connection) = channel.connection().await {
                 connection.close();
             }
         });
         join_all(calls).await;
     }
 
-    /// Looks for a member also where it says that it is.
+    /// Sets an additional address at which to dial a member that announced a move.
     pub fn expect_at(&self, id: NodeId, address: &str) {
-        if let Some(known) = lock(&self.links).get(&id) {
-            for link in [&known.append, &*known.control, &known.snapshot] {
-                link.expect_at(address);
+        if let Some(known) = lock(&self.channels).get(&id) {
+            for channel in [&known.append, &*known.control, &known.snapshot] {
+                channel.expect_at(address);
             }
         }
     }
 
-    /// Returns the links to a peer, and sets its address.
-    pub(super) fn know(&self, id: NodeId, address: &str, instance_id: u128) -> Arc<PeerLinks> {
-        let mut links = lock(&self.links);
-        let known = links.entry(id).or_insert_with(|| {
-            let link = |purpose| self.link(id, address, purpose);
-            Arc::new(PeerLinks {
-                append: link(Purpose::Append),
-                control: Arc::new(link(Purpose::Control)),
-                snapshot: link(Purpose::Snapshot),
+    /// Returns the channels to a peer, creating them if necessary, and updates its address.
+    pub(super) fn upsert(&self, id: NodeId, address: &str, instance_id: u128) -> Arc<PeerChannels> {
+        let mut channels = lock(&self.channels);
+        let known = channels.entry(id).or_insert_with(|| {
+            let channel = |purpose| self.channel(id, address, purpose);
+            Arc::new(PeerChannels {
+                append: channel(Purpose::Append),
+                control: Arc::new(channel(Purpose::Control)),
+                snapshot: channel(Purpose::Snapshot),
                 append_timeout: AppendTimeout::default(),
-                bundle: Bundle::default(),
+                batch: ForwardBatch::default(),
             })
         });
-        for link in [&known.append, &*known.control, &known.snapshot] {
-            link.set_place(address, instance_id);
+        for channel in [&known.append, &*known.control, &known.snapshot] {
+            channel.set_location(address, instance_id);
         }
         Arc::clone(known)
     }
 
-    fn link(&self, id: NodeId, address: &str, purpose: Purpose) -> Link {
+    fn channel(&self, id: NodeId, address: &str, purpose: Purpose) -> PeerChannel {
         let connector = Arc::clone(&self.connector);
-        Link::new(Arc::clone(&self.local), connector, id, address.to_owned(), purpose)
+        PeerChannel::new(Arc::clone(&self.local), connector, id, address.to_owned(), purpose)
     }
 
-    fn others(&self) -> Vec<Arc<PeerLinks>> {
-        let links = lock(&self.links);
-        let others = links.iter().filter(|(id, _)| **id != self.local.node_id);
-        others.map(|(_, links)| Arc::clone(links)).collect()
+    fn others(&self) -> Vec<Arc<PeerChannels>> {
+        let channels = lock(&self.channels);
+        let others = channels.iter().filter(|(id, _)| **id != self.local.node_id);
+        others.map(|(_, channels)| Arc::clone(channels)).collect()
     }
 
-    /// Asks another node to answer a call as leader, on behalf of the caller who showed the
-    /// credential `by`, if any. Dropping the future cancels the call there.
+    /// Forwards a request to another node, on behalf of the client with the credential `by`, if
+    /// any. Dropping the future cancels the request at that node.
     pub async fn forward(
         &self,
         to: NodeId,
         by: Option<String>,
-        call: Call,
-    ) -> Result<Reply, ForwardError> {
+        call: RpcRequest,
+    ) -> Result<RpcResponse, ForwardError> {
         let not_sent = |why: &str| ForwardError::NotSent(why.to_owned());
-        let links = lock(&self.links)
+        let channels = lock(&self.channels)
             .get(&to)
             .cloned()
             .ok_or_else(|| not_sent("no such member is known"))?;
         let level = call.level();
-        if level > levels::FIRST {
+        if level > feature_levels::FIRST {
             let known = self.local.levels.of(to).ok_or_else(|| not_sent("it was not heard yet"))?;
             if known < level {
-                if call.level_of_feature().is_some() {
+                if call.required_feature_level().is_some() {
                     return Err(ForwardError::Remote(ServiceError::NotUpgraded));
                 }
                 return Err(ForwardError::Remote(ServiceError::Overloaded(format!(
@@ -171,95 +177,98 @@ impl Peers {
                 ))));
             }
         }
-        let many = Call::ProposeAll(Vec::new());
+        let many = RpcRequest::ProposeAll(Vec::new());
         let knows_many = self.local.levels.of(to) >= Some(many.level());
         let call = match call {
-            Call::Propose(command) if knows_many && bundle::takes(&command) => {
-                match links.bundle.forward(&links.control, by.clone(), command).await {
-                    Ok(answer) => return answer,
-                    Err(command) => Call::Propose(command),
+            RpcRequest::Propose(command) if knows_many && forward_batch::is_batchable(&command) => {
+                match channels.batch.forward(&channels.control, by.clone(), command).await {
+                    Ok(response) => return response,
+                    Err(command) => RpcRequest::Propose(command),
                 }
             }
             call => call,
         };
-        links.control.call(&Request::call(by, call)).await
+        channels.control.call(&Request::call(by, call)).await
     }
 
-    /// Sends the state of the leader to every connected peer.
+    /// Sends the leader's status to every connected peer.
     pub fn broadcast_beacon(&self, beacon: &Beacon) {
-        for links in self.others() {
-            links.control.notify(&Request::Beacon(beacon.clone()));
+        for channels in self.others() {
+            channels.control.notify(&Request::Beacon(beacon.clone()));
         }
     }
 
-    /// Tells every connected peer what is on the disk of this node, if it knows such reports.
+    /// Reports this node's durable state to every connected peer that supports reports.
     pub fn report(&self) {
-        let links: Vec<_> =
-            lock(&self.links).iter().map(|(id, it)| (*id, Arc::clone(it))).collect();
-        for (id, links) in links.into_iter().filter(|(id, _)| *id != self.local.node_id) {
+        let channels: Vec<_> =
+            lock(&self.channels).iter().map(|(id, it)| (*id, Arc::clone(it))).collect();
+        for (id, channels) in channels.into_iter().filter(|(id, _)| *id != self.local.node_id) {
             if self.local.levels.of(id) >= Some(LEVEL_OF_REPORTS) {
-                links.control.notify(&Request::Report(self.local.admission.report(id)));
+                channels.control.notify(&Request::Report(self.local.admission.report(id)));
             }
         }
     }
 
-    /// Says hello to all known peers, before this node takes part in anything. A peer that knows
-    /// more than this node's disk refuses it.
-    pub async fn greet(&self) {
-        let links = self.others();
-        let greetings = links.iter().map(|links| links.control.connection());
-        // A peer that is down gets a hello with the next request to it.
-        let _ = join_all(greetings).await;
+    /// Performs a handshake with all known peers, before this node takes part in Raft. The node is
+    /// rejected if a peer remembers votes or entries that its disk does not have.
+    pub async fn handshake_with_all(&self) {
+        let channels = self.others();
+        let handshakes = channels.iter().map(|channels| channels.control.connection());
+        // The handshake with a peer that is down happens on the next connection.
+        let _ = join_all(handshakes).await;
     }
 
     /// Redials a member's control connection if it is down. Does not wait.
     pub(crate) fn keep_connected(&self, id: NodeId) {
-        let links = lock(&self.links).get(&id).cloned();
-        if let Some(links) = links {
-            links.control.keep_connected();
+        let channels = lock(&self.channels).get(&id).cloned();
+        if let Some(channels) = channels {
+            channels.control.keep_connected();
         }
     }
 
     /// Returns the peers to which this node has a control connection.
     pub(crate) fn connected(&self) -> Vec<NodeId> {
-        let links = lock(&self.links);
-        links.iter().filter(|(_, links)| links.control.is_connected()).map(|(id, _)| *id).collect()
+        let channels = lock(&self.channels);
+        channels
+            .iter()
+            .filter(|(_, channels)| channels.control.is_connected())
+            .map(|(id, _)| *id)
+            .collect()
     }
 
-    /// Asks a peer for its identity.
+    /// Requests a peer's identity and its list of initial members.
     pub async fn probe(&self, id: NodeId) -> io::Result<ProbeReply> {
-        match self.ask(id, &Request::Probe, BIRTH_DEADLINE).await? {
+        match self.request(id, &Request::Probe, BOOTSTRAP_DEADLINE).await? {
             Response::Probe(reply) => Ok(reply),
             other => Err(other.unexpected()),
         }
     }
 
     /// Offers a peer its identity in a new cluster.
-    pub async fn offer_birth(&self, id: NodeId, identity: Identity) -> io::Result<()> {
-        match self.ask(id, &Request::Birth(identity), BIRTH_DEADLINE).await? {
-            Response::Birth(result) => result.map_err(io::Error::other),
+    pub async fn offer_identity(&self, id: NodeId, identity: Identity) -> io::Result<()> {
+        match self.request(id, &Request::Bootstrap(identity), BOOTSTRAP_DEADLINE).await? {
+            Response::Bootstrap(result) => result.map_err(io::Error::other),
             other => Err(other.unexpected()),
         }
     }
 
-    /// Returns the ids of the configured first members without this node.
+    /// Returns the ids of the other initial members.
     pub fn configured(&self) -> impl Iterator<Item = NodeId> {
         let ids = self.local.first_members.iter().map(|(id, _)| *id);
         ids.filter(|id| *id != self.local.node_id)
     }
 
-    /// Asks a node to add this one. That node asks its leader, so it may take as long as
-    /// any call.
-    pub async fn join(&self, id: NodeId, join: Join) -> io::Result<JoinReply> {
-        match self.ask(id, &Request::Join(Box::new(join)), JOIN_DEADLINE).await? {
+    /// Sends a join request to a node, which forwards it to the leader.
+    pub async fn join(&self, id: NodeId, join: JoinRequest) -> io::Result<JoinReply> {
+        match self.request(id, &Request::Join(Box::new(join)), JOIN_DEADLINE).await? {
             Response::Join(reply) => Ok(reply),
             other => Err(other.unexpected()),
         }
     }
 
-    /// Has any other member ask the leader. Returns the leader's answer, if there is one.
-    pub async fn join_through_any(&self, join: Join) -> Option<MembersReply> {
-        let ids: Vec<NodeId> = lock(&self.links).keys().copied().collect();
+    /// Sends a join request to each known peer in turn, until one returns the leader's response.
+    pub async fn join_through_any(&self, join: JoinRequest) -> Option<MembershipResponse> {
+        let ids: Vec<NodeId> = lock(&self.channels).keys().copied().collect();
         for id in ids.into_iter().filter(|id| *id != self.local.node_id) {
             if let Ok(Ok(reply)) = self.join(id, join.clone()).await {
                 return Some(reply);
@@ -268,11 +277,16 @@ impl Peers {
         None
     }
 
-    /// Uses a connection of its own: a hello before birth names no cluster, and its connection
-    /// serves only `Birth` requests.
-    async fn ask(&self, id: NodeId, request: &Request, deadline: Duration) -> io::Result<Response> {
-        let known = lock(&self.links).get(&id).map(|links| links.control.address());
+    /// Sends a bootstrap or join request on a new connection. Its hello may have no cluster id, so
+    /// the connection cannot be used for anything else.
+    async fn request(
+        &self,
+        id: NodeId,
+        request: &Request,
+        deadline: Duration,
+    ) -> io::Result<Response> {
+        let known = lock(&self.channels).get(&id).map(|channels| channels.control.address());
         let address = known.ok_or(io::ErrorKind::NotFound)?;
-        self.link(id, &address, Purpose::Birth).ask(request, deadline).await
+        self.channel(id, &address, Purpose::Bootstrap).request(request, deadline).await
     }
 }

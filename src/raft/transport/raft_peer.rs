@@ -1,11 +1,11 @@
-//! What the peer listener needs of Raft. It depends on no state machine, and tests can replace it.
+//! The interface through which the peer listener calls Raft. Tests replace it with a fake.
 
 use std::io;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use oarlock_service::call::NodeId;
 use oarlock_service::replicator::BoxFuture;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::blocking::blocking;
 use oarlock_storage::log::SyncWaitFn;
 use oarlock_storage::snapshot::{SnapshotFile, SnapshotReceiver, Snapshots};
@@ -17,43 +17,44 @@ use openraft::type_config::alias::SnapshotOf;
 
 use crate::transport::wire::{Request, Response, misplaced};
 
-/// Raft on this node, as its peers reach it. An error means that Raft is stopping, or that the request is
-/// not for Raft.
+/// The local Raft node, as seen by the peer listener. An error means that Raft is stopping, or that
+/// the request is not a Raft RPC.
 pub trait RaftPeer: Send + Sync + 'static {
-    /// Answers an append, a vote or a transfer of leadership. Requests count as received in the
-    /// order in which the returned futures are first polled.
-    fn answer(&self, request: Request) -> BoxFuture<io::Result<Response>>;
+    /// Handles an append, a vote or a leadership transfer. Raft receives requests in the order in
+    /// which the returned futures are first polled.
+    fn respond(&self, request: Request) -> BoxFuture<io::Result<Response>>;
     /// Returns whether `vote` is the node's current vote in memory, without waiting for the disk.
     fn follows(&self, vote: Vote) -> BoxFuture<bool>;
-    /// Creates the file for a snapshot from a peer. Blocks for the disk.
+    /// Creates the temporary file for an incoming snapshot. Blocks on the disk.
     fn receive(&self) -> io::Result<SnapshotReceiver>;
-    /// Installs a snapshot whose file was received and verified, if its rows are a state.
+    /// Installs a received snapshot, provided that its rows decode to a valid state.
     fn install(
         &self,
         vote: Vote,
         meta: SnapshotMeta,
         snapshot: SnapshotFile,
     ) -> BoxFuture<io::Result<SnapshotResponse<TypeConfig>>>;
-    /// Returns a node as the membership knows it.
+    /// Returns a node's entry in the membership.
     fn member(&self, id: NodeId) -> Option<Member>;
 }
 
-/// openraft's handle, the directory for received snapshots, and a function that waits for the log.
+/// The real implementation: openraft's handle, the snapshot store, and a function that waits until
+/// the log is synced.
 impl RaftPeer for (RaftHandle, Arc<Snapshots>, SyncWaitFn) {
-    fn answer(&self, request: Request) -> BoxFuture<io::Result<Response>> {
+    fn respond(&self, request: Request) -> BoxFuture<io::Result<Response>> {
         let raft = self.0.clone();
         async move {
-            let answer = match request {
+            let response = match request {
                 Request::Append(rpc) => raft.append_entries(rpc).await.map(Response::Append),
                 Request::Vote(rpc) => raft.vote(rpc).await.map(Response::Vote),
                 Request::PreVote(rpc) => raft.pre_vote(rpc).await.map(Response::Vote),
                 Request::Transfer(rpc) => {
-                    let answer = raft.handle_transfer_leader(rpc).await;
-                    return answer.map(Response::Transfer).map_err(io::Error::other);
+                    let response = raft.handle_transfer_leader(rpc).await;
+                    return response.map(Response::Transfer).map_err(io::Error::other);
                 }
                 _ => return Err(misplaced()),
             };
-            answer.map_err(io::Error::other)
+            response.map_err(io::Error::other)
         }
         .boxed()
     }
@@ -79,22 +80,23 @@ impl RaftPeer for (RaftHandle, Arc<Snapshots>, SyncWaitFn) {
         let synced = Arc::clone(&self.2);
         async move {
             let upto = meta.last_log_id;
-            // Raft ends at an installation that fails, and would find a bad file again at each start.
+            // Load the file first. A failed installation stops Raft, and the bad file would fail
+            // every restart as well.
             let file = snapshot.clone();
             blocking(move || file.load()).await.inspect_err(|error| {
                 tracing::error!(%error, "the leader's snapshot is refused; it has to send another");
             })?;
-            // While an answer to an append waits for the disk, openraft puts the installation off,
-            // but forgets at once the entries that the snapshot replaces. It panics when it applies
-            // one of them. So the installation begins when nothing waits.
+            // While an append response waits for the disk, openraft defers the installation but
+            // immediately drops the entries that the snapshot replaces. It then panics when it
+            // applies one of them. Wait for the log to be synced to avoid that.
             synced().await?;
             let snapshot = SnapshotOf::<TypeConfig, SnapshotFile> { meta, snapshot };
             let installed = raft.install_full_snapshot(vote, snapshot).await;
-            let answer = installed.map_err(io::Error::other)?;
-            if answer.vote == vote {
+            let response = installed.map_err(io::Error::other)?;
+            if response.vote == vote {
                 until_durable(&synced, &snapshots, upto).await?;
             }
-            Ok(answer)
+            Ok(response)
         }
         .boxed()
     }
@@ -107,10 +109,11 @@ impl RaftPeer for (RaftHandle, Arc<Snapshots>, SyncWaitFn) {
     }
 }
 
-/// Fails unless this node would still have everything up to an entry after a power loss. openraft
-/// does not install a snapshot of entries that it knows to be committed, and answers at once, while
-/// the log up to there may still be on its way to the disk. The leader takes the answer as durable.
-/// If this node came back with less, the leader would ask for ever for entries that are not there.
+/// Waits until everything up to `upto` is durable in a snapshot or in the log, and fails otherwise.
+///
+/// openraft skips a snapshot whose entries it knows to be committed, and responds immediately,
+/// although those entries may not be synced yet. The leader treats the response as durable. If this
+/// node then lost the entries in a power failure, replication to it would never recover.
 async fn until_durable(
     synced: &SyncWaitFn,
     snapshots: &Snapshots,
@@ -137,13 +140,13 @@ mod tests {
         LogId::new(LeaderId::new_committed(1, 1), index)
     }
 
-    /// Returns a log that is synced up to this id, or that cannot be synced.
+    /// Returns a sync function that reports this position or error.
     fn log(synced: Result<Option<LogId>, &'static str>) -> SyncWaitFn {
         Arc::new(move || std::future::ready(synced.map_err(io::Error::other)).boxed())
     }
 
     #[tokio::test]
-    async fn a_snapshot_is_answered_for_only_when_log_or_snapshots_hold_it_durably() {
+    async fn snapshot_is_acknowledged_only_when_durable() {
         let dir = tempfile::tempdir().expect("a directory");
         let snapshots = Snapshots::open(dir.path(), 7, None).expect("snapshots");
         let upto = Some(id(9));
@@ -154,10 +157,10 @@ mod tests {
             (Ok(Some(id(10))), true),
             (Err("the disk failed"), false),
         ] {
-            let answer = until_durable(&log(synced), &snapshots, upto).await;
-            assert_eq!(answer.is_ok(), is_durable, "{synced:?}: {answer:?}");
+            let response = until_durable(&log(synced), &snapshots, upto).await;
+            assert_eq!(response.is_ok(), is_durable, "{synced:?}: {response:?}");
         }
-        // A snapshot of nothing needs nothing on the disk.
+        // An empty snapshot needs nothing on the disk.
         until_durable(&log(Ok(None)), &snapshots, None).await.expect("nothing is to be kept");
 
         let last_membership = StoredMembership::default();
@@ -170,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_answer_waits_for_the_disk() {
+    async fn snapshot_response_waits_for_log_sync() {
         let dir = tempfile::tempdir().expect("a directory");
         let snapshots = Snapshots::open(dir.path(), 7, None).expect("snapshots");
         let (finish, disk) = oneshot::channel::<()>();
@@ -184,9 +187,9 @@ mod tests {
             }
             .boxed()
         });
-        let mut answer = until_durable(&synced, &snapshots, Some(id(9))).boxed();
-        assert!((&mut answer).now_or_never().is_none(), "the disk has not finished");
+        let mut response = until_durable(&synced, &snapshots, Some(id(9))).boxed();
+        assert!((&mut response).now_or_never().is_none(), "the disk has not finished");
         finish.send(()).expect("it waits");
-        answer.await.expect("it is durable");
+        response.await.expect("it is durable");
     }
 }

@@ -1,59 +1,59 @@
-//! Which peers are out of reach. A node logs one line when it loses a peer and one when the peer is
-//! back; each failed attempt in between is logged at debug level where it fails.
+//! Logs when a peer becomes unreachable and when it recovers.
 //!
-//! Callers report failed attempts and signs of life. This module runs no task, so a peer that a
-//! node has no reason to call is never reported.
+//! Each transition is one log line. The failed attempts in between are logged at debug level by the
+//! caller. This module runs no task and only receives reports, so a peer that the node never dials
+//! is never logged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use oarlock_service::call::NodeId;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::mutex::lock;
 use tokio::time::Instant;
 
 use crate::clock;
 
-/// A peer that comes back within this time, as after a broken connection, was not lost.
+/// A peer that reconnects within this time is not logged as lost.
 const LOST_AFTER: Duration = Duration::from_secs(1);
 
-/// A peer that was never heard may be starting, or joining the cluster.
+/// The same grace period for a peer that has never responded, and may be starting or joining.
 const STARTED_AFTER: Duration = Duration::from_secs(10);
 
-/// A lost peer is back once it was heard for this long without a failure.
+/// A lost peer has recovered once it has responded for this long without a failure.
 const STEADY_MIN: Duration = Duration::from_secs(2);
 
-/// Longest time for which a lost peer must be heard to be back. The time doubles with each loss
-/// soon after a return, so that a peer that crashes again and again fills no log.
+/// Upper bound of the recovery period. The period doubles with each loss that follows soon after a
+/// recovery, so that a crash-looping peer does not flood the log.
 const STEADY_MAX: Duration = Duration::from_mins(5);
 
-/// How soon after a return a loss counts as one more of a series.
+/// A loss within this time after a recovery doubles the recovery period.
 const SERIES_GAP: Duration = Duration::from_mins(10);
 
-/// The peers of a node.
+/// The reachability of all peers of a node.
 #[derive(Default)]
-pub(super) struct Contacts(Mutex<BTreeMap<NodeId, Contact>>);
+pub(super) struct Reachability(Mutex<BTreeMap<NodeId, PeerReachability>>);
 
-/// Recent contact with one peer.
+/// The recent failures and activity of one peer.
 #[derive(Debug, Default)]
-struct Contact {
+struct PeerReachability {
     was_active: bool,
     missing_since: Option<Instant>,
     is_lost: bool,
-    /// When a lost peer was heard again.
+    /// The time at which a lost peer responded again.
     active_since: Option<Instant>,
-    /// How long it must be heard to be back.
+    /// The current recovery period.
     steady: Duration,
     back_at: Option<Instant>,
 }
 
-impl Contact {
-    /// Notes a failed attempt. Returns true if the peer is lost from now on.
+impl PeerReachability {
+    /// Records a failed attempt. Returns true if the peer has just become lost.
     fn missed(&mut self, now: Instant) -> bool {
         self.active_since = None;
         let since = *self.missing_since.get_or_insert(now);
-        let patience = if self.was_active { LOST_AFTER } else { STARTED_AFTER };
-        if self.is_lost || now - since < patience {
+        let grace = if self.was_active { LOST_AFTER } else { STARTED_AFTER };
+        if self.is_lost || now - since < grace {
             return false;
         }
         self.is_lost = true;
@@ -62,7 +62,7 @@ impl Contact {
         true
     }
 
-    /// Notes a sign of life. If the peer is back from now on, returns how long it was away.
+    /// Records activity. If the peer has just recovered, returns the duration of its outage.
     fn note_activity(&mut self, now: Instant) -> Option<Duration> {
         self.was_active = true;
         let missing_since = self.missing_since?;
@@ -80,8 +80,8 @@ impl Contact {
     }
 }
 
-impl Contacts {
-    /// Notes that a connection to the peer ended or could not be made.
+impl Reachability {
+    /// Records that a connection to the peer ended or could not be established.
     pub(super) fn missed(&self, peer: NodeId, address: &str, why: &str) {
         let is_lost = lock(&self.0).entry(peer).or_default().missed(clock::timer_now());
         if is_lost {
@@ -89,12 +89,12 @@ impl Contacts {
         }
     }
 
-    /// Whether the peer was not heard since the last failed attempt.
+    /// Returns whether the peer has failed and not recovered yet.
     pub(super) fn is_missing(&self, peer: NodeId) -> bool {
         lock(&self.0).get(&peer).is_some_and(|contact| contact.missing_since.is_some())
     }
 
-    /// Notes that the peer answered or sent something.
+    /// Records that a message arrived from the peer.
     pub(super) fn note_activity(&self, peer: NodeId) {
         let now = clock::timer_now();
         let back = lock(&self.0).entry(peer).or_default().note_activity(now);
@@ -103,7 +103,7 @@ impl Contacts {
         }
     }
 
-    /// Forgets peers that are no longer members.
+    /// Drops the state of removed members.
     pub(super) fn forget(&self, removed: &BTreeSet<NodeId>) {
         lock(&self.0).retain(|id, _| !removed.contains(id));
     }
@@ -113,10 +113,10 @@ impl Contacts {
 mod tests {
     use super::*;
 
-    /// Returns what a node logs about a peer that is up and down for so many seconds in turn,
-    /// beginning with up.
+    /// Returns the log events for a peer that is alternately up and down for these numbers of
+    /// seconds, starting with up.
     fn lines(phases: &[u64]) -> Vec<(u64, Option<u64>)> {
-        let (mut contact, began) = (Contact::default(), clock::timer_now());
+        let (mut contact, began) = (PeerReachability::default(), clock::timer_now());
         let (mut second, mut lines) = (0, Vec::new());
         for (phase, seconds) in phases.iter().enumerate() {
             for _ in 0..*seconds {
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_and_a_return_are_one_line_each() {
+    fn peer_loss_and_recovery_log_one_line_each() {
         assert_eq!(lines(&[10, 30, 60]), [(11, None), (42, Some(30))]);
         assert_eq!(
             lines(&[0, 600, 60]),
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_crashes_again_and_again_fills_no_log() {
+    fn crash_looping_peer_does_not_flood_log() {
         let hour = [5; 720];
         assert!(lines(&hour).len() < 10, "{:?}", lines(&hour));
         let slow_hour = [60; 60];

@@ -1,20 +1,20 @@
-//! Remembers why peers were refused. They try again, so each reason is logged once.
+//! Suppresses duplicate log lines for rejected peers, which retry continually.
 
 use std::collections::BTreeMap;
 
 use oarlock_text::text;
 
-/// Maximum number of hosts that are remembered. There may be more, so the memory is cleared when it is
-/// full.
+/// Maximum number of tracked hosts. The table is cleared when it is full.
 const HOSTS_MAX: usize = 256;
 
-/// The last reason for which each host was refused.
+/// The latest rejection reason for each remote host.
 #[derive(Default)]
-pub(super) struct Refusals(BTreeMap<String, String>);
+pub(super) struct RejectionLog(BTreeMap<String, String>);
 
-impl Refusals {
-    /// Notes a refusal. Returns whether the host of `from` was not refused for this reason before.
-    pub(super) fn is_news(&mut self, from: &str, why: &str) -> bool {
+impl RejectionLog {
+    /// Records a rejection. Returns whether the reason differs from the last one for the host of
+    /// `from`.
+    pub(super) fn is_new(&mut self, from: &str, why: &str) -> bool {
         let host = text::host(from);
         if self.0.get(host).is_some_and(|known| known == why) {
             return false;

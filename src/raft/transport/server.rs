@@ -1,12 +1,13 @@
-//! The peer listener: decides which peers may connect, and passes their requests to Raft or the
-//! service.
+//! The peer listener: admits connections and dispatches their requests to Raft or the service.
 //!
 //! ```text
-//!  reader ─ append ───> in order, many at once ──┐
-//!         ─ snapshot ─> in order, one at a time ─┼─> queue of answers ─> writer
-//!         ─ the rest ─> a task for each ─────────┘
+//! reader ─ append ───> in order, pipelined ─────┐
+//!        ─ snapshot ─> in order, one at a time ─┼─> response queue ─> writer
+//!        ─ other ────> one task per request ────┘
 //! ```
-//! All tasks of a connection end with it, so that no work goes on for a caller that is gone.
+//!
+//! All tasks of a connection are aborted when it closes, so no work continues for a disconnected
+//! caller.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,9 +16,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
-use oarlock_service::call::{Call, Join, NodeId, Reply};
-use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::BoxFuture;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::messages::{JoinRequest, NodeId, RpcRequest, RpcResponse};
 use oarlock_storage::identity::Identity;
 use oarlock_storage::mutex::lock;
 use tokio::io::AsyncRead;
@@ -29,11 +30,11 @@ use crate::transport::admission::displaced;
 use crate::transport::frame::{self, FrameReader};
 use crate::transport::handshake::{self, DIVERGED, InboundPeer};
 use crate::transport::heartbeat;
-use crate::transport::local::{Local, passes};
+use crate::transport::local_node::{LocalNode, STARTING, is_transient};
 use crate::transport::raft_peer::RaftPeer;
-use crate::transport::receiving::Receiver;
-use crate::transport::refusals::Refusals;
 use crate::transport::rejection::is_removal;
+use crate::transport::rejection_log::RejectionLog;
+use crate::transport::snapshot_receiver::SnapshotAssembler;
 use crate::transport::stream::{Acceptor, Stream};
 use crate::transport::tls::CERTIFICATE_ENDED;
 use crate::transport::wire::{
@@ -41,67 +42,71 @@ use crate::transport::wire::{
     Request, Response, misplaced,
 };
 
-/// Longest wait for the hello of a new connection.
+/// Timeout for the hello of a new connection.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Largest hello. It is small, because the sender is not known yet.
+/// Maximum size of a hello. It is small, because the sender is not admitted yet.
 const HELLO_BYTES_MAX: usize = 1024;
 
-/// A connection on which nothing arrives for this long, not even a ping, is closed.
+/// Idle timeout of a connection. A healthy peer pings every second.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum number of connections at once: three for each peer, with room for reconnects.
+/// Maximum number of concurrent connections. Each peer needs three, plus some for reconnects.
 const CONNECTIONS_MAX: usize = 256;
 
-/// Maximum number of calls of one connection in progress. Most of them wait in the queue of a lock.
+/// Maximum number of forwarded requests in progress per connection. Most of them wait for a lock.
 const CALLS_MAX: usize = 65_536;
 
-/// Maximum number of tasks of one connection. Besides the calls there are only votes and heartbeats.
+/// Maximum number of tasks per connection: the forwarded requests, plus votes and heartbeats.
 const TASKS_MAX: usize = CALLS_MAX + 4096;
 
-/// Maximum number of requests of one connection that wait for their turn, where requests are handled in
-/// order.
+/// Capacity of the queue for requests that are handled in order.
 const ORDERED_REQUESTS_MAX: usize = 256;
 
-/// Maximum number of appends of one connection that Raft works on at once.
+/// Maximum number of appends per connection that Raft processes concurrently.
 const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
-/// Maximum number of answers that wait to be written to one connection.
-const QUEUED_ANSWERS_MAX: usize = 4096;
+/// Maximum number of responses that wait to be written to one connection.
+const QUEUED_RESPONSES_MAX: usize = 4096;
 
-type CallHandler =
-    Box<dyn Fn(Option<String>, Call) -> BoxFuture<Result<Reply, ServiceError>> + Send + Sync>;
-type JoinHandler = Box<dyn Fn(Join) -> BoxFuture<JoinReply> + Send + Sync>;
-type BirthHandler = Box<dyn Fn(Identity) -> BoxFuture<Result<(), String>> + Send + Sync>;
+type CallHandler = Box<
+    dyn Fn(Option<String>, RpcRequest) -> BoxFuture<Result<RpcResponse, ServiceError>>
+        + Send
+        + Sync,
+>;
+type JoinHandler = Box<dyn Fn(JoinRequest) -> BoxFuture<JoinReply> + Send + Sync>;
+type BootstrapHandler = Box<dyn Fn(Identity) -> BoxFuture<Result<(), String>> + Send + Sync>;
 
-/// Receivers of the requests. Each is set once the node has it.
+/// The handlers for peer requests. The listener starts before Raft and the service exist, so each
+/// handler is set later, when its component is ready.
 #[derive(Default)]
 pub struct Handlers {
-    /// Raft, and the directory for received snapshots.
+    /// Handles Raft RPCs and incoming snapshots.
     pub raft: OnceLock<Arc<dyn RaftPeer>>,
-    /// Answers forwarded calls. The future is dropped when the caller is gone.
+    /// Handles forwarded client requests. The future is dropped if the caller cancels or
+    /// disconnects.
     pub call: OnceLock<CallHandler>,
     /// Receives beacons. Must not block.
     pub beacon: OnceLock<Box<dyn Fn(Beacon) + Send + Sync>>,
-    /// Asks the leader to add a machine to the cluster.
+    /// Forwards a join request to the leader.
     pub join: OnceLock<JoinHandler>,
-    /// Accepts or refuses an identity in a new cluster.
-    pub birth: OnceLock<BirthHandler>,
+    /// Accepts or rejects an identity that is offered during bootstrap.
+    pub bootstrap: OnceLock<BootstrapHandler>,
 }
 
 impl Handlers {
     fn raft(&self) -> io::Result<&Arc<dyn RaftPeer>> {
-        self.raft.get().ok_or_else(|| io::Error::other("this node is starting"))
+        self.raft.get().ok_or_else(|| io::Error::other(STARTING))
     }
 }
 
-/// Serves peers until the future is dropped, which ends all their connections.
-pub async fn listen(mut listener: impl Acceptor, local: Arc<Local>, handlers: Arc<Handlers>) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let refused = Arc::new(Mutex::new(Refusals::default()));
+/// Serves peers until the future is dropped, which closes all their connections.
+pub async fn listen(mut listener: impl Acceptor, local: Arc<LocalNode>, handlers: Arc<Handlers>) {
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let rejections = Arc::new(Mutex::new(RejectionLog::default()));
     let mut connections = JoinSet::new();
     loop {
-        let Ok(permit) = Arc::clone(&room).acquire_owned().await else { return };
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -113,18 +118,20 @@ pub async fn listen(mut listener: impl Acceptor, local: Arc<Local>, handlers: Ar
         while connections.try_join_next().is_some() {}
         let local = Arc::clone(&local);
         let handlers = Arc::clone(&handlers);
-        let refused = Arc::clone(&refused);
+        let rejections = Arc::clone(&rejections);
         connections.spawn(async move {
             match serve(stream, local, handlers).await {
                 Ok(()) => {}
-                Err(ConnectionEnd::Refused(why)) if passes(&why) => {
+                Err(ConnectionEnd::Rejected(why)) if is_transient(&why) => {
                     tracing::debug!(from, why, "a peer has to try again");
                 }
-                Err(ConnectionEnd::Refused(why)) if !lock(&refused).is_news(&from, &why) => {}
-                Err(ConnectionEnd::Refused(why)) if is_removal(&why) => {
+                Err(ConnectionEnd::Rejected(why)) if !lock(&rejections).is_new(&from, &why) => {}
+                Err(ConnectionEnd::Rejected(why)) if is_removal(&why) => {
                     tracing::info!(from, why, "a removed member was turned away");
                 }
-                Err(ConnectionEnd::Refused(why)) => tracing::warn!(from, why, "a peer was refused"),
+                Err(ConnectionEnd::Rejected(why)) => {
+                    tracing::warn!(from, why, "a peer was refused");
+                }
                 Err(ConnectionEnd::Broken(error))
                     if error.kind() == io::ErrorKind::UnexpectedEof => {}
                 Err(ConnectionEnd::Broken(error)) if error.kind() == CERTIFICATE_ENDED => {
@@ -139,11 +146,11 @@ pub async fn listen(mut listener: impl Acceptor, local: Arc<Local>, handlers: Ar
     }
 }
 
-/// Why a connection ended.
+/// The reason why an inbound connection ended abnormally.
 #[derive(Debug)]
 enum ConnectionEnd {
-    /// This node refused the peer, and told it why.
-    Refused(String),
+    /// This node rejected the peer for this reason.
+    Rejected(String),
     Broken(io::Error),
 }
 
@@ -155,7 +162,7 @@ impl From<io::Error> for ConnectionEnd {
 
 async fn serve(
     stream: Stream,
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     handlers: Arc<Handlers>,
 ) -> Result<(), ConnectionEnd> {
     let mut writer = stream.writer;
@@ -179,7 +186,7 @@ async fn serve(
     };
     let welcome = local.welcome();
     let reports = admitted.as_ref().is_ok_and(|hello| handshake::has_reports(hello, &welcome));
-    let greeted = match admitted {
+    let accepted_hello = match admitted {
         Ok(hello) if reports => Ok((hello, None)),
         Ok(hello) => {
             let guard = handshake::admit_legacy(&local, hello.from, hello.mark).await;
@@ -187,17 +194,18 @@ async fn serve(
         }
         Err(why) => Err(why),
     };
-    let reply: HelloReply = greeted.as_ref().map(|_| welcome).map_err(Clone::clone);
+    let reply: HelloReply = accepted_hello.as_ref().map(|_| welcome).map_err(Clone::clone);
     frame::write_all(&mut writer, &wire::frame(KIND_WELCOME, 0, &reply)).await?;
-    let (Hello { purpose, from, .. }, mut peer) = greeted.map_err(ConnectionEnd::Refused)?;
+    let (Hello { purpose, from, .. }, mut peer) =
+        accepted_hello.map_err(ConnectionEnd::Rejected)?;
     if reports {
-        let is_starting = purpose != Purpose::Birth && handlers.raft.get().is_none();
+        let is_starting = purpose != Purpose::Bootstrap && handlers.raft.get().is_none();
         let accepted = handshake::accept(&local, from, is_starting, &mut reader, &mut writer);
-        peer = Some(accepted.await?.map_err(ConnectionEnd::Refused)?);
+        peer = Some(accepted.await?.map_err(ConnectionEnd::Rejected)?);
     }
     reader.set_bounds(purpose.frame_bytes_max(), SILENCE_MAX);
 
-    let (answers, queue) = mpsc::channel(QUEUED_ANSWERS_MAX);
+    let (responses, queue) = mpsc::channel(QUEUED_RESPONSES_MAX);
     let (ordered, ordered_queue) = mpsc::channel(ORDERED_REQUESTS_MAX);
     let removed = Arc::clone(&local);
 
@@ -208,7 +216,7 @@ async fn serve(
         peer: peer.clone(),
         local,
         handlers,
-        answers,
+        responses,
         calls: Arc::default(),
         is_member: Arc::default(),
     };
@@ -217,35 +225,37 @@ async fn serve(
         written = frame::write_frames(queue, writer) => Ok(written?),
         read = session.read(&mut reader, ordered) => Ok(read?),
         () = session.handle_in_order(ordered_queue) => Ok(()),
-        () = displaced(peer.as_ref().map(|peer| &peer.guard)) => Err(ConnectionEnd::Refused(format!("a later process of node {from} is there"))),
-        why = removed.removed(from) => Err(ConnectionEnd::Refused(why)),
+        () = displaced(peer.as_ref().map(|peer| &peer.guard)) => Err(ConnectionEnd::Rejected(format!("a later process of node {from} is there"))),
+        why = removed.removed(from) => Err(ConnectionEnd::Rejected(why)),
     }
 }
 
-type Ordered = mpsc::Receiver<(u64, Request)>;
+type OrderedQueue = mpsc::Receiver<(u64, Request)>;
 
+/// An admitted inbound connection. Each of its tasks holds a clone.
 #[derive(Clone)]
 struct PeerSession {
     purpose: Purpose,
     from: NodeId,
-    /// `None` if the other end does not say which process it is.
+    /// `None` if the peer did not identify its process.
     peer: Option<Arc<InboundPeer>>,
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     handlers: Arc<Handlers>,
-    answers: mpsc::Sender<Vec<u8>>,
-    /// Calls in progress, so that their callers can cancel them.
+    responses: mpsc::Sender<Vec<u8>>,
+    /// Forwarded requests in progress, by request id, so that the peer can cancel them.
     calls: Arc<Mutex<BTreeMap<u64, AbortHandle>>>,
-    /// Set once the other end was seen among the members. If it is removed, the connection ends.
+    /// Set once the peer was found in the membership. It is never cleared, because removing a
+    /// member closes its connections.
     is_member: Arc<OnceLock<()>>,
 }
 
 impl PeerSession {
     /// Handles the requests whose order matters. Never returns on a connection that has none.
-    async fn handle_in_order(&self, queue: Ordered) {
+    async fn handle_in_order(&self, queue: OrderedQueue) {
         match self.purpose {
-            Purpose::Append => self.answer_appends(queue).await,
+            Purpose::Append => self.handle_appends(queue).await,
             Purpose::Snapshot => self.receive_snapshots(queue).await,
-            Purpose::Control | Purpose::Birth => std::future::pending().await,
+            Purpose::Control | Purpose::Bootstrap => std::future::pending().await,
         }
     }
 
@@ -259,7 +269,7 @@ impl PeerSession {
             let (id, request) = tokio::select! {
                 biased;
                 Some(done) = tasks.join_next() => match done {
-                    // The caller of a panicked task would wait for ever, so end the connection.
+                    // The caller would never get a response, so close the connection.
                     Err(error) if error.is_panic() => return Err(io::Error::other(error)),
                     Ok(()) | Err(_) => continue,
                 },
@@ -267,14 +277,14 @@ impl PeerSession {
             };
             match (self.purpose, request) {
                 (_, Request::Ping) => {
-                    // Before birth a node may claim any id.
-                    if self.purpose != Purpose::Birth {
-                        self.local.contacts.note_activity(self.from);
+                    // The node id on a bootstrap connection is not verified.
+                    if self.purpose != Purpose::Bootstrap {
+                        self.local.reachability.note_activity(self.from);
                         if let Some(peer) = &self.peer {
                             peer.confirm(&self.local, self.from);
                         }
                     }
-                    self.answer(id, &Response::Pong).await;
+                    self.send_response(id, &Response::Pong).await;
                 }
                 (Purpose::Append, request @ Request::Append(_))
                 | (
@@ -305,14 +315,14 @@ impl PeerSession {
                 (Purpose::Control, Request::CallAs(by, call)) => {
                     self.begin(id, Some(by), call, &mut tasks).await;
                 }
-                (Purpose::Control | Purpose::Birth, request) => {
+                (Purpose::Control | Purpose::Bootstrap, request) => {
                     if tasks.len() > TASKS_MAX {
                         return Err(io::Error::other("the peer asks too much at once"));
                     }
                     let session = self.clone();
                     tasks.spawn(async move {
                         let response = session.handle(request).await;
-                        session.answer(id, &response).await;
+                        session.send_response(id, &response).await;
                     });
                 }
                 (Purpose::Append | Purpose::Snapshot, _) => {
@@ -322,94 +332,99 @@ impl PeerSession {
         }
     }
 
-    /// Queues an answer. While the queue is full this waits, at most until the connection ends.
-    async fn answer(&self, id: u64, response: &Response) {
+    /// Queues a response. Waits while the queue is full, at most until the connection closes.
+    async fn send_response(&self, id: u64, response: &Response) {
         let mut frame = wire::response(id, response);
         if frame.len() > self.purpose.frame_bytes_max() {
             let text = format!("an answer of {} bytes is over the bound", frame.len());
             frame = wire::response(id, &Response::Failed(text));
         }
-        let _ = self.answers.send(frame).await;
+        let _ = self.responses.send(frame).await;
     }
 
-    /// Whether the other end is a member. A certificate may name an id that no member has.
+    /// Returns whether the peer is a member. A valid certificate may be issued for any id.
     fn is_of_member(&self) -> bool {
         let look = || self.handlers.raft.get()?.member(self.from);
         let noted = |_| *self.is_member.get_or_init(|| ());
         self.is_member.get().is_some() || look().map(noted).is_some()
     }
 
-    /// Starts a forwarded call.
-    async fn begin(&self, id: u64, by: Option<String>, call: Call, tasks: &mut JoinSet<()>) {
+    /// Spawns the task for a forwarded client request.
+    async fn begin(&self, id: u64, by: Option<String>, call: RpcRequest, tasks: &mut JoinSet<()>) {
         if !self.is_of_member() {
-            // This node may also learn of a new member later than others do.
-            return self.answer(id, &Response::Call(Err(ServiceError::NotLeader(None)))).await;
+            // The error is retryable, because this node may not have received a new member's entry
+            // yet.
+            return self
+                .send_response(id, &Response::Call(Err(ServiceError::NotLeader(None))))
+                .await;
         }
         if lock(&self.calls).len() >= CALLS_MAX {
             let why = format!("{CALLS_MAX} calls of one node are being worked on");
-            return self.answer(id, &Response::Call(Err(ServiceError::Overloaded(why)))).await;
+            return self
+                .send_response(id, &Response::Call(Err(ServiceError::Overloaded(why))))
+                .await;
         }
         let session = self.clone();
         let mut calls = lock(&self.calls);
         let task = tasks.spawn(async move {
             let result = match session.handlers.call.get() {
-                Some(answer) => answer(by, call).await,
+                Some(handler) => handler(by, call).await,
                 None => Err(ServiceError::NotLeader(None)),
             };
             lock(&session.calls).remove(&id);
-            session.answer(id, &Response::Call(result)).await;
+            session.send_response(id, &Response::Call(result)).await;
         });
         calls.insert(id, task);
     }
 
-    /// Passes the appends of one connection to Raft in order, many at once, and answers them in
-    /// order.
-    async fn answer_appends(&self, queue: Ordered) {
+    /// Passes appends to Raft in order, without waiting for earlier ones, and responds in order.
+    async fn handle_appends(&self, queue: OrderedQueue) {
         let requests = futures_util::stream::unfold(queue, |mut queue| async move {
             queue.recv().await.map(|request| (request, queue))
         });
         let pending = requests.map(|(id, request)| {
-            // Each future is polled once before the next one is created, which fixes their order.
-            // tokio's budget for one turn could end in between, so it must not count here.
-            let mut answer = tokio::task::unconstrained(self.ask_raft(request)).boxed();
-            let at_once = (&mut answer).now_or_never();
+            // Each future is polled once before the next one is created, which fixes the order in
+            // which Raft receives them. tokio's cooperative budget could make that poll yield
+            // early, so it is disabled.
+            let mut reply = tokio::task::unconstrained(self.pass_to_raft(request)).boxed();
+            let at_once = (&mut reply).now_or_never();
             async move {
                 match at_once {
                     Some(response) => (id, response),
-                    None => (id, answer.await),
+                    None => (id, reply.await),
                 }
             }
         });
-        let mut answers = std::pin::pin!(pending.buffered(APPENDS_IN_FLIGHT_MAX));
-        while let Some((id, response)) = answers.next().await {
-            self.answer(id, &response).await;
+        let mut responses = std::pin::pin!(pending.buffered(APPENDS_IN_FLIGHT_MAX));
+        while let Some((id, response)) = responses.next().await {
+            self.send_response(id, &response).await;
         }
     }
 
-    /// Lets Raft answer a request.
-    async fn ask_raft(&self, request: Request) -> Response {
-        let response = async { self.handlers.raft()?.answer(request).await };
+    /// Passes a request to Raft and returns the response.
+    async fn pass_to_raft(&self, request: Request) -> Response {
+        let response = async { self.handlers.raft()?.respond(request).await };
         failed(response.await)
     }
 
-    /// Receives one piece after the other, so that they cannot be mixed up.
-    async fn receive_snapshots(&self, mut queue: Ordered) {
-        let mut receiver = Receiver::default();
+    /// Handles snapshot chunks sequentially, so that they are written in order.
+    async fn receive_snapshots(&self, mut queue: OrderedQueue) {
+        let mut receiver = SnapshotAssembler::default();
         while let Some((id, request)) = queue.recv().await {
             let response = async { receiver.take(request, self.handlers.raft()?).await };
-            self.answer(id, &failed(response.await)).await;
+            self.send_response(id, &failed(response.await)).await;
         }
     }
 
     async fn handle(&self, request: Request) -> Response {
         match (self.purpose, request) {
-            (Purpose::Birth, Request::Probe) => Response::Probe(self.local.probe()),
-            (Purpose::Birth, Request::Birth(identity)) => {
-                Response::Birth(self.birth(identity).await)
+            (Purpose::Bootstrap, Request::Probe) => Response::Probe(self.local.probe()),
+            (Purpose::Bootstrap, Request::Bootstrap(identity)) => {
+                Response::Bootstrap(self.bootstrap(identity).await)
             }
-            (Purpose::Birth, Request::Join(join)) => Response::Join(self.join(*join).await),
+            (Purpose::Bootstrap, Request::Join(join)) => Response::Join(self.join(*join).await),
             (Purpose::Control, Request::Append(rpc)) => {
-                let Local { sync_progress, admission, .. } = &*self.local;
+                let LocalNode { sync_progress, admission, .. } = &*self.local;
                 let response = async {
                     heartbeat::respond(sync_progress, admission, &**self.handlers.raft()?, rpc)
                         .await
@@ -423,30 +438,32 @@ impl PeerSession {
             }
             (Purpose::Control, request) => {
                 if let Request::Transfer(offer) = &request {
-                    self.local.offers(self.from, offer.from_leader().leader_id().term);
+                    self.local.record_transfer(self.from, offer.from_leader().leader_id().term);
                 }
-                self.ask_raft(request).await
+                self.pass_to_raft(request).await
             }
-            (Purpose::Birth | Purpose::Append | Purpose::Snapshot, _) => failed(Err(misplaced())),
+            (Purpose::Bootstrap | Purpose::Append | Purpose::Snapshot, _) => {
+                failed(Err(misplaced()))
+            }
         }
     }
 
-    async fn join(&self, join: Join) -> JoinReply {
-        // The certificate of the sender, if there is one, is for this id.
+    async fn join(&self, join: JoinRequest) -> JoinReply {
+        // A node may join only under its own id, for which its certificate, if any, was verified.
         if join.token.node_id != self.from {
             return Err(format!("node {} asks for another one", self.from));
         }
-        let ask = self.handlers.join.get().ok_or("it is starting")?;
-        ask(join).await
+        let handler = self.handlers.join.get().ok_or("it is starting")?;
+        handler(join).await
     }
 
-    /// Accepts or refuses an identity.
-    async fn birth(&self, offer: Identity) -> Result<(), String> {
-        // The node that offers may not have heard that this one has its identity already.
+    /// Accepts or rejects an offered identity.
+    async fn bootstrap(&self, offer: Identity) -> Result<(), String> {
+        // The offer may be a retry after a lost response.
         if let Some(known) = self.local.confirm(&offer) {
             return known;
         }
-        let accept = self.handlers.birth.get().ok_or("it is starting")?;
+        let accept = self.handlers.bootstrap.get().ok_or("it is starting")?;
         accept(offer).await
     }
 }

@@ -1,5 +1,7 @@
-//! Receives a snapshot: writes its pieces in order to a temporary file, and verifies the whole file
-//! before Raft gets it. A snapshot that is given up half way leaves no file.
+//! Receives a snapshot from the leader.
+//!
+//! The chunks are written in order to a temporary file, and the whole file is verified before it is
+//! passed to Raft. An aborted transfer leaves no file.
 
 use std::io;
 use std::sync::Arc;
@@ -11,20 +13,20 @@ use oarlock_storage::types::{SnapshotMeta, Vote};
 use crate::transport::raft_peer::RaftPeer;
 use crate::transport::wire::{Bytes, Request, Response, misplaced};
 
-/// The snapshot that is being received over one connection, if any.
+/// Assembles the snapshot chunks that arrive on one connection.
 #[derive(Default)]
-pub(super) struct Receiver(Option<Receiving>);
+pub(super) struct SnapshotAssembler(Option<PartialSnapshot>);
 
-/// A snapshot of which a part has arrived.
-struct Receiving {
+/// A snapshot that has been announced and not completely received.
+struct PartialSnapshot {
     vote: Vote,
     meta: SnapshotMeta,
     total: u64,
     incoming: SnapshotReceiver,
 }
 
-impl Receiver {
-    /// Takes the next piece. An error gives the snapshot up.
+impl SnapshotAssembler {
+    /// Handles the announcement or the next chunk of a snapshot. An error aborts the transfer.
     pub(super) async fn take(
         &mut self,
         request: Request,
@@ -36,25 +38,25 @@ impl Receiver {
                 self.0 = None;
                 let raft = Arc::clone(raft);
                 let incoming = blocking(move || raft.receive()).await?;
-                self.0 = Some(Receiving { vote, meta, total: bytes, incoming });
+                self.0 = Some(PartialSnapshot { vote, meta, total: bytes, incoming });
                 Ok(Response::SnapshotWanted)
             }
             Request::SnapshotChunk { offset, bytes } => {
                 let begun =
                     self.0.take().ok_or_else(|| io::Error::other("no snapshot was announced"))?;
-                let receiving = begun.write(offset, bytes).await?;
-                if receiving.incoming.bytes() < receiving.total {
-                    self.0 = Some(receiving);
+                let partial = begun.write(offset, bytes).await?;
+                if partial.incoming.bytes() < partial.total {
+                    self.0 = Some(partial);
                     return Ok(Response::SnapshotWanted);
                 }
-                receiving.install(raft).await
+                partial.install(raft).await
             }
             _ => Err(misplaced()),
         }
     }
 }
 
-impl Receiving {
+impl PartialSnapshot {
     async fn write(mut self, offset: u64, Bytes(bytes): Bytes) -> io::Result<Self> {
         if self.incoming.bytes() != offset {
             return Err(io::Error::other("a piece of the snapshot is missing"));

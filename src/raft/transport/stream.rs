@@ -1,40 +1,42 @@
-//! Byte streams between nodes: TCP, or a replacement (TLS, a simulated network).
+//! The byte stream abstraction of the transport, and its TCP implementation. TLS and the simulated
+//! network implement the same traits.
 
 use std::io;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use oarlock_service::call::NodeId;
+use oarlock_service::rpc::messages::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::transport::dial::dial;
 
-/// Both directions of a connection.
+/// The read and write halves of a peer connection.
 pub struct Stream {
     pub reader: Box<dyn AsyncRead + Send + Unpin>,
     pub writer: Box<dyn AsyncWrite + Send + Unpin>,
-    /// The node that the certificate of the other end names, if certificates are required.
+    /// The node id in the peer's certificate, if TLS is used.
     pub certified: Option<NodeId>,
 }
 
-/// Connects to peers. The caller sets the deadline, by dropping the future.
+/// Opens connections to peers. The caller enforces the timeout by dropping the future.
 pub trait Connector: Send + Sync + 'static {
-    /// Connects to that node at a `host:port`. An error of the kind `InvalidData` means that
-    /// another node answered.
+    /// Connects to node `to` at a `host:port`. The error kind `InvalidData` means that the endpoint
+    /// could not be verified as that node.
     fn connect(&self, to: NodeId, address: String) -> BoxFuture<'static, io::Result<Stream>>;
 }
 
-/// Accepts connections of peers.
+/// Accepts connections from peers.
 pub trait Acceptor: Send + 'static {
-    /// Returns the next connection, and its origin for the log.
+    /// Returns the next connection and its remote address, for logging.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>>;
 }
 
+/// The connector for plaintext TCP.
 pub struct Tcp;
 
 fn halves(stream: TcpStream) -> io::Result<Stream> {
-    // Frames are gathered before they are written; waiting for more would only delay them.
+    // The frame writer already coalesces writes, so Nagle's algorithm would only add latency.
     stream.set_nodelay(true)?;
     let (reader, writer) = stream.into_split();
     Ok(Stream { reader: Box::new(reader), writer: Box::new(writer), certified: None })

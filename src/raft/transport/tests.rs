@@ -1,11 +1,11 @@
-//! Tests of the transport: two real ends, and each end against a peer that misbehaves.
+//! Tests of the transport, between two real endpoints and against misbehaving peers.
 
-mod bundle;
-mod calls;
 mod fake;
+mod forward_batch;
+mod forwarding;
 mod frames;
 mod golden;
 mod hello;
-mod installs;
 mod rpcs;
-mod silence;
+mod snapshot_install;
+mod timeouts;

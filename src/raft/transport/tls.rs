@@ -1,13 +1,13 @@
-//! Connections between peers over mutual TLS. Both ends show a certificate of the configured
-//! authority that names one node of one cluster. A peer without one is refused before any of its
-//! messages is read.
+//! Mutual TLS for peer connections.
 //!
-//! ```text
-//!  connect: the certificate must be that of the wanted node
-//!  accept:  it must name a node of this cluster; `inbound` compares it with the hello
-//! ```
-//! A connection ends when the certificate of its other end does. A node with a new certificate then
-//! connects again.
+//! Both sides present a certificate from the configured CA that names one node of one cluster. A
+//! peer without such a certificate is rejected before any of its messages is read.
+//!
+//! - The dialer requires the certificate of the node that it wants to reach.
+//! - The listener accepts any node of this cluster, and `server` compares the id with the hello.
+//!
+//! A connection is closed when the peer's certificate expires or is revoked. A node that has a new
+//! certificate by then reconnects.
 
 use std::io;
 use std::pin::Pin;
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use oarlock_service::call::NodeId;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::codec::invalid;
 use oarlock_tls::cert_store::{CertStore, Changes};
 use oarlock_tls::crl::CertInvalid;
@@ -31,46 +31,45 @@ use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use crate::transport::dial::dial;
-use crate::transport::refusals::Refusals;
+use crate::transport::rejection_log::RejectionLog;
 use crate::transport::stream::{Acceptor, Connector, Stream};
 
-/// Longest handshake. It takes a few round trips, and the connecting node gives up by then.
+/// Timeout of a TLS handshake. It takes a few round trips, and the dialer has timed out by then.
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(2);
-/// Maximum number of handshakes at once; further connections wait in the backlog. There is room for
-/// many, because each stranger that sends nothing takes one.
+/// Maximum number of concurrent handshakes; further connections wait in the backlog. The limit is
+/// high, because each idle unauthenticated connection occupies a slot.
 const HANDSHAKES_MAX: usize = 1_024;
 
-/// Settings for both directions.
+/// The TLS configuration for inbound and outbound peer connections.
 #[derive(Clone)]
-pub struct Secured {
-    pub material: Arc<CertStore>,
-    /// Part of the names in the certificates.
+pub struct PeerTls {
+    pub cert_store: Arc<CertStore>,
+    /// The cluster name that certificates must contain, as in `node-2.<name>.oarlock`.
     pub cluster_name: Arc<str>,
 }
 
-/// Splits a connection, and ends it with the certificate of the other end.
+/// Splits a connection into halves. The reader fails when the peer's certificate becomes invalid.
 fn halves(stream: TlsStream<TcpStream>, changes: Changes, certified: NodeId) -> io::Result<Stream> {
     let chain = stream.get_ref().1.peer_certificates().map(<[_]>::to_vec);
     let over = chain
         .and_then(|chain| changes.over(chain))
         .ok_or_else(|| invalid("its certificate does not say how long it is good"))?;
     let (reader, writer) = tokio::io::split(stream);
-    let reader = Bounded { reader, over, ended: None };
+    let reader = ExpiringReader { reader, over, ended: None };
     Ok(Stream { reader: Box::new(reader), writer: Box::new(writer), certified: Some(certified) })
 }
 
-/// A reader that fails once `over` is done, also while no data arrives. The connection ends with
-/// it.
-struct Bounded<R> {
+/// A reader that fails when the peer's certificate expires or is revoked, even if no data arrives.
+struct ExpiringReader<R> {
     reader: R,
     over: BoxFuture<'static, CertInvalid>,
     ended: Option<CertInvalid>,
 }
 
-/// The error of a connection whose certificate ran out or was revoked.
+/// The error kind of a connection whose peer certificate expired or was revoked.
 pub(super) const CERTIFICATE_ENDED: io::ErrorKind = io::ErrorKind::PermissionDenied;
 
-impl<R: AsyncRead + Unpin> AsyncRead for Bounded<R> {
+impl<R: AsyncRead + Unpin> AsyncRead for ExpiringReader<R> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -90,12 +89,13 @@ impl<R: AsyncRead + Unpin> AsyncRead for Bounded<R> {
             };
             return Poll::Ready(Err(io::Error::new(CERTIFICATE_ENDED, why)));
         }
-        // In TLS 1.3 the other end refuses a certificate after this end has finished its handshake.
+        // In TLS 1.3, the peer's rejection of our certificate arrives after our handshake has
+        // completed.
         Pin::new(&mut self.reader).poll_read(context, buffer).map_err(explained)
     }
 }
 
-/// An error of TLS as a sentence with what to do.
+/// Replaces a TLS error with a message that includes the operator's next step.
 fn explained(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::InvalidData => invalid(explain(&error)),
@@ -103,55 +103,54 @@ fn explained(error: io::Error) -> io::Error {
     }
 }
 
-impl Connector for Secured {
+impl Connector for PeerTls {
     fn connect(&self, to: NodeId, address: String) -> BoxFuture<'static, io::Result<Stream>> {
-        let Self { material, cluster_name } = self.clone();
+        let Self { cert_store, cluster_name } = self.clone();
         async move {
             let stream = dial(&address).await?;
             stream.set_nodelay(true)?;
             let name = name::of_node(to, &cluster_name);
             let server = ServerName::try_from(name).map_err(io::Error::other)?;
-            let changes = material.changes();
-            let client = material.client().ok_or(io::ErrorKind::NotFound)?;
-            let shaken = TlsConnector::from(client).connect(server, stream).await;
-            let stream = shaken.map_err(explained)?;
+            let changes = cert_store.changes();
+            let client = cert_store.client().ok_or(io::ErrorKind::NotFound)?;
+            let handshake = TlsConnector::from(client).connect(server, stream).await;
+            let stream = handshake.map_err(explained)?;
             halves(stream.into(), changes, to)
         }
         .boxed()
     }
 }
 
-/// A peer listener over TLS. Handshakes run side by side, so that a slow one does not delay the
-/// others.
-pub struct SecuredListener {
+/// A TLS listener for peers. Handshakes run concurrently, so a slow one does not delay the others.
+pub struct PeerTlsListener {
     listener: TcpListener,
-    secured: Secured,
-    shaking: JoinSet<(String, io::Result<Stream>)>,
-    refused: Refusals,
+    tls: PeerTls,
+    handshakes: JoinSet<(String, io::Result<Stream>)>,
+    rejections: RejectionLog,
 }
 
-impl SecuredListener {
-    /// Accepts the connections of that listener.
-    pub fn new(listener: TcpListener, secured: Secured) -> Self {
-        Self { listener, secured, shaking: JoinSet::new(), refused: Refusals::default() }
+impl PeerTlsListener {
+    /// Wraps a bound TCP listener.
+    pub fn new(listener: TcpListener, tls: PeerTls) -> Self {
+        Self { listener, tls, handshakes: JoinSet::new(), rejections: RejectionLog::default() }
     }
 
     async fn next(&mut self) -> io::Result<(Stream, String)> {
         loop {
             tokio::select! {
-                Some(shaken) = self.shaking.join_next(), if !self.shaking.is_empty() => {
-                    match shaken {
+                Some(handshake) = self.handshakes.join_next(), if !self.handshakes.is_empty() => {
+                    match handshake {
                         Ok((from, Ok(stream))) => return Ok((stream, from)),
                         Ok((from, Err(error))) => self.note(&from, &error),
                         Err(error) => tracing::error!(%error, "a TLS handshake panicked"),
                     }
                 }
-                accepted = self.listener.accept(), if self.shaking.len() < HANDSHAKES_MAX => {
+                accepted = self.listener.accept(), if self.handshakes.len() < HANDSHAKES_MAX => {
                     let (stream, from) = accepted?;
-                    let secured = self.secured.clone();
-                    self.shaking.spawn(async move {
-                        let shaken = timeout(HANDSHAKE_DEADLINE, shake(stream, &secured)).await;
-                        (from.to_string(), shaken.unwrap_or_else(|late| Err(late.into())))
+                    let tls = self.tls.clone();
+                    self.handshakes.spawn(async move {
+                        let handshake = timeout(HANDSHAKE_DEADLINE, accept_tls(stream, &tls)).await;
+                        (from.to_string(), handshake.unwrap_or_else(|late| Err(late.into())))
                     });
                 }
             }
@@ -159,34 +158,34 @@ impl SecuredListener {
     }
 
     fn note(&mut self, from: &str, error: &io::Error) {
-        // A check that a port is open ends like this, and so does a node that stops.
+        // A port health check or a stopping node also aborts the handshake, so this is no warning.
         if error.kind() != io::ErrorKind::InvalidData {
             return tracing::debug!(from, %error, "a TLS handshake with a peer broke off");
         }
         let why = explain(error);
-        if self.refused.is_news(from, &why) {
+        if self.rejections.is_new(from, &why) {
             tracing::warn!(from, why, "a peer was refused at the TLS handshake");
         }
     }
 }
 
-async fn shake(stream: TcpStream, secured: &Secured) -> io::Result<Stream> {
+async fn accept_tls(stream: TcpStream, tls: &PeerTls) -> io::Result<Stream> {
     stream.set_nodelay(true)?;
-    let changes = secured.material.changes();
-    let stream = TlsAcceptor::from(secured.material.server()).accept(stream).await?;
+    let changes = tls.cert_store.changes();
+    let stream = TlsAcceptor::from(tls.cert_store.server()).accept(stream).await?;
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let named = certificate.and_then(|it| name::node_in(it, &secured.cluster_name));
+    let named = certificate.and_then(|it| name::node_in(it, &tls.cluster_name));
     let node = named.ok_or_else(|| {
         invalid(format!(
             "its certificate names no node of this cluster (node-<id>.{}.oarlock): is it of another \
              cluster, or of a client? `oarlock pki node` makes the right one",
-            secured.cluster_name
+            tls.cluster_name
         ))
     })?;
     halves(stream.into(), changes, node)
 }
 
-impl Acceptor for SecuredListener {
+impl Acceptor for PeerTlsListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>> {
         self.next().boxed()
     }

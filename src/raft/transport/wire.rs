@@ -1,17 +1,20 @@
-//! The messages between nodes. Every message is one frame of the codec, whose payload is a request
-//! id and the message. The module `frame` moves frames over a stream.
+//! The messages of the peer protocol.
 //!
-//! Variants and fields are part of the protocol: a change of either is a new `PROTOCOL`.
+//! Each message is one frame whose payload is a request id followed by the encoded message. The
+//! encoding is positional, so variants and fields must never be reordered. An incompatible change
+//! requires a new `PROTOCOL`.
 
 use std::fmt;
 use std::io;
 
 use oarlock_core::time::LeaseTime;
-use oarlock_service::call::{Call, Join, MembersReply, NodeId, Reply};
-use oarlock_service::error::ServiceError;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::messages::{
+    JoinRequest, MembershipResponse, NodeId, RpcRequest, RpcResponse,
+};
 use oarlock_storage::codec;
 use oarlock_storage::identity::Identity;
-use oarlock_storage::starts::Start;
+use oarlock_storage::incarnation::Incarnation;
 use oarlock_storage::types::{SnapshotMeta, TypeConfig, Vote};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
@@ -20,109 +23,112 @@ use openraft::raft::{
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::size::ENTRY_BYTES_MAX;
+use crate::entry_size::ENTRY_BYTES_MAX;
 use crate::transport::admission::{HelloState, PeerReport};
 
-/// Version of the protocol; both sides must speak the same.
+/// Version of the peer protocol. Both sides must use the same version.
 pub const PROTOCOL: u16 = 6;
 
-/// Kinds of frames, so that none is taken for another before it is decoded.
+/// Frame kinds. They are checked before decoding, so that no message is decoded as the wrong type.
 pub const KIND_HELLO: u8 = 0x68;
 pub(super) const KIND_WELCOME: u8 = 0x77;
 pub const KIND_REQUEST: u8 = 0x71;
 pub const KIND_RESPONSE: u8 = 0x72;
 
-/// Bytes of a snapshot in one frame: half of the largest such frame.
+/// Size of a snapshot chunk: half of the maximum frame size of a snapshot connection.
 pub(super) const CHUNK_BYTES: usize = 512 * 1024;
 
-/// Purpose of a connection. It carries nothing else, so that nothing small waits behind something
-/// large.
+/// The class of traffic that a connection carries. Separate connections keep small messages from
+/// waiting behind large ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Purpose {
     /// Log entries, in order.
     Append,
-    /// Votes, heartbeats, transfers of leadership, forwarded calls and beacons.
+    /// Votes, heartbeats, leadership transfers, forwarded client requests and beacons.
     Control,
     /// Snapshots, in order.
     Snapshot,
-    /// Probes, offers of an identity and requests to join, before a node is part of a cluster.
-    Birth,
+    /// Probes, identity offers and join requests. The nodes need not belong to a cluster yet.
+    Bootstrap,
 }
 
 impl Purpose {
-    /// Returns the size of the largest frame. A longer one is refused by its length alone.
+    /// Returns the maximum frame size. A longer frame is rejected as soon as its header is read.
     ///
     /// An append holds at least one entry, so a limit below the largest entry would stop
-    /// replication for good. The space above leaves room for the entries that share a read of the
-    /// log.
+    /// replication permanently. The headroom is for other entries that are read from the log
+    /// together with it.
     pub(super) const fn frame_bytes_max(self) -> usize {
         match self {
             Self::Append => 32 * 1024 * 1024,
             Self::Control => 16 * 1024 * 1024,
-            Self::Snapshot | Self::Birth => 1024 * 1024,
+            Self::Snapshot | Self::Bootstrap => 1024 * 1024,
         }
     }
 }
 
 const _: () = assert!(2 * ENTRY_BYTES_MAX < Purpose::Append.frame_bytes_max(), "an entry fits");
 
-/// First frame of a connection.
+/// The first message on a connection, in which the dialer identifies itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     pub protocol: u16,
     pub purpose: Purpose,
-    /// `None` before birth.
+    /// `None` if the sender has no identity yet.
     pub cluster_id: Option<u128>,
     pub from: NodeId,
-    /// Zero if the sender has none or does not know it.
+    /// Zero if the sender's instance id is unknown.
     pub instance_id: u128,
     pub to: NodeId,
-    /// What the sender has durably; `None` if it does not say.
+    /// The sender's process and durable state, if it provides them.
     pub mark: Option<HelloState>,
-    /// The highest behaviour level that the sender's build knows, and in the high byte the one at which it holds the log.
+    /// The highest supported feature level in the low byte, and the pinned level in the high byte.
     pub level: u16,
 }
 
-/// Identity of the node that answers a hello.
+/// The listener's response to an accepted hello, in which it identifies itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
-    /// `None` before birth.
+    /// `None` if the node has no identity yet.
     pub cluster_id: Option<u128>,
     pub node_id: NodeId,
-    /// Zero if the node has none or does not know it.
+    /// Zero if the node's instance id is unknown.
     pub instance_id: u128,
-    /// What the node has durably; `None` if it does not say.
+    /// The node's process and durable state, if it provides them.
     pub mark: Option<HelloState>,
-    /// The highest behaviour level that the node's build knows, and in the high byte the one at which it holds the log.
+    /// The highest supported feature level in the low byte, and the pinned level in the high byte.
     pub level: u16,
 }
 
-/// Answer to a hello, or why the connection is refused.
+/// The response to a hello: a welcome, or the reason for rejecting the connection.
 pub type HelloReply = Result<Welcome, String>;
 
+/// The response to a bootstrap probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeReply {
     pub node_id: NodeId,
-    /// The configured first members, as text to compare.
+    /// The configured initial members and their peer addresses, which must be equal on all nodes.
     pub first_members: Vec<(NodeId, String)>,
-    /// The identity of the node, if it has one. One without members names a running cluster that
-    /// calls the node.
+    /// The node's identity, if it has one. An identity without members instead describes a foreign
+    /// cluster that has contacted the node.
     pub identity: Option<Identity>,
 }
 
-/// State of the leader, which it sends to its followers at every heartbeat.
+/// The status message that the leader sends at every heartbeat. Followers use it to bound the age
+/// of their state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Beacon {
     pub leader_id: NodeId,
     pub term: u64,
-    /// Time since a majority acknowledged the leader.
+    /// Time since a quorum acknowledged the leader; `None` if the leader is not serving yet.
     pub quorum_age_ms: Option<u64>,
     pub lease_time: LeaseTime,
-    /// Index of the newest entry that the leader has applied. A node that has applied less has
-    /// older state.
+    /// The leader's applied index. The beacon describes a follower's state once it reaches this
+    /// index.
     pub applied_index: u64,
 }
 
+/// A message from the dialer to the listener, after the hello.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     Append(AppendEntriesRequest<TypeConfig>),
@@ -138,34 +144,35 @@ pub enum Request {
         offset: u64,
         bytes: Bytes,
     },
-    Call(Call),
-    /// The caller of that request is gone. No answer.
+    Call(RpcRequest),
+    /// Cancels the request with the same request id. No response.
     Cancel,
-    /// No answer.
+    /// No response.
     Beacon(Beacon),
     Probe,
-    /// Offers an identity in a new cluster. It is `joined` if a person asked for that cluster.
-    Birth(Identity),
-    /// Nothing to ask; the answer shows that the peer lives.
+    /// Offers an identity in a new cluster. Here `Identity::joined` means that the bootstrap is
+    /// forced.
+    Bootstrap(Identity),
+    /// A liveness check. The response is `Pong`.
     Ping,
-    /// From a machine with an invitation. The node that receives it asks the leader.
-    Join(Box<Join>),
-    /// A call on behalf of the caller who showed that credential.
-    CallAs(String, Call),
-    /// What both nodes have on their disks: the first request of a connection. A leader repeats it without
-    /// an answer while its log grows.
+    /// A request to join with a join token. The receiver forwards it to the leader.
+    Join(Box<JoinRequest>),
+    /// A forwarded request on behalf of the client with this credential.
+    CallAs(String, RpcRequest),
+    /// The durable state of both nodes, sent as the first request of a connection. A leader also
+    /// sends it as a one-way message while its log grows.
     Report(PeerReport),
     /// Replaces `Report` as the first request between nodes of feature level 7. It adds the
     /// incarnations that the sender has recorded or is connected to.
-    ReportWithStarts(PeerReport, Vec<(NodeId, Start)>),
+    ReportWithIncarnations(PeerReport, Vec<(NodeId, Incarnation)>),
     /// The dialer has found that the two nodes committed different entries, and closes the
     /// connection. No response. Since feature level 7.
     Diverged,
 }
 
 impl Request {
-    /// A call on behalf of the client who showed the credential `by`, if any.
-    pub(super) fn call(by: Option<String>, call: Call) -> Self {
+    /// Wraps a forwarded request, with the client's credential if there is one.
+    pub(super) fn call(by: Option<String>, call: RpcRequest) -> Self {
         match by {
             Some(by) => Self::CallAs(by, call),
             None => Self::Call(call),
@@ -173,11 +180,12 @@ impl Request {
     }
 }
 
-/// Returns the error for a request that came over a connection for another purpose.
+/// Returns the error for a request that does not match the purpose of its connection.
 pub(super) fn misplaced() -> io::Error {
     io::Error::other("this connection is not for that")
 }
 
+/// The listener's response to the [`Request`] with the same request id.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Response {
     Append(AppendEntriesResponse<TypeConfig>),
@@ -185,22 +193,22 @@ pub enum Response {
     Transfer(TransferLeaderResponse<TypeConfig>),
     SnapshotWanted,
     Snapshot(SnapshotResponse<TypeConfig>),
-    Call(Result<Reply, ServiceError>),
+    Call(Result<RpcResponse, ServiceError>),
     Probe(ProbeReply),
-    Birth(Result<(), String>),
-    /// The peer could not answer: it is starting or stopping, or its disk failed.
+    Bootstrap(Result<(), String>),
+    /// The peer could not handle the request: it is starting or stopping, or its disk failed.
     Failed(String),
     Pong,
     Join(JoinReply),
-    /// The report of the other end, and why it refuses this process, if it does.
+    /// The listener's report, and its reason for rejecting the dialer, if any.
     Report(PeerReport, Option<String>),
 }
 
-/// The leader's answer, or why it could not be asked. In that case the machine may ask again.
-pub type JoinReply = Result<MembersReply, String>;
+/// The leader's response to a join request, or a retryable error if the leader was not reached.
+pub type JoinReply = Result<MembershipResponse, String>;
 
 impl Response {
-    /// Returns the error for an answer of the wrong kind.
+    /// Converts a `Failed` response, or a response of the wrong kind, to an error.
     pub(super) fn unexpected(self) -> io::Error {
         match self {
             Self::Failed(why) => io::Error::other(why),
@@ -209,7 +217,7 @@ impl Response {
     }
 }
 
-/// Bytes that are encoded as one piece. serde would encode a `Vec<u8>` as a list of numbers.
+/// A byte string that is encoded in one piece. serde would encode a `Vec<u8>` element by element.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Bytes(pub Vec<u8>);
 
@@ -239,7 +247,7 @@ impl Visitor<'_> for BytesVisitor {
     }
 }
 
-/// Encodes a message as a whole frame.
+/// Encodes a message as a complete frame.
 pub(super) fn frame<T: Serialize>(kind: u8, id: u64, message: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(codec::USUAL_BYTES);
     codec::frame(kind, 0, &mut bytes, |out| {

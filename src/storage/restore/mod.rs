@@ -1,15 +1,27 @@
 //! Bootstraps a new cluster from a backup, or from the data directory of a stopped node.
 //!
+//! A restore has two phases, because the new cluster's id and membership exist only after
+//! bootstrap. [`prepare`] runs offline and writes the restored state as a *seed*. [`Seed::install`]
+//! runs at the node's first start.
+//!
 //! ```text
 //!  prepare        (oarlock restore)  source -> verify -> raise tokens -> seed in an empty directory
 //!  Seed::install  (first start)      bootstrap -> seed -> snapshot of the new cluster -> vote, log
 //! ```
+//!
 //! A backup is a snapshot file. After a restore it becomes the snapshot of the initial member with
-//! the lowest id, at a log position of its own. The other members start empty and receive it through
-//! Raft. The new cluster has a new id, so it never replicates with nodes of the old one.
+//! the lowest id, at a new log position. The other members start empty and receive it through Raft.
+//! The new cluster has a new id, so it never replicates with nodes of the old one.
 //!
 //! The source does not show which fencing tokens were granted after it, by the old cluster or by an
 //! earlier restore. `Machine::restored_at` raises the tokens above all of them (P2).
+//!
+//! Every start calls [`check`], which refuses to continue after a failed restore. The node would
+//! otherwise bootstrap an empty cluster and grant locks that are still held.
+
+pub mod progress;
+pub mod source;
+pub(crate) mod stopped_node;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,62 +37,64 @@ use openraft::vote::RaftLeaderId;
 use crate::disk::{Disk, Files, create_dir, inherit_owner};
 use crate::identity::Identity;
 use crate::log::LogStore;
-use crate::progress::{OnProgress, RestoreStep};
+use crate::restore::progress::{OnProgress, RestoreStep};
+use crate::restore::source::{Source, SourceState, Summary, input_error, open_backup};
 use crate::snapshot::{Header, SnapshotWriter, Snapshots};
-use crate::source::{Source, SourceState, Summary, open_backup, refused};
 use crate::types::{LogId, Member, NodeId, SnapshotMeta, StoredMembership, Vote};
 
-/// Directory in the data directory in which a restored snapshot waits for the first start.
-const FOLDER: &str = "restore";
-const RESTORED: &str = "seed.osnap";
-const UNFINISHED: &str = "seed.tmp";
+/// Subdirectory of the data directory that holds the seed until the first start.
+const SEED_DIR: &str = "restore";
+const SEED_FILE: &str = "seed.osnap";
+const SEED_TEMP_FILE: &str = "seed.tmp";
 /// Term written into the restored snapshot.
 const TERM: u64 = 1;
 
-/// Tokens that may have been granted after the newest entry of the source.
+/// The operator's bound on the fencing tokens that were granted after the source's last entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Given {
-    /// None above this one, as the operator knows from the protected resources.
+pub enum TokenBound {
+    /// No token above this one was granted, according to the protected resources.
     UpTo(u64),
-    /// Unknown. The restore relies on the wall clock to start above them.
+    /// No bound is known. The restore derives one from the wall clock.
     FirstRestore,
 }
 
-/// A restored state that waits for the first start.
+/// The result of preparing a restore, for display to the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Prepared {
+pub struct PreparedRestore {
     pub source: Summary,
-    /// Every token of the new cluster is above it.
+    /// Every fencing token of the new cluster is greater than this.
     pub token_ceiling: u64,
-    /// Locks that are closed because only other members know their holders.
+    /// Number of locks that were put into lock-delay because they are held only in the backups of
+    /// other members.
     pub closed_locks: u64,
 }
 
-/// Puts the state of a source into a data directory without one, for the first start of a new
-/// cluster. A failure leaves no part of a state behind, but the folder for it: a node does not start
-/// there, because it would form a cluster without locks.
+/// Writes the source's state as a seed into an unused data directory.
 ///
-/// `wall_ms` is the current time in milliseconds since 1970. `amend` may change the records of the
+/// A failure leaves no partial state, but does leave the seed directory. That keeps the node from
+/// starting and bootstrapping a cluster without the locks.
+///
+/// `wall_ms` is the current time in Unix milliseconds. `amend` may change the records of the
 /// restored state.
 pub fn prepare(
     dir: &Path,
     source: &Source<'_>,
-    given: Given,
+    token_bound: TokenBound,
     wall_ms: u64,
     amend: impl FnOnce(&mut Machine, &Summary),
     on_progress: OnProgress<'_>,
-) -> io::Result<Prepared> {
-    refuse_unless_empty(dir)?;
-    let folder = dir.join(FOLDER);
-    create_dir(&folder)?;
-    inherit_owner(&folder)?;
+) -> io::Result<PreparedRestore> {
+    require_empty(dir)?;
+    let seed_dir = dir.join(SEED_DIR);
+    create_dir(&seed_dir)?;
+    inherit_owner(&seed_dir)?;
     let SourceState { mut machine, position, summary, closed_locks } = source.read(on_progress)?;
-    let above = match given {
-        Given::UpTo(token) => Token(token),
-        Given::FirstRestore => machine.token_ceiling(),
+    let above = match token_bound {
+        TokenBound::UpTo(token) => Token(token),
+        TokenBound::FirstRestore => machine.token_ceiling(),
     };
     let ceiling = machine.restored_at(above, wall_ms).ok_or_else(|| {
-        refused(format!(
+        input_error(format!(
             "no tokens are left above {}: a token stays below 2^53. Check --token-above and the \
              date of this machine",
             above.max(machine.token_ceiling()).0
@@ -88,7 +102,7 @@ pub fn prepare(
     })?;
     amend(&mut machine, &summary);
     let header = Header::new(summary.cluster_id, position, machine.rows().count() as u64);
-    write(&folder, header, &machine, on_progress).map_err(|error| match error.kind() {
+    write(&seed_dir, header, &machine, on_progress).map_err(|error| match error.kind() {
         io::ErrorKind::StorageFull => {
             let why = format!(
                 "{} has no room for the state, of which the first start needs a second copy; free space, then \
@@ -99,43 +113,43 @@ pub fn prepare(
         }
         _ => error,
     })?;
-    Ok(Prepared { source: summary, token_ceiling: ceiling.0, closed_locks })
+    Ok(PreparedRestore { source: summary, token_ceiling: ceiling.0, closed_locks })
 }
 
-/// Writes the restored snapshot into a directory of its own.
+/// Writes the seed file atomically.
 fn write(
-    folder: &Path,
+    seed_dir: &Path,
     header: Header,
     machine: &Machine,
     on_progress: OnProgress<'_>,
 ) -> io::Result<()> {
-    let files: Arc<dyn Files> = Arc::new(Disk::open(folder)?);
-    if files.list()?.iter().any(|name| name == UNFINISHED) {
-        files.remove(UNFINISHED)?;
+    let files: Arc<dyn Files> = Arc::new(Disk::open(seed_dir)?);
+    if files.list()?.iter().any(|name| name == SEED_TEMP_FILE) {
+        files.remove(SEED_TEMP_FILE)?;
     }
     let of = header.row_count;
-    let restored = SnapshotWriter::create(&files, UNFINISHED.to_owned(), header)?;
+    let restored = SnapshotWriter::create(&files, SEED_TEMP_FILE.to_owned(), header)?;
     let rows = machine.rows().zip(1..).map(|(row, rows)| {
         on_progress(RestoreStep::Written { rows, of });
         row
     });
-    restored.write_all(rows)?.persist(RESTORED)?;
+    restored.write_all(rows)?.persist(SEED_FILE)?;
     files.sync_dir()?;
-    inherit_owner(&folder.join(RESTORED))
+    inherit_owner(&seed_dir.join(SEED_FILE))
 }
 
-fn refuse_unless_empty(dir: &Path) -> io::Result<()> {
+fn require_empty(dir: &Path) -> io::Result<()> {
     if is_prepared(dir)? {
-        return Err(refused(format!(
+        return Err(input_error(format!(
             "{} holds a restored state already, which waits for the first start; to restore another \
              one remove {}",
             dir.display(),
-            dir.join(FOLDER).display()
+            dir.join(SEED_DIR).display()
         )));
     }
     for name in ["identity", "log", "snapshots", "state"] {
         if dir.join(name).try_exists()? {
-            return Err(refused(format!(
+            return Err(input_error(format!(
                 "{} is in use (it holds `{name}`): a restore creates a new cluster, with empty data \
                  directories on all nodes; move this one away",
                 dir.display()
@@ -145,22 +159,23 @@ fn refuse_unless_empty(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a restored state waits for the first start. If this cannot be found out, the start must
-/// fail: without the restored state an empty cluster would form, and its tokens would begin anew.
+/// Returns whether a seed exists. An I/O error must fail the start: without the seed, the node
+/// would bootstrap an empty cluster whose fencing tokens start at 1.
 fn is_prepared(dir: &Path) -> io::Result<bool> {
-    let restored = dir.join(FOLDER).join(RESTORED);
+    let restored = dir.join(SEED_DIR).join(SEED_FILE);
     restored.try_exists().map_err(|error| {
         io::Error::new(error.kind(), format!("look for {}: {error}", restored.display()))
     })
 }
 
-/// Fails unless this node forms the cluster: a restored state can begin only there.
-pub fn refuse_unless_lowest(
+/// Fails unless this node is the initial member with the lowest id, the only one that can seed a
+/// cluster.
+pub fn require_lowest_id(
     node_id: NodeId,
     first_members: &BTreeMap<NodeId, Member>,
 ) -> io::Result<()> {
     match first_members.keys().next() {
-        Some(&lowest) if lowest != node_id => Err(refused(format!(
+        Some(&lowest) if lowest != node_id => Err(input_error(format!(
             "a cluster is formed by its first member with the lowest id: restore on node {lowest}, and \
              start node {node_id} with an empty directory. If the machine of node {lowest} is lost, take \
              it out of `members`"
@@ -169,8 +184,10 @@ pub fn refuse_unless_lowest(
     }
 }
 
-/// Checks at every start whether a restored snapshot waits for it. Fails if this node does not form the cluster, or if
-/// the restore failed. Removes the snapshot of a cluster that already runs.
+/// Returns whether a seed is waiting to be installed. Every start calls this.
+///
+/// Fails if the restore was interrupted, or if this node cannot seed the cluster. Removes a
+/// leftover seed if the node's log is already in use (`joined`).
 pub fn check(
     dir: &Path,
     joined: bool,
@@ -182,12 +199,12 @@ pub fn check(
     }
     let waits = is_prepared(dir)?;
     if waits {
-        refuse_unless_lowest(node_id, first_members)?;
-    } else if dir.join(FOLDER).try_exists()? {
-        return Err(refused(format!(
+        require_lowest_id(node_id, first_members)?;
+    } else if dir.join(SEED_DIR).try_exists()? {
+        return Err(input_error(format!(
             "the restore into {} failed or was interrupted: repeat it; only to begin without locks, remove {}",
             dir.display(),
-            dir.join(FOLDER).display()
+            dir.join(SEED_DIR).display()
         )));
     }
     Ok(waits)
@@ -200,19 +217,19 @@ pub struct SourceCluster {
     pub voters: Vec<(NodeId, String)>,
 }
 
-/// A restored state that is waiting for the first start of its node.
+/// A restored state that is ready to be installed in a newly bootstrapped cluster.
 pub struct Seed {
     pub source: SourceCluster,
     pub machine: Machine,
     applied_index: u64,
 }
 
-/// Reads the restored state, unless none was prepared or the node's cluster is already running.
+/// Loads the seed, unless there is none or the node's log is already in use.
 pub fn load_seed(dir: &Path, identity: &Identity) -> io::Result<Option<Seed>> {
     if identity.joined || !is_prepared(dir)? {
         return Ok(None);
     }
-    let file = open_backup(&dir.join(FOLDER).join(RESTORED))?;
+    let file = open_backup(&dir.join(SEED_DIR).join(SEED_FILE))?;
     let membership = file.meta().last_membership.membership();
     let address = |id| Some((id, membership.get_node(&id)?.peer_address.clone()));
     let voters = membership.voter_ids().filter_map(address).collect();
@@ -224,8 +241,8 @@ pub fn load_seed(dir: &Path, identity: &Identity) -> io::Result<Option<Seed>> {
 }
 
 impl Seed {
-    /// Makes this the state of the new cluster, before Raft starts. A start after a crash does it
-    /// again, until the caller has saved that the node joined.
+    /// Installs the seed as the first snapshot of the new cluster, before Raft starts. This is
+    /// idempotent, and runs again after a crash until the caller has set `Identity::joined`.
     pub async fn install(self, dir: &Path, identity: &Identity, log: &LogStore) -> io::Result<()> {
         let leader = Vote::new(TERM, identity.node_id).leader_id().to_committed();
         let at = LogId::new(leader, self.applied_index.max(1));
@@ -256,12 +273,12 @@ impl Seed {
     }
 }
 
-/// Removes the restored snapshot, once the identity says that the log is in use.
+/// Removes the seed. Call it only after `Identity::joined` is durable.
 pub fn clear(dir: &Path) -> io::Result<()> {
     if !is_prepared(dir)? {
         return Ok(());
     }
-    std::fs::remove_dir_all(dir.join(FOLDER))
+    std::fs::remove_dir_all(dir.join(SEED_DIR))
 }
 
 #[cfg(test)]
@@ -286,7 +303,7 @@ mod tests {
             .expect("a log")
     }
 
-    /// A backup of a machine whose clock moved.
+    /// Writes a backup of a state machine whose lease clock has advanced.
     fn backup(dir: &Path) -> PathBuf {
         let mut machine = Machine::new();
         let commands = vec![(LeaseTime(9), Command::Advance)];
@@ -300,9 +317,9 @@ mod tests {
         dir.join("a.backup")
     }
 
-    fn prepared(dir: &Path, file: &Path, given: Given) -> Prepared {
+    fn prepared(dir: &Path, file: &Path, token_bound: TokenBound) -> PreparedRestore {
         let source = Source::Backup { file, others: &[] };
-        prepare(dir, &source, given, 0, |_, _| {}, &|_| {}).expect("it is prepared")
+        prepare(dir, &source, token_bound, 0, |_, _| {}, &|_| {}).expect("it is prepared")
     }
 
     async fn begin_restored(dir: &Path, identity: &Identity, log: &LogStore) -> io::Result<bool> {
@@ -316,11 +333,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_power_cut_while_a_restored_state_begins_costs_nothing() {
+    async fn seed_install_is_idempotent_after_power_cut() {
         let dir = tempfile::tempdir().expect("a directory");
         let backup = backup(&dir.path().join("elsewhere"));
         let dir = dir.path();
-        let prepared = prepared(dir, &backup, Given::UpTo(1_000));
+        let prepared = prepared(dir, &backup, TokenBound::UpTo(1_000));
         let (held, ceiling) = (prepared.source, prepared.token_ceiling);
         assert_eq!((held.cluster_id, held.applied_index), (99, 40));
         assert_eq!(ceiling, 1_000 + oarlock_core::limits::TOKEN_JUMP);
@@ -353,10 +370,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_log_in_use_is_not_overwritten() {
+    async fn seed_install_rejects_log_in_use() {
         let dir = tempfile::tempdir().expect("a directory");
         let backup = backup(&dir.path().join("elsewhere"));
-        prepared(dir.path(), &backup, Given::FirstRestore);
+        prepared(dir.path(), &backup, TokenBound::FirstRestore);
         let log = log(dir.path());
         let mut writer = log.clone();
         writer.save_vote(&Vote::new(3, 2)).await.expect("a vote");
@@ -370,39 +387,39 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_snapshot_that_cannot_be_looked_at_is_not_taken_for_none() {
+    fn unreadable_seed_fails_startup() {
         let dir = tempfile::tempdir().expect("a directory");
         // A path below a file cannot be read, even by root.
-        std::fs::write(dir.path().join(FOLDER), b"a file").expect("a file");
+        std::fs::write(dir.path().join(SEED_DIR), b"a file").expect("a file");
         let members = BTreeMap::from([(1, Member::default())]);
         assert!(check(dir.path(), false, 1, &members).is_err());
     }
 
     #[test]
-    fn an_unfinished_restore_is_begun_again() {
+    fn interrupted_restore_can_be_retried() {
         let dir = tempfile::tempdir().expect("a directory");
         let backup = backup(&dir.path().join("elsewhere"));
-        let folder = dir.path().join(FOLDER);
-        std::fs::create_dir_all(&folder).expect("a directory");
-        std::fs::write(folder.join(UNFINISHED), b"half").expect("a file");
+        let seed_dir = dir.path().join(SEED_DIR);
+        std::fs::create_dir_all(&seed_dir).expect("a directory");
+        std::fs::write(seed_dir.join(SEED_TEMP_FILE), b"half").expect("a file");
         let members = BTreeMap::from([(1, Member::default())]);
         let why = check(dir.path(), false, 1, &members).expect_err("its locks would be missing");
         assert!(why.to_string().contains("repeat it"), "{why}");
-        prepared(dir.path(), &backup, Given::FirstRestore);
+        prepared(dir.path(), &backup, TokenBound::FirstRestore);
         assert!(is_prepared(dir.path()).expect("it can be looked at"));
     }
 
     #[test]
-    fn a_node_does_not_start_empty_after_a_restore_that_failed() {
+    fn failed_restore_prevents_empty_start() {
         let dir = tempfile::tempdir().expect("a directory");
         let missing = dir.path().join("missing.backup");
         let target = dir.path().join("node1");
         let source = Source::Backup { file: &missing, others: &[] };
-        prepare(&target, &source, Given::FirstRestore, 0, |_, _| {}, &|_| {})
+        prepare(&target, &source, TokenBound::FirstRestore, 0, |_, _| {}, &|_| {})
             .expect_err("there is no backup");
         let members = BTreeMap::from([(1, Member::default())]);
         assert!(check(&target, false, 1, &members).is_err());
-        prepared(&target, &backup(&dir.path().join("elsewhere")), Given::FirstRestore);
+        prepared(&target, &backup(&dir.path().join("elsewhere")), TokenBound::FirstRestore);
         assert!(check(&target, false, 1, &members).expect("it waits"));
     }
 }

@@ -12,9 +12,9 @@ use oarlock_core::machine::Machine;
 
 use crate::codec::invalid;
 use crate::disk::create_dir_for;
-use crate::progress::{OnProgress, RestoreStep};
+use crate::restore::progress::{OnProgress, RestoreStep};
+use crate::restore::stopped_node::{self, StoppedNode};
 use crate::snapshot::SnapshotFile;
-use crate::stopped_node::{self, StoppedNode};
 use crate::types::{NodeId, SnapshotMeta};
 
 /// 2020-01-01 in Unix milliseconds. No backup is older, so an earlier file time is meaningless.
@@ -63,7 +63,7 @@ pub enum Origin {
 }
 
 /// Creates the error for a restore that is rejected because of the operator's input.
-pub(crate) fn refused(why: String) -> io::Error {
+pub(crate) fn input_error(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, why)
 }
 
@@ -127,7 +127,7 @@ impl SourceState {
     fn protect(&mut self, path: &Path) -> io::Result<()> {
         let other = Self::of_backup(path)?;
         if other.summary.cluster_id != self.summary.cluster_id {
-            return Err(refused(format!(
+            return Err(input_error(format!(
                 "{} is from another cluster than the first backup",
                 path.display()
             )));
@@ -183,7 +183,7 @@ impl Source<'_> {
         let target = std::path::absolute(dir)?;
         let existing = target.ancestors().find(|it| it.exists()).unwrap_or(&target);
         if existing.canonicalize()?.starts_with(&source) {
-            return Err(refused(format!(
+            return Err(input_error(format!(
                 "{0} is the data directory of the stopped node, and a restore never changes that. Move it away \
                  (`mv -T {0} {0}.old`), and name its new place with --from-node",
                 source.display()

@@ -1,12 +1,11 @@
-//! The state of a stopped node, from its newest good snapshot and the log after it. A new cluster
-//! can begin with it when the majority of the old one is lost.
+//! Reads the state of a stopped node, to seed a new cluster after the old one has lost its quorum.
 //!
-//! Nothing is ever written to the directory, so a copy or a disk that is mounted for reading alone
-//! will do. The view is not read: snapshot and log have all of it.
+//! The state is rebuilt from the latest valid snapshot and the log after it, without the state
+//! store. Nothing is written, so the directory may be a copy or a read-only mount.
 //!
-//! Every entry of the log counts, also those at its end of which the node never learned that they
-//! were committed. One of them may have been: then its client has a lock that no other client may be
-//! granted.
+//! All log entries are applied, including those that the node did not know to be committed. Such an
+//! entry may have been committed, in which case a client holds a lock that must not be granted
+//! again.
 
 use std::io;
 use std::path::Path;
@@ -18,22 +17,23 @@ use crate::codec::invalid;
 use crate::disk::{DirectoryLock, ReadOnly, if_exists};
 use crate::identity::Identity;
 use crate::log::OfflineLog;
-use crate::progress::{OnProgress, RestoreStep};
+use crate::restore::progress::{OnProgress, RestoreStep};
 use crate::snapshot::{self, SnapshotFile};
 use crate::state_machine::apply_to;
 use crate::state_machine::flush_queue::{MachineState, StoreStatus};
 use crate::types::{LogEntry, LogId, NodeId, SnapshotMeta};
 
+/// The identity and the replayed state of a stopped node.
 pub(crate) struct StoppedNode {
     pub(crate) cluster_id: u128,
     pub(crate) node_id: NodeId,
     pub(crate) machine: Machine,
     pub(crate) position: SnapshotMeta,
-    /// Wall clock of the leader that wrote the newest commands. `None` if the log has none.
+    /// The leader's wall clock when it proposed the last commands, or `None` if the log has none.
     pub(crate) written_wall_ms: Option<u64>,
 }
 
-/// Reads the whole state. Fails if the node runs, or if acknowledged data is missing.
+/// Reads the complete state. Fails if the node is running, or if acknowledged data is missing.
 pub(crate) fn read(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> {
     read_all(dir, on_progress).map_err(|error| {
         let dir = dir.display();
@@ -65,7 +65,7 @@ fn read_all(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> 
     let Some((log, last)) = log.and_then(|log| log.last().map(|last| (log, last))) else {
         return Err(invalid("the log is gone, or was never in use"));
     };
-    // A node without a snapshot may lack the directory in a copy.
+    // A copy may omit the snapshot directory if it is empty.
     let snapshots = ReadOnly(dir.join("snapshots"));
     on_progress(RestoreStep::Reading);
     let good = if_exists(snapshot::newest_good(&snapshots, identity.cluster_id))?.flatten();
@@ -97,7 +97,7 @@ fn read_all(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> 
     })
 }
 
-/// Returns the state from which the log goes on.
+/// Returns the state on which the log is replayed. Fails if there is a gap between the two.
 fn begin(good: Option<(SnapshotFile, Machine)>, purged: Option<LogId>) -> io::Result<MachineState> {
     let (machine, position) = good.map_or_else(
         || (Machine::new(), SnapshotMeta::default()),

@@ -7,8 +7,7 @@ mod load;
 mod sled_hangs;
 mod snapshots;
 mod state_store;
-#[path = "../machine/tests/stopped.rs"]
-mod stopped;
+mod stopped_node;
 pub(crate) mod thread_schedules;
 
 use std::io;
@@ -17,10 +16,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::stream;
-use oarlock_core::command::{Acquire, Command, Entry, LEVEL, LeaseTerm, Mode};
+use oarlock_core::command::{Acquire, Command, Entry, LEVEL, LeaseLifetime, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
-use oarlock_core::image::{Row, RowKey};
 use oarlock_core::machine::Machine;
+use oarlock_core::snapshot::{Row, RowKey};
 use oarlock_core::time::{Grace, LeaseTime, LockDelay, Ttl, Wait};
 use openraft::storage::{RaftStateMachine, Snapshot};
 use openraft::vote::RaftLeaderId;
@@ -71,7 +70,7 @@ fn core_entry(index: u64) -> Entry {
         name: lock_name(index % 37),
         owner: Owner::new("tester").expect("an owner"),
         mode,
-        term: LeaseTerm::Ttl(Ttl::new(2_000).expect("a ttl")),
+        term: LeaseLifetime::Ttl(Ttl::new(2_000).expect("a ttl")),
         wait: Wait::new(1_000).expect("a wait"),
         grace: Grace::new(500).expect("a grace"),
         request_id: index.is_multiple_of(2).then(|| RequestId(u128::from(index))),

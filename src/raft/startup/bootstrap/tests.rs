@@ -1,13 +1,13 @@
-//! Tests of birth over a network in memory. Time is paused, so no test waits.
+//! Tests of bootstrap on an in-memory network, with paused time.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use oarlock_storage::incarnation::IncarnationLog;
 use oarlock_storage::log::DurableState;
 use oarlock_storage::mutex::lock;
-use oarlock_storage::starts::Starts;
 use oarlock_storage::types::LogId;
 use openraft::vote::RaftLeaderIdExt;
 use tokio::io::DuplexStream;
@@ -15,7 +15,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::transport::inbound;
+use crate::random::random_u128;
+use crate::transport::server;
 use crate::transport::stream::{Acceptor, Connector, Stream};
 
 const LEASE: Duration = Duration::from_millis(800);
@@ -24,7 +25,7 @@ const LEASE: Duration = Duration::from_millis(800);
 #[derive(Default)]
 struct Network {
     listeners: Mutex<BTreeMap<String, mpsc::Sender<DuplexStream>>>,
-    /// Attempts to reach these addresses never end.
+    /// Connection attempts to these addresses hang.
     silent: Mutex<BTreeSet<String>>,
     attempts: watch::Sender<BTreeMap<String, usize>>,
 }
@@ -40,7 +41,7 @@ fn addresses(first_members: &BTreeMap<NodeId, Member>) -> Vec<(NodeId, String)> 
 
 impl Network {
     /// Waits for this many more attempts to reach a node.
-    async fn looked_for(&self, id: NodeId, times: usize) {
+    async fn await_attempts(&self, id: NodeId, times: usize) {
         let count = |now: &BTreeMap<_, _>| now.get(&address(id)).copied().unwrap_or(0);
         let before = count(&self.attempts.borrow());
         let mut attempts = self.attempts.subscribe();
@@ -48,10 +49,10 @@ impl Network {
     }
 }
 
-/// The network as one node reaches it.
-struct Wire(Arc<Network>);
+/// One node's connector to the in-memory network.
+struct MemoryConnector(Arc<Network>);
 
-impl Connector for Wire {
+impl Connector for MemoryConnector {
     fn connect(&self, _to: NodeId, address: String) -> BoxFuture<'static, io::Result<Stream>> {
         self.0.attempts.send_modify(|attempts| *attempts.entry(address.clone()).or_default() += 1);
         if lock(&self.0.silent).contains(&address) {
@@ -67,9 +68,9 @@ impl Connector for Wire {
     }
 }
 
-struct Ear(mpsc::Receiver<DuplexStream>);
+struct MemoryAcceptor(mpsc::Receiver<DuplexStream>);
 
-impl Acceptor for Ear {
+impl Acceptor for MemoryAcceptor {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>> {
         async move {
             match self.0.recv().await {
@@ -90,15 +91,15 @@ fn members(ids: impl IntoIterator<Item = NodeId>) -> BTreeMap<NodeId, Member> {
     ids.into_iter().map(|id| (id, member(id))).collect()
 }
 
-/// A listening node that is not born yet.
+/// A node that listens for peers and has not bootstrapped yet.
 struct Node {
     dir: tempfile::TempDir,
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     listening: JoinHandle<()>,
     handlers: Arc<Handlers>,
     peers: Arc<Peers>,
     first: BTreeMap<NodeId, Member>,
-    /// How long its disk takes to save an identity.
+    /// Time that its disk takes to persist an identity.
     sync: Duration,
 }
 
@@ -121,29 +122,30 @@ impl Node {
         dir: tempfile::TempDir,
     ) -> Self {
         let identity = Identity::load(dir.path()).expect("readable");
-        let local = Local::new(id, addresses(&first), identity);
+        let local = LocalNode::new(id, addresses(&first), identity);
         let handlers = Arc::new(Handlers::default());
         let (sender, receiver) = mpsc::channel(16);
         lock(&network.listeners).insert(address(id), sender);
-        let serving = inbound::listen(Ear(receiver), Arc::clone(&local), Arc::clone(&handlers));
+        let serving =
+            server::listen(MemoryAcceptor(receiver), Arc::clone(&local), Arc::clone(&handlers));
         let listening = tokio::spawn(serving);
-        let wire = Arc::new(Wire(Arc::clone(network)));
+        let wire = Arc::new(MemoryConnector(Arc::clone(network)));
         let peers = Peers::new(Arc::clone(&local), wire);
         Self { dir, local, listening, handlers, peers, first, sync: Duration::ZERO }
     }
 
-    /// Ends the node and returns its disk.
+    /// Stops the node and returns its data directory.
     fn kill(mut self) -> tempfile::TempDir {
         let none = tempfile::tempdir().expect("directory");
         std::mem::replace(&mut self.dir, none)
     }
 
-    async fn born(&self) -> io::Result<Identity> {
-        self.born_as(false).await
+    async fn bootstrapped(&self) -> io::Result<Identity> {
+        self.bootstrapped_with(false).await
     }
 
-    /// Is born by itself, or because a person asked for a new cluster.
-    async fn born_as(&self, is_asked_for: bool) -> io::Result<Identity> {
+    /// Runs an automatic or a forced bootstrap.
+    async fn bootstrapped_with(&self, is_forced: bool) -> io::Result<Identity> {
         let Self { handlers, peers, first: first_members, .. } = self;
         let (dir, sync) = (self.dir.path().to_owned(), self.sync);
         let save = move |identity: Identity| -> BoxFuture<io::Result<()>> {
@@ -154,10 +156,12 @@ impl Node {
             })
         };
         let (save, random, leader_lease) = (&save, &random_u128, LEASE);
-        let expecting = Expecting { first_members, is_asked_for, leader_lease, save, random };
-        let born = await_birth(&expecting, peers, handlers);
-        // In paused time: ends a test whose node would probe for ever.
-        tokio::time::timeout(Duration::from_mins(5), born).await.expect("it is born or refuses")
+        let params = BootstrapParams { first_members, is_forced, leader_lease, save, random };
+        let bootstrapped = bootstrap_cluster(&params, peers, handlers);
+        // The timeout, in paused time, fails a test whose node would probe forever.
+        tokio::time::timeout(Duration::from_mins(5), bootstrapped)
+            .await
+            .expect("it is born or refuses")
     }
 
     fn on_disk(&self) -> Option<Identity> {
@@ -165,7 +169,7 @@ impl Node {
     }
 }
 
-/// Makes a node run an existing cluster.
+/// Marks a node as a member of a running cluster.
 fn join(node: &Node, identity: &Identity) {
     let joined = Identity { joined: true, ..identity.clone() };
     joined.save(node.dir.path()).expect("saved");
@@ -173,46 +177,46 @@ fn join(node: &Node, identity: &Identity) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_all_are_empty_the_lowest_mints_one_cluster() {
+async fn empty_nodes_bootstrap_one_cluster() {
     let network = Arc::new(Network::default());
     let [a, b, c] = [1, 2, 3].map(|id| Node::start(&network, id, members(1..=3)));
-    let (one, two, three) = tokio::join!(a.born(), b.born(), c.born());
-    let born = [one, two, three].map(|born| born.expect("it is born"));
-    let instances: BTreeSet<_> = born.iter().map(Identity::instance_id).collect();
+    let (one, two, three) = tokio::join!(a.bootstrapped(), b.bootstrapped(), c.bootstrapped());
+    let bootstrapped = [one, two, three].map(|bootstrapped| bootstrapped.expect("it is born"));
+    let instances: BTreeSet<_> = bootstrapped.iter().map(Identity::instance_id).collect();
     assert_eq!(instances.len(), 3, "each has an instance of its own");
     assert!(!instances.contains(&0));
-    for (identity, node) in born.iter().zip([&a, &b, &c]) {
-        assert_eq!(identity.cluster_id, born[0].cluster_id);
-        assert_eq!(identity.members, born[0].members);
+    for (identity, node) in bootstrapped.iter().zip([&a, &b, &c]) {
+        assert_eq!(identity.cluster_id, bootstrapped[0].cluster_id);
+        assert_eq!(identity.members, bootstrapped[0].members);
         assert_eq!(identity.node_id, node.local.node_id);
         assert!(!identity.joined, "no log was used yet");
         assert_eq!(node.on_disk().as_ref(), Some(identity), "it is on disk");
         assert_eq!(node.local.identity().as_ref(), Some(identity), "and told to peers");
     }
-    assert_ne!(born[0].cluster_id, 0);
+    assert_ne!(bootstrapped[0].cluster_id, 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_single_first_member_needs_nobody() {
+async fn single_initial_member_bootstraps() {
     let network = Arc::new(Network::default());
     let node = Node::start(&network, 4, members([4]));
-    let born = node.born().await.expect("it is born");
-    assert_eq!((born.node_id, node.on_disk()), (4, Some(born.clone())));
+    let bootstrapped = node.bootstrapped().await.expect("it is born");
+    assert_eq!((bootstrapped.node_id, node.on_disk()), (4, Some(bootstrapped.clone())));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_empty_node_whose_peers_run_a_cluster_stops_and_says_how_to_rejoin() {
+async fn empty_node_exits_if_peer_runs_cluster() {
     let network = Arc::new(Network::default());
     let [a, b] = [1, 2].map(|id| Node::start(&network, id, members(1..=3)));
     let c = Node::start(&network, 3, members(1..=3));
-    let born = tokio::join!(a.born(), b.born(), c.born());
-    join(&a, &born.0.expect("it is born"));
-    // Node 3 loses its disk, and node 2 is down. The answer of node 1 is enough.
+    let bootstrapped = tokio::join!(a.bootstrapped(), b.bootstrapped(), c.bootstrapped());
+    join(&a, &bootstrapped.0.expect("it is born"));
+    // Node 3 loses its disk, and node 2 is down. The response of node 1 is sufficient.
     drop(b.kill());
     drop(c.kill());
     lock(&network.listeners).remove(&address(2));
     let emptied = Node::start(&network, 3, members(1..=3));
-    let why = emptied.born().await.expect_err("it must not vote again").to_string();
+    let why = emptied.bootstrapped().await.expect_err("it must not vote again").to_string();
     assert!(why.contains("node 1 already runs cluster"), "{why}");
     assert!(why.contains("start it with a token of `oarlock members add`"), "{why}");
     assert_eq!(emptied.on_disk(), None);
@@ -220,39 +224,42 @@ async fn an_empty_node_whose_peers_run_a_cluster_stops_and_says_how_to_rejoin() 
     // An emptied node with the lowest id must not create a new identity either.
     let network = Arc::new(Network::default());
     let [a, b] = [1, 2].map(|id| Node::start(&network, id, members(1..=2)));
-    let born = tokio::join!(a.born(), b.born());
-    join(&b, &born.1.expect("it is born"));
+    let bootstrapped = tokio::join!(a.bootstrapped(), b.bootstrapped());
+    join(&b, &bootstrapped.1.expect("it is born"));
     drop(a.kill());
     let emptied = Node::start(&network, 1, members(1..=2));
-    let why = emptied.born().await.expect_err("it must not mint").to_string();
+    let why = emptied.bootstrapped().await.expect_err("it must not mint").to_string();
     assert!(why.contains("node 2 already runs cluster"), "{why}");
     assert_eq!(emptied.on_disk(), None);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_runs_at_a_listed_address_under_another_id_counts_as_well() {
+async fn bootstrap_detects_member_with_new_id_at_listed_address() {
     let network = Arc::new(Network::default());
     let four = Node::start(&network, 4, members(1..=3));
-    let identity =
-        Identity { cluster_id: OLDER, node_id: 4, ..mint(&members([4]), false, &random_u128) };
+    let identity = Identity {
+        cluster_id: OLDER,
+        node_id: 4,
+        ..new_identity(&members([4]), false, &random_u128)
+    };
     join(&four, &identity);
     let listener = lock(&network.listeners).remove(&address(4)).expect("it listens");
     lock(&network.listeners).insert(address(2), listener);
     let emptied = Node::start(&network, 1, members(1..=3));
-    let why = emptied.born().await.expect_err("there is a cluster").to_string();
+    let why = emptied.bootstrapped().await.expect_err("there is a cluster").to_string();
     assert!(why.contains("node 4 already runs cluster"), "{why}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn unlike_lists_of_members_form_no_cluster() {
+async fn different_member_lists_prevent_bootstrap() {
     let mut moved = members(1..=2);
     moved.entry(2).or_default().peer_address = "elsewhere:1".to_owned();
     for other in [members(1..=3), members([2]), moved] {
         let network = Arc::new(Network::default());
         let a = Node::start(&network, 1, members(1..=2));
         let b = Node::start(&network, 2, other);
-        // The other node need not try to be born: it answers probes either way.
-        let why = a.born().await.expect_err("the lists differ").to_string();
+        // The other node responds to probes even if it is not bootstrapping.
+        let why = a.bootstrapped().await.expect_err("the lists differ").to_string();
         assert!(why.contains("node 2 is configured with other first members"), "{why}");
         assert!(why.contains("make the `members` lists equal"), "{why}");
         assert_eq!((a.on_disk(), b.on_disk()), (None, None));
@@ -260,46 +267,45 @@ async fn unlike_lists_of_members_form_no_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_is_down_or_silent_is_asked_until_it_answers() {
+async fn bootstrap_waits_for_all_initial_members() {
     let network = Arc::new(Network::default());
     let [a, b] = [1, 2].map(|id| Node::start(&network, id, members(1..=3)));
     lock(&network.silent).insert(address(3));
-    let others = async { tokio::join!(a.born(), b.born()) };
+    let others = async { tokio::join!(a.bootstrapped(), b.bootstrapped()) };
     tokio::pin!(others);
     let waiting = async {
-        network.looked_for(3, 20).await;
+        network.await_attempts(3, 20).await;
         lock(&network.silent).clear();
         // From now on node 3 refuses connections.
-        network.looked_for(3, 20).await;
+        network.await_attempts(3, 20).await;
     };
     tokio::select! {
         biased;
-        born = &mut others => panic!("born without node 3: {born:?}"),
+        bootstrapped = &mut others => panic!("born without node 3: {bootstrapped:?}"),
         () = waiting => {}
     }
     assert_eq!((a.on_disk(), b.on_disk()), (None, None), "a majority is not enough");
     let c = Node::start(&network, 3, members(1..=3));
-    let ((one, two), three) = tokio::join!(others, c.born());
-    let ids = [one, two, three].map(|born| born.expect("it is born").cluster_id);
+    let ((one, two), three) = tokio::join!(others, c.bootstrapped());
+    let ids = [one, two, three].map(|bootstrapped| bootstrapped.expect("it is born").cluster_id);
     assert_eq!(ids, [ids[0]; 3]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_birth_that_a_crash_left_half_way_is_finished_with_the_same_identity() {
+async fn interrupted_bootstrap_resumes_with_same_identity() {
     let network = Arc::new(Network::default());
     let [a, b, c] = [1, 2, 3].map(|id| Node::start(&network, id, members(1..=3)));
-    // Node 1 crashes when the first of the others is born. It offers identities in the order of
-    // ids.
+    // Node 1 crashes after node 2 has accepted. Identities are offered in the order of node ids.
     let first = tokio::select! {
         biased;
-        born = b.born() => born.expect("it is born"),
-        born = a.born() => panic!("node 3 never agreed: {born:?}"),
+        bootstrapped = b.bootstrapped() => bootstrapped.expect("it is born"),
+        bootstrapped = a.bootstrapped() => panic!("node 3 never agreed: {bootstrapped:?}"),
     };
     assert_eq!((a.on_disk(), c.on_disk()), (None, None));
     let a = Node::start_in(&network, 1, members(1..=3), a.kill());
     // Node 2 restarts, too. It has its identity and probes no peer.
     let b = Node::start_in(&network, 2, members(1..=3), b.kill());
-    let (one, three) = tokio::join!(a.born(), c.born());
+    let (one, three) = tokio::join!(a.bootstrapped(), c.bootstrapped());
     let (one, three) = (one.expect("it is born"), three.expect("it is born"));
     for identity in [&one, &three] {
         assert_eq!(identity.cluster_id, first.cluster_id);
@@ -309,32 +315,33 @@ async fn a_birth_that_a_crash_left_half_way_is_finished_with_the_same_identity()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_born_while_it_asks_does_not_take_its_own_cluster_for_a_former_one() {
+async fn accepted_offer_cancels_pending_probe() {
     let network = Arc::new(Network::default());
     let node = Node::start(&network, 2, members(1..=2));
-    // Node 1 accepts connections, but does not answer yet.
+    // Node 1 accepts connections, but does not respond yet.
     let (sender, receiver) = mpsc::channel(16);
     lock(&network.listeners).insert(address(1), sender);
-    let born = node.born();
-    tokio::pin!(born);
+    let bootstrapped = node.bootstrapped();
+    tokio::pin!(bootstrapped);
     tokio::select! {
         biased;
-        born = &mut born => panic!("nobody answered yet: {born:?}"),
-        () = network.looked_for(1, 1) => {}
+        bootstrapped = &mut bootstrapped => panic!("nobody answered yet: {bootstrapped:?}"),
+        () = network.await_attempts(1, 1) => {}
     }
-    let identity = Identity { node_id: 1, ..mint(&members(1..=2), false, &random_u128) };
-    let local = Local::new(1, addresses(&members(1..=2)), None);
-    let wire = Arc::new(Wire(Arc::clone(&network)));
+    let identity = Identity { node_id: 1, ..new_identity(&members(1..=2), false, &random_u128) };
+    let local = LocalNode::new(1, addresses(&members(1..=2)), None);
+    let wire = Arc::new(MemoryConnector(Arc::clone(&network)));
     let peers = Peers::new(local, wire);
-    // Node 2 is born at once, and does not wait for what the running cluster would answer.
-    let (born, offered) = tokio::join!(born, peers.offer_birth(2, identity.clone()));
+    // Node 2 accepts immediately, and does not wait for the response to its pending probe.
+    let (bootstrapped, offered) =
+        tokio::join!(bootstrapped, peers.offer_identity(2, identity.clone()));
     offered.expect("it agrees");
-    let born = born.expect("it is born");
-    assert_eq!((born.cluster_id, born.node_id), (identity.cluster_id, 2));
+    let bootstrapped = bootstrapped.expect("it is born");
+    assert_eq!((bootstrapped.cluster_id, bootstrapped.node_id), (identity.cluster_id, 2));
     drop(receiver);
 }
 
-/// A member of a running cluster that none of the first members lists.
+/// Creates a member of a running cluster that is not among the initial members.
 fn survivor(network: &Arc<Network>, id: NodeId, knows: NodeId) -> Arc<Peers> {
     let identity = Identity {
         cluster_id: OLDER,
@@ -343,72 +350,78 @@ fn survivor(network: &Arc<Network>, id: NodeId, knows: NodeId) -> Arc<Peers> {
         joined: true,
         ..Identity::default()
     };
-    let local = Local::new(id, vec![(knows, address(knows))], Some(identity));
+    let local = LocalNode::new(id, vec![(knows, address(knows))], Some(identity));
     let leader = openraft::impls::leader_id_adv::LeaderId::new_committed(1, 1);
     let last = Some(LogId::new(leader, 7));
     let disk = DurableState { vote: None, last, committed: last };
-    local.admission.set_own(Starts::default(), disk);
-    Peers::new(local, Arc::new(Wire(Arc::clone(network))))
+    local.admission.set_own(IncarnationLog::default(), disk);
+    Peers::new(local, Arc::new(MemoryConnector(Arc::clone(network))))
 }
 
 const OLDER: u128 = 0x01d;
 
 #[tokio::test(start_paused = true)]
-async fn members_that_a_running_cluster_calls_form_no_other_one_unless_a_person_asks() {
+async fn foreign_cluster_prevents_bootstrap_unless_forced() {
     let network = Arc::new(Network::default());
     let [a, b, c] = [1, 2, 3].map(|id| Node::start(&network, id, members(1..=3)));
     let calls = async {
-        // It comes late, and reaches only one of them, which has not the lowest id.
+        // The surviving member connects late, and only to a node that does not have the lowest id.
         tokio::time::sleep(2 * LEASE).await;
-        survivor(&network, 4, 3).greet().await;
-        network.looked_for(3, 50).await;
-        // An offer that nothing justifies is refused, too.
-        let offer = Identity { node_id: 1, ..mint(&members(1..=3), false, &random_u128) };
-        let refused = a.peers.offer_birth(3, offer).await.expect_err("it is claimed").to_string();
+        survivor(&network, 4, 3).handshake_with_all().await;
+        network.await_attempts(3, 50).await;
+        // An offer that is not forced is rejected as well.
+        let offer = Identity { node_id: 1, ..new_identity(&members(1..=3), false, &random_u128) };
+        let refused =
+            a.peers.offer_identity(3, offer).await.expect_err("it is claimed").to_string();
         assert!(refused.contains("calls it"), "{refused}");
     };
     tokio::select! {
-        born = a.born() => panic!("it minted: {born:?}"),
-        born = b.born() => panic!("it was born: {born:?}"),
-        born = c.born() => panic!("it was born: {born:?}"),
+        bootstrapped = a.bootstrapped() => panic!("it minted: {bootstrapped:?}"),
+        bootstrapped = b.bootstrapped() => panic!("it was born: {bootstrapped:?}"),
+        bootstrapped = c.bootstrapped() => panic!("it was born: {bootstrapped:?}"),
         () = calls => {}
     }
     assert_eq!([&a, &b, &c].map(Node::on_disk), [None, None, None]);
-    let claim = Some(Claim { cluster_id: OLDER, by: 4 });
-    assert_eq!([&a, &b, &c].map(|node| node.local.claims.first()), [claim; 3], "all know of it");
+    let foreign = Some(ForeignCluster { cluster_id: OLDER, by: 4 });
+    assert_eq!(
+        [&a, &b, &c].map(|node| node.local.foreign_cluster.first()),
+        [foreign; 3],
+        "all know of it"
+    );
 
     let a = Node::start_in(&network, 1, members(1..=3), a.kill());
     let b = Node::start_in(&network, 2, members(1..=3), b.kill());
     let c = Node::start_in(&network, 3, members(1..=3), c.kill());
-    survivor(&network, 4, 3).greet().await;
-    let (one, two, three) = tokio::join!(a.born_as(true), b.born(), c.born());
-    let ids = [one, two, three].map(|born| born.expect("it is born").cluster_id);
+    survivor(&network, 4, 3).handshake_with_all().await;
+    let (one, two, three) =
+        tokio::join!(a.bootstrapped_with(true), b.bootstrapped(), c.bootstrapped());
+    let ids = [one, two, three].map(|bootstrapped| bootstrapped.expect("it is born").cluster_id);
     assert_eq!(ids, [ids[0]; 3]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn first_members_listen_for_an_older_cluster_together() {
+async fn automatic_bootstrap_waits_for_foreign_cluster() {
     let network = Arc::new(Network::default());
     let [a, b] = [1, 2].map(|id| Node::start(&network, id, members(1..=2)));
     let began = clock::timer_now();
-    let both = async { tokio::join!(a.born(), b.born()) };
+    let both = async { tokio::join!(a.bootstrapped(), b.bootstrapped()) };
     let (one, two) = both.await;
     assert_eq!(one.expect("it is born").cluster_id, two.expect("it is born").cluster_id);
     let took = clock::timer_now() - began;
-    assert!(took >= 2 * LEASE + LISTEN && took < Duration::from_secs(4), "{took:?}");
+    assert!(took >= 2 * LEASE + FOREIGN_CLUSTER_WAIT && took < Duration::from_secs(4), "{took:?}");
 
     let (alone, began) = (Node::start(&network, 4, members([4])), clock::timer_now());
-    alone.born_as(true).await.expect("it is born");
+    alone.bootstrapped_with(true).await.expect("it is born");
     assert!(clock::timer_now() - began < LEASE, "a person asked for it");
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_attempt_at_a_birth_offers_the_same_identities() {
+async fn bootstrap_retries_offer_same_identity() {
     let network = Arc::new(Network::default());
     let [a, b] = [1, 2].map(|id| Node::start(&network, id, members(1..=2)));
     let offers = Arc::new(Mutex::new(Vec::new()));
     let (seen, local) = (Arc::clone(&offers), Arc::clone(&b.local));
-    // The disk of node 2 is so slow that the first answers come too late.
+    // Node 2's disk is so slow that the first two responses are lost.
     let takes_long = move |offer: Identity| {
         lock(&seen).push(offer.clone());
         if lock(&seen).len() < 3 {
@@ -419,30 +432,30 @@ async fn every_attempt_at_a_birth_offers_the_same_identities() {
     };
     let takes_long =
         move |offer| -> BoxFuture<_> { Box::pin(std::future::ready(takes_long(offer))) };
-    assert!(b.handlers.birth.set(Box::new(takes_long)).is_ok());
-    let born = a.born().await.expect("it is born");
+    assert!(b.handlers.bootstrap.set(Box::new(takes_long)).is_ok());
+    let bootstrapped = a.bootstrapped().await.expect("it is born");
     let offers = lock(&offers).clone();
     assert_eq!(offers.len(), 3);
-    assert!(offers.iter().all(|offer| offer.cluster_id == born.cluster_id), "{offers:?}");
-    assert!(offers.iter().all(|offer| offer.members == born.members), "{offers:?}");
+    assert!(offers.iter().all(|offer| offer.cluster_id == bootstrapped.cluster_id), "{offers:?}");
+    assert!(offers.iter().all(|offer| offer.members == bootstrapped.members), "{offers:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_identity_is_not_replaced_by_one_that_came_while_it_was_saved() {
+async fn concurrent_offer_does_not_replace_identity() {
     let network = Arc::new(Network::default());
     let mut node = Node::start(&network, 2, members(1..=2));
     node.sync = Duration::from_secs(3);
     let peers = Node::start(&network, 1, members(1..=2));
-    let offer = || Identity { node_id: 1, ..mint(&members(1..=2), false, &random_u128) };
+    let offer = || Identity { node_id: 1, ..new_identity(&members(1..=2), false, &random_u128) };
     let (first, second) = (offer(), offer());
-    // Each call gives up after two seconds.
+    // Each offer times out after two seconds.
     let offers = async {
-        peers.peers.offer_birth(2, first.clone()).await.expect_err("the disk is slow");
-        peers.peers.offer_birth(2, second).await.expect_err("another one is being saved");
-        peers.peers.offer_birth(2, first.clone()).await
+        peers.peers.offer_identity(2, first.clone()).await.expect_err("the disk is slow");
+        peers.peers.offer_identity(2, second).await.expect_err("another one is being saved");
+        peers.peers.offer_identity(2, first.clone()).await
     };
-    let (born, known) = tokio::join!(node.born(), offers);
-    assert_eq!(born.expect("it is born").cluster_id, first.cluster_id);
+    let (bootstrapped, known) = tokio::join!(node.bootstrapped(), offers);
+    assert_eq!(bootstrapped.expect("it is born").cluster_id, first.cluster_id);
     assert_eq!(known.map_err(|error| error.to_string()), Ok(()));
     assert_eq!(node.on_disk().map(|it| it.cluster_id), Some(first.cluster_id));
 }

@@ -1,4 +1,4 @@
-//! When a node notes that its log is in use.
+//! Tests of the moment at which a node persists that its log is in use.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -8,10 +8,10 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::vote::RaftLeaderIdExt;
 
 use super::*;
-use crate::stepped_raft::{SteppedRaft, settle};
+use crate::test_raft::{TestRaft, settle};
 
 #[tokio::test]
-async fn a_log_counts_as_used_once_an_entry_is_on_the_disk() {
+async fn joined_flag_is_saved_only_after_first_entry_is_durable() {
     type LeaderId = <TypeConfig as openraft::RaftTypeConfig>::LeaderId;
     let first = LogId::new(LeaderId::new_committed(1, 1), 0);
     let request = AppendEntriesRequest {
@@ -20,14 +20,14 @@ async fn a_log_counts_as_used_once_an_entry_is_on_the_disk() {
         entries: vec![LogEntry::new_blank(first)],
         leader_commit: None,
     };
-    let mut node = SteppedRaft::start(3).await;
-    let (local, is_noted) = (Local::new(3, Vec::new(), None), Arc::new(AtomicBool::default()));
+    let mut node = TestRaft::start(3).await;
+    let (local, is_noted) = (LocalNode::new(3, Vec::new(), None), Arc::new(AtomicBool::default()));
     let noted = Arc::clone(&is_noted);
     let save = move || {
         noted.store(true, Ordering::Relaxed);
         Ok(())
     };
-    let remembers = remember_joining(local, node.raft.clone(), node.log.synced(), save);
+    let remembers = save_joined_when_durable(local, node.raft.clone(), node.log.synced(), save);
     let remembers = tokio::spawn(remembers);
     let raft = node.raft.clone();
     let appends = tokio::spawn(async move { raft.append_entries(request).await.is_ok() });

@@ -47,10 +47,10 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use oarlock_service::call::NodeId;
+use oarlock_service::rpc::messages::NodeId;
+use oarlock_storage::incarnation::{Incarnation, IncarnationLog};
 use oarlock_storage::log::DurableState;
 use oarlock_storage::mutex::lock;
-use oarlock_storage::starts::{Start, Starts};
 use oarlock_storage::types::{LogId, Vote};
 use serde::{Deserialize, Serialize};
 
@@ -83,13 +83,13 @@ pub struct DurableMark {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerReport {
     /// The sender's incarnation.
-    pub start: Start,
+    pub incarnation: Incarnation,
     /// The sender's durable state.
     pub durable: DurableMark,
     /// The receiver's durable state, as the sender remembers it.
     pub yours: DurableMark,
     /// The receiver's latest incarnation according to the sender's replicated state.
-    pub your_start: Option<Start>,
+    pub your_incarnation: Option<Incarnation>,
 }
 
 /// Read access to the durable state of this node.
@@ -114,12 +114,12 @@ impl OwnDisk for DurableState {
     }
 }
 
-/// All that a node knows about the processes and disks of the members, itself included.
+/// The state that a node tracks about the processes and disks of the members, itself included.
 #[derive(Default)]
 pub struct Admission {
-    own: OnceLock<(Starts, Box<dyn OwnDisk>)>,
+    own: OnceLock<(IncarnationLog, Box<dyn OwnDisk>)>,
     /// The latest incarnation of each member according to the replicated state.
-    recorded: Mutex<BTreeMap<NodeId, Start>>,
+    recorded: Mutex<BTreeMap<NodeId, Incarnation>>,
     pub(super) memory: PeerMemory,
     pub(super) processes: Arc<Processes>,
     pub(super) conflicts: Conflicts,
@@ -127,20 +127,20 @@ pub struct Admission {
 
 impl Admission {
     /// Sets this node's incarnations and disk. Call it before the peer listener starts.
-    pub fn set_own(&self, starts: Starts, disk: impl OwnDisk + 'static) {
-        let _ = self.own.set((starts, Box::new(disk)));
+    pub fn set_own(&self, incarnations: IncarnationLog, disk: impl OwnDisk + 'static) {
+        let _ = self.own.set((incarnations, Box::new(disk)));
     }
 
     /// Describes this node for a hello. `None` until [`Self::set_own`] is called.
     pub(super) fn hello_state(&self) -> Option<HelloState> {
-        let (starts, disk) = self.own.get()?;
+        let (incarnations, disk) = self.own.get()?;
         let DurableState { vote, last, .. } = disk.durable();
-        Some(HelloState { process: starts.newest().process, vote, last })
+        Some(HelloState { process: incarnations.current().process, vote, last })
     }
 
     /// Returns the incarnation of this process.
-    pub(super) fn start(&self) -> Start {
-        self.own.get().map(|(starts, _)| starts.newest()).unwrap_or_default()
+    pub(super) fn incarnation(&self) -> Incarnation {
+        self.own.get().map(|(incarnations, _)| incarnations.current()).unwrap_or_default()
     }
 
     /// Returns this node's synced vote and committed entry.
@@ -151,12 +151,12 @@ impl Admission {
 
     /// Stores the incarnations in the replicated state, and disconnects the processes that they
     /// supersede. Such a process reconnects, and the handshake then tells it to exit.
-    pub(crate) fn set_recorded(&self, starts: BTreeMap<NodeId, Start>) {
-        self.processes.disconnect_superseded(&starts);
-        *lock(&self.recorded) = starts;
+    pub(crate) fn set_recorded(&self, incarnations: BTreeMap<NodeId, Incarnation>) {
+        self.processes.disconnect_superseded(&incarnations);
+        *lock(&self.recorded) = incarnations;
     }
 
-    fn recorded(&self, member: NodeId) -> Option<Start> {
+    fn recorded(&self, member: NodeId) -> Option<Incarnation> {
         lock(&self.recorded).get(&member).copied()
     }
 
@@ -165,29 +165,36 @@ impl Admission {
     /// An incarnation is also recorded again after a duplicate of it was rejected. A clone that was
     /// made in an idle cluster lacks nothing, so it has no reason to exit. The original
     /// acknowledges the new entry, which makes the clone stale.
-    pub(crate) fn starts_to_record(&self, own: NodeId) -> Vec<(NodeId, Start)> {
+    pub(crate) fn incarnations_to_record(&self, own: NodeId) -> Vec<(NodeId, Incarnation)> {
         let duplicated = self.processes.take_duplicated();
-        let mut starts = self.processes.confirmed();
-        starts.push((own, self.start()));
-        starts.retain(|(member, start)| {
-            start.number > 0
-                && (self.recorded(*member) != Some(*start) || duplicated.contains(member))
+        let mut incarnations = self.processes.confirmed();
+        incarnations.push((own, self.incarnation()));
+        incarnations.retain(|(member, incarnation)| {
+            incarnation.number > 0
+                && (self.recorded(*member) != Some(*incarnation) || duplicated.contains(member))
         });
-        starts
+        incarnations
     }
 
     /// Returns the incarnations that this node has recorded or is connected to.
-    pub(super) fn known_starts(&self) -> Vec<(NodeId, Start)> {
-        let mut starts = self.processes.confirmed();
-        starts.extend(lock(&self.recorded).iter().map(|(member, start)| (*member, *start)));
-        starts
+    pub(super) fn known_incarnations(&self) -> Vec<(NodeId, Incarnation)> {
+        let mut incarnations = self.processes.confirmed();
+        incarnations.extend(
+            lock(&self.recorded).iter().map(|(member, incarnation)| (*member, *incarnation)),
+        );
+        incarnations
     }
 
     /// Builds the report for a peer.
     pub(super) fn report(&self, to: NodeId) -> PeerReport {
         let durable = self.durable_mark();
         let yours = self.memory.of(to, durable.entry);
-        PeerReport { start: self.start(), durable, yours, your_start: self.recorded(to) }
+        PeerReport {
+            incarnation: self.incarnation(),
+            durable,
+            yours,
+            your_incarnation: self.recorded(to),
+        }
     }
 
     /// Compares a peer's report with the disk of this node, whose id is `own`.
@@ -196,8 +203,8 @@ impl Admission {
         own: NodeId,
         report: &PeerReport,
     ) -> Result<(), Contradiction> {
-        let Some((starts, disk)) = self.own.get() else { return Ok(()) };
-        rule::check_report(own, starts, disk.as_ref(), report)
+        let Some((incarnations, disk)) = self.own.get() else { return Ok(()) };
+        rule::check_report(own, incarnations, disk.as_ref(), report)
     }
 
     /// Checks a peer below feature level 6 for a reverted disk. Such a peer exchanges no reports

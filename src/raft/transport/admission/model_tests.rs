@@ -15,8 +15,8 @@
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
+use oarlock_storage::incarnation::{Incarnation, IncarnationLog};
 use oarlock_storage::log::DurableState;
-use oarlock_storage::starts::{Start, Starts};
 use oarlock_storage::types::{LogId, Vote};
 use openraft::vote::RaftLeaderId;
 
@@ -31,7 +31,7 @@ const MEMBERS: usize = 3;
 type Leadership = (u8, u8);
 
 /// An incarnation number and a process id.
-type Incarnation = (u8, u8);
+type ModelIncarnation = (u8, u8);
 
 /// A part of the rule that a run leaves out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +52,7 @@ enum Flaw {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Entry {
     leadership: Leadership,
-    records: [(u8, Incarnation); 2],
+    records: [(u8, ModelIncarnation); 2],
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -100,9 +100,9 @@ fn log_id(leadership: Leadership, length: usize) -> Option<LogId> {
     (length > 0).then(|| LogId::new(vote(leadership).leader_id().to_committed(), length as u64))
 }
 
-fn start(incarnation: Incarnation) -> Start {
+fn start(incarnation: ModelIncarnation) -> Incarnation {
     let (number, process) = incarnation;
-    Start { number: number.into(), process: process.into() }
+    Incarnation { number: number.into(), process: process.into() }
 }
 
 fn mark(position: Position) -> DurableMark {
@@ -115,15 +115,15 @@ impl Disk {
         (self.vote, (self.log.last().map_or((0, 0), |entry| entry.leadership), self.log.len()))
     }
 
-    fn incarnation(&self) -> Incarnation {
+    fn incarnation(&self) -> ModelIncarnation {
         (self.processes.len().try_into().unwrap(), *self.processes.last().unwrap())
     }
 
-    fn starts(&self) -> Starts {
+    fn incarnations(&self) -> IncarnationLog {
         (1..).zip(&self.processes).map(|(number, process)| start((number, *process))).collect()
     }
 
-    fn recorded(&self, member: usize) -> Option<Incarnation> {
+    fn recorded(&self, member: usize) -> Option<ModelIncarnation> {
         let records = self.log.iter().rev().flat_map(|entry| entry.records);
         records.into_iter().find(|(id, _)| usize::from(*id) == member).map(|(_, it)| it)
     }
@@ -238,17 +238,17 @@ impl World {
         let member = own % MEMBERS;
         let theirs = self.disk(peer);
         let mut report = PeerReport {
-            start: start(theirs.incarnation()),
+            incarnation: start(theirs.incarnation()),
             durable: mark(theirs.position()),
             yours: mark(self.machines[peer].seen[member]),
-            your_start: theirs.recorded(member).map(start),
+            your_incarnation: theirs.recorded(member).map(start),
         };
         match flaw {
             Flaw::IgnoresHistory => report.durable.entry = None,
             Flaw::IgnoresMemory => report.yours = DurableMark::default(),
             _ => {}
         }
-        rule::check_report(member as u64, &self.disk(own).starts(), self.disk(own), &report)
+        rule::check_report(member as u64, &self.disk(own).incarnations(), self.disk(own), &report)
     }
 
     /// Runs a handshake, and returns whether both sides accept.
@@ -260,7 +260,7 @@ impl World {
         flaw: Flaw,
     ) -> Result<bool, &'static str> {
         let incumbent = |it: &usize| ((it % MEMBERS) as u64, start(self.disk(*it).incarnation()));
-        let answering: BTreeMap<u64, Start> = reachable.iter().map(incumbent).collect();
+        let answering: BTreeMap<u64, Incarnation> = reachable.iter().map(incumbent).collect();
         let recorded = |member| Some((member as u64, start(self.disk(dialer).recorded(member)?)));
         let members = if flaw == Flaw::IgnoresKnownStarts { 0 } else { MEMBERS };
         let known: Vec<_> = (0..members).filter_map(recorded).collect();

@@ -9,22 +9,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use oarlock_service::call::NodeId;
+use oarlock_service::rpc::messages::NodeId;
+use oarlock_storage::incarnation::Incarnation;
 use oarlock_storage::mutex::lock;
-use oarlock_storage::starts::Start;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::rule;
 use crate::clock;
 
-/// How long a restarted peer waits for this node to redial its address and find it there.
+/// Time that a restarted peer waits for this node to redial its address and find it there.
 const REDIAL_WAIT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The process whose connections are currently accepted for a member.
 struct AdmittedProcess {
-    start: Start,
+    incarnation: Incarnation,
     connections: usize,
     /// Whether the process has accepted this node, too. Until then it may still find out that it is
     /// a copy, so its incarnation must not be recorded.
@@ -35,7 +35,7 @@ struct AdmittedProcess {
 #[derive(Default)]
 struct State {
     /// The process that answers at each member's address. Absent if the address is silent.
-    incumbents: BTreeMap<NodeId, Start>,
+    incumbents: BTreeMap<NodeId, Incarnation>,
     admitted: BTreeMap<NodeId, AdmittedProcess>,
     /// Members for which a process was rejected since [`Processes::take_duplicated`].
     duplicated: BTreeSet<NodeId>,
@@ -90,11 +90,11 @@ pub(in crate::transport) async fn displaced(guard: Option<&ConnectionGuard>) {
 impl Processes {
     /// Records the process that answered at a member's address. A welcome carries no incarnation
     /// number (zero), so it does not overwrite the number from an earlier report.
-    pub(in crate::transport) fn set_incumbent(&self, peer: NodeId, start: Start) {
+    pub(in crate::transport) fn set_incumbent(&self, peer: NodeId, incarnation: Incarnation) {
         let mut state = lock(&self.0);
-        let incumbent = state.incumbents.entry(peer).or_insert(start);
-        if incumbent.process != start.process || start.number > 0 {
-            *incumbent = start;
+        let incumbent = state.incumbents.entry(peer).or_insert(incarnation);
+        if incumbent.process != incarnation.process || incarnation.number > 0 {
+            *incumbent = incarnation;
         }
     }
 
@@ -104,7 +104,10 @@ impl Processes {
     }
 
     pub(in crate::transport) fn is_incumbent(&self, peer: NodeId, process: u64) -> bool {
-        lock(&self.0).incumbents.get(&peer).is_some_and(|start| start.process == process)
+        lock(&self.0)
+            .incumbents
+            .get(&peer)
+            .is_some_and(|incarnation| incarnation.process == process)
     }
 
     /// Admits a connection of a process, or returns `None` if the process is a duplicate.
@@ -113,18 +116,18 @@ impl Processes {
     pub(in crate::transport) async fn admit(
         self: &Arc<Self>,
         peer: NodeId,
-        start: Start,
-        known: &[(NodeId, Start)],
-        own: (NodeId, Start),
+        incarnation: Incarnation,
+        known: &[(NodeId, Incarnation)],
+        own: (NodeId, Incarnation),
     ) -> Option<ConnectionGuard> {
         let deadline = clock::timer_now() + REDIAL_WAIT;
         loop {
-            if let Some(displaced) = self.try_admit(peer, start, known, own) {
+            if let Some(displaced) = self.try_admit(peer, incarnation, known, own) {
                 let processes = Arc::clone(self);
                 return Some(ConnectionGuard {
                     processes,
                     peer,
-                    process: start.process,
+                    process: incarnation.process,
                     displaced,
                 });
             }
@@ -139,18 +142,18 @@ impl Processes {
     fn try_admit(
         &self,
         peer: NodeId,
-        start: Start,
-        known: &[(NodeId, Start)],
-        own: (NodeId, Start),
+        incarnation: Incarnation,
+        known: &[(NodeId, Incarnation)],
+        own: (NodeId, Incarnation),
     ) -> Option<CancellationToken> {
         let mut state = lock(&self.0);
         let mut answering = state.incumbents.clone();
         answering.extend([own]);
-        if !rule::may_act(peer, start, known, &answering) {
+        if !rule::may_act(peer, incarnation, known, &answering) {
             return None;
         }
         if let Some(other) = state.admitted.get(&peer)
-            && other.start.process != start.process
+            && other.incarnation.process != incarnation.process
         {
             // Of two processes that are both not at the member's address, the first one stays.
             if !answering.contains_key(&peer) {
@@ -160,7 +163,7 @@ impl Processes {
             state.admitted.remove(&peer);
         }
         let admitted = state.admitted.entry(peer).or_insert_with(|| AdmittedProcess {
-            start,
+            incarnation,
             connections: 0,
             is_confirmed: false,
             displaced: CancellationToken::new(),
@@ -170,9 +173,12 @@ impl Processes {
     }
 
     /// Closes the connections of each process that a recorded incarnation supersedes.
-    pub(super) fn disconnect_superseded(&self, recorded: &BTreeMap<NodeId, Start>) {
+    pub(super) fn disconnect_superseded(&self, recorded: &BTreeMap<NodeId, Incarnation>) {
         lock(&self.0).admitted.retain(|peer, admitted| {
-            if recorded.get(peer).is_some_and(|start| rule::supersedes(*start, admitted.start)) {
+            if recorded
+                .get(peer)
+                .is_some_and(|incarnation| rule::supersedes(*incarnation, admitted.incarnation))
+            {
                 admitted.displaced.cancel();
             }
             !admitted.displaced.is_cancelled()
@@ -180,10 +186,10 @@ impl Processes {
     }
 
     /// Returns the incarnation of each process with which both sides completed the handshake.
-    pub(super) fn confirmed(&self) -> Vec<(NodeId, Start)> {
+    pub(super) fn confirmed(&self) -> Vec<(NodeId, Incarnation)> {
         let state = lock(&self.0);
         let confirmed = state.admitted.iter().filter(|(_, admitted)| admitted.is_confirmed);
-        confirmed.map(|(peer, admitted)| (*peer, admitted.start)).collect()
+        confirmed.map(|(peer, admitted)| (*peer, admitted.incarnation)).collect()
     }
 
     /// Returns the members for which a process was rejected since the last call.
@@ -196,67 +202,73 @@ impl Processes {
 mod tests {
     use super::*;
 
-    const OWN: (NodeId, Start) = (3, start(1, 30));
+    const OWN: (NodeId, Incarnation) = (3, incarnation(1, 30));
 
-    const fn start(number: u64, process: u64) -> Start {
-        Start { number, process }
+    const fn incarnation(number: u64, process: u64) -> Incarnation {
+        Incarnation { number, process }
     }
 
-    async fn admit(processes: &Arc<Processes>, start: Start) -> Option<ConnectionGuard> {
-        processes.admit(2, start, &[], OWN).await
+    async fn admit(
+        processes: &Arc<Processes>,
+        incarnation: Incarnation,
+    ) -> Option<ConnectionGuard> {
+        processes.admit(2, incarnation, &[], OWN).await
     }
 
     #[tokio::test(start_paused = true)]
     async fn incumbent_is_not_displaced_however_long_it_was_silent() {
         let processes = Arc::<Processes>::default();
-        processes.set_incumbent(2, start(1, 20));
-        let original = admit(&processes, start(1, 20)).await.expect("the incumbent");
+        processes.set_incumbent(2, incarnation(1, 20));
+        let original = admit(&processes, incarnation(1, 20)).await.expect("the incumbent");
         sleep(Duration::from_hours(1)).await;
-        assert!(admit(&processes, start(2, 21)).await.is_none());
+        assert!(admit(&processes, incarnation(2, 21)).await.is_none());
         assert!(!original.displaced.is_cancelled());
         assert_eq!(processes.take_duplicated(), [2].into(), "the leader has to write an entry");
         drop(original);
-        assert!(admit(&processes, start(2, 21)).await.is_none(), "the original may reconnect");
+        assert!(
+            admit(&processes, incarnation(2, 21)).await.is_none(),
+            "the original may reconnect"
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn restarted_process_displaces_its_predecessor_once_it_answers_at_the_address() {
         let processes = Arc::<Processes>::default();
-        processes.set_incumbent(2, start(1, 20));
-        let old = admit(&processes, start(1, 20)).await.expect("the incumbent");
+        processes.set_incumbent(2, incarnation(1, 20));
+        let old = admit(&processes, incarnation(1, 20)).await.expect("the incumbent");
         let redial = async {
             sleep(REDIAL_WAIT / 2).await;
-            processes.set_incumbent(2, start(0, 21));
+            processes.set_incumbent(2, incarnation(0, 21));
         };
-        let (new, ()) = tokio::join!(admit(&processes, start(2, 21)), redial);
+        let (new, ()) = tokio::join!(admit(&processes, incarnation(2, 21)), redial);
         let new = new.expect("it is the incumbent now");
         displaced(Some(&old)).await;
         drop(old);
         assert_eq!(processes.confirmed(), [], "it may still find out that it is a copy");
         new.confirm();
-        assert_eq!(processes.confirmed(), [(2, start(2, 21))]);
+        assert_eq!(processes.confirmed(), [(2, incarnation(2, 21))]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn first_process_from_another_address_stays_while_the_address_is_silent() {
         let processes = Arc::<Processes>::default();
-        let moved = admit(&processes, start(2, 21)).await.expect("the member may have moved");
-        assert!(admit(&processes, start(2, 22)).await.is_none());
+        let moved = admit(&processes, incarnation(2, 21)).await.expect("the member may have moved");
+        assert!(admit(&processes, incarnation(2, 22)).await.is_none());
         drop(moved);
-        assert!(admit(&processes, start(2, 22)).await.is_some());
+        assert!(admit(&processes, incarnation(2, 22)).await.is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn process_from_another_address_must_not_supersede_an_incumbent() {
         let processes = Arc::<Processes>::default();
-        processes.set_incumbent(1, start(4, 10));
-        processes.set_incumbent(1, start(0, 10));
-        let newcomer = start(2, 21);
-        for clone in [(1, start(5, 11)), (1, start(4, 11)), (3, start(2, 31))] {
-            assert!(processes.admit(2, newcomer, &[clone], OWN).await.is_none(), "{clone:?}");
+        processes.set_incumbent(1, incarnation(4, 10));
+        processes.set_incumbent(1, incarnation(0, 10));
+        let starting_node = incarnation(2, 21);
+        for clone in [(1, incarnation(5, 11)), (1, incarnation(4, 11)), (3, incarnation(2, 31))] {
+            assert!(processes.admit(2, starting_node, &[clone], OWN).await.is_none(), "{clone:?}");
         }
-        let outdated = [(1, start(3, 9)), (1, start(4, 10)), OWN];
-        assert!(processes.admit(2, newcomer, &outdated, OWN).await.is_some());
+        let outdated = [(1, incarnation(3, 9)), (1, incarnation(4, 10)), OWN];
+        assert!(processes.admit(2, starting_node, &outdated, OWN).await.is_some());
     }
 
     #[tokio::test(start_paused = true)]
@@ -264,8 +276,8 @@ mod tests {
         let processes = Arc::<Processes>::default();
         let cases = [(0, 9, false), (4, 11, true), (5, 12, true), (5, 13, false), (6, 14, false)];
         for (number, process, is_displaced) in cases {
-            let guard = admit(&processes, start(number, process)).await.expect("admitted");
-            processes.disconnect_superseded(&[(2, start(5, 13))].into());
+            let guard = admit(&processes, incarnation(number, process)).await.expect("admitted");
+            processes.disconnect_superseded(&[(2, incarnation(5, 13))].into());
             assert_eq!(guard.displaced.is_cancelled(), is_displaced, "start {number}");
         }
     }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use oarlock_service::call::NodeId;
-use oarlock_storage::starts::{Start, Starts};
+use oarlock_service::rpc::messages::NodeId;
+use oarlock_storage::incarnation::{Incarnation, IncarnationLog};
 use oarlock_storage::types::{LogId, Vote};
 
 use super::{DurableMark, OwnDisk, PeerReport};
@@ -25,7 +25,7 @@ pub(in crate::transport) enum Contradiction {
 /// A durable mark only grows, so a report that was delayed can never accuse a healthy node.
 pub(super) fn check_report(
     own: NodeId,
-    starts: &Starts,
+    incarnations: &IncarnationLog,
     disk: &dyn OwnDisk,
     report: &PeerReport,
 ) -> Result<(), Contradiction> {
@@ -38,12 +38,14 @@ pub(super) fn check_report(
     }
     check_not_behind(own, report.yours, durable.vote, durable.last)
         .map_err(Contradiction::RolledBack)?;
-    match report.your_start {
-        Some(start) if !starts.include(start) => Err(Contradiction::RolledBack(format!(
-            "{WENT_BACK}, or it is a copy: another process has acted as node {own} since, in \
+    match report.your_incarnation {
+        Some(incarnation) if !incarnations.contains(incarnation) => {
+            Err(Contradiction::RolledBack(format!(
+                "{WENT_BACK}, or it is a copy: another process has acted as node {own} since, in \
              start {} of its data directory",
-            start.number
-        ))),
+                incarnation.number
+            )))
+        }
         Some(_) | None => Ok(()),
     }
 }
@@ -92,20 +94,20 @@ pub(super) fn check_not_behind(
 /// that it knows (`known`) supersede a process that is still answering.
 pub(super) fn may_act(
     peer: NodeId,
-    start: Start,
-    known: &[(NodeId, Start)],
-    answering: &BTreeMap<NodeId, Start>,
+    incarnation: Incarnation,
+    known: &[(NodeId, Incarnation)],
+    answering: &BTreeMap<NodeId, Incarnation>,
 ) -> bool {
     if let Some(incumbent) = answering.get(&peer) {
-        return incumbent.process == start.process;
+        return incumbent.process == incarnation.process;
     }
-    !known.iter().any(|(member, start)| {
-        answering.get(member).is_some_and(|incumbent| supersedes(*start, *incumbent))
+    !known.iter().any(|(member, incarnation)| {
+        answering.get(member).is_some_and(|incumbent| supersedes(*incarnation, *incumbent))
     })
 }
 
 /// Returns whether `start` is a later incarnation than `other`, or a sibling that was started from
 /// a copy of the same directory. False if the number of `other` is unknown.
-pub(super) fn supersedes(start: Start, other: Start) -> bool {
-    other.number > 0 && start.number >= other.number && start.process != other.process
+pub(super) fn supersedes(incarnation: Incarnation, other: Incarnation) -> bool {
+    other.number > 0 && incarnation.number >= other.number && incarnation.process != other.process
 }

@@ -9,11 +9,11 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::vote::RaftLeaderId;
 
 use super::*;
-use crate::presence;
-use crate::transport::local::Local;
+use crate::startup::peer_check;
+use crate::transport::local_node::LocalNode;
 use crate::transport::rejection::WENT_BACK;
 
-const START: Start = Start { number: 1, process: 7 };
+const INCARNATION: Incarnation = Incarnation { number: 1, process: 7 };
 
 #[expect(clippy::unnecessary_wraps, reason = "every use takes an option")]
 fn entry(term: u64, index: u64) -> Option<LogId> {
@@ -29,7 +29,8 @@ fn vote(term: u64) -> Option<Vote> {
 /// Returns a node whose last entry is committed.
 fn node(vote: Option<Vote>, last: Option<LogId>) -> Admission {
     let admission = Admission::default();
-    admission.set_own([START].into_iter().collect(), DurableState { vote, last, committed: last });
+    admission
+        .set_own([INCARNATION].into_iter().collect(), DurableState { vote, last, committed: last });
     admission
 }
 
@@ -81,9 +82,9 @@ fn acknowledged_entry_counts_only_once_it_is_committed() {
 #[test]
 fn node_is_rolled_back_if_the_cluster_recorded_an_incarnation_that_it_lacks() {
     let (peer, own) = (node(None, None), node(None, None));
-    peer.set_recorded([(2, START)].into());
+    peer.set_recorded([(2, INCARNATION)].into());
     assert!(!is_rolled_back(&own, &peer));
-    peer.set_recorded([(2, Start { number: 2, process: 99 }), (3, START)].into());
+    peer.set_recorded([(2, Incarnation { number: 2, process: 99 }), (3, INCARNATION)].into());
     assert!(is_rolled_back(&own, &peer));
 }
 
@@ -106,8 +107,8 @@ async fn longer_log_detects_divergence_by_looking_up_the_peers_commit_position()
         log.save_committed(committed).await.expect("noted");
     }
     log.synced()().await.expect("synced");
-    let local = Local::new(2, Vec::new(), None);
-    presence::show(&log, None, &local, Starts::default());
+    let local = LocalNode::new(2, Vec::new(), None);
+    peer_check::register_disk(&log, None, &local, IncarnationLog::default());
     let is_diverged = |last| local.admission.check_report(2, &node(None, last).report(2)).is_err();
     assert!(is_diverged(entry(1, 2)) && is_diverged(entry(2, 3)));
     assert!(!is_diverged(entry(1, 1)) && !is_diverged(entry(3, 3)));
@@ -144,7 +145,7 @@ fn snapshot_ahead_of_the_log_is_not_a_rollback() {
 
     let leader = node(None, installed);
     leader.memory.raise(2, leader.durable_mark());
-    let local = Local::new(2, Vec::new(), None);
-    presence::show(&log, Some(snapshots), &local, Starts::default());
+    let local = LocalNode::new(2, Vec::new(), None);
+    peer_check::register_disk(&log, Some(snapshots), &local, IncarnationLog::default());
     assert_eq!(local.admission.check_report(2, &leader.report(2)), Ok(()));
 }

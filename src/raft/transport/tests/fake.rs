@@ -1,12 +1,12 @@
-//! A stand-in for Raft, nodes that serve it over loopback, and a network in memory.
+//! Test fixtures: a fake Raft, nodes that serve it on loopback, and an in-memory network.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt;
-use oarlock_service::call::NodeId;
 use oarlock_service::replicator::BoxFuture;
+use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::SubmittedState;
 use oarlock_storage::snapshot::{SnapshotFile, SnapshotReceiver, Snapshots};
@@ -21,10 +21,10 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 
 use crate::transport::NetworkFactory;
-use crate::transport::inbound::{self, Handlers};
-use crate::transport::local::Local;
+use crate::transport::local_node::LocalNode;
 use crate::transport::peers::Peers;
 use crate::transport::raft_peer::RaftPeer;
+use crate::transport::server::{self, Handlers};
 use crate::transport::stream::{Connector, Stream, Tcp};
 use crate::transport::wire::{Request, Response};
 
@@ -54,15 +54,15 @@ pub(super) fn member(id: NodeId) -> Member {
     Member { instance_id: 100 + u128::from(id), ..Member::default() }
 }
 
-/// Returns the identity of a node in a cluster that nodes 1 to 3 formed.
+/// Returns the identity of a node in a cluster that nodes 1 to 3 bootstrapped.
 pub(super) fn identity(node_id: NodeId, cluster_id: u128) -> Identity {
     let members = (1..=3).map(|id| (id, member(id))).collect();
     Identity { cluster_id, node_id, members, joined: true, invited: false }
 }
 
-/// What the fake did, in order.
+/// A request that the fake Raft received.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Did {
+pub(super) enum RaftCall {
     Appended(Option<u64>),
     Voted,
     PreVoted,
@@ -70,10 +70,10 @@ pub(super) enum Did {
     Installed(SnapshotMeta),
 }
 
-/// A Raft that agrees to everything and records the requests.
+/// A fake Raft that accepts and records all requests.
 pub(super) struct FakeRaft {
-    pub(super) did: Mutex<Vec<Did>>,
-    /// An append ends when it finds a permit here.
+    pub(super) did: Mutex<Vec<RaftCall>>,
+    /// Each append with entries waits for a permit, which simulates its fsync.
     pub(super) disk: Semaphore,
     door: Semaphore,
     pub(super) installed: Mutex<Option<SnapshotFile>>,
@@ -97,7 +97,7 @@ impl FakeRaft {
         })
     }
 
-    /// Makes the disk fast from now on.
+    /// Lets all appends complete immediately from now on.
     pub(super) fn flow(&self) {
         self.disk.add_permits(1_000_000);
     }
@@ -105,10 +105,10 @@ impl FakeRaft {
     async fn agree(&self, request: Request) -> io::Result<Response> {
         match request {
             Request::Append(rpc) => {
-                // The real Raft receives requests through a channel, which may send a task that did
-                // much at once to the back of the run queue.
+                // The real Raft receives requests through a channel, which may make a busy task
+                // yield. This semaphore has the same effect.
                 let _through = self.door.acquire().await.map_err(io::Error::other)?;
-                self.note(Did::Appended(rpc.entries.last().map(|entry| entry.log_id.index)));
+                self.note(RaftCall::Appended(rpc.entries.last().map(|entry| entry.log_id.index)));
                 // A heartbeat needs no disk.
                 if !rpc.entries.is_empty() {
                     self.disk.acquire().await.map_err(io::Error::other)?.forget();
@@ -116,29 +116,29 @@ impl FakeRaft {
                 Ok(Response::Append(AppendEntriesResponse::Success))
             }
             Request::Vote(rpc) => {
-                self.note(Did::Voted);
+                self.note(RaftCall::Voted);
                 Ok(Response::Vote(VoteResponse::new(rpc.vote, None, true)))
             }
             Request::PreVote(rpc) => {
-                self.note(Did::PreVoted);
+                self.note(RaftCall::PreVoted);
                 Ok(Response::Vote(VoteResponse::new(rpc.vote, None, false)))
             }
             Request::Transfer(_) => {
-                self.note(Did::Transferred);
+                self.note(RaftCall::Transferred);
                 Ok(Response::Transfer(Ok(())))
             }
             other => Err(io::Error::other(format!("this is not for Raft: {other:?}"))),
         }
     }
 
-    fn note(&self, did: Did) {
+    fn note(&self, did: RaftCall) {
         self.did.lock().expect("unpoisoned").push(did);
     }
 
     pub(super) fn appended(&self) -> Vec<Option<u64>> {
         let did = self.did.lock().expect("unpoisoned");
         let indexes = did.iter().filter_map(|did| match did {
-            Did::Appended(index) => Some(*index),
+            RaftCall::Appended(index) => Some(*index),
             _ => None,
         });
         indexes.collect()
@@ -146,7 +146,7 @@ impl FakeRaft {
 }
 
 impl RaftPeer for Arc<FakeRaft> {
-    fn answer(&self, request: Request) -> BoxFuture<io::Result<Response>> {
+    fn respond(&self, request: Request) -> BoxFuture<io::Result<Response>> {
         let fake = Arc::clone(self);
         async move { fake.agree(request).await }.boxed()
     }
@@ -165,7 +165,7 @@ impl RaftPeer for Arc<FakeRaft> {
         meta: SnapshotMeta,
         snapshot: SnapshotFile,
     ) -> BoxFuture<io::Result<SnapshotResponse<TypeConfig>>> {
-        self.note(Did::Installed(meta));
+        self.note(RaftCall::Installed(meta));
         *self.installed.lock().expect("unpoisoned") = Some(snapshot);
         std::future::ready(Ok(SnapshotResponse::new(vote))).boxed()
     }
@@ -175,7 +175,7 @@ impl RaftPeer for Arc<FakeRaft> {
     }
 }
 
-/// The hash of a row in snapshots, written from its definition: the store does not export its own.
+/// Reimplements the row hash of snapshots, which the storage crate does not export.
 fn row_hash(key: &[u8], value: &[u8]) -> u64 {
     const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
     let mut state = 0xcbf2_9ce4_8422_2325_u64;
@@ -210,11 +210,11 @@ pub(super) fn snapshot(dir: &Snapshots, rows: u64) -> SnapshotFile {
     writer.finish(sum).expect("finish")
 }
 
-/// A node that listens on loopback. Dropping it ends all its connections.
+/// A node that listens on loopback. Dropping it closes all its connections.
 pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) address: String,
-    pub(super) local: Arc<Local>,
+    pub(super) local: Arc<LocalNode>,
     pub(super) handlers: Arc<Handlers>,
     pub(super) raft: Arc<FakeRaft>,
     task: JoinHandle<()>,
@@ -237,10 +237,10 @@ impl Node {
     pub(super) async fn start_as(id: NodeId, identity: Option<Identity>, address: &str) -> Self {
         let listener = TcpListener::bind(address).await.expect("bind");
         let address = listener.local_addr().expect("address").to_string();
-        let local = Local::new(id, vec![(id, address.clone())], identity);
+        let local = LocalNode::new(id, vec![(id, address.clone())], identity);
         let handlers = Arc::new(Handlers::default());
         let raft = FakeRaft::new(BTreeMap::from([1, 9].map(|id| (id, member(id)))));
-        let serving = inbound::listen(listener, Arc::clone(&local), Arc::clone(&handlers));
+        let serving = server::listen(listener, Arc::clone(&local), Arc::clone(&handlers));
         let task = tokio::spawn(serving);
         Self { id, address, local, handlers, raft, task }
     }
@@ -250,7 +250,7 @@ impl Node {
         assert!(self.handlers.raft.set(Arc::new(Arc::clone(&self.raft))).is_ok());
     }
 
-    /// Kills the node and waits until nothing of it is left.
+    /// Kills the node and waits until its listener is closed.
     pub(super) async fn kill(mut self) {
         self.task.abort();
         let _cancelled = (&mut self.task).await;
@@ -268,18 +268,18 @@ pub(super) fn peers_as(
     to: NodeId,
     address: &str,
 ) -> Arc<Peers> {
-    Peers::new(Local::new(id, vec![(to, address.to_owned())], identity), Arc::new(Tcp))
+    Peers::new(LocalNode::new(id, vec![(to, address.to_owned())], identity), Arc::new(Tcp))
 }
 
-/// The network of a node whose log is empty.
+/// Creates the network factory of a node whose log is empty.
 pub(super) fn factory(peers: Arc<Peers>) -> NetworkFactory {
     NetworkFactory::new(peers, watch::channel(SubmittedState::default()).1)
 }
 
-/// A network in memory that hands the other end of each connection to the test.
-pub(super) struct Memory(mpsc::Sender<DuplexStream>);
+/// An in-memory network that passes the remote end of each connection to the test.
+pub(super) struct MemoryNetwork(mpsc::Sender<DuplexStream>);
 
-impl Memory {
+impl MemoryNetwork {
     pub(super) fn new() -> (Arc<Self>, mpsc::Receiver<DuplexStream>) {
         let (sender, receiver) = mpsc::channel(16);
         (Arc::new(Self(sender)), receiver)
@@ -291,7 +291,7 @@ pub(super) fn halves(stream: DuplexStream) -> Stream {
     Stream { reader: Box::new(reader), writer: Box::new(writer), certified: None }
 }
 
-impl Connector for Memory {
+impl Connector for MemoryNetwork {
     fn connect(
         &self,
         _to: NodeId,

@@ -1,4 +1,4 @@
-//! Forwarded calls and beacons: what a caller learns, and what the other node learns of the caller.
+//! Tests of forwarded requests, their cancellation, and beacons.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use oarlock_core::time::LeaseTime;
-use oarlock_service::call::{Call, Query, Reply, ReplyBody};
-use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::ForwardError;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::messages::{Query, ResponseBody, RpcRequest, RpcResponse};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
@@ -17,15 +17,15 @@ use crate::transport::Beacon;
 
 const LONG: Duration = Duration::from_secs(5);
 
-fn call(limit: u32) -> Call {
-    Call::Read(Query::Locks { prefix: "deploy/".to_owned(), after: None, limit })
+fn call(limit: u32) -> RpcRequest {
+    RpcRequest::Read(Query::Locks { prefix: "deploy/".to_owned(), after: None, limit })
 }
 
-fn reply(now: u64) -> Reply {
-    Reply { now: LeaseTime(now), body: ReplyBody::Fence(None) }
+fn reply(now: u64) -> RpcResponse {
+    RpcResponse { now: LeaseTime(now), body: ResponseBody::Fence(None) }
 }
 
-/// What a handler of calls did.
+/// An event in the handler of a forwarded request.
 #[derive(Debug, PartialEq, Eq)]
 enum Seen {
     Begun(u32),
@@ -41,15 +41,16 @@ impl Drop for Guard {
     }
 }
 
-/// Answers calls with their limit as the time. Each answer needs a permit.
-fn answer_calls(node: &Node) -> (Arc<Semaphore>, mpsc::Receiver<Seen>) {
+/// Installs a handler that responds with the query's limit as the lease time. Each response needs a
+/// permit.
+fn serve_calls(node: &Node) -> (Arc<Semaphore>, mpsc::Receiver<Seen>) {
     let permits = Arc::new(Semaphore::new(0));
     let (seen, seeing) = mpsc::channel(4096);
     let gate = Arc::clone(&permits);
-    let answer = move |_by: Option<String>, call: Call| {
+    let result = move |_by: Option<String>, call: RpcRequest| {
         let (gate, seen) = (Arc::clone(&gate), seen.clone());
         async move {
-            let Call::Read(Query::Locks { limit, .. }) = call else {
+            let RpcRequest::Read(Query::Locks { limit, .. }) = call else {
                 return Err(ServiceError::NoLeader);
             };
             assert_ne!(limit, u32::MAX, "a handler that panics");
@@ -60,27 +61,27 @@ fn answer_calls(node: &Node) -> (Arc<Semaphore>, mpsc::Receiver<Seen>) {
         }
         .boxed()
     };
-    assert!(node.handlers.call.set(Box::new(answer)).is_ok());
+    assert!(node.handlers.call.set(Box::new(result)).is_ok());
     (permits, seeing)
 }
 
 #[tokio::test]
-async fn calls_are_answered_out_of_order_on_one_connection() {
+async fn forwarded_requests_complete_out_of_order() {
     let node = Node::start(2).await;
     let peers = peers(&node);
     let without_service = peers.forward(2, None, call(1)).await;
     assert_eq!(without_service, Err(ForwardError::Remote(ServiceError::NotLeader(None))));
 
-    let (permits, mut seeing) = answer_calls(&node);
+    let (permits, mut seeing) = serve_calls(&node);
     let waiting = tokio::spawn({
         let peers = Arc::clone(&peers);
         async move { peers.forward(2, None, call(1)).await }
     });
     assert_eq!(seeing.recv().await, Some(Seen::Begun(1)));
-    // The first call waits. A call of another kind overtakes it.
-    let command = Call::Propose(oarlock_core::command::Command::Advance);
-    let refused = peers.forward(2, None, command).await;
-    assert_eq!(refused, Err(ForwardError::Remote(ServiceError::NoLeader)));
+    // The first request waits, and a second one overtakes it.
+    let command = RpcRequest::Propose(oarlock_core::command::Command::Advance);
+    let rejected = peers.forward(2, None, command).await;
+    assert_eq!(rejected, Err(ForwardError::Remote(ServiceError::NoLeader)));
     permits.add_permits(1);
     assert_eq!(waiting.await.expect("joined"), Ok(reply(1)));
 
@@ -91,13 +92,13 @@ async fn calls_are_answered_out_of_order_on_one_connection() {
 }
 
 #[tokio::test]
-async fn dropping_a_call_drops_its_handler() {
+async fn dropping_forwarded_request_cancels_handler() {
     let node = Node::start(2).await;
-    let (permits, mut seeing) = answer_calls(&node);
+    let (permits, mut seeing) = serve_calls(&node);
     let peers = peers(&node);
     let mut given_up = Box::pin(peers.forward(2, None, call(1)));
     tokio::select! {
-        answer = &mut given_up => panic!("it was answered: {answer:?}"),
+        result = &mut given_up => panic!("it was answered: {result:?}"),
         seen = seeing.recv() => assert_eq!(seen, Some(Seen::Begun(1))),
     }
     drop(given_up);
@@ -109,9 +110,9 @@ async fn dropping_a_call_drops_its_handler() {
 }
 
 #[tokio::test]
-async fn losing_the_connection_drops_the_handlers_of_its_calls() {
+async fn connection_loss_cancels_handlers() {
     let node = Node::start(2).await;
-    let (_permits, mut seeing) = answer_calls(&node);
+    let (_permits, mut seeing) = serve_calls(&node);
     let peers = peers(&node);
     let waiting = tokio::spawn(async move { peers.forward(2, None, call(1)).await });
     assert_eq!(seeing.recv().await, Some(Seen::Begun(1)));
@@ -122,9 +123,9 @@ async fn losing_the_connection_drops_the_handlers_of_its_calls() {
 }
 
 #[tokio::test]
-async fn a_call_is_broken_if_the_node_dies_with_it() {
+async fn peer_crash_makes_forwarded_request_ambiguous() {
     let node = Node::start(2).await;
-    let (_permits, mut seeing) = answer_calls(&node);
+    let (_permits, mut seeing) = serve_calls(&node);
     let peers = peers(&node);
     let waiting = tokio::spawn({
         let peers = Arc::clone(&peers);
@@ -133,48 +134,48 @@ async fn a_call_is_broken_if_the_node_dies_with_it() {
     assert_eq!(seeing.recv().await, Some(Seen::Begun(1)));
     let address = node.address.clone();
     node.kill().await;
-    let answer = timeout(LONG, waiting).await.expect("it ends").expect("joined");
-    assert!(matches!(answer, Err(ForwardError::Broken(_))), "{answer:?}");
+    let result = timeout(LONG, waiting).await.expect("it ends").expect("joined");
+    assert!(matches!(result, Err(ForwardError::Broken(_))), "{result:?}");
 
-    let answer = peers.forward(2, None, call(2)).await;
-    assert!(matches!(answer, Err(ForwardError::NotSent(_))), "{answer:?}");
+    let result = peers.forward(2, None, call(2)).await;
+    assert!(matches!(result, Err(ForwardError::NotSent(_))), "{result:?}");
 
     // A node that restarts at its old address is found again.
     let node = Node::start_as(2, Some(identity(2, CLUSTER)), &address).await;
     node.run_raft();
-    let (permits, _seeing) = answer_calls(&node);
+    let (permits, _seeing) = serve_calls(&node);
     permits.add_permits(1);
     assert_eq!(peers.forward(2, None, call(3)).await, Ok(reply(3)));
 }
 
 #[tokio::test]
-async fn a_handler_that_panics_breaks_its_call() {
+async fn handler_panic_makes_forwarded_request_ambiguous() {
     let node = Node::start(2).await;
-    let (_permits, _seeing) = answer_calls(&node);
-    let answer =
+    let (_permits, _seeing) = serve_calls(&node);
+    let result =
         timeout(LONG, peers(&node).forward(2, None, call(u32::MAX))).await.expect("it ends");
-    assert!(matches!(answer, Err(ForwardError::Broken(_))), "{answer:?}");
+    assert!(matches!(result, Err(ForwardError::Broken(_))), "{result:?}");
 }
 
 #[tokio::test]
-async fn a_call_is_not_sent_where_nobody_listens() {
+async fn request_to_unreachable_peer_is_not_sent() {
     // The address of a closed listener, where connections are refused.
     let free = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let address = free.local_addr().expect("address").to_string();
     drop(free);
     let peers = peers_as(1, Some(identity(1, CLUSTER)), 2, &address);
-    let answer = peers.forward(2, None, call(1)).await;
-    assert!(matches!(answer, Err(ForwardError::NotSent(_))), "{answer:?}");
-    let answer = peers.forward(7, None, call(1)).await;
-    assert_eq!(answer, Err(ForwardError::NotSent("no such member is known".to_owned())));
+    let result = peers.forward(2, None, call(1)).await;
+    assert!(matches!(result, Err(ForwardError::NotSent(_))), "{result:?}");
+    let result = peers.forward(7, None, call(1)).await;
+    assert_eq!(result, Err(ForwardError::NotSent("no such member is known".to_owned())));
 }
 
 #[tokio::test]
-async fn a_call_is_kept_from_a_node_whose_build_does_not_know_it() {
+async fn request_above_peer_feature_level_is_not_sent() {
     let node = Node::start(2).await;
-    let (_permits, _seeing) = answer_calls(&node);
+    let (_permits, _seeing) = serve_calls(&node);
     let peers = peers(&node);
-    let newer = || peers.forward(2, None, Call::Read(Query::Keys(Vec::new())));
+    let newer = || peers.forward(2, None, RpcRequest::Read(Query::Keys(Vec::new())));
     let unheard = newer().await;
     assert!(matches!(unheard, Err(ForwardError::NotSent(_))), "{unheard:?}");
     peers.local.levels.announced(2, 2);
@@ -187,9 +188,9 @@ async fn a_call_is_kept_from_a_node_whose_build_does_not_know_it() {
 }
 
 #[tokio::test]
-async fn a_member_is_found_where_the_membership_says() {
+async fn membership_updates_peer_address() {
     let node = Node::start(2).await;
-    let (permits, _seeing) = answer_calls(&node);
+    let (permits, _seeing) = serve_calls(&node);
     permits.add_permits(1);
     let peers = peers_as(1, Some(identity(1, CLUSTER)), 2, "127.0.0.1:1");
     assert!(peers.forward(2, None, call(1)).await.is_err());
@@ -200,18 +201,18 @@ async fn a_member_is_found_where_the_membership_says() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_no_member_forwards_no_calls() {
+async fn forwarded_request_from_non_member_is_rejected() {
     let node = Node::start(2).await;
-    let (permits, _seeing) = answer_calls(&node);
+    let (permits, _seeing) = serve_calls(&node);
     permits.add_permits(1);
     let stranger = peers_as(7, Some(identity(7, CLUSTER)), 2, &node.address);
-    let refused = Err(ForwardError::Remote(ServiceError::NotLeader(None)));
-    assert_eq!(stranger.forward(2, None, call(1)).await, refused);
+    let rejected = Err(ForwardError::Remote(ServiceError::NotLeader(None)));
+    assert_eq!(stranger.forward(2, None, call(1)).await, rejected);
     assert_eq!(peers(&node).forward(2, None, call(1)).await, Ok(reply(1)));
 }
 
 #[tokio::test]
-async fn beacons_reach_connected_peers_and_wait_for_nobody() {
+async fn beacons_are_sent_only_to_connected_peers() {
     let node = Node::start(2).await;
     let (heard, mut beacons) = mpsc::channel(16);
     let hear = move |beacon| heard.try_send(beacon).expect("room");

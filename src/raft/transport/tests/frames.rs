@@ -1,4 +1,4 @@
-//! Frames: gathered when they are written, limited and checked when they are read.
+//! Tests of write coalescing, and of the limits and checks on reading frames.
 
 use std::io;
 use std::pin::Pin;
@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use super::fake::{CLUSTER, Node, identity};
 use crate::transport::frame::{FrameReader, write_frames};
-use crate::transport::local::Local;
+use crate::transport::local_node::LocalNode;
 use crate::transport::wire::{
     self, Bytes, HelloReply, KIND_HELLO, KIND_REQUEST, KIND_RESPONSE, KIND_WELCOME, Purpose,
     Request, Response,
@@ -44,7 +44,7 @@ impl AsyncWrite for Writes {
 }
 
 #[tokio::test]
-async fn frames_queued_at_once_go_out_in_one_write() {
+async fn queued_frames_are_coalesced_into_one_write() {
     let (frames, queue) = mpsc::channel(1000);
     for id in 0..1000 {
         frames.try_send(wire::request(id, &Request::Ping)).expect("room");
@@ -57,7 +57,7 @@ async fn frames_queued_at_once_go_out_in_one_write() {
 }
 
 #[tokio::test]
-async fn a_large_frame_does_not_wait_to_be_gathered() {
+async fn large_frame_ends_write_coalescing() {
     let (frames, queue) = mpsc::channel(10);
     let large = vec![7; 1024 * 1024];
     for frame in [vec![1; 10], vec![2; 10], large.clone(), vec![3; 10]] {
@@ -70,7 +70,7 @@ async fn a_large_frame_does_not_wait_to_be_gathered() {
 }
 
 #[tokio::test]
-async fn frames_in_pieces_are_read_as_they_were_written() {
+async fn fragmented_frames_are_reassembled() {
     let (mut near, far) = tokio::io::duplex(7);
     let bytes = vec![9; 5000];
     let chunk = || Request::SnapshotChunk { offset: 3, bytes: Bytes(vec![9; 5000]) };
@@ -93,7 +93,7 @@ async fn frames_in_pieces_are_read_as_they_were_written() {
 }
 
 #[tokio::test]
-async fn every_damaged_bit_of_a_frame_is_noticed() {
+async fn every_bit_flip_in_frame_is_detected() {
     let good = wire::request(5, &Request::Ping);
     for bit in 0..good.len() * 8 {
         let mut bad = good.clone();
@@ -105,17 +105,17 @@ async fn every_damaged_bit_of_a_frame_is_noticed() {
 }
 
 #[tokio::test]
-async fn a_frame_of_another_kind_is_not_decoded() {
+async fn frame_of_wrong_kind_is_rejected() {
     let frame = wire::response(5, &Response::Pong);
     let mut reader = FrameReader::new(frame.as_slice(), 10_000, LONG);
     let error = reader.next::<Request>(KIND_REQUEST).await.expect_err("another kind");
     assert!(error.to_string().contains("kind"), "{error}");
 }
 
-/// Opens a connection and says hello.
+/// Opens a connection and completes the hello.
 async fn greeted(node: &Node, purpose: Purpose) -> TcpStream {
     let mut stream = TcpStream::connect(&node.address).await.expect("connect");
-    let local = Local::new(1, vec![], Some(identity(1, CLUSTER)));
+    let local = LocalNode::new(1, vec![], Some(identity(1, CLUSTER)));
     let hello = wire::frame(KIND_HELLO, 0, &local.hello(node.id, purpose));
     stream.write_all(&hello).await.expect("hello");
     let mut reader = FrameReader::new(&mut stream, 1024, LONG);
@@ -127,13 +127,13 @@ async fn greeted(node: &Node, purpose: Purpose) -> TcpStream {
 async fn assert_closed(mut stream: TcpStream) {
     let mut rest = Vec::new();
     let closed = tokio::time::timeout(LONG, stream.read_to_end(&mut rest)).await;
-    // A reset is as good: it happens when the other end leaves bytes unread.
+    // A reset is also acceptable. It occurs if the peer closes with unread data.
     let _read = closed.expect("the node hangs up");
     assert!(rest.is_empty(), "nothing is answered");
 }
 
 #[tokio::test]
-async fn an_oversized_frame_is_refused_by_its_length_alone() {
+async fn oversized_frame_is_rejected_by_header() {
     let node = Node::start(2).await;
     for (purpose, length) in
         [(Purpose::Control, u32::MAX), (Purpose::Append, 33 << 20), (Purpose::Snapshot, 2 << 20)]
@@ -147,7 +147,7 @@ async fn an_oversized_frame_is_refused_by_its_length_alone() {
 }
 
 #[tokio::test]
-async fn a_damaged_frame_ends_the_connection() {
+async fn corrupt_frame_closes_connection() {
     let node = Node::start(2).await;
     let mut stream = greeted(&node, Purpose::Control).await;
     let mut frame = wire::request(1, &Request::Ping);
@@ -158,13 +158,13 @@ async fn a_damaged_frame_ends_the_connection() {
 }
 
 #[tokio::test]
-async fn a_connection_is_only_for_what_it_was_opened_for() {
+async fn request_must_match_connection_purpose() {
     let node = Node::start(2).await;
     let mut stream = greeted(&node, Purpose::Append).await;
     stream.write_all(&wire::request(1, &Request::Probe)).await.expect("write");
     assert_closed(stream).await;
 
-    let mut stream = greeted(&node, Purpose::Birth).await;
+    let mut stream = greeted(&node, Purpose::Bootstrap).await;
     let vote = openraft::raft::VoteRequest::new(super::fake::vote(), None);
     stream.write_all(&wire::request(1, &Request::Vote(vote))).await.expect("write");
     let mut reader = FrameReader::new(&mut stream, 1024, LONG);

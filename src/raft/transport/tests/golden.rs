@@ -1,8 +1,8 @@
-//! The bytes of every peer message. Nodes of different builds exchange them, so a change needs a
-//! new `PROTOCOL`, not a new expectation.
+//! Golden bytes of every peer message. Different releases exchange these messages, so a change
+//! requires a new `PROTOCOL` and not an updated expectation.
 //!
-//! The bodies of commands and outcomes are defined by the log and the core. Each is here once,
-//! inside the message that carries it.
+//! The encoding of commands and outcomes is defined by the log and the core. Each appears here
+//! once, inside the message that carries it.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -14,15 +14,15 @@ use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{EndReason, Holder, Outcome};
 use oarlock_core::query::{KeyPage, KeyView, LeaseView, LockPage, LockView, SessionView};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::call::{
-    Call, Join, JoinToken, KnownMember, MembersCall, MembersRefusal, MembersReply, PlansCall,
-    PlansReply, Query, Reply, ReplyBody, Secret, TokenProblem, TokensCall, TokensRefusal,
-    TokensReply, Transfer,
+use oarlock_service::rpc::alarm::Alarm;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::messages::{
+    CredentialError, CredentialRequest, CredentialResponse, JoinRequest, JoinToken, JoinTokenError,
+    KnownMember, MembershipError, MembershipRequest, MembershipResponse, Query, ResponseBody,
+    RpcRequest, RpcResponse, ScheduleRequest, ScheduleResponse, Secret, TransferResult,
 };
-use oarlock_service::error::ServiceError;
-use oarlock_service::stoppage::Stoppage;
 use oarlock_storage::codec;
-use oarlock_storage::starts::Start;
+use oarlock_storage::incarnation::Incarnation;
 use oarlock_storage::types::{LogEntry, Member, Proposal, SnapshotMeta, StoredMembership};
 use openraft::raft::{
     AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
@@ -72,8 +72,8 @@ fn owner() -> Owner {
     Owner::new("me").expect("an owner")
 }
 
-fn join() -> Join {
-    Join {
+fn join() -> JoinRequest {
+    JoinRequest {
         token: JoinToken { cluster_id: 7, node_id: 4, secret: Secret(8) },
         instance_id: 101,
         peer_address: "z:1".to_owned(),
@@ -93,13 +93,18 @@ fn meta() -> SnapshotMeta {
 }
 
 fn report() -> PeerReport {
-    let start = Start { number: 3, process: 7 };
+    let incarnation = Incarnation { number: 3, process: 7 };
     let durable = DurableMark { vote: Some(vote()), entry: Some(log_id(9)) };
-    PeerReport { start, durable, yours: DurableMark::default(), your_start: Some(start) }
+    PeerReport {
+        incarnation,
+        durable,
+        yours: DurableMark::default(),
+        your_incarnation: Some(incarnation),
+    }
 }
 
 #[test]
-fn the_bytes_of_a_hello_and_its_answers_are_fixed() {
+fn hello_and_welcome_match_golden_bytes() {
     let hello = |purpose| Hello {
         protocol: PROTOCOL,
         purpose,
@@ -123,17 +128,17 @@ fn the_bytes_of_a_hello_and_its_answers_are_fixed() {
         (Purpose::Append, "00"),
         (Purpose::Control, "01"),
         (Purpose::Snapshot, "02"),
-        (Purpose::Birth, "03"),
+        (Purpose::Bootstrap, "03"),
     ]);
     let mark = HelloState { process: 7, vote: Some(vote()), last: Some(log_id(9)) };
     assert_eq!(hex(&codec::encode(&mark)), "070103010101030109");
     assert_eq!(hex(&codec::encode(&HelloState::default())), "000000");
-    let unborn = Hello { cluster_id: None, ..hello(Purpose::Birth) };
+    let unborn = Hello { cluster_id: None, ..hello(Purpose::Bootstrap) };
     assert_eq!(hex(&codec::encode(&unborn)), "0603000165020001");
 }
 
 #[test]
-fn the_bytes_of_a_request_are_fixed() {
+fn requests_match_golden_bytes() {
     let frame = wire::request(5, &Request::Ping);
     assert_eq!(hex(&frame), "01710900000005000000000000000bf1d666db");
     let commands = vec![(LeaseTime(5), Command::DetachAll)];
@@ -166,7 +171,7 @@ fn the_bytes_of_a_request_are_fixed() {
         ),
         (Request::SnapshotChunk { offset: 300, bytes: Bytes(vec![1, 0xff]) }, "05fb2c010201ff"),
         (
-            Request::Call(Call::Read(Query::Lease(LeaseId(1 << 100)))),
+            Request::Call(RpcRequest::Read(Query::Lease(LeaseId(1 << 100)))),
             "060102fe00000000000000000000000010000000",
         ),
         (Request::Cancel, "07"),
@@ -181,13 +186,13 @@ fn the_bytes_of_a_request_are_fixed() {
             "0801030114fc40420f0009",
         ),
         (Request::Probe, "09"),
-        (Request::Birth(identity(1, 7)), "0a07010301000065020000660300006701"),
+        (Request::Bootstrap(identity(1, 7)), "0a07010301000065020000660300006701"),
         (Request::Ping, "0b"),
         (Request::Join(Box::new(join())), "0c07040865037a3a3103613a32"),
-        (Request::CallAs("ab".to_owned(), Call::Position), "0d02616202"),
+        (Request::CallAs("ab".to_owned(), RpcRequest::Position), "0d02616202"),
         (Request::Report(report()), "0e030701030101010301090000010307"),
         (
-            Request::ReportWithStarts(report(), vec![(2, report().start)]),
+            Request::ReportWithIncarnations(report(), vec![(2, report().incarnation)]),
             "0f03070103010101030109000001030701020307",
         ),
         (Request::Diverged, "10"),
@@ -195,7 +200,7 @@ fn the_bytes_of_a_request_are_fixed() {
 }
 
 #[test]
-fn the_bytes_of_a_response_are_fixed() {
+fn responses_match_golden_bytes() {
     let frame = wire::response(5, &Response::Pong);
     assert_eq!(hex(&frame), "017209000000050000000000000009cc5954c6");
     let probe = ProbeReply {
@@ -203,7 +208,7 @@ fn the_bytes_of_a_response_are_fixed() {
         first_members: vec![(1, "h:1".to_owned())],
         identity: Some(identity(2, 7)),
     };
-    let reply = Reply { now: LeaseTime(5), body: ReplyBody::Outcome(Outcome::Done) };
+    let reply = RpcResponse { now: LeaseTime(5), body: ResponseBody::Outcome(Outcome::Done) };
     assert_golden(&[
         (Response::Append(AppendEntriesResponse::Success), "0000"),
         (Response::Append(AppendEntriesResponse::PartialSuccess(Some(log_id(9)))), "000101030109"),
@@ -216,11 +221,11 @@ fn the_bytes_of_a_response_are_fixed() {
         (Response::Call(Ok(reply)), "0500050000"),
         (Response::Call(Err(ServiceError::Leaving)), "050105"),
         (Response::Probe(probe), "0602010103683a310107020301000065020000660300006701"),
-        (Response::Birth(Ok(())), "0700"),
-        (Response::Birth(Err("no".to_owned())), "0701026e6f"),
+        (Response::Bootstrap(Ok(())), "0700"),
+        (Response::Bootstrap(Err("no".to_owned())), "0701026e6f"),
         (Response::Failed("no".to_owned()), "08026e6f"),
         (Response::Pong, "09"),
-        (Response::Join(Ok(MembersReply::Changed)), "0a0002"),
+        (Response::Join(Ok(MembershipResponse::Changed)), "0a0002"),
         (Response::Join(Err("no".to_owned())), "0a01026e6f"),
         (Response::Report(report(), None), "0b03070103010101030109000001030700"),
         (
@@ -231,27 +236,33 @@ fn the_bytes_of_a_response_are_fixed() {
 }
 
 #[test]
-fn the_bytes_of_a_forwarded_call_are_fixed() {
+fn forwarded_requests_match_golden_bytes() {
     assert_golden(&[
-        (Call::Propose(Command::Release { lease_id: LeaseId(9) }), "000609"),
-        (Call::Read(Query::Token(Token(300))), "0106fb2c01"),
-        (Call::Position, "02"),
-        (Call::TransferLeader(Some(2)), "030102"),
-        (Call::Members(MembersCall::Promote(4)), "040204"),
-        (Call::Tokens(TokensCall::Revoke { id: "ab".to_owned() }), "0501026162"),
-        (Call::ProposeAll(vec![Command::Release { lease_id: LeaseId(9) }]), "06010609"),
-        (Call::StateSums, "07"),
+        (RpcRequest::Propose(Command::Release { lease_id: LeaseId(9) }), "000609"),
+        (RpcRequest::Read(Query::Token(Token(300))), "0106fb2c01"),
+        (RpcRequest::Position, "02"),
+        (RpcRequest::TransferLeader(Some(2)), "030102"),
+        (RpcRequest::Members(MembershipRequest::Promote(4)), "040204"),
+        (RpcRequest::Tokens(CredentialRequest::Revoke { id: "ab".to_owned() }), "0501026162"),
+        (RpcRequest::ProposeAll(vec![Command::Release { lease_id: LeaseId(9) }]), "06010609"),
+        (RpcRequest::StateHashes, "07"),
         (
-            Call::InTurn { turn: Some(3), command: Command::Release { lease_id: LeaseId(9) } },
+            RpcRequest::LatchedTxn {
+                latch_id: Some(3),
+                command: Command::Release { lease_id: LeaseId(9) },
+            },
             "0801030609",
         ),
-        (Call::Plans(PlansCall::Remove { id: "ab".to_owned() }), "0901026162"),
+        (RpcRequest::Schedules(ScheduleRequest::Remove { id: "ab".to_owned() }), "0901026162"),
         (
-            Call::Plans(PlansCall::MakeNamed { covers: name(), plan: "ab".to_owned() }),
+            RpcRequest::Schedules(ScheduleRequest::CreateNamed {
+                covers: name(),
+                plan: "ab".to_owned(),
+            }),
             "090203612f62026162",
         ),
-        (Call::OfClients(vec![b"ab".to_vec()]), "0a01026162"),
-        (Call::Stoppages, "0b"),
+        (RpcRequest::ClientQuery(vec![b"ab".to_vec()]), "0a01026162"),
+        (RpcRequest::Alarms, "0b"),
     ]);
     assert_golden(&[
         (Query::Lock { name: name(), waiters_max: 300 }, "0003612f62fb2c01"),
@@ -292,7 +303,7 @@ fn the_bytes_of_a_forwarded_call_are_fixed() {
 }
 
 #[test]
-fn the_bytes_of_a_reply_are_fixed() {
+fn forwarded_responses_match_golden_bytes() {
     let holder = Holder {
         owner: owner(),
         mode: Mode::Shared,
@@ -331,44 +342,47 @@ fn the_bytes_of_a_reply_are_fixed() {
         end: Some(end),
     };
     assert_golden(&[
-        (ReplyBody::Outcome(Outcome::Done), "0000"),
+        (ResponseBody::Outcome(Outcome::Done), "0000"),
         (
-            ReplyBody::Lock(lock),
+            ResponseBody::Lock(lock),
             "0103612f6201026d6501fb2c0105fa060107000101000001fb2c01fb2d0100060000",
         ),
-        (ReplyBody::Locks(page), "02000103612f6206"),
-        (ReplyBody::Lease(LeaseView::Unknown), "0303"),
-        (ReplyBody::Session(SessionView::Ended { how: EndReason::SessionExpired }), "040104"),
-        (ReplyBody::Fence(Some(holder)), "0501026d6501fb2c0105fa0601070001"),
+        (ResponseBody::Locks(page), "02000103612f6206"),
+        (ResponseBody::Lease(LeaseView::Unknown), "0303"),
+        (ResponseBody::Session(SessionView::Ended { how: EndReason::SessionExpired }), "040104"),
+        (ResponseBody::Fence(Some(holder)), "0501026d6501fb2c0105fa0601070001"),
         (
-            ReplyBody::History(HistoryPage { grants: vec![], next: Some(Token(300)) }),
+            ResponseBody::History(HistoryPage { grants: vec![], next: Some(Token(300)) }),
             "060001fb2c01",
         ),
-        (ReplyBody::Grant(Some(past)), "070103612f62fb2c01026d650000fa01020102fbfb0000"),
-        (ReplyBody::Position(300), "08fb2c01"),
-        (ReplyBody::Transfer(Transfer::To(3)), "090003"),
-        (ReplyBody::Members(MembersReply::Changed), "0a02"),
-        (ReplyBody::Tokens(TokensReply::Created), "0b00"),
-        (ReplyBody::Outcomes(vec![Ok(Outcome::Done), Err(ServiceError::NoLeader)]), "0c0200000100"),
-        (ReplyBody::Keys(vec![KeyView::Free]), "0d0100"),
+        (ResponseBody::Grant(Some(past)), "070103612f62fb2c01026d650000fa01020102fbfb0000"),
+        (ResponseBody::Position(300), "08fb2c01"),
+        (ResponseBody::Transfer(TransferResult::To(3)), "090003"),
+        (ResponseBody::Members(MembershipResponse::Changed), "0a02"),
+        (ResponseBody::Tokens(CredentialResponse::Created), "0b00"),
         (
-            ReplyBody::KeyPage(KeyPage { keys: vec![(name(), KeyView::Free)], next: None }),
+            ResponseBody::Outcomes(vec![Ok(Outcome::Done), Err(ServiceError::NoLeader)]),
+            "0c0200000100",
+        ),
+        (ResponseBody::Keys(vec![KeyView::Free]), "0d0100"),
+        (
+            ResponseBody::KeyPage(KeyPage { keys: vec![(name(), KeyView::Free)], next: None }),
             "0e0103612f620000",
         ),
-        (ReplyBody::StateSums(vec![(300, 5)]), "0f01fb2c0105"),
-        (ReplyBody::Turn { id: 3, views: vec![KeyView::Free] }, "10030100"),
-        (ReplyBody::Freezes(Vec::new()), "1100"),
-        (ReplyBody::Plans(PlansReply::Removed { existed: true }), "120101"),
-        (ReplyBody::OfClients(b"ab".to_vec()), "13026162"),
-        (ReplyBody::Holder(None), "1400"),
-        (ReplyBody::FreezesOf(Vec::new()), "1500"),
-        (ReplyBody::Stoppages(vec![Stoppage::DiskFull, Stoppage::TokensExhausted]), "16020008"),
+        (ResponseBody::StateHashes(vec![(300, 5)]), "0f01fb2c0105"),
+        (ResponseBody::Conflict { id: 3, views: vec![KeyView::Free] }, "10030100"),
+        (ResponseBody::Freezes(Vec::new()), "1100"),
+        (ResponseBody::Schedules(ScheduleResponse::Removed { existed: true }), "120101"),
+        (ResponseBody::ClientQuery(b"ab".to_vec()), "13026162"),
+        (ResponseBody::Holder(None), "1400"),
+        (ResponseBody::FreezesOf(Vec::new()), "1500"),
+        (ResponseBody::Alarms(vec![Alarm::DiskFull, Alarm::TokensExhausted]), "16020008"),
     ]);
 }
 
 #[test]
-fn the_bytes_of_changes_of_the_credentials_are_fixed() {
-    let create = TokensCall::Create {
+fn credential_messages_match_golden_bytes() {
+    let create = CredentialRequest::Create {
         id: "ab".to_owned(),
         name: "n".to_owned(),
         hash: Some([1; 32]),
@@ -387,31 +401,31 @@ fn the_bytes_of_changes_of_the_credentials_are_fixed() {
             "00026162016e01010101010101010101010101010101010101010101010101010101010101010101056164\
              6d696e01fb2c010000010701090001",
         ),
-        (TokensCall::Revoke { id: "ab".to_owned() }, "01026162"),
+        (CredentialRequest::Revoke { id: "ab".to_owned() }, "01026162"),
     ]);
     assert_golden(&[
-        (TokensReply::Created, "00"),
-        (TokensReply::Revoked { existed: true }, "0101"),
-        (TokensReply::Refused(TokensRefusal::LastAdmin), "0201"),
+        (CredentialResponse::Created, "00"),
+        (CredentialResponse::Revoked { existed: true }, "0101"),
+        (CredentialResponse::Rejected(CredentialError::LastAdmin), "0201"),
     ]);
     assert_golden(&[
-        (TokensRefusal::Exists, "00"),
-        (TokensRefusal::LastAdmin, "01"),
-        (TokensRefusal::TooMany { limit: 300 }, "02fb2c01"),
-        (TokensRefusal::TooLarge, "03"),
-        (TokensRefusal::NotUpgraded, "04"),
+        (CredentialError::Exists, "00"),
+        (CredentialError::LastAdmin, "01"),
+        (CredentialError::TooMany { limit: 300 }, "02fb2c01"),
+        (CredentialError::TooLarge, "03"),
+        (CredentialError::NotUpgraded, "04"),
     ]);
 }
 
 #[test]
-fn the_bytes_of_changes_of_the_members_are_fixed() {
+fn membership_messages_match_golden_bytes() {
     let token = join().token;
     assert_golden(&[
-        (MembersCall::Invite { node_id: Some(4), ttl_ms: 300 }, "000104fb2c01"),
-        (MembersCall::Join(Box::new(join())), "0107040865037a3a3103613a32"),
-        (MembersCall::Promote(4), "0204"),
-        (MembersCall::Remove { node_id: 4, force: true }, "030401"),
-        (MembersCall::Replace { old: 1, new: 4 }, "040104"),
+        (MembershipRequest::Invite { node_id: Some(4), ttl_ms: 300 }, "000104fb2c01"),
+        (MembershipRequest::Join(Box::new(join())), "0107040865037a3a3103613a32"),
+        (MembershipRequest::Promote(4), "0204"),
+        (MembershipRequest::Remove { node_id: 4, force: true }, "030401"),
+        (MembershipRequest::Replace { old: 1, new: 4 }, "040104"),
     ]);
     let known = KnownMember {
         node_id: 4,
@@ -420,27 +434,27 @@ fn the_bytes_of_changes_of_the_members_are_fixed() {
         instance_id: 101,
     };
     assert_golden(&[
-        (MembersReply::Invited { token, expires_in_ms: 300 }, "00070408fb2c01"),
-        (MembersReply::Joined(vec![known]), "010104037a3a3103613a3265"),
-        (MembersReply::Changed, "02"),
-        (MembersReply::Refused(MembersRefusal::Busy), "0303"),
+        (MembershipResponse::Invited { token, expires_in_ms: 300 }, "00070408fb2c01"),
+        (MembershipResponse::Joined(vec![known]), "010104037a3a3103613a3265"),
+        (MembershipResponse::Changed, "02"),
+        (MembershipResponse::Rejected(MembershipError::Busy), "0303"),
     ]);
     assert_golden(&[
-        (MembersRefusal::NoSuchMember(4), "0004"),
-        (MembersRefusal::IdUsed { next: 5 }, "0105"),
-        (MembersRefusal::Behind { node_id: 4, entries: Some(300) }, "020401fb2c01"),
-        (MembersRefusal::Busy, "03"),
-        (MembersRefusal::TooFew { left: 2 }, "0402"),
-        (MembersRefusal::OutOfTouch { answer: 1, needed: 2 }, "050102"),
-        (MembersRefusal::Token(TokenProblem::Used), "0603"),
-        (MembersRefusal::IdTooHigh { highest: 9 }, "0709"),
-        (MembersRefusal::Address("a:0".to_owned()), "0803613a30"),
+        (MembershipError::NoSuchMember(4), "0004"),
+        (MembershipError::IdUsed { next: 5 }, "0105"),
+        (MembershipError::Behind { node_id: 4, entries: Some(300) }, "020401fb2c01"),
+        (MembershipError::Busy, "03"),
+        (MembershipError::TooFew { left: 2 }, "0402"),
+        (MembershipError::OutOfTouch { answer: 1, needed: 2 }, "050102"),
+        (MembershipError::Token(JoinTokenError::Used), "0603"),
+        (MembershipError::IdTooHigh { highest: 9 }, "0709"),
+        (MembershipError::Address("a:0".to_owned()), "0803613a30"),
     ]);
     assert_golden(&[
-        (TokenProblem::OtherCluster, "00"),
-        (TokenProblem::Unknown, "01"),
-        (TokenProblem::Expired, "02"),
-        (TokenProblem::Used, "03"),
-        (TokenProblem::Removed, "04"),
+        (JoinTokenError::OtherCluster, "00"),
+        (JoinTokenError::Unknown, "01"),
+        (JoinTokenError::Expired, "02"),
+        (JoinTokenError::Used, "03"),
+        (JoinTokenError::Removed, "04"),
     ]);
 }

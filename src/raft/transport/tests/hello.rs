@@ -1,13 +1,15 @@
-//! Which nodes may connect, and what refused nodes learn.
+//! Tests of the identity checks in the handshake, and of the reasons given to rejected nodes.
 
 use std::sync::Arc;
 
 use oarlock_core::command::LEVEL;
-use oarlock_service::call::{Call, Join, JoinToken, MembersReply, Query, Secret};
 use oarlock_service::replicator::{BoxFuture, ForwardError};
+use oarlock_service::rpc::messages::{
+    JoinRequest, JoinToken, MembershipResponse, Query, RpcRequest, Secret,
+};
 use oarlock_storage::identity::Identity;
+use oarlock_storage::incarnation::IncarnationLog;
 use oarlock_storage::log::DurableState;
-use oarlock_storage::starts::Starts;
 use oarlock_storage::testing::MemoryFiles;
 use oarlock_storage::types::Vote;
 use tokio::io::AsyncWriteExt;
@@ -15,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::fake::{CLUSTER, Node, identity, member, peers, peers_as};
 use crate::transport::frame::FrameReader;
-use crate::transport::local::Local;
+use crate::transport::local_node::LocalNode;
 use crate::transport::peers::Peers;
 use crate::transport::rejection::is_removal;
 use crate::transport::stream::Tcp;
@@ -23,12 +25,12 @@ use crate::transport::wire::{
     self, Hello, HelloReply, KIND_HELLO, KIND_WELCOME, PROTOCOL, Purpose, Welcome,
 };
 
-fn call() -> Call {
-    Call::Read(Query::Locks { prefix: String::new(), after: None, limit: 1 })
+fn call() -> RpcRequest {
+    RpcRequest::Read(Query::Locks { prefix: String::new(), after: None, limit: 1 })
 }
 
-/// Returns why a call could not be sent.
-async fn refusal(peers: &Peers) -> String {
+/// Returns the reason why a request could not be sent.
+async fn rejection_reason(peers: &Peers) -> String {
     match peers.forward(2, None, call()).await {
         Err(ForwardError::NotSent(why)) => why,
         other => panic!("it was sent: {other:?}"),
@@ -36,51 +38,51 @@ async fn refusal(peers: &Peers) -> String {
 }
 
 #[tokio::test]
-async fn a_node_of_another_cluster_is_refused_with_the_reason() {
+async fn peer_of_another_cluster_is_rejected() {
     let node = Node::start(2).await;
-    let why = refusal(&peers_as(1, Some(identity(1, 8)), 2, &node.address)).await;
+    let why = rejection_reason(&peers_as(1, Some(identity(1, 8)), 2, &node.address)).await;
     assert!(why.contains("it refused this node: node 1 belongs to another cluster"), "{why}");
 }
 
 #[tokio::test]
-async fn a_node_under_another_number_is_refused_with_the_reason() {
+async fn peer_with_unexpected_node_id_is_rejected() {
     let node = Node::start(3).await;
-    let why = refusal(&peers_as(1, Some(identity(1, CLUSTER)), 2, &node.address)).await;
+    let why = rejection_reason(&peers_as(1, Some(identity(1, CLUSTER)), 2, &node.address)).await;
     assert!(why.contains("it looks for node 2, this is node 3"), "{why}");
-    let why = refusal(&peers_as(3, Some(identity(3, CLUSTER)), 2, &node.address)).await;
+    let why = rejection_reason(&peers_as(3, Some(identity(3, CLUSTER)), 2, &node.address)).await;
     assert!(why.contains("it looks for node 2"), "{why}");
     let node = Node::start(2).await;
-    let why = refusal(&peers_as(2, Some(identity(2, CLUSTER)), 2, &node.address)).await;
+    let why = rejection_reason(&peers_as(2, Some(identity(2, CLUSTER)), 2, &node.address)).await;
     assert!(why.contains("it calls itself node 2, as this node does"), "{why}");
 }
 
 #[tokio::test]
-async fn a_node_that_lost_its_disk_is_refused_with_the_reason() {
+async fn peer_with_different_instance_id_is_rejected() {
     let node = Node::start(2).await;
     let mut another = identity(1, CLUSTER);
     another.members[0].1.instance_id = 999;
-    let why = refusal(&peers_as(1, Some(another), 2, &node.address)).await;
+    let why = rejection_reason(&peers_as(1, Some(another), 2, &node.address)).await;
     assert!(why.contains("formed with another disk"), "{why}");
 }
 
 #[tokio::test]
-async fn the_instance_of_a_node_that_joined_later_is_what_the_membership_says() {
+async fn instance_id_of_joined_node_is_checked_against_membership() {
     let node = Node::start(2).await;
     let joined = |instance_id| {
         let mut identity = identity(9, CLUSTER);
         identity.members.push((9, oarlock_storage::types::Member { instance_id, ..member(9) }));
         peers_as(9, Some(identity), 2, &node.address)
     };
-    let why = refusal(&joined(1)).await;
+    let why = rejection_reason(&joined(1)).await;
     assert!(why.contains("formed with another disk"), "{why}");
     let sent = joined(member(9).instance_id).forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
 }
 
 #[tokio::test]
-async fn a_member_that_was_removed_is_cut_off_and_told_for_good() {
+async fn removed_member_is_disconnected_and_rejected_permanently() {
     let node = Node::start(2).await;
-    let local = Local::new(1, vec![(2, node.address.clone())], Some(identity(1, CLUSTER)));
+    let local = LocalNode::new(1, vec![(2, node.address.clone())], Some(identity(1, CLUSTER)));
     let peers = Peers::new(Arc::clone(&local), Arc::new(Tcp));
     let sent = peers.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
@@ -91,7 +93,7 @@ async fn a_member_that_was_removed_is_cut_off_and_told_for_good() {
 
     node.local.set_removed([1, 3].into());
     let why = loop {
-        // The existing connection breaks, and the next one is refused.
+        // The existing connection closes, and the next one is rejected.
         match peers.forward(2, None, call()).await {
             Err(ForwardError::NotSent(why)) => break why,
             Err(ForwardError::Broken(_) | ForwardError::Remote(_)) | Ok(_) => {}
@@ -103,21 +105,21 @@ async fn a_member_that_was_removed_is_cut_off_and_told_for_good() {
     assert!(probed.contains("it was removed"), "{probed}");
 }
 
-/// Returns the peers of another process of node 1, which has the same on its disk.
+/// Returns the peers of a clone of node 1.
 fn process(number: u64, to: &Node) -> Arc<Peers> {
     let peers = peers(to);
-    let starts = Starts::begin(&MemoryFiles::new(), number).expect("written");
-    peers.local.admission.set_own(starts, DurableState::default());
+    let incarnations = IncarnationLog::begin(&MemoryFiles::new(), number).expect("written");
+    peers.local.admission.set_own(incarnations, DurableState::default());
     peers
 }
 
 #[tokio::test]
-async fn a_copy_that_is_refused_does_not_move_its_node_either() {
+async fn rejected_clone_cannot_change_member_address() {
     let node = Node::start(2).await;
-    let accept = |_| -> BoxFuture<_> { Box::pin(async { Ok(MembersReply::Changed) }) };
+    let accept = |_| -> BoxFuture<_> { Box::pin(async { Ok(MembershipResponse::Changed) }) };
     assert!(node.handlers.join.set(Box::new(accept)).is_ok());
     let token = JoinToken { cluster_id: CLUSTER, node_id: 1, secret: Secret(0) };
-    let request = Join {
+    let request = JoinRequest {
         token,
         instance_id: 101,
         peer_address: "127.0.0.1:9".to_owned(),
@@ -127,70 +129,70 @@ async fn a_copy_that_is_refused_does_not_move_its_node_either() {
     let sent = original.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
     let moved = original.join(2, request.clone()).await.expect("an answer");
-    assert_eq!(moved, Ok(MembersReply::Changed));
+    assert_eq!(moved, Ok(MembershipResponse::Changed));
     let refused = process(12, &node).join(2, request).await.expect_err("of a copy").to_string();
     assert!(refused.contains("another process of node 1 is connected"), "{refused}");
 }
 
 #[tokio::test]
-async fn a_copy_that_has_less_than_its_node_learns_it_from_a_peer_that_refuses_it() {
+async fn stale_clone_detects_rollback_from_rejecting_peer() {
     let node = Node::start(2).await;
-    let own = Starts::begin(&MemoryFiles::new(), 5).expect("written");
+    let own = IncarnationLog::begin(&MemoryFiles::new(), 5).expect("written");
     node.local.admission.set_own(own, DurableState::default());
     let original = process(11, &node);
     let sent = original.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
     let copy = process(12, &node);
-    assert!(refusal(&copy).await.contains("does a copy of its data run"));
+    assert!(rejection_reason(&copy).await.contains("does a copy of its data run"));
     assert_eq!(copy.local.rejection.reason(), None, "as far as anybody knows it has all");
 
     let granted = Vote::new(3, 2);
     node.local.admission.memory.voted(1, granted);
-    refusal(&copy).await;
+    rejection_reason(&copy).await;
     assert!(copy.local.rejection.reason().expect("it stops").contains("it is a copy"));
     let sent = original.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
 }
 
 #[tokio::test]
-async fn a_removed_member_is_forgotten() {
+async fn removed_member_is_dropped_from_peers() {
     let node = Node::start(2).await;
     let peers = peers(&node);
     let sent = peers.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
     peers.set_removed([2].into());
     peers.set_members([(2, &member(2))].into_iter());
-    assert!(refusal(&peers).await.contains("no such member"));
+    assert!(rejection_reason(&peers).await.contains("no such member"));
 }
 
 #[tokio::test]
-async fn nothing_but_birth_is_spoken_of_before_birth() {
+async fn node_without_identity_serves_only_bootstrap_requests() {
     let unborn = Node::start_as(2, None, "127.0.0.1:0").await;
-    let why = refusal(&peers(&unborn)).await;
+    let why = rejection_reason(&peers(&unborn)).await;
     assert!(why.contains("this node is not part of a cluster yet"), "{why}");
     let reply = peers(&unborn).probe(2).await.expect("a reply");
     assert_eq!((reply.node_id, reply.identity), (2, None));
     assert_eq!(reply.first_members, [(2, unborn.address.clone())]);
 
     let born = Node::start(2).await;
-    let why = refusal(&peers_as(1, None, 2, &born.address)).await;
+    let why = rejection_reason(&peers_as(1, None, 2, &born.address)).await;
     assert!(why.contains("node 1 is not part of a cluster yet"), "{why}");
     let reply = peers_as(1, None, 2, &born.address).probe(2).await.expect("a reply");
     assert_eq!(reply.identity, Some(identity(2, CLUSTER)));
 }
 
 #[tokio::test]
-async fn a_node_takes_calls_on_the_same_link_once_it_is_born() {
+async fn channel_works_once_peer_has_identity() {
     let node = Node::start_as(2, None, "127.0.0.1:0").await;
     let peers = peers(&node);
-    refusal(&peers).await;
+    rejection_reason(&peers).await;
     node.local.set_identity(identity(2, CLUSTER));
     let sent = peers.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
 }
 
 #[tokio::test]
-async fn an_offer_of_birth_is_accepted_again_after_a_restart() {
+async fn identity_offer_is_idempotent_across_restart() {
     let offer = |cluster| Identity { joined: false, ..identity(1, cluster) };
     let node = Node::start_as(2, None, "127.0.0.1:0").await;
     let (heard, mut offers) = tokio::sync::mpsc::channel(1);
@@ -198,21 +200,21 @@ async fn an_offer_of_birth_is_accepted_again_after_a_restart() {
         let heard = heard.try_send(identity).map_err(|error| error.to_string());
         Box::pin(std::future::ready(heard))
     };
-    assert!(node.handlers.birth.set(Box::new(accept)).is_ok());
+    assert!(node.handlers.bootstrap.set(Box::new(accept)).is_ok());
     let unborn = peers_as(1, None, 2, &node.address);
-    unborn.offer_birth(2, offer(CLUSTER)).await.expect("accepted");
+    unborn.offer_identity(2, offer(CLUSTER)).await.expect("accepted");
     assert_eq!(offers.recv().await, Some(offer(CLUSTER)));
 
-    // Restarted with its identity, the node has no handler for offers any more.
+    // After a restart with its identity, the node has no handler for offers.
     let node = Node::start_as(2, Some(identity(2, CLUSTER)), "127.0.0.1:0").await;
     let unborn = peers_as(1, None, 2, &node.address);
-    unborn.offer_birth(2, offer(CLUSTER)).await.expect("accepted");
-    let error = unborn.offer_birth(2, offer(8)).await.expect_err("another cluster");
+    unborn.offer_identity(2, offer(CLUSTER)).await.expect("accepted");
+    let error = unborn.offer_identity(2, offer(8)).await.expect_err("another cluster");
     assert!(error.to_string().contains("another cluster"), "{error}");
 }
 
 #[tokio::test]
-async fn the_one_who_connects_checks_who_answers() {
+async fn dialer_verifies_welcome() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let address = listener.local_addr().expect("address").to_string();
     let answers = [
@@ -232,14 +234,14 @@ async fn the_one_who_connects_checks_who_answers() {
     });
     let peers = peers_as(1, Some(identity(1, CLUSTER)), 2, &address);
     for (.., expected) in answers {
-        let why = refusal(&peers).await;
+        let why = rejection_reason(&peers).await;
         assert!(why.contains(expected), "{why}");
     }
     serving.await.expect("served");
 }
 
 #[tokio::test]
-async fn whoever_speaks_another_protocol_is_told() {
+async fn other_protocol_is_rejected_with_reason() {
     let node = Node::start(2).await;
     let hello = Hello {
         protocol: PROTOCOL + 1,

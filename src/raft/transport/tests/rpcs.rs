@@ -1,4 +1,4 @@
-//! Requests of openraft: sent in order, answered in order, each over the connection meant for it.
+//! Tests of Raft RPCs: their order, and the connection that each one uses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::fake::{
-    CLUSTER, Did, FakeRaft, Node, append, factory, identity, log_id, member, peers, peers_as,
+    CLUSTER, FakeRaft, Node, RaftCall, append, factory, identity, log_id, member, peers, peers_as,
     snapshot, vote,
 };
 use crate::transport::NetworkFactory;
@@ -42,7 +42,7 @@ fn heartbeat() -> AppendEntriesRequest<TypeConfig> {
 }
 
 #[tokio::test]
-async fn every_request_of_raft_is_answered() {
+async fn every_raft_rpc_gets_response() {
     let node = Node::start(2).await;
     let peers = peers(&node);
     let mut network = client(Arc::clone(&peers), &node).await;
@@ -63,8 +63,13 @@ async fn every_request_of_raft_is_answered() {
         "{answers:?}"
     );
     let did = node.raft.did.lock().expect("unpoisoned").clone();
-    let expected =
-        [Did::Voted, Did::PreVoted, Did::Transferred, Did::Appended(Some(1)), Did::Appended(None)];
+    let expected = [
+        RaftCall::Voted,
+        RaftCall::PreVoted,
+        RaftCall::Transferred,
+        RaftCall::Appended(Some(1)),
+        RaftCall::Appended(None),
+    ];
     assert_eq!(did, expected);
 }
 
@@ -75,7 +80,7 @@ async fn pipelined_appends_keep_their_order() {
     let (sent, mut input) = tokio::sync::mpsc::channel(200);
     let input = stream::poll_fn(move |context| input.poll_recv(context));
     let mut answers = network.stream_append(input, option()).await.expect("a stream");
-    // More than may be in flight at once, and none is answered yet.
+    // These exceed the in-flight limit, and none has a response yet.
     for index in 0..200 {
         sent.try_send(append(index)).expect("room");
     }
@@ -94,7 +99,7 @@ async fn pipelined_appends_keep_their_order() {
 }
 
 #[tokio::test]
-async fn an_old_answer_does_not_vouch_for_a_later_request_that_ends_where_its_own_did() {
+async fn earlier_response_with_same_last_log_id_is_suppressed() {
     let node = Node::start(2).await;
     let mut network = client(peers(&node), &node).await;
     let (sent, mut input) = tokio::sync::mpsc::channel(3);
@@ -103,7 +108,7 @@ async fn an_old_answer_does_not_vouch_for_a_later_request_that_ends_where_its_ow
     sent.try_send(append(1)).expect("room");
     let early = timeout(Duration::from_millis(100), answers.next()).await;
     assert!(early.is_err(), "the disk is slow: {early:?}");
-    // An append with only a commit index while the answer is outstanding, then a new entry.
+    // A commit-only append while the response is outstanding, and then a new entry.
     let told = AppendEntriesRequest { prev_log_id: Some(log_id(1)), entries: vec![], ..append(1) };
     sent.try_send(told).expect("room");
     sent.try_send(append(2)).expect("room");
@@ -115,10 +120,9 @@ async fn an_old_answer_does_not_vouch_for_a_later_request_that_ends_where_its_ow
     assert_eq!(answers, [Ok(Some(log_id(1))), Ok(Some(log_id(2)))], "once for both of the first");
 }
 
-/// openraft makes such a request if its thread stands still between two lines for the length of two
-/// elections.
+/// openraft builds such a request if its thread is descheduled for the duration of two elections.
 #[tokio::test]
-async fn entries_of_a_former_leadership_do_not_go_out_with_the_commit_index_of_a_later_one() {
+async fn append_from_earlier_leadership_is_not_sent() {
     let node = Node::start(2).await;
     node.raft.flow();
     let (log, newest) =
@@ -163,7 +167,7 @@ async fn votes_and_heartbeats_do_not_wait_for_appends() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_starting_or_gone_is_unreachable() {
+async fn starting_or_stopped_peer_is_unreachable() {
     let starting = Node::start_as(2, Some(identity(2, CLUSTER)), "127.0.0.1:0").await;
     let mut network = client(peers(&starting), &starting).await;
     let answer = network.vote(VoteRequest::new(vote(), None), option()).await;
@@ -180,7 +184,7 @@ async fn a_node_that_is_starting_or_gone_is_unreachable() {
 }
 
 #[tokio::test]
-async fn a_stream_of_appends_works_again_after_the_node_came_back() {
+async fn append_stream_recovers_after_peer_restart() {
     let node = Node::start(2).await;
     node.raft.flow();
     let mut network = client(peers(&node), &node).await;
@@ -201,10 +205,10 @@ fn of(file: SnapshotFile) -> SnapshotOf<TypeConfig, SnapshotFile> {
 }
 
 #[tokio::test]
-async fn a_snapshot_arrives_whole() {
+async fn snapshot_is_transferred_intact() {
     let node = Node::start(2).await;
     let source = FakeRaft::new(std::collections::BTreeMap::new());
-    // Some megabytes, and not a multiple of a piece.
+    // Several megabytes, and not a multiple of the chunk size.
     let file = snapshot(&source.snapshots, 5000);
     assert!(file.bytes() > 5_000_000);
     let mut network = client(peers(&node), &node).await;
@@ -216,11 +220,14 @@ async fn a_snapshot_arrives_whole() {
     file.read_at(&mut sent, 0).expect("read");
     installed.read_at(&mut received, 0).expect("read");
     assert!(sent == received, "the same bytes");
-    assert_eq!(*node.raft.did.lock().expect("unpoisoned"), [Did::Installed(file.meta().clone())]);
+    assert_eq!(
+        *node.raft.did.lock().expect("unpoisoned"),
+        [RaftCall::Installed(file.meta().clone())]
+    );
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_not_what_was_announced_is_not_installed() {
+async fn snapshot_that_differs_from_announcement_is_not_installed() {
     let node = Node::start(2).await;
     let source = FakeRaft::new(std::collections::BTreeMap::new());
     let other = snapshot(&source.snapshots, 10).meta().clone();
@@ -234,7 +241,7 @@ async fn a_snapshot_that_is_not_what_was_announced_is_not_installed() {
 }
 
 #[tokio::test]
-async fn a_snapshot_can_be_called_off() {
+async fn snapshot_transfer_can_be_cancelled() {
     let node = Node::start(2).await;
     let source = FakeRaft::new(std::collections::BTreeMap::new());
     let file = snapshot(&source.snapshots, 100);
@@ -245,7 +252,7 @@ async fn a_snapshot_can_be_called_off() {
 }
 
 #[tokio::test]
-async fn a_node_of_another_cluster_gets_no_snapshot() {
+async fn snapshot_is_not_sent_to_another_cluster() {
     let node = Node::start(2).await;
     let source = FakeRaft::new(std::collections::BTreeMap::new());
     let file = snapshot(&source.snapshots, 100);

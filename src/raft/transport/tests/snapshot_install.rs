@@ -1,4 +1,4 @@
-//! The installation of a snapshot in a real Raft whose disk the test moves.
+//! Tests of snapshot installation in a real Raft node with a manually driven disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::vote::RaftLeaderIdExt;
 use openraft::{EntryPayload, Membership};
 
-use crate::stepped_raft::{CLUSTER, SteppedRaft, settle};
+use crate::test_raft::{CLUSTER, TestRaft, settle};
 use crate::transport::raft_peer::RaftPeer;
 use crate::transport::wire::Request;
 
@@ -37,17 +37,17 @@ fn append(entries: std::ops::Range<u64>) -> Request {
     })
 }
 
-/// openraft ends itself if it gets the snapshot while an answer to an append waits.
+/// openraft panics if it receives the snapshot while an append response waits for the disk.
 #[tokio::test]
-async fn a_snapshot_waits_for_the_entries_that_it_replaces() {
-    let mut node = SteppedRaft::start(3).await;
+async fn snapshot_install_waits_for_unsynced_entries() {
+    let mut node = TestRaft::start(3).await;
     let peer = (node.raft.clone(), node.machine.snapshots(), node.log.synced());
-    let first = tokio::spawn(peer.answer(append(0..1)));
+    let first = tokio::spawn(peer.respond(append(0..1)));
     node.drive(first).await.expect("it is written");
 
-    // These entries are on their way to the disk, and the answer to the next request waits.
-    let entries = tokio::spawn(peer.answer(append(1..5)));
-    let heartbeat = tokio::spawn(peer.answer(append(5..5)));
+    // These entries are not synced yet, so the response to the next request waits.
+    let entries = tokio::spawn(peer.respond(append(1..5)));
+    let heartbeat = tokio::spawn(peer.respond(append(5..5)));
     while !node.writer.begin() {
         tokio::task::yield_now().await;
     }

@@ -1,5 +1,5 @@
-//! Peers that stop in the middle of an exchange: every wait must end. Time is simulated, and the
-//! network is in memory, so that no test waits for a deadline.
+//! Tests that every wait ends if a peer becomes unresponsive. Time is simulated and the network is
+//! in memory, so no test waits for a real deadline.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use oarlock_core::command::LEVEL;
-use oarlock_service::call::{Call, Query};
 use oarlock_service::replicator::ForwardError;
+use oarlock_service::rpc::messages::{Query, RpcRequest};
 use oarlock_storage::log::SubmittedState;
 use oarlock_storage::types::TypeConfig;
 use openraft::errors::RPCError;
@@ -22,31 +22,32 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 
 use super::fake::{
-    CLUSTER, FakeRaft, Memory, append, factory, halves, identity, log_id, member, snapshot, vote,
+    CLUSTER, FakeRaft, MemoryNetwork, append, factory, halves, identity, log_id, member, snapshot,
+    vote,
 };
 use crate::transport::NetworkFactory;
 use crate::transport::frame::FrameReader;
-use crate::transport::inbound::{Handlers, listen};
-use crate::transport::local::Local;
+use crate::transport::local_node::LocalNode;
 use crate::transport::peers::Peers;
+use crate::transport::server::{Handlers, listen};
 use crate::transport::stream::{Acceptor, Stream};
 use crate::transport::wire::{
     self, Hello, HelloReply, KIND_HELLO, KIND_REQUEST, KIND_RESPONSE, KIND_WELCOME, Purpose,
     Request, Response, Welcome,
 };
 
-fn call() -> Call {
-    Call::Read(Query::Locks { prefix: String::new(), after: None, limit: 1 })
+fn call() -> RpcRequest {
+    RpcRequest::Read(Query::Locks { prefix: String::new(), after: None, limit: 1 })
 }
 
 /// Node 1, and the far ends of its connections to node 2.
 fn node() -> (Arc<Peers>, mpsc::Receiver<DuplexStream>) {
-    let (memory, far) = Memory::new();
-    let local = Local::new(1, vec![(2, "node2:1".to_owned())], Some(identity(1, CLUSTER)));
+    let (memory, far) = MemoryNetwork::new();
+    let local = LocalNode::new(1, vec![(2, "node2:1".to_owned())], Some(identity(1, CLUSTER)));
     (Peers::new(local, memory), far)
 }
 
-/// Answers the hello as node 2, and nothing more.
+/// Responds to the hello as node 2, and to nothing else.
 async fn welcome(far: &mut mpsc::Receiver<DuplexStream>) -> (Purpose, FrameReader<DuplexStream>) {
     let stream = far.recv().await.expect("a connection");
     let mut reader = FrameReader::new(stream, 1024 * 1024, Duration::from_hours(1));
@@ -68,7 +69,7 @@ fn after(begun: Instant) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_never_answers_a_hello_is_not_sent_anything() {
+async fn nothing_is_sent_without_welcome() {
     let (peers, mut far) = node();
     let begun = Instant::now();
     let answer = peers.forward(2, None, call()).await;
@@ -78,7 +79,7 @@ async fn who_never_answers_a_hello_is_not_sent_anything() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_breaks_when_the_peer_answers_no_pings() {
+async fn forwarded_request_fails_when_pings_time_out() {
     let (peers, mut far) = node();
     let begun = Instant::now();
     let silent = tokio::spawn(async move {
@@ -92,7 +93,7 @@ async fn a_call_breaks_when_the_peer_answers_no_pings() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_may_wait_as_long_as_the_peer_answers_pings() {
+async fn forwarded_request_waits_while_pings_succeed() {
     let (peers, mut far) = node();
     let peer = tokio::spawn(async move {
         let (purpose, mut reader) = welcome(&mut far).await;
@@ -123,7 +124,7 @@ async fn a_call_may_wait_as_long_as_the_peer_answers_pings() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_is_stuck_in_a_full_queue_was_not_sent() {
+async fn request_blocked_by_full_queue_is_not_sent() {
     let (peers, mut far) = node();
     let silent = tokio::spawn(async move { welcome(&mut far).await });
     let (_, reader) = {
@@ -132,7 +133,7 @@ async fn a_call_that_is_stuck_in_a_full_queue_was_not_sent() {
             async move { peers.forward(2, None, call()).await }
         });
         let welcomed = silent.await.expect("welcomed");
-        // The peer reads no more: first the stream fills up, then the queue of frames.
+        // The peer stops reading. First the stream fills up, and then the frame queue.
         let mut long = Vec::new();
         for _ in 0..20_000 {
             let peers = Arc::clone(&peers);
@@ -154,7 +155,7 @@ async fn a_call_that_is_stuck_in_a_full_queue_was_not_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pre_vote_ends_by_the_deadline_of_openraft() {
+async fn pre_vote_uses_openraft_deadline() {
     let (peers, mut far) = node();
     let mut network = factory(peers).new_client(2, &member(2)).await;
     let begun = Instant::now();
@@ -166,7 +167,7 @@ async fn pre_vote_ends_by_the_deadline_of_openraft() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_connection_is_made_although_no_caller_waits_for_it() {
+async fn connection_attempt_outlives_its_callers() {
     let (peers, mut far) = node();
     let mut network = factory(peers).new_client(2, &member(2)).await;
     let option = || RPCOption::new(Duration::from_millis(100));
@@ -192,14 +193,14 @@ async fn a_slow_connection_is_made_although_no_caller_waits_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_of_appends_without_progress_is_given_up_with_its_connection() {
+async fn stalled_append_stream_closes_connection() {
     let (peers, mut far) = node();
     let mut network = factory(peers).new_client(2, &member(2)).await;
     let begun = Instant::now();
     let peer = tokio::spawn(async move {
         let (purpose, mut reader) = welcome(&mut far).await;
         assert_eq!(purpose, Purpose::Append);
-        // The first two appends are answered slowly, which is progress; the third never.
+        // The first two appends get slow responses, which is progress. The third gets none.
         for index in 0..3 {
             let id = loop {
                 let (id, request) = reader.next::<Request>(KIND_REQUEST).await.expect("a request");
@@ -214,7 +215,7 @@ async fn a_stream_of_appends_without_progress_is_given_up_with_its_connection() 
                 reader.stream_mut().write_all(&frame).await.expect("write");
             }
         }
-        // Wait until the other end hangs up.
+        // Wait until the other end disconnects.
         loop {
             if let Err(error) = reader.next::<Request>(KIND_REQUEST).await {
                 return error.kind();
@@ -233,7 +234,7 @@ async fn a_stream_of_appends_without_progress_is_given_up_with_its_connection() 
     assert_eq!(peer.await.expect("joined"), io::ErrorKind::UnexpectedEof);
 }
 
-/// Receives a snapshot on a slow disk: five seconds for a piece, and `works_for` after the last one.
+/// Receives a snapshot on a slow disk: five seconds per chunk, and `works_for` after the last one.
 async fn receive_slowly(reader: &mut FrameReader<DuplexStream>, works_for: Duration) -> io::Error {
     let (mut left, mut last) = (0, None);
     loop {
@@ -263,7 +264,7 @@ async fn receive_slowly(reader: &mut FrameReader<DuplexStream>, works_for: Durat
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_takes_as_long_as_the_peer_answers_pings() {
+async fn snapshot_transfer_waits_while_pings_succeed() {
     let (peers, mut far) = node();
     let mut network = factory(peers).new_client(2, &member(2)).await;
     let source = FakeRaft::new(BTreeMap::new());
@@ -283,8 +284,8 @@ async fn a_snapshot_takes_as_long_as_the_peer_answers_pings() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_news_of_a_commit_wait_for_the_next_entry_but_not_for_long() {
-    // Behind an outstanding answer such requests would hold it back, so they wait for it.
+async fn commit_only_append_is_delayed_briefly() {
+    // A commit-only request would suppress an outstanding response, so it waits for that response.
     let cases = [(4, 0, 4), (1_000, 0, 10), (1_000, 30, 30), (20, 30, 20)];
     for (grows_after_ms, answered_after_ms, asked_after_ms) in cases {
         let (peers, mut far) = node();
@@ -345,7 +346,7 @@ impl Acceptor for Ends {
 /// Node 2 as a listener, and a way to connect to it.
 fn listener() -> (mpsc::Sender<DuplexStream>, tokio::task::JoinHandle<()>) {
     let (sender, receiver) = mpsc::channel(16);
-    let local = Local::new(2, vec![], Some(identity(2, CLUSTER)));
+    let local = LocalNode::new(2, vec![], Some(identity(2, CLUSTER)));
     let serving = listen(Ends(receiver), local, Arc::new(Handlers::default()));
     (sender, tokio::spawn(serving))
 }
@@ -356,7 +357,7 @@ async fn hangs_up(reader: &mut FrameReader<DuplexStream>) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_says_no_hello_is_cut() {
+async fn connection_without_hello_is_closed() {
     let (connect, serving) = listener();
     let (near, far) = tokio::io::duplex(1024);
     connect.send(far).await.expect("sent");
@@ -368,12 +369,12 @@ async fn a_connection_that_says_no_hello_is_cut() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_stalls_inside_or_between_frames_is_cut() {
+async fn peer_stalling_inside_or_between_frames_is_disconnected() {
     let (connect, serving) = listener();
     for bytes in [5, 0] {
         let (mut near, far) = tokio::io::duplex(1024);
         connect.send(far).await.expect("sent");
-        let local = Local::new(1, vec![], Some(identity(1, CLUSTER)));
+        let local = LocalNode::new(1, vec![], Some(identity(1, CLUSTER)));
         let hello = wire::frame(KIND_HELLO, 0, &local.hello(2, Purpose::Control));
         near.write_all(&hello).await.expect("write");
         let mut reader = FrameReader::new(near, 1024, Duration::from_hours(1));

@@ -1,4 +1,4 @@
-//! The state of a stopped node, read from its directory.
+//! Tests of reading the state from the data directory of a stopped node.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +8,11 @@ use super::*;
 use crate::disk::DirectoryLock;
 use crate::identity::Identity;
 use crate::log::{LogOptions, LogStore};
-use crate::source::{Origin, Source, Summary};
-use crate::stopped_node::{self, StoppedNode};
+use crate::restore::source::{Origin, Source, Summary};
+use crate::restore::stopped_node::{self, StoppedNode};
 use crate::types::Vote;
 
-/// Writes the log of a node: a vote and the entries up to `last`. Then forgets those up to `purged`.
+/// Writes a log with a vote and the entries up to `last`, and purges it up to `purged`.
 async fn write_log(dir: &Path, last: u64, purged: Option<u64>) {
     let identity =
         Identity { cluster_id: CLUSTER, node_id: 3, joined: true, ..Identity::default() };
@@ -54,7 +54,7 @@ fn flip(path: &Path) {
     std::fs::write(path, bytes).expect("written");
 }
 
-/// All files below a directory with their contents.
+/// Returns all files under a directory, with their contents.
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(dir).expect("a directory") {
@@ -69,7 +69,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[tokio::test]
-async fn a_stopped_node_gives_the_state_after_its_last_entry_and_stays_as_it_is() {
+async fn stopped_node_is_read_to_last_entry_without_modification() {
     let dir = directory();
     write_snapshots(dir.path(), &[40, 80]).await;
     write_log(dir.path(), 150, Some(40)).await;
@@ -85,7 +85,7 @@ async fn a_stopped_node_gives_the_state_after_its_last_entry_and_stays_as_it_is(
 }
 
 #[tokio::test]
-async fn a_node_without_a_snapshot_has_all_of_its_state_in_the_log() {
+async fn stopped_node_without_snapshot_is_replayed_from_log() {
     let dir = directory();
     write_log(dir.path(), 60, None).await;
     let found = read(dir.path()).expect("a state");
@@ -93,7 +93,7 @@ async fn a_node_without_a_snapshot_has_all_of_its_state_in_the_log() {
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_counts_as_long_as_the_log_makes_up_for_it() {
+async fn corrupt_snapshot_is_tolerated_if_log_covers_it() {
     let dir = directory();
     write_snapshots(dir.path(), &[40, 80]).await;
     write_log(dir.path(), 90, Some(40)).await;
@@ -107,7 +107,7 @@ async fn a_damaged_snapshot_counts_as_long_as_the_log_makes_up_for_it() {
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_that_is_newer_than_the_log_is_not_forgotten() {
+async fn corrupt_snapshot_ahead_of_log_is_an_error() {
     for name in ["snapshot-1-80.osnap", "snapshot-1-80.osnap.bad"] {
         let dir = directory();
         write_snapshots(dir.path(), &[40, 80]).await;
@@ -121,7 +121,7 @@ async fn a_damaged_snapshot_that_is_newer_than_the_log_is_not_forgotten() {
 }
 
 #[tokio::test]
-async fn a_damaged_log_is_refused_with_what_to_use_instead() {
+async fn corrupt_log_is_rejected_with_alternatives() {
     let dir = directory();
     write_log(dir.path(), 150, None).await;
     flip(&dir.path().join("log/log-0000000000000001.seg"));
@@ -134,7 +134,7 @@ async fn a_damaged_log_is_refused_with_what_to_use_instead() {
 }
 
 #[tokio::test]
-async fn a_log_of_a_newer_release_is_refused_with_its_level() {
+async fn log_of_newer_feature_level_is_rejected() {
     let dir = directory();
     write_log(dir.path(), 0, None).await;
     let files = Arc::new(Disk::open(&dir.path().join("log")).expect("a directory"));
@@ -153,7 +153,7 @@ async fn a_log_of_a_newer_release_is_refused_with_its_level() {
 }
 
 #[tokio::test]
-async fn a_node_that_runs_is_not_read_and_one_that_is_read_does_not_start() {
+async fn directory_lock_excludes_reader_and_running_node() {
     let dir = directory();
     write_log(dir.path(), 5, None).await;
     let running = DirectoryLock::take(dir.path()).expect("it starts");
@@ -166,7 +166,7 @@ async fn a_node_that_runs_is_not_read_and_one_that_is_read_does_not_start() {
 }
 
 #[test]
-fn a_new_cluster_does_not_begin_in_the_directory_of_the_old_one() {
+fn restore_target_inside_source_is_rejected() {
     let dir = directory();
     let old = dir.path().join("old");
     std::fs::create_dir(&old).expect("a directory");

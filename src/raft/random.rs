@@ -1,0 +1,32 @@
+//! Random ids and seeds from the operating system.
+
+use std::cell::RefCell;
+
+/// Number of random values that one system call fetches. Every acquire needs one.
+const BATCH_SIZE: usize = 64;
+
+thread_local! {
+    /// Random values that were fetched and not used yet.
+    static RANDOM: RefCell<Vec<u128>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Returns 128 random bits. Panics if the system has no randomness, because ids would not be
+/// unique.
+pub fn random_u128() -> u128 {
+    RANDOM.with_borrow_mut(|unused| {
+        loop {
+            if let Some(number) = unused.pop() {
+                return number;
+            }
+            let mut bytes = [0; 16 * BATCH_SIZE];
+            let filled = getrandom::fill(&mut bytes);
+            assert!(filled.is_ok(), "the system has no randomness: {filled:?}");
+            unused.extend(bytes.as_chunks().0.iter().copied().map(u128::from_le_bytes));
+        }
+    })
+}
+
+/// Returns 64 random bits, for a seed or the id of an incarnation.
+pub fn random_u64() -> u64 {
+    u64::try_from(random_u128() >> 64).unwrap_or_default()
+}
