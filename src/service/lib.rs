@@ -1,25 +1,40 @@
-//! The use cases of a lock cluster, shared by every protocol. The service knows the lock rules
-//! of the core and replication behind a port; it opens no sockets and no files.
+//! The protocol-independent request path of a node: authorization, forwarding to the leader,
+//! retries, waiting in queues and lease expiry.
 //!
-//! A call passes seven steps, on one machine or on two:
+//! This crate is internal to oarlock. Its API may change in any release; applications should depend
+//! on `oarlock-client` instead.
+//!
+//! The protocols (HTTP, Redis and others) translate client requests into an
+//! [`RpcRequest`](rpc::messages::RpcRequest) and pass it to [`Service`]. The state machine in
+//! `oarlock_core` decides who gets a lock. The service sits between the two, and reaches Raft and
+//! storage only through the [`Replicator`] trait. Its own I/O is limited to the trace exporter and
+//! the system's time zone database.
+//!
+//! # The path of a request
+//!
+//! The *gateway* is the node that received the request from the client. If it is not the leader,
+//! the request crosses the network between steps 3 and 4.
 //!
 //! ```text
-//!  the node that was called: Service
-//!  1 audit     audited               called/forwarding  reports the call and its result
-//!  2 deadline  answer_in_time        called/forwarding  ends it in time, or when its credential is revoked
-//!  3 retry     ask_leader            called/forwarding  finds the leader, and decides what a lost answer means
+//!  gateway: Service
+//!  1 audit     audited               gateway/forwarding  reports the request and its result
+//!  2 deadline  call_with_deadline    gateway/forwarding  authorizes, enforces the deadline
+//!  3 retry     retry_at_leader       gateway/forwarding  finds the leader, handles lost responses
 //!
-//!  the leader: LeaderService
-//!  4 access    serve_as              leader             checks the rights of the caller again
-//!  5 quota     execute_within_quota  leader/quota       names the account to charge
-//!  6 queue     execute               leader/execute     waits while the lease stands in the queue
-//!  7 propose   propose               leader/execute     puts the command into the log
+//!  leader: LeaderService
+//!  4 access    serve_as              leader              authorizes again, with the latest records
+//!  5 quota     execute_within_quota  leader/quota        adds the account to charge
+//!  6 queue     execute               leader/execute      waits while the lease is queued
+//!  7 propose   propose               leader/execute      appends the command to the Raft log
 //! ```
-//! A [`RequestContext`](request::RequestContext) travels with the call: its caller, its deadline and its cancellation.
-//! Replication then reports each applied entry to `called/upcalls`, which wakes waiters and watchers.
 //!
-//! Every node has both. Calls reach the leader's part through `serve_as` alone, from its own node or forwarded by
-//! another one. Files that both need, such as `access` and `queries`, import neither.
+//! A [`RequestContext`](request::RequestContext) carries the caller, the deadline and the
+//! cancellation through the gateway's steps. The replicator reports each applied entry to
+//! `gateway/callbacks`, which wakes waiting requests and watchers.
+//!
+//! Every node runs both halves, since any node can become the leader. Requests enter the leader's
+//! half only through `serve_as`, whether they are local or forwarded. The modules that both halves
+//! use, such as [`access`], [`rpc`], [`schedule`] and [`telemetry`], import neither half.
 
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
@@ -57,24 +72,26 @@ mod tests;
 
 pub use rpc::messages::{REQUEST_DEADLINE, deadline_of};
 
-/// Creates random 128-bit numbers for lease and session ids. An id is the right to use the lease,
-/// so production takes the numbers from the operating system. A simulation passes its own source.
+/// Generates the random 128-bit lease and session ids.
+///
+/// Anyone who knows an id can use the lease, so production takes the numbers from the operating
+/// system. The simulation passes a seeded source.
 pub type IdSource = Box<dyn Fn() -> u128 + Send + Sync>;
 
 type SharedIds = Arc<dyn Fn() -> u128 + Send + Sync>;
 
-/// Limits of one node. They affect nothing that is replicated.
+/// Per-node limits and settings. They do not affect replicated state.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// Calls that may wait in queues at once; each costs a task and some hundred bytes. The node
-    /// rejects more as overloaded.
+    /// Maximum number of requests that wait in queues. Each costs a task and a few hundred bytes.
+    /// Further requests are rejected with `ServiceError::Overloaded`.
     pub waiting_calls_max: usize,
-    /// Streams that may be open at once: watches, holds, and waits that report their position.
+    /// Maximum number of open streams: watches, holds, and waits that report their position.
     pub streams_max: usize,
-    /// Recent events kept for watchers; each costs some hundred bytes. A watcher that is further
-    /// behind learns of a gap.
+    /// Number of recent events retained for watchers, at a few hundred bytes each. A watcher that
+    /// falls further behind is notified of a gap.
     pub events_kept_max: usize,
-    /// Whether callers need a credential even if the cluster has none yet.
+    /// Whether authentication is required even while the cluster has no credentials.
     pub auth_required: bool,
 }
 
@@ -89,7 +106,7 @@ impl Default for Options {
     }
 }
 
-/// The use cases on the node that a client called.
+/// A node's entry point for client requests, shared by all protocols.
 pub struct Service<R: Replicator> {
     leader: LeaderService<R>,
     replicator: Arc<R>,
@@ -102,20 +119,20 @@ pub struct Service<R: Replicator> {
     long_lived: Mutex<LongLivedCredentials>,
     recent_events: RecentEvents,
     free_streams: Arc<Semaphore>,
-    /// The hold times from which waits are estimated.
+    /// Recent hold times, used to estimate waits.
     pub hold_times: Arc<HoldTimes>,
-    /// The positions in the queues of locks.
+    /// Queue positions for the streams of waiting clients.
     pub queue_positions: Arc<QueuePositions<R>>,
     call_listener: OnceLock<CallListener>,
     draining: watch::Sender<bool>,
-    /// Whether this process stood still lately. The node runs its [`ProcessPauseDetector::watch`].
+    /// Detects pauses of this process. The node must run [`ProcessPauseDetector::watch`].
     pub pauses: Arc<ProcessPauseDetector>,
     this: Weak<Self>,
 }
 
 impl<R: Replicator> Service<R> {
-    /// Creates the service on top of replication. The caller then passes it to replication as its
-    /// [`ReplicationCallbacks`](replicator::ReplicationCallbacks), and runs [`Service::expire`].
+    /// Creates the service. The caller must register it with the replicator as its
+    /// [`ReplicationCallbacks`](replicator::ReplicationCallbacks), and run [`Service::expire`].
     pub fn new(
         replicator: Arc<R>,
         observer: Arc<dyn Observer>,
@@ -167,29 +184,30 @@ impl<R: Replicator> Service<R> {
         SessionId((self.ids)())
     }
 
-    /// The leader, as far as this node knows.
+    /// Returns this node's view of the leadership.
     pub fn leadership(&self) -> Leadership {
         *self.leadership.borrow()
     }
 
-    /// The observer, to which surfaces report their requests.
+    /// Returns the metrics observer, to which protocols report their requests.
     pub fn observer(&self) -> &dyn Observer {
         self.observer.as_ref()
     }
 
-    /// The recent events of this node.
+    /// Returns the buffer of recent events that watchers read.
     pub fn recent(&self) -> &RecentEvents {
         &self.recent_events
     }
 
-    /// Stops accepting calls. Waiting calls are answered at once, so that their clients continue at
-    /// another node. Other calls in progress complete.
+    /// Stops accepting requests. Queued requests fail immediately so that their clients can resume
+    /// at another node. Other requests in progress complete.
     pub fn drain(&self) {
         self.draining.send_replace(true);
     }
 
-    /// Expires what is due, completes removals of members and keeps planned freezes while this node leads. Never
-    /// returns before replication stops.
+    /// Runs the leader's background tasks whenever this node is the leader: lease expiry,
+    /// unfinished member removals, record garbage collection and scheduled freezes. Returns only
+    /// when replication stops.
     pub async fn expire(&self) {
         self.leader.expire().await;
     }

@@ -1,8 +1,9 @@
-//! The port to replication: what the service asks of it, and what it calls back into.
+//! The interface between the service and replication.
 //!
-//! `raft::RaftReplicator` implements it, and [`solo`](crate::single_node) for tests. The port is
-//! about one node: it proposes and reads here, or forwards to a given node. The service decides
-//! which node to ask.
+//! `RaftReplicator` implements [`Replicator`] in production, and
+//! [`single_node`](crate::single_node) does in tests. A replicator represents one node: it proposes
+//! and reads locally, or forwards to a given peer. Finding the leader and retrying are the
+//! service's job.
 
 use std::time::Duration;
 
@@ -19,18 +20,18 @@ use crate::rpc::messages::{
     KnownMember, MembershipError, NodeId, RpcRequest, RpcResponse, TransferResult,
 };
 
-/// The leader, as far as this node knows.
+/// A node's view of the current leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Leadership {
     pub leader_id: Option<NodeId>,
-    /// Grows with each election.
+    /// The Raft term.
     pub term: u64,
-    /// Whether this node leads and can propose: it has applied the first entry of its term, and its
-    /// lease clock runs.
+    /// Whether this node is the leader and ready to propose: it has applied the first entry of its
+    /// term, and its lease clock is running.
     pub serving_here: bool,
 }
 
-/// A member of the cluster, as the status shows it.
+/// A cluster member, as listed in the status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
     pub id: NodeId,
@@ -39,26 +40,26 @@ pub struct MemberStatus {
     /// `host:port` of its peer listener.
     pub peer_address: String,
     pub voter: bool,
-    /// The instance that must answer under this id.
+    /// The id of the only instance that may use this node id.
     pub instance_id: u128,
-    /// Log entries that the member has not acknowledged yet. Only the leader knows it.
+    /// Number of log entries that the member has not acknowledged. Only set on the leader.
     pub lag_entries: Option<u64>,
 }
 
-/// Fills the buffer from an offset of a backup, or fails.
+/// Fills a buffer with the bytes of a backup at an offset.
 pub type ReadAt = Box<dyn Fn(&mut [u8], u64) -> std::io::Result<()> + Send + Sync>;
 
-/// A consistent copy of the state with checksums. It can be read until it is dropped.
+/// A consistent, checksummed copy of the state. It stays readable until it is dropped.
 pub struct Backup {
-    /// The log position at which the state was copied.
+    /// The log index at which the state was copied.
     pub applied_index: u64,
     /// Length of the copy.
     pub bytes: u64,
-    /// Blocks while it reads from the disk.
+    /// Performs blocking disk reads.
     pub read_at: ReadAt,
 }
 
-/// What one node knows of its cluster.
+/// One node's view of its cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterStatus {
     pub cluster_id: Option<u128>,
@@ -69,39 +70,39 @@ pub struct ClusterStatus {
     pub applied_index: u64,
     pub snapshot_index: u64,
     pub members: Vec<MemberStatus>,
-    /// Time since a majority last acknowledged the leader, as far as this node knows.
+    /// Time since a quorum last acknowledged the leader, as seen by this node.
     pub quorum_age: Option<Duration>,
     /// The other members that are responsive: on the leader those that acknowledged a recent
     /// heartbeat, and on other nodes those to which a connection is up.
     pub answering: Option<Vec<NodeId>>,
-    /// Members whose state differs from that of this leader, though it should not.
+    /// Members whose state has diverged from this leader's.
     pub different: Vec<NodeId>,
     /// Members for which this node recently rejected a process that runs on copied data.
     pub conflicting: Vec<NodeId>,
     /// Whether this node was a leader that could not commit within the last five minutes.
     pub stalled_recently: bool,
-    /// Whether this node keeps the view of its state in memory, because the library that writes it hangs.
+    /// Whether the state store's backend hangs, so that this node keeps the store in memory.
     pub view_hangs: bool,
     pub level: LevelStatus,
 }
 
-/// The behaviour level of the log, and what keeps it from rising.
+/// The cluster's feature level, and the members that keep it from rising.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LevelStatus {
-    /// The level of the log, as far as this node has applied it.
+    /// The feature level of the entries that this node has applied.
     pub in_use: u16,
-    /// The highest level that the build of this node knows.
+    /// The highest feature level that this binary supports.
     pub known: u16,
-    /// The members whose setting `behaviour_level_max` is below `known`, with that setting, as far as this node has heard them.
+    /// The members known to pin `behaviour_level_max` below `known`, each with its setting.
     pub held_by: Vec<(NodeId, u16)>,
 }
 
-/// A change of the members, which replication makes.
+/// A membership change for the replicator to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberChange {
-    /// Adds a learner, and does not wait until it has caught up.
+    /// Adds a learner without waiting for it to catch up.
     Add(KnownMember),
-    /// Changes the addresses of a member. Its instance stays.
+    /// Updates a member's addresses. Its instance id does not change.
     Move(KnownMember),
     Promote(NodeId),
     Remove {
@@ -114,14 +115,14 @@ pub enum MemberChange {
     },
 }
 
-/// Why a proposal has no outcome.
+/// The reason why a proposal has no outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProposeError {
-    /// Not done: this node did not propose it.
+    /// Not applied: this node did not propose the command.
     NotDone(&'static str),
-    /// Not done: this node does not lead. The leader may be known.
+    /// Not applied: this node is not the leader. Contains the leader's id, if known.
     NotLeader(Option<NodeId>),
-    /// Perhaps done: Raft has accepted the command, and the outcome is unknown.
+    /// Raft accepted the command, which may or may not be applied.
     Unknown(&'static str),
 }
 
@@ -135,26 +136,26 @@ impl From<ProposeError> for ServiceError {
     }
 }
 
-/// Why a forwarded call has no reply.
+/// The reason why a forwarded request has no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ForwardError {
-    /// Not done: nothing was sent.
+    /// Not applied: the request was never sent.
     NotSent(String),
-    /// Perhaps done: the call was sent, and no answer came back.
+    /// The request was sent but no response arrived, so it may have been applied.
     Broken(String),
-    /// The other node answered with an error.
+    /// The peer responded with an error.
     Remote(ServiceError),
 }
 
 /// A boxed future, for calls through trait objects.
 pub type BoxFuture<T> = futures_util::future::BoxFuture<'static, T>;
 
-/// What replication calls back into. The service implements it. The methods must not block.
+/// Callbacks from the replicator into the service. They must not block.
 pub trait ReplicationCallbacks: Send + Sync + 'static {
     /// Events and outcomes of one applied entry, in log order, on every node.
     fn applied(&self, events: Vec<Event>, outcomes: &[Outcome]);
-    /// Answers a call that another node forwarded, with the id of the caller's credential.
-    /// Replication drops the future when the other node has given up.
+    /// Serves a request that a peer forwarded, with the id of the caller's credential. The
+    /// replicator drops the future if the peer cancels the request.
     fn call(
         &self,
         credential_id: Option<String>,
@@ -162,16 +163,16 @@ pub trait ReplicationCallbacks: Send + Sync + 'static {
     ) -> BoxFuture<Result<RpcResponse, ServiceError>>;
 }
 
-/// Replication, as the use cases need it.
+/// The operations that the service needs from the replication layer.
 pub trait Replicator: Send + Sync + 'static {
-    /// Proposes a command, with the lease time of its arrival. Returns once this node has applied
-    /// it.
+    /// Proposes a command, stamped with the lease time of its arrival. Returns when this node has
+    /// applied it.
     fn propose(
         &self,
         command: Command,
     ) -> impl Future<Output = Result<Outcome, ProposeError>> + Send;
 
-    /// Proposes commands that enter the log in this order. Returns one result for each.
+    /// Proposes a batch of commands in order, and returns one result per command.
     fn propose_all(
         &self,
         commands: Vec<Command>,
@@ -185,63 +186,65 @@ pub trait Replicator: Send + Sync + 'static {
         }
     }
 
-    /// Whether entries may carry commands of this behaviour level: not while a member runs a build
-    /// that cannot read them.
+    /// Whether the log accepts commands of this feature level. It does not while a member is unable
+    /// to decode them.
     fn writes_level(&self, _level: u16) -> bool {
         true
     }
 
-    /// Proposes a command and does not wait for the outcome. Keeps the order of proposals. Does
-    /// nothing if this node does not lead.
+    /// Proposes a command without waiting for its outcome. Preserves the order of proposals, and
+    /// does nothing if this node is not the leader.
     fn propose_detached(&self, command: Command);
 
-    /// Returns once a majority has confirmed after the call that this node leads, and this node has
-    /// applied everything that was committed before.
+    /// Waits until a read of the local state is linearizable: a quorum has confirmed this node's
+    /// leadership after the call, and all previously committed entries are applied.
     fn read_barrier(&self) -> impl Future<Output = Result<(), ProposeError>> + Send;
 
-    /// Copies the state of this node once it has reached this log position.
+    /// Copies the local state once it has reached `applied_index`.
     fn backup(
         &self,
         applied_index: u64,
     ) -> impl Future<Output = Result<Backup, ProposeError>> + Send;
 
-    /// Rows that this node has to write until a copy of its present state is complete.
+    /// Returns the number of rows that must be flushed before a backup of the current state is
+    /// complete.
     fn rows_to_back_up(&self) -> u64;
 
-    /// Transfers leadership to that voter, or to the one with the most complete log. Asks no voter
-    /// that has not answered lately. If the voter does not take over, the others elect a leader.
+    /// Transfers leadership to the given voter, or to the voter with the most complete log.
+    /// Unresponsive voters are never chosen. If the target does not take over, a regular election
+    /// follows.
     fn transfer_leader(
         &self,
         to: Option<NodeId>,
     ) -> impl Future<Output = Result<TransferResult, ProposeError>> + Send;
 
-    /// Changes the members and returns once that is committed. One change runs at a time. A leader
-    /// that has to remove itself transfers leadership first, and returns the new leader as an
-    /// error.
+    /// Changes the membership and waits for the commit. Only one change runs at a time. A leader
+    /// that is to be removed first transfers leadership, and returns the new leader in the error.
     fn change_members(
         &self,
         change: MemberChange,
     ) -> impl Future<Output = Result<Result<(), MembershipError>, ProposeError>> + Send;
 
-    /// Connects to a member also where it says that it is: without it there may be no majority for a
-    /// change of its address.
+    /// Also tries to reach a member at the address that it reports. Without that member, there may
+    /// be no quorum to commit its address change.
     fn expect_at(&self, _member: NodeId, _peer_address: &str) {}
 
     /// Watches the leadership.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
-    /// Reads the state of this node. The closure must return at once, because it blocks `apply`.
+    /// Reads the local state machine. The closure must be brief, because it blocks `apply`.
     fn with_machine<T>(&self, read: impl FnOnce(&Machine) -> T) -> T;
 
-    /// The lease clock. It runs on the leader; on a follower it is the time of the last applied
-    /// entry.
+    /// Returns the lease clock. It runs on the leader; on a follower it is the time of the last
+    /// applied entry.
     fn lease_now(&self) -> LeaseTime;
 
-    /// The wall clock in milliseconds since 1970. Only plans of people depend on it, never who gets a lock.
+    /// Returns the wall clock in milliseconds since the Unix epoch. Schedules depend on it, but
+    /// mutual exclusion never does.
     fn wall_ms(&self) -> u64;
 
-    /// Forwards a call to another node, with the id of the caller's credential. It has no deadline:
-    /// the service drops the future.
+    /// Forwards a request to a peer, with the id of the caller's credential. There is no timeout;
+    /// the service drops the future at the request's deadline.
     fn forward(
         &self,
         to: NodeId,
@@ -249,10 +252,10 @@ pub trait Replicator: Send + Sync + 'static {
         call: RpcRequest,
     ) -> impl Future<Output = Result<RpcResponse, ForwardError>> + Send;
 
-    /// What this node knows of its cluster.
+    /// Returns this node's view of the cluster.
     fn status(&self) -> ClusterStatus;
 
-    /// Why replication rejects new grants while this node leads.
+    /// Returns the replication alarms that block new grants while this node is the leader.
     fn alarms(&self) -> Vec<Alarm> {
         Vec::new()
     }
@@ -262,12 +265,12 @@ pub trait Replicator: Send + Sync + 'static {
         false
     }
 
-    /// Sums of the rows of this node by log index, the oldest first. Members that applied the same
-    /// entries have the same sum.
+    /// Returns pairs of log index and state hash, oldest first. Members that have applied the same
+    /// entries have the same hash.
     fn state_sums(&self) -> Vec<(u64, u64)> {
         Vec::new()
     }
 
-    /// How old the state of this node may be; `None` if unknown.
+    /// Returns an upper bound on the age of the local state, or `None` if it is unknown.
     fn staleness(&self) -> Option<Duration>;
 }

@@ -1,6 +1,7 @@
-//! A request as the service sees it: who sent it, how long its calls may take, and whether it is cancelled.
+//! The context of a client request: its caller, deadline and cancellation.
 //!
-//! A surface makes one, and passes it with each call. `called::cancelled` has what a cancel does to these calls.
+//! A protocol creates one context per client request and passes it with each service call that the
+//! request needs. `gateway::cancellation` describes the effects of a cancellation.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,48 +10,49 @@ use std::time::Duration;
 use crate::access::caller::Caller;
 use crate::rpc::messages::REQUEST_DEADLINE;
 
-/// What travels with the calls of one request.
+/// The caller, deadline and cancellation that apply to the service calls of one client request.
 #[derive(Debug)]
 pub struct RequestContext {
     pub caller: Caller,
-    /// How long each call may take, not counting the wait in a queue that it asks for.
+    /// Time limit of each call, excluding any wait in a lock's queue.
     deadline: Duration,
     cancellation: Option<Cancellation>,
-    /// For a series of calls: whether one of them has missed its deadline.
+    /// Set during a series of calls. Becomes true when one of them misses its deadline.
     is_overdue: Option<AtomicBool>,
 }
 
 impl RequestContext {
-    /// A request with the usual deadline, which cannot be cancelled.
+    /// Creates a context with the default deadline and no cancellation.
     pub fn new(caller: Caller) -> Self {
         Self { caller, deadline: REQUEST_DEADLINE, cancellation: None, is_overdue: None }
     }
 
-    /// This request with another deadline for each call.
+    /// Sets the time limit of each call.
     #[must_use]
     pub fn within(self, deadline: Duration) -> Self {
         Self { deadline, ..self }
     }
 
-    /// This request, which ends with that cancellation.
+    /// Attaches a cancellation.
     #[must_use]
     pub fn until(self, cancellation: &Cancellation) -> Self {
         Self { cancellation: Some(cancellation.clone()), ..self }
     }
 
-    /// A request of the same caller that goes on after a cancel of this one.
+    /// Returns a context with the same caller and deadline that is not cancelled with this one.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self::new(self.caller.clone()).within(self.deadline)
     }
 
-    /// Begins a series of calls whose answers the client awaits together. Once one of them misses its deadline, later
-    /// reads and acquires fail at once: the client would not wait for a deadline of each.
+    /// Starts a series of calls whose responses the client awaits together. After one call misses
+    /// its deadline, later reads and acquires fail immediately, because the client would not wait
+    /// for each of them to time out.
     pub fn begin_series(&mut self) {
         self.is_overdue = Some(AtomicBool::new(false));
     }
 
-    /// How long each call may take, not counting the wait in a queue that it asks for.
+    /// Returns the time limit of each call, excluding any wait in a lock's queue.
     pub fn deadline(&self) -> Duration {
         self.deadline
     }
@@ -71,20 +73,20 @@ impl RequestContext {
 }
 
 impl Default for RequestContext {
-    /// A request of an anonymous caller.
+    /// Creates a context for an anonymous caller.
     fn default() -> Self {
         Self::new(Caller::default())
     }
 }
 
 impl Clone for RequestContext {
-    /// The copy is part of no series.
+    /// The clone does not belong to the original's series.
     fn clone(&self) -> Self {
         Self { cancellation: self.cancellation.clone(), ..self.detached() }
     }
 }
 
-/// Ends the requests of a client that reads no more answers. Clones share the state.
+/// Signals that a client has stopped reading responses. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct Cancellation(Arc<CancellationFlags>);
 
@@ -95,7 +97,7 @@ struct CancellationFlags {
 }
 
 impl Cancellation {
-    /// Cancels for good.
+    /// Cancels the client's requests. This cannot be undone.
     pub fn cancel(&self) {
         self.0.is_cancelled.store(true, Ordering::Release);
     }
@@ -104,13 +106,14 @@ impl Cancellation {
         self.0.is_cancelled.load(Ordering::Acquire)
     }
 
-    /// Notes that an answer may name a new lock.
+    /// Records that a response may contain a new grant.
     pub(crate) fn set_may_hold(&self) {
         self.0.may_hold.store(true, Ordering::Relaxed);
     }
 
-    /// Whether an answer since the last call of this function may have named a new lock. If the client did not read that
-    /// answer, it may hold a lock without knowing.
+    /// Returns whether a response since the previous call may have contained a new grant, and
+    /// resets the flag. A client that did not read that response may hold a lock without knowing
+    /// it.
     pub fn take_may_hold(&self) -> bool {
         self.0.may_hold.swap(false, Ordering::Relaxed)
     }

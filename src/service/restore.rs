@@ -1,4 +1,5 @@
-//! What the records of a cluster become in a restore. Credentials and plans stay; the records of its members go.
+//! Adjusts the system records of a restored state. Credentials and scheduled freezes are carried
+//! over to the new cluster; the records of the old members are not.
 
 use std::collections::BTreeSet;
 
@@ -9,26 +10,26 @@ use oarlock_core::time::LeaseTime;
 use crate::auth::credential::{Credential, RECORDS};
 use crate::schedule::key_of;
 
-/// What becomes of access tokens and the rights of certificates.
+/// Whether a restore keeps the access tokens and certificate permissions of the backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccessChoice {
     Keep,
     Drop,
 }
 
-/// The credentials and plans that a restored state had.
+/// A summary of the credentials and scheduled freezes in a restored state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestoredRecords {
-    /// Each credential with the milliseconds that it has left, which are 0 once it has expired.
+    /// Each credential with its remaining lifetime in milliseconds, which is 0 if it has expired.
     pub credentials: Vec<(Credential, Option<u64>)>,
-    /// Planned freezes, which all stay.
+    /// The number of scheduled freezes. All of them are kept.
     pub plans: usize,
 }
 
-/// Keeps or drops the credentials of a restored state that was written `age_ms` ago.
+/// Keeps or drops the credentials of a restored state that was backed up `age_ms` ago.
 ///
-/// The lease clock goes on where that state left it. So each credential loses the time in between here: otherwise one that
-/// expired meanwhile would be valid again.
+/// The lease clock resumes at the time of the backup, which would revive credentials that have
+/// expired since. Each expiry is therefore made earlier by the age of the backup.
 pub fn carry_over(machine: &mut Machine, choice: AccessChoice, age_ms: u64) -> RestoredRecords {
     let now = machine.now();
     let records: Vec<(RecordKey, RecordValue)> =
@@ -43,7 +44,7 @@ pub fn carry_over(machine: &mut Machine, choice: AccessChoice, age_ms: u64) -> R
         };
         if let Some(at) = &mut credential.expires_at {
             *at = LeaseTime(at.0.saturating_sub(age_ms.saturating_mul(1_000)));
-            // The text is no longer than it was.
+            // Cannot exceed the size limit: the expiry only got smaller.
             if let Ok(text) = RecordValue::new(credential.encode().as_bytes()) {
                 machine.amend_record(&key, Some(&text));
             }
@@ -58,7 +59,8 @@ pub fn carry_over(machine: &mut Machine, choice: AccessChoice, age_ms: u64) -> R
 /// `KEPT_RECORDS`, so a chain of restores remembers all of its predecessors.
 const REPLACED: &str = "keep/replaced/";
 
-/// Records that the restored cluster replaces `cluster_id`, whose nodes then exit when they meet it.
+/// Records that the restored cluster replaces `cluster_id`. Nodes of that cluster exit when they
+/// connect to the restored one.
 pub fn record_replaced_cluster(machine: &mut Machine, cluster_id: u128) {
     let key = RecordKey::new(&format!("{REPLACED}{cluster_id:032x}"));
     if let (Ok(key), Ok(value)) = (key, RecordValue::new(b"restored")) {
@@ -91,7 +93,7 @@ mod tests {
     use crate::auth::credential::tests::credential;
     use crate::auth::index::CredentialIndex;
 
-    /// A restored state at 100 s, with credentials that expire at 50 s, 110 s, 200 s and never.
+    /// Returns a state restored at 100 s, whose credentials expire at 50 s, 110 s, 200 s and never.
     fn restored() -> Machine {
         let put = |(end_s, number): (Option<u64>, u128)| {
             let expires_at = end_s.map(|seconds| LeaseTime(seconds * 1_000_000));
@@ -124,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_credential_that_expired_since_the_backup_stays_expired() {
+    fn credential_expired_since_backup_stays_expired() {
         let mut machine = restored();
         let carried = carry_over(&mut machine, AccessChoice::Keep, 30_000);
         let mut left: Vec<_> = carried.credentials.iter().map(|(_, left_ms)| *left_ms).collect();
@@ -147,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_credentials_are_named_and_gone() {
+    fn dropped_credentials_are_reported_and_deleted() {
         let mut machine = restored();
         assert_eq!(carry_over(&mut machine, AccessChoice::Drop, 0).credentials.len(), 4);
         assert_eq!(machine.cluster_records(RECORDS).count(), 0);

@@ -1,5 +1,7 @@
-//! A replicator of one node without log and disk, for tests of the surfaces. It applies commands at
-//! once, under the clock of tokio, which tests can pause. Nothing survives a restart.
+//! An in-memory, single-node replicator for tests.
+//!
+//! It has no log and no disk, and applies each command immediately. Its clocks follow tokio's
+//! clock, which tests can pause.
 
 use std::io;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
@@ -21,14 +23,14 @@ use crate::rpc::messages::{MembershipError, NodeId, RpcRequest, RpcResponse, Tra
 use crate::telemetry::observer::NoopObserver;
 use crate::{Options, Service};
 
-/// The wall clock at the start, 2026-01-01. It is constant, so that tests are repeatable.
+/// The initial wall clock, 2026-01-01. Fixed so that tests are deterministic.
 const START_WALL_MS: u64 = 1_767_225_600_000;
 const NODE_ID: NodeId = 1;
 
-/// A cluster of one node, in memory.
+/// An in-memory cluster of one node.
 pub struct SingleNode {
     started: Instant,
-    /// The wall clock at `born`, in milliseconds since 1970.
+    /// The wall clock at `started`, in milliseconds since the Unix epoch.
     started_wall_ms: AtomicU64,
     /// The feature level at which entries are written.
     level: AtomicU16,
@@ -37,17 +39,17 @@ pub struct SingleNode {
     leadership: watch::Sender<Leadership>,
 }
 
-/// A service on a new cluster of one node. Nothing expires until the caller runs `expire`.
+/// Creates a service on a new single-node cluster. Nothing expires unless the caller runs `expire`.
 pub fn service() -> Arc<Service<SingleNode>> {
     serve(&SingleNode::new())
 }
 
-/// [`service`] on this cluster.
+/// Creates a service with default options on this node.
 pub fn serve(node: &Arc<SingleNode>) -> Arc<Service<SingleNode>> {
     serve_with(node, Options::default())
 }
 
-/// Starts the service of a single node with these options.
+/// Creates a service with the given options on this node.
 pub fn serve_with(node: &Arc<SingleNode>, options: Options) -> Arc<Service<SingleNode>> {
     let next = AtomicU64::new(1);
     let ids = Box::new(move || next.fetch_add(1, Ordering::Relaxed).into());
@@ -58,7 +60,7 @@ pub fn serve_with(node: &Arc<SingleNode>, options: Options) -> Arc<Service<Singl
 }
 
 impl SingleNode {
-    /// An empty machine that leads from the start.
+    /// Creates a node with an empty state that is already the leader.
     pub fn new() -> Arc<Self> {
         let leadership = Leadership { leader_id: Some(NODE_ID), term: 1, serving_here: true };
         Arc::new(Self {
@@ -76,7 +78,7 @@ impl SingleNode {
         let _ = self.callbacks.set(callbacks);
     }
 
-    /// Moves the wall clock and no lease time, as an outage of the cluster does.
+    /// Advances the wall clock but not the lease clock, as a cluster outage does.
     pub fn advance_wall_clock(&self, ms: u64) {
         self.started_wall_ms.fetch_add(ms, Ordering::Relaxed);
     }
@@ -91,8 +93,8 @@ impl SingleNode {
         self.leadership.send_replace(leadership);
     }
 
-    /// Applies a command at once. Events are reported while the state is locked, which keeps their
-    /// order.
+    /// Applies a command immediately. Events are reported under the state machine's lock, which
+    /// preserves their order.
     pub fn apply(&self, command: Command) -> Result<Outcome, ProposeError> {
         let mut machine = self.machine();
         let at = self.lease_now();
@@ -166,7 +168,7 @@ impl Replicator for SingleNode {
         &self,
         change: MemberChange,
     ) -> Result<Result<(), MembershipError>, ProposeError> {
-        // Returns one refusal of each kind, so that surfaces can be tested with them.
+        // Returns a different error for each kind of change, so that protocol tests can cover them.
         Ok(match change {
             MemberChange::Add(_) | MemberChange::Move(_) | MemberChange::Promote(NODE_ID) => Ok(()),
             MemberChange::Promote(node_id) | MemberChange::Replace { new: node_id, .. } => {

@@ -1,4 +1,5 @@
-//! Tests of the use cases: on one node under paused time, and as a follower of scripted leaders.
+//! Service tests, under paused time: on a single node, and on a follower with scripted forwarding
+//! failures.
 
 mod audit;
 mod batches;
@@ -40,25 +41,25 @@ use crate::telemetry::observer::NoopObserver;
 use crate::{Options, Service};
 use crate::{REQUEST_DEADLINE, deadline_of};
 
-/// The scripted result of one forwarded call.
+/// A scripted failure of one forwarded request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ForwardFailure {
     NotSent,
-    /// The call is lost, and has no effect.
+    /// The request is lost before it is applied.
     BrokenBefore,
-    /// The call takes effect, and its answer is lost.
+    /// The request is applied, but its response is lost.
     BrokenAfter,
     Hangs,
 }
 
-/// A follower whose forwarded calls fail as scripted; later ones reach the leader.
+/// A follower whose forwarded requests fail as scripted. Later requests reach the leader.
 struct Follower {
     local: Arc<SingleNode>,
     leader: Arc<Service<SingleNode>>,
     failures: Mutex<VecDeque<ForwardFailure>>,
     sent: Mutex<Vec<(NodeId, RpcRequest)>>,
     by: Mutex<Vec<Option<String>>>,
-    /// Whether it reaches none of its peers.
+    /// Whether the follower is partitioned from all peers.
     is_cut_off: AtomicBool,
 }
 
@@ -282,7 +283,7 @@ fn token(outcome: &Result<Outcome, ServiceError>) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_is_granted_when_the_holder_releases() {
+async fn waiter_is_granted_when_holder_releases() {
     let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
     let waiter = start(&service, acquire(102, 60_000, None));
@@ -293,7 +294,7 @@ async fn a_waiter_is_granted_when_the_holder_releases() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dead_holders_lock_goes_to_the_next_within_the_bound() {
+async fn waiter_is_granted_promptly_after_holder_expires() {
     let (_solo, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
     let started = Instant::now();
@@ -304,7 +305,7 @@ async fn a_dead_holders_lock_goes_to_the_next_within_the_bound() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_shortest_lease_ends_in_time_though_nothing_else_happens() {
+async fn minimum_ttl_lease_expires_on_time_in_idle_cluster() {
     let (node, service) = leader();
     let held = || node.with_machine(|machine| machine.totals().leases_held);
     for id in [101, 102] {
@@ -318,7 +319,7 @@ async fn the_shortest_lease_ends_in_time_though_nothing_else_happens() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_that_runs_out_says_so_after_the_waiter_is_removed() {
+async fn wait_timeout_is_reported_after_waiter_is_dequeued() {
     let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
     match submit(&service, acquire(102, 1_000, None)).await {
@@ -331,7 +332,7 @@ async fn a_wait_that_runs_out_says_so_after_the_waiter_is_removed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_went_away_leaves_the_queue_after_its_grace() {
+async fn disconnected_waiter_is_dequeued_after_grace() {
     let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
     let waiter = start(&service, acquire(102, 60_000, None));
@@ -346,7 +347,7 @@ async fn a_client_that_went_away_leaves_the_queue_after_its_grace() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeat_keeps_the_place_when_the_first_connection_ends() {
+async fn retry_keeps_queue_position_when_first_connection_closes() {
     let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
     let first = start(&service, acquire(102, 60_000, Some(7)));
@@ -362,7 +363,7 @@ async fn a_repeat_keeps_the_place_when_the_first_connection_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn both_connections_of_one_request_hear_of_one_grant() {
+async fn original_and_retry_receive_same_grant() {
     let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
     let first = start(&service, acquire(102, 60_000, Some(7)));
@@ -375,7 +376,7 @@ async fn both_connections_of_one_request_hear_of_one_grant() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_thought_gone_attaches_before_it_is_told() {
+async fn detached_but_connected_waiter_gets_full_ttl() {
     let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
     let waiter = start(&service, acquire(102, 60_000, None));
@@ -392,7 +393,7 @@ async fn a_waiter_thought_gone_attaches_before_it_is_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn more_waiting_calls_than_the_bound_are_refused_as_not_done() {
+async fn waiter_over_limit_is_rejected_as_not_applied() {
     let (node, service) = leader_with(Options { waiting_calls_max: 1, ..Options::default() });
     granted(&service, acquire(101, 0, None)).await;
     let _waiter = start(&service, acquire(102, 60_000, None));
@@ -405,7 +406,7 @@ async fn more_waiting_calls_than_the_bound_are_refused_as_not_done() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn draining_answers_waiters_so_that_they_resume_elsewhere() {
+async fn drain_fails_waiters_but_keeps_queue_position() {
     let (node, service) = leader();
     granted(&service, acquire(101, 0, None)).await;
     let waiter = start(&service, acquire(102, 60_000, Some(7)));
@@ -418,20 +419,20 @@ async fn draining_answers_waiters_so_that_they_resume_elsewhere() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_forward_that_left_nothing_is_sent_again() {
+async fn follower_retries_unsent_request() {
     let pair = follower_of(&[ForwardFailure::NotSent, ForwardFailure::NotSent]);
     assert_eq!(granted(&pair.local, acquire(101, 0, None)).await.token.0, 1);
     assert_eq!(pair.follower.sent().len(), 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broken_forward_with_a_request_id_is_repeated_to_one_token() {
+async fn retried_acquire_with_request_id_is_granted_once() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter, ForwardFailure::BrokenBefore]);
     assert_eq!(granted(&pair.local, acquire(101, 0, Some(7))).await.token.0, 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broken_forward_without_a_request_id_is_resumed_by_its_lease_id() {
+async fn acquire_without_request_id_is_resumed_by_lease_id() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
     assert_eq!(granted(&pair.local, acquire(101, 0, None)).await.token.0, 1);
     let attach = RpcRequest::Propose(Command::Attach { lease_id: LeaseId(101) });
@@ -439,14 +440,14 @@ async fn a_broken_forward_without_a_request_id_is_resumed_by_its_lease_id() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_claim_that_cannot_be_found_again_is_unknown() {
+async fn resumed_acquire_without_lease_in_same_term_is_unknown() {
     let pair = follower_of(&[ForwardFailure::BrokenBefore]);
     let result = submit(&pair.local, acquire(101, 0, None)).await;
     assert!(matches!(result, Err(ServiceError::Unknown(_))), "{result:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_acquire_that_a_later_leader_does_not_know_is_sent_again() {
+async fn resumed_acquire_without_lease_at_new_leader_is_resent() {
     let pair = follower_of(&[ForwardFailure::Hangs]);
     let call = start(&pair.local, acquire(101, 0, None));
     settle().await;
@@ -457,11 +458,11 @@ async fn a_lost_acquire_that_a_later_leader_does_not_know_is_sent_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_acquire_that_the_same_node_does_not_know_yet_may_still_be_done() {
+async fn resumed_acquire_without_lease_at_reelected_leader_is_unknown() {
     let pair = follower_of(&[ForwardFailure::Hangs, ForwardFailure::BrokenBefore]);
     let call = start(&pair.local, acquire(101, 0, None));
     settle().await;
-    // This node misses a leadership of node 2, and learns of the next one after the one of node 3.
+    // Node 3 becomes the leader, and then node 2 is elected again.
     pair.follower.local.set_leadership(leads(3, 2));
     settle().await;
     pair.follower.local.set_leadership(leads(2, 3));
@@ -469,14 +470,14 @@ async fn a_lost_acquire_that_the_same_node_does_not_know_yet_may_still_be_done()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_is_in_doubt_while_the_leader_may_still_get_an_earlier_try() {
+async fn rejection_after_ambiguous_attempt_is_unknown() {
     let pair = follower_of(&[ForwardFailure::NotSent, ForwardFailure::BrokenBefore]);
     granted(&pair.leader, acquire(100, 0, None)).await;
     let result = submit(&pair.local, acquire(101, 0, Some(7))).await;
     assert!(matches!(result, Err(ServiceError::Unknown(_))), "{result:?}");
     let result = submit(&pair.local, acquire(102, 0, Some(8))).await;
     assert!(matches!(result, Ok(Outcome::Rejected(Rejection::LockHeld(_)))), "{result:?}");
-    // Of several commands, each has its own doubt.
+    // In a batch, each command is judged separately.
     pair.follower.failures.lock().expect("no panic").push_back(ForwardFailure::BrokenBefore);
     let RpcRequest::Propose(held) = acquire(103, 0, Some(9)) else { panic!("a command") };
     let call = RpcRequest::ProposeAll(vec![held, release(100)]);
@@ -489,7 +490,7 @@ async fn a_refusal_is_in_doubt_while_the_leader_may_still_get_an_earlier_try() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_cut_off_does_not_let_its_clients_wait() {
+async fn partitioned_follower_fails_waiting_requests() {
     let pair = follower_of(&[]);
     let forever = acquire_for(86_400_000, 100, 0, None);
     granted(&pair.leader, forever).await;
@@ -503,7 +504,7 @@ async fn a_node_that_is_cut_off_does_not_let_its_clients_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_force_release_of_all_is_never_repeated_by_itself() {
+async fn force_release_of_all_holders_is_not_retried() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
     let command = Command::ForceRelease {
         name: name(),
@@ -517,7 +518,7 @@ async fn a_force_release_of_all_is_never_repeated_by_itself() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renewals_and_releases_are_repeated_after_a_doubt() {
+async fn follower_retries_renew_and_release_after_lost_response() {
     let pair = follower_of(&[]);
     granted(&pair.local, acquire(101, 0, None)).await;
     pair.follower.failures.lock().expect("no panic").push_back(ForwardFailure::BrokenAfter);
@@ -530,7 +531,7 @@ async fn renewals_and_releases_are_repeated_after_a_doubt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_leader_nothing_is_done_by_the_deadline() {
+async fn request_without_leader_is_not_applied_at_deadline() {
     let pair = follower_of(&[]);
     pair.follower.local.set_leadership(Leadership::default());
     let started = Instant::now();
@@ -540,7 +541,7 @@ async fn without_a_leader_nothing_is_done_by_the_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_lost_before_anything_was_sent_leaves_nothing_done() {
+async fn unsent_request_is_not_applied_after_leader_loss() {
     let pair = follower_of(&[ForwardFailure::NotSent]);
     let call = start(&pair.local, acquire(101, 0, None));
     settle().await;
@@ -549,7 +550,7 @@ async fn a_leader_lost_before_anything_was_sent_leaves_nothing_done() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_does_not_wait_for_a_leader() {
+async fn shutdown_does_not_wait_for_leader() {
     let pair = follower_of(&[]);
     pair.follower.local.set_leadership(Leadership::default());
     let call = start(&pair.local, acquire(101, 0, None));
@@ -561,7 +562,7 @@ async fn a_shutdown_does_not_wait_for_a_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_hangs_leaves_the_outcome_unknown_and_a_read_not_done() {
+async fn hung_leader_makes_write_unknown_and_read_not_applied() {
     let pair = follower_of(&[ForwardFailure::Hangs, ForwardFailure::Hangs]);
     let started = Instant::now();
     let result = submit(&pair.local, acquire(101, 0, Some(7))).await;
@@ -573,7 +574,7 @@ async fn a_leader_that_hangs_leaves_the_outcome_unknown_and_a_read_not_done() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hanging_leader_is_left_for_the_one_that_replaced_it() {
+async fn follower_abandons_hung_leader_for_new_leader() {
     let pair = follower_of(&[ForwardFailure::Hangs]);
     let call = start(&pair.local, acquire(101, 0, Some(7)));
     settle().await;
@@ -583,7 +584,7 @@ async fn a_hanging_leader_is_left_for_the_one_that_replaced_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_whose_leader_was_lost_is_resumed_in_its_place() {
+async fn waiter_keeps_queue_position_across_leader_change() {
     let pair = follower_of(&[]);
     granted(&pair.local, acquire(101, 0, None)).await;
     let waiter = start(&pair.local, acquire(102, 60_000, None));
@@ -600,7 +601,7 @@ async fn a_waiter_whose_leader_was_lost_is_resumed_in_its_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_drains_hands_its_waiters_to_the_next() {
+async fn follower_resumes_waiter_of_draining_leader() {
     let pair = follower_of(&[]);
     granted(&pair.local, acquire(101, 0, None)).await;
     let waiter = start(&pair.local, acquire(102, 60_000, None));
@@ -613,7 +614,7 @@ async fn a_leader_that_drains_hands_its_waiters_to_the_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stale_read_says_that_its_age_is_unknown() {
+async fn stale_read_on_partitioned_follower_has_unknown_age() {
     let pair = follower_of(&[]);
     pair.follower.is_cut_off.store(true, Ordering::Relaxed);
     let read = crate::rpc::typed::lock(name(), 0);
@@ -622,8 +623,8 @@ async fn a_stale_read_says_that_its_age_is_unknown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fence_goes_by_the_log_as_every_other_read_does() {
-    // No `Advance` is logged, as when a leader is about to lose its majority.
+async fn fence_check_follows_log_not_leader_clock() {
+    // No `Advance` is committed, as on a leader that is about to lose its quorum.
     let (node, ids) = (SingleNode::new(), counting_ids());
     let service = Service::new(Arc::clone(&node), Arc::new(NoopObserver), ids, Options::default());
     let grant = granted(&service, acquire_for(100, 101, 0, None)).await;

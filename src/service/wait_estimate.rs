@@ -1,9 +1,9 @@
-//! Estimates how long a wait for a lock takes: the rest of a usual hold time, plus a usual hold
-//! time for each waiter in front.
+//! Estimates the wait for a lock: the remainder of the current holder's typical hold time, plus one
+//! typical hold time per waiter ahead.
 //!
-//! The usual hold time is the median of the last ones, so one stuck job does not spoil it. The
-//! estimate is for people and dashboards, and nothing depends on it. It counts shared holders one
-//! after the other, so it is too long for readers rather than too short.
+//! The typical hold time is the median of recent holds, so one stuck job does not distort it. The
+//! estimate is only displayed; no decision depends on it. Shared holders are counted as if they ran
+//! sequentially, so the estimate for readers errs on the long side.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, PoisonError};
@@ -12,9 +12,9 @@ use oarlock_core::ids::LockName;
 use oarlock_core::outcome::Holder;
 use oarlock_core::time::LeaseTime;
 
-/// Hold times kept for each lock.
+/// Number of hold times retained per lock.
 const HOLDS_MAX: usize = 16;
-/// Locks with hold times. Beyond it, the lock that was added first is forgotten.
+/// Maximum number of tracked locks. Beyond it, the lock that was added first is evicted.
 const LOCKS_MAX: usize = 10_000;
 
 #[derive(Debug, Default)]
@@ -24,12 +24,12 @@ struct Recent {
     order: VecDeque<LockName>,
 }
 
-/// Recent hold times. The standard lock is never held across an await.
+/// Recent hold times per lock. The mutex is never held across an await.
 #[derive(Debug, Default)]
 pub struct HoldTimes(Mutex<Recent>);
 
 impl HoldTimes {
-    /// Adds the hold time of a grant that ended.
+    /// Records the hold time of an ended grant.
     pub(super) fn add(&self, name: &LockName, held_ms: u64) {
         let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(held) = recent.held_ms.get_mut(name.as_str()) {
@@ -58,7 +58,7 @@ impl HoldTimes {
         held.get(held.len() / 2).copied()
     }
 
-    /// Estimates the wait at `position`, where 1 is next. `None` without hold times of the lock.
+    /// Estimates the wait at `position`, where 1 is next. `None` if the lock has no recorded holds.
     pub fn estimate_ms(
         &self,
         name: &LockName,

@@ -1,10 +1,10 @@
-//! The break-glass key: lets an operator administer a cluster that has lost every administrator
-//! token. Its hash stands in the configuration of a node, so only an operator who can write that
-//! file can use it.
+//! The break-glass token, which lets an operator administer a cluster whose administrator tokens
+//! are all lost.
 //!
-//! The key has all rights and belongs to no record. A node checks it only if no credential of the
-//! cluster matches, and reports every use in the log and the audit log. The leader trusts the node
-//! that accepted the key, because that node is a member.
+//! Its hash is in the configuration file of a node, so only someone who can write that file can
+//! enable it. The token has all permissions and no replicated record. A node tries it only if no
+//! regular credential matches, and reports every use in the log and the audit log. The leader
+//! accepts it on the word of the gateway node, which is a cluster member.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
@@ -14,20 +14,20 @@ use crate::auth::access_token::{AccessToken, Hash, same};
 use crate::auth::credential::{AuthMethod, Credential, Quotas};
 use crate::auth::permission::Permission;
 
-/// The credential id of the key. No record has it.
+/// The credential id of the break-glass token. No record can have this id.
 pub(crate) const ID: &str = "break-glass";
 
-/// Called with the request for which the key was used.
+/// Callback for each use of the break-glass token. Receives a description of the request.
 pub type UseListener = Box<dyn Fn(&str) + Send + Sync>;
 
-/// The key of this node, if it has one. The standard lock is never held across an await.
+/// This node's break-glass token, if one is configured. The lock is never held across an await.
 #[derive(Default)]
 pub(crate) struct BreakGlass {
     identity: RwLock<Option<Arc<Identity>>>,
     pub(crate) listener: OnceLock<UseListener>,
 }
 
-/// The credential that a key with this hash stands for.
+/// Builds the all-permissions credential for a break-glass token with this hash.
 pub(crate) fn credential(hash: Hash) -> Credential {
     Credential {
         id: ID.to_owned(),
@@ -44,7 +44,7 @@ impl BreakGlass {
         self.identity.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sets, changes or removes the key. Returns whether that changed anything.
+    /// Sets, replaces or removes the token hash. Returns whether it changed.
     pub(crate) fn set(&self, hash: Option<Hash>) -> bool {
         let new = hash.map(|hash| Arc::new(Identity::new(credential(hash))));
         let mut identity = self.identity.write().unwrap_or_else(PoisonError::into_inner);
@@ -55,14 +55,14 @@ impl BreakGlass {
         true
     }
 
-    /// The identity, if that is the key.
+    /// Returns the break-glass identity if `key` matches the configured hash.
     pub(crate) fn unlock(&self, key: &AccessToken) -> Option<Arc<Identity>> {
         let identity = self.identity()?;
         let AuthMethod::Token(hash) = &identity.credential.proof else { return None };
         same(hash, &key.hash()).then(|| Arc::clone(&identity))
     }
 
-    /// Reports a request that used the key.
+    /// Logs and audits a request that used the break-glass token.
     pub(crate) fn report_use(&self, request: fmt::Arguments<'_>) {
         let asked = request.to_string();
         tracing::warn!(audit = true, asked, "THE BREAK-GLASS TOKEN OF THIS NODE WAS USED");

@@ -1,5 +1,5 @@
-//! The authenticated caller of a request, and what its identity uses on this node: requests per
-//! second, waiting calls and streams.
+//! The authenticated caller of a request, and its per-node quotas: request rate, waiting requests
+//! and open streams.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -16,7 +16,7 @@ use crate::auth::permission::{Action, Permission, Scope};
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::RpcResponse;
 
-/// A credential, and what its identity uses on this node.
+/// A credential and its current resource usage on this node.
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub(crate) credential: Arc<Credential>,
@@ -33,11 +33,13 @@ impl Identity {
 pub(crate) struct Usage {
     waiting: Arc<AtomicU32>,
     streams: Arc<AtomicU32>,
-    /// When the next request may come, in microseconds by the clock of the surface.
+    /// Rate limiter state: the earliest time of the next request, in microseconds on the clock that
+    /// the protocol layer passes in.
     next_request_us: AtomicU64,
 }
 
-/// The identity that sent a request, or an anonymous caller. `Service::identify` creates it.
+/// The client that sent a request: an authenticated identity, or anonymous. Created by
+/// `Service::identify`.
 #[derive(Debug, Clone, Default)]
 pub struct Caller {
     pub(crate) identity: Option<Arc<Identity>>,
@@ -48,13 +50,13 @@ impl Caller {
         Self { identity }
     }
 
-    /// Whether both have the same credential, as this node knows it now, or none.
+    /// Whether both callers are anonymous, or share the same cached credential.
     pub fn is_same(&self, other: &Self) -> bool {
         let at = |caller: &Self| caller.identity.as_ref().map(Arc::as_ptr);
         at(self) == at(other)
     }
 
-    /// Whether the caller may learn of this lock.
+    /// Whether the caller may inspect or acquire this lock.
     pub fn sees(&self, name: &LockName) -> bool {
         self.identity.as_ref().is_none_or(|identity| {
             let may = |action| identity.credential.may(action, Scope::Name(name.as_str()));
@@ -72,50 +74,51 @@ impl Caller {
         self.identity.as_ref().map(|identity| identity.credential.name.as_str())
     }
 
-    /// The rights of the access token or certificate; none for an anonymous caller.
+    /// The caller's permissions. Empty for an anonymous caller.
     pub fn rights(&self) -> &[Permission] {
         self.identity.as_ref().map_or(&[], |identity| &identity.credential.rights)
     }
 
-    /// The holder that this caller is under a name. It belongs to the name of the credential, which survives a rotation.
+    /// Returns the id of the caller's named holder `name`. The id depends on the credential's name
+    /// and not on its id, so the holder survives a token rotation.
     pub fn holder(&self, name: HolderName) -> HolderId {
         HolderId { identity: self.credential_name().map(digest), name }
     }
 
-    /// The id of the credential, which a forwarded call carries to the leader.
+    /// The id of the credential, which is forwarded to the leader with each request.
     pub fn id(&self) -> Option<String> {
         self.identity.as_ref().map(|identity| identity.credential.id.clone())
     }
 
-    /// Removes from a reply what the caller may not see.
+    /// Removes from a response the locks that the caller may not see.
     pub(crate) fn redact(&self, reply: &mut RpcResponse) {
         if let Some(identity) = &self.identity {
             required_permissions::redact(&identity.credential, reply);
         }
     }
 
-    /// Removes from a refusal what the caller may not see.
+    /// Removes from a rejection the locks that the caller may not see.
     pub(crate) fn redact_rejection(&self, rejection: &mut Rejection) {
         if let Some(identity) = &self.identity {
             required_permissions::redact_rejection(&identity.credential, rejection);
         }
     }
 
-    /// Removes from freezes what the caller may not see.
+    /// Removes the freezes and exceptions that the caller may not see.
     pub(crate) fn redact_freezes(&self, freezes: &mut Vec<Freeze>) {
         if let Some(identity) = &self.identity {
             required_permissions::redact_freezes(&identity.credential, freezes);
         }
     }
 
-    /// Counts a call that may wait in a queue against the quota of the caller.
+    /// Counts a request that may wait in a queue against the caller's quota.
     pub(crate) fn count_waiting(&self) -> Result<QuotaGuard, ServiceError> {
         let Some(identity) = &self.identity else { return Ok(QuotaGuard(None)) };
         let limit = identity.credential.quotas.waiting;
         QuotaGuard::new(&identity.usage.waiting, limit, "waiting calls at this node")
     }
 
-    /// Whether a quota limits the calls of the caller that wait.
+    /// Whether the caller has a quota on waiting requests.
     pub fn has_waiting_quota(&self) -> bool {
         self.identity.as_ref().is_some_and(|it| it.credential.quotas.waiting.is_some())
     }
@@ -127,8 +130,8 @@ impl Caller {
         QuotaGuard::new(&identity.usage.streams, limit, "streams at this node")
     }
 
-    /// Counts a request against the quota of the caller. `now` is the time since any fixed moment.
-    /// A caller that was idle may send the requests of one second at once.
+    /// Applies the caller's rate limit to one request. `now` is measured from any fixed instant. An
+    /// idle caller may send a burst of one second's worth of requests.
     pub fn count_request(&self, now: Duration) -> Result<(), ServiceError> {
         let Some(identity) = &self.identity else { return Ok(()) };
         let Some(limit) = identity.credential.quotas.requests_per_second else { return Ok(()) };
@@ -147,13 +150,13 @@ impl Caller {
     }
 }
 
-/// The number that stands for the id or the name of a credential in the log.
+/// Hashes a credential's id or name into the fixed-size id that the Raft log stores.
 pub(crate) fn digest(text: &str) -> AccountId {
     let digest = Sha256::digest(text.as_bytes());
     AccountId(digest.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte)))
 }
 
-/// A waiting call or a stream that counts against a quota until it is dropped.
+/// Counts one waiting request or stream against a quota until it is dropped.
 #[derive(Debug)]
 pub struct QuotaGuard(Option<Arc<AtomicU32>>);
 

@@ -1,8 +1,9 @@
-//! The credentials of the cluster as one node knows them.
+//! This node's parsed copy of the cluster's credentials.
 //!
-//! They are records of the replicated state. The cache reads a record again only after it
-//! changed, so a call pays for a few atomic loads, and a new token for no other one. The standard
-//! lock here is never held across an await.
+//! Credentials are JSON records in the replicated state, and parsing them for each request would be
+//! too slow. The cache parses a record again only after it has changed. A request therefore costs a
+//! few atomic loads, and creating a token does not reparse the others. The lock in this module is
+//! never held across an await.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,28 +20,29 @@ use crate::auth::credential::{Credential, RECORDS};
 use crate::auth::index::CredentialIndex;
 use crate::replicator::Replicator;
 
-/// All credentials at one moment.
+/// A snapshot of all credentials.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Credentials {
     pub(crate) index: CredentialIndex,
     pub(crate) identities: BTreeMap<String, Arc<Identity>>,
-    /// When credentials expire, with their ids.
+    /// Credential ids, ordered by expiry time.
     pub(crate) expiries: BTreeSet<(LeaseTime, String)>,
-    /// The revision of the records that were read; `None` before the first read.
+    /// The record revision of this snapshot, or `None` before the first load.
     revision: Option<Revision>,
 }
 
-/// The records of credentials that a cache has to read.
+/// The credential records that changed since the cache was last refreshed.
 struct StaleRecords {
-    /// `None` for one that was deleted.
+    /// The value is `None` for a deleted record.
     records: Vec<(RecordKey, Option<RecordValue>)>,
-    /// Whether these are all records, because the state cannot tell which ones changed.
+    /// Whether this is a full reload, because the state machine no longer tracks which records
+    /// changed.
     are_all: bool,
     revision: Revision,
 }
 
 impl StaleRecords {
-    /// Only copies the records, because reading their texts would hold up log entries.
+    /// Copies the records without parsing them, because no entry can be applied while this runs.
     fn since(seen: Option<Revision>, machine: &Machine) -> Self {
         let changed = seen.and_then(|seen| machine.records_changed_since(seen));
         let are_all = changed.is_none();
@@ -75,22 +77,22 @@ impl Credentials {
 
 pub(crate) struct CredentialCache<R> {
     replicator: Arc<R>,
-    /// Whether callers need a credential even if the cluster has none yet.
+    /// Whether authentication is required even while the cluster has no credentials.
     always_required: bool,
     required: AtomicBool,
-    /// Counts changes of records, from 1; `seen` is the count at the last refresh.
+    /// Counts record changes, starting at 1. The cache is stale while `seen` differs from it.
     changes: AtomicU64,
     seen: AtomicU64,
     current: RwLock<Arc<Credentials>>,
-    /// Wakes streams, whose credential may be revoked.
+    /// Wakes streams so that they check whether their credential was revoked.
     changed_tx: watch::Sender<()>,
-    /// Revision of the records at the last look for a snapshot.
+    /// The record revision at the last check for an installed snapshot.
     revision: AtomicU64,
-    /// Their number at that look, because a deletion gives no revision.
+    /// The record count at that check. A deletion changes the count but not the revision.
     count: AtomicU64,
 }
 
-/// The revision and the number of all records. Every change of a record changes one of them.
+/// Returns the record revision and count. Every record change alters at least one of them.
 fn revision_and_count(machine: &Machine) -> (u64, u64) {
     (machine.record_revision().0, machine.fills().records.used)
 }
@@ -111,7 +113,8 @@ impl<R: Replicator> CredentialCache<R> {
         }
     }
 
-    /// Whether callers need a credential: always, or as soon as the cluster has one.
+    /// Whether authentication is required: always if so configured, otherwise as soon as the
+    /// cluster has a credential.
     pub(crate) fn is_required(&self) -> bool {
         self.refresh();
         self.required.load(Ordering::Acquire)
@@ -122,18 +125,18 @@ impl<R: Replicator> CredentialCache<R> {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The credentials, also with what a snapshot has just brought.
+    /// Like `current`, but also includes changes from a snapshot that was just installed.
     pub(crate) fn latest(&self) -> Arc<Credentials> {
         self.detect_snapshot();
         self.current()
     }
 
-    /// The credential with that id, even if it has expired.
+    /// Returns the credential with this id, even if it has expired.
     pub(crate) fn credential(&self, id: &str) -> Option<Arc<Credential>> {
         self.current().identities.get(id).map(|it| Arc::clone(&it.credential))
     }
 
-    /// The first expiry of a credential after that time.
+    /// Returns the earliest credential expiry that is later than `after`.
     pub(crate) fn next_expiry(&self, after: LeaseTime) -> Option<LeaseTime> {
         let current = self.current();
         let later = (LeaseTime(after.0.saturating_add(1)), String::new());
@@ -147,7 +150,8 @@ impl<R: Replicator> CredentialCache<R> {
         }
     }
 
-    /// Notices records that came with a snapshot, which reports no outcomes.
+    /// Invalidates the cache if an installed snapshot changed the records. Unlike an applied entry,
+    /// a snapshot produces no outcomes.
     pub(crate) fn detect_snapshot(&self) {
         let (revision, count) = self.replicator.with_machine(revision_and_count);
         let former_revision = self.revision.swap(revision, Ordering::AcqRel);
@@ -171,7 +175,7 @@ impl<R: Replicator> CredentialCache<R> {
         self.changed_tx.subscribe()
     }
 
-    /// Reads the records that changed. Concurrent callers wait for one of them to do it.
+    /// Reloads the changed records. One caller does the work while concurrent callers wait.
     fn refresh(&self) {
         if self.seen.load(Ordering::Acquire) == self.changes.load(Ordering::Acquire) {
             return;
@@ -182,7 +186,7 @@ impl<R: Replicator> CredentialCache<R> {
             return;
         }
         let stale = self.replicator.with_machine(|it| StaleRecords::since(current.revision, it));
-        // This copies the credentials only if a caller looks at them right now.
+        // Copy-on-write: clones the snapshot only if another caller still holds it.
         Arc::make_mut(&mut current).read(&stale);
         self.required.store(self.always_required || !current.index.is_empty(), Ordering::Release);
         self.seen.store(changes, Ordering::Release);

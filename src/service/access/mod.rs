@@ -1,11 +1,26 @@
-//! Access control: every call is checked here first, on the node that was called and again on the leader.
+//! Authentication and authorization of requests.
+//!
+//! Every request is authorized twice: on the gateway node that received it, and again on the
+//! leader. The gateway rejects most unauthorized requests without a round trip, but its copy of the
+//! credentials may be stale, so it can accept a credential that was just revoked. The leader has
+//! the latest records and then rejects the request.
 //!
 //! ```text
-//!  surface: credential in the request -> identify -> Caller
-//!  call_as, read_stale, permit: check the rights of the Caller -> answer here, or
-//!       forward with the id of the credential -> the leader checks again, with its newest records
+//!  protocol  presented credential -> Service::identify -> Caller
+//!  gateway   call_as, read_stale, permit: authorize the Caller
+//!            -> respond locally, or forward the request with the id of the credential
+//!  leader    serve_as: look up the id, authorize again
 //! ```
-//! A node with old state may accept a revoked credential, but the leader then rejects the call.
+//!
+//! Only the id is forwarded, never the secret: the leader trusts that a member has verified it. A
+//! cluster without credentials is open to everyone, unless `auth_required` is set. Creating the
+//! first credential enables authentication on all nodes.
+//!
+//! - [`caller`]: the authenticated client and its per-node quotas.
+//! - [`break_glass`]: the emergency token from the configuration file.
+//! - `credential_cache`: this node's parsed copy of the replicated credentials.
+//! - `required_permissions`: the permission that each request needs, and response redaction.
+//! - `quota`: cluster-wide quotas on locks and sessions.
 
 pub mod break_glass;
 pub mod caller;
@@ -33,21 +48,21 @@ use crate::rpc::error::ServiceError;
 use crate::rpc::messages::RpcRequest;
 use crate::schedule::scheduled_freeze::ScheduledFreeze;
 
-/// A stream checks its credential at least this often: the lease clock stands still without a
-/// leader.
+/// Maximum time between two expiry checks of a stream's credential. The expiry cannot be awaited
+/// with a single timer, because the lease clock stops while there is no leader.
 const EXPIRY_CHECK_MAX: Duration = Duration::from_secs(1);
 
-/// The credential in a request.
+/// The credential that a client presented with a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PresentedCredential<'a> {
     Nothing,
-    /// The text of an access token, not checked yet.
+    /// An access token that has not been verified yet.
     Token(&'a str),
-    /// The name in a client certificate, which the connection has verified.
+    /// The name in a client certificate that the TLS handshake has verified.
     Certificate(&'a str),
 }
 
-/// The credentials as this node knows them, and the checks of calls against them.
+/// Authorizes requests against this node's copy of the credentials.
 pub(super) struct Access<R> {
     pub(super) replicator: Arc<R>,
     pub(super) credentials: CredentialCache<R>,
@@ -60,8 +75,8 @@ impl<R: Replicator> Access<R> {
         Self { replicator, credentials, break_glass: BreakGlass::default() }
     }
 
-    /// The credential of the caller, if it is still valid. `None` while no credentials are
-    /// required.
+    /// Returns the caller's credential, or an error if it is missing, revoked or expired. Returns
+    /// `None` while authentication is disabled.
     fn valid_credential<'a>(
         &self,
         caller: &'a Caller,
@@ -89,8 +104,8 @@ impl<R: Replicator> Access<R> {
         Ok(Some(&identity.credential))
     }
 
-    /// Requires one of the rights, without a line in the audit log; see
-    /// [`Service::permit`](crate::Service::permit).
+    /// Requires permission for one of `actions`. Unlike
+    /// [`Service::permit`](crate::Service::permit), this does not write a denial to the audit log.
     pub(super) fn check_permission(
         &self,
         caller: &Caller,
@@ -107,8 +122,7 @@ impl<R: Replicator> Access<R> {
         self.credentials.current().identities.get(id).cloned()
     }
 
-    /// Requires one of the rights of the credential with that id, which the node that received the call has
-    /// verified.
+    /// Like `check_permission`, for the id of a credential that the gateway node has authenticated.
     pub(super) fn check_permission_by_id(
         &self,
         id: Option<&str>,
@@ -121,7 +135,8 @@ impl<R: Replicator> Access<R> {
         self.check_permission(&Caller::new(id.and_then(|id| self.identity(id))), actions, scope)
     }
 
-    /// The part of the names with a prefix over which the caller has one of the rights; `None` for all of them.
+    /// Returns the prefixes under `prefix` on which the caller may perform one of `actions`, or
+    /// `None` if the caller is not restricted there.
     pub(super) fn permitted_prefixes(
         &self,
         caller: &Caller,
@@ -132,13 +147,14 @@ impl<R: Replicator> Access<R> {
         required_permissions::permitted_prefixes(credential, actions, prefix)
     }
 
-    /// Whether a freeze concerns locks that the caller may take or see.
+    /// Whether a freeze on `covers` affects any lock that the caller may acquire or inspect.
     pub(super) fn can_see_freeze(&self, caller: &Caller, covers: &LockName) -> bool {
         let is_visible = |it: &Credential| required_permissions::freeze_is_visible(it, covers);
         self.valid_credential(caller).is_ok_and(|credential| credential.is_none_or(is_visible))
     }
 
-    /// Whether a plan freezes locks that the credential with that id may take, see or force.
+    /// Whether a scheduled freeze affects any lock that the credential may acquire, inspect or
+    /// force-release.
     pub(super) fn can_see_schedule(&self, id: Option<&str>, plan: &ScheduledFreeze) -> bool {
         let frozen = plan.covers.of_freeze();
         let caller = Caller::new(id.and_then(|id| self.identity(id)));
@@ -146,8 +162,10 @@ impl<R: Replicator> Access<R> {
             || self.can_see_freeze(&caller, &plan.covers)
     }
 
-    /// Requires that the identity with that credential made a plan, or may lift the freezes of others. Returns its name if it
-    /// did not make the plan.
+    /// Authorizes the removal of a scheduled freeze. Its creator may remove it; any other identity
+    /// needs the `force` permission.
+    ///
+    /// Returns the caller's name if it is not the creator, so that the history can record it.
     pub(super) fn permit_removal(
         &self,
         id: Option<&str>,
@@ -155,15 +173,18 @@ impl<R: Replicator> Access<R> {
     ) -> Result<Option<String>, ServiceError> {
         let frozen = plan.covers.of_freeze();
         let name = self.name_of(id);
-        // A renewed token has the same name.
+        // Compare names, not ids: a rotated token has a new id and the same name.
         let is_own = name.is_some() && plan.maker == name;
         let actions = if is_own { route_actions::UNPLAN } else { route_actions::FORCE };
         self.check_permission_by_id(id, actions, scope_of(&frozen))?;
         Ok(if is_own { None } else { name })
     }
 
-    /// Requires the right to acquire every lock of a holder, for a command that can end them all. Another credential of the same
-    /// name may have taken locks over which this one has no right.
+    /// Requires the `acquire` permission on every lock of a named holder, for a command that can
+    /// end all of them.
+    ///
+    /// A holder belongs to an identity's name, and several credentials can share that name. Without
+    /// this check, a narrow credential could release locks that a broader one has acquired.
     pub(super) fn permit_all_of(
         &self,
         id: Option<&str>,
@@ -190,12 +211,12 @@ impl<R: Replicator> Access<R> {
         )))
     }
 
-    /// The name of the identity with that credential.
+    /// Returns the identity name of the credential with this id.
     pub(super) fn name_of(&self, id: Option<&str>) -> Option<String> {
         self.identity(id?).map(|identity| identity.credential.name.clone())
     }
 
-    /// Rejects a call that the caller has no right to.
+    /// Rejects a request for which the caller lacks a permission.
     pub(super) fn authorize(&self, caller: &Caller, call: &RpcRequest) -> Result<(), ServiceError> {
         if required_permissions::needs_no_credential(call) {
             return Ok(());
@@ -205,7 +226,8 @@ impl<R: Replicator> Access<R> {
         }
         match self.valid_credential(caller)? {
             Some(credential) => required_permissions::check(credential, call),
-            // The first token makes credentials required, so any client could lock out all others.
+            // The first token enables authentication. If any client could create it, that client
+            // could lock out all others.
             None if matches!(call, RpcRequest::Tokens(_)) => Err(ServiceError::Forbidden(
                 "the cluster has no token yet: create the first one with `oarlock tokens init` on the \
                  machine of a node"
@@ -215,8 +237,8 @@ impl<R: Replicator> Access<R> {
         }
     }
 
-    /// Allows the first credential only while the cluster has no administrator. The surface has
-    /// checked that the request comes from the machine of a node.
+    /// Allows the initial credential only while the cluster has no administrator. The protocol
+    /// layer has already checked that the request comes from a node's own host.
     pub(super) fn permit_first_credential(&self) -> Result<(), ServiceError> {
         if self.credentials.current().index.has_admin(self.replicator.lease_now(), None) {
             return Err(ServiceError::Forbidden(
@@ -226,8 +248,8 @@ impl<R: Replicator> Access<R> {
         Ok(())
     }
 
-    /// Rejects a call that the credential with that id has no right to. The node that received the
-    /// call has verified the credential.
+    /// Authorizes a request on the leader, given the id of a credential that the gateway node has
+    /// authenticated.
     pub(super) fn authorize_id(
         &self,
         id: Option<&str>,
@@ -235,7 +257,8 @@ impl<R: Replicator> Access<R> {
     ) -> Result<(), ServiceError> {
         let id = if self.credentials.is_required() { id } else { None };
         let caller = match id {
-            // The hash is in the configuration of the other node and has been compared there.
+            // The break-glass hash is in the configuration of the gateway node, which has verified
+            // it.
             Some(break_glass::ID) if !required_permissions::is_first_credential(call) => {
                 return required_permissions::check(&break_glass::credential([0; 32]), call);
             }
@@ -245,7 +268,7 @@ impl<R: Replicator> Access<R> {
         self.authorize(&caller, call)
     }
 
-    /// Returns when the credential of the caller is no longer valid.
+    /// Waits until the caller's credential expires or is revoked.
     pub(super) async fn revoked(&self, caller: &Caller) {
         let mut changes = self.credentials.subscribe();
         while self.valid_credential(caller).is_ok() {
@@ -254,7 +277,7 @@ impl<R: Replicator> Access<R> {
             let expiry = expires_at.map(|at| tokio::time::sleep(self.until(at)));
             tokio::select! {
                 biased;
-                // The sender lives as long as the service.
+                // Cannot fail: the sender lives as long as the service.
                 _ = changes.changed() => {}
                 Some(()) = OptionFuture::from(expiry) => {}
             }

@@ -1,8 +1,11 @@
-//! Quotas of locks and sessions, which hold for the whole cluster. The log counts them: the leader
-//! names the account and the quotas of the identity in each command that creates a lease, a session or
-//! a value. Identities without such a quota cost nothing.
+//! Cluster-wide quotas on locks and sessions.
 //!
-//! While a member runs a build that does not know such commands, these quotas do not apply.
+//! The state machine does the counting, so usage survives a leader change. The leader adds the
+//! caller's account and limits to each command that creates a lease, session or value. Commands of
+//! identities without such a quota are proposed unchanged.
+//!
+//! These quotas are not enforced until the cluster has reached the feature level that supports
+//! them.
 
 use oarlock_core::command::{Account, Command, LEVEL_OF_QUOTAS, LEVEL_OF_WHOLE_QUOTAS};
 use oarlock_core::outcome::{Outcome, Rejection};
@@ -12,8 +15,8 @@ use crate::access::caller::digest;
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 
-/// The command with the account that it charges, or the error if that is above its quota now. While a member
-/// runs a build that cannot read it, a value costs nothing.
+/// Charges a command to `account`, or fails if the local state shows that it exceeds the quota.
+/// Values are not charged below `LEVEL_OF_WHOLE_QUOTAS`.
 pub(crate) fn charged(
     command: &Command,
     account: Account,
@@ -32,8 +35,7 @@ pub(crate) fn charged(
     Ok(charged)
 }
 
-/// The account that the identity with that id is charged to; `None` without a quota of locks or
-/// sessions.
+/// Returns the account to charge for a credential, or `None` if no lock or session quota applies.
 pub(crate) fn account_of(
     credential_id: Option<&str>,
     access: &Access<impl Replicator>,
@@ -48,7 +50,7 @@ pub(crate) fn account_of(
     access.replicator.writes_level(LEVEL_OF_QUOTAS).then_some(account)
 }
 
-/// The outcome of a charged command, or the error that its client gets above the quota.
+/// Converts the state machine's over-quota rejection into the error that the client receives.
 pub(crate) fn within_quota(command: &Command, outcome: Outcome) -> Result<Outcome, ServiceError> {
     match outcome {
         Outcome::Rejected(Rejection::OverQuota { limit }) => Err(over_quota(command, limit)),

@@ -1,6 +1,7 @@
-//! The right that each call requires, and what a caller may see of a reply. The service checks
-//! every call here, so no surface can forget to. The matches are exhaustive: a new call does not
-//! compile until it has a right.
+//! Defines the permissions that each request requires, and redacts responses.
+//!
+//! The service checks every request here, so a protocol cannot forget to. The matches are
+//! exhaustive: a new request type does not compile until it has a permission.
 
 use oarlock_core::command::Command;
 use oarlock_core::ids::{LockName, Owner};
@@ -16,11 +17,12 @@ use crate::rpc::messages::{
     ScheduleRequest,
 };
 
-/// What the names of all Redis keys begin with.
+/// The lock name prefix of all Redis keys.
 const REDIS: &str = "redis/";
 
-/// Whether the call needs no credential: `members` checks the token of a machine that joins, and sums
-/// and counts tell nothing about locks. The node that received the command of a client checks its right to count.
+/// Whether a request needs no credential. A join request is authenticated by its join token. State
+/// hashes and client counts reveal nothing about locks, and the gateway has already authorized the
+/// client command that caused a count.
 pub(crate) fn needs_no_credential(call: &RpcRequest) -> bool {
     matches!(
         call,
@@ -30,13 +32,13 @@ pub(crate) fn needs_no_credential(call: &RpcRequest) -> bool {
     )
 }
 
-/// Whether the call creates the first administrator, for which no credential can exist.
+/// Whether a request creates the first administrator, for which no credential can exist yet.
 pub(crate) fn is_first_credential(call: &RpcRequest) -> bool {
     matches!(call, RpcRequest::Tokens(CredentialRequest::Create { first: true, .. }))
 }
 
-/// Rejects a call for which the credential lacks a right. A call about several locks needs the
-/// right over each of them.
+/// Rejects a request for which the credential lacks a permission. A multi-lock request needs the
+/// permission on every lock.
 pub(crate) fn check(credential: &Credential, call: &RpcRequest) -> Result<(), ServiceError> {
     match call {
         RpcRequest::Propose(command) | RpcRequest::LatchedTxn { command, .. } => {
@@ -54,7 +56,7 @@ pub(crate) fn check(credential: &Credential, call: &RpcRequest) -> Result<(), Se
         RpcRequest::Schedules(
             ScheduleRequest::Create { covers, .. } | ScheduleRequest::CreateNamed { covers, .. },
         ) => require(credential, route_actions::HOLD, scope_of(&covers.of_freeze())),
-        // Only the leader knows what the plan freezes.
+        // The request has only an id. The leader checks the scope after it has loaded the schedule.
         RpcRequest::Schedules(ScheduleRequest::Remove { .. }) => {
             require(credential, route_actions::UNPLAN, Scope::Any)
         }
@@ -71,15 +73,16 @@ fn check_command(credential: &Credential, command: &Command) -> Result<(), Servi
     };
     let mut locks = info.locks().peekable();
     if locks.peek().is_none() {
-        // Messages are for clients of Redis.
+        // Published messages go to Redis clients, so they need a permission under the Redis prefix.
         let sends = matches!(command, Command::Transact(it) if !it.messages.is_empty());
         if sends
             && permitted_prefixes(credential, &[action], REDIS).is_some_and(|part| part.is_empty())
         {
             return require(credential, &[action], Scope::Prefix(REDIS));
         }
-        // Commands without a name carry a lease or session id, a random number that only its owner
-        // knows, or the name of a holder, whose locks the leader checks. So the right over any name is enough.
+        // A command without a lock name carries either a lease or session id, which is a secret of
+        // its owner, or a holder name, whose locks the leader checks. A permission on any name is
+        // therefore sufficient.
         return require(credential, &[action], Scope::Any);
     }
     let forces = info.overrides.or(info.takes_over).map(|_| Action::Force);
@@ -89,7 +92,7 @@ fn check_command(credential: &Credential, command: &Command) -> Result<(), Servi
     })
 }
 
-/// A name, or for a freeze what it covers.
+/// Returns the scope for a lock: its name, or for a freeze, the name or prefix that it covers.
 pub(crate) fn scope_of(name: &LockName) -> Scope<'_> {
     match name.frozen() {
         Some("/") => Scope::Prefix(""),
@@ -113,7 +116,7 @@ fn check_query(credential: &Credential, query: &Query) -> Result<(), ServiceErro
         }
         Query::Locks { prefix, .. } => inspect(Scope::Prefix(prefix)),
         Query::Freezes { .. } => require(credential, route_actions::ASK, Scope::Any),
-        // Only the reply names the lock; `redact` removes it if the caller may not see it.
+        // The lock is known only from the response, where `redact` removes it if necessary.
         Query::Token(_) => inspect(Scope::Any),
         Query::Lease(_) | Query::Session(_) | Query::Holder(_) => {
             require(credential, route_actions::HOLD, Scope::Any)
@@ -124,7 +127,7 @@ fn check_query(credential: &Credential, query: &Query) -> Result<(), ServiceErro
     }
 }
 
-/// Requires one of the rights, and names the first one in the error.
+/// Requires permission for one of `actions`. The error message names the first action.
 pub(crate) fn require(
     credential: &Credential,
     actions: &[Action],
@@ -144,8 +147,8 @@ pub(crate) fn require(
     Err(ServiceError::Forbidden(format!("`{name}` lacks the right {action}{about}")))
 }
 
-/// The part of the names with a prefix over which the credential has one of the rights: beginnings of names, in order.
-/// `None` if it has the right over all of them.
+/// Returns the sorted prefixes under `prefix` on which the credential permits one of `actions`, or
+/// `None` if it permits an action on the whole of `prefix`.
 pub(crate) fn permitted_prefixes(
     credential: &Credential,
     actions: &[Action],
@@ -158,12 +161,12 @@ pub(crate) fn permitted_prefixes(
     let below = rights.filter(|right| right.prefix.starts_with(prefix));
     let mut parts: Vec<String> = below.map(|right| right.prefix.clone()).collect();
     parts.sort();
-    // A shorter one comes first, and covers those behind it.
+    // Sorting puts a prefix before the longer prefixes that it covers.
     parts.dedup_by(|longer, shorter| longer.starts_with(shorter.as_str()));
     Some(parts)
 }
 
-/// Removes from a reply the locks that the caller may not see.
+/// Removes from a response the locks that the caller may not see.
 pub(crate) fn redact(credential: &Credential, reply: &mut RpcResponse) {
     let may = |action, name: &LockName| credential.may(action, Scope::Name(name.as_str()));
     match &mut reply.body {
@@ -185,7 +188,8 @@ pub(crate) fn redact(credential: &Credential, reply: &mut RpcResponse) {
         ResponseBody::Freezes(freezes) => redact_freezes(credential, freezes),
         ResponseBody::Holder(Some(holder))
         | ResponseBody::Outcome(Outcome::HolderRenewed(holder)) => {
-            // Credentials of one name may have other rights, and a lease id is the right to release its lock.
+            // Credentials that share a name can differ in their permissions, and a lease id is
+            // enough to release the lock.
             let may_hold = |name: &LockName| credential.may(Action::Acquire, scope_of(name));
             holder.leases.retain(|lease| may_hold(&lease.grant.name));
             holder.waiting.retain(|place| may_hold(&place.name));
@@ -213,7 +217,7 @@ pub(crate) fn redact(credential: &Credential, reply: &mut RpcResponse) {
     }
 }
 
-/// Removes the names of locks that the caller may not see from the reason of a refusal.
+/// Removes from a rejection the locks that the caller may not see.
 pub(crate) fn redact_rejection(credential: &Credential, rejection: &mut Rejection) {
     match rejection {
         Rejection::Deadlock(cycle) => {
@@ -226,7 +230,7 @@ pub(crate) fn redact_rejection(credential: &Credential, rejection: &mut Rejectio
     }
 }
 
-/// Keeps the freezes that concern the caller, with the exceptions that do.
+/// Retains only the freezes and exceptions that the caller may see.
 pub(crate) fn redact_freezes(credential: &Credential, freezes: &mut Vec<Freeze>) {
     freezes.retain(|freeze| freeze_is_visible(credential, &freeze.covers));
     for freeze in freezes {
@@ -234,7 +238,7 @@ pub(crate) fn redact_freezes(credential: &Credential, freezes: &mut Vec<Freeze>)
     }
 }
 
-/// Whether a freeze covers a lock that the caller may take or see.
+/// Whether a freeze covers any lock that the caller may acquire or inspect.
 pub(crate) fn freeze_is_visible(credential: &Credential, covers: &LockName) -> bool {
     let covers = if covers.as_str() == "/" { "" } else { covers.as_str() };
     let is_prefix = covers.is_empty() || covers.ends_with('/');
@@ -245,8 +249,8 @@ pub(crate) fn freeze_is_visible(credential: &Credential, covers: &LockName) -> b
     })
 }
 
-/// Hides names in a step of a deadlock. The caller has to learn that there is a cycle, but not
-/// which locks of other clients it runs through.
+/// Replaces the names in one step of a deadlock cycle. The caller must be told about the cycle, but
+/// not about the other clients' locks in it.
 fn hide(step: &mut CycleStep) {
     if let (Ok(lock), Ok(owner)) = (LockName::new("another lock"), Owner::new("another client")) {
         *step = CycleStep { owner: owner.clone(), waits_for: lock, held_by: owner };
@@ -260,7 +264,7 @@ mod tests {
     use crate::auth::credential::tests::credential;
 
     #[test]
-    fn the_part_of_a_caller_names_no_lock_twice() {
+    fn permitted_prefixes_do_not_overlap() {
         let rights = ["inspect:dev/", "inspect:stage/", "inspect:dev/web", "acquire:prod/"];
         let caller = credential(&AccessToken::new(1, 2), "ci", &rights);
         let part = |prefix| permitted_prefixes(&caller, &[Action::Inspect], prefix);
@@ -271,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_sees_the_freezes_that_concern_its_locks() {
+    fn freeze_is_visible_only_if_it_covers_permitted_locks() {
         let sees = |right: &str, covers: &str| {
             let caller = credential(&AccessToken::new(1, 2), "ci", &[right]);
             freeze_is_visible(&caller, &LockName::new(covers).expect("a name"))

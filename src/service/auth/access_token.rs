@@ -1,14 +1,14 @@
-//! The access token that proves an identity: `oarkey1-<id>-<secret>`.
+//! Access tokens, in the format `oarkey1-<id>-<secret>`.
 //!
-//! The id is public: it finds the credential and names it in lists. The secret has 128 random bits.
-//! The cluster keeps only its hash, which needs neither a salt nor a slow hash function with this
-//! many bits.
+//! The id is public: it locates the credential and appears in listings. The secret is 128 random
+//! bits, and the cluster stores only its hash. With that much entropy, neither a salt nor a slow
+//! hash function is needed.
 
 use std::fmt;
 
 use sha2::{Digest, Sha256};
 
-/// Prefix of the token, with the version of its form.
+/// The token prefix, which includes the format version.
 const VERSION: &str = "oarkey1";
 pub(super) const ID_DIGITS: usize = 16;
 const SECRET_DIGITS: usize = 32;
@@ -31,23 +31,23 @@ impl fmt::Debug for AccessToken {
 }
 
 impl AccessToken {
-    /// Makes a key from two random numbers. Uses 64 bits of the first one.
+    /// Creates a token from two random numbers. Only the low 64 bits of `id` are used.
     pub fn new(id: u128, secret: u128) -> Self {
         let id = format!("{:016x}", id & u128::from(u64::MAX));
         Self { id, secret }
     }
 
-    /// The hash of the secret, which the cluster keeps.
+    /// Returns the hash of the secret, which is what the cluster stores.
     pub fn hash(&self) -> Hash {
         Sha256::digest(self.secret.to_be_bytes()).into()
     }
 
-    /// The token as text. Show it only once.
+    /// Returns the token's text form. It contains the secret and should be displayed only once.
     pub fn to_text(&self) -> String {
         format!("{VERSION}-{}-{:032x}", self.id, self.secret)
     }
 
-    /// Reads a token; `None` if the text is none.
+    /// Parses a token, ignoring surrounding whitespace.
     pub fn parse(encoded: &str) -> Option<Self> {
         let rest = encoded.trim().strip_prefix(VERSION)?.strip_prefix('-')?;
         let (id, secret) = rest.split_once('-')?;
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_one_word_that_reads_back_and_shows_no_secret() {
+    fn token_round_trips_and_debug_hides_secret() {
         let key = AccessToken::new(7 << 40, 0xabc << 90);
         let encoded = key.to_text();
         assert_eq!(AccessToken::parse(&encoded), Some(key.clone()));
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_are_the_same_only_in_full() {
+    fn hash_comparison_checks_every_byte() {
         let hash = AccessToken::new(1, 2).hash();
         assert!(same(&hash, &AccessToken::new(9, 2).hash()));
         for at in 0..hash.len() {

@@ -1,5 +1,5 @@
-//! A credential: what proves an identity, and its rights. It is kept as a record of the cluster, so
-//! that all nodes decide alike.
+//! Credentials: an identity with its authentication method, permissions and quotas. Each is stored
+//! as a replicated system record, so that all nodes make the same decisions.
 
 use std::fmt::Write as _;
 
@@ -9,63 +9,63 @@ use serde::{Deserialize, Serialize};
 use crate::auth::access_token::{Hash, ID_DIGITS};
 use crate::auth::permission::{Action, Permission, Scope, allow};
 
-/// Prefix of the keys of these records.
+/// Key prefix of credential records. Persisted.
 pub const RECORDS: &str = oarlock_core::limits::CREDENTIAL_RECORDS;
-/// Prefix of the ids of certificates. Ids of tokens are hexadecimal digits.
+/// Id prefix of certificate credentials. Token ids are hexadecimal, so the two cannot collide.
 pub const CERTIFICATE: &str = "cert-";
-/// Longest name of an identity, in bytes.
+/// Maximum length of an identity's name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
-/// Rights of one credential; each costs a comparison with every call.
+/// Maximum number of permissions per credential. Each costs a comparison per request.
 pub const RIGHTS_MAX: usize = 32;
-/// Version of the text in a record.
+/// Format version of a credential record.
 const VERSION: u32 = 1;
 
-/// What proves the identity.
+/// The way in which a client authenticates as an identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AuthMethod {
-    /// A key whose secret has this hash.
+    /// An access token whose secret has this hash.
     Token(Hash),
-    /// A client certificate of the configured authority with the identity's name.
+    /// A client certificate for the identity's name, issued by the configured CA.
     Certificate,
 }
 
-/// Limits of one identity. They apply at each node unless the field says otherwise.
+/// Resource limits of one identity. They apply per node unless stated otherwise. Persisted as JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Quotas {
-    /// Requests per second. After a second of rest as many may come at once.
+    /// Request rate. An idle identity may send this many requests in a burst.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u32>,
-    /// Calls that wait for a lock at once.
+    /// Concurrent requests that wait for a lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<u32>,
-    /// Streams open at once.
+    /// Concurrently open streams.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub streams: Option<u32>,
-    /// Locks held or waited for at once, in the whole cluster.
+    /// Locks held or waited for, cluster-wide.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locks: Option<u32>,
-    /// Sessions open at once, in the whole cluster.
+    /// Open sessions, cluster-wide.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sessions: Option<u32>,
 }
 
-/// An identity with its proof and its rights.
+/// An identity with its authentication method, permissions and quotas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credential {
     /// The id of the record; not a secret.
     pub id: String,
-    /// The name of the identity. Several credentials may share it, for instance while one replaces
-    /// another.
+    /// The identity's name. Multiple credentials may share a name, for example during a rotation.
     pub name: String,
     pub proof: AuthMethod,
     pub rights: Vec<Permission>,
-    /// When it expires, by the lease clock.
+    /// The expiry time on the lease clock.
     pub expires_at: Option<LeaseTime>,
     pub quotas: Quotas,
 }
 
-/// The text of a record. Persisted: a new field needs a new version.
+/// The persisted JSON form of a credential. Unknown fields are rejected, so a new field needs a new
+/// version.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CredentialRecord {
@@ -80,14 +80,14 @@ struct CredentialRecord {
     quotas: Quotas,
 }
 
-/// Whether a text may be the name of an identity.
+/// Whether a string is a valid identity name.
 pub fn is_name(text: &str) -> bool {
     let plain = |it: u8| it.is_ascii_alphanumeric() || matches!(it, b'.' | b'_' | b'-');
     (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(plain)
 }
 
-/// Whether a text has the form of a credential's id. Any other text may be a misplaced secret, so
-/// it is never logged.
+/// Whether a string has the format of a credential id. Any other string may be a secret sent by
+/// mistake, and must not be logged.
 pub fn is_id(text: &str) -> bool {
     let digit = |it: u8| matches!(it, b'0'..=b'9' | b'a'..=b'f');
     match text.strip_prefix(CERTIFICATE) {
@@ -97,22 +97,22 @@ pub fn is_id(text: &str) -> bool {
 }
 
 impl Credential {
-    /// The key of its record.
+    /// Returns the key of the credential's record.
     pub fn record(&self) -> String {
         format!("{RECORDS}{}", self.id)
     }
 
-    /// Whether it has expired at that time.
+    /// Whether the credential has expired at `now`.
     pub fn is_expired(&self, now: LeaseTime) -> bool {
         self.expires_at.is_some_and(|at| at <= now)
     }
 
-    /// Whether its rights are enough.
+    /// Whether the credential permits an action on a scope.
     pub fn may(&self, verb: Action, scope: Scope<'_>) -> bool {
         allow(&self.rights, verb, scope)
     }
 
-    /// The text of its record.
+    /// Serializes the credential as the value of its record.
     pub fn encode(&self) -> String {
         let hash = match &self.proof {
             AuthMethod::Token(hash) => Some(hex(hash)),
@@ -129,7 +129,7 @@ impl Credential {
         serde_json::to_string(&record).unwrap_or_default()
     }
 
-    /// Reads a record; `None` if it is not one, or has another version.
+    /// Parses a record. Returns `None` if it is malformed or has an unknown version.
     pub fn decode(key: &str, text: &[u8]) -> Option<Self> {
         let id = key.strip_prefix(RECORDS)?;
         let record: CredentialRecord = serde_json::from_slice(text).ok()?;
@@ -149,7 +149,7 @@ impl Credential {
     }
 }
 
-/// The hexadecimal digits of a hash or a number.
+/// Encodes bytes as lowercase hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut digits, byte| {
         let _ = write!(digits, "{byte:02x}");
@@ -157,13 +157,13 @@ pub fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// Reads bytes from their hexadecimal digits.
+/// Decodes hexadecimal digits into bytes.
 pub fn bytes_of(digits: &str) -> Option<Vec<u8>> {
     let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
     (0..digits.len()).step_by(2).map(byte).collect()
 }
 
-/// Reads a hash from its hexadecimal digits.
+/// Decodes hexadecimal digits into a hash.
 pub fn hash_of(digits: &str) -> Option<Hash> {
     bytes_of(digits)?.try_into().ok()
 }
@@ -185,7 +185,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_record_reads_back_and_holds_no_secret() {
+    fn record_round_trips_without_secret() {
         let key = AccessToken::new(1, 0xabcd << 80);
         let kept = credential(&key, "ci", &["acquire:a\"/", "admin"]);
         let text = kept.encode();
@@ -194,7 +194,7 @@ pub(crate) mod tests {
         let certificate = Credential { proof: AuthMethod::Certificate, ..kept.clone() };
         let read = Credential::decode(&certificate.record(), certificate.encode().as_bytes());
         assert_eq!(read, Some(certificate));
-        // This text never changes, because records that exist must stay readable.
+        // The format must not change, because existing records have to stay readable.
         let golden = r#"{"version":1,"name":"ci","hash":"#;
         assert!(text.starts_with(golden), "{text}");
         for bad in ["", "{}", &text.replace("\"version\":1", "\"version\":2")] {
@@ -203,7 +203,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_id_is_not_taken_for_a_secret() {
+    fn secret_is_not_valid_id() {
         let key = AccessToken::new(1, 0xabcd << 80);
         for good in [&key.id, "cert-ci"] {
             assert!(is_id(good), "{good}");
@@ -215,7 +215,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn names_are_plain() {
+    fn name_allows_only_safe_characters() {
         for good in ["ci", "team-a.deploy_2", &"n".repeat(64)] {
             assert!(is_name(good), "{good}");
         }

@@ -1,8 +1,9 @@
-//! The ends of credentials that an operator has to know in advance.
+//! Selects the credential expiries that metrics report, so that operators can rotate in time.
 //!
-//! A credential counts as lasting once this node has seen it with more than a day left. Others are made for one job, and
-//! their end is no news. A record does not say when it was made, so a node that starts on the last day of a credential
-//! takes it for a short-lived one; the other nodes still announce it.
+//! Short-lived credentials are created for a single job, and their expiry needs no alert. A record
+//! has no creation time, so a node treats a credential as long-lived once it has seen it with more
+//! than a day remaining. A node that starts during a credential's last day therefore treats it as
+//! short-lived, but the other nodes still report it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,26 +13,29 @@ use crate::auth::index::CredentialIndex;
 
 const DAY_MS: u64 = 86_400_000;
 
-/// Maximum number of names that are announced, so that the number of series is bounded. Those that end first count.
+/// Maximum number of reported names, which bounds the number of metric series. The earliest
+/// expiries take precedence.
 const NAMES_MAX: usize = 100;
 
-/// The ids of the lasting credentials.
+/// The ids of the credentials that this node has seen with more than a day remaining.
 #[derive(Debug, Default)]
 pub(crate) struct LongLivedCredentials(BTreeSet<String>);
 
-/// What a node announces of its credentials.
+/// Credential expiry data for metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExpiryReport {
-    /// Names with the seconds until their last credential ends; negative for a day after that.
+    /// For each identity name, the seconds until its last credential expires. The value stays
+    /// negative for a day after the expiry.
     pub left_s: Vec<(String, i64)>,
-    /// Valid credentials that are too short-lived to be announced.
+    /// Number of valid credentials that are too short-lived to be reported.
     pub short_lived: usize,
-    /// All credentials that have not expired.
+    /// Number of unexpired credentials.
     pub valid: usize,
 }
 
 impl LongLivedCredentials {
-    /// Notes the credentials that last, and returns what to announce. `now` is not before the newest one was made.
+    /// Updates the set of long-lived credentials and builds the report. `now` must not precede the
+    /// creation of the latest credential.
     pub(crate) fn report(&mut self, index: &CredentialIndex, now: LeaseTime) -> ExpiryReport {
         let mut report = ExpiryReport::default();
         let mut before = std::mem::take(&mut self.0);
@@ -70,7 +74,7 @@ mod tests {
         LeaseTime(0).plus_ms(hours * 3_600_000)
     }
 
-    /// Credentials by name and the hour of their end.
+    /// Builds an index from pairs of name and expiry hour.
     fn index(all: &[(&str, Option<u64>)]) -> CredentialIndex {
         let made = (0_u64..).zip(all).map(|(n, (name, end))| Credential {
             id: format!("{n:016x}"),
@@ -82,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lasting_token_is_announced_until_a_day_after_its_end() {
+    fn long_lived_token_is_reported_until_day_after_expiry() {
         let index = index(&[("ci", Some(100)), ("ci", Some(2)), ("admin", None)]);
         let mut long_lived = LongLivedCredentials::default();
         let mut left = |at| long_lived.report(&index, hour(at)).left_s;
@@ -93,14 +97,14 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_was_replaced_is_not_announced() {
+    fn rotated_token_reports_latest_expiry() {
         let index = index(&[("ci", Some(30)), ("ci", Some(900)), ("cd", Some(30)), ("cd", None)]);
         let report = LongLivedCredentials::default().report(&index, hour(0));
         assert_eq!(report.left_s, [("ci".to_owned(), 900 * 3_600)]);
     }
 
     #[test]
-    fn thousands_of_tokens_make_few_series_and_short_lived_ones_none() {
+    fn report_is_bounded_and_omits_short_lived_tokens() {
         let names: Vec<String> = (0..2_000).map(|n| format!("job-{n}")).collect();
         let report = |first_end: u64, step: u64| {
             let ends = (0..).map(|n| Some(first_end + n * step));

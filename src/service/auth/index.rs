@@ -1,4 +1,4 @@
-//! All credentials of the cluster at one moment, found by a token or a certificate.
+//! Looks up credentials by access token or certificate name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,17 +9,17 @@ use crate::auth::access_token::{AccessToken, same};
 use crate::auth::credential::{AuthMethod, CERTIFICATE, Credential, RECORDS};
 use crate::auth::permission::{Action, Scope};
 
-/// The credentials by id.
+/// All credentials of the cluster, indexed by id.
 #[derive(Debug, Clone, Default)]
 pub struct CredentialIndex {
     by_id: BTreeMap<String, Arc<Credential>>,
-    /// Ids of records that this build cannot read. They identify no caller, but they show that an
-    /// administrator restricted access.
+    /// Ids of records that this binary cannot decode. They authenticate nobody, but still count as
+    /// credentials, so that a record from a newer release cannot disable authentication.
     unreadable: BTreeSet<String>,
 }
 
 impl CredentialIndex {
-    /// Reads the book from keys and texts of records.
+    /// Builds the index from the keys and values of credential records.
     pub fn read<'a>(records: impl Iterator<Item = (&'a str, &'a [u8])>) -> Self {
         let mut index = Self::default();
         for (key, text) in records {
@@ -28,7 +28,7 @@ impl CredentialIndex {
         index
     }
 
-    /// Enters the text of one record, or its deletion. Returns the credential that it has now.
+    /// Inserts, replaces or (with `None`) deletes one record. Returns the decoded credential.
     pub(crate) fn set(&mut self, key: &str, text: Option<&[u8]>) -> Option<Arc<Credential>> {
         let id = key.strip_prefix(RECORDS)?;
         self.by_id.remove(id);
@@ -46,17 +46,18 @@ impl CredentialIndex {
         self.by_id.is_empty() && self.unreadable.is_empty()
     }
 
-    /// How many there are.
+    /// Returns the number of credentials, including undecodable ones.
     pub fn len(&self) -> usize {
         self.by_id.len() + self.unreadable.len()
     }
 
-    /// All of them, in the order of their ids.
+    /// Iterates over the decodable credentials in id order.
     pub fn all(&self) -> impl Iterator<Item = &Arc<Credential>> {
         self.by_id.values()
     }
 
-    /// The credential that this key proves. An unknown id takes the same time.
+    /// Returns the credential that this token authenticates. The hash is compared even if the id is
+    /// unknown, so that timing does not reveal which ids exist.
     pub fn find_by_token(&self, key: &AccessToken) -> Option<&Arc<Credential>> {
         let found = self.by_id.get(&key.id);
         let kept = match found.map(|it| &it.proof) {
@@ -73,7 +74,7 @@ impl CredentialIndex {
         found.filter(|it| it.proof == AuthMethod::Certificate)
     }
 
-    /// Whether a credential other than `besides` gives the right to administer at that time.
+    /// Whether an unexpired credential other than `besides` has the `admin` permission.
     pub fn has_admin(&self, now: LeaseTime, besides: Option<&str>) -> bool {
         let others = self.all().filter(|it| besides != Some(it.id.as_str()));
         others.filter(|it| !it.is_expired(now)).any(|it| it.may(Action::Admin, Scope::Any))
@@ -91,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_known_by_all_of_it() {
+    fn token_lookup_requires_id_and_secret() {
         let (key, other) = (AccessToken::new(1, 2), AccessToken::new(1, 3));
         let ours = credential(&key, "ci", &["admin"]);
         let index = index(std::slice::from_ref(&ours));
@@ -104,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_not_a_key() {
+    fn certificate_credential_does_not_match_token() {
         let key = AccessToken::new(1, 2);
         let id = format!("{CERTIFICATE}ci");
         let ours = Credential { id, proof: AuthMethod::Certificate, ..credential(&key, "ci", &[]) };
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_cannot_be_read_still_closes_the_door() {
+    fn undecodable_record_counts_as_credential() {
         let index = CredentialIndex::read([("auth/1", &b"version 9"[..])].into_iter());
         assert!(!index.is_empty() && index.len() == 1);
     }

@@ -1,10 +1,24 @@
-//! Identity and rights: who may do what, decided from values alone.
+//! The data model of access control: credentials, access tokens and permissions.
+//!
+//! A credential ties an identity's name to an authentication method, a list of permissions and
+//! quotas. A permission, called a *right* in the API, is an action on a lock name prefix, such as
+//! `acquire:prod/`. Permissions only add up; there are no deny rules.
 //!
 //! ```text
-//!  word (shown once) -> its hash in a credential -> records of the core -> book -> decision
-//!  certificate       -> its name in a credential ----^
+//!  access token -> hash of its secret --+
+//!                                       +-> Credential -> system record -> CredentialIndex
+//!  client certificate -> its name ------+
 //! ```
-//! Nothing here sees a request, a connection or a clock. `service/access.rs` supplies the caller and the time.
+//!
+//! Everything here is a pure function of its arguments, without requests, connections or clocks.
+//! [`access`](crate::access) supplies the caller and the time, and enforces the decisions.
+//!
+//! - [`access_token`]: the token format and its hash.
+//! - [`credential`]: credentials and their stored JSON form.
+//! - [`index`]: credential lookup by token or certificate.
+//! - [`permission`]: actions, prefixes and scopes.
+//! - [`route_actions`]: the actions that each kind of request accepts.
+//! - [`expiry_warnings`]: the expiry times that metrics report.
 
 pub mod access_token;
 pub mod credential;

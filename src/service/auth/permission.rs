@@ -1,27 +1,27 @@
-//! Rights: a verb, and the prefix of the lock names for which it is given.
+//! Permissions: an action, and the prefix of the lock names on which it is allowed.
 
 use std::fmt;
 use std::str::FromStr;
 
 use oarlock_core::limits;
 
-/// What a right allows.
+/// An operation class that a permission allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Action {
-    /// Take, renew, release and hand over locks; open and keep sessions; write values.
+    /// Acquire, renew, release and hand over locks; open and renew sessions; write values.
     Acquire,
-    /// Look: at locks, histories, values, events, the cluster and its metrics.
+    /// Read locks, histories, values, events, the cluster status and metrics.
     Inspect,
-    /// Take locks away from their holders.
+    /// Force-release the locks of other clients.
     Force,
-    /// Members, leadership, backups and tokens. Not about names.
+    /// Manage members, leadership, backups and tokens. Takes no prefix.
     Admin,
-    /// Backups alone. Not about names.
+    /// Download backups. Takes no prefix.
     Backup,
 }
 
 impl Action {
-    /// All of them.
+    /// Every action.
     pub const ALL: [Self; 5] =
         [Self::Acquire, Self::Inspect, Self::Force, Self::Admin, Self::Backup];
 
@@ -43,8 +43,8 @@ impl fmt::Display for Action {
     }
 }
 
-/// One verb over all names that begin with a prefix; every name begins with the empty one. Written
-/// `verb:prefix`, or the verb alone for all names.
+/// Allows one action on all lock names under a prefix. The text form is `action:prefix`, or just
+/// `action` for all names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Permission {
     pub verb: Action,
@@ -52,13 +52,15 @@ pub struct Permission {
 }
 
 impl Permission {
-    /// All rights, in verbs that older builds know.
+    /// Returns the permissions that allow everything. `backup` is omitted: `admin` implies it, and
+    /// older releases cannot parse it.
     pub fn all() -> Vec<Self> {
         let verbs = [Action::Acquire, Action::Inspect, Action::Force, Action::Admin];
         verbs.map(|verb| Self { verb, prefix: String::new() }).into()
     }
 
-    /// Reads a right for a new credential. Its prefix has to fit some name; records may have others.
+    /// Parses a permission for a new credential, and rejects prefixes that no lock name can match.
+    /// Stored records are parsed without this check.
     pub fn for_new(text: &str) -> Result<Self, InvalidPermissionError> {
         let right: Self = text.parse()?;
         let Self { verb, prefix } = &right;
@@ -84,7 +86,7 @@ impl fmt::Display for Permission {
     }
 }
 
-/// Why a text is not a right, as a sentence for the user.
+/// A user-facing message that explains why a string is not a valid permission.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvalidPermissionError(pub String);
 
@@ -115,18 +117,20 @@ impl FromStr for Permission {
     }
 }
 
-/// What a call needs a right for.
+/// The locks on which a request needs a permission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope<'a> {
     /// One name.
     Name(&'a str),
     /// All names with this prefix.
     Prefix(&'a str),
-    /// No lock name: the call has none, or has an id that only its owner knows.
+    /// No particular lock: the request has no lock name, or carries an id that only its owner
+    /// knows.
     Any,
 }
 
-/// Whether one of these rights is enough. `admin` covers backups: older builds know no verb for them.
+/// Whether any of the permissions allows the action on the scope. `admin` implies `backup`, because
+/// older releases have no separate action for backups.
 pub fn allow(rights: &[Permission], verb: Action, scope: Scope<'_>) -> bool {
     let is_it = |held: Action| held == verb || (held, verb) == (Action::Admin, Action::Backup);
     rights.iter().filter(|right| is_it(right.verb)).any(|right| match scope {
@@ -144,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_right_reads_back_as_it_is_written() {
+    fn permission_round_trips_through_text() {
         for text in ["acquire:team-a/", "inspect", "force:a:b", "admin", "backup"] {
             assert_eq!(text.parse::<Permission>().expect("a right").to_string(), text);
         }
@@ -154,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_right_has_a_prefix_that_names_can_have() {
+    fn new_permission_rejects_unmatchable_prefix() {
         for good in ["acquire:ci/", "acquire:ci", "inspect:a/b.", "force", "acquire:.ci", "admin"] {
             assert_eq!(Permission::for_new(good), good.parse(), "{good}");
         }
@@ -172,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_right_covers_names_and_prefixes_that_begin_with_its_own() {
+    fn permission_covers_only_names_under_its_prefix() {
         let all = rights(&["acquire:team-a/", "inspect:team-a/jobs", "inspect:b"]);
         let may = |verb, scope| allow(&all, verb, scope);
         assert!(may(Action::Acquire, Scope::Name("team-a/x")));

@@ -1,22 +1,22 @@
-//! The verbs that open each kind of call; one of them is enough.
+//! The actions that authorize each kind of request. Permission for any one of them is sufficient.
 //!
-//! The service checks them for the names in a call. A surface refuses a caller that has none of them before it reads a
-//! body.
+//! The service checks them against the locks in a request. A protocol also uses them to reject a
+//! caller that has none of the actions on any lock, before it reads the request body.
 
 use crate::auth::permission::Action::{self, Acquire, Admin, Backup, Force, Inspect};
 
-/// Take, keep, write and give back.
+/// Acquire, renew and release locks, and write their values.
 pub const HOLD: &[Action] = &[Acquire];
-/// See everything about locks.
+/// Read everything about locks.
 pub const LIST: &[Action] = &[Inspect];
-/// Learn of a lock what the refusal of a request for it says as well.
+/// Read only what a rejected acquire would also reveal about a lock.
 pub const ASK: &[Action] = &[Inspect, Acquire];
-/// Take locks away from others.
+/// Force-release the locks of other clients.
 pub const FORCE: &[Action] = &[Force];
-/// Remove a planned freeze, an own one or that of others.
+/// Remove a scheduled freeze, whether the caller's own or another identity's.
 pub const UNPLAN: &[Action] = &[Acquire, Force];
-/// Ask for the name of the credential: every credential may.
+/// Read the caller's own identity, which every credential may do.
 pub const ANY: &[Action] = &Action::ALL;
-/// Members, leadership and credentials.
+/// Manage members, leadership and credentials.
 pub const ADMINISTER: &[Action] = &[Admin];
 pub const BACK_UP: &[Action] = &[Backup];

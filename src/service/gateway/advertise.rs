@@ -1,10 +1,12 @@
-//! Members, as a node without the lead sees them: it forwards the request of a joining machine, and tells the
-//! leader its own addresses if these are not those in the membership.
+//! Forwards join requests, and tells the leader when this node's addresses have changed.
 //!
-//! The message of a member that moved is a request to join without a secret, from an instance that is a member
-//! already. A leader of an earlier release refuses it as a join token that it does not know, and the node asks
-//! the next leader. A node that the leader does not find has no leader, or only knows a former one. Then it sends
-//! the message through any other node that it knows, also from its configuration.
+//! An address change is sent as a join request without a secret, from an instance that is already a
+//! member. A leader of an older release rejects it as an unknown join token, so the node keeps
+//! retrying until a newer leader accepts it.
+//!
+//! The leader cannot reach a node whose peer address has changed, so that node may have no leader
+//! or an outdated one. It then sends the request through any other node in its membership or
+//! configuration.
 
 use std::time::Duration;
 
@@ -18,14 +20,14 @@ use crate::rpc::messages::{
 };
 use crate::rpc::typed;
 
-/// Pause before the node looks again whether the membership has its addresses.
+/// Delay before the node checks the membership and retries.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Pause after a leader that does not know such requests.
+/// Delay after a leader of an older release has rejected the request.
 const OLD_LEADER_RETRY_DELAY: Duration = Duration::from_mins(1);
 
 impl<R: Replicator> Service<R> {
-    /// Forwards the request of a joining machine to the leader.
+    /// Forwards the request of a joining node to the leader.
     pub async fn forward_join(
         &self,
         join: JoinRequest,
@@ -34,8 +36,8 @@ impl<R: Replicator> Service<R> {
         Ok(self.send(&RequestContext::default(), join).await?.body)
     }
 
-    /// Returns once the membership has these addresses of this node, or the leader has refused
-    /// them. `through_members` has the members ask the leader.
+    /// Retries until the membership contains these addresses for this node, or the leader rejects
+    /// them as unsafe. `through_members` relays a request to the leader through other members.
     pub async fn advertise_addresses(
         &self,
         peer_address: String,
@@ -76,7 +78,8 @@ impl<R: Replicator> Service<R> {
                 peer_address: peer_address.clone(),
                 api_address: api_address.clone(),
             };
-            // The leader of which its log tells may be gone, with all others that were members then.
+            // The leader recorded in this node's log may be gone, along with all members of that
+            // time.
             let direct =
                 if knows_leader { self.forward_join(join.clone()).await.ok() } else { None };
             let reply = match direct {

@@ -1,10 +1,10 @@
-//! Reports calls and their results to the audit log, on the node that received them: only that node
-//! knows the credential. The matches are exhaustive, so a new call does not compile until it is
-//! classified here.
+//! Reports client requests and their results to the audit log.
 //!
-//! Calls that change something are always reported, also when the client gave up. Renewals and
-//! reads are reported only when they are denied. Nothing is reported while the cluster requires no
-//! credentials.
+//! This happens on the gateway node, which authenticated the client. Writes are always reported,
+//! even if the client disconnects. Renewals and reads are reported only when they are denied.
+//! Nothing is reported while authentication is disabled.
+//!
+//! The matches are exhaustive, so a new request type does not compile until it is classified here.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -29,16 +29,16 @@ use crate::telemetry::observer::{AuditedCall, CallEnd, CallListener};
 
 const ANONYMOUS: &str = "anonymous";
 
-/// What the audit log says about a call.
+/// The description of a request in the audit log.
 #[derive(Debug, Default)]
 struct Subject {
     action: Cow<'static, str>,
     locks: Vec<LockName>,
-    /// Whether the call is reported even if it is not denied.
+    /// Whether the request is reported even if it is not denied.
     is_audited: bool,
 }
 
-/// Reports a call when it ends, or when the client gives up and the guard is dropped.
+/// Reports a request when it completes, or as abandoned if the guard is dropped first.
 pub(crate) struct AuditGuard<'a, R: Replicator> {
     service: &'a Service<R>,
     listener: &'a CallListener,
@@ -51,7 +51,7 @@ impl<R: Replicator> AuditGuard<'_, R> {
     pub(crate) fn end(mut self, result: &Result<RpcResponse, ServiceError>) {
         self.has_ended = true;
         match result {
-            // Nothing was done yet, and another call follows.
+            // Nothing was applied, and the transaction will be retried.
             Ok(RpcResponse { body: ResponseBody::Conflict { .. }, .. }) => {}
             Ok(reply) if self.subject.is_audited => self.report(CallEnd::Answered(reply)),
             Err(error) if self.subject.is_audited || error.is_denial() => {
@@ -62,7 +62,7 @@ impl<R: Replicator> AuditGuard<'_, R> {
     }
 
     fn report(&self, end: CallEnd<'_>) {
-        // Checked only now, because the call that creates the first credential makes them required.
+        // Checked after the request, because creating the first credential enables authentication.
         if self.service.requires_credentials() {
             let Subject { action, locks, .. } = &self.subject;
             let (identity, is_known) = identity(self.caller);
@@ -80,17 +80,17 @@ impl<R: Replicator> Drop for AuditGuard<'_, R> {
 }
 
 impl<R: Replicator> Service<R> {
-    /// Sets the listener for calls. Call it once, before the first request.
+    /// Registers the audit listener. Call this once, before the first request.
     pub fn on_call(&self, listener: CallListener) {
         let _ = self.call_listener.set(listener);
     }
 
-    /// Whether calls are reported.
+    /// Whether requests are currently audited.
     pub fn is_audited(&self) -> bool {
         self.call_listener.get().is_some() && self.requires_credentials()
     }
 
-    /// Begins the report of a call; `None` if there is nothing to report or no listener.
+    /// Starts to audit a request. Returns `None` if there is no listener or nothing to report.
     pub(crate) fn audit<'a>(
         &'a self,
         caller: &'a Caller,
@@ -102,14 +102,15 @@ impl<R: Replicator> Service<R> {
         }
         let mut subject = subject(call);
         if let RpcRequest::Schedules(ScheduleRequest::Remove { id }) = call {
-            // The id is text of a client, and says nothing to a reader once the plan is gone.
+            // Log the frozen name instead of the id, which is client input and means nothing once
+            // the schedule is removed.
             let plan = record(self.replicator.as_ref(), &key_of(id)).as_ref().and_then(read);
             subject.locks = plan.iter().map(|plan| plan.covers.of_freeze()).collect();
         }
         Some(AuditGuard { service: self, listener, caller, subject, has_ended: false })
     }
 
-    /// Rejects a caller without the right, and reports that.
+    /// Requires permission for an action on a scope, and audits a denial.
     pub fn permit(
         &self,
         caller: &Caller,
@@ -122,8 +123,8 @@ impl<R: Replicator> Service<R> {
         })
     }
 
-    /// Rejects a caller that has none of the rights over any name, and reports that. `request` is
-    /// for the audit log.
+    /// Requires permission for one of `actions` on any lock, and audits a denial. `request`
+    /// describes the request in the audit log.
     pub fn permit_one_of(
         &self,
         caller: &Caller,
@@ -137,7 +138,8 @@ impl<R: Replicator> Service<R> {
         checked.inspect_err(|error| self.audit_denied(caller, request, &[], error))
     }
 
-    /// Rejects a caller that has none of the rights over the scope, or over any part of a prefix, and reports that.
+    /// Requires permission for one of `actions` on the scope, and audits a denial. For a prefix, a
+    /// permission on any part of it is sufficient.
     pub fn permit_partial(
         &self,
         caller: &Caller,
@@ -155,7 +157,7 @@ impl<R: Replicator> Service<R> {
         checked.inspect_err(|error| self.audit_denied(caller, request, &[], error))
     }
 
-    /// Reports a request without a valid credential, which never became a call.
+    /// Audits a request that failed authentication.
     pub(crate) fn audit_unauthenticated(
         &self,
         presented: PresentedCredential<'_>,
@@ -170,7 +172,7 @@ impl<R: Replicator> Service<R> {
         self.report_denial(identity, false, request, &[], error);
     }
 
-    /// Reports a denied read that this node would have answered from its own state.
+    /// Audits a denied stale read.
     pub(crate) fn audit_denied_read(
         &self,
         caller: &Caller,
@@ -189,7 +191,7 @@ impl<R: Replicator> Service<R> {
         error: &ServiceError,
     ) {
         let (identity, was_known) = identity(caller);
-        // The audit log limits lines about invalid credentials, and an expired one is invalid.
+        // The audit log rate-limits lines about invalid credentials, which include expired ones.
         let is_known = was_known && !matches!(error, ServiceError::Unauthenticated(_));
         self.report_denial(identity, is_known, request, locks, error);
     }
@@ -210,11 +212,11 @@ impl<R: Replicator> Service<R> {
     }
 }
 
-/// Name and id of the caller, and whether it has a credential.
+/// Returns the caller's name and id for the audit log, and whether it has a credential.
 fn identity(caller: &Caller) -> (String, bool) {
     match caller.id() {
         None => (ANONYMOUS.to_owned(), false),
-        // The break-glass key has one word for both.
+        // The name and the id of the break-glass token are the same.
         Some(id) if id == caller.name() => (id, true),
         Some(id) => (format!("{}/{id}", caller.name()), true),
     }
@@ -249,7 +251,7 @@ fn subject(call: &RpcRequest) -> Subject {
         }
         RpcRequest::Alarms => Subject { action: "read".into(), ..Subject::default() },
         RpcRequest::StateHashes => Subject { action: "compare".into(), ..Subject::default() },
-        // A backup begins with this call, and contains the whole state.
+        // Every backup starts with this request, and exposes the whole state.
         RpcRequest::Position => audited("backup".into()),
         RpcRequest::TransferLeader(_) => audited("transfer-leader".into()),
         RpcRequest::Members(call) => audited(match call {

@@ -1,5 +1,4 @@
-//! Who calls: the node that was called identifies the caller of each request, and watches the credentials for its
-//! surfaces.
+//! Authenticates the caller of each request, and notifies protocols of revoked credentials.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,8 +16,8 @@ use crate::rpc::error::ServiceError;
 const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl<R: Replicator> Service<R> {
-    /// Identifies the caller of a request, which `request` names for the audit log. Every caller is
-    /// anonymous while the cluster requires no credentials.
+    /// Authenticates a client. `request` describes the request in the audit log. Every caller is
+    /// anonymous while authentication is disabled.
     pub fn identify(
         &self,
         presented: PresentedCredential<'_>,
@@ -48,7 +47,7 @@ impl<R: Replicator> Service<R> {
         }
         let Some(identity) = found.and_then(|credential| current.identities.get(&credential.id))
         else {
-            // One answer for unknown and revoked tokens, so that guessing reveals nothing.
+            // Unknown and revoked tokens get the same error, so that guessing reveals nothing.
             let error = ServiceError::Unauthenticated(match presented {
                 PresentedCredential::Certificate(name) => format!(
                     "the client certificate names `{name}`, which has no rights here; give it some \
@@ -70,17 +69,17 @@ impl<R: Replicator> Service<R> {
         Ok(caller)
     }
 
-    /// Whether callers need a credential.
+    /// Whether authentication is enabled.
     pub fn requires_credentials(&self) -> bool {
         self.access.credentials.is_required()
     }
 
-    /// Returns when the credential of the caller is no longer valid.
+    /// Waits until the caller's credential expires or is revoked.
     pub async fn revoked(&self, caller: &Caller) {
         self.access.revoked(caller).await;
     }
 
-    /// Notices credentials that arrive with snapshots. Never returns.
+    /// Polls for credential changes that arrive with an installed snapshot. Never returns.
     pub async fn watch_credentials(&self) {
         let mut ticks = tokio::time::interval(SNAPSHOT_POLL_INTERVAL);
         loop {
@@ -89,8 +88,8 @@ impl<R: Replicator> Service<R> {
         }
     }
 
-    /// Sets, changes or removes the break-glass key of this node. Returns whether that changed
-    /// anything. Callers that used another key lose access.
+    /// Sets, replaces or removes this node's break-glass token hash, and returns whether it
+    /// changed. Callers that authenticated with the previous token lose access.
     pub fn set_break_glass(&self, hash: Option<Hash>) -> bool {
         let has_changed = self.access.break_glass.set(hash);
         if has_changed {
@@ -99,7 +98,7 @@ impl<R: Replicator> Service<R> {
         has_changed
     }
 
-    /// Sets the listener for uses of the break-glass key. Call it once.
+    /// Registers the listener for uses of the break-glass token. Call this once.
     pub fn on_break_glass(&self, listener: UseListener) {
         let _ = self.access.break_glass.listener.set(listener);
     }

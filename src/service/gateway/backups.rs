@@ -1,4 +1,4 @@
-//! Copies of the whole state, which a node writes from its own disk.
+//! Backups, which a node serves from its own disk.
 
 use std::time::Duration;
 
@@ -10,21 +10,22 @@ use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
 use crate::rpc::typed;
 
-/// Time between two looks at how far a backup is.
+/// Interval at which the progress of a backup is checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Looks in a row at which a backup is no closer to its end, after which it is given up: two minutes.
+/// Number of consecutive polls without progress (two minutes) after which a backup fails.
 const IDLE_POLLS_MAX: u32 = 120;
 
-/// What is left until a node has written its present state.
+/// The work that remains before a node has flushed its current state.
 #[derive(Debug, Clone, Copy)]
 pub struct BackupBacklog {
-    /// Entries that it has not applied yet. Each may bring new rows.
+    /// Log entries that are not applied yet. Each may add more rows.
     pub entries: u64,
     pub rows: u64,
 }
 
 impl<R: Replicator> Service<R> {
-    /// Copies the state of this node, with every change that was acknowledged before the call.
+    /// Creates a backup from the local state. It contains every write that was acknowledged before
+    /// the call.
     pub async fn backup(&self, request: &RequestContext) -> Result<Backup, ServiceError> {
         let backup = async {
             let applied_index = self.send(request, typed::position()).await?.body;
@@ -39,7 +40,7 @@ impl<R: Replicator> Service<R> {
         }
     }
 
-    /// What this node has to do until a copy of its present state is complete.
+    /// Returns the work that remains before a backup of the current state is complete.
     pub fn backup_backlog(&self) -> BackupBacklog {
         let status = self.replicator.status();
         let entries = status.last_log_index.saturating_sub(status.applied_index);
@@ -47,7 +48,7 @@ impl<R: Replicator> Service<R> {
     }
 }
 
-/// Returns once there was no progress for two minutes.
+/// Returns when the backlog has not shrunk for two minutes.
 async fn stalled(backlog: impl Fn() -> BackupBacklog) {
     let mut least = BackupBacklog { entries: u64::MAX, rows: u64::MAX };
     let mut idle_polls = 0;
@@ -71,10 +72,11 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_backup_is_given_up_two_minutes_after_its_last_progress() {
+    async fn backup_fails_two_minutes_after_last_progress() {
         let begun = Instant::now();
         let seconds = || begun.elapsed().as_secs();
-        // It applies an entry every 100 s for an hour, each with new rows, and then writes a row every 100 s.
+        // For an hour, the node applies one entry every 100 s, and each adds rows. It then flushes
+        // one row every 100 s.
         let backlog = || match seconds() {
             at @ 0..3_600 => BackupBacklog { entries: 36 - at / 100, rows: 10 + at },
             at => BackupBacklog {

@@ -1,5 +1,5 @@
-//! What replication calls back into: the results of every applied log entry, and calls that another
-//! node forwarded to this leader.
+//! Handles callbacks from the replicator: applied log entries, and requests that peers have
+//! forwarded to this node.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::replicator::{BoxFuture, ReplicationCallbacks, Replicator};
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{RpcRequest, RpcResponse, deadline_of};
 
-/// A forwarded call ends this long after its deadline at the node that forwarded it.
+/// Extra time that a forwarded request gets beyond its deadline at the gateway.
 const FORWARDED_SLACK: Duration = Duration::from_secs(5);
 
 impl<R: Replicator> ReplicationCallbacks for Service<R> {
@@ -37,8 +37,8 @@ impl<R: Replicator> ReplicationCallbacks for Service<R> {
         let this = Weak::clone(&self.this);
         Box::pin(async move {
             let Some(service) = this.upgrade() else { return Err(ServiceError::ShuttingDown) };
-            // The other node keeps the real deadline. This one ends calls whose node is gone
-            // without closing the connection.
+            // The gateway enforces the real deadline. This timeout only cleans up after a gateway
+            // that disappeared without closing its connection.
             let deadline = deadline_of(&call) + FORWARDED_SLACK;
             let response = service.leader.serve_as(credential_id.as_deref(), &call);
             tokio::time::timeout(deadline, response)

@@ -1,12 +1,14 @@
-//! What the cancellation of a request does to its calls.
+//! Handles requests whose client has disconnected.
 //!
-//! A client that has left does not learn of its lock, which then stays closed to all others until it expires. Two rules
-//! prevent that:
+//! If a lock is granted after its client has gone, nobody releases it, and it blocks all other
+//! clients until it expires. Two rules limit this:
 //!
-//! 1. The service sends no call that takes a lock after a cancel.
-//! 2. After the answer to a cancelled call, it releases the leases that only this answer names, and counts other grants.
+//! 1. After a cancellation, the gateway sends no request that acquires a lock.
+//! 2. When a cancelled request is granted anyway, the gateway releases the leases that no client
+//!    could find again. Other grants are counted as undelivered.
 //!
-//! All other calls go on, also a release if no later holder can lose the lock by it.
+//! All other requests continue after a cancellation. This includes a release, unless it could end
+//! the grant of a later holder.
 
 use oarlock_core::command::{Command, Mutation, Precondition, Txn};
 use oarlock_core::ids::{LeaseId, LockName};
@@ -19,14 +21,14 @@ use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
 use crate::telemetry::observer::Observer;
 
-/// The cancellation of a call that takes a lock.
+/// Applies the two cancellation rules to one request.
 pub(super) struct Cancellable<'a> {
     cancellation: &'a Cancellation,
     observer: &'a dyn Observer,
 }
 
 impl<'a> Cancellable<'a> {
-    /// `None` if the call goes on after a cancel.
+    /// Returns `None` if the request is not affected by a cancellation.
     pub(super) fn new(
         request: &'a RequestContext,
         call: &RpcRequest,
@@ -36,12 +38,12 @@ impl<'a> Cancellable<'a> {
         stops_at_cancel(call).then_some(Self { cancellation, observer })
     }
 
-    /// Rule 1: whether the call must not be sent.
+    /// Rule 1: whether the request must not be sent.
     pub(super) fn is_cancelled(&self) -> bool {
         self.cancellation.is_cancelled()
     }
 
-    /// Rule 2: returns the leases to release after this answer.
+    /// Rule 2: returns the leases that must be released after this response.
     pub(super) fn on_response(
         &self,
         call: &RpcRequest,
@@ -61,7 +63,7 @@ impl<'a> Cancellable<'a> {
         leases
     }
 
-    /// Reports the locks that a call may have taken for a client that will not know of them.
+    /// Counts and logs the locks that may have been granted to a disconnected client.
     pub(super) fn count(
         &self,
         call: &RpcRequest,
@@ -82,7 +84,7 @@ impl<'a> Cancellable<'a> {
     }
 }
 
-/// The commands of a call that may have taken a lock.
+/// Returns the commands of a request that may have acquired a lock.
 pub(crate) fn acquiring_commands<'a>(
     call: &'a RpcRequest,
     response: Option<&Result<RpcResponse, ServiceError>>,
@@ -113,10 +115,10 @@ fn names(command: &Command) -> impl Iterator<Item = &str> {
     CommandInfo::of(command).locks().map(LockName::as_str)
 }
 
-/// Whether a call must not be sent after a cancel.
+/// Whether a request must not be sent after a cancellation.
 pub(super) fn stops_at_cancel(call: &RpcRequest) -> bool {
     match call {
-        // A later job may have taken a lock under the same name by then.
+        // By now, a later job may have acquired a lock under the same holder name.
         RpcRequest::Propose(Command::ReleaseHolder(_)) => true,
         RpcRequest::Propose(Command::HolderRequest(request)) => {
             matches!(request.action, HolderAction::Release(_))
@@ -152,7 +154,7 @@ pub(crate) fn acquires_lock(command: &Command) -> bool {
     }
 }
 
-/// Whether a transaction only releases locks, each from the holder that the client knew.
+/// Whether a transaction only releases locks, each on the condition that its holder is unchanged.
 fn only_releases(transact: &Txn) -> bool {
     transact.steps.iter().all(|step| match step.change {
         Mutation::Nothing => true,
@@ -161,7 +163,7 @@ fn only_releases(transact: &Txn) -> bool {
     })
 }
 
-/// Whether a lock may be held because of a call with this answer.
+/// Whether a request with this response may have acquired a lock.
 fn may_hold(response: &Result<RpcResponse, ServiceError>) -> bool {
     match response.as_ref().map(|reply| &reply.body) {
         Ok(ResponseBody::Outcome(outcome)) => is_grant(outcome),
@@ -171,7 +173,7 @@ fn may_hold(response: &Result<RpcResponse, ServiceError>) -> bool {
     }
 }
 
-/// Whether a lock may be held because of a command with this result.
+/// Whether a command with this result may have acquired a lock.
 fn may_grant(result: &Result<Outcome, ServiceError>) -> bool {
     result.as_ref().map_or_else(|error| !error.is_not_done(), is_grant)
 }
@@ -184,8 +186,11 @@ fn is_grant(outcome: &Outcome) -> bool {
     }
 }
 
-/// The leases that only the answer to a call names. With a request id, the client may ask for them again. So may any client
-/// with the name of the holder of a kept lease, which may also be the lease of an earlier job.
+/// Returns the leases that a client can learn about only from this request's response.
+///
+/// With a request id, the client can retry and receive the same leases. A persistent lease is
+/// available to any client with the holder's name, and may even belong to an earlier job. Neither
+/// kind may be released on the client's behalf.
 fn leases_only_in_response(call: &RpcRequest) -> Vec<LeaseId> {
     let RpcRequest::Propose(command) = call else { return Vec::new() };
     match (command, CommandInfo::of(command)) {

@@ -1,7 +1,8 @@
-//! Questions about the clients of all nodes.
+//! Queries about the clients connected to each node.
 //!
-//! Some clients of Redis take a lock by being the only one who follows its channel. An answer that leaves out a node would
-//! give the lock to two of them, so there is none unless every member answers. A count for display may do without some.
+//! Some Redis clients treat a lock as acquired when they are the only subscriber of its channel. A
+//! count that misses a node could give the lock to two of them, so `query_all_nodes` fails unless
+//! every member responds. Counts that are only displayed can use partial results.
 
 use std::time::Duration;
 
@@ -15,12 +16,13 @@ use crate::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
 use crate::telemetry::observer::ClientQueryFn;
 
 impl<R: Replicator> Service<R> {
-    /// Sets what answers for this node.
+    /// Registers the handler for queries about this node's clients.
     pub fn on_client_query(&self, handler: ClientQueryFn) {
         let _ = self.leader.client_query.set(handler);
     }
 
-    /// Asks all nodes. The answer of this one comes first.
+    /// Queries all nodes, and fails if any of them does not respond. The local response comes
+    /// first.
     pub async fn query_all_nodes(
         &self,
         query: &[Vec<u8>],
@@ -30,7 +32,7 @@ impl<R: Replicator> Service<R> {
         std::iter::once(own).chain(self.query_other_nodes(query, deadline).await).collect()
     }
 
-    /// Asks the other nodes. Each of them may fail to answer in time.
+    /// Queries the other nodes, and returns a separate result for each.
     pub async fn query_other_nodes(
         &self,
         query: &[Vec<u8>],

@@ -1,5 +1,5 @@
-//! Finds the places in queues under which a repeated acquire goes on. A repeat brings new lease ids, but waits with those of
-//! the first request.
+//! Finds the queued original of a retried acquire. A retry carries new lease ids, but continues to
+//! wait under the lease ids of the original request.
 
 use oarlock_core::command::Command;
 use oarlock_core::ids::{LeaseId, LockName, RequestId};
@@ -9,16 +9,17 @@ use crate::Service;
 use crate::replicator::Replicator;
 use crate::rpc::command_info::CommandInfo;
 
-/// What an acquire has in common with its repeats.
+/// The key that an acquire shares with its retries.
 #[derive(Debug, Clone)]
 pub enum DedupKey {
     Request(RequestId),
-    /// A request for kept leases repeats that of its holder for the same locks, whatever their request ids.
+    /// Requests for persistent leases are duplicates if they have the same holder and locks,
+    /// regardless of their request ids.
     Holder(Box<(HolderId, Vec<LockName>)>),
 }
 
 impl DedupKey {
-    /// `None` if the command is always a new request.
+    /// Returns `None` if the command is never deduplicated.
     pub fn of(command: &Command) -> Option<Self> {
         let descriptor = CommandInfo::of(command);
         match descriptor.persistent_holder {
@@ -32,7 +33,7 @@ impl DedupKey {
 }
 
 impl<R: Replicator> Service<R> {
-    /// The leases with which a request with this key waits in queues, as far as this node knows.
+    /// Returns the leases under which the request with this key is queued, from the local state.
     pub fn queued_leases(&self, key: &DedupKey) -> Vec<(LockName, LeaseId)> {
         self.replicator.with_machine(|machine| match key {
             DedupKey::Request(id) => machine.waiting_of_request(*id),

@@ -1,14 +1,23 @@
-//! A call on the node that received it: this node finds the leader, forwards the call, and decides
-//! what a lost answer means (P9).
+//! Finds the leader, forwards a request to it, and retries after failures (P9).
 //!
-//! ```text
-//!  not done  the leader certainly did nothing: try again, at the next leader if there is one
-//!  in doubt  the leader may have done it: repeat the call if a repeat has no second effect, resume an
-//!            acquire by its lease id, else answer `Unknown`. If a later leader does not know the lease,
-//!            the acquire was not done, unless that is the same node: it may not have read it yet
-//! ```
-//! Every call ends by its deadline. If the leader may have received it by then, the answer is
-//! `Unknown`. `cancelled` has the rules for a request that is cancelled.
+//! The hard case is a lost response: the leader may or may not have applied the request, and a
+//! blind retry could acquire a lock twice or undo a later change. Each failed attempt is therefore
+//! classified.
+//!
+//! If the attempt was **definitely not applied**, for example because the node was not the leader,
+//! the request is retried, at the next leader if there is one.
+//!
+//! If the attempt is **ambiguous**, the request's [`RetryPolicy`] decides:
+//!
+//! - An idempotent request is sent again.
+//! - An acquire without a request id is resumed by attaching to its lease id. If the leader of a
+//!   later term does not have the lease, the acquire was not applied and is sent again. That does
+//!   not hold if the new leader is the same node as before, since the first attempt may still be
+//!   unread on an older connection.
+//! - Any other request fails with `ServiceError::Unknown`.
+//!
+//! Every request ends by its deadline. If the leader may have received a write by then, the error
+//! is `ServiceError::Unknown`. The `cancellation` module covers clients that disconnect.
 
 use std::time::Duration;
 
@@ -42,8 +51,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 const DEADLINE_EXCEEDED: &str = "no answer within the deadline";
 
-/// Whether another copy of a refused command may still take the lock. The cluster remembers how a lease ended, and which
-/// ids were used, but not that a lock was held.
+/// Whether a delayed copy of a rejected command could still acquire the lock. The state machine
+/// retains ended leases and used ids, but does not record a rejection because a lock was held.
 fn may_be_granted_later(command: &Command, outcome: &Outcome) -> bool {
     let Outcome::Rejected(rejection) = outcome else { return false };
     let is_final = matches!(
@@ -56,7 +65,7 @@ fn may_be_granted_later(command: &Command, outcome: &Outcome) -> bool {
     acquires_lock(command) && !is_final
 }
 
-/// What to do when the answer to a call was lost.
+/// Returns the retry policy for a request whose response was lost.
 fn retry_policy(call: &RpcRequest) -> RetryPolicy {
     match call {
         RpcRequest::Propose(command) | RpcRequest::LatchedTxn { command, .. } => {
@@ -67,9 +76,9 @@ fn retry_policy(call: &RpcRequest) -> RetryPolicy {
         {
             RetryPolicy::Idempotent
         }
-        // A repeat would make the next leader give up leadership too, use up another node id, or
-        // find the credential of the first try and report a conflict.
-        // The commands of a batch may already be applied in part.
+        // A retry would make the next leader step down as well, consume another node id, or
+        // conflict with the credential that the first attempt created. A batch may be partially
+        // applied.
         RpcRequest::TransferLeader(_)
         | RpcRequest::ProposeAll(_)
         | RpcRequest::Members(MembershipRequest::Invite { .. })
@@ -88,49 +97,52 @@ fn retry_policy(call: &RpcRequest) -> RetryPolicy {
     }
 }
 
-/// A call that has no answer yet.
+/// The state of a request across its attempts.
 struct PendingRequest<'a> {
     call: RpcRequest,
     cancellable: Option<Cancellable<'a>>,
     has_ended: bool,
     /// The id of the caller's credential, which the leader checks again.
     credential_id: Option<String>,
-    /// The current try may have reached the leader.
+    /// Whether the current attempt may have reached the leader.
     is_in_flight: bool,
-    /// The last of the earlier tries that may have taken effect, or may still do so.
+    /// The latest earlier attempt that may have been applied, or may still be.
     ambiguous: Option<AmbiguousAttempt>,
-    /// Set while `call` asks for the lease of an acquire whose answer was lost.
+    /// The original acquire, while `call` is the attach that resumes it.
     lost: Option<RpcRequest>,
 }
 
-/// A try whose answer was lost.
+/// An attempt whose response was lost, so that it may or may not have been applied.
 #[derive(Clone, Copy)]
 struct AmbiguousAttempt {
-    /// The newest term known when it was sent.
+    /// The latest term known when the attempt was sent.
     term: u64,
-    /// The node to which it was sent; `None` for this one.
+    /// The node that it was sent to, or `None` for the local node.
     sent_to: Option<NodeId>,
 }
 
 impl AmbiguousAttempt {
-    /// Whether that node may still have the try on an older connection, and carry it out after a later one.
+    /// Whether `leader` may still have this attempt on an older connection, and execute it after a
+    /// later attempt.
     fn may_still_reach(self, leader: Option<NodeId>) -> bool {
         leader.is_some() && self.sent_to == leader
     }
 }
 
 impl PendingRequest<'_> {
-    /// The call as the client made it.
+    /// Returns the request as the client sent it.
     fn original(&self) -> &RpcRequest {
         self.lost.as_ref().unwrap_or(&self.call)
     }
 
-    /// Whether the next try must not be sent. The question for the lease of a lost acquire is sent in any case.
+    /// Whether the next attempt must not be sent. The attach that resumes an acquire is always
+    /// sent, because a lease that was granted has to be found and released.
     fn is_cancelled(&self) -> bool {
         self.lost.is_none() && self.cancellable.as_ref().is_some_and(Cancellable::is_cancelled)
     }
 
-    /// Notes the answer. Returns the leases to release, because no client will ever know them.
+    /// Marks the request as finished. Returns the leases that no client can find and that must be
+    /// released.
     fn end(&mut self, result: &Result<RpcResponse, ServiceError>) -> Vec<LeaseId> {
         self.has_ended = true;
         self.cancellable
@@ -138,8 +150,8 @@ impl PendingRequest<'_> {
             .map_or_else(Vec::new, |it| it.on_response(self.original(), result))
     }
 
-    /// Prepares the next try after the answer to one in `term` was lost. Returns false if there must
-    /// not be one.
+    /// Prepares the next attempt after the response to an attempt in `term` was lost. Returns false
+    /// if the request must not be retried.
     fn prepare_retry(&mut self, term: u64, sent_to: Option<NodeId>) -> bool {
         self.ambiguous = Some(AmbiguousAttempt { term, sent_to });
         match retry_policy(&self.call) {
@@ -153,8 +165,10 @@ impl PendingRequest<'_> {
         }
     }
 
-    /// Decides what a reply in `term` means. `None`: another leader of a later term does not know the
-    /// lease of a lost acquire, so that one was not done and has to be sent again.
+    /// Interprets a response received in `term`.
+    ///
+    /// Returns `None` if a different leader in a later term does not have the lease of a resumed
+    /// acquire. The acquire was then never applied, and must be sent again.
     fn on_response(
         &mut self,
         reply: RpcResponse,
@@ -174,8 +188,10 @@ impl PendingRequest<'_> {
         None
     }
 
-    /// A reply after a try without an answer. What it refuses may have been done before, or be done later if the first
-    /// try `may_come` after it.
+    /// Interprets the response to a retry that follows an ambiguous attempt.
+    ///
+    /// If the earlier attempt can still reach the same leader, it may yet acquire the lock. A
+    /// rejected acquire is then not final, and is returned as `ServiceError::Unknown`.
     fn after_ambiguous_attempt(
         &self,
         mut reply: RpcResponse,
@@ -195,7 +211,7 @@ impl PendingRequest<'_> {
                 for (command, result) in commands.iter().zip(results) {
                     match result {
                         Ok(outcome) if is_ambiguous(command, outcome) => {
-                            *result = Err(ambiguous_error())
+                            *result = Err(ambiguous_error());
                         }
                         Ok(_) => {}
                         Err(error) => *result = Err(self.final_error(error.clone())),
@@ -207,7 +223,8 @@ impl PendingRequest<'_> {
         Ok(reply)
     }
 
-    /// What an error of the last try means after the tries before it.
+    /// Returns the error to report for the last attempt. "Not applied" becomes "unknown" if an
+    /// earlier attempt of a write was ambiguous.
     fn final_error(&self, error: ServiceError) -> ServiceError {
         if self.ambiguous.is_some() && self.changes_state() && error.is_not_done() {
             return ServiceError::unknown(&error.to_string());
@@ -215,7 +232,7 @@ impl PendingRequest<'_> {
         error
     }
 
-    /// What it means that the call ends without an answer.
+    /// Returns the error to report when the gateway stops waiting for a response.
     fn timeout_error(&self, why: &str) -> ServiceError {
         if self.changes_state() && (self.is_in_flight || self.ambiguous.is_some()) {
             return ServiceError::unknown(why);
@@ -229,7 +246,9 @@ impl PendingRequest<'_> {
 }
 
 impl Drop for PendingRequest<'_> {
-    /// A surface drops a call whose client is gone. A request in a queue then leaves it by itself.
+    /// A protocol drops the future when its client disconnects, which may leave a grant
+    /// undelivered. Requests that wait are not counted, because they detach from the queue
+    /// themselves.
     fn drop(&mut self) {
         let may_be_done = !self.has_ended && (self.is_in_flight || self.ambiguous.is_some());
         if let Some(cancellable) = &self.cancellable
@@ -242,7 +261,7 @@ impl Drop for PendingRequest<'_> {
 }
 
 impl<R: Replicator> Service<R> {
-    /// Answers the call of a request with the type that it names.
+    /// Sends a typed request to the leader and decodes the response.
     pub async fn send<T>(
         &self,
         request: &RequestContext,
@@ -252,7 +271,8 @@ impl<R: Replicator> Service<R> {
         decoder.of(self.call_as(request, call).await?)
     }
 
-    /// Answers the call of a request. A surface may drop the future when its client is gone.
+    /// Sends a request to the leader on behalf of the context's caller. A protocol may drop the
+    /// future when its client disconnects.
     pub fn call_as(
         &self,
         request: &RequestContext,
@@ -262,7 +282,8 @@ impl<R: Replicator> Service<R> {
         self.audited(request, call, deadline)
     }
 
-    /// Answers an anonymous call, which a cluster with credentials rejects. The deadline includes any wait in a queue.
+    /// Sends an anonymous request, which fails if authentication is enabled. `deadline` includes
+    /// any wait in a queue.
     pub async fn call(
         &self,
         call: RpcRequest,
@@ -271,7 +292,7 @@ impl<R: Replicator> Service<R> {
         self.audited(&RequestContext::default(), call, deadline).await
     }
 
-    /// Step 1, audit: answers a call and reports it to the audit log.
+    /// Step 1, audit: executes a request and reports it to the audit log.
     async fn audited(
         &self,
         request: &RequestContext,
@@ -286,8 +307,8 @@ impl<R: Replicator> Service<R> {
         result
     }
 
-    /// Step 2, deadline: ends a call at its deadline, and a waiting one when its credential is
-    /// revoked.
+    /// Step 2, deadline: authorizes a request and ends it at its deadline. A request that waits
+    /// also ends when its credential is revoked or this node loses contact with the quorum.
     async fn call_with_deadline(
         &self,
         request: &RequestContext,
@@ -321,7 +342,7 @@ impl<R: Replicator> Service<R> {
                 biased;
                 result = timeout(deadline, self.retry_at_leader(&mut pending)) => result.map_err(|_| DEADLINE_EXCEEDED),
                 () = self.access.revoked(caller) => return Err(ServiceError::Revoked),
-                // The majority serves those who wait there.
+                // Let the client move to a node that can still reach the quorum.
                 why = self.contact_lost() => Err(why),
             }
         } else {
@@ -343,7 +364,7 @@ impl<R: Replicator> Service<R> {
         Ok(reply)
     }
 
-    /// Releases what a cancelled request was granted. Without its answer, no client knows these leases.
+    /// Releases the leases granted to a cancelled request, since no client has their ids.
     fn release_undelivered<'a>(
         &'a self,
         request: &'a RequestContext,
@@ -364,7 +385,8 @@ impl<R: Replicator> Service<R> {
         })
     }
 
-    /// Step 3, retry: asks the leader, this node or another one, until one answers.
+    /// Step 3, retry: sends the request to the current leader, local or remote, until it gets a
+    /// final result.
     async fn retry_at_leader(
         &self,
         pending: &mut PendingRequest<'_>,
@@ -380,8 +402,8 @@ impl<R: Replicator> Service<R> {
                 None if pending.ambiguous.is_some() => {
                     Box::pin(self.find_leader(&mut leadership)).await
                 }
-                // No leader has the call, so it has no place in a queue that a long deadline would
-                // keep.
+                // No leader has received the request, so there is no queue position worth keeping
+                // for a long wait.
                 None => {
                     let until =
                         *give_up_at.get_or_insert_with(|| Instant::now() + REQUEST_DEADLINE);
@@ -393,7 +415,8 @@ impl<R: Replicator> Service<R> {
                 return Err(pending.final_error(ServiceError::ShuttingDown));
             };
             if known.is_none() || failing.is_some() {
-                // After a wait, the surface may have a reason to cancel and no turn yet.
+                // The client may have disconnected during the wait. Yield so that the protocol's
+                // task can cancel the request first.
                 yield_now().await;
             }
             if pending.is_cancelled() {
@@ -414,14 +437,14 @@ impl<R: Replicator> Service<R> {
                         return result;
                     }
                 }
-                // Nothing was done, so the next try may do it.
+                // The attempt was not applied, so any request can be retried.
                 Err(ServiceError::NotLeader(_) | ServiceError::NoLeader) => {}
                 Err(ServiceError::Unknown(why)) => {
                     if !pending.prepare_retry(term, sent_to) {
                         return Err(ServiceError::Unknown(why));
                     }
                 }
-                // Another try would end in the same way.
+                // Another attempt would fail in the same way.
                 Err(error) => return Err(pending.final_error(error)),
             }
             pending.is_in_flight = false;
@@ -449,7 +472,8 @@ impl<R: Replicator> Service<R> {
         }
     }
 
-    /// The node that answers calls: this one only once it serves, not as soon as it is elected.
+    /// Returns the node to send requests to. The local node counts only once it is serving, which
+    /// is slightly later than its election.
     fn leader_in(&self, now: &Leadership) -> Option<NodeId> {
         if now.serving_here {
             return Some(self.node_id);
@@ -457,7 +481,7 @@ impl<R: Replicator> Service<R> {
         now.leader_id.filter(|&id| id != self.node_id)
     }
 
-    /// Sends the call to another node and waits for the answer. `NoLeader` means that this try did nothing.
+    /// Forwards one attempt to a peer. `NoLeader` means that the attempt was not applied.
     async fn forward(
         &self,
         leader: NodeId,
@@ -476,7 +500,8 @@ impl<R: Replicator> Service<R> {
         if retry_policy(&pending.call) == RetryPolicy::Never {
             return attempt.await.map_err(remote_error);
         }
-        // A leader that hangs may keep the connection open. So a new leader ends this try.
+        // A hung leader may keep the connection open, so the attempt is abandoned when a new leader
+        // appears.
         let waits = pending.call.wait().is_some();
         let mut draining = self.draining.subscribe();
         tokio::select! {
@@ -492,10 +517,11 @@ impl<R: Replicator> Service<R> {
     }
 }
 
-/// What an error of another node, or of the connection to it, means for the try.
+/// Classifies a transport or peer error for the retry loop.
 fn remote_error(error: ForwardError) -> ServiceError {
     match error {
-        // A leader that shuts down transfers leadership, and the next leader answers.
+        // A leader that shuts down transfers its leadership, so the request can go to the next
+        // leader.
         ForwardError::NotSent(_) | ForwardError::Remote(ServiceError::ShuttingDown) => {
             ServiceError::NoLeader
         }

@@ -1,15 +1,17 @@
-//! Locks for clients that know a lock by its name and payload and keep no lease id (Redis, Terraform,
-//! Tracker).
+//! A key-value interface to locks, for protocols whose clients identify a lock by name and payload
+//! instead of by lease id (Redis, Terraform, Tracker).
 //!
 //! ```text
-//!  propose_all  sends transactions that need nothing but their own expectations
-//!  read_keys    reads the present state (P6)
-//!  compute      runs a function over the state of some locks, and writes what it decides
-//!  change       does so for a function that can fail
+//!  propose_all  proposes transactions that need no prior read
+//!  read_keys    reads keys linearizably (P6)
+//!  compute      runs a read-modify-write closure and commits its writes
+//!  change       the same, for a closure that can fail
 //! ```
-//! `compute` first uses the state of this node, which may be old. The log then checks that no lock has
-//! changed since it was read, so the result never rests on an old state. If one has changed, the leader answers
-//! with its state and lets no other client change the locks until the function has run again.
+//!
+//! `compute` is optimistic. It first runs the closure on the local state, which may be stale, and
+//! proposes the writes with the precondition that every key it read is unchanged. The state machine
+//! checks this, so a result never depends on a stale read. After a conflict, the leader returns the
+//! current state and latches the keys until the closure has run again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,42 +31,42 @@ use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{RpcRequest, RpcResponse};
 use crate::rpc::typed::{self, LatchedTxnResult};
 
-/// How often `compute` starts again because other clients changed a lock that it had read. It takes turns with them,
-/// so a few times are enough, unless the leader runs an older build without turns.
+/// Maximum number of conflicts in one `compute`. With latches, a few attempts are enough; the
+/// higher limit is for leaders of older releases, which have no latches.
 const COMPUTE_ATTEMPTS_MAX: usize = 32;
 
 const CHANGED_EACH_TIME: &str = "other clients changed the locks each time";
 
-/// A list that usually has one item, which then takes no memory of its own.
+/// A list that stores a single item without allocating.
 pub type OneOrMany<T> = SmallVec<[T; 1]>;
 
-/// The state of some locks.
+/// The state of a set of keys, as input to a read-modify-write closure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeySnapshot {
     pub views: BTreeMap<LockName, KeyView>,
-    /// The lease clock of the answer.
+    /// The lease time of the read.
     pub now: LeaseTime,
     pub age: ReadFreshness,
 }
 
-/// How old the state of locks may be.
+/// The consistency of a read, from weakest to strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReadFreshness {
-    /// It is from this node. Its clock stands still between log entries.
+    /// Read from the local state. On a follower, the lease clock only advances with log entries.
     Any,
-    /// It is from a leader that may have been replaced since.
+    /// Read from a leader that may since have been deposed.
     Leader,
-    /// It contains every change that was acknowledged before it was asked for.
+    /// Linearizable: includes every write that was acknowledged before the read started.
     Current,
 }
 
-/// What a function over the state of some locks changes. It may also release locks that it has not read, and
-/// write to them while they are held.
+/// The writes of a read-modify-write closure. They may include keys that it has not read, to
+/// release them or to update them if they are held.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriteSet {
     pub by_name: BTreeMap<LockName, Mutation>,
     pub messages: Vec<Message>,
-    /// The named holder with which the new grants end.
+    /// The named holder to which new grants are bound. They end when the holder ends.
     pub bound_to: Option<HolderId>,
 }
 
@@ -74,17 +76,17 @@ impl WriteSet {
     }
 }
 
-/// What a function over the state of some locks decides.
+/// The result of one run of a read-modify-write closure.
 #[derive(Debug)]
 pub enum TxnDecision<T> {
-    /// The result, once these changes are made. Other locks that were read stay as they are.
+    /// Commit these writes and return the value. Other keys that were read stay unchanged.
     Done(T, WriteSet),
-    /// It needs these locks too, or the present state and not an old one.
+    /// Run again after a linearizable read that also includes these keys.
     Reads(Vec<LockName>),
 }
 
 impl<R: Replicator> Service<R> {
-    /// Proposes transactions that enter the log in this order. Returns one result for each.
+    /// Proposes transactions in order, and returns one result for each.
     pub async fn propose_all(
         &self,
         request: &RequestContext,
@@ -92,7 +94,8 @@ impl<R: Replicator> Service<R> {
     ) -> OneOrMany<Result<Outcome, ServiceError>> {
         let count = transacts.len();
         if count > 1 {
-            // The caller may have the rights for some only.
+            // A batch is denied as a whole. Keep a copy to retry one by one, in case the caller is
+            // permitted only some of the transactions.
             let each = if self.requires_credentials() { transacts.clone() } else { smallvec![] };
             let commands = transacts.into_iter().map(Command::Transact).collect();
             match self.send(request, typed::outcomes(commands)).await {
@@ -109,7 +112,7 @@ impl<R: Replicator> Service<R> {
         results
     }
 
-    /// Proposes a computed transaction once the other changes of its locks are done.
+    /// Proposes a read-modify-write transaction under the leader's latches.
     async fn transact_latched(
         &self,
         request: &RequestContext,
@@ -118,7 +121,7 @@ impl<R: Replicator> Service<R> {
     ) -> Result<RpcResponse<LatchedTxnResult>, ServiceError> {
         let call = RpcRequest::LatchedTxn { latch_id, command: command.clone() };
         match self.send(request, typed::latched_txn(call)).await {
-            // The leader may run an older build, which knows no turns.
+            // A leader of an older release has no latches, so fall back to a plain proposal.
             Err(ServiceError::Overloaded(_)) => {
                 self.send(request, typed::latched_txn(RpcRequest::Propose(command))).await
             }
@@ -126,7 +129,7 @@ impl<R: Replicator> Service<R> {
         }
     }
 
-    /// Reads locks as of now.
+    /// Reads keys linearizably.
     pub async fn read_keys(
         &self,
         request: &RequestContext,
@@ -136,8 +139,8 @@ impl<R: Replicator> Service<R> {
         Ok(as_keys(names, reply, ReadFreshness::Current))
     }
 
-    /// Runs a function over the state of these locks until its changes apply to exactly that state.
-    /// Other clients that change the locks wait for their turn.
+    /// Runs a read-modify-write closure on these keys, and reruns it until its writes commit
+    /// against exactly the state that it read. Conflicting writers are served in FIFO order.
     pub async fn compute<T>(
         &self,
         request: &RequestContext,
@@ -189,8 +192,8 @@ impl<R: Replicator> Service<R> {
         }
     }
 
-    /// Runs a function that changes some of these locks, and needs no others. If it fails, nothing
-    /// changes.
+    /// Runs a read-modify-write closure on a fixed set of keys. If the closure fails, nothing is
+    /// written.
     pub async fn change<T, E: From<ServiceError> + From<Rejection>>(
         &self,
         request: &RequestContext,
@@ -218,20 +221,22 @@ impl<R: Replicator> Service<R> {
         self.compute(request, names, run).await??
     }
 
-    /// The change that holds a lock with this payload, without expiry.
+    /// Returns a mutation that holds a key with this payload and no expiry.
     pub fn put_payload(&self, owner: Owner, payload: Payload) -> Mutation {
         let lease_id = self.mint_lease_id();
         Mutation::Put(Put { lease_id, owner, payload, ttl: NewTtl::Never })
     }
 }
 
-/// The outcome of a transaction whose first answer may have been lost.
+/// Maps the outcome of a resumed transaction, which comes from an attach, to the outcome that the
+/// transaction itself had.
 fn as_transacted(outcome: Outcome) -> Outcome {
     let granted = |token| Outcome::Transacted(vec![TxnOpResult::Granted(token)]);
     match outcome {
-        // The lease proves that the put was done.
+        // The lease exists, so the put was applied.
         Outcome::Granted(grant) => granted(grant.token),
-        // The same, and another client has ended the grant since, by a force release or an overwrite.
+        // The put was applied, and another client has since force-released or overwritten the
+        // grant.
         Outcome::Rejected(Rejection::LeaseGone(LeaseEnd { token: Some(token), .. })) => {
             granted(token)
         }
@@ -239,7 +244,8 @@ fn as_transacted(outcome: Outcome) -> Outcome {
     }
 }
 
-/// The changes, on the condition that all locks are still as they were read.
+/// Builds a transaction with the writes, on the precondition that all keys that were read are
+/// unchanged.
 fn as_command(keys: &KeySnapshot, mut changes: WriteSet) -> Command {
     let step = |(name, view): (&LockName, &KeyView)| TxnOp {
         name: name.clone(),
@@ -253,7 +259,7 @@ fn as_command(keys: &KeySnapshot, mut changes: WriteSet) -> Command {
         change: changes.by_name.remove(name).unwrap_or(Mutation::Nothing),
     };
     let mut steps: Vec<TxnOp> = keys.views.iter().map(step).collect();
-    // A lock that was not read may only be released, or has to be held.
+    // A key that was not read can be released in any state, but must be held to be written.
     steps.extend(changes.by_name.into_iter().map(|(name, change)| {
         let expect =
             if change == Mutation::Release { Precondition::Anything } else { Precondition::Held };

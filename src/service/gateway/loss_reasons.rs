@@ -1,8 +1,8 @@
-//! Explains to a client how a holder lost its lock, from the history of this node. Nothing depends
-//! on it.
+//! Looks up why a holder lost its lock, or why a lock is unavailable, to improve error messages.
+//! The lookups use the local history, and no decision depends on them.
 //!
-//! A reply may come from a leader whose newest entries this node has not applied yet, so a lookup
-//! waits a moment for them.
+//! A rejection may come from a leader whose latest entries this node has not applied yet, so some
+//! lookups wait briefly for them.
 
 use std::time::Duration;
 
@@ -28,28 +28,30 @@ use crate::rpc::messages::RpcResponse;
 use crate::rpc::typed;
 use crate::rpc::typed::TypedQuery;
 
-/// How long a reply waits for entries that this node lacks. A follower learns of a committed entry
-/// within one heartbeat.
+/// Maximum time that a lookup waits for this node to catch up. A follower is told about a committed
+/// entry within one heartbeat.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Deadline of the read after a force release, which is complete already.
+/// Deadline of the read that follows a force release. It is short because the release itself has
+/// already succeeded.
 const READ_DEADLINE: Duration = Duration::from_secs(1);
 
-/// Ended grants that a search for the last holder reads. A client that polls a closed lock must not
-/// block `apply` with searches of the whole history.
+/// Maximum number of ended grants searched for the last holder. A client that polls an unavailable
+/// lock must not block `apply` with scans of the whole history.
 const SEARCHED_MAX: usize = 4_096;
 
-/// Ended grants among which an expired one is looked for. Thousands of leases may expire and ask together.
+/// Maximum number of ended grants searched for an expired lease. It is small because thousands of
+/// leases can expire at the same time.
 const EXPIRED_MAX: usize = 256;
 
-/// Ended grants among which the last holders of a lock are looked for.
+/// Maximum number of grants examined to find the last shared holders of a lock.
 const SHARED_MAX: u32 = 100;
 
-/// Grants of a lock among which the last one of a named holder is looked for.
+/// Maximum number of a lock's grants searched for the last grant of a named holder.
 const RECENT_MAX: usize = 100;
 
 impl<R: Replicator> Service<R> {
-    /// The reason that an operator gave for the force release of a lease, if the history has it.
+    /// Returns the operator's reason for force-releasing a lease, if it is still in the history.
     pub async fn force_reason(&self, ended: &LeaseEnd) -> Option<Reason> {
         let token = if ended.how == EndReason::Forced { ended.token? } else { return None };
         self.after_end(ended, |_| ()).await?;
@@ -60,39 +62,43 @@ impl<R: Replicator> Service<R> {
         grant.end?.reason
     }
 
-    /// The grant of a lease that expired, if it is among the newest of the history.
+    /// Returns the grant of an expired lease, if it is among the latest history entries.
     pub async fn expired_grant(&self, ended: &LeaseEnd) -> Option<PastGrant> {
         let grant = |machine: &Machine| machine.last_loss(&ended.name, EXPIRED_MAX).cloned();
         self.after_end(ended, grant).await?.filter(|grant| Some(grant.token) == ended.token)
     }
 
-    /// The newest build of a lock, once this node knows that a newer build took the place of this request.
+    /// Returns the build number that superseded a queued request, after the lease has ended
+    /// locally.
     pub async fn superseding_build(&self, ended: &LeaseEnd) -> Option<u64> {
         self.after_end(ended, |machine| machine.highest_build(&ended.name)).await?
     }
 
-    /// The newest build that was granted a lock or waits for it, as far as this node knows now.
+    /// Returns the highest build number that was granted the lock or waits for it, from the local
+    /// state.
     pub fn highest_build(&self, name: &LockName) -> Option<u64> {
         self.replicator.with_machine(|machine| machine.highest_build(name))
     }
 
-    /// Whether the holder of a lock needs no renewals, as far as this node knows now.
+    /// Whether the lock's holder needs no renewals, according to the local state.
     pub fn is_reserved(&self, name: &LockName) -> bool {
         self.replicator.with_machine(|machine| machine.is_reserved(name))
     }
 
-    /// Whether a shortest hold keeps a lock closed, as far as this node knows now.
+    /// Whether a minimum hold time keeps the lock unavailable, according to the local state.
     pub fn has_minimum(&self, name: &LockName, now: LeaseTime) -> bool {
         self.replicator.with_machine(|machine| machine.is_in_min_hold(name, now))
     }
 
-    /// The holder whose loss closed the lock until that moment, if the history has it.
+    /// Returns the lost grant that made the lock unavailable until `until`, if it is still in the
+    /// history.
     pub async fn lock_delay_cause(&self, name: &LockName, until: LeaseTime) -> Option<PastGrant> {
         let is_closed = |machine: &Machine| machine.lock(name, 0, 0).closed_until == Some(until);
         self.find(|machine| is_closed(machine).then(|| last_loss_in(machine, name))).await?
     }
 
-    /// The newest grants of a lock that a holder does not have, the newest first.
+    /// Returns the recent grants of a lock, latest first, once the local state agrees that `holder`
+    /// does not hold it.
     pub async fn grants_before(&self, holder: &HolderId, name: &LockName) -> Vec<PastGrant> {
         let lacks_lock = |machine: &Machine| {
             let mut leases = machine.named_holder(holder).into_iter().flat_map(|view| view.leases);
@@ -107,18 +113,18 @@ impl<R: Replicator> Service<R> {
             .grants
     }
 
-    /// The last holder that lost the lock, as far as this node knows now.
+    /// Returns the lock's last lost grant in the local history.
     pub fn last_loss(&self, name: &LockName) -> Option<PastGrant> {
         self.replicator.with_machine(|machine| last_loss_in(machine, name))
     }
 
-    /// The end of the lock-delay of a closed lock, as far as this node knows now.
+    /// Returns the end of the lock's lock-delay, according to the local state.
     pub fn lock_delay_until(&self, name: &LockName) -> Option<LeaseTime> {
         self.replicator.with_machine(|machine| machine.lock_delay_until(name))
     }
 
-    /// Whether a lock is closed only because its holders released it before its minimum hold time
-    /// was over. False if one of them was lost, or if this node does not know.
+    /// Whether a lock is unavailable only because its holders released it within the minimum hold
+    /// time. False if any of them was lost, or if this node cannot tell.
     pub async fn is_in_min_hold(&self, lock: &LockView) -> bool {
         if lock.closed_until.is_none() || lock.holder_count > 0 {
             return false;
@@ -133,7 +139,8 @@ impl<R: Replicator> Service<R> {
         stored.await.unwrap_or(false)
     }
 
-    /// Infers why a lock is closed in a cluster whose feature level does not store the reason.
+    /// Infers the cause from the history, for feature levels that do not store why a lock is
+    /// unavailable.
     async fn history_shows_no_loss(&self, lock: &LockView) -> bool {
         let TypedQuery { query, decoder } = typed::history(lock.name.clone(), None, SHARED_MAX);
         let Ok(RpcResponse { body: page, .. }) =
@@ -144,18 +151,19 @@ impl<R: Replicator> Service<R> {
         let has_minimum = || self.has_minimum(&lock.name, lock.now);
         let is_newest_known = page.grants.iter().any(|grant| Some(grant.token) == lock.last_token);
         let (Some(last), true) = (page.grants.first(), is_newest_known) else {
-            // A long hold may outlast the history of a busy cluster.
+            // On a busy cluster, the grant of a long hold may already be evicted from the history.
             return has_minimum();
         };
         let voluntary = [EndReason::Released, EndReason::SessionClosed, EndReason::HandedOver];
-        // Holders that share a lock end in any order.
+        // Shared holders can end in any order, so all overlapping grants are checked.
         let was_lost = |grant: &PastGrant| {
             let end = grant.end.as_ref();
             end.is_some_and(|end| {
                 !voluntary.contains(&end.how) && end.wall_ms >= last.granted_wall_ms
             })
         };
-        // A release by name also closes the lock of a running command, and the history shows only a release.
+        // A release by holder name also starts a lock-delay if a command was running, but the
+        // history shows only a release.
         let is_named = |grant: &PastGrant| {
             grant.end.as_ref().is_some_and(|end| end.wall_ms >= last.granted_wall_ms)
                 && grant.metadata.entries().any(|(key, _)| key == HOLDER_KEY)
@@ -163,7 +171,7 @@ impl<R: Replicator> Service<R> {
         !page.grants.iter().any(was_lost) && (!page.grants.iter().any(is_named) || has_minimum())
     }
 
-    /// The lock after a force release, if the caller may see it.
+    /// Reads a lock after a force release, if the caller may see it.
     pub async fn read_after_force_release(
         &self,
         request: &RequestContext,
@@ -175,14 +183,14 @@ impl<R: Replicator> Service<R> {
         self.send(&request.clone().within(READ_DEADLINE), typed::lock(name.clone(), 0)).await.ok()
     }
 
-    /// Looks at the state of this node once the lease has ended there, too.
+    /// Reads the local state once the lease has also ended there.
     async fn after_end<T>(&self, ended: &LeaseEnd, inspect: impl Fn(&Machine) -> T) -> Option<T> {
         let has_ended =
             |machine: &Machine| matches!(machine.lease(ended.lease_id), LeaseView::Ended(_));
         self.find(|machine| has_ended(machine).then(|| inspect(machine))).await
     }
 
-    /// Searches the state of this node after each applied entry, until `look` returns something.
+    /// Runs `inspect` after each applied entry until it returns a value or the timeout passes.
     async fn find<T>(&self, inspect: impl Fn(&Machine) -> Option<T>) -> Option<T> {
         let mut news = self.recent_events.news();
         let search = async {

@@ -1,5 +1,27 @@
-//! What the node does that a client called: it identifies the caller, forwards calls to the leader, and answers from its
-//! own state where that is enough. Each file adds methods to [`Service`](crate::Service), or holds a part of it.
+//! The gateway: the half of the service that runs on the node to which a client is connected.
+//!
+//! Clients may connect to any node. The gateway authenticates the client, forwards its requests to
+//! the leader, retries them across leader changes, and serves from the local state whatever does
+//! not need the leader. Each module adds methods to [`Service`](crate::Service) or defines one of
+//! its fields.
+//!
+//! Requests that go to the leader:
+//!
+//! - `authenticate`, `audit`: identify the caller and record its requests.
+//! - `forwarding`: deadlines, leader discovery, retries and ambiguous failures. Start here.
+//! - `cancellation`: prevents grants to clients that have disconnected.
+//! - [`kv`]: read-modify-write transactions for Redis, Terraform and Tracker.
+//! - [`tokens`], `schedules`, `advertise`, [`backups`]: administrative requests.
+//!
+//! Requests served from the local state, which may be stale:
+//!
+//! - [`reads`], [`status`]: stale reads, readiness and the inputs of metrics.
+//! - `loss_reasons`, `ticks`, [`duplicates`]: context for errors and retries.
+//! - `streams`, [`recent_events`], [`queue_positions`]: watches and other long-lived streams.
+//!
+//! `callbacks` receives applied entries and forwarded requests from the replicator,
+//! `client_queries` collects data about the clients of all nodes, and [`pause_detector`] detects
+//! that this process was suspended.
 
 mod advertise;
 pub(super) mod audit;

@@ -1,6 +1,7 @@
-//! Notices when this process stood still: stopped by a signal, frozen with its machine, or without a processor.
+//! Detects process pauses, such as a stop signal, a suspended VM or CPU starvation.
 //!
-//! What clients sent meanwhile has waited for an unknown time. So a request that is read soon after a pause may be old.
+//! Requests that clients send during a pause wait in socket buffers for an unknown time. A request
+//! that is read soon after a pause may therefore be much older than it appears.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -10,19 +11,19 @@ use oarlock_core::time::ms;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A busy machine is late by less than this.
+/// A shorter delay is treated as ordinary scheduling latency on a busy host.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
-/// A node reads within this time after a pause what had waited.
+/// Time that a node needs after a pause to read the requests that have accumulated.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
-/// The last pause of this process.
+/// Detects that this process was paused, from gaps between the ticks of a timer.
 #[derive(Debug, Default)]
 pub struct ProcessPauseDetector {
-    /// Set by the first look.
+    /// The time of the first tick.
     started: OnceLock<Instant>,
-    /// The last look, in milliseconds since `began`.
+    /// The time of the last tick, in milliseconds since `started`.
     last_tick_ms: AtomicU64,
-    /// When the requests of the last pause are read, in milliseconds since `began`.
+    /// The end of the catch-up period after the last pause, in milliseconds since `started`.
     caught_up_at_ms: AtomicU64,
 }
 
@@ -63,7 +64,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_pause_is_noticed_before_the_next_look_and_for_a_while_after_it() {
+    async fn pause_is_detected_immediately_and_until_caught_up() {
         let pauses = ProcessPauseDetector::default();
         assert!(!pauses.is_catching_up(), "nothing watches it");
         pauses.tick();

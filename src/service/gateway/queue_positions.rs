@@ -1,8 +1,9 @@
-//! The positions in the queues of locks, for the streams that report them to waiting clients.
+//! Publishes queue positions to the streams of waiting clients.
 //!
-//! One task for each lock reads its queue once a second and wakes the streams only if the queue
-//! or a freeze changed. So the cost does not grow with the number of grants. Positions come from the state of
-//! this node, also on a follower; they are for display, and nothing depends on them.
+//! Recomputing every position after each grant would be expensive for a long queue. Instead, one
+//! task per watched lock polls its queue every second, and wakes the streams only if the queue or a
+//! freeze has changed. Positions come from the local state, even on a follower, and are only
+//! displayed.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,7 +19,7 @@ use crate::replicator::Replicator;
 /// How often a queue is read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A lock and its queue at one moment.
+/// A snapshot of a lock and its queue.
 #[derive(Debug)]
 pub struct QueueSnapshot {
     pub view: LockView,
@@ -28,7 +29,7 @@ pub struct QueueSnapshot {
 }
 
 impl QueueSnapshot {
-    /// The position of a lease, where 1 is next; `None` if it does not wait.
+    /// Returns the position of a lease, where 1 is next, or `None` if it is not queued.
     pub fn position(&self, lease_id: LeaseId) -> Option<u64> {
         self.positions.get(&lease_id).copied()
     }
@@ -36,7 +37,7 @@ impl QueueSnapshot {
 
 type Sender = watch::Sender<Arc<QueueSnapshot>>;
 
-/// The queues that streams watch. The standard lock is never held across an await.
+/// The lock queues that streams are watching. The mutex is never held across an await.
 pub struct QueuePositions<R> {
     replicator: Arc<R>,
     queues: Mutex<HashMap<LockName, Sender>>,
@@ -73,8 +74,8 @@ impl<R: Replicator> QueuePositions<R> {
         receiver
     }
 
-    /// Reads a queue and wakes the streams if it changed. Returns false, and forgets the queue, if
-    /// no stream watches it any more.
+    /// Polls a queue and wakes its streams if it has changed. If no stream is left, removes the
+    /// queue and returns false.
     fn update(&self, name: &LockName) -> bool {
         let new = self.read(name);
         let mut queues = self.queues();

@@ -1,4 +1,5 @@
-//! Reads of the replicated state: linearizable at the leader (P6), or from the state of this node.
+//! Reads that are served from the local state and may be stale. Linearizable reads (P6) go to the
+//! leader like any other request.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -28,26 +29,28 @@ use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{RpcRequest, RpcResponse};
 use crate::rpc::typed::{self, TypedQuery};
 
-/// Grants that one answer about many locks has.
+/// Maximum number of grants in one `recent_grants` response.
 const RECENT_MAX: usize = 10_000;
-/// Bytes of the texts in such an answer. Usual grants have some 100; only long metadata reach this first.
+/// Maximum total size of the strings in that response. A typical grant has about 100 bytes, so only
+/// long metadata reaches this limit first.
 const RECENT_BYTES_MAX: usize = 8 << 20;
 
-/// What was found about two parts of the names. A freeze may cover locks of both.
+/// Merges the results for two prefixes. A freeze can cover locks under both, so duplicates are
+/// removed.
 fn merge(mut all: RecentGrants, found: RecentGrants) -> RecentGrants {
-    // The exceptions of a freeze have its token.
+    // The exceptions of a freeze share its token, so their names are part of the key.
     let key = |grant: &PastGrant| (grant.token, grant.is_exception().then(|| grant.name.clone()));
     let known: BTreeSet<(Token, Option<LockName>)> = all.grants.iter().map(key).collect();
     let new = found.grants.into_iter().filter(|grant| !known.contains(&key(grant)));
     all.grants.extend(new);
-    // Held ones first, then the newest end, as in each part.
+    // Restore the order of the inputs: held grants first, then by latest end.
     all.grants.sort_by_key(|grant| Reverse(grant.end.as_ref().map_or(u64::MAX, |end| end.wall_ms)));
     all.complete_from_wall_ms = all.complete_from_wall_ms.max(found.complete_from_wall_ms);
     (all.more, all.next) = (all.more || found.more, all.next.min(found.next));
     all
 }
 
-/// Whether the name of a lock begins with one of these, or a freeze covers such a lock.
+/// Whether a lock is under one of the prefixes, or is a freeze that covers such a lock.
 pub fn matches_any_prefix(name: &LockName, prefixes: &[String]) -> bool {
     prefixes.iter().any(|prefix| match name.frozen() {
         None => name.as_str().starts_with(prefix),
@@ -59,8 +62,8 @@ pub fn matches_any_prefix(name: &LockName, prefixes: &[String]) -> bool {
 }
 
 impl<R: Replicator> Service<R> {
-    /// Answers a query from the state of this node, and says how old that may be; `None` if
-    /// unknown.
+    /// Runs a query on the local state. Also returns an upper bound on the age of that state, or
+    /// `None` if it is unknown.
     pub async fn read_stale<T>(
         &self,
         caller: &Caller,
@@ -71,15 +74,15 @@ impl<R: Replicator> Service<R> {
             .authorize(caller, &call)
             .inspect_err(|error| self.audit_denied_read(caller, &call, error))?;
         let RpcRequest::Read(query) = &call else { return Err(ServiceError::NoLeader) };
-        // Read first, so that the state is at most this old.
+        // Taken before the read, so that it is an upper bound.
         let age = self.replicator.staleness();
         let mut reply = query_local(self.replicator.as_ref(), query).await;
         caller.redact(&mut reply);
         Ok((decoder.of(reply)?, age))
     }
 
-    /// Reads a session for its owner. That never changes, so the state of this node is enough if it
-    /// has the session.
+    /// Reads a session in order to get its owner. The owner never changes, so the local state is
+    /// used if it has the session.
     pub async fn session(
         &self,
         request: &RequestContext,
@@ -93,8 +96,9 @@ impl<R: Replicator> Service<R> {
         Ok(self.send(request, typed::session(id)).await?.body)
     }
 
-    /// A page of locks for a caller that froze them, as this node knows them once it knows that freeze. Each of them also
-    /// tells who refuses the caller.
+    /// Lists locks for the caller that has just frozen them, after this node has applied the
+    /// freeze. The read is not authorized separately, because a rejected acquire would reveal the
+    /// same holders.
     pub async fn frozen_locks<T>(
         &self,
         freeze: LeaseId,
@@ -105,8 +109,8 @@ impl<R: Replicator> Service<R> {
         read.decoder.of(query_local(self.replicator.as_ref(), &read.query).await)
     }
 
-    /// The part of the names with a prefix that the caller may see, as beginnings of names; `None` for all of them. Fails if
-    /// it may see none.
+    /// Returns the prefixes under `prefix` that the caller may inspect, or `None` if it may inspect
+    /// everything there. Fails if it may inspect nothing.
     pub fn visible_prefixes(
         &self,
         caller: &Caller,
@@ -118,13 +122,13 @@ impl<R: Replicator> Service<R> {
         }
     }
 
-    /// The part of the names whose freezes the caller may see: those that it may inspect or acquire. `None` for all names;
-    /// empty if the caller may see no freeze.
+    /// Returns the prefixes under `prefix` whose freezes the caller may see, which are those that
+    /// it may inspect or acquire. `None` means all of `prefix`, and an empty list means none.
     pub fn visible_freeze_prefixes(&self, caller: &Caller, prefix: &str) -> Option<Vec<String>> {
         self.access.permitted_prefixes(caller, route_actions::ASK, prefix)
     }
 
-    /// The freezes that cover a lock, and the newest build that was granted it, as far as this node knows now.
+    /// Returns the freezes that cover a lock and the latest build number that was granted it.
     pub fn coordination_of(&self, caller: &Caller, name: &LockName) -> (Vec<Freeze>, Option<u64>) {
         let (mut freezes, newest_build) = self
             .replicator
@@ -133,12 +137,13 @@ impl<R: Replicator> Service<R> {
         (freezes, newest_build)
     }
 
-    /// Whether a freeze keeps a request with these terms from a lock, and the newer build that does.
+    /// Returns whether a freeze blocks a request with these options, and the newer build number
+    /// that blocks it, if any.
     pub fn kept_out(&self, name: &LockName, terms: &AcquireOptions) -> (bool, Option<u64>) {
         self.replicator.with_machine(|machine| machine.kept_out(name, terms))
     }
 
-    /// Whether a request would get its locks now, as far as this node knows.
+    /// Whether an acquire would be granted immediately, according to the local state.
     pub fn would_grant(&self, caller: &Caller, with: &AcquireExtended) -> Result<bool, Rejection> {
         let result = self.replicator.with_machine(|machine| match with {
             AcquireExtended { asked, holder: None, take_over: None, any_count: None } => {
@@ -152,32 +157,32 @@ impl<R: Replicator> Service<R> {
         })
     }
 
-    /// Why a command would exceed a quota of its caller at this moment, if it would.
+    /// Returns the error that a command would currently get for exceeding the caller's quota.
     pub fn quota_error(&self, caller: &Caller, command: &Command) -> Option<ServiceError> {
         let id = &caller.identity.as_ref()?.credential.id;
         let account = account_of(Some(id), &self.access)?;
         charged(command, account, self.replicator.as_ref()).err()
     }
 
-    /// The first request that waits for a lock, how many wait, and the newest build among them, as far as this node
-    /// knows now.
+    /// Returns the first waiter of a lock, the queue length and the highest build number in the
+    /// queue.
     pub fn first_waiter(&self, name: &LockName) -> Option<(WaiterView, u64, Option<u64>)> {
         self.replicator.with_machine(|machine| machine.wanted(name))
     }
 
-    /// Whether this node knows that the log is still written below this feature level. A node that
-    /// has applied nothing yet does not, and leaves the decision to the leader.
+    /// Whether the log is known to be below this feature level. A node that has applied nothing yet
+    /// returns false, which leaves the decision to the leader.
     pub fn is_below_level(&self, level: u16) -> bool {
         (1..level).contains(&self.replicator.with_machine(Machine::level))
     }
 
-    /// Whether the log is written at this behaviour level or a later one, as far as this node has applied it.
+    /// Whether the entries that this node has applied are at this feature level or higher.
     pub fn is_at_level(&self, level: u16) -> bool {
         self.replicator.with_machine(Machine::level) >= level
     }
 
-    /// An overview of the locks with a prefix that the caller may see, as this node knows them, and how old its state may be;
-    /// `None` if unknown. [`OverviewSearch::new`] explains the search and the page.
+    /// Returns an overview of the locks under a prefix that the caller may see, and the maximum age
+    /// of the local state, if known. See [`OverviewSearch::new`] for filtering and paging.
     pub async fn overview(
         &self,
         caller: &Caller,
@@ -188,7 +193,7 @@ impl<R: Replicator> Service<R> {
     ) -> Result<(RpcResponse<Overview>, Option<Duration>), ServiceError> {
         let prefixes =
             self.visible_prefixes(caller, prefix)?.unwrap_or_else(|| vec![prefix.to_owned()]);
-        // Read first, so that the state is at most this old.
+        // Taken before the read, so that it is an upper bound.
         let age = self.replicator.staleness();
         let [skip, limit] =
             [skip, limit.into()].map(|it| usize::try_from(it).unwrap_or(usize::MAX));
@@ -199,8 +204,8 @@ impl<R: Replicator> Service<R> {
         Ok((RpcResponse { now: replicator.lease_now(), body }, age))
     }
 
-    /// The grants that are held or ended since an earlier answer, as this node knows them, and how old its state may be;
-    /// `None` if unknown.
+    /// Returns the grants that are held or have ended since the cursor `after` of an earlier
+    /// response, and the maximum age of the local state, if known.
     pub async fn recent_grants(
         &self,
         caller: &Caller,
@@ -214,7 +219,7 @@ impl<R: Replicator> Service<R> {
             }
             HistoryScope::Prefix(prefix) => self.visible_prefixes(caller, prefix)?,
         };
-        // Read first, so that the state is at most this old.
+        // Taken before the read, so that it is an upper bound.
         let age = self.replicator.staleness();
         let asked = part.map_or_else(
             || vec![asked],

@@ -1,9 +1,9 @@
-//! The recent events of this node, in a ring buffer that all watchers share.
+//! A ring buffer of recent events, shared by all watchers on this node.
 //!
-//! A watcher keeps only the revision that it wants next. So a slow watcher costs nothing and blocks
-//! nothing; if the ring has dropped its events, it learns of a gap. The ring starts at the revision
-//! of the state, so neither a restart nor a snapshot can hide events. It does not filter and stores
-//! nothing.
+//! A watcher stores only the next revision that it wants, so a slow watcher uses no memory and
+//! blocks nothing. If its events have been evicted, it is notified of a gap. The ring starts at the
+//! revision of the state machine, so events that were skipped by a restart or a snapshot also
+//! appear as a gap. Events are neither filtered nor persisted here.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,12 +14,12 @@ use tokio::sync::watch;
 /// The events of one log entry.
 pub type Batch = Arc<Vec<Event>>;
 
-/// The answer to a watcher that asks for events from a revision on.
+/// The result of reading events from a given revision.
 #[derive(Debug, Clone)]
 pub enum FoundEvents {
-    /// Some of the events may be older than the revision.
+    /// The batch that contains the revision. It may start with older events.
     Events(Batch),
-    /// The ring has dropped the revision; `oldest` is the first that it has.
+    /// The revision has been evicted. `oldest` is the first revision that is still available.
     Gap { oldest: u64 },
     /// No such event has happened yet.
     Nothing,
@@ -41,7 +41,7 @@ impl Ring {
     }
 }
 
-/// The standard lock is never held across an await.
+/// A bounded buffer of the latest events. The mutex is never held across an await.
 #[derive(Debug)]
 pub struct RecentEvents {
     ring: Mutex<Ring>,
@@ -50,7 +50,7 @@ pub struct RecentEvents {
 }
 
 impl RecentEvents {
-    /// Starts after the newest revision of the state.
+    /// Creates an empty buffer that starts after `revision`.
     pub(crate) fn new(revision: u64, events_max: usize) -> Self {
         let next = revision.saturating_add(1);
         let ring = Mutex::new(Ring::starting_at(next));
@@ -63,7 +63,7 @@ impl RecentEvents {
 
     /// Adds the events of one log entry.
     pub(crate) fn push(&self, mut events: Vec<Event>) {
-        // The ring bounds events, not the room for them.
+        // The limit counts events, so spare capacity would be unbounded.
         events.shrink_to_fit();
         let (Some(first), Some(last)) = (events.first(), events.last()) else { return };
         let first = first.revision.0;
@@ -71,7 +71,7 @@ impl RecentEvents {
         {
             let mut ring = self.ring();
             if first != ring.next {
-                // A snapshot was installed, and its events never came here.
+                // An installed snapshot skipped some events.
                 *ring = Ring::starting_at(first);
             }
             ring.next = next;
@@ -107,7 +107,7 @@ impl RecentEvents {
         (ring.oldest, ring.next)
     }
 
-    /// The first events at or after a revision.
+    /// Returns the first batch with events at or after a revision.
     pub fn read(&self, from: u64) -> FoundEvents {
         let ring = self.ring();
         if from < ring.oldest {
@@ -120,7 +120,7 @@ impl RecentEvents {
             .map_or(FoundEvents::Nothing, |batch| FoundEvents::Events(Arc::clone(batch)))
     }
 
-    /// Wakes with each log entry that has events.
+    /// Returns a receiver that is notified of each log entry with events.
     pub fn news(&self) -> watch::Receiver<u64> {
         self.news.subscribe()
     }
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_starts_behind_the_revision_of_its_machine() {
+    fn ring_starts_after_state_revision() {
         let recent = RecentEvents::new(7, 10);
         assert_eq!(recent.range(), (8, 8));
         assert!(matches!(recent.read(7), FoundEvents::Gap { oldest: 8 }));
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn an_installed_snapshot_is_a_gap_and_never_silence() {
+    fn installed_snapshot_is_reported_as_gap() {
         let recent = RecentEvents::new(0, 10);
         recent.push(events(1..=3));
         recent.push(events(20..=21));
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ring_keeps_no_room_for_commands_that_had_no_event() {
+    fn ring_drops_spare_batch_capacity() {
         let recent = RecentEvents::new(0, 10);
         let mut few = events(1..=2);
         few.reserve(1_000);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ring_is_bounded_by_count() {
+    fn ring_is_bounded_by_event_count() {
         let recent = RecentEvents::new(0, 10);
         for at in 0..100 {
             recent.push(events(at * 3 + 1..=at * 3 + 3));

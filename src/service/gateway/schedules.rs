@@ -1,4 +1,4 @@
-//! Makes, removes and lists planned freezes.
+//! Creates, removes and lists scheduled freezes.
 
 use oarlock_core::ids::{LockName, Metadata, Owner, RequestId};
 
@@ -13,11 +13,12 @@ use crate::rpc::typed;
 use crate::schedule::scheduled_freeze::{Schedule, ScheduleStatus, ScheduledFreeze};
 use crate::schedule::{all_plans, key_of, status};
 
-/// An odd number whose product depends on all digits of the other factor in its upper ones.
+/// An odd multiplier that mixes all bits of the other factor into the high bits of the product.
 const MIX: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 
 impl<R: Replicator> Service<R> {
-    /// Plans a freeze. Returns the plan as it is stored: one that replaces another has the id of that one.
+    /// Creates a scheduled freeze and returns it as stored. If it replaces another scheduled
+    /// freeze, it takes over that id.
     pub async fn plan_freeze(
         &self,
         request: &RequestContext,
@@ -48,7 +49,7 @@ impl<R: Replicator> Service<R> {
         }
     }
 
-    /// Removes a plan, and lifts its freeze. Returns false if there is none.
+    /// Removes a scheduled freeze and lifts its active freeze. Returns false if it does not exist.
     pub async fn remove_plan(
         &self,
         request: &RequestContext,
@@ -66,8 +67,8 @@ impl<R: Replicator> Service<R> {
         Ok(existed)
     }
 
-    /// A plan with a secret of its own. Its id comes from the request id, if there is one, so that a repeat makes no
-    /// second plan.
+    /// Builds a scheduled freeze with a new secret. Its id is derived from the request id, if there
+    /// is one, so that a retry does not create a duplicate.
     pub fn new_plan(
         &self,
         request_id: Option<RequestId>,
@@ -78,7 +79,7 @@ impl<R: Replicator> Service<R> {
         when: Schedule,
     ) -> ScheduledFreeze {
         let seed = request_id.map_or_else(|| (self.ids)(), |id| id.0);
-        // UUIDs that one machine makes may share digits, so the id mixes all of them.
+        // UUIDs from one host may share digits, so the id depends on all bits.
         let id = format!("{:08x}", seed.wrapping_mul(MIX) >> 96);
         let secret = Secret((self.ids)());
         ScheduledFreeze {
@@ -95,13 +96,13 @@ impl<R: Replicator> Service<R> {
         }
     }
 
-    /// The wall clock of this node in milliseconds since 1970.
+    /// Returns this node's wall clock in milliseconds since the Unix epoch.
     pub fn wall_ms(&self) -> u64 {
         self.replicator.wall_ms()
     }
 
-    /// The plans that concern locks which the caller may take or see, with how they stand, as this node knows them, and the
-    /// time by its clock.
+    /// Returns the scheduled freezes that the caller may see, each with its status, and the wall
+    /// clock time at which they were evaluated. Reads the local state.
     pub fn plans(&self, caller: &Caller) -> (Vec<(ScheduledFreeze, ScheduleStatus)>, u64) {
         let now_ms = self.replicator.wall_ms();
         let mut plans = all_plans(self.replicator.as_ref());

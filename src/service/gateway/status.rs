@@ -1,4 +1,4 @@
-//! The status of one node and its cluster: readiness, leadership, and numbers for metrics.
+//! The status of a node and its cluster: readiness, leadership and the inputs of metrics.
 
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::replicator::{ClusterStatus, Leadership, Replicator};
 use crate::rpc::alarm::Alarm;
 use crate::schedule::missing;
 
-/// A node whose state may be older than this is not ready. Several heartbeats long, so that one
-/// lost heartbeat changes nothing.
+/// A node whose state may be older than this is not ready. It spans multiple heartbeats, so that
+/// one lost heartbeat has no effect.
 const READY_STALENESS_MAX: Duration = Duration::from_secs(3);
 
-/// Time between two looks for lasting credentials while no request asks for them.
+/// Interval of the background scan for long-lived credentials.
 const EXPIRY_SCAN_INTERVAL: Duration = Duration::from_mins(10);
 
-/// The numbers of one node at one moment.
+/// A snapshot of a node's status and statistics.
 #[derive(Debug, Clone)]
 pub struct NodeState {
     pub status: ClusterStatus,
@@ -31,23 +31,23 @@ pub struct NodeState {
     pub lease_now: LeaseTime,
     pub staleness: Option<Duration>,
     pub calls_waiting: u64,
-    /// Planned freezes that should be in force and are not.
+    /// Number of scheduled freezes that should be active but are not.
     pub freezes_missing: usize,
     pub ready: bool,
-    /// Why this node grants nothing; empty unless it leads.
+    /// The alarms that block grants. Empty unless this node is the leader.
     pub stoppages: Vec<Alarm>,
-    /// The use of each limit that all clients share, by its label.
+    /// The utilization of each cluster-wide limit, by label.
     pub fills: Vec<(&'static str, LimitUsage)>,
     pub credentials: ExpiryReport,
 }
 
 impl<R: Replicator> Service<R> {
-    /// What this node knows of its cluster.
+    /// Returns this node's view of the cluster.
     pub fn status(&self) -> ClusterStatus {
         self.replicator.status()
     }
 
-    /// Everything that the status and the metrics show.
+    /// Collects the data for the status endpoint and the metrics.
     pub fn node_state(&self) -> NodeState {
         let leadership = self.leadership();
         let credentials = self.credential_expiry_report();
@@ -87,7 +87,8 @@ impl<R: Replicator> Service<R> {
             .report(&credentials.index, now)
     }
 
-    /// Notes which credentials last, so that their last day is announced without an earlier request. Never returns.
+    /// Periodically scans for long-lived credentials, so that they are reported on their last day
+    /// even if no metrics were scraped before. Never returns.
     pub async fn watch_credential_expiry(&self) {
         loop {
             self.credential_expiry_report();
@@ -95,7 +96,8 @@ impl<R: Replicator> Service<R> {
         }
     }
 
-    /// Whether a load balancer should send requests to this node; if not, why not.
+    /// Checks whether a load balancer should send requests to this node. The error gives the
+    /// reason.
     pub fn readiness(&self) -> Result<(), &'static str> {
         if self.is_draining() {
             return Err("this node is shutting down");

@@ -1,4 +1,4 @@
-//! The long-lived streams of this node: watches, holds, waits that report their position, and
+//! Limits and terminates long-lived streams: watches, holds, waits that report their position, and
 //! backups.
 
 use std::convert::Infallible;
@@ -12,13 +12,13 @@ use crate::access::caller::Caller;
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 
-/// How often a stream checks whether its node is in contact with a majority.
+/// Interval at which a stream checks that this node is in contact with a quorum.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// A stream ends after this many failed checks in a row, which take longer than an election.
+/// Number of consecutive failed checks that end a stream. Together they outlast an election.
 const FAILED_CHECKS_MAX: u32 = 5;
 
 impl<R: Replicator> Service<R> {
-    /// Counts one more stream of this node until the permit is dropped.
+    /// Reserves capacity for one stream until the permit is dropped.
     pub fn stream_permit(&self) -> Result<OwnedSemaphorePermit, ServiceError> {
         if self.is_draining() {
             return Err(ServiceError::ShuttingDown);
@@ -29,8 +29,10 @@ impl<R: Replicator> Service<R> {
         })
     }
 
-    /// Returns when the streams of that caller must end, with the reason. A node without contact to
-    /// a majority ends them because it sees no events, and its silence would mislead the clients.
+    /// Waits until the caller's streams must end, and returns the reason.
+    ///
+    /// A node that has lost contact with the quorum receives no events. It ends its streams,
+    /// because clients would otherwise conclude that nothing is happening.
     pub async fn streams_end(&self, caller: &Caller) -> &'static str {
         let mut draining = self.draining.subscribe();
         tokio::select! {
@@ -42,7 +44,8 @@ impl<R: Replicator> Service<R> {
         }
     }
 
-    /// Returns when this node has been without contact to a majority for longer than an election, with the reason.
+    /// Waits until this node has been out of contact with a quorum for longer than an election
+    /// takes, and returns the reason.
     pub(crate) async fn contact_lost(&self) -> &'static str {
         let mut failed = 0;
         loop {
@@ -59,13 +62,14 @@ impl<R: Replicator> Service<R> {
         }
     }
 
-    /// Lets the streams of this node go on over revisions without an event, without end.
+    /// Periodically advances the event buffer past revisions that produced no events on this node.
+    /// Never returns.
     async fn skip_quiet_events(&self) -> Infallible {
         let mut revision = 0;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            // Events of the state at the last check are in the ring by now, unless it was a
-            // snapshot.
+            // By now, all events up to the previously read revision are in the buffer, unless a
+            // snapshot skipped them.
             self.recent_events.skip_to(revision);
             revision = self.replicator.with_machine(|machine| machine.revision().0);
         }

@@ -8,7 +8,7 @@ use crate::Service;
 use crate::replicator::Replicator;
 
 impl<R: Replicator> Service<R> {
-    /// The run of the last tick of a lock.
+    /// Returns the run of the lock's last tick.
     pub fn last_tick(&self, name: &LockName) -> Option<TickRun> {
         self.replicator.with_machine(|machine| machine.last_tick(name).cloned())
     }

@@ -1,7 +1,7 @@
-//! Creates and revokes credentials: access tokens, and rights for client certificates.
+//! Creates and revokes credentials: access tokens, and permissions for client certificates.
 //!
-//! The node that a client asks creates the key and returns it. Only the hash goes to the leader and
-//! into the log.
+//! The gateway generates the token and returns it to the client. Only its hash is sent to the
+//! leader and written to the log.
 
 use std::sync::Arc;
 
@@ -16,16 +16,16 @@ use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{CredentialError, CredentialRequest};
 use crate::rpc::typed;
 
-/// Longest time to live. A longer one means the same as none.
+/// Maximum TTL of a credential, about ten years.
 pub const TTL_MS_MAX: u64 = 10 * 366 * 24 * 60 * 60 * 1000;
-/// Shortest time to live.
+/// Minimum TTL of a credential.
 pub const TTL_MS_MIN: u64 = 1_000;
 
-/// A request for a credential.
+/// The parameters of a new credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewCredential {
     pub name: String,
-    /// Whether clients prove it by a certificate with that name, instead of an access token.
+    /// Whether clients authenticate with a certificate for `name` instead of an access token.
     pub certificate: bool,
     pub rights: Vec<Permission>,
     pub ttl_ms: Option<u64>,
@@ -33,7 +33,7 @@ pub struct NewCredential {
 }
 
 impl<R: Replicator> Service<R> {
-    /// Creates a credential. Returns its id, and its key unless it belongs to a certificate.
+    /// Creates a credential. Returns its id and, unless it is for a certificate, its access token.
     pub async fn create_credential(
         &self,
         request: &RequestContext,
@@ -65,7 +65,8 @@ impl<R: Replicator> Service<R> {
         Ok(revoked)
     }
 
-    /// The credentials as this node knows them, each with its remaining lifetime in milliseconds.
+    /// Returns the credentials in the local state, each with its remaining lifetime in
+    /// milliseconds.
     pub fn credentials(&self) -> Vec<(Arc<Credential>, Option<u64>)> {
         let now = self.replicator.lease_now();
         let credentials = self.access.credentials.latest();
@@ -74,7 +75,7 @@ impl<R: Replicator> Service<R> {
     }
 }
 
-/// The call that creates a credential.
+/// Builds the request that creates a credential.
 fn create_request(
     id: String,
     hash: Option<Hash>,

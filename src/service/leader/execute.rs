@@ -1,4 +1,4 @@
-//! Proposes commands, and waits while an acquire stands in the queue of a lock.
+//! Proposes commands on the leader, and waits for queued acquires to be granted.
 
 use std::time::Duration;
 
@@ -18,14 +18,14 @@ use crate::rpc::messages::{ResponseBody, RpcResponse};
 use crate::telemetry::span_attributes;
 use crate::telemetry::traces::{SpanAttribute, TraceStep};
 
-/// By how much the wait of a kept lease has to exceed that of a request before the request times
-/// out by itself. Also the time between two such checks.
+/// A request times out by itself only if its persistent lease will wait at least this much longer.
+/// Also the interval at which this is rechecked.
 const OWN_TIMEOUT_SLACK: Duration = Duration::from_millis(250);
 
-/// Why a wait in a queue is over.
+/// The reason why a request stopped waiting in a queue.
 enum WaitEnd {
     Woken(Wake),
-    /// The request's own wait is over, and its lease waits on for another client of the holder.
+    /// The request timed out, but its lease stays queued for another client of the same holder.
     OwnTimeout(Box<LeaseEnd>),
     LeaderLost,
     Draining,
@@ -45,9 +45,11 @@ impl WaitEnd {
 }
 
 impl<R: Replicator> LeaderService<R> {
-    /// Step 6, queue: proposes a command. If that puts a lease into a queue, waits until the lease
-    /// is granted or ended. The waiter is registered before the proposal, because the event that
-    /// wakes it may come before the outcome.
+    /// Step 6, queue: proposes a command and, if its lease is queued, waits until the lease is
+    /// granted or ends.
+    ///
+    /// The waiter is registered before the proposal, because the event that wakes it can arrive
+    /// before the proposal's outcome.
     pub(super) async fn execute(&self, command: &Command) -> Result<RpcResponse, ServiceError> {
         let CommandInfo { lock, queueing, persistent_holder, .. } = CommandInfo::of(command);
         let own_wait = persistent_holder.and(queueing).map(|queueing| ms(queueing.at_most));
@@ -62,15 +64,13 @@ impl<R: Replicator> LeaderService<R> {
         let mut is_queued = false;
         loop {
             let proposed = self.propose(attach.as_ref().unwrap_or(command)).await;
-            // An error about a request in the queue does not mean that nothing happened (P9).
-            let outcome = if is_queued {
-                proposed.map_err(|error| ambiguous_error(&error))?
-            } else {
-                proposed?
-            };
+            // Once the request is queued, an error must not claim that it was not applied (P9).
+            let outcome =
+                if is_queued { proposed.map_err(|error| as_unknown(&error))? } else { proposed? };
             let queued = match outcome {
                 Outcome::Queued(queued) => queued,
-                // All leases of an acquire are granted together, so the first one stands for all.
+                // All leases of an acquire are granted atomically, so waiting for the first is
+                // sufficient.
                 Outcome::QueuedMany(mut queued) if !queued.is_empty() => queued.swap_remove(0),
                 outcome => {
                     registered.into_iter().for_each(Waiter::settle);
@@ -84,9 +84,9 @@ impl<R: Replicator> LeaderService<R> {
             }
             let mut waiter = match registered.take() {
                 Some(waiter) if waiter.lease_id == lease_id => waiter,
-                // A repeated request waits under its first lease id. Events of that lease may have
-                // come before this waiter, and the end of the first connection may have detached
-                // it. Another attach covers both.
+                // A retry waits under the lease id of the original request. That lease may have had
+                // events before this waiter was registered, or been detached when the original
+                // connection closed. Attaching again handles both cases.
                 other => {
                     other.into_iter().for_each(Waiter::settle);
                     registered = Some(self.register_queued_waiter(lease_id)?);
@@ -127,7 +127,8 @@ impl<R: Replicator> LeaderService<R> {
         }
     }
 
-    /// Proposes commands in this order, each with its own result. None of them waits in a queue.
+    /// Proposes a batch of commands in order, with one result per command. None of them waits in a
+    /// queue.
     pub(super) async fn execute_all(
         &self,
         credential_id: Option<&str>,
@@ -136,7 +137,7 @@ impl<R: Replicator> LeaderService<R> {
         let account = account_of(credential_id, &self.access);
         let charge = |command: &Command| match (account, command) {
             (None, _) => Ok(command.clone()),
-            // The steps before it may make room.
+            // Not checked in advance, because earlier operations may free quota.
             (Some(account), Command::Transact(_)) => Ok(command.clone().charged_to(account)),
             (Some(account), _) => charged(command, account, self.replicator.as_ref()),
         };
@@ -148,7 +149,7 @@ impl<R: Replicator> LeaderService<R> {
                 None => charge(it).map(|charged| admitted.push(charged)).err().map(Err),
             })
             .collect();
-        let _latches = self.wait_for_latches(commands).await;
+        let _latch_guard = self.wait_for_latches(commands).await;
         let mut proposed = self.propose_in_order(admitted).await.into_iter();
         let results: Vec<_> = commands
             .iter()
@@ -158,7 +159,7 @@ impl<R: Replicator> LeaderService<R> {
                 None => proposed.next().map(|result| within_quota(command, result?)),
             })
             .collect();
-        // Nothing was done, so the next leader may do all of it.
+        // Nothing was applied, so the gateway can retry the whole batch at the next leader.
         if results.iter().all(|result| matches!(result, Err(ServiceError::NotLeader(_)))) {
             return Err(ServiceError::NotLeader(self.leadership.borrow().leader_id));
         }
@@ -175,7 +176,8 @@ impl<R: Replicator> LeaderService<R> {
         results.into_iter().map(|result| result.map_err(ServiceError::from)).collect()
     }
 
-    /// Step 7, propose: puts the command into the log and returns its outcome once it is applied.
+    /// Step 7, propose: appends the command to the Raft log and returns its outcome once it is
+    /// applied.
     async fn propose(&self, command: &Command) -> Result<Outcome, ProposeError> {
         let span = span_attributes::step(TraceStep::Propose, &self.leadership);
         let is_named = span_attributes::of_command(command, |fact| span.record(fact));
@@ -193,8 +195,8 @@ impl<R: Replicator> LeaderService<R> {
         })
     }
 
-    /// Registers a waiter for a lease that is in the queue already. An error must not say that
-    /// nothing happened.
+    /// Registers a waiter for a lease that is already queued. The request has taken effect, so a
+    /// failure is reported as an unknown outcome.
     fn register_queued_waiter(&self, lease_id: LeaseId) -> Result<Waiter<'_, R>, ServiceError> {
         self.register_waiter(lease_id).map_err(|_full| {
             self.replicator.propose_detached(Command::Detach { lease_id });
@@ -202,7 +204,7 @@ impl<R: Replicator> LeaderService<R> {
         })
     }
 
-    /// Estimates the wait of a lease at that position from the state of this node.
+    /// Estimates the wait of a lease at this queue position from the local state.
     fn estimate_local_ms(&self, name: &LockName, position: u64) -> Option<u64> {
         self.hold_times.median_ms(name)?;
         let view = self.replicator.with_machine(|machine| machine.lock(name, 1, 0));
@@ -246,9 +248,11 @@ impl<R: Replicator> LeaderService<R> {
         end
     }
 
-    /// Returns once `deadline` has passed and the lease still has longer to wait. The clients of a
-    /// named holder share one kept lease, whose wait is the longest of theirs, so the log does not
-    /// report the timeouts of the others.
+    /// Returns once `deadline` has passed while the lease still has longer to wait.
+    ///
+    /// The clients of a named holder share one persistent lease, which waits as long as the most
+    /// patient of them. The state machine reports only that timeout, so the leader times out the
+    /// others.
     async fn own_timeout(&self, lease_id: LeaseId, deadline: LeaseTime) -> Box<LeaseEnd> {
         let left = Duration::from_millis(deadline.ms_since(self.replicator.lease_now()));
         tokio::time::sleep(left).await;
@@ -266,7 +270,8 @@ impl<R: Replicator> LeaderService<R> {
         }
     }
 
-    /// Adds the lease clock to an outcome. A grant that has expired by now becomes `LeaseGone`.
+    /// Builds the response for an outcome. A grant that has expired in the meantime is reported as
+    /// `LeaseGone`.
     async fn reply(&self, outcome: Outcome) -> Result<RpcResponse, ServiceError> {
         let gone = |ended| Outcome::Rejected(Rejection::LeaseGone(ended));
         let now = self.replicator.lease_now();
@@ -288,7 +293,8 @@ impl<R: Replicator> LeaderService<R> {
         Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Outcome(outcome) })
     }
 
-    /// [`Self::refresh_grant`] for the grants of one request. One that has ended ends the request.
+    /// Applies [`Self::refresh_grant`] to all grants of a request. If any has ended, the request
+    /// has.
     async fn refresh_grants(
         &self,
         mut grants: Vec<Grant>,
@@ -302,9 +308,10 @@ impl<R: Replicator> LeaderService<R> {
         Ok(GrantStatus::Held(grants))
     }
 
-    /// Looks up a grant whose deadline has passed. The client may have renewed it since. If not,
-    /// the log has to end it before the caller learns that, because until then other clients see it
-    /// held.
+    /// Determines the current status of a grant whose deadline has passed.
+    ///
+    /// The client may have renewed the lease in the meantime. Otherwise the expiry must be
+    /// committed before the caller is told, because other clients see the lock as held until then.
     async fn refresh_grant(&self, grant: Grant) -> Result<GrantStatus<Grant>, ServiceError> {
         let mut guard = None;
         loop {
@@ -317,16 +324,15 @@ impl<R: Replicator> LeaderService<R> {
                     return Ok(GrantStatus::Held(fresh));
                 }
                 LeaseView::Ended(ended) => return Ok(GrantStatus::Ended(ended)),
-                // One `Advance` ends all leases that are due, so callers take turns to propose it.
+                // One `Advance` expires many leases, so callers propose it one at a time and
+                // recheck first.
                 LeaseView::Held(_) if guard.is_none() => {
                     guard = Some(self.advance_mutex.lock().await);
                 }
                 LeaseView::Held(_) => {
-                    self.propose(&Command::Advance)
-                        .await
-                        .map_err(|error| ambiguous_error(&error))?;
+                    self.propose(&Command::Advance).await.map_err(|error| as_unknown(&error))?;
                 }
-                // The state no longer remembers the lease, so it ended long ago.
+                // The lease's tombstone has been evicted, so it ended long ago.
                 LeaseView::Waiting { .. } | LeaseView::Unknown => {
                     return Ok(GrantStatus::Ended(LeaseEnd {
                         lease_id: grant.lease_id,
@@ -341,7 +347,7 @@ impl<R: Replicator> LeaderService<R> {
     }
 }
 
-/// What became of a grant whose deadline has passed.
+/// The current status of a grant whose original deadline has passed.
 enum GrantStatus<T> {
     Held(T),
     Ended(LeaseEnd),
@@ -353,8 +359,9 @@ fn is_alive(grant: &Grant, now: LeaseTime) -> bool {
     grant.deadline.is_none_or(|at| at > now)
 }
 
-/// The error for a request that is in the queue, or was granted, when a proposal fails.
-fn ambiguous_error(error: &ProposeError) -> ServiceError {
+/// Converts a failed proposal into an unknown outcome, for a request that is already queued or
+/// granted.
+fn as_unknown(error: &ProposeError) -> ServiceError {
     ServiceError::unknown(match error {
         ProposeError::NotDone(why) | ProposeError::Unknown(why) => why,
         ProposeError::NotLeader(_) => LEADER_LOST,

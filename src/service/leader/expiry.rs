@@ -1,7 +1,12 @@
-//! Expires leases, sessions and lock-delays (P4): the leader proposes `Advance` when one falls due,
-//! and applying that entry ends it. The same command lets in waiters that an earlier command left, and
-//! forgets old answers. So that the lease clock does not stand still in the log, the leader also
-//! proposes it every second while a deadline is pending, and every minute while a token has an expiry.
+//! Expires leases, sessions and lock-delays (P4).
+//!
+//! The state machine has no clock: time advances only through the timestamps of log entries. When a
+//! deadline passes, the leader therefore proposes `Advance`, and applying that entry performs the
+//! expiry on every node. `Advance` also makes deferred grants and evicts old deduplication entries.
+//!
+//! A new leader resumes the lease clock from the last entry, so any time since then is lost. To
+//! bound that loss, the leader also proposes `Advance` every second while a deadline is pending,
+//! and every minute while only a token or a build number can expire.
 
 use std::time::Duration;
 
@@ -14,27 +19,27 @@ use tokio::time::Sleep;
 use crate::leader::LeaderService;
 use crate::replicator::Replicator;
 
-/// How often the clock is logged while a deadline is pending.
+/// Interval of `Advance` while a deadline is pending.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the clock is logged while only tokens and remembered builds have an expiry. A change of leaders may lengthen
-/// their life by this, and an idle cluster writes only so often.
+/// Interval of `Advance` while only tokens and build numbers can expire. A leader change can extend
+/// their lifetime by this much; in return, an idle cluster rarely writes.
 const IDLE_ADVANCE_INTERVAL: Duration = Duration::from_mins(1);
-/// Time between two looks at the deadlines if alarms cause them, so that a busy queue costs one look a
-/// pause.
+/// Minimum interval between deadline scans triggered by events, which bounds their cost on a busy
+/// queue.
 const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// How long old answers may be kept after their time, so that many are forgotten together.
+/// Deduplication entries are evicted up to this much later than necessary, to batch evictions.
 const FORGET_SLACK_MS: u64 = 1_000;
-/// Shortest sleep.
+/// Minimum sleep between scans.
 const SLEEP_MIN: Duration = Duration::from_millis(1);
-/// Shortest sleep while the lease clock stands still: the node has lost leadership and does not
-/// know it.
+/// Minimum sleep while the lease clock is stopped, which means that this node has lost its
+/// leadership and has not noticed yet.
 const STOPPED_CLOCK_SLEEP_MIN: Duration = Duration::from_millis(20);
-/// Pause after an `Advance` that failed.
+/// Delay after a failed `Advance`.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl<R: Replicator> LeaderService<R> {
-    /// Expires what is due, completes removals of members, removes ended records and keeps planned freezes while this
-    /// node leads. Never returns before replication stops.
+    /// Runs the leader's background tasks during each term in which this node is the leader.
+    /// Returns only when replication stops.
     pub(crate) async fn expire(&self) {
         let mut leadership = self.replicator.leadership();
         loop {
@@ -54,11 +59,11 @@ impl<R: Replicator> LeaderService<R> {
 
     async fn expire_while_serving(&self) {
         let mut last_now = None;
-        // Whether the last look found answers to forget, so that the rest goes at once.
+        // Whether an eviction is in progress. Its remainder then proceeds without the slack.
         let mut is_forgetting = false;
         loop {
-            // From here on every event wakes the task, so none is lost between the look and the
-            // sleep.
+            // From here on, every event wakes the task, so that no wakeup is lost between the scan
+            // and the sleep.
             self.expiry_timer.sleep_until(None);
             let next_scan = tokio::time::sleep(SCAN_INTERVAL_MIN);
             let (due, next_eviction_at, tick, applied) =
@@ -73,7 +78,8 @@ impl<R: Replicator> LeaderService<R> {
             is_forgetting = next_eviction_at.is_some_and(|at| is_forgetting && at <= applied);
             let slack_ms = if is_forgetting { 0 } else { FORGET_SLACK_MS };
             let next_eviction_at = next_eviction_at.map(|at| at.plus_ms(slack_ms));
-            // Followers know only the time of the last entry, and reject an expired token by that.
+            // Followers judge token expiry by the time of the last entry, so an expiry needs an
+            // entry.
             let token_due = self.access.credentials.next_expiry(applied);
             let due = due.into_iter().chain(token_due).chain(next_eviction_at).min();
             let every = tick.or(token_due.map(|_| IDLE_ADVANCE_INTERVAL));
@@ -81,7 +87,7 @@ impl<R: Replicator> LeaderService<R> {
             let idle = Duration::from_millis(now.ms_since(applied));
             if due.is_some_and(|due| due <= now) || every.is_some_and(|every| idle >= every) {
                 is_forgetting = true;
-                // The outcome is empty; what expired is reported by events.
+                // `Advance` has no outcome; expiries are reported as events.
                 if self.replicator.propose(Command::Advance).await.is_err() {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -94,8 +100,8 @@ impl<R: Replicator> LeaderService<R> {
         }
     }
 
-    /// Sleeps until the next deadline, the next tick or the alarm. An alarm does not wake before
-    /// `next_look`.
+    /// Sleeps until the next deadline or periodic `Advance`, or until the timer is woken. A wakeup
+    /// is delayed until `next_scan`.
     async fn sleep(
         &self,
         due: Option<LeaseTime>,

@@ -1,4 +1,4 @@
-//! Wakes the expiry task when something falls due earlier than the task sleeps for.
+//! Wakes the expiry task when a new deadline is earlier than its planned wakeup.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,24 +8,24 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub(super) struct ExpiryTimer {
     wake: Notify,
-    /// Until when the task sleeps, in microseconds of lease time. 0 until it has begun.
+    /// The task's planned wakeup, in microseconds of lease time. 0 until the task has started.
     sleeps_until: AtomicU64,
 }
 
 impl ExpiryTimer {
-    /// Wakes the task if it would sleep beyond that time.
+    /// Wakes the task if it would sleep past `at`.
     pub(super) fn due_at(&self, at: Option<LeaseTime>) {
         if at.is_some_and(|at| at.0 < self.sleeps_until.load(Ordering::Acquire)) {
             self.wake_now();
         }
     }
 
-    /// Wakes the task, because something falls due at an unknown time.
+    /// Wakes the task unconditionally, for a new deadline whose time is not known here.
     pub(super) fn wake_now(&self) {
         self.wake.notify_one();
     }
 
-    /// Sets until when the task sleeps; `None` for no limit, so that every time wakes it.
+    /// Records the task's planned wakeup. With `None`, every new deadline wakes the task.
     pub(super) fn sleep_until(&self, at: Option<LeaseTime>) {
         self.sleeps_until.store(at.map_or(u64::MAX, |at| at.0), Ordering::Release);
     }

@@ -1,7 +1,8 @@
-//! Force releases, which one command of the log cannot always do.
+//! Executes force releases, which may take more than one command.
 //!
-//! One command ends a bounded number of grants, so the leader goes on with the others that were there when
-//! the call arrived: it names each of them, and ends none that began since.
+//! One command ends a bounded number of grants, and a shared lock can have more holders than that.
+//! The leader releases the remaining grants individually by fencing token. It only includes grants
+//! that existed when the request arrived, so later holders are not affected.
 
 use oarlock_core::command::{Command, ForceTarget, LEVEL_OF_NAMED_OPENING};
 use oarlock_core::ids::{LockName, Token};
@@ -12,15 +13,15 @@ use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};
 
-/// Grants that are ended with one call to the log.
+/// Number of grants released per batch of proposals.
 const RELEASE_BATCH_SIZE: usize = 512;
-/// Maximum size of the ended grants in one answer. A message between nodes has 16 MiB at most.
+/// Maximum size of the ended grants listed in a response. A peer message is limited to 16 MiB.
 const RESPONSE_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Bytes of an ended grant, without the name of its lock.
+/// Encoded size of an ended grant, excluding the lock name.
 const ENDED_BYTES: usize = 64;
 
 impl<R: Replicator> LeaderService<R> {
-    /// Answers a force release as leader.
+    /// Executes a force release on the leader.
     pub(super) async fn force_release(
         &self,
         command: &Command,
@@ -35,7 +36,8 @@ impl<R: Replicator> LeaderService<R> {
             lock_delay: *lock_delay,
         };
         if let ForceTarget::Token(token) = target {
-            // Before all members know that rule, the look and the command are two steps.
+            // Below this feature level, a release by token cannot end a lock-delay. Emulate it with
+            // a read and a command, which is not atomic.
             let is_older = !self.replicator.writes_level(LEVEL_OF_NAMED_OPENING);
             let opens = is_older && lock_delay.is_some() && self.is_left_closed(name, *token);
             return self.execute(&force(if opens { ForceTarget::All } else { *target })).await;
@@ -65,13 +67,14 @@ impl<R: Replicator> LeaderService<R> {
         }
     }
 
-    /// Whether the grant with this token was the last of its lock, which is closed since.
+    /// Whether the grant with this token was the lock's last, and the lock has been unavailable
+    /// since.
     fn is_left_closed(&self, name: &LockName, token: Token) -> bool {
         let lock = self.replicator.with_machine(|machine| machine.lock(name, 0, 0));
         lock.holder_count == 0 && lock.last_token == Some(token) && lock.closed_until.is_some()
     }
 
-    /// The tokens of all grants of a lock, in their order.
+    /// Returns the fencing tokens of the lock's current grants, in ascending order.
     fn tokens_of(&self, name: &LockName) -> Vec<Token> {
         self.replicator.with_machine(|machine| machine.tokens_of(name))
     }

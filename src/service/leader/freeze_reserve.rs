@@ -1,5 +1,5 @@
-//! Places among the freezes of the cluster that no client can use up: for operators, and for planned freezes, which have to
-//! begin in any case.
+//! Reserves part of the cluster's freeze capacity, so that ordinary clients cannot exhaust it.
+//! Operators must always be able to freeze, and scheduled freezes must always be able to start.
 
 use oarlock_core::command::Command;
 use oarlock_core::limits::FREEZES_MAX;
@@ -12,13 +12,13 @@ use crate::access::required_permissions::scope_of;
 use crate::auth::route_actions;
 use crate::replicator::Replicator;
 
-/// Maximum number of freezes in a cluster when a client with the right `force` makes one.
+/// The cluster-wide freeze limit for a caller with the `force` permission.
 const WITH_FORCE_MAX: usize = FREEZES_MAX - PLANS_MAX;
-/// Maximum number of freezes in a cluster when any other client makes one.
+/// The cluster-wide freeze limit for any other caller.
 const WITHOUT_FORCE_MAX: usize = 1_000;
 
 impl<R: Replicator> LeaderService<R> {
-    /// The refusal of a freeze for which a client gets no place.
+    /// Returns a rejection if the command would create a freeze beyond the caller's limit.
     pub(super) fn check_freeze_reserve(
         &self,
         id: Option<&str>,
@@ -36,7 +36,7 @@ impl<R: Replicator> LeaderService<R> {
         let limit = if force.is_ok() { WITH_FORCE_MAX } else { WITHOUT_FORCE_MAX };
         let count = self.replicator.with_machine(Machine::freeze_count);
         let limit = u64::try_from(limit).unwrap_or(u64::MAX);
-        // The first answer to a repeat may have been lost.
+        // A retry of an accepted request creates no new freeze.
         if self.replicator.with_machine(|machine| machine.knows(&asked.request)) {
             return None;
         }

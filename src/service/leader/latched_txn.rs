@@ -1,5 +1,5 @@
-//! At the leader: transactions that were computed from a state of their locks. [`turns`](super::turns) says why they
-//! take turns.
+//! Executes read-modify-write transactions under latches. [`latches`](super::latches) explains why
+//! they are needed.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +14,10 @@ use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};
 
 impl<R: Replicator> LeaderService<R> {
-    /// Proposes a transaction if its locks are as it expects. If not, the caller keeps the turn and gets the state. A
-    /// transaction that changes nothing is no log entry, but a read (P6).
+    /// Acquires the latches and proposes the transaction if its preconditions hold. Otherwise the
+    /// latches are parked for the caller, and the response contains the current state.
+    ///
+    /// A transaction without writes is served as a linearizable read (P6) and creates no log entry.
     pub(super) async fn execute_latched(
         &self,
         credential_id: Option<&str>,
@@ -59,7 +61,8 @@ impl<R: Replicator> LeaderService<R> {
         Ok(RpcResponse { now, body: ResponseBody::Conflict { id, views } })
     }
 
-    /// The turn behind the clients that take turns at locks of these transactions now. `None` if there are none.
+    /// Queues plain transactions behind any read-modify-write transactions on the same locks.
+    /// Returns `None` if none of the locks is latched.
     pub(super) async fn wait_for_latches(&self, commands: &[Command]) -> Option<LatchGuard> {
         let steps = commands.iter().flat_map(|command| match command {
             Command::Transact(transact) => transact.steps.as_slice(),

@@ -1,14 +1,17 @@
-//! Changes of one lock that depend on its state take turns at the leader. Without turns they would race, and a
-//! client far from the leader would lose each time.
+//! Per-lock FIFO latches for read-modify-write transactions.
+//!
+//! Such transactions are optimistic, and fail if another client wrote first. Under contention, a
+//! gateway far from the leader would lose every conflict. Latches make the transactions queue:
 //!
 //! ```text
-//!  a node computes a change from an old state ─> the leader: `enter`, wait for the turn
-//!    the lock is as expected     -> propose the change, end the turn
-//!    it has changed meanwhile    -> `keep` the turn, answer with the state
-//!  the node computes again       ─> the leader: `resume` the turn, propose
+//!  gateway computes writes from stale state -> leader: `acquire` the latches
+//!    preconditions hold -> propose, release the latches
+//!    conflict           -> `park` the latches, respond with the current state
+//!  gateway computes again                   -> leader: `resume` the latches, propose
 //! ```
-//! A turn orders clients and protects nothing: the log checks each change. So a turn that a node keeps for too long
-//! simply ends.
+//!
+//! Latches provide fairness only. Safety does not depend on them, because the state machine checks
+//! every precondition. Parked latches can therefore simply time out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,26 +21,27 @@ use oarlock_core::ids::LockName;
 use tokio::sync::{Mutex as FairMutex, OwnedMutexGuard};
 use tokio::time::sleep;
 
-/// How long a node may keep a turn while it computes. Other clients of the lock wait meanwhile.
+/// Maximum time that latches stay parked while a gateway recomputes. Other writers of these locks
+/// wait meanwhile.
 const PARK_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Locks that are being changed, and turns that other nodes keep.
+/// The leader's latches: those that are held or contended, and those parked for a gateway.
 #[derive(Debug, Clone, Default)]
 pub(super) struct LatchManager(Arc<Mutex<LatchTable>>);
 
 #[derive(Debug, Default)]
 struct LatchTable {
-    /// One line of clients for each lock that has any. Clients get the mutex in the order in which they came.
+    /// A FIFO mutex for each lock whose latch is held or awaited.
     queues: BTreeMap<LockName, Arc<FairMutex<()>>>,
     parked: BTreeMap<u64, LatchGuard>,
     last_id: u64,
 }
 
-/// The right to change some locks next. It ends when it is dropped.
+/// Holds the latches on a set of locks until it is dropped.
 #[derive(Debug)]
 pub(super) struct LatchGuard(Vec<Latch>);
 
-/// The first place in the line of one lock.
+/// The latch on one lock.
 #[derive(Debug)]
 struct Latch {
     name: LockName,
@@ -50,12 +54,13 @@ impl LatchManager {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for the turn at all of these locks. All clients wait in the order of the names, so no two wait for
-    /// each other.
+    /// Acquires the latches on all of these locks. They are always acquired in name order, which
+    /// prevents deadlocks.
     pub(super) async fn acquire(&self, names: BTreeSet<&LockName>) -> LatchGuard {
         let mut held = Vec::with_capacity(names.len());
         for name in names {
-            // Made before the wait, because it removes the line if the client gives up.
+            // Created before the await, so that its `Drop` cleans up the queue if the request is
+            // cancelled.
             let mut latch = Latch { name: name.clone(), guard: None, latches: self.clone() };
             let queue = Arc::clone(self.state().queues.entry(name.clone()).or_default());
             latch.guard = Some(queue.lock_owned().await);
@@ -64,7 +69,8 @@ impl LatchManager {
         LatchGuard(held)
     }
 
-    /// As [`LatchManager::enter`], but only at those of the locks where others take turns now. `None` if there are none.
+    /// Like [`LatchManager::acquire`], but only for the locks that are currently latched. Returns
+    /// `None` if there are none.
     pub(super) async fn acquire_contended<'a>(
         &self,
         names: impl Iterator<Item = &'a LockName>,
@@ -79,7 +85,7 @@ impl LatchManager {
         if contended.is_empty() { None } else { Some(Box::pin(self.acquire(contended)).await) }
     }
 
-    /// Keeps a turn for a client that computes its change again. Returns the number by which it resumes the turn.
+    /// Keeps latches for a gateway that recomputes its transaction. Returns the id for `resume`.
     pub(super) fn park(&self, guards: LatchGuard) -> u64 {
         let id = {
             let mut state = self.state();
@@ -96,7 +102,7 @@ impl LatchManager {
         id
     }
 
-    /// The kept turn with this number; `None` if it has ended.
+    /// Takes the parked latches with this id, or returns `None` if they have timed out.
     pub(super) fn resume(&self, id: u64) -> Option<LatchGuard> {
         self.state().parked.remove(&id)
     }
@@ -112,7 +118,7 @@ impl Drop for Latch {
     fn drop(&mut self) {
         drop(self.guard.take());
         let mut state = self.latches.state();
-        // Who waits in the line has a share of it.
+        // Each waiter holds a reference, so a count of 1 means that the queue is unused.
         if state.queues.get(&self.name).is_some_and(|queue| Arc::strong_count(queue) == 1) {
             state.queues.remove(&self.name);
         }
@@ -132,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn clients_of_a_lock_get_their_turns_in_the_order_in_which_they_came() {
+    async fn latches_are_granted_in_fifo_order() {
         let (latches, locks) = (LatchManager::default(), names(&["a", "b", "c"]));
         let first = latches.acquire(locks[..2].iter().collect()).await;
         let (mut second, mut third) = (
@@ -148,7 +154,7 @@ mod tests {
         assert!(third.as_mut().poll(&mut context).is_pending(), "the second is before the third");
         let Poll::Ready(second) = second.as_mut().poll(&mut context) else { panic!("its turn") };
         let id = latches.park(second);
-        // A turn that is not resumed ends.
+        // Parked latches time out unless they are resumed.
         drop(third.await);
         assert!(latches.resume(id).is_none());
         assert!(latches.acquire_contended(locks.iter()).await.is_none(), "no line is left");

@@ -1,11 +1,24 @@
-//! What a node does while it leads.
+//! The half of the service that is active on the leader. No other part of the service changes the
+//! replicated state.
+//!
+//! It has three entry points:
 //!
 //! ```text
-//!  serve_as  answers a call that this node received, or that another one forwarded
-//!  applied   wakes what waits for an entry of the log
-//!  expire    ends leases, completes removals of members, removes ended records, and begins and ends planned freezes
+//!  serve_as  executes a request from the local gateway or from a peer
+//!  applied   wakes the requests and timers that wait for an applied entry
+//!  expire    runs the background tasks while this node is the leader
 //! ```
-//! No other file of the service changes the replicated state.
+//!
+//! A command passes through `quota` and `freeze_reserve` to `execute`, which proposes it. If its
+//! lease is queued, the request registers in `waiters` until `wake_waiters` delivers the grant.
+//! `force_release` and `latched_txn` handle the commands that need more than a single proposal.
+//! `members`, `tokens` and `scheduler` serve administrative requests, and store their state through
+//! `system_records`.
+//!
+//! The background tasks are `expiry`, `record_gc`, `scheduler` and the completion of member
+//! removals. They start with each term of leadership and are dropped when it ends. Everything that
+//! the next leader needs is in the replicated state, so waiters, latches and timers can be lost at
+//! any time without affecting safety.
 
 mod execute;
 mod expiry;
@@ -48,8 +61,8 @@ use crate::telemetry::span_attributes;
 use crate::telemetry::traces::{SpanAttribute, TraceStep};
 use crate::wait_estimate::HoldTimes;
 
-/// The leader's part of the service. Every node has one. While the node does not lead, it answers only what it knows
-/// alone.
+/// Executes requests on the leader. Every node has one; on a follower it serves only the requests
+/// about the node itself, which are state hashes and client queries.
 pub(super) struct LeaderService<R: Replicator> {
     replicator: Arc<R>,
     observer: Arc<dyn Observer>,
@@ -59,21 +72,21 @@ pub(super) struct LeaderService<R: Replicator> {
     leadership: watch::Receiver<Leadership>,
     draining: watch::Receiver<bool>,
     waiters: Waiters,
-    /// Calls that may wait in queues at once.
+    /// Maximum number of requests that wait in queues.
     waiters_max: usize,
     expiry_timer: ExpiryTimer,
-    /// Clients that change the same locks.
+    /// Orders concurrent read-modify-write transactions on the same locks.
     latches: LatchManager,
-    /// Held while a call proposes an `Advance` that may answer others too.
+    /// Held while a request proposes an `Advance` that may also serve other requests.
     advance_mutex: Mutex<()>,
-    /// Held while the members change, one change at a time.
+    /// Serializes membership changes.
     membership_mutex: Mutex<()>,
-    /// Held while the credentials change.
+    /// Serializes credential changes.
     credential_mutex: Mutex<()>,
-    /// Held while a planned freeze changes.
+    /// Serializes changes to scheduled freezes.
     schedule_mutex: Mutex<()>,
     plans_changed: Notify,
-    /// Answers questions about the clients of this node.
+    /// Handles queries about this node's clients.
     pub(super) client_query: OnceLock<ClientQueryFn>,
 }
 
@@ -108,17 +121,18 @@ impl<R: Replicator> LeaderService<R> {
         }
     }
 
-    /// What this node says about its clients. Without a surface that knows such questions it has none.
+    /// Runs a query about this node's clients. The result is empty if no protocol has registered a
+    /// handler.
     pub(super) fn query_local_clients(&self, query: &[Vec<u8>]) -> Vec<u8> {
         self.client_query.get().map(|handler| handler(query)).unwrap_or_default()
     }
 
-    /// Calls that wait in queues, and how many may.
+    /// Returns the number of requests that wait in queues, and their limit.
     pub(super) fn calls_waiting(&self) -> LimitUsage {
         LimitUsage::of(self.waiters.len(), self.waiters_max)
     }
 
-    /// Why this node refuses requests of all clients while it leads.
+    /// Returns the alarms that block grants while this node is the leader.
     pub(super) fn alarms(&self) -> Vec<Alarm> {
         let mut all = self.replicator.alarms();
         all.extend(self.calls_waiting().is_full.then_some(Alarm::WaitingCallsFull));
@@ -126,8 +140,8 @@ impl<R: Replicator> LeaderService<R> {
         all
     }
 
-    /// Step 4, access: answers a call as leader if the credential with that id has the right. The
-    /// node that received the call checked that too, but its records may be older.
+    /// Step 4, access: authorizes a request and executes it on the leader. The gateway has
+    /// authorized it too, but its credentials may be stale.
     pub(super) async fn serve_as(
         &self,
         credential_id: Option<&str>,
@@ -157,7 +171,7 @@ impl<R: Replicator> LeaderService<R> {
                 Box::pin(self.force_release(command)).await
             }
             RpcRequest::Propose(command) => {
-                let _latches = self.wait_for_latches(std::slice::from_ref(command)).await;
+                let _latch_guard = self.wait_for_latches(std::slice::from_ref(command)).await;
                 self.execute_within_quota(credential_id, command).await
             }
             RpcRequest::ProposeAll(commands) => {
@@ -166,7 +180,7 @@ impl<R: Replicator> LeaderService<R> {
             RpcRequest::LatchedTxn { latch_id, command } => {
                 Box::pin(self.execute_latched(credential_id, *latch_id, command)).await
             }
-            // Boxed, because they would make the future of every command larger.
+            // The other branches are boxed so that they do not enlarge the future of every command.
             RpcRequest::Read(query) => Box::pin(self.read(query)).await,
             RpcRequest::Position | RpcRequest::StateHashes | RpcRequest::ClientQuery(_) => {
                 Box::pin(self.position()).await
@@ -184,14 +198,15 @@ impl<R: Replicator> LeaderService<R> {
         }
     }
 
-    /// Refuses a call that not all members could apply, or that could end locks of its holder without the right.
+    /// Rejects a request that needs a higher feature level, or that could end locks of its named
+    /// holder on which the caller has no permission.
     fn admit_feature(
         &self,
         credential_id: Option<&str>,
         call: &RpcRequest,
         level: u16,
     ) -> Result<(), ServiceError> {
-        // A cluster that knows no freezes has none, which is a true answer.
+        // Below the level of freezes there are none, so an empty list is the correct response.
         let lists_freezes = matches!(call, RpcRequest::Read(Query::Freezes { .. }));
         if !lists_freezes && !self.replicator.writes_level(level) {
             return Err(ServiceError::NotUpgraded);
@@ -201,8 +216,8 @@ impl<R: Replicator> LeaderService<R> {
         holder.map_or(Ok(()), |holder| self.access.permit_all_of(credential_id, holder))
     }
 
-    /// Answers a query as leader. A majority confirms the leadership after the query arrived, so
-    /// the answer contains every change that was acknowledged before.
+    /// Serves a linearizable read. A quorum confirms the leadership after the query has arrived, so
+    /// the result includes every previously acknowledged write.
     async fn read(&self, query: &Query) -> Result<RpcResponse, ServiceError> {
         let span = span_attributes::step(TraceStep::Confirm, &self.leadership);
         if let Some(name) = query.lock() {
@@ -212,7 +227,7 @@ impl<R: Replicator> LeaderService<R> {
         Ok(query_local(self.replicator.as_ref(), query).await)
     }
 
-    /// Answers with a log position that covers every change acknowledged before the call.
+    /// Returns a log index that covers every write acknowledged before the call.
     async fn position(&self) -> Result<RpcResponse, ServiceError> {
         self.replicator.read_barrier().await?;
         let applied_index = self.replicator.status().applied_index;

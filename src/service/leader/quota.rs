@@ -1,4 +1,4 @@
-//! Charges a command to the account of its caller before it is executed.
+//! Charges a command to its caller's account before executing it.
 
 use oarlock_core::command::Command;
 
@@ -9,7 +9,7 @@ use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};
 
 impl<R: Replicator> LeaderService<R> {
-    /// Step 5, quota: executes a command if that keeps its identity within its quotas.
+    /// Step 5, quota: executes a command unless it would exceed the caller's quotas.
     pub(super) async fn execute_within_quota(
         &self,
         credential_id: Option<&str>,
@@ -25,9 +25,10 @@ impl<R: Replicator> LeaderService<R> {
         let Some(account) = account_of(credential_id, &self.access) else {
             return self.execute(command).await;
         };
-        // Boxed, because it would make the future of every command larger.
+        // Boxed so that it does not enlarge the future of every command.
         Box::pin(async {
-            // Refuse without a log entry: a client above its quota may ask as often as it likes.
+            // Reject before proposing, so that a client above its quota cannot fill the log with
+            // retries.
             let charged = charged(command, account, self.replicator.as_ref())?;
             let mut reply = self.execute(&charged).await?;
             if let ResponseBody::Outcome(outcome) = reply.body {

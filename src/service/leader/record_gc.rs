@@ -1,7 +1,9 @@
-//! Removes records whose time is over: expired credentials, and invitations that no member used. Plans have a remover of their own.
+//! Garbage collection of expired system records: credentials, and invitations that no member uses.
+//! Scheduled freezes are removed by the scheduler.
 //!
-//! They stay for a day, so that a client learns that its token has expired, and an operator sees it in the list. They yield at
-//! once to a new record that has no room.
+//! Expired records are retained for a day, so that a client is told that its token has expired and
+//! an operator can still see it in the list. They are evicted immediately when a new record needs
+//! the capacity.
 
 use std::time::Duration;
 
@@ -13,27 +15,28 @@ use crate::leader::LeaderService;
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 
-/// Time between two looks for ended records.
+/// Interval between scans for expired records.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Which ended records of one kind stay for now.
+/// The retention policy for one kind of expired record.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Retention {
     count_max: usize,
     age_ms_max: u64,
-    /// Records that are removed together, which share log entries.
+    /// Maximum number of records deleted concurrently, so that they share log entries.
     removed_together: usize,
 }
 
 impl Retention {
-    /// Makes room for one record.
+    /// Retains nothing and selects one record, to free capacity for a new record.
     pub(super) const NONE: Self = Self { count_max: 0, age_ms_max: 0, removed_together: 1 };
     const CREDENTIALS: Self =
         Self { count_max: 1_000, age_ms_max: DAY_MS, removed_together: 1_000 };
     const INVITATIONS: Self = Self { count_max: 100, ..Self::CREDENTIALS };
 
-    /// Chooses the next ones to remove of `count` ended records, which come in the order of their ends.
+    /// Selects the next records to delete from `count` expired records, which are ordered by
+    /// expiry.
     pub(super) fn surplus<T>(
         self,
         ended: impl Iterator<Item = (LeaseTime, T)>,
@@ -48,33 +51,34 @@ impl Retention {
     }
 }
 
-/// A record whose time is over. It is removed only if it has not changed since.
+/// An expired record. It is deleted only if it still has this revision.
 pub(super) struct ExpiredRecord {
     pub(super) key: String,
     pub(super) revision: Revision,
 }
 
 impl<R: Replicator> LeaderService<R> {
-    /// Removes ended records while this node leads. Never returns.
+    /// Deletes expired records while this node is the leader. Never returns.
     pub(super) async fn collect_expired_records(&self) {
         loop {
             let mut ended = self.expired_credentials(Retention::CREDENTIALS);
             ended.extend(self.expired_invitations(Retention::INVITATIONS));
             let removed = join_all(ended.iter().map(|it| self.delete(&it.key, it.revision))).await;
-            // After a failure the leader repeats this later.
+            // Failed deletions are retried in the next scan.
             if !removed.contains(&Ok(true)) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
 
-    /// Removes an ended record of any kind for a new one. Returns false if there is none.
+    /// Deletes one expired record of any kind to free capacity. Returns false if there is none.
     pub(super) async fn evict_expired_record(&self) -> Result<bool, ServiceError> {
         Ok(self.remove_first(self.expired_invitations(Retention::NONE)).await?
             || self.remove_first(self.expired_credentials(Retention::NONE)).await?)
     }
 
-    /// Removes the first of these records, unless another task was faster. Returns false if there is none.
+    /// Deletes the first of these records, unless another task has already done so. Returns false
+    /// if the list is empty.
     pub(super) async fn remove_first(
         &self,
         ended: Vec<ExpiredRecord>,

@@ -1,5 +1,5 @@
-//! Planned freezes, at the leader: it compares the plans with its clock, and makes an ordinary freeze when a window
-//! begins.
+//! Stores scheduled freezes, and starts and ends their freezes according to the leader's wall
+//! clock. [`schedule`](crate::schedule) explains the design.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,20 +23,20 @@ use crate::schedule::scheduled_freeze::{ScheduledFreeze, SchedulerStep};
 use crate::schedule::{all_plans, is_held, key_of, read};
 use crate::telemetry::labels;
 
-/// Maximum number of plans in a cluster.
+/// Maximum number of scheduled freezes in a cluster.
 pub(super) const PLANS_MAX: usize = 100;
-/// The limit for a caller without the right `force`. The remaining plans are kept for those who have it
-/// and can remove plans.
+/// The limit for callers without the `force` permission. The remaining capacity is reserved for
+/// callers that have it, who can also remove schedules.
 const PLANS_WITHOUT_FORCE_MAX: usize = 80;
 
-/// Longest time between two looks of the leader at the plans and its clock, which may have been set.
+/// Maximum interval between evaluations of the schedules, in case the wall clock has jumped.
 const POLL_INTERVAL: Duration = Duration::from_mins(1);
-/// Pause after a change that failed.
+/// Delay after a failed proposal.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a freeze that was refused is not tried again.
+/// Delay before a rejected freeze is proposed again.
 const REJECTION_BACKOFF_MS: u64 = 60_000;
 impl<R: Replicator> LeaderService<R> {
-    /// Answers a call about plans, as leader.
+    /// Executes a request to create or remove a scheduled freeze.
     pub(super) async fn handle_schedule_request(
         &self,
         credential_id: Option<&str>,
@@ -54,7 +54,8 @@ impl<R: Replicator> LeaderService<R> {
                 let plan = stored.filter(|plan| self.access.can_see_schedule(credential_id, plan));
                 if let Some(plan) = &plan {
                     let by = self.access.permit_removal(credential_id, plan)?;
-                    // First, so that a repeat after a lost answer finds the plan.
+                    // Lift the freezes before deleting the record, so that a retry after a failure
+                    // can still find them.
                     for lease_id in plan.lease_ids(self.replicator.wall_ms()) {
                         self.lift(lease_id, by.as_deref()).await?;
                     }
@@ -77,7 +78,7 @@ impl<R: Replicator> LeaderService<R> {
         covers: &LockName,
         text: &str,
     ) -> Result<ScheduleResponse, ServiceError> {
-        // The caller has the right over what the call names.
+        // The caller was authorized for `covers`, so the record must not freeze anything else.
         let plan =
             serde_json::from_str(text).ok().filter(|plan: &ScheduledFreeze| plan.covers == *covers);
         let Some(mut plan) = plan else {
@@ -91,7 +92,7 @@ impl<R: Replicator> LeaderService<R> {
         let former = plans.iter().find(|former| plan.replaces(former));
         if let Some(former) = former {
             if plan.is_equivalent(former) {
-                // An earlier leader may have been lost halfway.
+                // A previous leader may have failed before it activated the schedule.
                 self.activate(former, Some(former)).await?;
                 return Ok(ScheduleResponse::Created);
             }
@@ -106,12 +107,12 @@ impl<R: Replicator> LeaderService<R> {
             scope_of(&frozen),
         );
         let limit = if force.is_ok() { PLANS_MAX } else { PLANS_WITHOUT_FORCE_MAX };
-        // A repeat after a lost answer finds its own plan.
+        // Exclude the schedule's own id, so that a retry succeeds at the limit.
         if former.is_none() && plans.iter().filter(|other| other.id != plan.id).count() >= limit {
             let limit = u64::try_from(limit).unwrap_or(u64::MAX);
             return Ok(ScheduleResponse::Rejected(ScheduleError::TooMany { limit }));
         }
-        // The window that it will be in makes it longer.
+        // Leave space for the last frozen window, which is added to the record later.
         if text.len().saturating_add(100) > RECORD_BYTES_MAX {
             return Ok(ScheduleResponse::Rejected(ScheduleError::TooLarge));
         }
@@ -133,8 +134,10 @@ impl<R: Replicator> LeaderService<R> {
         Ok(ScheduleResponse::Created)
     }
 
-    /// Freezes the present window of a new plan before its caller gets the answer, and only then lifts the freeze of the plan
-    /// that it replaces, so that there is no gap. If the freeze is refused, the former plan counts again.
+    /// Freezes the current window of a new schedule before the client gets its response.
+    ///
+    /// The freeze of the replaced schedule is lifted only afterwards, so that there is no gap. If
+    /// the new freeze is rejected, the replaced schedule is restored.
     async fn activate(
         &self,
         plan: &ScheduledFreeze,
@@ -151,7 +154,8 @@ impl<R: Replicator> LeaderService<R> {
         Ok(())
     }
 
-    /// Lifts a freeze. `by` names a caller that did not plan it and uses force; the history keeps the name.
+    /// Lifts a freeze. `by` is set if an identity other than the creator removes the schedule; the
+    /// freeze is then force-released, and the history records the name.
     async fn lift(&self, lease_id: LeaseId, by: Option<&str>) -> Result<(), ServiceError> {
         let view = self.replicator.with_machine(|machine| machine.lease(lease_id));
         let LeaseView::Held(grant) = view else { return Ok(()) };
@@ -169,7 +173,7 @@ impl<R: Replicator> LeaderService<R> {
         Ok(())
     }
 
-    /// Begins and ends planned freezes while this node leads. Never returns.
+    /// Starts and ends scheduled freezes while this node is the leader. Never returns.
     pub(super) async fn run_scheduler(&self) {
         let mut rejected: BTreeMap<String, u64> = BTreeMap::new();
         let mut failed: BTreeSet<String> = BTreeSet::new();
@@ -200,7 +204,7 @@ impl<R: Replicator> LeaderService<R> {
                         );
                         rejected.insert(plan.id, now_ms);
                     }
-                    // This node may have lost its majority for a moment, or have no room on its disk.
+                    // The leader may have briefly lost its quorum, or its disk may be full.
                     Err(error) => {
                         delay = delay.min(RETRY_DELAY);
                         if failed.insert(plan.id.clone()) {
@@ -216,10 +220,11 @@ impl<R: Replicator> LeaderService<R> {
         }
     }
 
-    /// Does what a plan needs now, in the turn of the caller. Returns why its freeze is refused, if it is.
+    /// Executes the next step of a schedule, if one is due. The caller must hold `schedule_mutex`.
+    /// Returns the rejection label if the state machine rejects the freeze.
     async fn reconcile(&self, id: &str, now_ms: u64) -> Result<Option<&'static str>, ServiceError> {
         let key = key_of(id);
-        // It may have changed while another call had the turn.
+        // Reload the record, which may have changed while the caller waited for the mutex.
         let Some(record) = self.record(&key) else { return Ok(None) };
         let Some(plan) = read(&record) else { return Ok(None) };
         let expected = RecordPrecondition::At(record.revision);
@@ -230,8 +235,8 @@ impl<R: Replicator> LeaderService<R> {
                 return self.put(&key, None, expected).await.map(|_| None);
             }
             Some(SchedulerStep::Begin(window)) => (window, None),
-            // The freeze of an earlier window outlives an outage, because lease time stands still. The present one begins
-            // first, so that there is no gap.
+            // The lease clock stops during an outage, so the freeze of an earlier window can still
+            // be active. Start the current window first, so that there is no gap.
             Some(SchedulerStep::End(ended)) => {
                 match plan.step(now_ms, |id| id != ended && is_held(id)) {
                     Some(SchedulerStep::Begin(window)) => (window, Some(ended)),
@@ -252,7 +257,7 @@ impl<R: Replicator> LeaderService<R> {
         }
         let Some(freeze) = plan.freeze(window, now_ms) else { return Ok(None) };
         match self.replicator.propose(freeze).await? {
-            // An earlier leader has begun it, and it may be over.
+            // A previous leader has already created this freeze, which may have ended since.
             Outcome::Rejected(Rejection::RequestIdReused | Rejection::LeaseGone(_)) => {}
             Outcome::Rejected(rejection) => return Ok(Some(labels::rejection(&rejection))),
             _ => {}

@@ -1,4 +1,5 @@
-//! Records of the cluster: its members, credentials and plans. The leader alone writes them.
+//! Writes the system records for members, credentials and scheduled freezes. Only the leader writes
+//! them.
 
 use oarlock_core::command::{Command, RecordPrecondition};
 use oarlock_core::ids::{RecordKey, RecordValue, Revision};
@@ -15,19 +16,20 @@ pub(super) fn unexpected(why: &str) -> ServiceError {
 }
 
 impl<R: Replicator> LeaderService<R> {
-    /// A record of the cluster, as this node has applied the log.
+    /// Reads a system record from the local state.
     pub(super) fn record(&self, key: &str) -> Option<Record> {
         queries::record(self.replicator.as_ref(), key)
     }
 
-    /// Writes or deletes a record of the cluster. Returns false if it was not as expected. Ended records make room for a new one.
+    /// Writes or (with `None`) deletes a system record. Returns false if the precondition fails. If
+    /// the record table is full, an expired record is evicted first.
     pub(super) async fn put(
         &self,
         key: &str,
         text: Option<&str>,
         expected: RecordPrecondition,
     ) -> Result<bool, ServiceError> {
-        // Each further round removes a record, or another writer has.
+        // Terminates: before each further iteration, this or another writer has deleted a record.
         loop {
             match self.propose_record(key, text, expected).await? {
                 Outcome::Rejected(Rejection::RecordsFull { .. })
@@ -37,7 +39,7 @@ impl<R: Replicator> LeaderService<R> {
         }
     }
 
-    /// Deletes a record if it has this revision. Returns false if it has not.
+    /// Deletes a record if it still has this revision, and returns whether it did.
     pub(super) async fn delete(&self, key: &str, revision: Revision) -> Result<bool, ServiceError> {
         was_put(&self.propose_record(key, None, RecordPrecondition::At(revision)).await?)
     }

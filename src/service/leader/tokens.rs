@@ -1,7 +1,7 @@
-//! Creates and revokes credentials, as leader.
+//! Creates and revokes credentials on the leader.
 //!
-//! A revocation overwrites the record before it deletes it: a node of an earlier release that receives the records
-//! with a snapshot notices changes only by their revision, and a deletion leaves none.
+//! A revocation overwrites the record before deleting it. Nodes of older releases detect record
+//! changes in a snapshot only by their revision, which a deletion does not advance.
 
 use oarlock_core::command::RecordPrecondition;
 use oarlock_core::time::LeaseTime;
@@ -16,24 +16,25 @@ use crate::rpc::messages::{
     CredentialError, CredentialRequest, CredentialResponse, ResponseBody, RpcResponse,
 };
 
-/// Maximum number of credentials in a cluster: half of all records, so that records of members always fit.
+/// Maximum number of credentials. This is half of the record limit, so that member records always
+/// fit.
 pub(crate) const CREDENTIALS_MAX: usize = 5_000;
-/// Nodes that do not know this level cannot read a credential with the right to take backups.
+/// The feature level from which nodes can decode a credential with the `backup` permission.
 const LEVEL_OF_BACKUPS: u16 = 5;
 
-/// Content of a record just before its deletion.
+/// The value written to a credential's record just before it is deleted.
 const REVOKED: &str = "revoked";
 
 impl<R: Replicator> LeaderService<R> {
-    /// Answers a call about credentials, as leader.
+    /// Executes a credential request on the leader.
     pub(super) async fn tokens(
         &self,
         call: CredentialRequest,
     ) -> Result<RpcResponse, ServiceError> {
-        // One change at a time: two concurrent revocations could remove the last two
+        // Changes run one at a time. Otherwise two concurrent revocations could remove the last two
         // administrators.
         let _guard = self.credential_mutex.lock().await;
-        // The decision must consider every change that was acknowledged before.
+        // The decision must be based on every acknowledged write.
         self.replicator.read_barrier().await?;
         let reply = match call {
             CredentialRequest::Revoke { id } => self.revoke(&id).await?,
@@ -66,7 +67,8 @@ impl<R: Replicator> LeaderService<R> {
         if text.len() > oarlock_core::limits::RECORD_BYTES_MAX {
             return Ok(CredentialResponse::Rejected(CredentialError::TooLarge));
         }
-        // A certificate gets new rights under the id of those that expired.
+        // A certificate's id is derived from its name, so a new credential overwrites an expired
+        // one.
         let former = self.access.credentials.credential(&credential.id);
         let replaces = former.is_some_and(|former| former.is_expired(now));
         let expected =
@@ -97,9 +99,10 @@ impl<R: Replicator> LeaderService<R> {
         Ok(CredentialResponse::Revoked { existed: true })
     }
 
-    /// The records of expired credentials that may be removed.
+    /// Returns the expired credentials that may be deleted.
     ///
-    /// Without a valid administrator the one that expired last stays: a cluster without any credential answers every caller.
+    /// If there is no valid administrator, the credential that expired last is retained. Deleting
+    /// every credential would disable authentication.
     pub(super) fn expired_credentials(&self, kept: Retention) -> Vec<ExpiredRecord> {
         let now = self.replicator.lease_now();
         let credentials = self.access.credentials.latest();
@@ -120,7 +123,8 @@ impl<R: Replicator> LeaderService<R> {
     }
 }
 
-/// The credential that a call creates; `None` for rights that this version does not know.
+/// Builds the credential for a create request. Returns `None` if this binary cannot parse one of
+/// its permissions.
 fn read(call: CredentialRequest, now: LeaseTime) -> Option<Credential> {
     let CredentialRequest::Create {
         id,

@@ -1,7 +1,7 @@
-//! The calls that wait on this node for a lease in a queue. The event that grants or ends the lease
-//! wakes each of them once.
+//! Tracks the requests that wait on this leader for a queued lease. The event that grants or ends
+//! the lease wakes each of them once.
 //!
-//! Several calls may wait for one lease, because a client may repeat a request while its first
+//! Multiple requests can wait for the same lease, because a client may retry while its first
 //! connection is still open.
 
 use std::collections::BTreeMap;
@@ -14,19 +14,19 @@ use tokio::sync::oneshot;
 
 use crate::replicator::Replicator;
 
-/// What ends a wait.
+/// The event that wakes a waiting request.
 #[derive(Debug, Clone)]
 pub(super) enum Wake {
     Granted(Box<Grant>),
-    /// The lease is granted, but an attach has to confirm it: the connection was thought lost, or
-    /// the lease is one of several.
+    /// The request must attach to get the result: the lease was marked as detached, belongs to a
+    /// multi-lock acquire, or has changed.
     AttachFirst,
     Ended(LeaseEnd),
 }
 
 #[derive(Debug, Default)]
 struct Entries {
-    /// By lease, then in the order of registration.
+    /// Keyed by lease id, then by registration order.
     senders: BTreeMap<(LeaseId, u64), oneshot::Sender<Wake>>,
     next_key: u64,
 }
@@ -37,7 +37,7 @@ impl Entries {
     }
 }
 
-/// All waiting calls of this node. The standard lock is never held across an await.
+/// All requests that wait on this node. The mutex is never held across an await.
 #[derive(Debug, Default)]
 pub(super) struct Waiters(Mutex<Entries>);
 
@@ -50,7 +50,7 @@ impl Waiters {
         self.entries().senders.len()
     }
 
-    /// Adds a call that waits for the lease; `None` if `limit` calls wait already.
+    /// Registers a request that waits for the lease. Returns `None` if `limit` is reached.
     pub(super) fn register<'a, R: Replicator>(
         &'a self,
         replicator: &'a R,
@@ -73,18 +73,19 @@ impl Waiters {
         Some((key, woken))
     }
 
-    /// Wakes and removes all calls that wait for the lease.
+    /// Wakes and unregisters all requests that wait for the lease.
     pub(super) fn wake(&self, lease_id: LeaseId, wake: &Wake) {
-        // Removed in one step: a call that registers again after this waits for the next event.
+        // Remove all senders atomically, so that a request which registers again waits for the next
+        // event.
         let all = (lease_id, 0)..=(lease_id, u64::MAX);
         let senders: Vec<_> = self.entries().senders.extract_if(all, |_, _| true).collect();
         for (_, sender) in senders {
-            // Fails if the call has just ended; dropping its `Waiter` does the rest.
+            // Fails if the request has just ended, in which case its `Waiter` cleans up.
             let _ = sender.send(wake.clone());
         }
     }
 
-    /// Removes a call. Returns whether no other call waits for the lease.
+    /// Unregisters a request. Returns whether it was the last one for the lease.
     fn remove(&self, lease_id: LeaseId, key: u64) -> bool {
         let mut entries = self.entries();
         entries.senders.remove(&(lease_id, key));
@@ -92,8 +93,10 @@ impl Waiters {
     }
 }
 
-/// One call that waits for one lease. If it is dropped before [`Waiter::settle`], the client is
-/// gone: the log then learns that, unless another call waits for the same lease.
+/// The registration of one request that waits for one lease.
+///
+/// Dropping it without [`Waiter::settle`] means that the client has disconnected. The leader then
+/// proposes a detach, unless another request waits for the same lease.
 pub(super) struct Waiter<'a, R: Replicator> {
     waiters: &'a Waiters,
     replicator: &'a R,
@@ -104,21 +107,21 @@ pub(super) struct Waiter<'a, R: Replicator> {
 }
 
 impl<R: Replicator> Waiter<'_, R> {
-    /// Waits for the wake. `None` cannot happen while the call is registered.
+    /// Waits for the next event. Never returns `None` while the request is registered.
     pub(super) async fn woken(&mut self) -> Option<Wake> {
         (&mut self.woken).await.ok()
     }
 
-    /// Registers the call again after a wake that did not end the wait.
+    /// Registers the request again after an event that did not end the wait.
     pub(super) fn register_again(&mut self) {
-        // Without a limit: the call was registered a moment ago.
+        // No limit applies, since the request was counted a moment ago.
         if let Some((key, woken)) = self.waiters.insert(self.lease_id, usize::MAX) {
             self.key = key;
             self.woken = woken;
         }
     }
 
-    /// Ends the wait without a detach, because it is over or continues at another node.
+    /// Unregisters without a detach, because the wait has ended or continues at another node.
     pub(super) fn settle(mut self) {
         self.detaches = false;
     }
@@ -130,8 +133,8 @@ impl<R: Replicator> Drop for Waiter<'_, R> {
         if is_last && self.detaches {
             let lease_id = self.lease_id;
             self.replicator.propose_detached(Command::Detach { lease_id });
-            // Another call may have registered and attached before the detach, which must not count
-            // then.
+            // Another request may have registered and attached just before the detach. Attach again
+            // so that the detach does not win.
             if self.waiters.entries().has(lease_id) {
                 self.replicator.propose_detached(Command::Attach { lease_id });
             }

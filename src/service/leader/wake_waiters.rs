@@ -1,4 +1,4 @@
-//! Wakes what waits on this leader for the events of a log entry: calls in queues, and the task that expires leases.
+//! Dispatches the events of applied entries to waiting requests and the expiry task.
 
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::outcome::Outcome;
@@ -10,8 +10,8 @@ use crate::replicator::Replicator;
 impl<R: Replicator> LeaderService<R> {
     /// Called with each applied entry.
     pub(crate) fn applied(&self, events: &[Event], outcomes: &[Outcome]) {
-        // A force release can shorten the lock-delay of a closed lock, a transaction the TTL of a lease, and a renewal that of
-        // a named holder. There is no event for these.
+        // Some outcomes can shorten a deadline without an event: a force release shortens a
+        // lock-delay, a transaction the TTL of a lease, and a renewal the TTL of a named holder.
         let shortens = |outcome: &Outcome| {
             matches!(
                 outcome,
@@ -35,11 +35,13 @@ impl<R: Replicator> LeaderService<R> {
             EventKind::Granted { grant, attached, queued, in_group } => {
                 self.expiry_timer.due_at(grant.deadline);
                 if grant.name.frozen().is_some() {
-                    // Waiters that the new freeze does not keep out may pass those that it does.
+                    // Waiters that are exempt from the new freeze may now skip those that it
+                    // blocks.
                     self.expiry_timer.wake_now();
                 }
                 if *queued {
-                    // An event names one grant. Only an attach returns all grants of one request.
+                    // An event contains a single grant. Only an attach returns all grants of a
+                    // request.
                     let wake = if *attached && !*in_group {
                         Wake::Granted(grant.clone())
                     } else {
@@ -49,7 +51,8 @@ impl<R: Replicator> LeaderService<R> {
                 }
             }
             EventKind::Ended { ended, .. } => {
-                // A lock-delay may have begun, and waiters may be left for the next `Advance`.
+                // A lock-delay may have started, or grants may have been deferred to the next
+                // `Advance`.
                 self.expiry_timer.wake_now();
                 self.waiters.wake(ended.lease_id, &Wake::Ended(ended.clone()));
             }
@@ -58,7 +61,7 @@ impl<R: Replicator> LeaderService<R> {
                 self.waiters.wake(*lease_id, &Wake::AttachFirst);
             }
             EventKind::Queued { .. } | EventKind::SessionOpened { .. } => {
-                self.expiry_timer.wake_now()
+                self.expiry_timer.wake_now();
             }
             EventKind::SessionEnded { .. }
             | EventKind::Reopened { .. }

@@ -1,7 +1,7 @@
-//! The text form of a join token: `oarlock1-<cluster id>-<node id>-<secret>`.
+//! The text format of a join token: `oarlock1-<cluster id>-<node id>-<secret>`.
 //!
-//! A token lets its owner add one node to the cluster. It is shown once, and the cluster stores
-//! only the hash of its secret.
+//! A token lets its bearer add one node to the cluster. It is displayed once, and the cluster
+//! stores only the hash of its secret.
 
 use std::fmt;
 use std::str::FromStr;
@@ -20,8 +20,8 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// The hash, which is all that the cluster stores. For 128 random bits it needs neither salt
-    /// nor delay.
+    /// Returns the hash that the cluster stores. With 128 random bits, neither a salt nor a slow
+    /// hash function is needed.
     pub fn hash(self) -> [u8; 32] {
         Sha256::digest(self.0.to_be_bytes()).into()
     }
@@ -33,7 +33,7 @@ impl fmt::Display for JoinToken {
     }
 }
 
-/// The error for a text that is no join token.
+/// The error message for a malformed join token.
 const NOT_A_TOKEN: &str = "this is not a join token: it is one word that begins with `oarlock1-`, \
                            as `oarlock members add` prints it";
 
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_one_word_that_reads_back_and_shows_no_secret() {
+    fn join_token_round_trips_and_debug_hides_secret() {
         let token = JoinToken { cluster_id: 7 << 100, node_id: 4, secret: Secret(0xabc << 90) };
         let word = token.to_string();
         assert!(!word.contains(char::is_whitespace), "{word}");

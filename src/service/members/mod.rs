@@ -1,4 +1,4 @@
-//! Members of the cluster: their join tokens, and the records that the log keeps of them.
+//! Join tokens, and the formats of the system records that describe cluster members.
 
 pub mod join_token;
 
@@ -11,35 +11,35 @@ use crate::rpc::messages::{KnownMember, NodeId, Secret};
 /// Default lifetime of a join token.
 pub const INVITATION_MS_DEFAULT: u64 = 15 * 60 * 1000;
 
-/// Longest lifetime of a join token. The longer one exists, the likelier it leaks.
+/// Maximum lifetime of a join token, which limits the damage if it leaks.
 pub const INVITATION_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
-/// Shortest lifetime of a join token; a machine needs a moment to start.
+/// Minimum lifetime of a join token, since a node needs a moment to start.
 pub const INVITATION_MS_MIN: u64 = 1_000;
 
-/// Prefix of the records of invitations.
+/// Key prefix of invitation records. Persisted.
 pub(crate) const INVITE: &str = "invite/";
 
-/// Prefix of the records of removed members.
+/// Key prefix of the records of removed members. Persisted.
 pub const REMOVED: &str = "removed/";
 
-/// Prefix of the records with the newest start of each member.
+/// Key prefix of the records with each member's latest incarnation. Persisted.
 pub const STARTED: &str = "started/";
 
-/// The secret of a request that moves a member. No invitation has it.
+/// Marks a join request as an address change of an existing member. No invitation has this secret.
 pub(super) const NO_SECRET: Secret = Secret(0);
 
-/// The peer address in the record of a removed member, if it has one.
+/// Returns the peer address in a removed member's record. Records from early releases have none.
 pub fn removed_address(record: &Record) -> Option<&str> {
     std::str::from_utf8(record.value.as_bytes()).ok().filter(|text| text.contains(':'))
 }
 
-/// The id in the key of a removed member's record.
+/// Parses the node id from the key of a removed member's record.
 pub fn removed_id(key: &RecordKey) -> Option<NodeId> {
     key.as_str().strip_prefix(REMOVED)?.parse().ok()
 }
 
-/// The member and its newest start, as `number` and `process`, from a record.
+/// Parses an incarnation record into the node id, the start counter and the random process id.
 pub fn started(key: &RecordKey, record: &Record) -> Option<(NodeId, u64, u64)> {
     let member = key.as_str().strip_prefix(STARTED)?.parse().ok()?;
     let (number, process) = std::str::from_utf8(record.value.as_bytes()).ok()?.split_once(' ')?;

@@ -1,5 +1,7 @@
-//! Reads that look at many locks or grants. No log entry can be applied while the state is read, so these
-//! reads take it a part at a time, and let entries pass in between.
+//! Runs long reads in chunks.
+//!
+//! No log entry can be applied while the state machine is locked for a read, so a scan of many
+//! locks or grants would stall all writes. These reads release the lock after each chunk.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -8,17 +10,17 @@ use oarlock_core::machine::Machine;
 
 use crate::replicator::Replicator;
 
-/// Holders and waiters that a listing shows in one part: some 0.3 ms.
+/// Holders and waiters per chunk of a listing, which takes about 0.3 ms.
 pub(crate) const CLIENTS_PER_CHUNK: usize = 512;
-/// Ended grants that a search looks at in one part.
+/// Ended grants per chunk of a history search.
 pub(crate) const GRANTS_PER_CHUNK: usize = 4_096;
-/// Locks that an overview looks at in one part.
+/// Locks per chunk of an overview.
 pub(crate) const LOCKS_PER_CHUNK: usize = 4_096;
-/// Pause between two parts. Without one, this task could lock the state again before the thread wakes that
-/// waits to apply an entry.
+/// Delay between chunks. Without it, this task could lock the state machine again before the thread
+/// that waits to apply an entry wakes up.
 const CHUNK_DELAY: Duration = Duration::from_millis(1);
 
-/// Calls `part` until the search has the answer. Each part looks at `at_once` clients or grants.
+/// Calls `step` until it breaks with a result. Each call examines up to `chunk_size` items.
 pub(crate) async fn read_in_chunks<S, T>(
     replicator: &impl Replicator,
     mut search: S,

@@ -1,5 +1,5 @@
-//! Reads the state of this node: answers to queries, and records of the cluster. The leader reads it in the same way,
-//! once a majority has confirmed that it leads.
+//! Runs queries on the local state machine. A stale read does this directly; a linearizable read
+//! does it on the leader after a quorum has confirmed its leadership.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use crate::read::chunked::{CLIENTS_PER_CHUNK, GRANTS_PER_CHUNK, read_in_chunks};
 use crate::replicator::Replicator;
 use crate::rpc::messages::{Query, ResponseBody, RpcResponse};
 
-/// Holders that the view of a lock names. It counts the others.
+/// Maximum number of holders listed in a lock's view. Further holders are only counted.
 const HOLDERS_MAX: usize = 1_000;
 
-/// How long a node waits until it has applied a change itself.
+/// Maximum time that a node waits to apply a committed change locally.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(2);
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Answers a query from the state of this node.
+/// Runs a query on the local state.
 pub(crate) async fn query_local(replicator: &impl Replicator, query: &Query) -> RpcResponse {
     let now = replicator.lease_now();
     let body = match query {
@@ -38,9 +38,9 @@ pub(crate) async fn query_local(replicator: &impl Replicator, query: &Query) -> 
         Query::Keys(names) => {
             ResponseBody::Keys(replicator.with_machine(|machine| machine.keys(names.iter(), now)))
         }
-        // Decided by the log alone, not by the clock of this leader: a lease that is due but not
-        // ended in the log may continue under the next leader, whose clock starts at the last log
-        // entry.
+        // Only the log decides whether a lease is held, not this leader's clock. A lease that is
+        // past its deadline but has not expired in the log may continue under the next leader,
+        // whose clock resumes at the last entry.
         Query::Fence { name, token } => {
             ResponseBody::Fence(replicator.with_machine(|machine| machine.fence(name, *token).ok()))
         }
@@ -58,7 +58,8 @@ pub(crate) async fn query_local(replicator: &impl Replicator, query: &Query) -> 
         Query::Holder(id) => ResponseBody::Holder(
             replicator.with_machine(|machine| machine.named_holder(id)).map(Box::new),
         ),
-        // The others look at many locks or grants. Boxed, because most reads do not.
+        // The remaining queries scan many locks or grants. They are boxed to keep this future
+        // small.
         Query::Locks { prefix, after, limit } => {
             let search = PageBuilder::new(prefix, after.as_deref(), as_count(*limit));
             let page = read_in_chunks(replicator, search, CLIENTS_PER_CHUNK, Machine::list_locks);
@@ -84,19 +85,19 @@ pub(crate) async fn query_local(replicator: &impl Replicator, query: &Query) -> 
     RpcResponse { now, body }
 }
 
-/// Waits until this node has applied a change itself, because its client is likely to send the next request here
-/// too. Returns after a while in any case.
+/// Waits, for at most `APPLY_WAIT_MAX`, until this node has applied a committed change. The client
+/// is likely to send its next request to the same node and expects to see its own write.
 pub(crate) async fn wait_until_applied(is_applied: impl Fn() -> bool) {
     let applied = async {
         while !is_applied() {
             sleep(APPLY_POLL_INTERVAL).await;
         }
     };
-    // The caller goes on after the timeout, too.
+    // A timeout is not an error: the change is committed either way.
     let _ = timeout(APPLY_WAIT_MAX, applied).await;
 }
 
-/// A record of the cluster, as this node has applied the log.
+/// Reads a system record from the local state.
 pub(crate) fn record(replicator: &impl Replicator, key: &str) -> Option<Record> {
     let key = RecordKey::new(key).ok()?;
     replicator.with_machine(|machine| machine.cluster_record(&key).cloned())

@@ -1,12 +1,16 @@
-//! Every reason for which a leader with a majority refuses requests of all clients.
+//! Alarms: conditions under which a leader with a quorum rejects new grants for all clients. The
+//! API and the metrics call them *stoppages*.
 //!
-//! Metrics, `oarlock status` and `oarlock doctor` show this list and know no reason of their own. A limit of one lock, one
-//! session or one identity is not among them: other clients go on.
+//! Metrics, `oarlock status` and `oarlock doctor` all display this list and define no conditions of
+//! their own. A limit on a single lock, session or identity is not an alarm, because other clients
+//! are unaffected.
 
 use oarlock_core::query::utilization::Utilization;
 use serde::{Deserialize, Serialize};
 
-/// Why a leader grants nothing. Nodes send it to each other without names: append variants, never reorder them.
+/// A condition that blocks new grants for all clients.
+///
+/// Part of the peer protocol: variants may be appended but never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Alarm {
     DiskFull,
@@ -23,7 +27,7 @@ pub enum Alarm {
 }
 
 impl Alarm {
-    /// The stoppages that come from the replicated state.
+    /// Returns the alarms caused by exhausted limits of the replicated state.
     pub(crate) fn of_state(fills: &Utilization) -> impl Iterator<Item = Self> + use<> {
         let all = [
             (fills.leases.is_full, Self::LeasesFull),
@@ -35,7 +39,7 @@ impl Alarm {
         all.into_iter().filter_map(|(applies, alarm)| applies.then_some(alarm))
     }
 
-    /// The word for the stoppage in metrics and JSON.
+    /// Returns the alarm's label in metrics and JSON.
     pub fn label(self) -> &'static str {
         match self {
             Self::DiskFull => "disk-full",
@@ -51,7 +55,7 @@ impl Alarm {
         }
     }
 
-    /// What is wrong.
+    /// Describes the problem for an operator.
     pub fn detail(self) -> &'static str {
         match self {
             Self::DiskFull => "the disk of the leader is nearly full; releases still pass",
@@ -74,7 +78,7 @@ impl Alarm {
         }
     }
 
-    /// What an operator does.
+    /// Describes how an operator can resolve the problem.
     pub fn advice(self) -> &'static str {
         match self {
             Self::DiskFull => {
@@ -111,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_limit_of_the_state_that_stops_grants_is_a_stoppage() {
+    fn exhausted_state_limit_raises_alarm() {
         let found =
             |limits| -> Vec<_> { Alarm::of_state(&Machine::with_limits(limits).fills()).collect() };
         let usual = Limits::default();

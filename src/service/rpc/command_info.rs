@@ -1,5 +1,7 @@
-//! What the service, replication and the audit log have to know about a command. One exhaustive
-//! match describes all of them, so a new command does not compile until it is described here.
+//! Static properties of each command: permission, retry policy, audit name and so on.
+//!
+//! The service, the Raft layer and the audit log all need these properties. One exhaustive match
+//! defines them, so a new command does not compile until it is classified here.
 
 use std::time::Duration;
 
@@ -17,61 +19,65 @@ use oarlock_core::named::{
 
 use crate::auth::permission::Action;
 
-/// Borrows from the command and costs no allocation.
+/// The properties of one command. Borrows from the command and does not allocate.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CommandInfo<'a> {
-    /// Name in traces.
+    /// The command's name in traces.
     pub label: &'static str,
-    /// Name of the call in the audit log.
+    /// The request's name in the audit log.
     pub action: &'static str,
-    /// Name in the audit line of a rejection. `None` for commands that name only an id: the line
-    /// could say nothing about them.
+    /// The name in the audit line for a rejection. `None` for commands that carry only an id, since
+    /// the line would contain nothing useful.
     pub rejected_action: Option<&'static str>,
-    /// Whether the audit log has a line for each call, not only for a denied one.
+    /// Whether every request is audited. Otherwise only denied requests are.
     pub is_audited: bool,
-    /// The right that a caller needs over each lock. `None`: only the cluster itself proposes it.
+    /// The action that the caller must be permitted on each lock. `None` for internal commands,
+    /// which no client may propose.
     pub required_action: Option<Action>,
     pub retry: RetryPolicy,
-    /// Whether it makes the state grow, for which a node with a full disk has no room.
+    /// Whether the command can grow the state. A node with a full disk rejects such commands.
     pub grows_state: bool,
-    /// Set if it may stand in the queue of a lock.
+    /// Set if the command may wait in a lock's queue.
     pub queueing: Option<WaitSpec>,
     pub request_id: Option<RequestId>,
     pub owner: Option<&'a Owner>,
     pub metadata: Option<&'a Metadata>,
-    /// Why the client passes freezes. That needs the right to force each lock as well.
+    /// The reason given for overriding freezes. Also requires the `force` permission on each lock.
     pub overrides: Option<&'a Reason>,
-    /// Why the client ends the present holders. That needs the right to force the lock as well.
+    /// The reason given for ending the current grants. Also requires the `force` permission.
     pub takes_over: Option<&'a Reason>,
-    /// The named holder that acts.
+    /// The named holder on whose behalf the command runs.
     pub holder: Option<&'a HolderId>,
-    /// The holder, if the command can end all of its locks, by a release or by a new TTL.
+    /// The named holder, if the command can end all of its locks by releasing them or by setting a
+    /// new TTL.
     pub affected_holder: Option<&'a HolderId>,
-    /// The holder, if the command asks for kept leases. Its name makes the command a repeat.
+    /// The named holder, if the command acquires persistent leases. The holder's name then
+    /// deduplicates the command.
     pub persistent_holder: Option<&'a HolderId>,
-    /// The only lock that it names.
+    /// The lock of a single-lock command.
     pub lock: Option<&'a LockName>,
-    /// The locks that it names with a lease for each.
+    /// The locks of a multi-lock acquire, each with its lease id.
     pub claims: &'a [Claim],
-    /// The locks that it names with what is to happen to each.
+    /// The operations of a transaction, one per lock.
     pub steps: &'a [TxnOp],
-    /// Length of all other texts and values, without those in `steps`.
+    /// Total length of all other strings and values, excluding those in `steps`.
     pub other_bytes: usize,
 }
 
-/// What to do when the answer to a command was lost.
+/// How the gateway proceeds when the response to a command is lost, so that the command may or may
+/// not have been applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum RetryPolicy {
-    /// Propose it again: a repeat has no second effect.
+    /// Propose the command again: a duplicate has no further effect.
     Idempotent,
-    /// Ask for this lease, which exists if the command was applied.
+    /// Attach to this lease, which exists if the command was applied.
     Resume(LeaseId),
-    /// Report that the outcome is unknown: a late repeat could undo what happened in between.
+    /// Report an unknown outcome, because a delayed duplicate could undo a later change.
     #[default]
     Never,
 }
 
-/// The lease that stands in a queue, and for how long at most.
+/// The lease that may be queued, and its maximum wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WaitSpec {
     pub lease_id: LeaseId,
@@ -229,7 +235,7 @@ impl<'a> CommandInfo<'a> {
         let Some(holder @ AsHolder { id, kind, .. }) = &it.holder else { return info };
         info.other_bytes += holder.enclosing().len() * LEASE_ID_BYTES;
         if let LeaseKind::Kept { ttl, is_background } = *kind {
-            // The name of the holder makes it a repeat, also without a request id.
+            // The holder's name deduplicates the command, even without a request id.
             info.retry = RetryPolicy::Idempotent;
             info.persistent_holder = Some(id);
             info.affected_holder = ttl.affects_other_leases().then_some(id);
@@ -265,7 +271,7 @@ impl<'a> CommandInfo<'a> {
         Self { affected_holder, ..Self::hand_over(&it.hand_over) }.of_holder(&it.holder)
     }
 
-    /// A new TTL can end the locks early, and a late repeat of it could undo a newer one.
+    /// A new TTL can end the locks early, and a delayed duplicate could overwrite a newer TTL.
     fn renew_holder(it: &'a RenewHolder) -> Self {
         let sets_ttl = it.ttl != NewHolderTtl::Keep;
         let retry = if sets_ttl { RetryPolicy::Never } else { RetryPolicy::Idempotent };
@@ -278,7 +284,8 @@ impl<'a> CommandInfo<'a> {
         .of_holder(&it.holder)
     }
 
-    /// A late repeat could end the lock that the next job has taken under the same name.
+    /// Not retried: a delayed duplicate could release a lock that the next job has acquired under
+    /// the same holder name.
     fn release_holder(it: &'a ReleaseHolder) -> Self {
         Self {
             affected_holder: it.lock.is_none().then_some(&it.holder),
@@ -288,7 +295,7 @@ impl<'a> CommandInfo<'a> {
         .of_holder(&it.holder)
     }
 
-    /// A late repeat of an edit could undo a newer one.
+    /// Not retried: a delayed duplicate could undo a newer edit.
     fn edit(it: &'a Edit) -> Self {
         let (lock, required_action) = match &it.target {
             EditTarget::Lease(_) => (None, ACQUIRE),
@@ -334,7 +341,8 @@ impl<'a> CommandInfo<'a> {
         let writes = |step: &TxnOp| {
             matches!(step.change, Mutation::Put(_) | Mutation::Write { payload: Some(_), .. })
         };
-        // Only a put on a free lock is certain to begin a grant, which then proves that it was applied.
+        // Only a put on a free lock always creates a grant, whose lease then proves that the
+        // transaction was applied.
         let retry = match it.steps.as_slice() {
             [TxnOp { expect: Precondition::Free, change: Mutation::Put(put), .. }]
                 if it.messages.is_empty() =>
@@ -352,7 +360,7 @@ impl<'a> CommandInfo<'a> {
         }
     }
 
-    /// The names of all locks that the command names.
+    /// Returns all locks that the command refers to.
     pub fn locks(&self) -> impl Iterator<Item = &'a LockName> + use<'a> {
         let claimed = self.claims.iter().map(|claim| &claim.name);
         let changed = self.steps.iter().map(|step| &step.name);
@@ -360,7 +368,7 @@ impl<'a> CommandInfo<'a> {
     }
 }
 
-/// A late repeat for all holders could take the lock from a new one.
+/// A delayed duplicate that targets all holders could take the lock from a new holder.
 fn retry_of_force(target: ForceTarget) -> RetryPolicy {
     match target {
         ForceTarget::Token(_) => RetryPolicy::Idempotent,
@@ -368,7 +376,7 @@ fn retry_of_force(target: ForceTarget) -> RetryPolicy {
     }
 }
 
-/// Without a request id, a repeated acquire would be another request.
+/// Without a request id, a retried acquire would count as a second request.
 fn resume(lease_id: Option<LeaseId>, request_id: Option<RequestId>) -> RetryPolicy {
     match (lease_id, request_id) {
         (Some(lease_id), None) => RetryPolicy::Resume(lease_id),

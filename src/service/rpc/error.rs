@@ -1,47 +1,49 @@
-//! Errors of the service. They say whether the call took effect and what the caller can do. A
-//! rejection by the lock rules is no error but an answer; the core defines it in `outcome`.
+//! Errors of the service. Each variant states whether the request may have been applied.
+//!
+//! A rejection by the state machine, such as a held lock, is not an error here. It is a regular
+//! outcome, which `oarlock_core::outcome` defines.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Why a call has no answer. Nodes send it to each other without names: append variants, never
-/// reorder them.
+/// The reason why a request has no outcome.
+///
+/// Part of the peer protocol: variants may be appended but never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceError {
-    /// Not done: no leader was reachable within the deadline.
+    /// Not applied: no leader was reachable before the deadline.
     NoLeader,
-    /// Not done: this node has reached a limit. Try again later or at another node.
+    /// Not applied: this node has reached a limit. Retry later or at another node.
     Overloaded(String),
-    /// Not done: this node is shutting down. Try another node.
+    /// Not applied: this node is shutting down. Retry at another node.
     ShuttingDown,
-    /// Perhaps done. Repeat it with the same request id, or read the state.
+    /// The request may have been applied. Retry with the same request id, or read the state.
     Unknown(String),
-    /// Not done: a node received a call for the leader and does not lead. The service asks the
-    /// leader.
+    /// Not applied: the node is not the leader. The gateway retries at the leader.
     NotLeader(Option<u64>),
-    /// The request may still wait in a queue, but this node is shutting down. Repeated with the
-    /// same request id at another node, it keeps its position.
+    /// This node is shutting down, and the request may still be queued. A retry with the same
+    /// request id at another node keeps the queue position.
     Leaving,
-    /// Not done: the request has no valid credential.
+    /// Not applied: the request has no valid credential.
     Unauthenticated(String),
-    /// Not done: the caller lacks a right.
+    /// Not applied: the caller lacks a permission.
     Forbidden(String),
-    /// The request may still wait in a queue, but its credential is no longer valid.
+    /// The credential expired or was revoked, and the request may still be queued.
     Revoked,
-    /// Not done: the identity has used its quota.
+    /// Not applied: the identity has exhausted a quota.
     OverQuota { what: String, limit: u32 },
-    /// Not done: a member runs a build that does not know this request.
+    /// Not applied: the request needs a feature level that the cluster has not reached.
     NotUpgraded,
 }
 
 impl ServiceError {
-    /// The outcome is unknown for this reason.
+    /// Creates an unknown-outcome error with the given cause.
     pub fn unknown(why: &str) -> Self {
         Self::Unknown(why.to_owned())
     }
 
-    /// Whether the call certainly had no effect.
+    /// Whether the request was definitely not applied.
     pub fn is_not_done(&self) -> bool {
         match self {
             Self::NoLeader
@@ -56,7 +58,7 @@ impl ServiceError {
         }
     }
 
-    /// Whether the caller was rejected for its credential or rights.
+    /// Whether authentication or authorization failed.
     pub fn is_denial(&self) -> bool {
         matches!(self, Self::Unauthenticated(_) | Self::Forbidden(_))
     }

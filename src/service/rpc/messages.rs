@@ -1,7 +1,8 @@
-//! Calls and replies as nodes send them to each other: a follower forwards a [`RpcRequest`] to the
-//! leader, which answers with a [`RpcResponse`] or a [`ServiceError`].
+//! The messages that nodes exchange: a gateway forwards an [`RpcRequest`] to the leader, which
+//! returns an [`RpcResponse`] or a [`ServiceError`].
 //!
-//! They are encoded without names, so variants and fields are appended and never reordered.
+//! These types are part of the peer protocol. Bincode encodes positions instead of names, so
+//! variants and fields may be renamed or appended, but never reordered.
 
 use std::time::Duration;
 
@@ -19,47 +20,46 @@ use crate::rpc::alarm::Alarm;
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
 
-/// How long a call may take, not counting the wait that it asks for. Covers an election.
+/// Default time limit of a request, excluding any wait in a lock's queue. Long enough to cover a
+/// leader election.
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
 
-/// The number of a node, fixed by its configuration and never reused.
+/// Identifies a node. It is set in the node's configuration and never reused.
 pub type NodeId = u64;
 
-/// A call that any node accepts and only the leader answers.
+/// A request to the service. Any node accepts it, and forwards it to the leader if necessary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RpcRequest {
-    /// Proposes a command. An acquire that has to queue is answered when its wait ends.
+    /// Proposes a command. If an acquire is queued, the response is sent when the wait ends.
     Propose(Command),
     /// A linearizable read.
     Read(Query),
-    /// Asks for the log position that a state must have reached to contain every acknowledged
-    /// change.
+    /// Requests the log index that a node must have applied to have every acknowledged write.
     Position,
-    /// Hands leadership to this voter, or to the one with the most complete log.
+    /// Transfers leadership to this voter, or to the voter with the most complete log.
     TransferLeader(Option<NodeId>),
     Members(MembershipRequest),
     Tokens(CredentialRequest),
-    /// Proposes commands that enter the log in this order. None of them waits in a queue.
+    /// Proposes a batch of commands in order. None of them waits in a queue.
     ProposeAll(Vec<Command>),
-    /// Asks any member for the sums of its state, to compare them.
+    /// Requests a member's recent state hashes, for the divergence check. Any member responds.
     StateHashes,
-    /// Proposes a transaction that was computed from a state of its locks, once other such changes of them are
-    /// done.
+    /// Proposes a read-modify-write transaction while holding the leader's latches on its locks.
     LatchedTxn {
-        /// The turn that an earlier [`ResponseBody::Turn`] gave.
+        /// The latches that an earlier [`ResponseBody::Conflict`] reserved for this caller.
         latch_id: Option<u64>,
         command: Command,
     },
     Schedules(ScheduleRequest),
-    /// Asks any member about its own clients, in words that its surface knows.
+    /// Queries a member about its own clients. Only the protocol that sent the query can parse it.
     ClientQuery(Vec<Vec<u8>>),
-    /// Asks why the leader grants nothing.
+    /// Requests the alarms that currently block grants on the leader.
     Alarms,
 }
 
 impl RpcRequest {
-    /// The lowest behaviour level whose builds can read this call. A node sends it only to a node that
-    /// has announced that level.
+    /// The lowest feature level at which a node can decode this request. A request is sent only to
+    /// nodes that advertise at least this level.
     pub fn level(&self) -> u16 {
         match self {
             Self::Propose(command)
@@ -88,7 +88,8 @@ impl RpcRequest {
         }
     }
 
-    /// The behaviour level that brought the feature which the call uses, if its client is told to upgrade the nodes.
+    /// The feature level that the whole cluster must have reached for this request. Below it, the
+    /// client gets `ServiceError::NotUpgraded`. `None` if the request needs no such check.
     pub fn required_feature_level(&self) -> Option<u16> {
         match self {
             Self::Propose(command) | Self::LatchedTxn { command, .. } => match command {
@@ -110,19 +111,19 @@ impl RpcRequest {
         }
     }
 
-    /// How long the call may stand in the queue of a lock; `None` if it cannot.
+    /// The maximum time that the request waits in a lock's queue, or `None` if it never waits.
     pub(crate) fn wait(&self) -> Option<Duration> {
         let Self::Propose(command) = self else { return None };
         CommandInfo::of(command).queueing.map(|queueing| queueing.at_most)
     }
 }
 
-/// How long a call may take, counted from its arrival.
+/// The default time limit of a request from its arrival, including its wait in a queue.
 pub fn deadline_of(call: &RpcRequest) -> Duration {
     REQUEST_DEADLINE + call.wait().unwrap_or_default()
 }
 
-/// The answer to a [`RpcRequest`], with the lease clock of the moment it was made.
+/// The response to an [`RpcRequest`], with the lease clock at the time it was created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RpcResponse<T = ResponseBody> {
     pub now: LeaseTime,
@@ -136,7 +137,7 @@ pub enum ResponseBody {
     Locks(LockPage),
     Lease(LeaseView),
     Session(SessionView),
-    /// The holder, if the token belongs to a lease that is held.
+    /// The holder, if the fencing token belongs to a held lease.
     Fence(Option<Holder>),
     History(HistoryPage),
     Grant(Option<PastGrant>),
@@ -144,18 +145,19 @@ pub enum ResponseBody {
     Transfer(TransferResult),
     Members(MembershipResponse),
     Tokens(CredentialResponse),
-    /// One result for each command of a [`RpcRequest::ProposeAll`].
+    /// One result per command of an [`RpcRequest::ProposeAll`].
     Outcomes(Vec<Result<Outcome, ServiceError>>),
-    /// One view for each name of a [`Query::Keys`], by the clock of the reply.
+    /// One view per name of a [`Query::Keys`], as of the response's lease time.
     Keys(Vec<KeyView>),
     KeyPage(KeyPage),
-    /// Sums of the state by log index.
+    /// Pairs of log index and state hash.
     StateHashes(Vec<(u64, u64)>),
-    /// The locks of a [`RpcRequest::InTurn`] are not as it expects, and nothing was done. Others wait until the caller has
-    /// computed again from this state, for a short time.
+    /// A precondition of an [`RpcRequest::LatchedTxn`] failed, and nothing was applied. The leader
+    /// keeps the latches under `id` for a short time, so that the caller can recompute its
+    /// transaction from `views` without losing to other writers again.
     Conflict {
         id: u64,
-        /// One view for each lock, by the clock of the reply.
+        /// One view per lock, as of the response's lease time.
         views: Vec<KeyView>,
     },
     Freezes(Vec<Freeze>),
@@ -167,7 +169,7 @@ pub enum ResponseBody {
     Alarms(Vec<Alarm>),
 }
 
-/// A question about the replicated state.
+/// A read-only query of the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
     Lock {
@@ -181,40 +183,40 @@ pub enum Query {
     },
     Lease(LeaseId),
     Session(SessionId),
-    /// Whether the token belongs to a lease of that lock which is held now.
+    /// Checks whether the fencing token belongs to a lease that currently holds the lock.
     Fence {
         name: LockName,
         token: Token,
     },
-    /// The grants of a lock, the newest first.
+    /// The grants of a lock, latest first.
     History {
         name: LockName,
         before: Option<Token>,
         limit: u32,
     },
-    /// The grant that had this token.
+    /// The grant with this fencing token.
     Token(Token),
-    /// Locks as clients see them that know locks by name and payload.
+    /// Locks as keys with payloads, the view of the Redis, Terraform and Tracker protocols.
     Keys(Vec<LockName>),
-    /// A page of the locks whose names begin with a prefix, in the form of [`Query::Keys`].
+    /// One page of the locks under a prefix, in the format of [`Query::Keys`].
     KeyPage {
         prefix: String,
         after: Option<String>,
         limit: u32,
     },
-    /// The freezes in force that cover a lock, or those of names with a prefix.
+    /// The active freezes that cover `lock`, or without a lock, those under `prefix`.
     Freezes {
         lock: Option<LockName>,
         prefix: String,
     },
     /// A named holder with its leases.
     Holder(HolderId),
-    /// The freezes of exactly this name, for a caller that may force them.
+    /// The freezes on exactly this name or prefix. Requires the `force` permission.
     FreezesOf(LockName),
 }
 
 impl Query {
-    /// The lock that the query names.
+    /// The lock that the query refers to, if it refers to exactly one.
     pub(crate) fn lock(&self) -> Option<&LockName> {
         match self {
             Self::Lock { name, .. } | Self::Fence { name, .. } | Self::History { name, .. } => {
@@ -233,45 +235,46 @@ impl Query {
     }
 }
 
-/// The result of a transfer of leadership.
+/// The result of a leadership transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferResult {
-    /// This node leads now. It is not the requested one if that one did not take over in time.
+    /// This node is now the leader. It differs from the requested node if that one did not take
+    /// over in time.
     To(NodeId),
     /// Nothing happened: the cluster has no such voter.
     NoSuchVoter,
-    /// The voter was asked, and no node was seen to lead within some election timeouts.
+    /// The transfer started, but no new leader appeared within a few election timeouts.
     NotInTime,
-    /// Nothing happened: the requested voter, or every other voter, has not answered lately.
+    /// Nothing happened: the requested voter, or every other voter, is unresponsive.
     Unresponsive,
 }
 
-/// A change of the members.
+/// A request to change the cluster membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembershipRequest {
-    /// Creates a join token for one machine, under this id or the next free one.
+    /// Creates a join token for one new node, with this id or the next free id.
     Invite { node_id: Option<NodeId>, ttl_ms: u64 },
-    /// Adds a machine that shows a join token.
+    /// Adds a node that presents a join token as a learner, or updates the addresses of a member.
     Join(Box<JoinRequest>),
-    /// Makes a learner a voter once it has caught up.
+    /// Promotes a learner to voter, provided that it has caught up.
     Promote(NodeId),
-    /// Removes a member for good.
+    /// Removes a member permanently.
     Remove { node_id: NodeId, force: bool },
-    /// Promotes one member and removes the other in one change.
+    /// Promotes `new` and removes `old` in one membership change.
     Replace { old: NodeId, new: NodeId },
 }
 
-/// What a machine sends to join the cluster.
+/// A node's request to join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
     pub token: JoinToken,
-    /// A random id that the machine chose and stored before it sent the call.
+    /// A random id that the node generated and persisted before it sent the request.
     pub instance_id: u128,
     pub peer_address: String,
     pub api_address: String,
 }
 
-/// An invitation for one machine; `members::join_token` has its text form.
+/// Permission for one node to join a cluster. `members::join_token` defines the text format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
     pub cluster_id: u128,
@@ -283,7 +286,7 @@ pub struct JoinToken {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret(pub u128);
 
-/// A member and the instance that must answer under its id.
+/// A cluster member, and the id of the only instance that may use its node id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownMember {
     pub node_id: NodeId,
@@ -298,23 +301,23 @@ pub enum MembershipResponse {
         token: JoinToken,
         expires_in_ms: u64,
     },
-    /// The machine is a member now; these are all members.
+    /// The node is now a member. Contains all members.
     Joined(Vec<KnownMember>),
-    /// The members are as requested.
+    /// The membership is now as requested.
     Changed,
-    /// Nothing changed.
+    /// The membership is unchanged.
     Rejected(MembershipError),
 }
 
-/// Why the members did not change.
+/// The reason why the leader rejected a membership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembershipError {
     NoSuchMember(NodeId),
-    /// The id was used before, and ids are never used again. `next` is free.
+    /// The id has been used before, and ids are never reused. `next` is the next free id.
     IdUsed {
         next: NodeId,
     },
-    /// The number of entries that the log of the member lacks; `None` if the member has not answered.
+    /// The member's log lags by `entries` entries; `None` if the member has not responded.
     Behind {
         node_id: NodeId,
         entries: Option<u64>,
@@ -325,26 +328,26 @@ pub enum MembershipError {
     TooFew {
         left: u64,
     },
-    /// Of the remaining voters `answer` answer, and a majority is `needed`.
+    /// Only `answer` of the remaining voters are responsive, but a quorum takes `needed`.
     OutOfTouch {
         answer: u64,
         needed: u64,
     },
     Token(JoinTokenError),
-    /// The id is so far above the used ones that ids could run out.
+    /// The id is above `highest`. Ids are never reused, so large gaps could exhaust them.
     IdTooHigh {
         highest: NodeId,
     },
-    /// Members must not connect to this address of the machine.
+    /// The node advertised this address, which is unsafe for members to connect to.
     Address(String),
 }
 
-/// What is wrong with a join token.
+/// The reason why a join token was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinTokenError {
     OtherCluster,
-    /// It was never created, was withdrawn, or has another secret. One answer for all three tells
-    /// an attacker nothing.
+    /// The token never existed, was withdrawn, or has the wrong secret. The three cases share one
+    /// error so that guessing reveals nothing.
     Unknown,
     Expired,
     /// Another instance has used it.
@@ -353,10 +356,10 @@ pub enum JoinTokenError {
     Removed,
 }
 
-/// A change of the planned freezes.
+/// A request to create or remove a scheduled freeze.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScheduleRequest {
-    /// `plan` is the text of its record.
+    /// Creates a scheduled freeze. `plan` is its JSON record.
     Create {
         covers: LockName,
         plan: String,
@@ -364,7 +367,8 @@ pub enum ScheduleRequest {
     Remove {
         id: String,
     },
-    /// Makes a plan whose metadata name a holder. It replaces the plan that the same identity and holder have for `covers`.
+    /// Creates a scheduled freeze for a named holder. It replaces the scheduled freeze that the
+    /// same identity and holder have on `covers`.
     CreateNamed {
         covers: LockName,
         plan: String,
@@ -378,36 +382,36 @@ pub enum ScheduleResponse {
     Rejected(ScheduleError),
 }
 
-/// Why a freeze was not planned.
+/// The reason why the leader rejected a scheduled freeze.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScheduleError {
     TooMany {
         limit: u64,
     },
-    /// The texts of the plan do not fit into a record.
+    /// The scheduled freeze exceeds the size limit of a record.
     TooLarge,
-    /// The leader cannot tell when it is in force, for this reason.
+    /// The leader cannot evaluate the schedule, for example because it lacks the time zone.
     Unreadable(String),
 }
 
-/// A change of the credentials.
+/// A request to create or revoke a credential.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CredentialRequest {
     Create {
         id: String,
         name: String,
-        /// `None` for a credential that belongs to a certificate.
+        /// The hash of the token's secret, or `None` for a client certificate.
         hash: Option<Hash>,
-        /// In their text form.
+        /// Permissions in text form, such as `acquire:prod/`.
         rights: Vec<String>,
         ttl_ms: Option<u64>,
         waiting: Option<u32>,
         streams: Option<u32>,
         requests_per_second: Option<u32>,
-        /// `locks` and `sessions` hold for the whole cluster, the quotas before them for each node.
+        /// `locks` and `sessions` are cluster-wide quotas. The quotas above apply per node.
         locks: Option<u32>,
         sessions: Option<u32>,
-        /// Creates the first administrator, which needs no credential.
+        /// Whether this creates the first administrator, which requires no credential.
         first: bool,
     },
     Revoke {
@@ -422,18 +426,18 @@ pub enum CredentialResponse {
     Rejected(CredentialError),
 }
 
-/// Why the credentials did not change.
+/// The reason why the leader rejected a credential change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CredentialError {
-    /// A credential with that id, or for that certificate, exists.
+    /// A credential with this id, or for this certificate, already exists.
     Exists,
-    /// Without this credential the cluster has no administrator.
+    /// The revocation would leave the cluster without an administrator.
     LastAdmin,
     TooMany {
         limit: u64,
     },
-    /// The rights do not fit into a record.
+    /// The permissions exceed the size limit of a record.
     TooLarge,
-    /// Not every member knows one of the rights.
+    /// Some member does not support one of the permissions.
     NotUpgraded,
 }

@@ -1,7 +1,9 @@
-//! Calls with the type of their answer.
+//! Typed request builders.
 //!
-//! Between nodes every call is a [`RpcRequest`] and every answer a [`ResponseBody`]. The functions here pair the two, so that the
-//! code that asks gets a `LockView` or a `Grant`. Only [`ResponseDecoder::of`] handles an answer of another kind.
+//! On the wire, every request is an [`RpcRequest`] and every response a [`ResponseBody`]. Each
+//! function here pairs a request with a decoder for the expected response variant, so that a
+//! protocol handler receives a `LockView` or a `Grant` and never matches on variants. An unexpected
+//! variant is handled in one place, [`ResponseDecoder::of`].
 
 use oarlock_core::command::{Command, ForceTarget, OpenSession};
 use oarlock_core::history::{HistoryPage, PastGrant};
@@ -21,13 +23,14 @@ use crate::rpc::messages::{
     ScheduleRequest, ScheduleResponse, TransferResult,
 };
 
-/// A call whose answer is a `T`.
+/// A request whose response decodes to a `T`.
 pub struct TypedRequest<T> {
     pub call: RpcRequest,
     pub decoder: ResponseDecoder<T>,
 }
 
-/// A query whose answer is a `T`. The leader answers it, or any node from its own state.
+/// A read-only query whose response decodes to a `T`. It can be sent to the leader for a
+/// linearizable read, or run on the local state for a stale read.
 pub struct TypedQuery<T> {
     pub(crate) query: Query,
     pub(crate) decoder: ResponseDecoder<T>,
@@ -39,17 +42,18 @@ impl<T> From<TypedQuery<T>> for TypedRequest<T> {
     }
 }
 
-/// What the lock rules make of a command.
+/// The result of an applied command: its value, or the state machine's rejection.
 pub type CommandResult<T> = Result<T, Rejection>;
 
-/// A command that results in a `T` unless the lock rules reject it.
+/// A command that yields a `T` unless the state machine rejects it.
 pub type Proposal<T> = TypedRequest<CommandResult<T>>;
 
-/// Takes a `T` out of a reply.
+/// Extracts a `T` from a response body.
 pub struct ResponseDecoder<T>(fn(ResponseBody) -> Option<T>);
 
 impl<T> ResponseDecoder<T> {
-    /// Fails if the leader has answered with another kind of reply, which is a bug of this build or of its.
+    /// Decodes a response. An unexpected variant is a bug in this binary or in the leader's. The
+    /// request may still have been applied, so the error is `ServiceError::Unknown`.
     pub fn of(
         &self,
         RpcResponse { now, body }: RpcResponse,
@@ -61,7 +65,7 @@ impl<T> ResponseDecoder<T> {
     }
 }
 
-/// The [`ResponseDecoder`] that accepts these kinds of reply.
+/// Builds a [`ResponseDecoder`] that accepts the given response variants.
 macro_rules! decoder {
     ($($kind:pat => $value:expr),+ $(,)?) => {
         ResponseDecoder(|body| match body {
@@ -71,7 +75,7 @@ macro_rules! decoder {
     };
 }
 
-/// The [`Proposal`] of a command that succeeds with this kind of outcome.
+/// Builds a [`Proposal`] for a command that succeeds with the given outcome variant.
 macro_rules! proposal {
     ($command:expr, $outcome:pat => $value:expr) => {
         TypedRequest {
@@ -84,7 +88,7 @@ macro_rules! proposal {
     };
 }
 
-/// A lock with its first waiters.
+/// Reads a lock and its first `waiters_max` waiters.
 pub fn lock(name: LockName, waiters_max: u32) -> TypedQuery<LockView> {
     TypedQuery {
         query: Query::Lock { name, waiters_max },
@@ -92,7 +96,7 @@ pub fn lock(name: LockName, waiters_max: u32) -> TypedQuery<LockView> {
     }
 }
 
-/// A page of the locks whose names begin with a prefix.
+/// Lists one page of the locks under a prefix.
 pub fn locks(prefix: String, after: Option<String>, limit: u32) -> TypedQuery<LockPage> {
     let query = Query::Locks { prefix, after, limit };
     TypedQuery { query, decoder: decoder!(ResponseBody::Locks(it) => it) }
@@ -106,7 +110,7 @@ pub fn session(id: SessionId) -> TypedQuery<SessionView> {
     TypedQuery { query: Query::Session(id), decoder: decoder!(ResponseBody::Session(it) => it) }
 }
 
-/// The holder of a lock, if it has this token.
+/// Checks a fencing token: returns the current holder of the lock if it has this token.
 pub fn fence(name: LockName, token: Token) -> TypedQuery<Option<Holder>> {
     TypedQuery {
         query: Query::Fence { name, token },
@@ -114,29 +118,29 @@ pub fn fence(name: LockName, token: Token) -> TypedQuery<Option<Holder>> {
     }
 }
 
-/// The grants of a lock, the newest first.
+/// Lists the grants of a lock, latest first.
 pub fn history(name: LockName, before: Option<Token>, limit: u32) -> TypedQuery<HistoryPage> {
     let query = Query::History { name, before, limit };
     TypedQuery { query, decoder: decoder!(ResponseBody::History(it) => it) }
 }
 
-/// The grant that had this token.
+/// Looks up the grant with this fencing token.
 pub fn grant(token: Token) -> TypedQuery<Option<PastGrant>> {
     TypedQuery { query: Query::Token(token), decoder: decoder!(ResponseBody::Grant(it) => it) }
 }
 
-/// One view for each name.
+/// Reads locks as keys with payloads, one view per name.
 pub fn keys(names: Vec<LockName>) -> TypedQuery<Vec<KeyView>> {
     TypedQuery { query: Query::Keys(names), decoder: decoder!(ResponseBody::Keys(it) => it) }
 }
 
-/// A page of the keys whose names begin with a prefix.
+/// Lists one page of the keys under a prefix.
 pub fn key_page(prefix: String, after: Option<String>, limit: u32) -> TypedQuery<KeyPage> {
     let query = Query::KeyPage { prefix, after, limit };
     TypedQuery { query, decoder: decoder!(ResponseBody::KeyPage(it) => it) }
 }
 
-/// The freezes that cover a lock, or those of names with a prefix.
+/// Lists the freezes that cover `lock`, or without a lock, the freezes under `prefix`.
 pub fn freezes(lock: Option<LockName>, prefix: String) -> TypedQuery<Vec<Freeze>> {
     TypedQuery {
         query: Query::Freezes { lock, prefix },
@@ -144,7 +148,7 @@ pub fn freezes(lock: Option<LockName>, prefix: String) -> TypedQuery<Vec<Freeze>
     }
 }
 
-/// The freezes of exactly this name. Needs the right to force them.
+/// Lists the freezes on exactly this name or prefix. Requires the `force` permission.
 pub fn freezes_of(covers: LockName) -> TypedQuery<Vec<Freeze>> {
     TypedQuery {
         query: Query::FreezesOf(covers),
@@ -152,12 +156,12 @@ pub fn freezes_of(covers: LockName) -> TypedQuery<Vec<Freeze>> {
     }
 }
 
-/// A named holder, if it exists.
+/// Reads a named holder, if it exists.
 pub fn holder(id: HolderId) -> TypedQuery<Option<Box<HolderView>>> {
     TypedQuery { query: Query::Holder(id), decoder: decoder!(ResponseBody::Holder(it) => it) }
 }
 
-/// Any command, for callers that handle several kinds of outcome.
+/// Proposes any command and returns its raw outcome.
 pub fn outcome(command: Command) -> TypedRequest<Outcome> {
     TypedRequest {
         call: RpcRequest::Propose(command),
@@ -165,7 +169,7 @@ pub fn outcome(command: Command) -> TypedRequest<Outcome> {
     }
 }
 
-/// Commands that enter the log in this order, with one result for each.
+/// Proposes a batch of commands in order, and returns one result per command.
 pub fn outcomes(commands: Vec<Command>) -> TypedRequest<Vec<Result<Outcome, ServiceError>>> {
     TypedRequest {
         call: RpcRequest::ProposeAll(commands),
@@ -173,7 +177,7 @@ pub fn outcomes(commands: Vec<Command>) -> TypedRequest<Vec<Result<Outcome, Serv
     }
 }
 
-/// A command that results in one grant and does not wait: an acquire, a freeze or a hand-over.
+/// Proposes a command that yields a single grant without waiting: an acquire, freeze or hand-over.
 pub fn acquire(acquire: Command) -> Proposal<Box<Grant>> {
     proposal!(acquire, Outcome::Granted(grant) => grant)
 }
@@ -190,13 +194,13 @@ pub fn edit(edit: Edit) -> Proposal<Box<Grant>> {
     proposal!(Command::Edit(Box::new(edit)), Outcome::Renewed(grant) => grant)
 }
 
-/// `command` renews a named holder.
+/// Proposes `command`, which must renew a named holder.
 pub fn renew_holder(command: Command) -> Proposal<Box<HolderView>> {
     proposal!(command, Outcome::HolderRenewed(view) => view)
 }
 
-/// `command` releases by name. Results in what ended, and in the number of inside leases that held
-/// a lock.
+/// Proposes `command`, which must release locks of a named holder. Yields the ended leases and the
+/// number of command-scoped leases that held a lock.
 pub fn release_holder(command: Command) -> Proposal<(Vec<LeaseEnd>, u64)> {
     proposal!(command, Outcome::HolderReleased { ended, running } => (ended, running))
 }
@@ -219,7 +223,7 @@ pub fn renew_session(session_id: SessionId) -> Proposal<SessionInfo> {
     proposal!(Command::RenewSession { session_id }, Outcome::SessionRenewed(info) => info)
 }
 
-/// Results in the number of leases that ended with the session.
+/// Closes a session. Yields the number of leases that ended with it.
 pub fn close_session(session_id: SessionId) -> Proposal<u64> {
     let command = Command::CloseSession { session_id };
     proposal!(command, Outcome::SessionClosed { leases_ended, .. } => leases_ended)
@@ -233,22 +237,23 @@ pub fn set_value(
     proposal!(Command::SetValue { name, lease_id, value }, Outcome::ValueSet(written) => written)
 }
 
-/// Results in whether the lock had a value.
+/// Deletes the value of a lock. Yields whether it had one.
 pub fn delete_value(name: LockName) -> Proposal<bool> {
     proposal!(Command::DeleteValue { name }, Outcome::ValueDeleted { existed } => existed)
 }
 
-/// What became of a transaction that was computed from a state of its locks.
+/// The result of a read-modify-write transaction.
 pub(crate) enum LatchedTxnResult {
     Applied(Outcome),
-    /// Nothing was done, because others had changed the locks. The caller has the turn, and this is their state.
+    /// A precondition failed and nothing was applied. The leader keeps the latches for the caller
+    /// under `id`, and `views` is the current state of the locks.
     Conflict {
         id: u64,
         views: Vec<KeyView>,
     },
 }
 
-/// A call with a computed transaction.
+/// Wraps a request that carries a read-modify-write transaction.
 pub(crate) fn latched_txn(call: RpcRequest) -> TypedRequest<LatchedTxnResult> {
     let decoder = decoder!(
         ResponseBody::Outcome(outcome) => LatchedTxnResult::Applied(outcome),
@@ -257,7 +262,7 @@ pub(crate) fn latched_txn(call: RpcRequest) -> TypedRequest<LatchedTxnResult> {
     TypedRequest { call, decoder }
 }
 
-/// The log position that contains every acknowledged change.
+/// Requests a log index that covers every acknowledged write.
 pub(crate) fn position() -> TypedRequest<u64> {
     TypedRequest { call: RpcRequest::Position, decoder: decoder!(ResponseBody::Position(it) => it) }
 }
@@ -280,7 +285,7 @@ pub fn members(change: MembershipRequest) -> TypedRequest<MembershipResponse> {
     }
 }
 
-/// A join token and its lifetime in milliseconds.
+/// Creates a join token. Yields the token and its lifetime in milliseconds.
 pub fn invite(
     node_id: Option<NodeId>,
     ttl_ms: u64,
@@ -295,7 +300,7 @@ pub fn invite(
     }
 }
 
-/// Whether the credentials have changed.
+/// Creates or revokes a credential. Yields whether anything changed.
 pub(crate) fn tokens(change: CredentialRequest) -> TypedRequest<Result<bool, CredentialError>> {
     let decoder = decoder!(
         ResponseBody::Tokens(CredentialResponse::Created) => Ok(true),
@@ -319,7 +324,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_of_another_kind_leaves_the_outcome_unknown() {
+    fn unexpected_response_variant_is_unknown_outcome() {
         let read =
             |body| close_session(SessionId(1)).decoder.of(RpcResponse { now: LeaseTime(7), body });
         let closed = Outcome::SessionClosed { session_id: SessionId(1), leases_ended: 2 };

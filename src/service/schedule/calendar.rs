@@ -1,7 +1,9 @@
-//! When a planned freeze is in force: one span of time, or one that comes again every week, by the clocks of a place.
+//! Computes the time windows of a scheduled freeze: either one fixed window, or weekly windows in
+//! the local time of a time zone.
 //!
-//! At a change to or from summer time, a beginning or end in the hour that does not exist is the moment of the change.
-//! In the hour that comes twice, a window begins with the first and ends with the second, so that it is the longer one.
+//! Daylight saving transitions are resolved as follows. A start or end in the skipped hour becomes
+//! the moment of the transition. In the repeated hour, a window starts at the first occurrence and
+//! ends at the second, which gives the longer window.
 
 use jiff::civil::{Date, Time, Weekday};
 use jiff::tz::{AmbiguousOffset, TimeZone};
@@ -10,20 +12,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::schedule::zone::zone;
 
-/// How a recurring window is written.
+/// The syntax hint in parse errors.
 const FORM: &str =
     "write it like `fri 17:00 to mon 08:00`, `mon-fri 18:00 to 07:00` or `daily 12:00 to 13:00`";
-/// No window is longer than a week. A change of the clocks may close the gap between two of them, which are one then: it
-/// began at most this many days ago.
+/// Number of past days searched for the start of the current window. A window lasts at most a week,
+/// but a daylight saving transition can merge two of them.
 const DAYS_BACK: i64 = 15;
-/// The windows of the next week are whole if those of the week after are known.
+/// Number of future days evaluated. The second week is needed to find where the windows of the
+/// first week end.
 const DAYS_AHEAD: i64 = 15;
 const WEEK_MS: u64 = 7 * 24 * 60 * 60 * 1000;
-/// 2026-06-15, far from any change of the clocks.
+/// 2026-06-15, a date far from any daylight saving transition.
 const SOME_DAY_MS: u64 = 1_781_481_600_000;
 const MIDNIGHT: Time = Time::constant(0, 0, 0, 0);
 
-/// A span of time in which a freeze is in force, in milliseconds since 1970. Persisted.
+/// A half-open time interval in which a freeze is active, in milliseconds since the Unix epoch.
+/// Persisted as JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Window {
     pub from_ms: u64,
@@ -36,20 +40,20 @@ impl Window {
     }
 }
 
-/// A window that comes again every week.
+/// A weekly schedule of windows in one time zone.
 #[derive(Debug, Clone)]
 pub struct Recurrence {
     days: Vec<Weekday>,
     from: Time,
-    /// The day on which a window ends, unless that is the first time when clocks show `until`.
+    /// The weekday on which a window ends. If `None`, it ends at the next occurrence of `until`.
     last_day: Option<Weekday>,
     until: Time,
     zone: TimeZone,
 }
 
 impl Recurrence {
-    /// Reads a recurrence such as `fri 17:00 to mon 08:00` for a place such as `Europe/Berlin`. An error names the field
-    /// of the request.
+    /// Parses a schedule such as `fri 17:00 to mon 08:00` for a zone such as `Europe/Berlin`.
+    /// Rejects a schedule without gaps. Error messages name the invalid request field.
     pub fn parse(every: &str, zone: &str) -> Result<Self, String> {
         let recurrence = Self::read(every, zone)?;
         let is_endless = |window: &Window| window.until_ms - window.from_ms >= WEEK_MS;
@@ -61,7 +65,7 @@ impl Recurrence {
         Ok(recurrence)
     }
 
-    /// Reads one that was accepted before.
+    /// Parses a schedule that was validated earlier, without the check for gaps.
     pub(super) fn read(every: &str, zone: &str) -> Result<Self, String> {
         let zone = self::zone(zone).ok_or_else(|| {
             format!(
@@ -79,13 +83,13 @@ impl Recurrence {
         let last_day = last_day.map(|word| day(word).ok_or_else(wrong)).transpose()?;
         let days = days_of(days).ok_or_else(wrong)?;
         let from = time(from).ok_or_else(wrong)?;
-        // The end of a day is the beginning of the next one.
+        // 24:00 is midnight of the next day.
         let last_day = if *until == "24:00" { last_day.map(Weekday::next) } else { last_day };
         let until = if *until == "24:00" { MIDNIGHT } else { time(until).ok_or_else(wrong)? };
         Ok(Self { days, from, last_day, until, zone })
     }
 
-    /// The windows that are not over at that time, in order. A window that begins within another one belongs to it.
+    /// Returns the windows that end after `now_ms`, in order. Overlapping windows are merged.
     pub fn after(&self, now_ms: u64) -> Vec<Window> {
         let Some(today) = timestamp(now_ms).map(|now| now.to_zoned(self.zone.clone()).date())
         else {
@@ -123,7 +127,7 @@ impl Recurrence {
         (from_ms < until_ms).then_some(Window { from_ms, until_ms })
     }
 
-    /// When clocks show that time.
+    /// Converts a local date and time to milliseconds since the Unix epoch.
     fn moment(&self, date: Date, time: Time, is_end: bool) -> Option<u64> {
         let shown = self.zone.to_ambiguous_timestamp(date.to_datetime(time));
         let at = match shown.offset() {
@@ -144,7 +148,7 @@ fn timestamp(ms: u64) -> Option<Timestamp> {
     Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok()
 }
 
-/// Reads a moment such as `2026-12-24T18:00:00+01:00`.
+/// Parses a timestamp such as `2026-12-24T18:00:00+01:00`.
 pub fn moment_ms(field: &str, text: &str) -> Result<u64, String> {
     let at: Option<Timestamp> = text.parse().ok();
     at.and_then(|at| u64::try_from(at.as_millisecond()).ok()).ok_or_else(|| {
@@ -152,7 +156,7 @@ pub fn moment_ms(field: &str, text: &str) -> Result<u64, String> {
     })
 }
 
-/// Reads `daily`, or days and spans of days such as `mon-wed,fri`.
+/// Parses `daily`, or a list of days and day ranges such as `mon-wed,fri`.
 fn days_of(text: &str) -> Option<Vec<Weekday>> {
     let text = if text == "daily" { "mon-sun" } else { text };
     let mut days = Vec::new();
@@ -169,7 +173,7 @@ fn days_of(text: &str) -> Option<Vec<Weekday>> {
     Some(days)
 }
 
-/// Reads `fri` or `friday`.
+/// Parses a weekday such as `fri` or `friday`.
 fn day(text: &str) -> Option<Weekday> {
     const NAMES: [&str; 7] =
         ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
@@ -202,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_goes_on_over_midnight_and_over_days() {
+    fn window_spans_midnight_and_multiple_days() {
         let weekend = "fri 17:00 to mon 08:00";
         let (from, until) = ("2026-12-18T17:00:00+01:00", "2026-12-21T08:00:00+01:00");
         for now in ["2026-12-17T00:00:00Z", "2026-12-20T12:00:00Z", "2026-12-21T06:59:59Z"] {
@@ -241,9 +245,9 @@ mod tests {
     }
 
     #[test]
-    fn a_window_at_a_change_of_the_clocks_is_the_longer_one() {
+    fn dst_transition_selects_longer_window() {
         let (zone, sunday) = ("Europe/Berlin", "sun 02:30 to 04:00");
-        // 02:30 does not exist on this day, and comes twice on the other one.
+        // 02:30 is skipped on the first date and occurs twice on the second.
         first(
             sunday,
             zone,
@@ -275,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_that_grows_by_a_change_of_the_clocks_has_one_beginning() {
+    fn window_merged_by_dst_transition_has_stable_start() {
         let nearly_always = Recurrence::parse("mon-sun 00:00 to sat 23:30", "America/Scoresbysund");
         let nearly_always = nearly_always.expect("a recurrence");
         let day_ms = 24 * 60 * 60 * 1000;
@@ -291,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_refused_with_an_example() {
+    fn invalid_schedule_is_rejected_with_example() {
         for every in [
             "",
             "fri",

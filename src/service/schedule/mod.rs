@@ -1,5 +1,22 @@
-//! Planned freezes. The leader compares them with its clock and makes an ordinary freeze when a window begins, so the
-//! log knows no calendar. A clock that is wrong moves a window; it gives no lock to two clients.
+//! Scheduled freezes, called *plans* in the API and in stored records.
+//!
+//! A freeze blocks new grants on a lock or prefix. A scheduled freeze does so during a time window,
+//! either once or every week, such as `fri 17:00 to mon 08:00`. The state machine cannot evaluate a
+//! calendar, because wall clocks and time zone databases differ between nodes. A schedule is
+//! therefore stored as an opaque JSON system record. The leader compares it with its own wall clock
+//! and proposes an ordinary freeze when a window starts. A wrong clock shifts a window, but can
+//! never give a lock to two clients.
+//!
+//! Leadership can change at any point, so each step is idempotent. The lease id of a freeze is
+//! derived from the schedule's secret and the start of the window, so two leaders create the same
+//! freeze. The record also stores the last window that was frozen, so that a freeze which an
+//! operator has lifted does not return before the next window.
+//!
+//! - [`calendar`]: parses weekly schedules and computes their windows.
+//! - [`scheduled_freeze`]: the stored record, and the pure logic that selects the next step.
+//! - [`zone`]: time zone lookup.
+//!
+//! `leader/scheduler` executes the steps, and `gateway/schedules` serves client requests.
 
 use oarlock_core::ids::LeaseId;
 use oarlock_core::limits::KEPT_RECORDS;
@@ -22,10 +39,10 @@ pub(super) fn read(record: &Record) -> Option<ScheduledFreeze> {
     serde_json::from_slice(record.value.as_bytes()).ok()
 }
 
-/// All plans, as this node has applied the log.
+/// Returns all scheduled freezes in the local state.
 pub(super) fn all_plans(replicator: &impl Replicator) -> Vec<ScheduledFreeze> {
     let prefix = key_of("");
-    // Reading the texts would hold up log entries.
+    // Parse outside the lock, because no entry can be applied while it is held.
     let records: Vec<Record> = replicator.with_machine(|machine| {
         machine.cluster_records(&prefix).map(|(_, record)| record.clone()).collect()
     });
@@ -45,7 +62,7 @@ pub(super) fn is_held(replicator: &impl Replicator, lease_id: LeaseId) -> bool {
     matches!(view, LeaseView::Held(_))
 }
 
-/// Planned freezes that should be in force and are not, as this node knows them.
+/// Counts the scheduled freezes that should be active according to the local state, but are not.
 pub(super) fn missing(replicator: &impl Replicator) -> usize {
     let now_ms = replicator.wall_ms();
     let plans = all_plans(replicator);

@@ -1,4 +1,5 @@
-//! One planned freeze, and what the leader has to do for it at a moment. Pure, so that a test can live through years.
+//! A scheduled freeze, and the logic that selects the leader's next step for it. The logic is pure,
+//! so tests can simulate years.
 
 use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{AcquireMany, AcquireWithOptions, Claim, Command, LeaseLifetime, Mode};
@@ -12,78 +13,84 @@ use sha2::{Digest as _, Sha256};
 use crate::rpc::messages::Secret;
 use crate::schedule::calendar::{Recurrence, Window};
 
-/// How long a plan is kept whose window passed without a freeze.
+/// Retention of a one-time schedule whose window passed without a freeze.
 const MISSED_KEPT_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
-/// How long a freeze may be late before it counts as missing: the clocks of the nodes differ.
+/// Time after the start of a window before a freeze is reported as missing. It allows for clock
+/// skew between nodes.
 const LATE_MS: u64 = 30_000;
 
-/// The window of a plan whose windows a node cannot tell, as when it lacks the time zone. Better frozen than open.
+/// The window used when a node cannot evaluate a schedule, for example because it lacks the time
+/// zone. It covers all time, so that the failure leaves the locks frozen.
 const UNKNOWN: Window = Window { from_ms: 0, until_ms: u64::MAX };
 
-/// A freeze that begins by itself. Persisted as the text of a record, so fields are only added, with a default.
+/// A freeze that starts automatically, once or weekly. Persisted as JSON: fields must not be
+/// renamed, and new fields need a default.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledFreeze {
-    /// Names the plan; not a secret.
+    /// The public id of the scheduled freeze.
     pub id: String,
-    /// The lock, or with a slash at its end the prefix, that it freezes.
+    /// The lock to freeze, or a prefix if it ends with a slash.
     pub covers: LockName,
     pub owner: Owner,
-    /// It has the reason.
+    /// Includes the reason for the freeze.
     pub metadata: Metadata,
     pub except: Vec<LockName>,
     pub when: Schedule,
-    /// The name of the identity that made the plan, and may remove it.
+    /// The name of the identity that created the schedule, which may remove it without `force`.
     #[serde(default)]
     pub(crate) maker: Option<String>,
-    /// The lease ids of the freezes are made from this: a client that knew them could lift the freezes.
+    /// The seed of the freezes' lease ids. It is secret because a lease id is enough to lift a
+    /// freeze.
     pub(crate) secret: Secret,
-    /// The window that was frozen last. It is not frozen again: an operator may have lifted the freeze.
+    /// The last window that was frozen. It is never frozen again, since an operator may have lifted
+    /// the freeze.
     pub(crate) last: Option<Window>,
-    /// The freezes of the plan that this one has replaced. They end once this plan has frozen what is due.
+    /// The active freezes of the schedule that this one replaced. They are lifted once this
+    /// schedule has frozen its current window.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) replaced: Vec<LeaseId>,
 }
 
-/// When a plan freezes.
+/// The times at which a scheduled freeze is active. Persisted as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Schedule {
     Once(Window),
-    /// As people write it, with the name of a time zone.
+    /// A weekly schedule as the user wrote it, with the name of its time zone.
     Weekly {
         every: String,
         zone: String,
     },
 }
 
-/// Whether a plan has a freeze in force now.
+/// The current status of a scheduled freeze.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScheduleStatus {
-    /// The next window has not begun.
+    /// The next window has not started.
     Pending,
     Active,
-    /// The freeze was lifted, and stays so until the next window.
+    /// The freeze was lifted, and stays lifted until the next window.
     Lifted,
-    /// The freeze should be in force, and never was.
+    /// The freeze should be active, but was never created.
     Missing,
 }
 
-/// What the leader has to do for a plan.
+/// The next action that the leader must take for a scheduled freeze.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum SchedulerStep {
     Begin(Window),
     End(LeaseId),
-    /// The plan is over for good.
+    /// The schedule has no more windows, and its record can be deleted.
     Forget,
 }
 
 impl ScheduledFreeze {
-    /// Whether the identity with this name made the plan. Without access control neither has a name.
+    /// Whether this identity created the schedule. Without authentication, both names are `None`.
     pub fn is_made_by(&self, identity: Option<&str>) -> bool {
         self.maker.as_deref() == identity
     }
 
-    /// The windows that are not over at that time, those of the next days at least.
+    /// Returns the current and upcoming windows, covering at least the next few days.
     pub fn windows(&self, now_ms: u64) -> Vec<Window> {
         match &self.when {
             Schedule::Once(window) => {
@@ -94,19 +101,19 @@ impl ScheduledFreeze {
         }
     }
 
-    /// Why this node cannot tell the windows, if it cannot. It read them when the plan was made, but another node may know
-    /// fewer time zones.
+    /// Returns the reason why this node cannot evaluate the schedule, if any. The schedule was
+    /// valid when it was created, but nodes can have different time zone databases.
     pub fn unreadable(&self) -> Option<String> {
         let Schedule::Weekly { every, zone } = &self.when else { return None };
         Recurrence::read(every, zone).err()
     }
 
-    /// The window that a leader freezes if it cannot tell another one.
+    /// Returns the window that a leader freezes if it cannot evaluate a weekly schedule.
     fn unknown(&self) -> Option<Window> {
         matches!(self.when, Schedule::Weekly { .. }).then_some(UNKNOWN)
     }
 
-    /// Whether its freeze is in force.
+    /// Returns the status of the schedule at `now_ms`.
     pub(crate) fn status(&self, now_ms: u64, is_held: impl Fn(LeaseId) -> bool) -> ScheduleStatus {
         let now = self.windows(now_ms).first().copied().filter(|window| window.has(now_ms));
         if self.last.into_iter().chain(now).any(|window| is_held(self.lease_id(window))) {
@@ -121,15 +128,15 @@ impl ScheduledFreeze {
         }
     }
 
-    /// When a window begins or ends next.
+    /// Returns the next time at which a window starts or ends.
     pub(crate) fn next_change(&self, now_ms: u64) -> Option<u64> {
         let windows = self.windows(now_ms);
         let edges = windows.iter().flat_map(|window| [window.from_ms, window.until_ms]);
         edges.filter(|at_ms| *at_ms > now_ms).min()
     }
 
-    /// What has to be done at that time by the clock of the leader, which may be wrong: an earlier leader with another
-    /// clock may have begun the window already, or ended it.
+    /// Returns the step that is due at `now_ms` on the leader's clock. A previous leader with a
+    /// different clock may already have started or ended the window.
     pub(crate) fn step(
         &self,
         now_ms: u64,
@@ -146,17 +153,17 @@ impl ScheduledFreeze {
 
     fn own_step(&self, now_ms: u64, is_held: impl Fn(LeaseId) -> bool) -> Option<SchedulerStep> {
         let once = if let Schedule::Once(window) = self.when { Some(window) } else { None };
-        // An earlier leader may have been lost between the freeze and the record of it.
+        // A previous leader may have failed after creating the freeze and before recording it.
         let mut frozen = self.last.or(once).into_iter().chain(self.unknown());
         let in_force = frozen.find(|window| is_held(self.lease_id(*window)));
         let windows = self.windows(now_ms);
-        // An earlier leader may have frozen it because it could not tell when.
+        // A previous leader may have frozen `UNKNOWN` because it could not evaluate the schedule.
         let is_past =
             |last: &Window| last.until_ms <= now_ms || *last == UNKNOWN && !windows.contains(last);
         if let Some(last) = in_force.filter(is_past) {
             return Some(SchedulerStep::End(self.lease_id(last)));
         }
-        // One that never began may seem over only by a wrong clock.
+        // A window that was never frozen may only appear to be over because the clock is wrong.
         let kept_ms = if self.last.is_some() { 0 } else { MISSED_KEPT_MS };
         let is_over = once.is_some_and(|once| once.until_ms.saturating_add(kept_ms) <= now_ms);
         if is_over && in_force.is_none() {
@@ -167,7 +174,8 @@ impl ScheduledFreeze {
         (!is_begun).then_some(SchedulerStep::Begin(now))
     }
 
-    /// The freeze of one window. Its lease id is always the same, so that two leaders make one freeze.
+    /// Builds the command that freezes one window. Its lease id is deterministic, so two leaders
+    /// cannot create two freezes.
     pub(crate) fn freeze(&self, window: Window, now_ms: u64) -> Option<Command> {
         let rest_ms = window.until_ms.saturating_sub(now_ms).min(MAX_HOLD_MS_MAX);
         let rest = MaxHold::new(rest_ms).ok()?;
@@ -194,13 +202,13 @@ impl ScheduledFreeze {
         Some(Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, terms })))
     }
 
-    /// The plan once that window was frozen.
+    /// Records that `window` has been frozen.
     pub(crate) fn begun(mut self, window: Window) -> Self {
         self.last = Some(window);
         self
     }
 
-    /// The leases of all freezes of this plan that may be in force at that time.
+    /// Returns the lease ids of all freezes of this schedule that may be active at `now_ms`.
     pub(crate) fn lease_ids(&self, now_ms: u64) -> Vec<LeaseId> {
         let once = if let Schedule::Once(window) = self.when { Some(window) } else { None };
         let known = self.last.into_iter().chain(once).chain(self.unknown());
@@ -208,12 +216,13 @@ impl ScheduledFreeze {
         own.chain(self.replaced.iter().copied()).collect()
     }
 
-    /// The name of the holder that made the plan, if it used one.
+    /// Returns the named holder that created the schedule, if any.
     pub(crate) fn holder(&self) -> Option<&str> {
         self.metadata.entries().find(|(key, _)| *key == HOLDER_KEY).map(|(_, name)| name)
     }
 
-    /// Whether the same identity made both plans under the same name, and for the same locks.
+    /// Whether both schedules have the same identity, named holder and frozen name, so that this
+    /// one replaces the other.
     pub(crate) fn replaces(&self, other: &Self) -> bool {
         self.holder().is_some()
             && self.holder() == other.holder()
@@ -221,14 +230,15 @@ impl ScheduledFreeze {
             && self.covers == other.covers
     }
 
-    /// Whether both would make the same freezes.
+    /// Whether both schedules would create the same freezes.
     pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
         self.is_same_request(other)
             && self.metadata == other.metadata
             && self.except == other.except
     }
 
-    /// The plan under the id of the one that it replaces. A window that was lifted stays lifted if both plans have it.
+    /// Returns this schedule as the replacement of `former`, with its id. A lifted window stays
+    /// lifted if both schedules contain it.
     pub(crate) fn replacing(
         self,
         former: &Self,
@@ -244,7 +254,7 @@ impl ScheduledFreeze {
         Self { id: former.id.clone(), last, replaced, ..self }
     }
 
-    /// Whether both come from one request.
+    /// Whether both schedules could come from the same request.
     pub(crate) fn is_same_request(&self, other: &Self) -> bool {
         let what = |it: &Self| (it.covers.clone(), it.owner.clone(), it.when.clone());
         what(self) == what(other)
@@ -272,10 +282,10 @@ mod tests {
     const YEAR_MS: u64 = 365 * 24 * HOUR_MS;
     /// 2026-01-01.
     const BEGIN_MS: u64 = 1_767_225_600_000;
-    /// Longest time without a leader.
+    /// Maximum time without a leader.
     const OUTAGE_MS_MAX: u64 = 20 * MINUTE_MS;
 
-    /// Numbers from a seed.
+    /// A seeded pseudo-random number generator.
     struct Rng(u64);
 
     impl Rng {
@@ -285,7 +295,8 @@ mod tests {
         }
     }
 
-    /// What the log knows: the freezes in force with the time of their end, and how long each one was.
+    /// A model of the replicated state: the active freezes with their end times, and the interval
+    /// of every freeze so far.
     #[derive(Default)]
     struct Log {
         held: BTreeMap<LeaseId, u64>,
@@ -317,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_leader_ends_the_freeze_of_a_replaced_plan_after_it_began_the_new_one() {
+    fn replaced_freeze_ends_after_new_freeze_starts() {
         let former = plan("daily 23:00 to 06:00", "UTC");
         let old = former.lease_id(former.windows(BEGIN_MS)[0]);
         let new = ScheduledFreeze { secret: Secret(8), ..plan("daily 22:00 to 07:00", "UTC") };
@@ -331,16 +342,17 @@ mod tests {
         assert!(begun.lease_ids(BEGIN_MS).contains(&old), "a removal lifts it, too");
     }
 
-    /// Lets leaders come and go for a year, whose clocks may be wrong by an hour, and returns what was frozen.
-    fn a_year_of(mut plan: ScheduledFreeze, chance: &mut Rng) -> (ScheduledFreeze, Log) {
+    /// Simulates a year of leader changes with clock errors of up to an hour, and returns the
+    /// freezes.
+    fn simulate_year(mut plan: ScheduledFreeze, rng: &mut Rng) -> (ScheduledFreeze, Log) {
         let mut log = Log::default();
         let mut wrong_ms = HOUR_MS;
         let mut now = BEGIN_MS;
         while now < BEGIN_MS + YEAR_MS {
-            if chance.below(100) == 0 {
-                // One hour behind, right, or one hour ahead.
-                wrong_ms = chance.below(3) * HOUR_MS;
-                let outage = chance.below(OUTAGE_MS_MAX);
+            if rng.below(100) == 0 {
+                // One hour behind, correct, or one hour ahead.
+                wrong_ms = rng.below(3) * HOUR_MS;
+                let outage = rng.below(OUTAGE_MS_MAX);
                 now += outage;
                 log.held.values_mut().for_each(|ends_at| *ends_at += outage);
             }
@@ -356,24 +368,24 @@ mod tests {
                 Some(SchedulerStep::Forget) => panic!("it comes again"),
                 Some(SchedulerStep::Begin(window)) => {
                     let lease_id = plan.lease_id(window);
-                    // The log knows a freeze by its lease id, and refuses a second one.
+                    // The state machine rejects a second freeze with the same lease id.
                     if let Entry::Vacant(free) = log.held.entry(lease_id) {
                         free.insert(now + window.until_ms - shown);
                         log.spans.push((lease_id, now, u64::MAX));
                     }
-                    // A leader may be lost between the freeze and this record.
-                    if chance.below(4) > 0 {
+                    // The leader may fail after creating the freeze and before recording it.
+                    if rng.below(4) > 0 {
                         plan = plan.begun(window);
                     }
                 }
             }
-            now += (1 + chance.below(29)) * MINUTE_MS;
+            now += (1 + rng.below(29)) * MINUTE_MS;
         }
         (plan, log)
     }
 
     #[test]
-    fn each_window_of_a_year_is_frozen_once_whoever_leads() {
+    fn each_window_is_frozen_once_across_leader_changes() {
         for (seed, every, zone) in [
             (1, "fri 17:00 to mon 08:00", "Europe/Berlin"),
             (2, "mon-fri 18:00 to 07:00", "America/New_York"),
@@ -381,7 +393,7 @@ mod tests {
             (4, "sun 01:00 to 05:00", "Australia/Lord_Howe"),
             (5, "daily 12:00 to 15:30", "Asia/Kolkata"),
         ] {
-            let (plan, log) = a_year_of(plan(every, zone), &mut Rng(seed));
+            let (plan, log) = simulate_year(plan(every, zone), &mut Rng(seed));
             let mut windows: BTreeMap<LeaseId, Window> = BTreeMap::new();
             for day in 1..364 {
                 let expected = plan.windows(BEGIN_MS + day * 24 * HOUR_MS);
@@ -410,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_for_one_window_is_forgotten_after_it() {
+    fn one_time_schedule_is_deleted_after_its_window() {
         let window = Window { from_ms: BEGIN_MS, until_ms: BEGIN_MS + HOUR_MS };
         let plan = ScheduledFreeze { when: Schedule::Once(window), ..plan("", "") };
         assert_eq!(plan.step(BEGIN_MS - 1, |_| false), None);
@@ -424,7 +436,7 @@ mod tests {
         assert_eq!(begun.step(window.until_ms, |_| false), Some(SchedulerStep::Forget));
     }
     #[test]
-    fn what_a_node_cannot_read_stays_frozen_until_another_one_can() {
+    fn unreadable_schedule_stays_frozen_until_leader_can_evaluate_it() {
         let window = Window { from_ms: BEGIN_MS, until_ms: BEGIN_MS + HOUR_MS };
         let now = BEGIN_MS + 10 * HOUR_MS;
         let unreadable = plan("daily 00:00 to 01:00", "Moon/Tycho");
@@ -441,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_freeze_that_never_began_is_missing_and_one_that_was_lifted_is_not() {
+    fn status_distinguishes_missing_from_lifted_freeze() {
         let plan = plan("daily 00:00 to 01:00", "UTC");
         let window = Window { from_ms: BEGIN_MS, until_ms: BEGIN_MS + HOUR_MS };
         assert_eq!(plan.status(BEGIN_MS - 1, |_| false), ScheduleStatus::Pending);

@@ -1,9 +1,11 @@
-//! Short words for outcomes, rejections and ends of leases, the same in the API, metrics, audit log
-//! and traces. They are fixed texts, so nothing that a client sent can get into a log.
+//! Labels for outcomes, rejections and lease end reasons.
+//!
+//! The API, metrics, audit log and traces share these strings, and they are a released interface.
+//! They are constants, so client input cannot reach a log through them.
 
 use oarlock_core::outcome::{EndReason, Outcome, Rejection};
 
-/// The outcome of a command; for a rejection its reason.
+/// Returns the label of an outcome. For a rejection, this is the label of its reason.
 pub(crate) fn outcome(outcome: &Outcome) -> &'static str {
     match outcome {
         Outcome::Done | Outcome::DetachedSome => "done",
@@ -25,7 +27,7 @@ pub(crate) fn outcome(outcome: &Outcome) -> &'static str {
     }
 }
 
-/// Why the core rejected a command.
+/// Returns the label of a rejection by the state machine.
 pub fn rejection(rejection: &Rejection) -> &'static str {
     match rejection {
         Rejection::LockHeld(_) => "lock-held",
@@ -71,12 +73,12 @@ pub fn rejection(rejection: &Rejection) -> &'static str {
     }
 }
 
-/// How a lease ended.
+/// Returns the label for the reason why a lease ended.
 pub fn lease_end(reason: EndReason) -> &'static str {
     lease_end_with_sentence(reason).0
 }
 
-/// How a lease ended, as a word for programs and as a sentence for people.
+/// Returns the label and a human-readable phrase for the reason why a lease ended.
 pub fn lease_end_with_sentence(reason: EndReason) -> (&'static str, &'static str) {
     match reason {
         EndReason::Released => ("released", "it was released"),

@@ -1,5 +1,5 @@
-//! What the service reports about its work: events and outcomes for metrics, applied entries and
-//! calls for the audit log. The service knows neither; `node` passes the listeners.
+//! Hooks through which the service reports to metrics and the audit log. The service depends on
+//! neither; the node supplies the implementations.
 
 use std::time::Duration;
 
@@ -12,22 +12,22 @@ use oarlock_core::outcome::Outcome;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{NodeId, RpcResponse};
 
-/// Receives numbers for metrics. Runs while commands are applied, so it must return at once.
+/// Receives events for metrics. Methods run while entries are applied, so they must not block.
 pub trait Observer: Send + Sync + 'static {
-    /// An event of a lock or session. Only the leader reports it, so the sum over all nodes counts
-    /// each event once.
+    /// A lock or session event. Only the leader reports events, so a sum over all nodes counts each
+    /// event once.
     fn event(&self, _event: &Event) {}
     /// The outcome of a command that this node proposed.
     fn outcome(&self, _outcome: &Outcome) {}
-    /// This node began to serve as leader. The sum over all nodes counts the elections.
+    /// This node started to serve as leader. The sum over all nodes counts elections.
     fn leadership_began(&self) {}
-    /// A wait ended in a grant, and this had been estimated when it began.
+    /// A queued request was granted after `waited_ms`; the initial estimate was `estimated_ms`.
     fn estimated(&self, _estimated_ms: u64, _waited_ms: u64) {}
-    /// A surface answered a request. `route` is a pattern, never the name of a lock.
+    /// An HTTP response was sent. `route` is a path pattern and never contains a lock name.
     fn answered(&self, _route: &'static str, _status: u16, _took: Duration) {}
-    /// The Redis surface replied to a command. `error` is a code such as `LOADING`, or `none`.
+    /// A Redis reply was sent. `error` is a code such as `LOADING`, or `none`.
     fn replied(&self, _error: &'static str, _took: Duration) {}
-    /// A client hung up, and may hold a lock that it does not know of.
+    /// A client disconnected and may hold a lock without knowing it.
     fn grant_unread(&self) {}
 }
 
@@ -37,41 +37,42 @@ pub struct NoopObserver;
 
 impl Observer for NoopObserver {}
 
-/// One applied log entry for the audit log, the same on every node.
+/// An applied log entry, as reported to the audit log. It is identical on every node.
 #[derive(Debug)]
 pub enum AppliedEntry<'a> {
     /// Commands and their results.
     Commands(&'a Entry, &'a ApplyResult),
-    /// The members of the cluster from this entry on.
+    /// The cluster membership from this entry on.
     Members { voters: Vec<NodeId>, learners: Vec<NodeId> },
-    /// An entry of Raft itself.
+    /// An internal Raft entry.
     Blank,
 }
 
-/// One call to this node for the audit log. Only this node knows the credential.
+/// A client request, as reported to the audit log by the gateway node, which authenticated it.
 #[derive(Debug)]
 pub struct AuditedCall<'a> {
-    /// Name and id of the credential, or a description of what the client showed instead.
+    /// The name and id of the credential, or a description of what the client presented instead.
     pub identity: String,
     /// Whether the credential is valid.
     pub is_known: bool,
     pub action: &'a str,
-    /// The locks that the call names.
+    /// The locks that the request refers to.
     pub locks: &'a [LockName],
     pub end: CallEnd<'a>,
 }
 
-/// How a call ended.
+/// The result of an audited request.
 #[derive(Debug, Clone, Copy)]
 pub enum CallEnd<'a> {
     Answered(&'a RpcResponse),
     Failed(&'a ServiceError),
-    /// The client closed the connection before the answer. The call may still take effect.
+    /// The client disconnected before the response. The request may still be applied.
     Abandoned,
 }
 
-/// Receives calls for the audit log. Must return at once.
+/// Receives requests for the audit log. Must not block.
 pub type CallListener = Box<dyn Fn(&AuditedCall<'_>) + Send + Sync>;
 
-/// Answers a question about the clients of this node. Only the surface that sets it knows the words of both.
+/// Handles a query about this node's clients. The query and the response are opaque to the service;
+/// the protocol that registers the handler defines both.
 pub type ClientQueryFn = Box<dyn Fn(&[Vec<u8>]) -> Vec<u8> + Send + Sync>;

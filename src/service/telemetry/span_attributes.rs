@@ -1,5 +1,7 @@
-//! What the steps of a call report to its trace: fixed words, lock names, node ids and terms. Never
-//! a lease id, which is the right to release the lock.
+//! Selects the span attributes for each step of a request.
+//!
+//! Spans contain only constant labels, lock names, node ids and terms. They never contain a lease
+//! id, which would let a reader of the trace release the lock.
 
 use oarlock_core::command::Command;
 use oarlock_core::ids::LockName;
@@ -13,7 +15,7 @@ use crate::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
 use crate::telemetry::labels;
 use crate::telemetry::traces::{self, Span, SpanAttribute, TraceStep};
 
-/// Opens a span for a step of a call, with the current term.
+/// Opens a span for one step of a request and records the current term.
 pub(crate) fn step(step: TraceStep, leadership: &watch::Receiver<Leadership>) -> Span {
     let span = traces::step(step);
     if span.is_open() {
@@ -22,7 +24,8 @@ pub(crate) fn step(step: TraceStep, leadership: &watch::Receiver<Leadership>) ->
     span
 }
 
-/// Reports the command of a call. Returns whether that named the lock, which is reported once.
+/// Records the command of a request. Returns whether the lock name was recorded, so that it is not
+/// recorded again from the response.
 pub(crate) fn of_call(call: &RpcRequest, record: impl Fn(SpanAttribute<'_>)) -> bool {
     match call {
         RpcRequest::Propose(command) | RpcRequest::LatchedTxn { command, .. } => {
@@ -42,7 +45,7 @@ pub(crate) fn of_command(command: &Command, record: impl Fn(SpanAttribute<'_>)) 
     descriptor.lock.map(|name| record(SpanAttribute::Lock(name))).is_some()
 }
 
-/// Reports the outcome in a reply, and the lock unless it `is_named` already.
+/// Records the outcome in a response, and its lock unless `is_named` is set.
 pub(crate) fn of_reply(reply: &RpcResponse, is_named: bool, record: impl Fn(SpanAttribute<'_>)) {
     if let ResponseBody::Outcome(outcome) = &reply.body {
         of_outcome(outcome, is_named, record);
@@ -62,7 +65,7 @@ pub(crate) fn of_proposal(
     }
 }
 
-/// Reports what the leader answered to a forwarded call.
+/// Records the leader's response to a forwarded request.
 pub(crate) fn of_forward_result(
     result: &Result<RpcResponse, ForwardError>,
     record: impl Fn(SpanAttribute<'_>),

@@ -1,4 +1,4 @@
-//! The calls that a node reports to the audit log, with the credential of the caller.
+//! Audit log entries for client requests.
 
 use super::*;
 use crate::access::PresentedCredential;
@@ -10,7 +10,7 @@ use crate::telemetry::observer::CallEnd;
 
 type AuditLines = Arc<Mutex<Vec<String>>>;
 
-/// Collects one line for each call: identity, action, locks and result.
+/// Collects one line per audited request: identity, action, locks and result.
 fn record_audit<R: Replicator>(service: &Service<R>) -> AuditLines {
     let lines_seen = AuditLines::default();
     let reported = Arc::clone(&lines_seen);
@@ -59,7 +59,7 @@ fn known<R: Replicator>(service: &Service<R>, token_text: &str) -> Caller {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_changes_something_is_told_with_who_asked_and_renewals_are_not() {
+async fn audit_reports_writes_with_identity_but_not_renewals() {
     let (_solo, service) = leader();
     let lines_seen = record_audit(&service);
     service.call(take_any(1), REQUEST_DEADLINE).await.expect("open to anybody");
@@ -90,7 +90,7 @@ async fn what_changes_something_is_told_with_who_asked_and_renewals_are_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_denied_or_hangs_up_is_told_of_too() {
+async fn audit_reports_denied_and_abandoned_requests() {
     let (_solo, service) = leader();
     let (root_id, key) = first_of(&service).await;
     let root = known(&service, &key);
@@ -137,7 +137,7 @@ async fn who_is_denied_or_hangs_up_is_told_of_too() {
     assert_eq!(reported.last(), Some(&format!("root/{root_id} acquire [deploy] unheard")));
 }
 
-/// An acquire of the usual lock without a wait.
+/// Builds an acquire of the default lock that does not wait.
 fn take_any(id: u128) -> RpcRequest {
     acquire(id, 0, None)
 }

@@ -1,4 +1,4 @@
-//! Commands that travel to the leader as one call, and requests that wait for company in a log entry.
+//! Batches of commands that are sent to the leader as one request.
 
 use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{AcquireMany, AcquireWithOptions};
@@ -7,7 +7,7 @@ use super::*;
 use crate::gateway::cancellation::acquiring_commands;
 
 #[tokio::test(start_paused = true)]
-async fn commands_that_may_be_repeated_are_proposed_together_again_after_a_lost_answer() {
+async fn idempotent_batch_is_retried_after_lost_response() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
     let RpcRequest::Propose(first) = acquire(101, 0, Some(5)) else { panic!("a command") };
     let call = RpcRequest::ProposeAll(vec![first, Command::Renew { lease_id: LeaseId(101) }]);
@@ -17,7 +17,7 @@ async fn commands_that_may_be_repeated_are_proposed_together_again_after_a_lost_
 }
 
 #[test]
-fn commands_travel_together_only_to_a_node_that_reads_each_of_them() {
+fn batch_requires_highest_level_of_its_commands() {
     let renew = Command::Renew { lease_id: LeaseId(1) };
     let RpcRequest::Propose(Command::Acquire(one)) = acquire(101, 0, Some(5)) else {
         panic!("a command")
@@ -40,7 +40,7 @@ fn commands_travel_together_only_to_a_node_that_reads_each_of_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_new_request_for_a_held_lock_finds_a_queue() {
+async fn waiters_ahead_is_reported_only_for_new_request_on_held_lock() {
     let (node, service) = leader();
     let ahead = |id| {
         let RpcRequest::Propose(Command::Acquire(request)) = acquire(id, 60_000, None) else {
@@ -54,7 +54,7 @@ async fn only_a_new_request_for_a_held_lock_finds_a_queue() {
 }
 
 #[test]
-fn only_the_locks_that_may_be_held_count_after_a_client_left() {
+fn only_possible_grants_in_batch_count_as_undelivered() {
     let commands =
         [acquire(101, 0, None), acquire(102, 0, None), RpcRequest::Propose(release(103))];
     let commands = commands.map(|call| match call {

@@ -1,4 +1,4 @@
-//! Requests that are cancelled while their calls wait for a leader, or while the leader has them.
+//! Requests that are cancelled while they wait for a leader or are in flight.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -36,7 +36,7 @@ pub(super) fn is_held(node: &SingleNode) -> bool {
     node.with_machine(|machine| machine.lock(&name(), 0, 0).holder_count > 0)
 }
 
-/// Makes a call without a leader, whose client hangs up before the next one leads.
+/// Sends a request while there is no leader, and cancels it before the election ends.
 pub(super) async fn cancel_during_election(
     node: &SingleNode,
     service: &Service<SingleNode>,
@@ -55,7 +55,7 @@ pub(super) async fn cancel_during_election(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_left_before_an_election_ended_gets_no_lock() {
+async fn acquire_cancelled_during_election_is_not_sent() {
     let (node, service) = leader();
     for call in [
         acquire(101, 0, None),
@@ -71,7 +71,7 @@ async fn a_client_that_left_before_an_election_ended_gets_no_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_given_back_after_its_client_left_unless_a_later_holder_could_lose_it() {
+async fn cancelled_release_is_sent_unless_it_could_hit_later_holder() {
     let (node, service) = leader();
     let delete = |expect| step(expect, Mutation::Release);
     granted(&service, acquire(101, 0, None)).await;
@@ -92,9 +92,9 @@ async fn a_lock_is_given_back_after_its_client_left_unless_a_later_holder_could_
     assert!(!is_held(&node));
 }
 
-/// The leader grants a lock, and its answer is lost together with the client.
+/// The leader grants a lock, the response is lost, and the client disconnects.
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_only_the_lost_answer_names_is_given_back_and_any_other_is_counted() {
+async fn undelivered_grant_is_released_or_counted() {
     for (call, is_released) in [
         (acquire(101, 0, None), true),
         (acquire(101, 0, Some(5)), false),
@@ -117,7 +117,7 @@ async fn a_lock_that_only_the_lost_answer_names_is_given_back_and_any_other_is_c
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_is_dropped_while_the_leader_has_it_is_counted() {
+async fn acquire_dropped_in_flight_is_counted_as_undelivered() {
     let pair = follower_of(&[ForwardFailure::Hangs]);
     let unread = Arc::new(UnreadGrants::default());
     let (follower, observer) = (Arc::clone(&pair.follower), Arc::clone(&unread));
@@ -129,7 +129,7 @@ async fn a_call_that_is_dropped_while_the_leader_has_it_is_counted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_call_for_a_lock_begins_behind_one_that_took_all_its_time() {
+async fn series_fails_fast_after_first_missed_deadline() {
     let (node, service) = leader();
     let timeout = Duration::from_secs(2);
     let mut request = RequestContext::default().within(timeout);

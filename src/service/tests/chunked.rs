@@ -1,11 +1,11 @@
-//! Calls that need more than one command of the log, or more than one look at the state.
+//! Requests that take multiple commands or multiple chunks of a read.
 
 use oarlock_core::ids::Token;
 use oarlock_core::query::recent_grants::HistoryScope;
 
 use super::*;
 
-/// A reader of the one lock, or the holder of a lock of its own.
+/// Builds an acquire of `lock` in the given mode.
 fn taken(id: u128, lock: &LockName, mode: Mode) -> Command {
     let RpcRequest::Propose(Command::Acquire(mut acquire)) = acquire_for(60_000, id, 0, None)
     else {
@@ -16,7 +16,7 @@ fn taken(id: u128, lock: &LockName, mode: Mode) -> Command {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_force_release_of_all_ends_every_grant_that_was_there() {
+async fn force_release_of_all_ends_every_existing_grant() {
     let (node, service) = leader();
     for id in 0..700 {
         node.apply(taken(id, &name(), Mode::Shared)).expect("it is applied");
@@ -42,13 +42,13 @@ async fn a_force_release_of_all_ends_every_grant_that_was_there() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_question_that_looks_at_every_lock_lets_others_work_in_between() {
+async fn scan_of_all_locks_yields_between_chunks() {
     let (node, service) = leader();
     let own = |id: u128| LockName::new(&format!("own/{id}")).expect("a name");
     for id in 0..40_000 {
         node.apply(taken(id, &own(id), Mode::Exclusive)).expect("it is applied");
     }
-    // Its grant is in the history from now on.
+    // Moves the first grant into the history.
     node.apply(release(0)).expect("it is applied");
     let started = Instant::now();
     let submit = async |query| {
@@ -77,7 +77,7 @@ async fn a_question_that_looks_at_every_lock_lets_others_work_in_between() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_newest_grants_of_many_locks_are_bounded_and_let_others_work_in_between() {
+async fn recent_grants_are_bounded_and_read_in_chunks() {
     let (node, service) = leader();
     let own = |id: u128| LockName::new(&format!("own/{}", id % 3)).expect("a name");
     for id in 0..10_300 {

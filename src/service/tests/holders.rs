@@ -1,4 +1,4 @@
-//! Calls of named holders that lose their answer, their client or their leader.
+//! Requests of named holders under lost responses, disconnects and leader changes.
 
 use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{AcquireMany, AcquireWithOptions, Claim, LEVEL_OF_TERMS};
@@ -9,7 +9,7 @@ use oarlock_core::named::{
 };
 
 use super::cancellation::{cancel_during_election, is_held};
-use super::queued_failures::Scripted;
+use super::queued_failures::ScriptedLeader;
 use super::*;
 use crate::request::Cancellation;
 
@@ -19,7 +19,7 @@ fn holder() -> HolderId {
     Caller::default().holder(HolderName::new("run 17").expect("a name"))
 }
 
-/// A request of the holder without a request id.
+/// Builds an acquire for the holder, without a request id.
 fn acquire_as(lease_id: u128, kind: LeaseKind) -> RpcRequest {
     let claim = Claim {
         lease_id: LeaseId(lease_id),
@@ -59,7 +59,7 @@ fn lease_count(node: &SingleNode) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_kept_acquire_whose_answer_is_lost_is_repeated_and_holds_once() {
+async fn persistent_acquire_is_retried_and_granted_once() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
     let follower = Arc::clone(&pair.follower);
     let local = Service::new(follower, Arc::new(NoopObserver), counting_ids(), Options::default());
@@ -70,9 +70,9 @@ async fn a_kept_acquire_whose_answer_is_lost_is_repeated_and_holds_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cancelled_request_gives_back_its_inside_lease_and_never_a_kept_one() {
+async fn cancellation_releases_command_scoped_but_not_persistent_lease() {
     for kind in [KEPT, LeaseKind::Inside] {
-        // The second request has the lease id of the first, as a repeat within a node does.
+        // Also covers a second request with the same lease id, as in a retry by the gateway.
         for lease_id in if kind == KEPT { [101, 102] } else { [102, 103] } {
             let pair = follower_of(&[ForwardFailure::BrokenAfter]);
             let RpcRequest::Propose(earlier) = acquire_as(101, KEPT) else { unreachable!() };
@@ -117,7 +117,7 @@ async fn release_by_name_without_request_id_is_not_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_by_name_is_not_sent_after_its_client_left() {
+async fn release_by_name_is_not_sent_after_cancellation() {
     let (node, service) = leader();
     service.call_as(&RequestContext::default(), acquire_as(101, KEPT)).await.expect("a grant");
     assert_eq!(
@@ -128,7 +128,7 @@ async fn a_release_by_name_is_not_sent_after_its_client_left() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_call_of_a_holder_is_served_until_all_members_know_holders() {
+async fn holder_requests_are_rejected_below_their_feature_level() {
     let (replicator, service) = ScriptedLeader::new(Vec::new());
     replicator.level.store(LEVEL_OF_TERMS, Ordering::Relaxed);
     let reads = [Query::Holder(holder()), Query::FreezesOf(name())].map(RpcRequest::Read);

@@ -1,4 +1,4 @@
-//! Removals of members that a leader completes for an earlier one.
+//! Membership changes, including removals that a new leader has to finish.
 
 use oarlock_core::command::RecordPrecondition;
 use oarlock_core::ids::{RecordKey, RecordValue};
@@ -20,7 +20,7 @@ fn is_there(service: &Service<SingleNode>, under: &str) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_removal_that_lost_its_leader_before_its_record_is_recorded_by_the_next() {
+async fn new_leader_finishes_interrupted_removal() {
     let (_solo, service) = leader();
     for under in ["leaving/1", "leaving/4", "invite/4"] {
         put(&service, under).await;
@@ -32,12 +32,12 @@ async fn a_removal_that_lost_its_leader_before_its_record_is_recorded_by_the_nex
     };
     tokio::time::timeout(Duration::from_mins(1), recorded).await.expect("in time");
     assert!(is_there(&service, "removed/4") && !is_there(&service, "invite/4"));
-    // This one is still a member: its removal was refused or has not happened yet.
+    // Node 1 is still a member: its removal was rejected or has not happened yet.
     assert!(is_there(&service, "leaving/1") && !is_there(&service, "removed/1"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn that_a_member_leaves_is_noted_before_the_change_is_asked_for() {
+async fn leaving_record_is_written_before_membership_change() {
     for call in [
         MembershipRequest::Remove { node_id: 1, force: false },
         MembershipRequest::Replace { old: 1, new: 2 },
@@ -45,7 +45,7 @@ async fn that_a_member_leaves_is_noted_before_the_change_is_asked_for() {
         let (_solo, service) = leader();
         let reply =
             service.call(RpcRequest::Members(call), REQUEST_DEADLINE).await.expect("answered");
-        // The change is refused, and its record stays, because another change may be in progress.
+        // The change is rejected, but the record stays, because another removal may be in progress.
         let rejected = matches!(reply.body, ResponseBody::Members(MembershipResponse::Rejected(_)));
         assert!(rejected, "{:?}", reply.body);
         assert!(is_there(&service, "leaving/1") && !is_there(&service, "removed/1"));
@@ -58,7 +58,7 @@ async fn that_a_member_leaves_is_noted_before_the_change_is_asked_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_machine_with_a_misleading_address_is_refused_and_may_ask_again() {
+async fn join_with_unsafe_address_is_rejected_and_can_be_retried() {
     let (_solo, service) = leader();
     let submit = async |call| {
         let reply =
@@ -85,7 +85,7 @@ async fn a_machine_with_a_misleading_address_is_refused_and_may_ask_again() {
         let address = MembershipError::Address(inside.to_owned());
         assert_eq!(rejected, MembershipResponse::Rejected(address));
     }
-    // The refusal does not use up the join token.
+    // The rejection does not consume the join token.
     let joined = submit(join(102, good, "node-2:7400")).await;
     assert!(matches!(joined, MembershipResponse::Joined(_)), "{joined:?}");
 }

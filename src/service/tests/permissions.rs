@@ -1,5 +1,5 @@
-//! Access control on a follower and its leader: the leader decides, and a node uses new credentials
-//! as soon as it has applied them.
+//! Authorization on a follower and its leader. The leader has the final decision, and a node uses
+//! new credentials as soon as it has applied them.
 
 use std::sync::atomic::Ordering;
 
@@ -28,7 +28,8 @@ pub(super) fn new_credential(rights: &[&str], ttl_ms: Option<u64>) -> NewCredent
     }
 }
 
-/// Creates the administrator, and a token with those rights. Returns its id and its text.
+/// Creates the administrator and a token with these permissions. Returns the administrator, and the
+/// token's id and text.
 pub(super) async fn enable_auth<R: Replicator>(
     service: &Service<R>,
     rights: &[&str],
@@ -48,7 +49,7 @@ pub(super) async fn enable_auth<R: Replicator>(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_decides_again_what_a_follower_let_in() {
+async fn leader_reauthorizes_forwarded_request() {
     let pair = follower_of(&[]);
     let (admin, id, token_text) = enable_auth(&pair.leader, &["acquire:deploy"]).await;
     // The follower has not applied any credential, and accepts every caller.
@@ -81,7 +82,7 @@ async fn a_leader_decides_again_what_a_follower_let_in() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_member_gets_a_right_that_it_does_not_know() {
+async fn backup_permission_is_rejected_below_its_feature_level() {
     let (replicator, service) = ScriptedLeader::new(vec![]);
     replicator.level.store(4, Ordering::Relaxed);
     let (admin, ..) = enable_auth(&service, &["acquire"]).await;
@@ -93,7 +94,7 @@ async fn no_member_gets_a_right_that_it_does_not_know() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_forwarded_carries_the_name_of_its_caller() {
+async fn forwarded_request_carries_credential_id() {
     let pair = follower_of(&[]);
     let (_, id, token_text) = enable_auth(&pair.leader, &["acquire"]).await;
     // The follower applies the same log.
@@ -125,7 +126,7 @@ async fn what_is_forwarded_carries_the_name_of_its_caller() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_credential_ends_by_the_lease_clock_at_both_ends() {
+async fn credential_expires_on_gateway_and_leader() {
     let (node, service) = leader();
     let (admin, _, _) = enable_auth(&service, &["inspect"]).await;
     let created = service
@@ -150,7 +151,7 @@ async fn a_credential_ends_by_the_lease_clock_at_both_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_two_revocations_at_once_one_finds_the_last_administrator() {
+async fn concurrent_revocations_keep_last_administrator() {
     let slow = || Some(Failure::Delayed(Duration::from_secs(1)));
     let (_replicator, service) =
         ScriptedLeader::new(vec![None, None, slow(), slow(), slow(), slow()]);
@@ -171,7 +172,7 @@ async fn of_two_revocations_at_once_one_finds_the_last_administrator() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_asks_again_who_calls() {
+async fn request_is_reauthorized_after_waiting_for_leader() {
     let (node, service) = leader();
     node.set_leadership(Leadership::default());
     let call = start(&service, acquire(7, 0, None));
@@ -186,7 +187,7 @@ async fn a_leader_asks_again_who_calls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_of_the_configuration_opens_when_no_other_does_and_every_use_is_told() {
+async fn break_glass_token_grants_access_and_is_audited() {
     let pair = follower_of(&[]);
     let (_admin, _, _) = enable_auth(&pair.leader, &["inspect"]).await;
     let spare = AccessToken::new(1, 77);
@@ -229,7 +230,7 @@ async fn a_key_of_the_configuration_opens_when_no_other_does_and_every_use_is_to
 }
 
 #[tokio::test(start_paused = true)]
-async fn time_passes_in_the_log_of_an_idle_cluster_while_a_token_may_run_out() {
+async fn idle_leader_advances_clock_while_token_can_expire() {
     let (node, service) = leader();
     let (admin, _, _) = enable_auth(&service, &["inspect"]).await;
     sleep(Duration::from_mins(10)).await;
@@ -242,10 +243,10 @@ async fn time_passes_in_the_log_of_an_idle_cluster_while_a_token_may_run_out() {
     let (_, key) = created(3_600_000).await.expect("an answer").expect("made");
     let token_text = key.expect("a key").to_text();
     let started = applied();
-    // A change of leaders loses the time since the last log entry.
+    // A leader change loses the time since the last log entry.
     sleep(Duration::from_mins(30)).await;
     assert!(applied() >= started.plus_ms(28 * 60_000), "{:?}", applied());
-    // A follower knows only the time of the last log entry.
+    // A follower has only the time of the last log entry.
     sleep(Duration::from_millis(30 * 60_000 + 100)).await;
     assert!(applied() >= started.plus_ms(3_600_000), "{:?}", applied());
     assert!(
@@ -257,7 +258,7 @@ async fn time_passes_in_the_log_of_an_idle_cluster_while_a_token_may_run_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_without_force_leaves_plans_for_those_who_have_it() {
+async fn schedule_capacity_is_reserved_for_force_permission() {
     let (_solo, service) = leader();
     let (admin, _, token_text) = enable_auth(&service, &["acquire"]).await;
     let one = service

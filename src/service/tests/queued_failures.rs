@@ -1,4 +1,4 @@
-//! Calls that end or fail while their request stands in the queue of a lock.
+//! Requests that fail or disconnect while they are queued for a lock.
 
 use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -12,15 +12,15 @@ use super::*;
 
 type Hook = Box<dyn Fn(&Command) + Send + Sync>;
 
-/// A leader that rejects, delays or loses proposals as scripted, and applies the others.
+/// A leader that rejects, delays or drops proposals as scripted, and applies all others.
 pub(super) struct ScriptedLeader {
     node: Arc<SingleNode>,
-    /// One for each proposal; `None` applies it.
+    /// One entry per proposal. `None` applies the proposal normally.
     script: Mutex<VecDeque<Option<Failure>>>,
     on_detached: Mutex<Option<Hook>>,
     detached: Mutex<Vec<Command>>,
     advances: Mutex<Advances>,
-    /// The level that all members know.
+    /// The cluster's feature level.
     pub(super) level: AtomicU16,
 }
 
@@ -35,7 +35,7 @@ struct Advances {
 pub(super) enum Failure {
     Fails(ProposeError),
     Hangs,
-    /// Applies the proposal and answers after this time.
+    /// Applies the proposal immediately, and responds after this delay.
     Late(Duration),
     /// Applies the proposal after this time.
     Delayed(Duration),
@@ -53,7 +53,7 @@ impl ScriptedLeader {
         (replicator, service)
     }
 
-    /// A service without a task that expires leases.
+    /// Creates a service without the expiry task.
     fn without_expiry(
         script: Vec<Option<Failure>>,
         options: Options,
@@ -95,7 +95,7 @@ impl ScriptedLeader {
         self.node.propose(Command::Advance).await
     }
 
-    /// The scripted result of the next proposal.
+    /// Appends a failure to the script.
     pub(super) fn then(&self, failure: Failure) {
         self.script.lock().unwrap_or_else(PoisonError::into_inner).push_back(Some(failure));
     }
@@ -196,9 +196,9 @@ impl Replicator for ScriptedLeader {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_stands_in_the_queue_is_never_answered_as_not_done() {
+async fn queued_request_is_never_reported_as_not_applied() {
     let rejected = Failure::Fails(ProposeError::NotDone("too many commands wait"));
-    // The holder, the waiter, its repeat, and the attach of the repeat, which is rejected.
+    // The proposals: the holder, the waiter, its retry, and the retry's attach, which fails.
     let (replicator, service) = ScriptedLeader::new(vec![None, None, None, Some(rejected)]);
     granted(&service, acquire(101, 0, None)).await;
     let _first = start(&service, acquire(102, 60_000, Some(7)));
@@ -209,7 +209,7 @@ async fn what_stands_in_the_queue_is_never_answered_as_not_done() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeat_that_finds_no_seat_denies_nothing_that_stands() {
+async fn retry_at_waiter_limit_does_not_dequeue_original() {
     let options = Options { waiting_calls_max: 2, ..Options::default() };
     let (replicator, service) = ScriptedLeader::with(vec![], options);
     granted(&service, acquire(101, 0, None)).await;
@@ -219,8 +219,8 @@ async fn a_repeat_that_finds_no_seat_denies_nothing_that_stands() {
     settle().await;
     let _other = start(&service, acquire(103, 60_000, None));
     settle().await;
-    // The repeat has the last place until it learns its first lease id. Then that place is free for
-    // it.
+    // The retry takes the last waiter slot, and reuses it when it switches to the original lease
+    // id.
     let retry = start(&service, acquire(104, 60_000, Some(7)));
     settle().await;
     assert!(!retry.is_finished(), "its own seat is free by then");
@@ -230,12 +230,12 @@ async fn a_repeat_that_finds_no_seat_denies_nothing_that_stands() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_detach_has_not_the_last_word_over_a_new_connection() {
+async fn detach_does_not_override_concurrent_attach() {
     let (replicator, service) = ScriptedLeader::new(vec![]);
     granted(&service, acquire(101, 0, None)).await;
     let first = start(&service, acquire(102, 60_000, Some(7)));
     settle().await;
-    // Another connection registers just when the end of the first one is reported.
+    // A second connection registers at the moment when the first is detached.
     let again = Arc::clone(&service);
     let again: Hook = Box::new(move |command| {
         if matches!(command, Command::Detach { .. }) {
@@ -258,8 +258,8 @@ async fn a_detach_has_not_the_last_word_over_a_new_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeat_dropped_in_flight_leaves_the_grace_running() {
-    // The holder, the waiter, its repeat, and the attach of the repeat, which is never answered.
+async fn retry_dropped_in_flight_leaves_grace_period_running() {
+    // The proposals: the holder, the waiter, its retry, and the retry's attach, which hangs.
     let (replicator, service) = ScriptedLeader::new(vec![None, None, None, Some(Failure::Hangs)]);
     granted(&service, acquire(101, 0, None)).await;
     let first = start(&service, acquire(102, 60_000, Some(7)));
@@ -274,7 +274,7 @@ async fn a_repeat_dropped_in_flight_leaves_the_grace_running() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_leader_a_long_wait_is_no_reason_to_hang() {
+async fn long_wait_without_leader_fails_at_default_deadline() {
     let pair = follower_of(&[]);
     pair.follower.local.set_leadership(Leadership::default());
     let started = Instant::now();
@@ -284,7 +284,7 @@ async fn without_a_leader_a_long_wait_is_no_reason_to_hang() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeat_by_the_node_itself_does_not_prolong_the_wait() {
+async fn gateway_retry_does_not_extend_wait() {
     let pair = follower_of(&[]);
     granted(&pair.local, acquire(101, 0, None)).await;
     let started = Instant::now();
@@ -302,7 +302,7 @@ async fn a_repeat_by_the_node_itself_does_not_prolong_the_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_grant_that_comes_too_late_is_over_in_the_log_before_anybody_is_told() {
+async fn late_grant_is_expired_in_log_before_response() {
     let late = Failure::Late(Duration::from_mins(2));
     let (replicator, service) =
         ScriptedLeader::without_expiry(vec![Some(late)], Options::default());
@@ -316,13 +316,13 @@ async fn a_grant_that_comes_too_late_is_over_in_the_log_before_anybody_is_told()
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_answers_that_come_too_late_wait_for_one_end_after_the_other() {
+async fn late_grants_share_sequential_advance_proposals() {
     let count = EXPIRIES_PER_ADVANCE_MAX + 36;
     let late = || Some(Failure::Late(Duration::from_secs(1)));
     let script = (0..count).map(|_| late()).collect();
     let (replicator, service) = ScriptedLeader::without_expiry(script, Options::default());
     let acquire_own = |id: usize| {
-        // The lease has ended when the call is answered, which is within the deadline.
+        // The response arrives after the lease's TTL, but before the request's deadline.
         let RpcRequest::Propose(Command::Acquire(mut acquire)) =
             acquire_for(100, id as u128, 0, None)
         else {

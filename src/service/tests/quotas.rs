@@ -1,4 +1,4 @@
-//! Quotas of locks and sessions, which hold for each credential of the cluster.
+//! Cluster-wide quotas on the locks and sessions of a credential.
 
 use std::sync::atomic::Ordering;
 
@@ -34,7 +34,7 @@ async fn credential<R: Replicator>(service: &Service<R>, wanted: NewCredential) 
         .0
 }
 
-/// An acquire of that lock.
+/// Changes the lock of an acquire.
 fn on(name: &str, call: RpcRequest) -> RpcRequest {
     let RpcRequest::Propose(Command::Acquire(mut acquire)) = call else { panic!("an acquire") };
     acquire.name = LockName::new(name).expect("a name");
@@ -68,7 +68,7 @@ fn is_over(result: &Result<RpcResponse, ServiceError>) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_credential_holds_no_more_locks_and_sessions_than_its_quota() {
+async fn quota_limits_locks_and_sessions() {
     let (_solo, service) = leader();
     let one = credential(&service, bounded(Some(2), Some(1))).await;
     let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
@@ -77,7 +77,7 @@ async fn a_credential_holds_no_more_locks_and_sessions_than_its_quota() {
     assert!(is_over(&rejected), "{rejected:?}");
     let reported = rejected.expect_err("refused");
     assert!(reported.is_not_done() && reported.to_string().contains("2 locks"), "{reported}");
-    // A repeat creates nothing, and must not report that nothing was done.
+    // A retry creates nothing, and must not be reported as not applied.
     let retry = on("lock-1", take(8, Some(91)));
     let retry = by(retry).await.expect("answered by the first one's lease");
     let ResponseBody::Outcome(Outcome::Granted(grant)) = retry.body else { panic!("{retry:?}") };
@@ -99,7 +99,7 @@ async fn a_credential_holds_no_more_locks_and_sessions_than_its_quota() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_leader_knows_what_each_credential_has() {
+async fn quota_usage_survives_leader_change() {
     let (node, service) = leader();
     let one = credential(&service, bounded(Some(3), Some(1))).await;
     let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
@@ -111,7 +111,7 @@ async fn a_new_leader_knows_what_each_credential_has() {
     assert!(by(under(71, take(2, None))).await.is_ok(), "what was refused is not there");
     assert!(by(under(71, take(3, None))).await.is_ok());
 
-    // Another service on the same state stands for a new leader.
+    // A second service on the same state simulates a new leader.
     let options = Options::default();
     let next = Service::new(Arc::clone(&node), Arc::new(NoopObserver), counting_ids(), options);
     let by = async |call| next.call_of_peer(Some(one.clone()), call).await;
@@ -123,7 +123,7 @@ async fn a_new_leader_knows_what_each_credential_has() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn commands_that_come_together_count_one_by_one() {
+async fn batched_commands_are_charged_individually() {
     let (_solo, service) = leader();
     let one = credential(&service, bounded(Some(2), None)).await;
     let commands = [1, 2, 3].map(|id| {
@@ -138,12 +138,13 @@ async fn commands_that_come_together_count_one_by_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_above_its_quota_costs_no_log_entry() {
+async fn request_over_quota_creates_no_log_entry() {
     let (node, service) = leader();
     let one = credential(&service, bounded(Some(1), None)).await;
     let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
     assert!(by(take(1, None)).await.is_ok());
-    // Each entry moves the clock of the state. The leader itself makes one entry now, and the next in a second.
+    // Every entry advances the state machine's clock. The leader proposes an `Advance` now, and the
+    // next one in a second.
     let clock = || node.with_machine(Machine::now);
     tokio::time::advance(Duration::from_secs(1)).await;
     let before = clock();
@@ -162,7 +163,7 @@ async fn a_client_above_its_quota_costs_no_log_entry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeat_without_a_request_id_does_not_count_twice() {
+async fn retry_without_request_id_is_charged_once() {
     let (_solo, service) = leader();
     let one = credential(&service, bounded(None, Some(1))).await;
     let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
@@ -173,7 +174,7 @@ async fn a_repeat_without_a_request_id_does_not_count_twice() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeat_that_comes_before_its_first_was_applied_counts_once() {
+async fn retry_that_overtakes_original_is_charged_once() {
     let (replicator, service) = ScriptedLeader::new(Vec::new());
     let one = credential(&service, bounded(Some(1), None)).await;
     let by = async |call| ReplicationCallbacks::call(&*service, Some(one.clone()), call).await;
@@ -185,13 +186,13 @@ async fn a_repeat_that_comes_before_its_first_was_applied_counts_once() {
     assert!(is_over(&by(take(3, None)).await), "one lock is held");
     assert!(by(RpcRequest::Propose(release(2))).await.is_ok());
 
-    // The client of the first call closed the connection, and the outcome is unknown.
+    // The first client disconnects, so the outcome of its request is unknown.
     replicator.then(Failure::Hangs);
     let disconnected = tokio::time::timeout(second, by(take(5, Some(92)))).await;
     assert!(disconnected.is_err());
     assert!(by(on("lock-5", take(6, Some(92)))).await.is_ok());
     assert!(is_over(&by(take(7, None)).await));
-    // A request whose calls are all rejected does not count.
+    // A request is not charged if all of its attempts fail.
     assert!(by(RpcRequest::Propose(release(6))).await.is_ok());
     let busy = || Failure::Fails(ProposeError::NotDone("busy"));
     replicator.then(busy());
@@ -202,7 +203,7 @@ async fn a_repeat_that_comes_before_its_first_was_applied_counts_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_hung_up_before_its_refusal_does_not_count() {
+async fn abandoned_unapplied_request_is_not_charged() {
     let (replicator, service) = ScriptedLeader::new(Vec::new());
     let one = credential(&service, bounded(Some(1), None)).await;
     let by = async |call| ReplicationCallbacks::call(&*service, Some(one.clone()), call).await;
@@ -214,7 +215,7 @@ async fn a_call_that_hung_up_before_its_refusal_does_not_count() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn quotas_do_not_apply_until_all_members_know_them() {
+async fn quotas_are_not_enforced_below_their_feature_level() {
     let (replicator, service) = ScriptedLeader::new(Vec::new());
     let one = credential(&service, bounded(Some(1), None)).await;
     let by = async |call| ReplicationCallbacks::call(&*service, Some(one.clone()), call).await;

@@ -1,4 +1,4 @@
-//! Records whose time is over stop no cluster.
+//! Garbage collection of expired records, which must never fill the record table.
 
 use oarlock_core::command::RecordPrecondition;
 use oarlock_core::ids::{RecordKey, RecordValue};
@@ -22,7 +22,7 @@ fn put(node: &SingleNode, key: &str, text: &str) {
     assert!(matches!(put, Ok(Outcome::RecordPut(_))), "{put:?}");
 }
 
-/// Writes credentials as an earlier release left them.
+/// Writes credential records directly, as an older release would have left them.
 fn put_credentials(node: &SingleNode, count: usize, expires_at: Option<LeaseTime>) {
     for number in 0..count {
         let id = format!("ffff{number:012x}");
@@ -35,9 +35,9 @@ fn put_credentials(node: &SingleNode, count: usize, expires_at: Option<LeaseTime
     }
 }
 
-/// Writes invitations for the ids from 2 on.
+/// Writes invitations for consecutive node ids, starting at 2.
 fn put_invitations(node: &SingleNode, count: usize, expires_at: LeaseTime) {
-    let text = format!("1 {} {} -", "00".retry(32), expires_at.0);
+    let text = format!("1 {} {} -", "00".repeat(32), expires_at.0);
     (2..count + 2).for_each(|id| put(node, &format!("invite/{id}"), &text));
 }
 
@@ -51,7 +51,7 @@ async fn invite(service: &Service<SingleNode>) -> Result<ResponseBody, ServiceEr
 }
 
 #[tokio::test(start_paused = true)]
-async fn expired_tokens_make_room_at_once_and_valid_ones_do_not() {
+async fn only_expired_tokens_are_evicted_for_new_token() {
     let (node, service) = leader();
     let (admin, ..) = enable_auth(&service, &["inspect"]).await;
     let admin = RequestContext::new(admin);
@@ -66,7 +66,7 @@ async fn expired_tokens_make_room_at_once_and_valid_ones_do_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_expired_token_stays_and_keeps_the_cluster_closed() {
+async fn last_expired_token_is_retained_to_keep_auth_enabled() {
     let (node, service) = leader();
     put_credentials(&node, 3, Some(LeaseTime(5)));
     sleep(Duration::from_mins(1)).await;
@@ -81,7 +81,7 @@ async fn the_last_expired_token_stays_and_keeps_the_cluster_closed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_certificate_whose_rights_expired_gets_new_ones() {
+async fn expired_certificate_credential_can_be_recreated() {
     let (_solo, service) = leader();
     let admin = RequestContext::new(enable_auth(&service, &["inspect"]).await.0);
     let rights =
@@ -95,11 +95,11 @@ async fn a_certificate_whose_rights_expired_gets_new_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_is_full_of_expired_invitations_goes_on() {
+async fn expired_invitations_are_evicted_from_full_record_table() {
     let (node, service) = leader();
     settle().await;
-    // This one is of a member.
-    put(&node, "invite/1", &format!("1 {} 0 {:032x}", "00".retry(32), 1));
+    // This invitation belongs to a current member.
+    put(&node, "invite/1", &format!("1 {} 0 {:032x}", "00".repeat(32), 1));
     put(&node, "member-id", "20000");
     put_invitations(&node, RECORDS_MAX - 2, LeaseTime(0));
     let remove = RpcRequest::Members(MembershipRequest::Remove { node_id: 15_000, force: false });
@@ -118,7 +118,7 @@ async fn a_cluster_that_is_full_of_expired_invitations_goes_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn valid_invitations_leave_room_for_other_records() {
+async fn valid_invitations_are_limited_below_record_capacity() {
     let (node, service) = leader();
     put(&node, "member-id", "20000");
     put_invitations(&node, 4_000, LeaseTime(u64::MAX));
@@ -127,7 +127,7 @@ async fn valid_invitations_leave_room_for_other_records() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_token_makes_a_node_read_no_older_one_again() {
+async fn new_token_does_not_reload_other_credentials() {
     let (node, service) = leader();
     let (admin, ..) = enable_auth(&service, &["inspect"]).await;
     put_credentials(&node, 300, None);
@@ -142,8 +142,8 @@ async fn a_new_token_makes_a_node_read_no_older_one_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_notices_a_deletion_that_came_without_an_outcome() {
-    // No service is attached, so changes arrive as with a snapshot.
+async fn credential_cache_detects_deletion_in_snapshot() {
+    // No service is attached, so changes produce no callbacks, as with a snapshot.
     let node = SingleNode::new();
     put_credentials(&node, 2, Some(LeaseTime(5)));
     let cache = CredentialCache::new(Arc::clone(&node), false);

@@ -1,15 +1,17 @@
-//! The addresses that a joining machine may announce. All members connect to them, so this rejects
-//! addresses that lead back to a member, to many machines, or to the metadata service of a cloud. A
-//! host name is accepted unresolved: it may change at any time, and TLS between peers verifies who
-//! answers.
+//! Validates the addresses that a joining node advertises.
+//!
+//! All members connect to these addresses, so a malicious one could direct them to a service on
+//! their own host, to a multicast group or to a cloud metadata endpoint. Such addresses are
+//! rejected. Host names are accepted without resolving them, since DNS can change at any time and
+//! peer TLS verifies the other side.
 
 use std::net::{IpAddr, Ipv4Addr};
 
-/// Limit of the DNS.
+/// Maximum length of a DNS name.
 const NAME_BYTES_MAX: usize = 253;
 
-/// Whether members must not connect to the address. `others` are the same addresses of the current
-/// members: a loopback address is accepted only if they have one too.
+/// Whether members must not connect to `address`. `others` are the corresponding addresses of the
+/// current members; a loopback address is accepted only if one of them is also on loopback.
 pub(super) fn is_unsafe_for_peers<'a>(
     address: &str,
     mut others: impl Iterator<Item = &'a str>,
@@ -29,7 +31,7 @@ enum Host<'a> {
     Ip(IpAddr),
 }
 
-/// The host of `host:port`, if both are there.
+/// Parses the host of `host:port`. Returns `None` if the port is missing or invalid.
 fn host_of(address: &str) -> Option<Host<'_>> {
     let (host, port) = address.rsplit_once(':')?;
     let is_number = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
@@ -44,7 +46,7 @@ fn host_of(address: &str) -> Option<Host<'_>> {
 
 fn is_unsafe(ip: IpAddr) -> bool {
     let is_link_local = match ip {
-        // Includes 169.254.169.254, where clouds serve the credentials of a machine.
+        // Includes 169.254.169.254, where clouds serve instance credentials.
         IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
@@ -86,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_points_inside_is_no_address_of_a_member() {
+    fn unsafe_or_malformed_peer_address_is_rejected() {
         for invalid in [
             "0.0.0.0:7401",
             "[::]:7401",
@@ -127,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_cluster_on_the_loopback_takes_more_there() {
+    fn loopback_address_is_accepted_only_in_loopback_cluster() {
         for own in [
             "127.0.0.1:7431",
             "127.9.9.9:7431",

@@ -1,4 +1,4 @@
-//! Members that move: the leader changes their addresses. `Service::announce_addresses` has their side.
+//! Updates the addresses of a member. `Service::advertise_addresses` sends the request.
 
 use super::unsafe_address;
 use crate::leader::LeaderService;
@@ -10,7 +10,7 @@ use crate::rpc::messages::{
 };
 
 impl<R: Replicator> LeaderService<R> {
-    /// Has this leader look for a member that moved at its new address.
+    /// Makes the replicator try a member's new address, before the change is committed.
     pub(super) fn expect_moved_member(&self, join: &JoinRequest) {
         let status = self.replicator.status();
         if join.token.secret == NO_SECRET
@@ -21,8 +21,7 @@ impl<R: Replicator> LeaderService<R> {
         }
     }
 
-    /// Changes the addresses of a member, as leader. The rules for the addresses of a joining
-    /// machine hold here, too.
+    /// Commits a member's new addresses. They are validated like those of a joining node.
     pub(super) async fn move_member(
         &self,
         join: JoinRequest,
@@ -53,7 +52,7 @@ impl<R: Replicator> LeaderService<R> {
     }
 }
 
-/// The member that sends the request, as the membership has it; `None` if it is none.
+/// Returns the member that sent the request, or `None` if the sender is not a member.
 fn find_member(join: &JoinRequest, status: &ClusterStatus) -> Option<KnownMember> {
     let is_same = |it: &KnownMember| {
         it.node_id == join.token.node_id

@@ -1,5 +1,4 @@
-//! The decision whether a machine may join, from its invitation, the token that it showed and the
-//! lease clock.
+//! Validates a join token against its stored invitation.
 
 use std::fmt;
 
@@ -9,8 +8,10 @@ use crate::auth::access_token::{Hash, same};
 use crate::auth::credential::{hash_of, hex};
 use crate::rpc::messages::{JoinToken, JoinTokenError};
 
-/// An invitation as the cluster stores it, under the id of the new member. The text has a version,
-/// the hash, the expiry in lease time, and the instance that used the invitation or `-`.
+/// An invitation, stored under the id of the new member.
+///
+/// The persisted text has four space-separated fields: the version, the secret's hash, the expiry
+/// in lease time, and the id of the instance that used the invitation or `-`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Invitation {
     pub(super) hash: Hash,
@@ -31,7 +32,7 @@ impl fmt::Display for Invitation {
 }
 
 impl Invitation {
-    /// `None` for an invalid text or another version.
+    /// Returns `None` if the text is malformed or has an unknown version.
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let parts: Vec<&str> = std::str::from_utf8(bytes).ok()?.split(' ').collect();
         let [VERSION, hash, expires_at, instance_id] = parts[..] else { return None };
@@ -44,21 +45,23 @@ impl Invitation {
     }
 }
 
-/// What decides whether a machine may join.
+/// The cluster state against which a join token is validated.
 pub(super) struct JoinCheck {
     pub(super) cluster_id: u128,
     pub(super) invitation: Option<Invitation>,
     pub(super) removed: bool,
-    /// Whether the node of the token votes already.
+    /// Whether the token's node is already a voter.
     pub(super) votes: bool,
     pub(super) now: LeaseTime,
 }
 
 impl JoinCheck {
-    /// Accepts or rejects a join token. Returns the invitation bound to that instance, which the
-    /// caller must store before the machine joins; `None` if it is bound already. A bound
-    /// invitation does not expire, because its machine may have lost the reply and ask again. It
-    /// ends when the node becomes a voter: a voter that asks again has lost its log and its vote.
+    /// Validates a join token. Returns the invitation bound to this instance, which the caller must
+    /// store before adding the node, or `None` if it is already bound.
+    ///
+    /// A bound invitation does not expire, because its node may have lost the response and retry.
+    /// It becomes invalid when the node is promoted: a voter that tries to join again has lost its
+    /// log and its vote.
     pub(super) fn accept(
         &self,
         token: &JoinToken,
@@ -99,13 +102,13 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_whose_disk_went_back_is_not_let_in_by_its_old_token() {
+    fn voter_cannot_rejoin_with_old_token() {
         let voter = JoinCheck { votes: true, ..check(Some(5)) };
         assert_eq!(voter.accept(&TOKEN, 5), Err(JoinTokenError::Used));
     }
 
     #[test]
-    fn an_invitation_lets_in_one_instance_for_good() {
+    fn invitation_binds_to_one_instance() {
         let bound = check(None).accept(&TOKEN, 5).expect("it fits").expect("it is bound now");
         assert_eq!(bound.instance_id, Some(5));
         assert_eq!(bound.hash, TOKEN.secret.hash());
@@ -114,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invitation_ends_unless_it_was_used() {
+    fn invitation_expires_unless_used() {
         let late = |instance_id| JoinCheck { now: LeaseTime(1_000), ..check(instance_id) };
         assert_eq!(late(None).accept(&TOKEN, 5), Err(JoinTokenError::Expired));
         assert_eq!(late(Some(5)).accept(&TOKEN, 5), Ok(None), "its answer may have been lost");
@@ -122,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_of_another_cluster_or_with_another_secret_opens_nothing() {
+    fn token_with_wrong_cluster_or_secret_is_rejected() {
         let foreign = JoinToken { cluster_id: 8, ..TOKEN };
         assert_eq!(check(None).accept(&foreign, 5), Err(JoinTokenError::OtherCluster));
         for bit in 0..128 {
@@ -137,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_of_an_invitation_is_fixed() {
+    fn invitation_format_is_stable() {
         let hash = std::array::from_fn(|at| u8::try_from(at).expect("small"));
         let open = Invitation { hash, expires_at: LeaseTime(12), instance_id: None };
         let used = Invitation { instance_id: Some(1 << 100), ..open.clone() };

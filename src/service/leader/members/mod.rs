@@ -1,17 +1,27 @@
-//! Changes the members of a running cluster: invite, join, promote, remove and replace.
+//! Membership changes: invite, join, change of address, promote, remove and replace.
 //!
 //! ```text
-//!  invite          -> reserves an id that was never used, and creates a secret whose hash is in the log
-//!  join            -> checks cluster, secret and expiry; binds the token to one instance; adds a learner
-//!  move            -> checks that the instance is a member; changes its addresses
-//!  promote         -> checks that the learner has caught up; makes it a voter
-//!  remove, replace -> checks that a safe majority remains; removes the member for good
+//!  invite           reserves an unused node id, and stores the hash of a new secret
+//!  join             checks cluster, secret and expiry; binds the token to one instance;
+//!                   adds a learner
+//!  address change   checks that the instance is a member; updates its addresses
+//!  promote          checks that the learner has caught up; makes it a voter
+//!  remove, replace  checks that a quorum remains; removes the member permanently
 //! ```
-//! The leader decides and keeps its progress in records of the replicated state: `member-id` is the
-//! highest id ever used; `invite/<id>`; `leaving/<id>`, written before a member is removed;
-//! `removed/<id>`, written afterwards. Replication adds `started/<id>`. `leaving` and `removed` have the peer address of the member, where the
-//! leader still calls it. Records of the first releases have `1` instead. Each step may be repeated, so the next leader can complete
-//! what a lost one began. Replication checks what the majority allows.
+//!
+//! A change takes multiple log entries, and the leader can fail between them. Each step is
+//! therefore idempotent, and progress is stored in system records so that the next leader can
+//! finish:
+//!
+//! - `member-id`: the highest node id ever used.
+//! - `invite/<id>`: an invitation.
+//! - `leaving/<id>`: written before a member is removed.
+//! - `removed/<id>`: written after the removal.
+//! - `started/<id>`: the member's latest incarnation, written by the replicator.
+//!
+//! `leaving` and `removed` contain the member's peer address, at which the leader continues to
+//! contact it. Records from the first releases contain `1` instead. The quorum checks are done by
+//! the replicator.
 
 mod address;
 mod address_change;
@@ -38,27 +48,28 @@ use crate::rpc::messages::{
 const LEAVING: &str = "leaving/";
 const HIGHEST: &str = "member-id";
 
-/// How far a requested id may be above the next free one. Ids are never reused and must not run
-/// out.
+/// Maximum distance of a requested id from the next free id. Ids are never reused, so large gaps
+/// could exhaust them.
 const IDS_AHEAD_MAX: u64 = 1_000;
 
-/// Invitations of a cluster. With as many credentials as it may have, the records of members and plans still fit.
+/// Maximum number of invitations. Even with the maximum number of credentials, this leaves capacity
+/// for the records of members and scheduled freezes.
 const INVITATIONS_MAX: usize = 4_000;
 
-/// How often a leader looks for removals that an earlier leader did not complete.
+/// Interval at which the leader checks for removals that a previous leader left unfinished.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Concurrent invitations compete for the next id. An invitation fails after this many tries.
+/// Maximum attempts to reserve a node id when concurrent invitations compete for it.
 const INVITE_ATTEMPTS_MAX: u32 = 8;
 
 impl<R: Replicator> LeaderService<R> {
-    /// Answers a call about the members, as leader.
+    /// Executes a membership request on the leader.
     pub(super) async fn members(
         &self,
         call: MembershipRequest,
     ) -> Result<RpcResponse, ServiceError> {
-        // One change at a time, because each depends on the result of the last one. Invitations may
-        // run concurrently: they compare and set the record of the highest id.
+        // Changes run one at a time, because each depends on the previous result. Invitations may
+        // run concurrently, since they reserve their id with a compare-and-set.
         let guard = self.membership_mutex.try_lock();
         if guard.is_err() && !matches!(call, MembershipRequest::Invite { .. }) {
             let busy = ResponseBody::Members(MembershipResponse::Rejected(MembershipError::Busy));
@@ -67,7 +78,7 @@ impl<R: Replicator> LeaderService<R> {
         if let MembershipRequest::Join(join) = &call {
             self.expect_moved_member(join);
         }
-        // The decision must consider every change that was acknowledged before.
+        // The decision must be based on every acknowledged write.
         self.replicator.read_barrier().await?;
         let reply = match call {
             MembershipRequest::Invite { node_id, ttl_ms } => self.invite(node_id, ttl_ms).await?,
@@ -83,7 +94,7 @@ impl<R: Replicator> LeaderService<R> {
         Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Members(reply) })
     }
 
-    /// The join tokens that are valid or in use, against their limit.
+    /// Returns the number of valid or used join tokens, and their limit.
     pub(crate) fn invitations(&self) -> LimitUsage {
         let count = self.replicator.with_machine(|machine| machine.cluster_records(INVITE).count());
         let expired = self.expired_invitations(Retention::NONE).len();
@@ -132,9 +143,10 @@ impl<R: Replicator> LeaderService<R> {
         Err(ServiceError::Overloaded("others ask for invitations at the same time".to_owned()))
     }
 
-    /// The records of expired invitations that may be removed. That of a member stays, since its machine may ask again.
+    /// Returns the expired invitations that may be deleted. The invitation of a current member is
+    /// retained, because that node may retry its join request.
     pub(super) fn expired_invitations(&self, kept: Retention) -> Vec<ExpiredRecord> {
-        // Reading the texts would hold up log entries.
+        // Parse outside the lock, because no entry can be applied while it is held.
         let records: Vec<_> = self.replicator.with_machine(|machine| {
             machine.cluster_records(INVITE).map(|(key, it)| (key.clone(), it.clone())).collect()
         });
@@ -156,7 +168,7 @@ impl<R: Replicator> LeaderService<R> {
         kept.surplus(ended.into_iter(), count, now)
     }
 
-    /// The highest id that was ever used, and what its record must contain for a change to succeed.
+    /// Returns the highest node id ever used, and the precondition for updating its record.
     fn highest_id(&self) -> Result<(NodeId, RecordPrecondition), ServiceError> {
         let recorded = self.record(HIGHEST);
         let removed = self.replicator.with_machine(|machine| {
@@ -202,8 +214,8 @@ impl<R: Replicator> LeaderService<R> {
         if let Some(bound) = bound {
             let expected = expected(record.map(|record| record.revision));
             if !self.put(&invite, Some(&bound.to_string()), expected).await? {
-                // Another request with this token was faster. It may come from the same machine, so
-                // that machine has to try again.
+                // A concurrent request with this token won. It may have come from the same node, so
+                // the error is retryable.
                 return Ok(MembershipResponse::Rejected(MembershipError::Busy));
             }
         }
@@ -235,14 +247,16 @@ impl<R: Replicator> LeaderService<R> {
         if node_id == 0 || node_id > highest {
             return Ok(MembershipResponse::Rejected(MembershipError::NoSuchMember(node_id)));
         }
-        // The member is gone, but the leader that removed it may have failed before it recorded
-        // that.
+        // The node is no longer a member, but the leader that removed it may have failed before it
+        // recorded the removal.
         self.record_removed(node_id).await
     }
 
-    /// Removes a member. The leader first records that the member is leaving: if it fails after the
-    /// change, the next leader completes the removal. The record stays if the change is refused,
-    /// because another removal may be in progress; for a current member it has no effect.
+    /// Removes a member.
+    ///
+    /// The `leaving` record is written first, so that the next leader can finish if this one fails
+    /// after the membership change. The record is not deleted if the change is rejected, because
+    /// another removal may be in progress. It has no effect on a current member.
     async fn remove_member(
         &self,
         node_id: NodeId,
@@ -267,9 +281,10 @@ impl<R: Replicator> LeaderService<R> {
         self.replicator.status().members.iter().any(|it| it.id == node_id)
     }
 
-    /// Completes removals whose leader failed between the change and its record. Never returns. The
-    /// record follows the change in the log of this leader, so it is not committed without the
-    /// change.
+    /// Finishes removals whose leader failed between the membership change and the `removed`
+    /// record. Never returns.
+    ///
+    /// The record follows the change in this leader's log, so it cannot commit without the change.
     pub(super) async fn finish_removals(&self) {
         loop {
             tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
@@ -281,15 +296,14 @@ impl<R: Replicator> LeaderService<R> {
             });
             for node_id in leaving.into_iter().filter(|id| !self.is_member(*id)) {
                 if let Ok(_guard) = self.membership_mutex.try_lock() {
-                    // After a failure, the leader repeats this later.
+                    // A failure is retried at the next poll.
                     let _ = self.record_removed(node_id).await;
                 }
             }
         }
     }
 
-    /// Records that a member was removed: peers reject it from now on, and its join token is
-    /// invalid.
+    /// Records a removal. From then on, peers reject the node and its join token is invalid.
     async fn record_removed(&self, node_id: NodeId) -> Result<MembershipResponse, ServiceError> {
         let removed = format!("{REMOVED}{node_id}");
         if self.record(&removed).is_none() {
@@ -313,7 +327,7 @@ impl<R: Replicator> LeaderService<R> {
     }
 }
 
-/// The address of a joining machine to which members must not connect, if there is one.
+/// Returns the address in a join request that is unsafe for members to connect to, if any.
 fn unsafe_address<'a>(join: &'a JoinRequest, members: &[MemberStatus]) -> Option<&'a str> {
     let peers = members.iter().map(|it| it.peer_address.as_str());
     let apis = members.iter().map(|it| it.api_address.as_str());

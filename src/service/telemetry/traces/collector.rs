@@ -1,8 +1,10 @@
-//! The way to the collector: one plain HTTP request for each batch, on the runtime of the node, asked
-//! for by the thread of the SDK. That thread alone waits for it.
+//! The HTTP client that sends span batches to the collector.
 //!
-//! A collector that is away or refuses costs what is in the batch, and one line in the log until it
-//! takes one again. The headers of a request may hold a key, so no line shows them.
+//! The SDK's export thread calls it, and is the only thread that waits for the result. Each batch
+//! is one plaintext HTTP request on the node's runtime.
+//!
+//! If the collector is unreachable or rejects a batch, the batch is dropped. Only the start and the
+//! end of an outage are logged. Request headers may contain an API key and are never logged.
 
 use std::error::Error;
 use std::io;
@@ -18,7 +20,7 @@ use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 
-/// What is read of an answer; it says how many spans were refused, and why, in a few words.
+/// Maximum size of a response body. It only holds the number of rejected spans and a short reason.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Debug)]
@@ -31,7 +33,7 @@ pub(super) struct Collector {
 }
 
 impl Collector {
-    /// Must be made inside the runtime that is to send.
+    /// Must be called inside the runtime that will send the requests.
     pub(super) fn new(authority: String, deadline: Duration) -> Self {
         Self {
             authority,
@@ -44,7 +46,7 @@ impl Collector {
     async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let authority = self.authority.clone();
         let deadline = self.deadline;
-        // Sockets and timers need the runtime, and this is another thread.
+        // Sockets and timers need the runtime, but this runs on the SDK's thread.
         let sending = async move { tokio::time::timeout(deadline, post(authority, request)).await };
         match self.runtime.spawn(sending).await? {
             Ok(response) => response,
@@ -52,7 +54,7 @@ impl Collector {
         }
     }
 
-    /// Says once that batches are lost, and once that they are no longer.
+    /// Logs when exports start to fail and when they recover.
     fn note(&self, sent: &Result<Response<Bytes>, HttpError>) {
         let failure = match sent {
             Ok(response) if response.status().is_success() => None,
@@ -91,7 +93,7 @@ impl HttpClient for Collector {
     }
 }
 
-/// Over a connection of its own: a batch comes every few seconds.
+/// Sends one request on a new connection. Batches are seconds apart, so there is no pool.
 async fn post(
     authority: String,
     mut request: Request<Bytes>,

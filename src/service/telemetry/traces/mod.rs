@@ -1,18 +1,20 @@
-//! Sends traces of requests to an OpenTelemetry collector. Does nothing in a build without the
-//! feature `otel`.
+//! Exports request traces to an OpenTelemetry collector. Without the `otel` feature, everything
+//! here is a no-op.
 //!
 //! ```text
-//!  surfaces: a request arrives -> Entrance::request -> Span, the parent from its `traceparent`
-//!       what works on it runs inside `Span::around`
-//!         service: traces::step(Forward | Propose | Wait | Confirm) -> Span, a child of the one around it
-//!  node: a peer's call arrives -> Traces::forwarded -> a trace of its own
-//!  Span dropped -> queue of the SDK, bounded -> its thread -> collector (plain HTTP)
+//!  protocol  RequestTracer::request -> root Span, with the parent from `traceparent`
+//!            the handler runs inside `Span::around`
+//!  service   traces::step(Forward | Propose | Wait | Confirm) -> child of the current Span
+//!  peer RPC  Traces::forwarded -> a new trace
+//!  export    dropped Span -> bounded SDK queue -> SDK thread -> collector (plaintext HTTP)
 //! ```
 //!
-//! There are no globals: the tracer is part of the span that a task runs in, so nodes in tests and
-//! in the simulation have none and create no spans. A span accepts only a [`SpanAttribute`]. That has no
-//! room for ids of leases, sessions and requests, or for tokens, owners and texts, so readers of
-//! traces get no rights and no data. *Absent:* decisions; anything that waits for the collector.
+//! There is no global tracer. The tracer is stored in the context of the current span, so nodes in
+//! tests and in the simulation have none and create no spans.
+//!
+//! A span accepts only a [`SpanAttribute`], which cannot represent lease, session or request ids,
+//! tokens, owners or metadata. Reading traces therefore gives no access to locks or their data. No
+//! request depends on tracing or waits for the collector.
 
 #[cfg(feature = "otel")]
 mod collector;
@@ -31,38 +33,39 @@ pub use off::{RequestTracer, Span, Traces, carried, record, step};
 use oarlock_core::ids::LockName;
 use oarlock_text::text;
 
-/// Whether this build can trace.
+/// Whether this binary was built with tracing support.
 pub const IS_BUILT_IN: bool = cfg!(feature = "otel");
 
-/// The trace settings of the configuration.
+/// The tracing settings from the node's configuration.
 #[derive(Debug, Clone, Copy)]
 pub struct Settings<'a> {
-    /// URL of the collector. If it is empty, traces are sent only if a variable names a collector.
+    /// The collector's URL. If it is empty, traces are exported only if an environment variable
+    /// specifies a collector.
     pub endpoint: &'a str,
-    /// The share of the traces that begin at this node and are kept.
+    /// The fraction of the traces started at this node that are sampled.
     pub sample_ratio: f64,
     pub service_name: &'a str,
     pub node_id: u64,
 }
 
-/// A part of the work on a request.
+/// A stage of a request that gets its own span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TraceStep {
-    /// A follower asks the leader.
+    /// A follower forwards the request to the leader.
     Forward,
-    /// A command on its way through the log: queued, replicated, committed, applied.
+    /// A command is batched, replicated, committed and applied.
     Propose,
-    /// A place in the queue of a lock.
+    /// A request waits in a lock's queue.
     Wait,
-    /// A majority confirms that the leader leads, for a read.
+    /// A quorum confirms the leadership for a linearizable read.
     Confirm,
 }
 
-/// A fact that a span may record. Texts are constants, or the name of a lock.
+/// An attribute that may be recorded in a span. Strings are either constants or lock names.
 #[derive(Debug, Clone, Copy)]
 pub enum SpanAttribute<'a> {
     Lock(&'a LockName),
-    /// How many locks one command names.
+    /// The number of locks in a command.
     Locks(usize),
     Command(&'static str),
     Outcome(&'static str),
@@ -73,7 +76,7 @@ pub enum SpanAttribute<'a> {
     Position(u64),
 }
 
-/// What is wrong with the endpoint of a collector, as a sentence.
+/// Validates a collector endpoint, and returns the error message if it is unusable.
 pub fn problem(endpoint: &str) -> Option<String> {
     let shown = text::quotable(endpoint);
     if !IS_BUILT_IN {
@@ -91,7 +94,7 @@ pub fn problem(endpoint: &str) -> Option<String> {
     })
 }
 
-/// `host:port` of a plain URL.
+/// Extracts `host:port` from an `http` URL without user information or query.
 fn authority(endpoint: &str) -> Option<String> {
     let url: hyper::Uri = endpoint.parse().ok()?;
     let host = url.host().filter(|host| !host.is_empty())?;
@@ -105,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_build_without_traces_refuses_an_endpoint_and_one_with_them_a_bad_one() {
+    fn invalid_or_unsupported_endpoint_is_rejected() {
         let good = problem("http://127.0.0.1:4318");
         if !IS_BUILT_IN {
             assert!(good.expect("it has none").contains("--features otel"));
@@ -120,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_collector_is_found_in_its_url() {
+    fn authority_is_extracted_from_endpoint_url() {
         assert_eq!(authority("http://otel:4318/v1/traces").as_deref(), Some("otel:4318"));
         assert_eq!(authority("http://[::1]:4318").as_deref(), Some("[::1]:4318"));
         assert_eq!(authority("http://otel").as_deref(), Some("otel:80"));

@@ -1,4 +1,4 @@
-//! Replaces `on` in builds without the feature `otel`: creates no spans and runs the work as it is.
+//! No-op replacements for `on`, for builds without the `otel` feature.
 
 use std::net::SocketAddr;
 
@@ -7,21 +7,21 @@ use hyper::{HeaderMap, Method};
 
 use super::{Settings, SpanAttribute, TraceStep};
 
-/// No traces.
+/// A tracing handle that exports nothing.
 #[derive(Debug, Clone, Default)]
 pub struct Traces(());
 
-/// The entrance of requests, without traces.
+/// A request tracer that creates no spans.
 #[derive(Debug, Clone, Default)]
 pub struct RequestTracer(());
 
-/// No span.
+/// A span that records nothing.
 #[derive(Debug, Default)]
 pub struct Span(());
 
 impl Traces {
-    /// Starts nothing. Rejects no variable that asks for traces, because other programs use it too,
-    /// and logs a warning instead. The configuration check has already rejected the setting.
+    /// Returns a no-op handle. `OTEL_*` endpoint variables only cause a warning, because they may
+    /// be meant for other programs. The configuration check has already rejected `traces_endpoint`.
     pub fn start(settings: &Settings<'_>) -> Result<Self, String> {
         debug_assert!(settings.endpoint.is_empty(), "the configuration was checked");
         let asks = ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"];
@@ -31,7 +31,7 @@ impl Traces {
         Ok(Self(()))
     }
 
-    /// The entrance for the requests of one listener.
+    /// Returns the request tracer for one listener.
     pub fn entrance(&self, _is_encrypted: bool, _at: Option<SocketAddr>) -> RequestTracer {
         RequestTracer(())
     }
@@ -41,7 +41,7 @@ impl Traces {
         work
     }
 
-    /// There is nothing to send.
+    /// Does nothing, since there are no spans to flush.
     pub fn finish(self) -> impl Future<Output = ()> {
         std::future::ready(())
     }
@@ -53,7 +53,7 @@ impl RequestTracer {
         false
     }
 
-    /// No span.
+    /// Returns a no-op span.
     pub fn request(&self, _method: &Method, _route: Option<&'static str>, _: &HeaderMap) -> Span {
         Span(())
     }
@@ -74,7 +74,7 @@ impl Span {
     }
 }
 
-/// No span.
+/// Returns a no-op span.
 pub fn step(_step: TraceStep) -> Span {
     Span(())
 }

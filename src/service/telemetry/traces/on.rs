@@ -1,5 +1,5 @@
-//! Sends traces through the OpenTelemetry SDK. A request that is not sampled has no span, so its
-//! work costs one check.
+//! Tracing through the OpenTelemetry SDK. An unsampled request has no span, so each of its steps
+//! costs a single check.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -22,10 +22,10 @@ use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 use super::collector::Collector;
 use super::{Settings, SpanAttribute, TraceStep, problem, variables};
 
-/// How long queued spans may take to reach the collector when the node stops.
+/// Maximum time to flush queued spans at shutdown.
 const FLUSH_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The traces of one node.
+/// A node's handle to the trace exporter. Empty if tracing is disabled.
 #[derive(Clone, Default)]
 pub struct Traces(Option<(SdkTracerProvider, NodeTracer)>);
 
@@ -35,7 +35,7 @@ impl fmt::Debug for Traces {
     }
 }
 
-/// Creates the spans of one node. Each span's context holds it, for the spans below.
+/// Creates the spans of one node. Each span's context holds a clone, for creating child spans.
 #[derive(Clone)]
 struct NodeTracer(Arc<(SdkTracer, u64)>);
 
@@ -54,8 +54,8 @@ impl NodeTracer {
 }
 
 impl Traces {
-    /// Starts to send traces if the settings or variables name a collector. Call it inside the
-    /// runtime of the node.
+    /// Starts the exporter if the settings or the environment specify a collector. Must be called
+    /// inside the node's runtime.
     pub fn start(settings: &Settings<'_>) -> Result<Self, String> {
         let Some(endpoint) = variables::endpoint(settings) else { return Ok(Self(None)) };
         let Some(authority) = super::authority(&endpoint) else {
@@ -83,14 +83,14 @@ impl Traces {
         Ok(Self(Some((provider, node_tracer))))
     }
 
-    /// The entrance for the requests of one listener.
+    /// Returns the request tracer for one listener.
     pub fn entrance(&self, is_encrypted: bool, at: Option<SocketAddr>) -> RequestTracer {
         let node_tracer = self.0.as_ref().map(|(_, node_tracer)| node_tracer.clone());
         RequestTracer { node_tracer, scheme: if is_encrypted { "https" } else { "http" }, at }
     }
 
-    /// Runs the work on a peer's call in a span. It begins a new trace, because peers do not send
-    /// theirs.
+    /// Runs a forwarded request in a span. The span starts a new trace, because the peer protocol
+    /// does not propagate trace context.
     pub fn forwarded<T: Send + 'static>(
         &self,
         work: BoxFuture<'static, T>,
@@ -103,7 +103,7 @@ impl Traces {
         Box::pin(async move { span.around(work).await })
     }
 
-    /// Sends what is queued, and gives up after two seconds.
+    /// Flushes queued spans, waiting at most `FLUSH_DEADLINE`.
     pub async fn finish(self) {
         let Some((provider, _)) = self.0 else { return };
         let ended =
@@ -116,7 +116,7 @@ impl Traces {
     }
 }
 
-/// Creates the spans of clients' requests.
+/// Creates the root spans of the client requests on one listener.
 #[derive(Clone, Default)]
 pub struct RequestTracer {
     node_tracer: Option<NodeTracer>,
@@ -130,8 +130,8 @@ impl RequestTracer {
         self.node_tracer.is_some()
     }
 
-    /// Opens a span for a request, below the one that its headers name. It does not record the
-    /// path, which may hold a lease id.
+    /// Opens a span for a request, as a child of the trace context in its headers. The path is not
+    /// recorded, because it may contain a lease id.
     pub fn request(
         &self,
         method: &Method,
@@ -159,8 +159,8 @@ impl RequestTracer {
     }
 }
 
-/// The method as a span name. Clients may send any method, and the number of names has to be
-/// bounded.
+/// Returns the method's name if it is a standard method. Clients can send arbitrary methods, and
+/// the set of span names must stay bounded.
 fn known(method: &Method) -> Option<&'static str> {
     let all = ["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "PATCH", "CONNECT", "TRACE"];
     all.into_iter().find(|known| method.as_str() == *known)
@@ -193,7 +193,7 @@ impl Span {
         }
     }
 
-    /// Records the status of the answer.
+    /// Records the HTTP status of the response.
     pub fn answered(&self, status: u16) {
         let Some(span) = self.inner() else { return };
         span.set_attribute(KeyValue::new("http.response.status_code", i64::from(status)));
@@ -203,7 +203,7 @@ impl Span {
         }
     }
 
-    /// Runs the work so that its steps are below this span.
+    /// Runs `work` with this span as the current span.
     pub fn around<F: Future>(&self, work: F) -> Either<F, WithContext<F>> {
         match &self.0 {
             None => Either::Left(work),
@@ -212,7 +212,7 @@ impl Span {
     }
 }
 
-/// Opens a step below the current span, or none if there is no current span.
+/// Opens a child of the current span, or an empty span if there is no current span.
 pub fn step(step: TraceStep) -> Span {
     let (name, kind) = match step {
         TraceStep::Forward => ("forward to leader", SpanKind::Client),
@@ -224,7 +224,7 @@ pub fn step(step: TraceStep) -> Span {
     Context::map_current(open).unwrap_or_default()
 }
 
-/// Records a fact in the current span, if there is one.
+/// Records an attribute in the current span, if there is one.
 pub fn record(value: SpanAttribute<'_>) {
     Context::map_current(|context| {
         if context.get::<NodeTracer>().is_some() {
@@ -233,7 +233,7 @@ pub fn record(value: SpanAttribute<'_>) {
     });
 }
 
-/// Runs work below the current span that continues after that span has ended.
+/// Propagates the current span to work that may outlive it.
 pub fn carried<F: Future>(work: F) -> Either<F, WithContext<F>> {
     let here = Context::map_current(|context| context.get::<NodeTracer>().map(|_| context.clone()));
     match here {
@@ -256,7 +256,7 @@ fn attribute(value: SpanAttribute<'_>) -> KeyValue {
     }
 }
 
-/// Attributes only have signed numbers.
+/// OpenTelemetry attributes support only signed integers.
 fn number(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }

@@ -1,6 +1,6 @@
-//! The variables that OpenTelemetry defines for every program. They win over our settings, as
-//! `OARLOCK_…` does. Those that are not read here are read by the SDK: headers, resource attributes,
-//! bounds of the queue (`OTEL_BSP_…`) and of spans.
+//! Reads the standard OpenTelemetry environment variables. Like `OARLOCK_*` variables, they
+//! override the configuration file. The SDK itself reads the rest: headers, resource attributes,
+//! queue limits (`OTEL_BSP_*`) and span limits.
 
 use std::env;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use opentelemetry_sdk::trace::Sampler;
 
 use super::Settings;
 
-/// What exporters wait for a collector, unless a variable says otherwise.
+/// Default timeout of an export request.
 const EXPORT_DEADLINE: Duration = Duration::from_secs(10);
 
-/// What these samplers do is in the specification; others have no meaning without a service of their own.
+/// The supported samplers from the specification. The others need an external service.
 const SAMPLERS: &[&str] = &[
     "always_on",
     "always_off",
@@ -24,11 +24,11 @@ const SAMPLERS: &[&str] = &[
 ];
 
 fn read(name: &str) -> Option<String> {
-    // The specification takes an empty variable for one that is not set.
+    // The specification treats an empty variable as unset.
     env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Where traces go, as a whole URL; `None` for nowhere.
+/// Returns the full URL to export to, or `None` if tracing is disabled.
 pub(super) fn endpoint(settings: &Settings<'_>) -> Option<String> {
     let is_off = |name, word: &str| read(name).is_some_and(|it| it.eq_ignore_ascii_case(word));
     if is_off("OTEL_SDK_DISABLED", "true") || is_off("OTEL_TRACES_EXPORTER", "none") {
@@ -42,8 +42,7 @@ pub(super) fn endpoint(settings: &Settings<'_>) -> Option<String> {
     Some(format!("{}/v1/traces", base.trim_end_matches('/')))
 }
 
-/// Refuses what this program cannot do: another exporter or protocol, or another way for a caller to
-/// tell of its trace. Baggage is not read.
+/// Rejects unsupported exporters, protocols and propagators. Baggage is ignored.
 pub(super) fn check() -> Result<(), String> {
     if let Some(exporter) = read("OTEL_TRACES_EXPORTER")
         && !exporter.eq_ignore_ascii_case("otlp")
@@ -73,8 +72,9 @@ fn first_of(names: [&str; 2]) -> Option<(&str, String)> {
     names.into_iter().find_map(|name| Some((name, read(name)?)))
 }
 
-/// Which traces are kept: what the variable says, read by the SDK, or our ratio for traces that begin
-/// here and the caller's word for those that do not.
+/// Selects the sampler. Returns `None` if `OTEL_TRACES_SAMPLER` is set, which the SDK then reads.
+/// Otherwise new traces are sampled at the configured ratio, and propagated traces follow their
+/// parent.
 pub(super) fn sampler(settings: &Settings<'_>) -> Result<Option<Sampler>, String> {
     match read("OTEL_TRACES_SAMPLER") {
         Some(name) if SAMPLERS.contains(&name.as_str()) => {
@@ -96,7 +96,7 @@ pub(super) fn sampler(settings: &Settings<'_>) -> Result<Option<Sampler>, String
     }
 }
 
-/// Whose traces these are.
+/// Builds the resource attributes that identify this node.
 pub(super) fn resource(settings: &Settings<'_>) -> Resource {
     let attributes = read("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
     let names = |key: &str| attributes.split(',').any(|it| it.trim_start().starts_with(key));
@@ -114,7 +114,7 @@ pub(super) fn resource(settings: &Settings<'_>) -> Resource {
         .build()
 }
 
-/// How long one export may take.
+/// Returns the timeout of one export request.
 pub(super) fn deadline() -> Result<Duration, String> {
     let names = ["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"];
     let Some((name, ms)) = first_of(names) else { return Ok(EXPORT_DEADLINE) };
