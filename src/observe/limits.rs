@@ -6,7 +6,7 @@
 use std::sync::{Mutex, PoisonError};
 
 use oarlock_service::auth::credential::is_name;
-use oarlock_service::called::node_state::NodeState;
+use oarlock_service::gateway::status::NodeState;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;

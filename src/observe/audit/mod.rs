@@ -37,7 +37,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use oarlock_service::observer::{AppliedEntry, AuditedCall};
+use oarlock_service::telemetry::observer::{AppliedEntry, AuditedCall};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 

@@ -6,11 +6,13 @@ use oarlock_core::event::{Event, EventKind};
 use oarlock_core::ids::{LockName, Metadata, Owner};
 use oarlock_core::named::{EditTarget, HOLDER_KEY, NewEnd};
 use oarlock_core::outcome::{Grant, Outcome};
-use oarlock_service::call::{MembersReply, PlansReply, Reply, ReplyBody, TokensReply};
-use oarlock_service::descriptor::Descriptor;
-use oarlock_service::error::ServiceError;
-use oarlock_service::labels;
-use oarlock_service::observer::{AppliedEntry, AuditedCall, CallEnd};
+use oarlock_service::rpc::command_info::CommandInfo;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::messages::{
+    CredentialResponse, MembershipResponse, ResponseBody, RpcResponse, ScheduleResponse,
+};
+use oarlock_service::telemetry::labels;
+use oarlock_service::telemetry::observer::{AppliedEntry, AuditedCall, CallEnd};
 use serde::Serialize;
 
 /// The content of one audit line, without the hash chain fields. Fields that do not apply are
@@ -115,29 +117,31 @@ impl AuditRecord {
 
 /// Summarizes a reply as a one-word result, the locks that it lists, and the fencing token if it is
 /// a grant. The locks are needed for requests that specify only a lease id.
-fn summarize_reply(reply: &Reply) -> (&'static str, Vec<&LockName>, Option<u64>) {
+fn summarize_reply(reply: &RpcResponse) -> (&'static str, Vec<&LockName>, Option<u64>) {
     let word = |word| (word, Vec::new(), None);
     let granted = |grant: &Grant| Some(grant.token.0);
     match &reply.body {
-        ReplyBody::Outcome(Outcome::Granted(grant)) => {
+        ResponseBody::Outcome(Outcome::Granted(grant)) => {
             ("granted", vec![&grant.name], granted(grant))
         }
-        ReplyBody::Outcome(Outcome::GrantedMany(grants)) => {
+        ResponseBody::Outcome(Outcome::GrantedMany(grants)) => {
             let names = grants.iter().map(|grant| &grant.name).collect();
             ("granted", names, grants.first().and_then(granted))
         }
-        ReplyBody::Outcome(Outcome::Released(ended)) => ("released", vec![&ended.name], None),
-        ReplyBody::Outcome(Outcome::Rejected(rejection)) => word(labels::rejection(rejection)),
-        ReplyBody::Outcome(Outcome::HolderReleased { ended, .. }) => {
+        ResponseBody::Outcome(Outcome::Released(ended)) => ("released", vec![&ended.name], None),
+        ResponseBody::Outcome(Outcome::Rejected(rejection)) => word(labels::rejection(rejection)),
+        ResponseBody::Outcome(Outcome::HolderReleased { ended, .. }) => {
             ("released", ended.iter().map(|ended| &ended.name).collect(), None)
         }
-        ReplyBody::Outcome(Outcome::Renewed(grant)) => ("done", vec![&grant.name], granted(grant)),
-        ReplyBody::Outcome(
+        ResponseBody::Outcome(Outcome::Renewed(grant)) => {
+            ("done", vec![&grant.name], granted(grant))
+        }
+        ResponseBody::Outcome(
             Outcome::Queued(_) | Outcome::QueuedMany(_) | Outcome::QueuedInBackground(_),
         ) => word("queued"),
-        ReplyBody::Members(MembersReply::Refused(_))
-        | ReplyBody::Tokens(TokensReply::Refused(_))
-        | ReplyBody::Plans(PlansReply::Refused(_)) => word("refused"),
+        ResponseBody::Members(MembershipResponse::Rejected(_))
+        | ResponseBody::Tokens(CredentialResponse::Rejected(_))
+        | ResponseBody::Schedules(ScheduleResponse::Rejected(_)) => word("refused"),
         _ => word("done"),
     }
 }
@@ -197,11 +201,11 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
             let what = if value.is_some() { "written" } else { "deleted" };
             Some(AuditRecord::new("record").with_detail(format!("{} {what}", key.as_str())))
         }
-        Command::AcquireAs(_)
-        | Command::AcquireWith(_)
+        Command::AcquireWithOptions(_)
+        | Command::AcquireExtended(_)
         | Command::AcquireOnce(_)
         | Command::Charged(_) => {
-            let descriptor = Descriptor::of(command);
+            let descriptor = CommandInfo::of(command);
             let (action, reason) = match descriptor.takes_over {
                 Some(reason) => ("take-over", reason),
                 None => ("override", descriptor.overrides?),
@@ -237,7 +241,7 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
 /// Describes a rejected command. Returns `None` for a command that specifies only a lease or
 /// session id, because the audit log must not contain those.
 fn rejected(command: &Command, reason: &str) -> Option<AuditRecord> {
-    let descriptor = Descriptor::of(command);
+    let descriptor = CommandInfo::of(command);
     let what = match command {
         Command::PutRecord { key, .. } => key.as_str(),
         _ => descriptor.rejected_action?,

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use oarlock_core::command::{Command, Entry, LEVEL};
 use oarlock_core::ids::{LockName, Reason};
-use oarlock_core::machine::{Applied, Machine};
+use oarlock_core::machine::{ApplyResult, Machine};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::error::ServiceError;
-use oarlock_service::observer::{AppliedEntry, AuditedCall, CallEnd};
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::telemetry::observer::{AppliedEntry, AuditedCall, CallEnd};
 
 use super::Audit;
 use super::chain::{ChainBreak, Head, VerifyError, VerifyReport, verify};
@@ -19,7 +19,7 @@ use crate::metrics::Metrics;
 
 const CLUSTER: u128 = 7;
 
-fn forced(name: &str) -> (Entry, Applied) {
+fn forced(name: &str) -> (Entry, ApplyResult) {
     let command = Command::ForceRelease {
         name: LockName::new(name).expect("a name"),
         target: oarlock_core::command::ForceTarget::All,
@@ -269,7 +269,7 @@ async fn oversized_entry_is_accepted_only_by_empty_audit_queue() {
         let commands = entries.into_iter().flat_map(|entry| entry.commands).collect();
         let outcomes = applied.into_iter().flat_map(|applied| applied.outcomes).collect();
         let entry = Entry { level: LEVEL, wall_ms: 7, commands };
-        let applied = Applied { outcomes, ..Applied::default() };
+        let applied = ApplyResult { outcomes, ..ApplyResult::default() };
         audit.record_entry(index, &AppliedEntry::Commands(&entry, &applied));
     };
     let more_than_fits = super::QUEUE_LINES_MAX + 1;

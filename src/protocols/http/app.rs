@@ -7,11 +7,11 @@ use oarlock_observe::date::Dates;
 use oarlock_observe::socket_owner;
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
-use oarlock_service::called::node_state::NodeState;
-use oarlock_service::caller::Caller;
+use oarlock_service::access::caller::Caller;
+use oarlock_service::gateway::status::NodeState;
 use oarlock_service::replicator::Replicator;
-use oarlock_service::request::{Cancellation, Request};
-use oarlock_service::traces::Entrance;
+use oarlock_service::request::{Cancellation, RequestContext};
+use oarlock_service::telemetry::traces::RequestTracer;
 
 use super::batch::CommandBatch;
 use crate::net::csrf::TrustedHosts;
@@ -29,7 +29,7 @@ pub struct App<R: Replicator> {
     pub service: Arc<Service<R>>,
     pub metrics: RenderMetricsFn,
     /// The caller, deadline and cancellation that are passed with each call to the service.
-    pub(super) request: Request,
+    pub(super) request: RequestContext,
     /// Detects that the client has disconnected. Each connection has its own.
     pub(super) client: Client,
     /// The monotonic clock that request rate quotas are measured with.
@@ -43,7 +43,7 @@ pub struct App<R: Replicator> {
     /// to the user that the node runs as. A field so that tests can replace it.
     pub(super) is_own_user: fn(SocketAddr, SocketAddr) -> bool,
     /// Creates the root span of each request.
-    pub(super) tracer: Entrance,
+    pub(super) tracer: RequestTracer,
     pub(super) dates: Arc<Dates>,
     /// Whether the connection is multiplexed; see `connection::multiplexed`.
     pub(super) is_multiplexed: bool,
@@ -57,13 +57,13 @@ impl<R: Replicator> App<R> {
         Self {
             service,
             metrics,
-            request: Request::default(),
+            request: RequestContext::default(),
             client: Client::default(),
             clock: Stopwatch::start(),
             is_for_clients: false,
             names: TrustedHosts::default(),
             is_own_user: socket_owner::is_own,
-            tracer: Entrance::default(),
+            tracer: RequestTracer::default(),
             dates: Arc::default(),
             is_multiplexed: false,
             batch: None,
@@ -72,7 +72,7 @@ impl<R: Replicator> App<R> {
 
     /// Enables tracing of this listener's requests.
     #[must_use]
-    pub fn traced(self, tracer: Entrance) -> Self {
+    pub fn traced(self, tracer: RequestTracer) -> Self {
         Self { tracer, ..self }
     }
 

@@ -9,10 +9,10 @@ use std::net::IpAddr;
 
 use axum::http::header::HOST;
 use axum::http::{HeaderMap, Method};
-use oarlock_service::access::ShownCredential;
-use oarlock_service::caller::Caller;
-use oarlock_service::error::ServiceError;
+use oarlock_service::access::PresentedCredential;
+use oarlock_service::access::caller::Caller;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::error::ServiceError;
 
 use super::app::App;
 use super::route::Route;
@@ -31,7 +31,7 @@ pub(super) fn authorize<'a, R: Replicator>(
     app: &App<R>,
     route: &Route,
     method: &Method,
-    credentials: impl FnOnce() -> Result<ShownCredential<'a>, ServiceError>,
+    credentials: impl FnOnce() -> Result<PresentedCredential<'a>, ServiceError>,
 ) -> Result<Option<Caller>, ApiError> {
     if !app.service.requires_credentials() {
         return Ok(None);

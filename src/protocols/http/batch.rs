@@ -19,23 +19,23 @@ use oarlock_core::command::{Command, LEVEL_OF_NAMED_HOLDERS};
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LeaseTime;
 use oarlock_service::Service;
-use oarlock_service::ask;
-use oarlock_service::call::{Call, Reply, ReplyBody};
-use oarlock_service::descriptor::{Descriptor, Retry};
-use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
-use oarlock_service::request::Request;
+use oarlock_service::request::RequestContext;
+use oarlock_service::rpc::command_info::{CommandInfo, RetryPolicy};
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
+use oarlock_service::rpc::typed;
 use tokio::sync::oneshot;
 
 /// Maximum number of commands in one RPC. Each rejection may list ten holders with their metadata,
 /// and all outcomes must fit into one frame of the peer protocol.
 const BATCH_SIZE_MAX: usize = 64;
 
-type BatchResult = Result<Reply, ServiceError>;
+type BatchResult = Result<RpcResponse, ServiceError>;
 
 /// A command in a batch, with the channel on which its handler waits for the outcome.
 pub(super) struct BatchedCommand {
-    request: Request,
+    request: RequestContext,
     command: Command,
     sender: oneshot::Sender<BatchResult>,
 }
@@ -48,17 +48,21 @@ pub(super) struct CommandBatch(Mutex<Vec<BatchedCommand>>);
 impl CommandBatch {
     /// Adds a command to the batch and waits for its outcome. Returns `None` if the request cannot
     /// be batched and must be sent individually.
-    pub(super) async fn propose(&self, request: &Request, call: &Call) -> Option<BatchResult> {
-        let Call::Propose(command) = call else { return None };
+    pub(super) async fn propose(
+        &self,
+        request: &RequestContext,
+        call: &RpcRequest,
+    ) -> Option<BatchResult> {
+        let RpcRequest::Propose(command) = call else { return None };
         let (sender, receiver) = oneshot::channel();
         {
             let mut pending = self.pending();
             let is_other_caller =
                 pending.first().is_some_and(|first| !first.request.caller.is_same(&request.caller));
-            let is_idempotent = Descriptor::of(command).retry == Retry::Repeat;
+            let is_idempotent = CommandInfo::of(command).retry == RetryPolicy::Idempotent;
             // The leader runs additional checks on commands for named holders, which it does not
             // run on a batch.
-            let uses_named_holders = call.level_of_feature() >= Some(LEVEL_OF_NAMED_HOLDERS);
+            let uses_named_holders = call.required_feature_level() >= Some(LEVEL_OF_NAMED_HOLDERS);
             if is_other_caller || !is_idempotent || uses_named_holders {
                 return None;
             }
@@ -92,8 +96,8 @@ pub(super) async fn propose_batch<R: Replicator>(
     let Some(request) = pending.first().map(|it| it.request.clone()) else { return };
     let (commands, senders): (Vec<_>, Vec<_>) =
         pending.into_iter().map(|it| (it.command, it.sender)).unzip();
-    let (now, results) = match service.ask(&request, ask::outcomes(commands)).await {
-        Ok(Reply { now, body }) => (now, body),
+    let (now, results) = match service.send(&request, typed::outcomes(commands)).await {
+        Ok(RpcResponse { now, body }) => (now, body),
         Err(error) => (LeaseTime::default(), vec![Err(error); senders.len()]),
     };
     for (sender, result) in senders.into_iter().zip(results) {
@@ -110,5 +114,5 @@ fn unless_expired(outcome: Outcome, now: LeaseTime) -> BatchResult {
     {
         return Err(ServiceError::unknown("the grant has expired"));
     }
-    Ok(Reply { now, body: ReplyBody::Outcome(outcome) })
+    Ok(RpcResponse { now, body: ResponseBody::Outcome(outcome) })
 }

@@ -9,7 +9,7 @@ use oarlock_client::wire::Freeze;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::LockName;
 use oarlock_core::named::HolderId;
-use oarlock_core::outcome::{Contention, EndReason, Ended, Holder, Rejection};
+use oarlock_core::outcome::{Contention, EndReason, Holder, LeaseEnd, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::replicator::Replicator;
 
@@ -25,7 +25,7 @@ impl<R: Replicator> App<R> {
     /// lock-delay, the explanation includes how the last holder lost it.
     pub(super) async fn explain(&self, contention: &Contention, now: LeaseTime) -> Why {
         let loss = match contention.closed_until {
-            Some(until) => self.service.loss_behind(&contention.name, until).await,
+            Some(until) => self.service.lock_delay_cause(&contention.name, until).await,
             None => None,
         };
         self.explain_with_estimate(contention, contention.queue_length, now, loss)
@@ -140,17 +140,17 @@ impl<R: Replicator> App<R> {
 
     /// Builds the error for a request whose lease no longer exists. It adds the cause if available:
     /// the build that superseded the lease, the time limit that expired, or the operator's reason.
-    pub(super) async fn lease_gone(&self, ended: &Ended) -> ApiError {
+    pub(super) async fn lease_gone(&self, ended: &LeaseEnd) -> ApiError {
         let error = ApiError::lease_gone(ended);
         if ended.how == EndReason::Superseded {
-            let Some(build) = self.service.build_after(ended).await else { return error };
+            let Some(build) = self.service.superseding_build(ended).await else { return error };
             return error.with_reason(&format!("build {build}")).with_newer_build(build);
         }
         if ended.how == EndReason::Expired {
             let Some(grant) = self.service.expired_grant(ended).await else { return error };
             return error.with_reason(contention::expiry(&grant));
         }
-        match self.service.reason_of(ended).await.filter(contention::is_specified) {
+        match self.service.force_reason(ended).await.filter(contention::is_specified) {
             Some(reason) => error.with_reason(reason.as_str()),
             None => error,
         }

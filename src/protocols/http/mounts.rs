@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use axum::response::{IntoResponse as _, Response};
 use oarlock_observe::stopwatch::Stopwatch;
-use oarlock_service::auth::right::Verb;
-use oarlock_service::caller::Caller;
-use oarlock_service::error::ServiceError;
+use oarlock_service::access::caller::Caller;
+use oarlock_service::auth::permission::Action;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::error::ServiceError;
 
 use super::app::App;
 use super::auth;
@@ -70,6 +70,10 @@ fn identify<R: Replicator>(
     let caller = http::identify(&app.service, request, operation)?;
     caller.count_request(app.clock.time())?;
     // Reject a caller without any permission on locks before the body is read.
-    app.service.permit_one_of(&caller, &[Verb::Acquire, Verb::Inspect, Verb::Force], operation)?;
+    app.service.permit_one_of(
+        &caller,
+        &[Action::Acquire, Action::Inspect, Action::Force],
+        operation,
+    )?;
     Ok(caller)
 }

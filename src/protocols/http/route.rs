@@ -4,20 +4,20 @@
 //! fast path needs as well.
 
 use axum::http::Method;
-use oarlock_service::auth::needs;
-use oarlock_service::auth::right::Verb;
+use oarlock_service::auth::permission::Action;
+use oarlock_service::auth::route_actions;
 
 /// `POST` acquires the lock, `GET` inspects it, and `DELETE` force-releases it.
-pub(super) static LOCK: Route = Route::new("/v1/locks/{name}", needs::LIST)
-    .except(&[("POST", needs::HOLD), ("DELETE", needs::FORCE)]);
-pub(super) static LEASE: Route = Route::new("/v1/leases/{id}", needs::HOLD);
-pub(super) static LEASE_RENEW: Route = Route::new("/v1/leases/{id}/renew", needs::HOLD);
-pub(super) static SESSION_RENEW: Route = Route::new("/v1/sessions/{id}/renew", needs::HOLD);
+pub(super) static LOCK: Route = Route::new("/v1/locks/{name}", route_actions::LIST)
+    .except(&[("POST", route_actions::HOLD), ("DELETE", route_actions::FORCE)]);
+pub(super) static LEASE: Route = Route::new("/v1/leases/{id}", route_actions::HOLD);
+pub(super) static LEASE_RENEW: Route = Route::new("/v1/leases/{id}/renew", route_actions::HOLD);
+pub(super) static SESSION_RENEW: Route = Route::new("/v1/sessions/{id}/renew", route_actions::HOLD);
 /// The route under which requests for unknown paths are counted.
 pub(super) static UNKNOWN: Route = Route::new("unknown", &[]);
 
 /// Pairs of an HTTP method and the actions that it requires instead of the route's default.
-type MethodOverrides = &'static [(&'static str, &'static [Verb])];
+type MethodOverrides = &'static [(&'static str, &'static [Action])];
 
 /// A path pattern of the native API, such as `/v1/locks/{name}`, with its access rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub(super) struct Route {
     pub(super) pattern: &'static str,
     /// The parts of the pattern before and after the placeholder.
     affixes: (&'static str, &'static str),
-    verbs: &'static [Verb],
+    verbs: &'static [Action],
     overrides: MethodOverrides,
     /// Whether the route also matches an empty name, so that the client gets `bad-name` from the
     /// handler instead of a 404.
@@ -40,14 +40,14 @@ impl Route {
     /// Creates a route for callers that have at least one of `verbs`. An empty list makes the route
     /// public. Such a route must reveal nothing about locks, or its handler must authenticate the
     /// caller in another way.
-    pub(super) const fn new(pattern: &'static str, verbs: &'static [Verb]) -> Self {
+    pub(super) const fn new(pattern: &'static str, verbs: &'static [Action]) -> Self {
         Self {
             pattern,
             affixes: split(pattern),
             verbs,
             overrides: &[],
             has_empty_name: true,
-            is_administration: matches!(verbs, [Verb::Admin]),
+            is_administration: matches!(verbs, [Action::Admin]),
         }
     }
 
@@ -78,7 +78,7 @@ impl Route {
     }
 
     /// Returns the actions of which the caller needs at least one for this method.
-    pub(super) fn verbs(&self, method: &Method) -> &'static [Verb] {
+    pub(super) fn verbs(&self, method: &Method) -> &'static [Action] {
         let found = self.overrides.iter().find(|(name, _)| method.as_str() == *name);
         found.map_or(self.verbs, |(_, verbs)| verbs)
     }

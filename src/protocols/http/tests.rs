@@ -41,8 +41,8 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Method, Request, StatusCode};
 use http_body_util::BodyExt;
 use oarlock_observe::metrics::Metrics;
-use oarlock_service::replicator::Upcalls;
-use oarlock_service::solo::Solo;
+use oarlock_service::replicator::ReplicationCallbacks;
+use oarlock_service::single_node::SingleNode;
 use oarlock_service::{Options, Service};
 use serde_json::Value;
 
@@ -52,9 +52,9 @@ use crate::http::{Api, App};
 
 /// A service on the in-memory replicator, with the HTTP API in front of it.
 struct Node {
-    solo: Arc<Solo>,
-    service: Arc<Service<Solo>>,
-    api: Api<Solo>,
+    solo: Arc<SingleNode>,
+    service: Arc<Service<SingleNode>>,
+    api: Api<SingleNode>,
 }
 
 /// A response whose body has been read completely.
@@ -96,14 +96,14 @@ impl Node {
     }
 
     fn with(options: Options) -> Self {
-        let solo = Solo::new();
+        let solo = SingleNode::new();
         let metrics = Metrics::new();
         let next = std::sync::atomic::AtomicU64::new(1);
         let ids = move || u128::from(next.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
         let observer = Arc::clone(&metrics);
         let service = Service::new(Arc::clone(&solo), observer, Box::new(ids), options);
-        let as_upcalls: Arc<dyn Upcalls> = service.clone();
-        let upcalls: Weak<dyn Upcalls> = Arc::downgrade(&as_upcalls);
+        let as_upcalls: Arc<dyn ReplicationCallbacks> = service.clone();
+        let upcalls: Weak<dyn ReplicationCallbacks> = Arc::downgrade(&as_upcalls);
         solo.attach(upcalls);
         let expiring = Arc::clone(&service);
         tokio::spawn(async move { expiring.expire().await });
@@ -151,7 +151,7 @@ impl Node {
 async fn all_operations() -> Vec<(Route, Method)> {
     let node = Node::new();
     let mut calls = Vec::new();
-    for (route, _) in routes::<Solo>() {
+    for (route, _) in routes::<SingleNode>() {
         let path = route.pattern.replace("{name}", "a").replace("{id}", "1");
         let rejected = node.send("BREW", &path, "").await;
         rejected.expect_error(405, "method-not-allowed");

@@ -6,19 +6,19 @@
 
 use std::time::Duration;
 
-use oarlock_core::command::{Acquire, Command, LeaseTerm, Mode};
+use oarlock_core::command::{Acquire, Command, LeaseLifetime, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Token};
 use oarlock_core::outcome::Rejection;
 use oarlock_core::query::LeaseView;
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
-use oarlock_service::ask;
-use oarlock_service::ask::{Proposal, Ruling};
-use oarlock_service::error::ServiceError;
-use oarlock_service::labels;
 use oarlock_service::replicator::Replicator;
-use oarlock_service::request::Request;
+use oarlock_service::request::RequestContext;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::typed;
+use oarlock_service::rpc::typed::{CommandResult, Proposal};
+use oarlock_service::telemetry::labels;
 use tokio::time::sleep;
 
 /// Clients renew every 6 s. An election does not use up the TTL, because the lease clock stops
@@ -53,7 +53,7 @@ impl From<ServiceError> for LockgateError {
 /// Performs lock operations on behalf of one lockgate request.
 pub(super) struct LockgateLocks<'a, R: Replicator> {
     pub(super) service: &'a Service<R>,
-    pub(super) request: &'a Request,
+    pub(super) request: &'a RequestContext,
 }
 
 impl<R: Replicator> LockgateLocks<'_, R> {
@@ -71,7 +71,7 @@ impl<R: Replicator> LockgateLocks<'_, R> {
             name,
             owner,
             mode: if is_shared { Mode::Shared } else { Mode::Exclusive },
-            term: LeaseTerm::Ttl(ttl),
+            term: LeaseLifetime::Ttl(ttl),
             wait: Wait::NONE,
             grace: Grace::NONE,
             request_id: None,
@@ -79,7 +79,7 @@ impl<R: Replicator> LockgateLocks<'_, R> {
             lock_delay: LockDelay::NONE,
         };
         let should_wait = || LockgateError::Message(SHOULD_WAIT.to_owned());
-        match self.propose(ask::take(Command::Acquire(acquire))).await {
+        match self.propose(typed::acquire(Command::Acquire(acquire))).await {
             Ok(Ok(grant)) => Ok((grant.lease_id, grant.token)),
             Ok(Err(
                 Rejection::LockHeld(_) | Rejection::HoldersFull { .. } | Rejection::Frozen(_),
@@ -93,14 +93,14 @@ impl<R: Replicator> LockgateLocks<'_, R> {
             Err(_unknown_outcome) => {
                 // The outcome is unknown. If the lock was granted, the client would not know, and
                 // it would stay held until its TTL expires. Try to release it.
-                let _ = self.propose(ask::release(lease_id)).await;
+                let _ = self.propose(typed::release(lease_id)).await;
                 Err(should_wait())
             }
         }
     }
 
     pub(super) async fn renew(&self, uuid: &str, name: &LockName) -> Result<(), LockgateError> {
-        match self.propose_for(uuid, name, ask::renew).await? {
+        match self.propose_for(uuid, name, typed::renew).await? {
             Ok(_) => Ok(()),
             Err(rejection) => Err(self.rejection_error(&rejection, name).await),
         }
@@ -111,7 +111,7 @@ impl<R: Replicator> LockgateLocks<'_, R> {
     pub(super) async fn release(&self, uuid: &str, name: &LockName) -> Result<(), LockgateError> {
         let stopwatch = Stopwatch::start();
         loop {
-            match self.propose_for(uuid, name, ask::release).await {
+            match self.propose_for(uuid, name, typed::release).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(rejection)) => return Err(self.rejection_error(&rejection, name).await),
                 Err(error) if error.is_denial() || stopwatch.time() > RELEASE_RETRY_TIMEOUT => {
@@ -124,8 +124,8 @@ impl<R: Replicator> LockgateLocks<'_, R> {
         }
     }
 
-    async fn propose<T>(&self, proposal: Proposal<T>) -> Result<Ruling<T>, ServiceError> {
-        Ok(self.service.ask(self.request, proposal).await?.body)
+    async fn propose<T>(&self, proposal: Proposal<T>) -> Result<CommandResult<T>, ServiceError> {
+        Ok(self.service.send(self.request, proposal).await?.body)
     }
 
     /// Proposes a command for the lease in a client's handle. An invalid UUID, or the lease of a
@@ -135,14 +135,14 @@ impl<R: Replicator> LockgateLocks<'_, R> {
         uuid: &str,
         name: &LockName,
         proposal: fn(LeaseId) -> Proposal<T>,
-    ) -> Result<Ruling<T>, ServiceError> {
+    ) -> Result<CommandResult<T>, ServiceError> {
         let Ok(uuid) = uuid::Uuid::parse_str(uuid) else { return Ok(Err(Rejection::LeaseUnknown)) };
         let lease_id = LeaseId(uuid.as_u128());
         let (mut lease, _age) =
-            self.service.read_stale(&self.request.caller, ask::lease(lease_id)).await?;
+            self.service.read_stale(&self.request.caller, typed::lease(lease_id)).await?;
         if lease.body == LeaseView::Unknown {
             // This node may not have applied the grant yet, so query the leader.
-            lease = self.service.ask(self.request, ask::lease(lease_id)).await?;
+            lease = self.service.send(self.request, typed::lease(lease_id)).await?;
         }
         if matches!(&lease.body, LeaseView::Held(grant) if grant.name != *name) {
             return Ok(Err(Rejection::LeaseUnknown));
@@ -156,7 +156,7 @@ impl<R: Replicator> LockgateLocks<'_, R> {
         let (Rejection::LeaseGone(_) | Rejection::LeaseUnknown) = rejection else {
             return LockgateError::Message(rejection_message(rejection));
         };
-        let lock = self.service.ask(self.request, ask::lock(name.clone(), 0)).await;
+        let lock = self.service.send(self.request, typed::lock(name.clone(), 0)).await;
         let is_held = lock.is_ok_and(|lock| lock.body.holder_count > 0);
         LockgateError::Message(if is_held { LOST_TO_OTHER_HOLDER } else { LOST }.to_owned())
     }

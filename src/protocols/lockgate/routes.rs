@@ -8,9 +8,9 @@ use axum::response::Response;
 use futures_util::future::BoxFuture;
 use oarlock_core::ids::LockName;
 use oarlock_service::Service;
-use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
-use oarlock_service::request::Request;
+use oarlock_service::request::RequestContext;
+use oarlock_service::rpc::error::ServiceError;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
@@ -117,7 +117,7 @@ impl<R: Replicator> Lockgate<R> {
         &self,
         kind: LockAction,
         prefix: &str,
-        request: &Request,
+        request: &RequestContext,
         address: Option<SocketAddr>,
         fields: Result<JsonObject, ParseError>,
     ) -> Result<Response, ParseError> {

@@ -7,19 +7,19 @@ use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;
 use oarlock_service::Service;
-use oarlock_service::request::Request;
-use oarlock_service::solo::{self, Solo};
+use oarlock_service::request::RequestContext;
+use oarlock_service::single_node::{self, SingleNode};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::*;
 use crate::net::http::HttpProtocol as _;
 
-struct Node(Lockgate<Solo>);
+struct Node(Lockgate<SingleNode>);
 
 /// Must be called in a runtime with paused time.
-fn node(open: fn(Arc<Service<Solo>>) -> Lockgate<Solo>) -> Node {
-    let service = solo::service();
+fn node(open: fn(Arc<Service<SingleNode>>) -> Lockgate<SingleNode>) -> Node {
+    let service = single_node::service();
     let expiring = Arc::clone(&service);
     tokio::spawn(async move { expiring.expire().await });
     Node(open(service))
@@ -29,7 +29,7 @@ impl Node {
     async fn send(&self, method: &str, path: &str, body: &str) -> (u16, String) {
         let request = HttpRequest::builder().method(method).uri(path);
         let request = request.body(Body::from(body.to_owned())).expect("a request");
-        let response = self.0.handle(Ok(Request::default()), request).await;
+        let response = self.0.handle(Ok(RequestContext::default()), request).await;
         let status = response.status().as_u16();
         let body = response.into_body().collect().await.expect("a body").to_bytes();
         (status, String::from_utf8(body.to_vec()).expect("UTF-8"))

@@ -4,8 +4,8 @@ use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use oarlock_service::access::ShownCredential;
-use oarlock_service::error::ServiceError;
+use oarlock_service::access::PresentedCredential;
+use oarlock_service::rpc::error::ServiceError;
 
 use super::protocol::Peer;
 
@@ -14,7 +14,7 @@ use super::protocol::Peer;
 pub(crate) fn credentials_of<'a>(
     headers: &'a HeaderMap,
     peer: Option<&'a Peer>,
-) -> Result<ShownCredential<'a>, ServiceError> {
+) -> Result<PresentedCredential<'a>, ServiceError> {
     let mut headers = headers.get_all(AUTHORIZATION).iter();
     let header = headers.next().map(|header| {
         // A duplicate or non-ASCII header becomes an empty string, which is rejected as malformed.
@@ -40,14 +40,16 @@ pub(crate) fn password_of(headers: &HeaderMap) -> Option<String> {
 pub(crate) fn credentials<'a>(
     header: Option<&'a str>,
     peer: Option<&'a Peer>,
-) -> Result<ShownCredential<'a>, ServiceError> {
+) -> Result<PresentedCredential<'a>, ServiceError> {
     let Some(header) = header else {
         let certificate = peer.and_then(|peer| peer.certificate.as_deref());
-        return Ok(certificate.map_or(ShownCredential::Nothing, ShownCredential::Certificate));
+        return Ok(
+            certificate.map_or(PresentedCredential::Nothing, PresentedCredential::Certificate)
+        );
     };
     match header.split_once(' ') {
         Some((scheme, value)) if scheme.eq_ignore_ascii_case("bearer") => {
-            Ok(ShownCredential::Key(value))
+            Ok(PresentedCredential::Token(value))
         }
         Some(_) | None => Err(ServiceError::Unauthenticated(
             "the Authorization header has to be `Bearer` and one access token".to_owned(),

@@ -23,10 +23,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use oarlock_service::called::pauses::Pauses;
-use oarlock_service::caller::Caller;
-use oarlock_service::observer::Observer;
-use oarlock_service::request::{Cancellation, Request};
+use oarlock_service::access::caller::Caller;
+use oarlock_service::gateway::pause_detector::ProcessPauseDetector;
+use oarlock_service::request::{Cancellation, RequestContext};
+use oarlock_service::telemetry::observer::Observer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -54,17 +54,17 @@ struct ClientState {
     is_eof: AtomicBool,
     eof_signal: Notify,
     cancellation: Cancellation,
-    pauses: Arc<Pauses>,
+    pauses: Arc<ProcessPauseDetector>,
 }
 
 impl Client {
-    pub(crate) fn new(pauses: &Arc<Pauses>) -> Self {
+    pub(crate) fn new(pauses: &Arc<ProcessPauseDetector>) -> Self {
         Self(Arc::new(ClientState { pauses: Arc::clone(pauses), ..ClientState::default() }))
     }
 
     /// Creates a service request that is cancelled when this client disconnects.
-    pub(crate) fn request(&self, caller: Caller) -> Request {
-        Request::new(caller).until(&self.0.cancellation)
+    pub(crate) fn request(&self, caller: Caller) -> RequestContext {
+        RequestContext::new(caller).until(&self.0.cancellation)
     }
 
     /// Marks the start of a request, or of a batch of pipelined requests. All earlier responses are

@@ -17,11 +17,11 @@ use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use oarlock_core::ids::Token;
 use oarlock_service::Service;
-use oarlock_service::access::ShownCredential;
-use oarlock_service::caller::Caller;
-use oarlock_service::error::ServiceError;
+use oarlock_service::access::PresentedCredential;
+use oarlock_service::access::caller::Caller;
 use oarlock_service::replicator::Replicator;
-use oarlock_service::request::Request;
+use oarlock_service::request::RequestContext;
+use oarlock_service::rpc::error::ServiceError;
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -34,7 +34,7 @@ pub(crate) const JSON: &str = "application/json";
 pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
 
 /// Result of authentication: a service request for the authenticated caller, or the denial.
-pub type AuthResult = Result<Request, ServiceError>;
+pub type AuthResult = Result<RequestContext, ServiceError>;
 
 /// A protocol that is served under dedicated path prefixes of the native API's listener.
 pub trait HttpProtocol: Send + Sync {
@@ -59,7 +59,7 @@ pub(crate) fn identify<R: Replicator>(
     action: fmt::Arguments<'_>,
 ) -> Result<Caller, ServiceError> {
     if let Some(token) = password_of(request.headers()) {
-        return service.identify(ShownCredential::Key(&token), action);
+        return service.identify(PresentedCredential::Token(&token), action);
     }
     let peer = request.extensions().get::<Peer>();
     service.identify(credentials_of(request.headers(), peer)?, action)

@@ -8,7 +8,7 @@
 //! inspected, watched, renewed and released. Similar letters from different scripts (homoglyphs)
 //! are not detected.
 
-use oarlock_core::ids::Invalid;
+use oarlock_core::ids::ValidationError;
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_normalization::char::canonical_combining_class;
 
@@ -65,7 +65,7 @@ const SYMBOLS: &str = "\
     🏳🏵🏷🐿👁📽🕉🕊🕯🕰🕳🕴🕵🕶🕷🕸🕹🖇🖊🖋🖌🖍🖐🖥🖨🖱🖲🖼🗂🗃🗄🗑🗒🗓🗜🗝🗞🗡🗣🗨🗯🗳🗺🛋🛍🛎🛏🛠🛡🛢🛣🛤🛥🛩🛰🛳";
 
 /// Rejects a name that a reader could mistake for another name.
-pub(crate) fn check(name: &str) -> Result<(), Invalid> {
+pub(crate) fn check(name: &str) -> Result<(), ValidationError> {
     // Fast path: most names are printable ASCII without spaces.
     if name.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(());
@@ -75,7 +75,7 @@ pub(crate) fn check(name: &str) -> Result<(), Invalid> {
         let position =
             format!("character {} of the lock name is U+{:04X}", at + 1, character as u32);
         if character == ' ' && is_at_segment_edge(&characters, at) {
-            return Err(Invalid(format!(
+            return Err(ValidationError(format!(
                 "{position} SPACE at the beginning or end of a segment; remove it"
             )));
         }
@@ -89,7 +89,7 @@ pub(crate) fn check(name: &str) -> Result<(), Invalid> {
             } else {
                 "people cannot see it there, so remove it"
             };
-            return Err(Invalid(format!("{position} {unicode_name}; {advice}")));
+            return Err(ValidationError(format!("{position} {unicode_name}; {advice}")));
         }
     }
     check_nfc(&characters)
@@ -105,13 +105,13 @@ fn is_at_segment_edge(characters: &[char], at: usize) -> bool {
 
 /// Rejects a name that is not in NFC, the form that keyboards and most systems produce. A common
 /// source of other forms is macOS, which decomposes accented letters in file names.
-fn check_nfc(characters: &[char]) -> Result<(), Invalid> {
+fn check_nfc(characters: &[char]) -> Result<(), ValidationError> {
     let mut composed = characters.iter().copied().nfc();
     for (at, character) in characters.iter().enumerate() {
         let expected = composed.next();
         if expected != Some(*character) {
             let expected = expected.map(|it| format!(" as U+{:04X} {it}", it as u32));
-            return Err(Invalid(format!(
+            return Err(ValidationError(format!(
                 "the lock name is not in the Unicode normalization form NFC, which writes character \
                  {}{}; normalize the name to NFC",
                 at + 1,

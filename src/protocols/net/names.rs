@@ -7,7 +7,7 @@
 //! Other protocols identify a lock by a key, which can be arbitrary bytes. [`from_key`] escapes
 //! such keys, and distinct keys always get distinct names.
 
-use oarlock_core::ids::{Invalid, LockName};
+use oarlock_core::ids::{LockName, ValidationError};
 use percent_encoding::{percent_decode, percent_decode_str};
 use smallvec::SmallVec;
 
@@ -15,16 +15,16 @@ use super::name_validation;
 
 /// Parses the lock name at the end of a path. It is percent-decoded exactly once, and `+` is not a
 /// space.
-pub(crate) fn from_path(raw: &str) -> Result<LockName, Invalid> {
+pub(crate) fn from_path(raw: &str) -> Result<LockName, ValidationError> {
     if !has_valid_escapes(raw) {
-        return Err(Invalid(
+        return Err(ValidationError(
             "a % in a path needs two hexadecimal digits after it; write the character % as %25"
                 .to_owned(),
         ));
     }
     match percent_decode_str(raw).decode_utf8() {
         Ok(name) => checked(&name),
-        Err(_) => Err(Invalid(
+        Err(_) => Err(ValidationError(
             "the lock name in the path has to be UTF-8, percent-encoded once".to_owned(),
         )),
     }
@@ -32,11 +32,11 @@ pub(crate) fn from_path(raw: &str) -> Result<LockName, Invalid> {
 
 /// Validates a name from a request body by the rules for paths, so that every lock can be addressed
 /// by a URL.
-pub(crate) fn checked(name: &str) -> Result<LockName, Invalid> {
+pub(crate) fn checked(name: &str) -> Result<LockName, ValidationError> {
     if !survives_normalization(name) {
         let why = "a segment of the lock name, between slashes, is empty, `.` or `..`; proxies and clients \
                    rewrite such paths";
-        return Err(Invalid(why.to_owned()));
+        return Err(ValidationError(why.to_owned()));
     }
     LockName::new(name)
 }
@@ -61,7 +61,7 @@ const EMPTY_SEGMENT: &str = "%";
 ///
 /// A key that is already a valid name and contains no `%` is used unchanged. Otherwise its special
 /// bytes are escaped as `%XX`: `100%` becomes `100%25`, and `a//b` becomes `a/%/b`.
-pub(crate) fn from_key(prefix: &str, key: &[u8]) -> Result<LockName, Invalid> {
+pub(crate) fn from_key(prefix: &str, key: &[u8]) -> Result<LockName, ValidationError> {
     if let Ok(key) = std::str::from_utf8(key)
         && !key.contains('%')
         && survives_normalization(key)
@@ -80,7 +80,7 @@ pub(crate) fn from_key(prefix: &str, key: &[u8]) -> Result<LockName, Invalid> {
 
 /// Joins `parts` into a lock name under `prefix`, which must end in a slash. Each part becomes
 /// exactly one segment, so slashes within a part are escaped too.
-pub(crate) fn from_parts(prefix: &str, parts: &[&str]) -> Result<LockName, Invalid> {
+pub(crate) fn from_parts(prefix: &str, parts: &[&str]) -> Result<LockName, ValidationError> {
     let segments: Vec<String> = parts.iter().map(|part| segment(part)).collect();
     LockName::new(&[prefix, &segments.join("/")].concat())
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use oarlock_service::Service;
-use oarlock_service::called::keys::OneOrMany;
+use oarlock_service::gateway::kv::OneOrMany;
 use oarlock_service::replicator::Replicator;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::{Instant, timeout, timeout_at};

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use oarlock_core::outcome::{Outcome, Rejection};
-use oarlock_service::error::ServiceError;
-use oarlock_service::labels;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::telemetry::labels;
 
 use super::arguments::{is, wrong_arity};
 use super::reply::Reply;

@@ -11,12 +11,12 @@ use oarlock_core::ids::{LeaseId, LockName, Owner};
 use oarlock_core::query::KeyView;
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
-use oarlock_service::access::ShownCredential;
-use oarlock_service::auth::right::{Scope, Verb};
-use oarlock_service::caller::Caller;
-use oarlock_service::error::ServiceError;
+use oarlock_service::access::PresentedCredential;
+use oarlock_service::access::caller::Caller;
+use oarlock_service::auth::permission::{Action, Scope};
 use oarlock_service::replicator::Replicator;
-use oarlock_service::request::Request;
+use oarlock_service::request::RequestContext;
+use oarlock_service::rpc::error::ServiceError;
 
 use super::clients::peer_queries::query_handler;
 use super::clients::registry::{ClientInfo, ClientRegistry, RegisteredClient, RegistrationGuard};
@@ -62,7 +62,7 @@ impl<R: Replicator> ListenerState<R> {
     pub(super) fn new(service: Arc<Service<R>>, wall_ms: fn() -> u64) -> Self {
         let subscribers = Arc::default();
         let clients = Arc::default();
-        service.on_question(query_handler(&subscribers, &clients));
+        service.on_client_query(query_handler(&subscribers, &clients));
         // Client ids include the node id, so that CLIENT KILL can address a client of another node.
         let first = i64::try_from(service.status().node_id).unwrap_or_default() << NODE_ID_SHIFT;
         Self {
@@ -154,7 +154,7 @@ pub(super) struct CommandQueue {
 pub(super) struct Session<R: Replicator> {
     pub(super) shared: Arc<ListenerState<R>>,
     /// Caller, deadline and cancellation for the service requests of this connection.
-    pub(super) request: Request,
+    pub(super) request: RequestContext,
     pub(super) client: Client,
     /// True once the client has presented a valid credential.
     is_authenticated: bool,
@@ -222,12 +222,15 @@ impl<R: Replicator> Session<R> {
         if let Some(certificate) = self.peer.certificate.clone() {
             // If the certificate matches no credential, the client can still authenticate with a
             // token.
-            let _ = self.identify(ShownCredential::Certificate(&certificate));
+            let _ = self.identify(PresentedCredential::Certificate(&certificate));
         }
         self.update_owner();
     }
 
-    pub(super) fn identify(&mut self, credential: ShownCredential<'_>) -> Result<(), ServiceError> {
+    pub(super) fn identify(
+        &mut self,
+        credential: PresentedCredential<'_>,
+    ) -> Result<(), ServiceError> {
         let action = format_args!("AUTH from {}", self.peer.address);
         self.request.caller = self.shared.service.identify(credential, action)?;
         self.is_authenticated = self.shared.service.requires_credentials();
@@ -236,7 +239,7 @@ impl<R: Replicator> Session<R> {
     }
 
     /// Checks that the caller has this permission for the whole `redis/` prefix.
-    pub(super) fn permit(&self, verb: Verb) -> Result<(), Reply> {
+    pub(super) fn permit(&self, verb: Action) -> Result<(), Reply> {
         Ok(self.shared.service.permit(&self.request.caller, verb, Scope::Prefix("redis/"))?)
     }
 

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_service::Service;
-use oarlock_service::caller::Caller;
-use oarlock_service::solo::{self, Solo};
+use oarlock_service::access::caller::Caller;
+use oarlock_service::single_node::{self, SingleNode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::time::{sleep, timeout};
 
@@ -19,15 +19,15 @@ use super::*;
 use crate::net::protocol::{CloseReason, Peer, Protocol as _};
 
 struct Node {
-    solo: Arc<Solo>,
-    service: Arc<Service<Solo>>,
-    redis: Redis<Solo>,
+    solo: Arc<SingleNode>,
+    service: Arc<Service<SingleNode>>,
+    redis: Redis<SingleNode>,
 }
 
 /// Must be called in a runtime with paused time.
 fn node() -> Node {
-    let solo = Solo::new();
-    let service = solo::serve(&solo);
+    let solo = SingleNode::new();
+    let service = single_node::serve(&solo);
     let expiring = Arc::clone(&service);
     tokio::spawn(async move { expiring.expire().await });
     let redis = Redis::new(Arc::clone(&service), || 1_800_000_000_000);
@@ -143,7 +143,7 @@ async fn key_is_visible_as_native_lock() {
     let mut client = node.connect();
     client.assert_replies("client setname me\r\nset a/b 1 nx ex 9\r\n", "+OK\r\n+OK\r\n").await;
     let name = oarlock_core::ids::LockName::new("redis/0/a/b").expect("a name");
-    let read = oarlock_service::ask::lock(name, 0);
+    let read = oarlock_service::rpc::typed::lock(name, 0);
     let lock = node.service.read_stale(&Caller::default(), read).await.expect("allowed").0.body;
     assert_eq!(lock.holders[0].owner.as_str(), "me 127.0.0.1:5");
     let token = lock.holders[0].token.0;

@@ -5,7 +5,7 @@
 //! A final transaction writes the manifest, removes the TTLs, and deletes the chunks of the
 //! previous state. The new state therefore becomes visible atomically.
 
-use oarlock_core::ids::{Invalid, LeaseId, LockName, Payload};
+use oarlock_core::ids::{LeaseId, LockName, Payload, ValidationError};
 use oarlock_core::limits::{PAYLOAD_BYTES_MAX, STEPS_PER_TRANSACT_MAX_AT_LEVEL_5};
 
 /// Start of a stored manifest. Its first byte differs from that of a compressed state.
@@ -28,7 +28,7 @@ pub(super) fn split_state(
     state: &LockName,
     compressed: &[u8],
     id: LeaseId,
-) -> Result<ChunkedState, Invalid> {
+) -> Result<ChunkedState, ValidationError> {
     if compressed.len() <= PAYLOAD_BYTES_MAX {
         return Ok(ChunkedState { payload: Payload::new(compressed)?, chunks: Vec::new() });
     }
@@ -38,10 +38,13 @@ pub(super) fn split_state(
     let payload = Payload::new(&manifest)?;
     let names = names(state, &payload);
     let to_chunk = |(name, chunk): (LockName, &[u8])| Ok((name, Payload::new(chunk)?));
-    let chunks: Vec<_> =
-        names.into_iter().zip(slices.clone()).map(to_chunk).collect::<Result<_, Invalid>>()?;
+    let chunks: Vec<_> = names
+        .into_iter()
+        .zip(slices.clone())
+        .map(to_chunk)
+        .collect::<Result<_, ValidationError>>()?;
     if chunks.len() < slices.len() {
-        return Err(Invalid("a state of this size needs a shorter name".to_owned()));
+        return Err(ValidationError("a state of this size needs a shorter name".to_owned()));
     }
     Ok(ChunkedState { payload, chunks })
 }

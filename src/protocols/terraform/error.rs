@@ -6,10 +6,10 @@
 use axum::http::StatusCode;
 use axum::http::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::response::Response;
-use oarlock_core::ids::Invalid;
+use oarlock_core::ids::ValidationError;
 use oarlock_core::outcome::Rejection;
-use oarlock_service::error::ServiceError;
-use oarlock_service::labels;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::telemetry::labels;
 
 use super::lock_info::error_info;
 use crate::net::http::{BodyError, JSON, TEXT, typed_response};
@@ -35,8 +35,8 @@ impl TerraformError {
     }
 }
 
-impl From<Invalid> for TerraformError {
-    fn from(invalid: Invalid) -> Self {
+impl From<ValidationError> for TerraformError {
+    fn from(invalid: ValidationError) -> Self {
         Self::new(StatusCode::BAD_REQUEST, &invalid.0)
     }
 }

@@ -2,7 +2,7 @@
 //! while the lock is held.
 
 use oarlock_client::wire;
-use oarlock_core::ids::Invalid;
+use oarlock_core::ids::ValidationError;
 use oarlock_core::outcome::Contention;
 use serde::Deserialize;
 use serde_json::json;
@@ -27,13 +27,13 @@ pub(super) struct LockInfo {
 }
 
 impl LockInfo {
-    pub(super) fn read(body: &[u8]) -> Result<Self, Invalid> {
+    pub(super) fn read(body: &[u8]) -> Result<Self, ValidationError> {
         match serde_json::from_slice::<Self>(body) {
             Ok(info) if info.id.is_empty() => {
-                Err(Invalid("the lock info has an empty ID".to_owned()))
+                Err(ValidationError("the lock info has an empty ID".to_owned()))
             }
             Ok(info) => Ok(info),
-            Err(error) => Err(Invalid(format!("the body is no lock info: {error}"))),
+            Err(error) => Err(ValidationError(format!("the body is no lock info: {error}"))),
         }
     }
 

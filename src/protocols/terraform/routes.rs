@@ -8,7 +8,7 @@ use axum::http::header::{ALLOW, HeaderValue};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::future::BoxFuture;
-use oarlock_core::ids::{HolderName, Invalid, LockName, Owner};
+use oarlock_core::ids::{HolderName, LockName, Owner, ValidationError};
 use oarlock_service::Service;
 use oarlock_service::replicator::Replicator;
 use percent_encoding::percent_decode_str;
@@ -130,7 +130,7 @@ fn method_not_allowed(prefix: &str) -> TerraformError {
     failure
 }
 
-fn lock_name(prefix: &str, name: &str) -> Result<LockName, Invalid> {
+fn lock_name(prefix: &str, name: &str) -> Result<LockName, ValidationError> {
     names::from_key(prefix, &percent_decode_str(name).collect::<Vec<u8>>())
 }
 

@@ -6,16 +6,16 @@
 use std::collections::BTreeSet;
 
 use axum::http::StatusCode;
-use oarlock_core::command::{Change, NewTtl, Put};
+use oarlock_core::command::{Mutation, NewTtl, Put};
 use oarlock_core::ids::{LockName, Owner, Payload};
 use oarlock_core::named::HolderId;
 use oarlock_core::query::KeyView;
 use oarlock_core::time::PayloadTtl;
 use oarlock_service::Service;
-use oarlock_service::auth::right::{Scope, Verb};
-use oarlock_service::called::keys::Keys;
+use oarlock_service::auth::permission::{Action, Scope};
+use oarlock_service::gateway::kv::KeySnapshot;
 use oarlock_service::replicator::Replicator;
-use oarlock_service::request::Request;
+use oarlock_service::request::RequestContext;
 
 use super::chunks::{self, ChunkedState};
 use super::error::TerraformError;
@@ -32,7 +32,7 @@ const READ_ATTEMPTS_MAX: usize = 5;
 /// One Terraform state and its lock, accessed on behalf of one request.
 pub(super) struct Backend<'a, R: Replicator> {
     pub(super) service: &'a Service<R>,
-    pub(super) request: &'a Request,
+    pub(super) request: &'a RequestContext,
     pub(super) lock: LockName,
     pub(super) state: LockName,
 }
@@ -77,7 +77,8 @@ impl<R: Replicator> Backend<'_, R> {
     /// requires `force` even if the id matches.
     pub(super) async fn unlock(&self, id: Option<&str>) -> Result<(), TerraformError> {
         let Self { service, request, lock, .. } = self;
-        let may_force = || service.permit(&request.caller, Verb::Force, Scope::Name(lock.as_str()));
+        let may_force =
+            || service.permit(&request.caller, Action::Force, Scope::Name(lock.as_str()));
         if id.is_none() {
             may_force()?;
         }
@@ -91,7 +92,7 @@ impl<R: Replicator> Backend<'_, R> {
                     if id.is_some_and(|id| self.owned_info(payload, id).is_none()) {
                         may_force()?;
                     }
-                    changes.insert(lock.clone(), Change::Release);
+                    changes.insert(lock.clone(), Mutation::Release);
                 }
                 held => return Err(held.into()),
             }
@@ -156,7 +157,7 @@ impl<R: Replicator> Backend<'_, R> {
                 KeyView::Held { owner, .. } => owner.clone(),
                 KeyView::Free | KeyView::Other(_) => writer.clone(),
             };
-            changes.insert(name.clone(), Change::Put(Put { owner, ..put.clone() }));
+            changes.insert(name.clone(), Mutation::Put(Put { owner, ..put.clone() }));
             Ok(())
         });
         result.await
@@ -188,7 +189,7 @@ impl<R: Replicator> Backend<'_, R> {
                 return Err(held.into());
             }
             changes.extend(release_chunks(keys, state));
-            let persist = Change::Write { payload: None, ttl: NewTtl::Never };
+            let persist = Mutation::Write { payload: None, ttl: NewTtl::Never };
             changes.extend(chunks.iter().map(|(name, _)| (name.clone(), persist.clone())));
             changes.insert(state.clone(), service.put_payload(writer, payload.clone()));
             Ok(())
@@ -204,7 +205,7 @@ impl<R: Replicator> Backend<'_, R> {
                 (KeyView::Free, KeyView::Free) => {}
                 (KeyView::Free, KeyView::Held { .. }) => {
                     changes.extend(release_chunks(keys, state));
-                    changes.insert(state.clone(), Change::Release);
+                    changes.insert(state.clone(), Mutation::Release);
                 }
                 (KeyView::Free, held) | (held, _) => return Err(held.into()),
             }
@@ -215,12 +216,12 @@ impl<R: Replicator> Backend<'_, R> {
 }
 
 /// Returns the changes that delete the chunks of the currently stored state.
-fn release_chunks(keys: &Keys, state: &LockName) -> Vec<(LockName, Change)> {
+fn release_chunks(keys: &KeySnapshot, state: &LockName) -> Vec<(LockName, Mutation)> {
     let KeyView::Held { payload, .. } = view(keys, state) else { return Vec::new() };
-    chunks::names(state, payload).into_iter().map(|name| (name, Change::Release)).collect()
+    chunks::names(state, payload).into_iter().map(|name| (name, Mutation::Release)).collect()
 }
 
-fn view<'a>(keys: &'a Keys, name: &LockName) -> &'a KeyView {
+fn view<'a>(keys: &'a KeySnapshot, name: &LockName) -> &'a KeyView {
     keys.views.get(name).unwrap_or(&KeyView::Free)
 }
 

@@ -3,19 +3,19 @@
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;
-use oarlock_core::command::{AcquireAs, AcquireMany, Claim, Command, LeaseTerm, Mode};
+use oarlock_core::acquire_options::AcquireOptions;
+use oarlock_core::command::{AcquireMany, AcquireWithOptions, Claim, Command, LeaseLifetime, Mode};
 use oarlock_core::ids::{HolderName, LockName, Metadata, Owner};
-use oarlock_core::named::{AcquireWith, AsHolder, LeaseKind};
-use oarlock_core::terms::Terms;
+use oarlock_core::named::{AcquireExtended, AsHolder, LeaseKind};
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
-use oarlock_service::access::ShownCredential;
-use oarlock_service::ask;
+use oarlock_service::access::PresentedCredential;
+use oarlock_service::access::caller::Caller;
 use oarlock_service::auth::credential::Quotas;
-use oarlock_service::auth::right::Right;
-use oarlock_service::called::tokens::NewCredential;
-use oarlock_service::caller::Caller;
-use oarlock_service::request::Request;
-use oarlock_service::solo::{self, Solo};
+use oarlock_service::auth::permission::Permission;
+use oarlock_service::gateway::tokens::NewCredential;
+use oarlock_service::request::RequestContext;
+use oarlock_service::rpc::typed;
+use oarlock_service::single_node::{self, SingleNode};
 use serde_json::{Value, json};
 
 use super::compression::STATE_BYTES_MAX;
@@ -24,10 +24,10 @@ use crate::net::http::HttpProtocol as _;
 
 const NAME: &str = "/terraform/prod/network";
 
-struct Node(Terraform<Solo>);
+struct Node(Terraform<SingleNode>);
 
 fn node() -> Node {
-    Node(Terraform::new(solo::service()))
+    Node(Terraform::new(single_node::service()))
 }
 
 impl Node {
@@ -44,7 +44,7 @@ impl Node {
     ) -> (u16, String) {
         let request = HttpRequest::builder().method(method).uri(path);
         let request = request.body(body.into()).expect("a request");
-        let response = self.0.handle(Ok(Request::new(caller.clone())), request).await;
+        let response = self.0.handle(Ok(RequestContext::new(caller.clone())), request).await;
         let status = response.status().as_u16();
         let body = response.into_body().collect().await.expect("a body").to_bytes();
         (status, String::from_utf8(body.to_vec()).expect("UTF-8"))
@@ -89,7 +89,7 @@ async fn start_run(node: &Node) {
     let request = AcquireMany {
         claims: vec![claim],
         owner: Owner::new("run 17").expect("an owner"),
-        term: LeaseTerm::Ttl(Ttl::new(10_000).expect("a TTL")),
+        term: LeaseLifetime::Ttl(Ttl::new(10_000).expect("a TTL")),
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,
@@ -97,14 +97,15 @@ async fn start_run(node: &Node) {
     };
     let id = Caller::default().holder(HolderName::new("run 17").expect("a name"));
     let holder = Some(AsHolder { id, kind: LeaseKind::Inside, only_if_held: false });
-    let with = AcquireWith {
-        asked: AcquireAs { request, terms: Terms::default() },
+    let with = AcquireExtended {
+        asked: AcquireWithOptions { request, terms: AcquireOptions::default() },
         holder,
         take_over: None,
         any_count: None,
     };
-    let taken =
-        service.ask(&Request::default(), ask::take(Command::AcquireWith(Box::new(with)))).await;
+    let taken = service
+        .send(&RequestContext::default(), typed::acquire(Command::AcquireExtended(Box::new(with))))
+        .await;
     assert!(taken.is_ok_and(|reply| reply.body.is_ok()));
 }
 
@@ -131,21 +132,21 @@ async fn bound_lock_expires_with_run_and_late_write_is_rejected() {
 }
 
 /// Creates an access token with these permissions, and authenticates with it.
-async fn caller(node: &Node, by: &Caller, rights: Vec<Right>) -> Caller {
+async fn caller(node: &Node, by: &Caller, rights: Vec<Permission>) -> Caller {
     let service = &node.0.0;
     let is_first = !service.requires_credentials();
     let (name, quotas) = ("one name".to_owned(), Quotas::default());
     let wanted = NewCredential { name, certificate: false, rights, ttl_ms: None, quotas };
-    let made = service.create_credential(&Request::new(by.clone()), wanted, is_first).await;
+    let made = service.create_credential(&RequestContext::new(by.clone()), wanted, is_first).await;
     let (_, key) = made.expect("a response").expect("made");
-    let word = key.expect("a key").word();
-    service.identify(ShownCredential::Key(&word), format_args!("a test")).expect("known")
+    let word = key.expect("a key").to_text();
+    service.identify(PresentedCredential::Token(&word), format_args!("a test")).expect("known")
 }
 
 #[tokio::test]
 async fn unlocking_other_credential_requires_force_permission() {
     let node = node();
-    let admin = caller(&node, &Caller::default(), Right::all()).await;
+    let admin = caller(&node, &Caller::default(), Permission::all()).await;
     let right = || vec!["acquire:terraform".parse().expect("a right")];
     let (one, two) = (caller(&node, &admin, right()).await, caller(&node, &admin, right()).await);
     assert_eq!(node.send_as(&one, "LOCK", NAME, info("one")).await.0, 200);
@@ -211,14 +212,14 @@ fn noise(length: usize) -> String {
 
 #[tokio::test]
 async fn chunks_of_large_state_are_deleted_with_it() {
-    use oarlock_service::call::{Call, Query, REQUEST_DEADLINE, ReplyBody};
+    use oarlock_service::rpc::messages::{Query, REQUEST_DEADLINE, ResponseBody, RpcRequest};
 
     let node = node();
     let count = async || {
         let (prefix, after) = ("terraform-state/".to_owned(), None);
-        let call = Call::Read(Query::Locks { prefix, after, limit: 1_000 });
+        let call = RpcRequest::Read(Query::Locks { prefix, after, limit: 1_000 });
         let reply = node.0.0.call(call, REQUEST_DEADLINE).await;
-        let ReplyBody::Locks(page) = reply.expect("a response").body else { panic!("locks") };
+        let ResponseBody::Locks(page) = reply.expect("a response").body else { panic!("locks") };
         page.locks.len()
     };
     for (length, locks) in [(300_000, 5), (200_000, 4), (10, 1), (300_000, 5)] {
@@ -258,10 +259,10 @@ async fn bad_requests_get_descriptive_errors() {
 
 #[tokio::test]
 async fn lock_held_through_another_protocol_returns_holder_info() {
-    use oarlock_core::command::{Acquire, Command, LeaseTerm, Mode};
+    use oarlock_core::command::{Acquire, Command, LeaseLifetime, Mode};
     use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner};
     use oarlock_core::time::{Grace, LockDelay, Wait};
-    use oarlock_service::call::{Call, REQUEST_DEADLINE};
+    use oarlock_service::rpc::messages::{REQUEST_DEADLINE, RpcRequest};
 
     let node = node();
     let acquire = Command::Acquire(Acquire {
@@ -269,14 +270,14 @@ async fn lock_held_through_another_protocol_returns_holder_info() {
         name: LockName::new("terraform/prod/network").expect("a name"),
         owner: Owner::new("operator").expect("an owner"),
         mode: Mode::Exclusive,
-        term: LeaseTerm::Forever,
+        term: LeaseLifetime::Forever,
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,
         metadata: Metadata::default(),
         lock_delay: LockDelay::NONE,
     });
-    let call = Call::Propose(acquire);
+    let call = RpcRequest::Propose(acquire);
     let held = node.0.0.call(call, REQUEST_DEADLINE).await;
     held.expect("it is granted");
     let (status, holder) = node.send("LOCK", NAME, info("one")).await;

@@ -1,7 +1,7 @@
 //! Tracker's JSON representation of locks and lock requests. Requests may use camel case or snake
 //! case, and unknown fields are ignored.
 
-use oarlock_core::ids::{Invalid, LockName};
+use oarlock_core::ids::{LockName, ValidationError};
 use serde::{Deserialize, Serialize};
 
 use crate::net::http::rfc3339;
@@ -100,7 +100,7 @@ impl LockDocument {
 
     /// Returns the lock name for this service, environment and resource. A document without a
     /// service conflicts with no other, so its name is derived from its id.
-    pub(super) fn lock(&self) -> Result<LockName, Invalid> {
+    pub(super) fn lock(&self) -> Result<LockName, ValidationError> {
         let parts = match (self.environment.as_str(), self.resource.as_str()) {
             _ if self.service.is_empty() => vec!["", &self.id],
             ("", "") => vec![self.service.as_str()],

@@ -4,10 +4,10 @@
 //! held lock has the generic code `UNKNOWN`.
 
 use axum::http::StatusCode;
-use oarlock_core::ids::Invalid;
+use oarlock_core::ids::ValidationError;
 use oarlock_core::outcome::Rejection;
-use oarlock_service::error::ServiceError;
-use oarlock_service::labels;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::telemetry::labels;
 
 use super::document::LockDocument;
 use crate::net::http::BodyError;
@@ -68,8 +68,8 @@ impl From<BodyError> for TrackerError {
     }
 }
 
-impl From<Invalid> for TrackerError {
-    fn from(invalid: Invalid) -> Self {
+impl From<ValidationError> for TrackerError {
+    fn from(invalid: ValidationError) -> Self {
         Self::new(Code::INVALID_ARGUMENT, invalid.0)
     }
 }

@@ -5,14 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use oarlock_core::command::{Change, NewTtl};
+use oarlock_core::command::{Mutation, NewTtl};
 use oarlock_core::ids::{LockName, Payload};
 use oarlock_core::query::{KeyPage, KeyView};
 use oarlock_service::Service;
-use oarlock_service::ask;
-use oarlock_service::called::keys::{Age, Keys};
+use oarlock_service::gateway::kv::{KeySnapshot, ReadFreshness};
 use oarlock_service::replicator::Replicator;
-use oarlock_service::request::Request;
+use oarlock_service::request::RequestContext;
+use oarlock_service::rpc::typed;
 
 use super::document::{LockDocument, LockRequest, PREFIX};
 use super::error::{Code, TrackerError};
@@ -24,7 +24,7 @@ const SCAN_PAGE_SIZE: u32 = 1_000;
 /// Performs lock operations on behalf of one Tracker request.
 pub(super) struct TrackerLocks<'a, R: Replicator> {
     pub(super) service: &'a Service<R>,
-    pub(super) request: &'a Request,
+    pub(super) request: &'a RequestContext,
     /// Wall-clock time in milliseconds since the Unix epoch, used as a new lock's creation time.
     pub(super) wall_ms: u64,
 }
@@ -65,7 +65,7 @@ impl<R: Replicator> TrackerLocks<'_, R> {
             holder(keys, &name)
                 .filter(|it| it.id == id)
                 .ok_or_else(|| TrackerError::unknown_id(id))?;
-            changes.insert(name.clone(), Change::Release);
+            changes.insert(name.clone(), Mutation::Release);
             Ok(())
         });
         changed.await
@@ -88,14 +88,14 @@ impl<R: Replicator> TrackerLocks<'_, R> {
             let after = before.updated(fields);
             let payload = Payload::new(&after.write())?;
             if name == new_name {
-                let write = Change::Write { payload: Some(payload), ttl: NewTtl::Keep };
+                let write = Mutation::Write { payload: Some(payload), ttl: NewTtl::Keep };
                 changes.insert(name.clone(), write);
                 return Ok(before);
             }
             if let Some(holder) = holder(keys, &new_name) {
                 return Err(TrackerError::already_locked(holder));
             }
-            changes.insert(name.clone(), Change::Release);
+            changes.insert(name.clone(), Mutation::Release);
             changes.insert(new_name.clone(), self.put(&after, payload));
             Ok(before)
         });
@@ -107,7 +107,7 @@ impl<R: Replicator> TrackerLocks<'_, R> {
         let mut documents = Vec::new();
         let mut after = None;
         loop {
-            let page = self.page(after, Age::Current).await?;
+            let page = self.page(after, ReadFreshness::Current).await?;
             documents.extend(page.keys.iter().filter_map(|(_, view)| document(view)));
             match page.next {
                 Some(next) => after = Some(next.as_str().to_owned()),
@@ -122,20 +122,20 @@ impl<R: Replicator> TrackerLocks<'_, R> {
     /// possibly stale state, which needs no round trip, and confirms a match with the leader. Only
     /// if that fails does it scan at the leader.
     async fn find(&self, id: &str) -> Result<Option<(LockName, LockDocument)>, TrackerError> {
-        if let Some((name, _)) = self.scan_for_id(id, Age::Any).await? {
+        if let Some((name, _)) = self.scan_for_id(id, ReadFreshness::Any).await? {
             let names = BTreeSet::from([name.clone()]);
             let keys = self.service.read_keys(self.request, names).await?;
             if let Some(found) = holder(&keys, &name).filter(|holder| holder.id == id) {
                 return Ok(Some((name, found)));
             }
         }
-        self.scan_for_id(id, Age::Current).await
+        self.scan_for_id(id, ReadFreshness::Current).await
     }
 
     async fn scan_for_id(
         &self,
         id: &str,
-        age: Age,
+        age: ReadFreshness,
     ) -> Result<Option<(LockName, LockDocument)>, TrackerError> {
         let mut after = None;
         loop {
@@ -154,15 +154,21 @@ impl<R: Replicator> TrackerLocks<'_, R> {
         }
     }
 
-    async fn page(&self, after: Option<String>, age: Age) -> Result<KeyPage, TrackerError> {
-        let read = ask::key_page(PREFIX.to_owned(), after, SCAN_PAGE_SIZE);
+    async fn page(
+        &self,
+        after: Option<String>,
+        age: ReadFreshness,
+    ) -> Result<KeyPage, TrackerError> {
+        let read = typed::key_page(PREFIX.to_owned(), after, SCAN_PAGE_SIZE);
         Ok(match age {
-            Age::Any => self.service.read_stale(&self.request.caller, read).await?.0.body,
-            Age::Leader | Age::Current => self.service.ask(self.request, read).await?.body,
+            ReadFreshness::Any => self.service.read_stale(&self.request.caller, read).await?.0.body,
+            ReadFreshness::Leader | ReadFreshness::Current => {
+                self.service.send(self.request, read).await?.body
+            }
         })
     }
 
-    fn put(&self, document: &LockDocument, payload: Payload) -> Change {
+    fn put(&self, document: &LockDocument, payload: Payload) -> Mutation {
         self.service.put_payload(owner(&document.who, None), payload)
     }
 }
@@ -182,7 +188,7 @@ fn mentions(view: &KeyView, id: &str) -> bool {
 
 /// Returns the document of the lock's current holder. For a lock that is held through another
 /// protocol, it returns a placeholder without an id.
-fn holder(keys: &Keys, name: &LockName) -> Option<LockDocument> {
+fn holder(keys: &KeySnapshot, name: &LockName) -> Option<LockDocument> {
     match keys.views.get(name)? {
         KeyView::Free => None,
         KeyView::Held { payload, owner, .. } => {

@@ -4,24 +4,24 @@
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;
-use oarlock_service::request::Request;
-use oarlock_service::solo::{self, Solo};
+use oarlock_service::request::RequestContext;
+use oarlock_service::single_node::{self, SingleNode};
 use serde_json::{Value, json};
 
 use super::*;
 use crate::net::http::HttpProtocol as _;
 
-struct Node(Tracker<Solo>);
+struct Node(Tracker<SingleNode>);
 
 fn node() -> Node {
-    Node(Tracker::new(solo::service(), || 1_800_000_000_000))
+    Node(Tracker::new(single_node::service(), || 1_800_000_000_000))
 }
 
 impl Node {
     async fn send(&self, method: &str, path: &str, body: &str) -> (u16, Value) {
         let request = HttpRequest::builder().method(method).uri(format!("/api/v1alpha1{path}"));
         let request = request.body(Body::from(body.to_owned())).expect("a request");
-        let response = self.0.handle(Ok(Request::default()), request).await;
+        let response = self.0.handle(Ok(RequestContext::default()), request).await;
         assert_eq!(response.headers()["cache-control"], "no-store");
         let status = response.status().as_u16();
         let body = response.into_body().collect().await.expect("a body").to_bytes();
@@ -136,7 +136,8 @@ async fn grpc_and_rest_share_the_same_locks() {
         let body = [&[0, 0, 0, 0, length], message].concat();
         let path = format!("/tracker.lock.v1alpha1.LockService/{method}");
         let request = HttpRequest::builder().method("POST").uri(path).body(Body::from(body));
-        let response = node.0.handle(Ok(Request::default()), request.expect("a request")).await;
+        let response =
+            node.0.handle(Ok(RequestContext::default()), request.expect("a request")).await;
         assert_eq!(response.status(), 200);
         let (head, body) = response.into_parts();
         let body = body.collect().await.expect("a body");

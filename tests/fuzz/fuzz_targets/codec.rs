@@ -2,10 +2,10 @@
 //! trip. Any decoded log entry must be safe to apply, because the state machine accepts every
 //! command.
 
-use oarlock_core::command::{Acquire, Command, Entry, LEVEL, LeaseTerm, Mode};
+use oarlock_core::command::{Acquire, Command, Entry, LEVEL, LeaseLifetime, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
-use oarlock_core::image::{Row, RowKey};
 use oarlock_core::machine::Machine;
+use oarlock_core::snapshot::{Row, RowKey};
 use oarlock_core::time::{Grace, LeaseTime, LockDelay, Ttl, Wait};
 use oarlock_storage::codec;
 
@@ -38,7 +38,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
             name: LockName::new("deploy/prod").expect("a name"),
             owner: Owner::new("me").expect("an owner"),
             mode: if id.is_multiple_of(2) { Mode::Shared } else { Mode::Exclusive },
-            term: LeaseTerm::Ttl(Ttl::new(1_000).expect("a TTL")),
+            term: LeaseLifetime::Ttl(Ttl::new(1_000).expect("a TTL")),
             wait: Wait::new(5_000).expect("a wait"),
             grace: Grace::new(100).expect("a grace"),
             request_id: Some(RequestId(id + 7)),

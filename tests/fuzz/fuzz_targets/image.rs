@@ -3,8 +3,8 @@
 //! wrote, so a restore also validates the decoded rows.
 
 use oarlock_core::command::{Command, Entry, LEVEL};
-use oarlock_core::image::{Row, RowKey};
 use oarlock_core::machine::Machine;
+use oarlock_core::snapshot::{Row, RowKey};
 use oarlock_core::time::LeaseTime;
 use oarlock_storage::codec;
 

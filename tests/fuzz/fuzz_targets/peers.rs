@@ -16,10 +16,10 @@ use oarlock_core::command::LEVEL;
 use oarlock_core::ids::LeaseId;
 use oarlock_core::time::LeaseTime;
 use oarlock_raft::transport::Beacon;
-use oarlock_raft::transport::inbound::{Handlers, listen};
-use oarlock_raft::transport::local::Local;
+use oarlock_raft::transport::local_node::LocalNode;
+use oarlock_raft::transport::server::{Handlers, listen};
 use oarlock_raft::transport::wire::{Hello, PROTOCOL, Purpose};
-use oarlock_service::call::{Call, Query};
+use oarlock_service::rpc::messages::{Query, RpcRequest};
 use oarlock_storage::codec;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::types::Member;
@@ -75,7 +75,8 @@ fn node() -> &'static (Runtime, SocketAddr) {
         let runtime = runtime.worker_threads(1).enable_all().build().expect("a runtime");
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a port");
         let address = listener.local_addr().expect("an address");
-        let local = Local::new(1, vec![(1, "a".to_owned()), (2, "b".to_owned())], Some(identity()));
+        let local =
+            LocalNode::new(1, vec![(1, "a".to_owned()), (2, "b".to_owned())], Some(identity()));
         runtime.spawn(listen(listener, local, Arc::new(Handlers::default())));
         (runtime, address)
     })
@@ -109,7 +110,7 @@ fn build_input(data: &[u8]) -> (Vec<u8>, bool) {
         0 => Purpose::Append,
         1 => Purpose::Control,
         2 => Purpose::Snapshot,
-        _ => Purpose::Birth,
+        _ => Purpose::Bootstrap,
     };
     let mut sent = frame(HELLO, &codec::encode(&hello(purpose)));
     sent.extend(frame(REQUEST, message));
@@ -142,7 +143,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let beacon =
         Beacon { leader_id: 2, term: 3, quorum_age_ms: Some(4), lease_time, applied_index: 6 };
     vec![
-        with(1, 6, codec::encode(&Call::Read(Query::Lease(LeaseId(3))))),
+        with(1, 6, codec::encode(&RpcRequest::Read(Query::Lease(LeaseId(3))))),
         with(1, 8, codec::encode(&beacon)),
         with(3, 10, codec::encode(&identity())),
         with(3, 9, Vec::new()),
@@ -150,7 +151,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         [vec![ANY_HELLO], codec::encode(&hello(Purpose::Append))].concat(),
         [
             vec![ANY_HELLO],
-            [9_u64.to_le_bytes().to_vec(), codec::encode(&hello(Purpose::Birth))].concat(),
+            [9_u64.to_le_bytes().to_vec(), codec::encode(&hello(Purpose::Bootstrap))].concat(),
         ]
         .concat(),
         [vec![ANY_BYTES], frame(HELLO, &codec::encode(&hello(Purpose::Control)))].concat(),

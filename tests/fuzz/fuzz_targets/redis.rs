@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use oarlock_protocols::net::protocol::{CloseReason, Peer, Protocol as _};
 use oarlock_protocols::redis::Redis;
-use oarlock_service::solo::{self, Solo};
+use oarlock_service::single_node::{self, SingleNode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
 /// Longer than a connection can last after its client has finished sending. Time is paused, so the
@@ -24,7 +24,7 @@ pub(super) fn run_connections(inputs: &[&[u8]]) -> Vec<Vec<u8>> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
     runtime.block_on(async {
-        let redis = Redis::new(solo::service(), || 1_800_000_000_000);
+        let redis = Redis::new(single_node::service(), || 1_800_000_000_000);
         let mut all = Vec::new();
         for input in inputs {
             let received =
@@ -40,7 +40,7 @@ pub(super) fn run_connections(inputs: &[&[u8]]) -> Vec<Vec<u8>> {
     })
 }
 
-async fn run_connection(redis: Redis<Solo>, input: &[u8]) -> Vec<u8> {
+async fn run_connection(redis: Redis<SingleNode>, input: &[u8]) -> Vec<u8> {
     let (client, server) = duplex(1 << 20);
     let address = "127.0.0.1:5".parse().expect("an address");
     let peer = Peer {

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use oarlock_core::image::{Row, RowKey};
 use oarlock_core::machine::Machine;
+use oarlock_core::snapshot::{Row, RowKey};
 use oarlock_storage::codec;
 use oarlock_storage::disk::Files;
 use oarlock_storage::snapshot::{Header, SnapshotFile, SnapshotWriter};

@@ -20,8 +20,8 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::error::ServiceError;
 use tokio::io::AsyncWriteExt as _;
 
 use super::fast_path::{unless_abandoned, write_error};

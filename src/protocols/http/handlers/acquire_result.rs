@@ -7,12 +7,12 @@ use oarlock_client::wire;
 use oarlock_core::command::Command;
 use oarlock_core::ids::LockName;
 use oarlock_core::named::HolderId;
-use oarlock_core::outcome::{Contention, EndReason, Ended, Grant, Outcome, Rejection};
+use oarlock_core::outcome::{Contention, EndReason, Grant, LeaseEnd, Outcome, Rejection};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::ask;
-use oarlock_service::call::Reply;
-use oarlock_service::descriptor::Descriptor;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::command_info::CommandInfo;
+use oarlock_service::rpc::messages::RpcResponse;
+use oarlock_service::rpc::typed;
 
 use crate::http::app::App;
 use crate::http::wire::contention;
@@ -33,7 +33,7 @@ pub(crate) struct AcquireContext {
 
 impl AcquireContext {
     pub(crate) fn of(acquire: &Command) -> Self {
-        let Descriptor { claims, holder, takes_over, .. } = Descriptor::of(acquire);
+        let CommandInfo { claims, holder, takes_over, .. } = CommandInfo::of(acquire);
         let multiple = if claims.len() > 1 { claims } else { &[] };
         let locks = multiple.iter().map(|claim| claim.name.clone()).collect();
         let is_scheduled = matches!(acquire, Command::AcquireOnce(_));
@@ -55,7 +55,7 @@ impl AcquireContext {
 /// Extracts the grant from the outcome of a single-lock acquire.
 pub(crate) async fn granted<R: Replicator>(
     app: &App<R>,
-    Reply { now, body }: Reply<Outcome>,
+    RpcResponse { now, body }: RpcResponse<Outcome>,
     context: &AcquireContext,
 ) -> Result<(Box<Grant>, LeaseTime), ApiError> {
     match body {
@@ -67,7 +67,7 @@ pub(crate) async fn granted<R: Replicator>(
 /// Extracts the grants from the outcome of a multi-lock acquire.
 pub(crate) async fn granted_many<R: Replicator>(
     app: &App<R>,
-    Reply { now, body }: Reply<Outcome>,
+    RpcResponse { now, body }: RpcResponse<Outcome>,
     context: &AcquireContext,
 ) -> Result<(Vec<Grant>, LeaseTime), ApiError> {
     match body {
@@ -95,7 +95,7 @@ async fn acquire_error<R: Replicator>(
             let name = Box::pin(first_unavailable(app, &context.locks))
                 .await
                 .unwrap_or_else(|| ended.name.clone());
-            return wait_timeout(app, &Ended { name, ..ended.clone() }).await;
+            return wait_timeout(app, &LeaseEnd { name, ..ended.clone() }).await;
         }
         Rejection::NotHeld(contention) => {
             let Some(holder) = &context.holder else { return unexpected() };
@@ -116,7 +116,7 @@ async fn acquire_error<R: Replicator>(
             return error.in_shortest_hold();
         }
     }
-    if is_in_shortest_hold(app, contention).await { error.in_shortest_hold() } else { error }
+    if is_in_min_hold(app, contention).await { error.in_shortest_hold() } else { error }
 }
 
 /// The rejection of a take-over whose wait would end before the former holders have stopped. The
@@ -127,7 +127,7 @@ async fn wait_too_short<R: Replicator>(
     now: LeaseTime,
 ) -> ApiError {
     let opens_in_ms = found.closed_until.map_or(0, |until| until.ms_since(now));
-    let local = app.service.read_stale(app.caller(), ask::lock(found.name.clone(), 0)).await;
+    let local = app.service.read_stale(app.caller(), typed::lock(found.name.clone(), 0)).await;
     let closed_until = local.ok().and_then(|(reply, _)| reply.body.closed_until);
     let actual = Contention { closed_until, ..found.clone() };
     ApiError::take_over_too_short(&actual, opens_in_ms, now)
@@ -136,17 +136,17 @@ async fn wait_too_short<R: Replicator>(
 
 /// Whether a lock is unavailable only because its last holder released it before the minimum hold
 /// time was over, according to this node's state.
-async fn is_in_shortest_hold<R: Replicator>(app: &App<R>, contention: &Contention) -> bool {
+async fn is_in_min_hold<R: Replicator>(app: &App<R>, contention: &Contention) -> bool {
     if contention.closed_until.is_none() || contention.holder_count > 0 {
         return false;
     }
-    let local = app.service.read_stale(app.caller(), ask::lock(contention.name.clone(), 0)).await;
-    let Ok((Reply { body: view, .. }, _)) = local else { return false };
+    let local = app.service.read_stale(app.caller(), typed::lock(contention.name.clone(), 0)).await;
+    let Ok((RpcResponse { body: view, .. }, _)) = local else { return false };
     if view.closed_until.is_none() {
         // The lock is closed only for this request, because a tick ran within its minimum hold.
         return app.service.last_tick(&view.name).is_some_and(|run| !run.has_failed());
     }
-    view.closed_until == contention.closed_until && app.service.is_in_shortest_hold(&view).await
+    view.closed_until == contention.closed_until && app.service.is_in_min_hold(&view).await
 }
 
 /// Finds the first unavailable lock of a multi-lock acquire in this node's state.
@@ -155,8 +155,8 @@ async fn is_in_shortest_hold<R: Replicator>(app: &App<R>, contention: &Contentio
 /// along and would mislead the client.
 async fn first_unavailable<R: Replicator>(app: &App<R>, context: &[LockName]) -> Option<LockName> {
     for name in context {
-        let local = app.service.read_stale(app.caller(), ask::lock(name.clone(), 0)).await;
-        let Ok((Reply { now, body: view }, _)) = local else { continue };
+        let local = app.service.read_stale(app.caller(), typed::lock(name.clone(), 0)).await;
+        let Ok((RpcResponse { now, body: view }, _)) = local else { continue };
         let why = app.explain_locally(&contention::of_view(&view), 0, now);
         if matches!(why.cause, Cause::Held | Cause::LockDelay) {
             return Some(name.clone());
@@ -167,10 +167,10 @@ async fn first_unavailable<R: Replicator>(app: &App<R>, context: &[LockName]) ->
 
 /// Builds the `wait-timeout` error. It lists the current holders if the leader responds within
 /// [`CONTENTION_DEADLINE`].
-async fn wait_timeout<R: Replicator>(app: &App<R>, ended: &Ended) -> ApiError {
+async fn wait_timeout<R: Replicator>(app: &App<R>, ended: &LeaseEnd) -> ApiError {
     let request = app.request.clone().within(CONTENTION_DEADLINE);
-    match app.service.ask(&request, ask::lock(ended.name.clone(), 0)).await {
-        Ok(Reply { now, body: view }) => {
+    match app.service.send(&request, typed::lock(ended.name.clone(), 0)).await {
+        Ok(RpcResponse { now, body: view }) => {
             let contention = contention::of_view(&view);
             let why = app.explain(&contention, now).await;
             let freezes = app.freezes_covering(&ended.name, now);

@@ -15,7 +15,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream;
 use oarlock_client::wire::BackupProgress;
-use oarlock_service::called::backups::Left;
+use oarlock_service::gateway::backups::BackupBacklog;
 use oarlock_service::replicator::{Backup, Replicator};
 
 use crate::http::request::ApiRequest;
@@ -33,7 +33,7 @@ pub(crate) async fn download<R: Replicator>(
     request.expect_empty().await?;
     // A download is finite, so unlike other streams it may finish during a shutdown. It still
     // counts against the node's and the caller's stream limits.
-    let permits = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
+    let permits = (request.app.service.stream_permit()?, request.app.caller().count_stream()?);
     let backup = Arc::new(request.app.service.backup(&request.app.request).await?);
     let bytes = backup.bytes;
     let applied_index = backup.applied_index;
@@ -67,7 +67,7 @@ pub(crate) async fn download<R: Replicator>(
 
 pub(crate) fn progress<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     request.query(&[])?;
-    let Left { entries, rows } = request.app.service.left_to_back_up();
+    let BackupBacklog { entries, rows } = request.app.service.backup_backlog();
     Ok(json_response(&BackupProgress { rows_left: rows, entries_left: entries }))
 }
 

@@ -4,16 +4,16 @@
 //! is therefore expressed as the oldest command variant that can represent it.
 
 use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, ONCE_KEY, WithTerms};
+use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass, Priority};
 use oarlock_core::command::{
-    Acquire, AcquireAs, AcquireMany, AcquireOnce, Claim, Command, LEVEL_OF_HOLDER_RULES,
-    LEVEL_OF_NAMED_HOLDERS, LeaseTerm, Mode,
+    Acquire, AcquireMany, AcquireOnce, AcquireWithOptions, Claim, Command, LEVEL_OF_HOLDER_RULES,
+    LEVEL_OF_NAMED_HOLDERS, LeaseLifetime, Mode,
 };
 use oarlock_core::history::{BUILD_KEY, MAX_HOLD_KEY};
 use oarlock_core::ids::{LockName, Metadata, Owner, Permits, Reason, RequestId};
 use oarlock_core::limits;
-use oarlock_core::named::{AcquireWith, AsHolder, LeaseKind};
+use oarlock_core::named::{AcquireExtended, AsHolder, LeaseKind};
 use oarlock_core::query::SessionView;
-use oarlock_core::terms::{Passes, Priority, Terms};
 use oarlock_core::time::{Grace, LockDelay, MaxHold, MinHold, Ttl, Wait as WaitMs};
 use oarlock_service::replicator::Replicator;
 
@@ -27,7 +27,7 @@ use crate::http::wire::translate::IDENTITY_KEY;
 /// The metadata key for the reason of a freeze override. Only nodes set it.
 pub(crate) const OVERRIDE: &str = "oarlock.override";
 
-/// Builds the command for an acquire of one lock. Only a request with acquire options (`Terms`)
+/// Builds the command for an acquire of one lock. Only a request with acquire options (`AcquireOptions`)
 /// needs a newer command than `Acquire`.
 pub(crate) async fn one<R: Replicator>(
     app: &App<R>,
@@ -49,7 +49,7 @@ pub(crate) async fn one_with_terms<R: Replicator>(
     lock: LockName,
     wanted: WithTerms<wire::AcquireRequest>,
     key: Option<&str>,
-) -> Result<AcquireWith, ApiError> {
+) -> Result<AcquireExtended, ApiError> {
     let WithTerms { mut request, terms } = wanted;
     let fields = LeaseFields {
         owner: &mut request.owner,
@@ -85,7 +85,7 @@ pub(crate) async fn many<R: Replicator>(
 /// The command for a request that may be the start of a scheduled job.
 pub(crate) fn scheduled<R: Replicator>(
     app: &App<R>,
-    mut with: AcquireWith,
+    mut with: AcquireExtended,
     once: Option<wire::Once>,
 ) -> Result<Command, ApiError> {
     let Some(once) = once else { return Ok(oldest_command(with)) };
@@ -96,12 +96,12 @@ pub(crate) fn scheduled<R: Replicator>(
 }
 
 /// Returns the oldest command variant that can express an acquire with options.
-pub(crate) fn oldest_command(with: AcquireWith) -> Command {
+pub(crate) fn oldest_command(with: AcquireExtended) -> Command {
     match with {
-        AcquireWith { asked, holder: None, take_over: None, any_count: None } => {
-            Command::AcquireAs(Box::new(asked))
+        AcquireExtended { asked, holder: None, take_over: None, any_count: None } => {
+            Command::AcquireWithOptions(Box::new(asked))
         }
-        with => Command::AcquireWith(Box::new(with_request_id(with))),
+        with => Command::AcquireExtended(Box::new(with_request_id(with))),
     }
 }
 
@@ -109,7 +109,7 @@ pub(crate) fn oldest_command(with: AcquireWith) -> Command {
 ///
 /// The service retries such a request after a lost response. If only the holder name identified it,
 /// a delayed duplicate would undo a newer request of the same holder.
-fn with_request_id(mut with: AcquireWith) -> AcquireWith {
+fn with_request_id(mut with: AcquireExtended) -> AcquireExtended {
     let is_kept = with.holder.as_ref().is_some_and(|it| matches!(it.kind, LeaseKind::Kept { .. }));
     let request = &mut with.asked.request;
     if let Some(first) = request.claims.first()
@@ -203,7 +203,7 @@ fn with_terms(
     mut request: AcquireMany,
     wanted: &wire::Terms,
     holder: Option<AsHolder>,
-) -> Result<AcquireWith, ApiError> {
+) -> Result<AcquireExtended, ApiError> {
     let terms = terms_of(wanted)?;
     let take_over = holder_fields::take_over(wanted, request.claims.len())?;
     let any_count = any_count(wanted, request.claims.len())?;
@@ -217,10 +217,15 @@ fn with_terms(
     if let Some(holder) = &holder {
         request.metadata = holder_fields::with_holder_metadata(request.metadata, holder)?;
     }
-    if let Some(Passes::All(reason)) = terms.passes.as_deref() {
+    if let Some(FreezeBypass::All(reason)) = terms.passes.as_deref() {
         request.metadata = with_override_reason(request.metadata, reason);
     }
-    Ok(AcquireWith { asked: AcquireAs { request, terms }, holder, take_over, any_count })
+    Ok(AcquireExtended {
+        asked: AcquireWithOptions { request, terms },
+        holder,
+        take_over,
+        any_count,
+    })
 }
 
 /// Validates `count` of an `any` request. Returns the number of locks to acquire, or `None` for the
@@ -246,21 +251,21 @@ fn with_override_reason(metadata: Metadata, reason: &Reason) -> Metadata {
     Metadata::try_from(map).unwrap_or(metadata)
 }
 
-fn terms_of(terms: &wire::Terms) -> Result<Terms, ApiError> {
+fn terms_of(terms: &wire::Terms) -> Result<AcquireOptions, ApiError> {
     let passes = match (&terms.under, &terms.overrides) {
         (Some(_), Some(_)) => {
             return Err(ApiError::bad_request(
                 "send either `under` with the lease id of a freeze, or `override` with a reason",
             ));
         }
-        (Some(lease_id), None) => Some(Passes::Under(name::lease_id(lease_id)?)),
-        (None, Some(reason)) => Some(Passes::All(
+        (Some(lease_id), None) => Some(FreezeBypass::Under(name::lease_id(lease_id)?)),
+        (None, Some(reason)) => Some(FreezeBypass::All(
             Reason::new(reason)
                 .map_err(|why| ApiError::bad_request(format!("`override`: {why}")))?,
         )),
         (None, None) => None,
     };
-    Ok(Terms {
+    Ok(AcquireOptions {
         max_hold: terms.max_hold_ms.map(MaxHold::new).transpose()?,
         min_hold: terms.min_hold_ms.map(MinHold::new).transpose()?,
         build: terms.build,
@@ -276,18 +281,18 @@ fn terms_of(terms: &wire::Terms) -> Result<Terms, ApiError> {
 pub(crate) async fn owner<R: Replicator>(
     app: &App<R>,
     given: Option<&str>,
-    term: LeaseTerm,
+    term: LeaseLifetime,
 ) -> Result<Owner, ApiError> {
     match (given, term) {
         (Some(owner), _) => parse_owner(app, owner),
-        (None, LeaseTerm::Session(id)) => {
+        (None, LeaseLifetime::Session(id)) => {
             match Box::pin(app.service.session(&app.request, id)).await? {
                 SessionView::Open(info) => Ok(info.owner),
                 SessionView::Ended { how } => Err(ApiError::session_gone(how)),
                 SessionView::Unknown => Err(ApiError::session_unknown()),
             }
         }
-        (None, LeaseTerm::Ttl(_) | LeaseTerm::Forever) => Err(ApiError::bad_request(
+        (None, LeaseLifetime::Ttl(_) | LeaseLifetime::Forever) => Err(ApiError::bad_request(
             "`owner` is missing: send a text that tells people who you are",
         )),
     }
@@ -333,14 +338,14 @@ pub(crate) fn mode_of(
 
 /// Determines the lifetime of the requested lease. Exactly one of `ttl_ms` and `session_id` is
 /// required.
-pub(crate) fn term(ttl: wire::TtlMs, session: Option<&str>) -> Result<LeaseTerm, ApiError> {
+pub(crate) fn term(ttl: wire::TtlMs, session: Option<&str>) -> Result<LeaseLifetime, ApiError> {
     match (session, ttl) {
-        (Some(id), wire::TtlMs::Absent) => Ok(LeaseTerm::Session(name::session_id(id)?)),
+        (Some(id), wire::TtlMs::Absent) => Ok(LeaseLifetime::Session(name::session_id(id)?)),
         (Some(_), wire::TtlMs::Forever | wire::TtlMs::Ms(_)) => Err(ApiError::bad_request(
             "send either ttl_ms or session_id: a session keeps its leases alive",
         )),
-        (None, wire::TtlMs::Ms(ms)) => Ok(LeaseTerm::Ttl(Ttl::new(ms)?)),
-        (None, wire::TtlMs::Forever) => Ok(LeaseTerm::Forever),
+        (None, wire::TtlMs::Ms(ms)) => Ok(LeaseLifetime::Ttl(Ttl::new(ms)?)),
+        (None, wire::TtlMs::Forever) => Ok(LeaseLifetime::Forever),
         (None, wire::TtlMs::Absent) => Err(ApiError::bad_request(
             "ttl_ms is missing: send a number of milliseconds, or null for a lock without expiry",
         )),

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use oarlock_client::stream::Cause;
 use oarlock_client::wire::{self, Obstacle};
+use oarlock_core::acquire_options::FreezeBypass;
 use oarlock_core::command::Command;
 use oarlock_core::ids::{LockName, Reason, Token};
-use oarlock_core::named::AcquireWith;
+use oarlock_core::named::AcquireExtended;
 use oarlock_core::outcome::Rejection;
 use oarlock_core::query::LockView;
-use oarlock_core::terms::Passes;
-use oarlock_service::ask;
-use oarlock_service::auth::right::{Scope, Verb};
-use oarlock_service::descriptor::Descriptor;
-use oarlock_service::error::ServiceError;
+use oarlock_service::auth::permission::{Action, Scope};
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::command_info::CommandInfo;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::typed;
 use tokio::time::sleep;
 
 use super::command;
@@ -55,7 +55,7 @@ pub(crate) async fn acquire<R: Replicator>(
     if let (Some(holder), true) = (&with.holder, obstacles.is_empty()) {
         // If the feature level does not support named holders yet, this read fails with the same
         // error as the real request.
-        app.call_leader(ask::holder(holder.id.clone())).await?;
+        app.call_leader(typed::holder(holder.id.clone())).await?;
     }
     if obstacles.is_empty() && with.holder.is_some() && app.service.is_below_level(command.level())
     {
@@ -89,7 +89,7 @@ pub(crate) async fn acquire<R: Replicator>(
             obstacles.push(Obstacle::new("superseded", text));
         }
     }
-    if let Some(error) = app.service.beyond_quota(app.caller(), &command) {
+    if let Some(error) = app.service.quota_error(app.caller(), &command) {
         obstacles.push(Obstacle::new("quota-exceeded", error.to_string()));
     }
     Ok(encode(&wire::DryRun::new(lock.to_string(), obstacles)))
@@ -106,8 +106,8 @@ async fn synchronized_view<R: Replicator>(
         (holders, view.queue_length, view.closed_until)
     };
     for _ in 0..ATTEMPTS_MAX {
-        let view = app.call_leader(ask::lock(lock.clone(), 0)).await?.body;
-        let (local, _) = app.read(ask::lock(lock.clone(), 0), true).await?;
+        let view = app.call_leader(typed::lock(lock.clone(), 0)).await?.body;
+        let (local, _) = app.read(typed::lock(lock.clone(), 0), true).await?;
         if at(&local.body) == at(&view) {
             return Ok(view);
         }
@@ -124,17 +124,18 @@ fn missing_permissions<R: Replicator>(
     lock: &LockName,
     command: &Command,
 ) -> Vec<Obstacle> {
-    let Descriptor { overrides, takes_over, .. } = Descriptor::of(command);
-    let verbs = [Verb::Acquire].into_iter().chain(overrides.or(takes_over).map(|_| Verb::Force));
+    let CommandInfo { overrides, takes_over, .. } = CommandInfo::of(command);
+    let verbs =
+        [Action::Acquire].into_iter().chain(overrides.or(takes_over).map(|_| Action::Force));
     let scope = Scope::Name(lock.as_str());
     let missing = verbs.filter_map(|verb| app.service.permit(app.caller(), verb, scope).err());
     missing.map(|error| Obstacle::new("forbidden", error.to_string())).collect()
 }
 
 /// Adds an override to the request, so that neither freezes nor newer builds block it.
-fn with_override(mut with: AcquireWith) -> AcquireWith {
+fn with_override(mut with: AcquireExtended) -> AcquireExtended {
     with.asked.terms.passes =
-        Reason::new("dry run").ok().map(|reason| Box::new(Passes::All(reason)));
+        Reason::new("dry run").ok().map(|reason| Box::new(FreezeBypass::All(reason)));
     with
 }
 

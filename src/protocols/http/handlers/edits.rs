@@ -6,9 +6,9 @@ use oarlock_client::wire::{self, TtlMs};
 use oarlock_core::ids::Reason;
 use oarlock_core::named::{Edit, EditTarget, NewEnd};
 use oarlock_core::outcome::{Freeze, Rejection};
-use oarlock_service::ask;
-use oarlock_service::call::Reply;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::messages::RpcResponse;
+use oarlock_service::rpc::typed;
 
 use super::freezes;
 use crate::http::request::ApiRequest;
@@ -25,7 +25,7 @@ pub(crate) async fn lease<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
     let params: wire::EditLeaseRequest = request.json().await?;
     let (end, reason) = parse_changes(params.for_ms, params.reason.as_deref())?;
     let edit = Edit { target: EditTarget::Lease(lease_id), end, reason };
-    let Reply { now, body: grant } = request.app.propose(ask::edit(edit)).await?;
+    let RpcResponse { now, body: grant } = request.app.propose(typed::edit(edit)).await?;
     Ok(json_response(&translate::named_lease(&grant, now)))
 }
 
@@ -39,9 +39,10 @@ pub(crate) async fn freeze<R: Replicator>(
     let covers = freezes::covered(&params.name)?;
     let (end, reason) = parse_changes(params.for_ms, params.reason.as_deref())?;
     let mut freeze =
-        select_freeze(app.call_leader(ask::freezes_of(covers.clone())).await?.body, &params)?;
+        select_freeze(app.call_leader(typed::freezes_of(covers.clone())).await?.body, &params)?;
     let target = EditTarget::Freeze { name: covers.of_freeze(), token: freeze.holder.token };
-    let Reply { now, body } = app.call_leader(ask::edit(Edit { target, end, reason })).await?;
+    let RpcResponse { now, body } =
+        app.call_leader(typed::edit(Edit { target, end, reason })).await?;
     let grant = match body {
         Ok(grant) => grant,
         Err(Rejection::LeaseUnknown | Rejection::LeaseGone(_)) => {

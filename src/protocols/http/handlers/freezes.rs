@@ -6,17 +6,19 @@
 
 use axum::response::Response;
 use oarlock_client::wire::{self, TtlMs};
-use oarlock_core::command::{AcquireAs, AcquireMany, Claim, ForceTarget, LeaseTerm, Mode};
+use oarlock_core::acquire_options::AcquireOptions;
+use oarlock_core::command::{
+    AcquireMany, AcquireWithOptions, Claim, ForceTarget, LeaseLifetime, Mode,
+};
 use oarlock_core::ids::{LeaseId, LockName, Owner, Reason};
 use oarlock_core::limits::EXCEPTIONS_MAX;
-use oarlock_core::named::{AcquireWith, AsHolder, LeaseKind};
-use oarlock_core::terms::Terms;
+use oarlock_core::named::{AcquireExtended, AsHolder, LeaseKind};
 use oarlock_core::time::{Grace, LockDelay, MaxHold, Ttl, Wait};
-use oarlock_service::ask;
-use oarlock_service::auth::needs;
-use oarlock_service::auth::right::Scope;
-use oarlock_service::call::Reply;
+use oarlock_service::auth::permission::Scope;
+use oarlock_service::auth::route_actions;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::messages::RpcResponse;
+use oarlock_service::rpc::typed;
 
 use super::{command, holder_fields, scheduled_freezes};
 use crate::http::app::App;
@@ -122,19 +124,25 @@ pub(crate) async fn freeze<R: Replicator>(
         claims: vec![claim],
         owner,
         term: match params.ttl_ms {
-            Some(ms) if holder.is_none() => LeaseTerm::Ttl(Ttl::new(ms)?),
-            Some(_) | None => LeaseTerm::Forever,
+            Some(ms) if holder.is_none() => LeaseLifetime::Ttl(Ttl::new(ms)?),
+            Some(_) | None => LeaseLifetime::Forever,
         },
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id,
         metadata,
     };
-    let asked =
-        AcquireAs { request: freeze, terms: Terms { max_hold, except, ..Terms::default() } };
-    let command =
-        command::oldest_command(AcquireWith { asked, holder, take_over: None, any_count: None });
-    let Reply { now, body: grant } = app.propose(ask::take(command)).await?;
+    let asked = AcquireWithOptions {
+        request: freeze,
+        terms: AcquireOptions { max_hold, except, ..AcquireOptions::default() },
+    };
+    let command = command::oldest_command(AcquireExtended {
+        asked,
+        holder,
+        take_over: None,
+        any_count: None,
+    });
+    let RpcResponse { now, body: grant } = app.propose(typed::acquire(command)).await?;
     let ends_in_ms = translate::remaining(grant.deadline, now);
     let lease_id = grant.lease_id.to_string();
     let mut frozen = wire::Frozen::new(covers.to_string(), lease_id, grant.token.0, ends_in_ms);
@@ -171,10 +179,10 @@ async fn running<R: Replicator>(
     let mut after = None;
     for _ in 0..PAGES_MAX {
         let page = if is_one_lock {
-            let lock = app.service.frozen_locks(freeze, ask::lock(covers.clone(), 0)).await;
+            let lock = app.service.frozen_locks(freeze, typed::lock(covers.clone(), 0)).await;
             lock.map(|lock| (lock.now, vec![lock.body], None))
         } else {
-            let read = ask::locks(prefix.to_owned(), after.take(), SCAN_PAGE_SIZE);
+            let read = typed::locks(prefix.to_owned(), after.take(), SCAN_PAGE_SIZE);
             let page = app.service.frozen_locks(freeze, read).await;
             page.map(|page| (page.now, page.body.locks, page.body.next))
         };
@@ -201,10 +209,10 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     // Reject a caller that may see nothing in this scope. An empty list would wrongly suggest that
     // nothing is frozen.
     let scope = lock.as_ref().map_or(Scope::Prefix(&prefix), |lock| Scope::Name(lock.as_str()));
-    service.permit_part(caller, needs::ASK, scope, format_args!("GET /v1/freezes"))?;
-    let only = if lock.is_none() { service.part_of_freezes(caller, &prefix) } else { None };
-    let read = ask::freezes(lock, prefix);
-    let (Reply { now, body: freezes }, staleness_ms) =
+    service.permit_partial(caller, route_actions::ASK, scope, format_args!("GET /v1/freezes"))?;
+    let only = if lock.is_none() { service.visible_freeze_prefixes(caller, &prefix) } else { None };
+    let read = typed::freezes(lock, prefix);
+    let (RpcResponse { now, body: freezes }, staleness_ms) =
         request.app.read(read, parameters.stale()?).await?;
     let freezes = freezes.iter().map(|it| translate::freeze(it, now)).collect();
     let mut body = wire::Freezes::new(freezes, plans);
@@ -215,7 +223,7 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
 pub(crate) async fn lift<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
     let params: wire::LiftRequest = request.json().await?;
     let name = covered(&params.name)?.of_freeze();
-    let lift = ask::force_release(name, ForceTarget::All, Reason::new(&params.reason)?, None);
+    let lift = typed::force_release(name, ForceTarget::All, Reason::new(&params.reason)?, None);
     let ended = request.app.propose(lift).await?.body;
     let lifted = u64::try_from(ended.len()).unwrap_or(u64::MAX);
     Ok(json_response(&wire::Lifted { name: params.name, lifted }))

@@ -31,11 +31,11 @@ use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::limits;
 use oarlock_core::outcome::{Grant, Rejection};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::ask;
-use oarlock_service::auth::right::{Scope, Verb};
-use oarlock_service::call::Reply;
-use oarlock_service::labels;
+use oarlock_service::auth::permission::{Action, Scope};
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::messages::RpcResponse;
+use oarlock_service::rpc::typed;
+use oarlock_service::telemetry::labels;
 use serde::de::{self, IntoDeserializer as _};
 use serde::{Deserialize as _, Serialize};
 
@@ -129,8 +129,12 @@ pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
         command::one(&request.app, lock.clone(), acquire_request(&parameters, grace_ms)?, key)
             .await?;
     // Check the permission before the stream starts, while the status code can still report it.
-    request.app.service.permit(request.app.caller(), Verb::Acquire, Scope::Name(lock.as_str()))?;
-    let permits = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
+    request.app.service.permit(
+        request.app.caller(),
+        Action::Acquire,
+        Scope::Name(lock.as_str()),
+    )?;
+    let permits = (request.app.service.stream_permit()?, request.app.caller().count_stream()?);
     let interval = Duration::from_millis(grace_ms / 3).min(sse::PING_INTERVAL);
     let state = HoldState::Waiting(Wait::one(&request.app, acquire), interval);
     let write = if is_plain_text { HoldEvent::into_lines } else { HoldEvent::into_event };
@@ -289,18 +293,19 @@ impl<R: Replicator> Hold<R> {
         let Self { app, lease_id, lock, interval, ended, .. } = self;
         let renewed = async {
             tokio::time::sleep(delay).await;
-            app.service.ask(&app.request.clone().within(*interval), ask::renew(*lease_id)).await
+            app.service.send(&app.request.clone().within(*interval), typed::renew(*lease_id)).await
         };
         let reply = tokio::select! {
             biased;
             reply = renewed => reply,
             why = ended => return Err(HoldEvent::End(why)),
         };
-        let Ok(Reply { body: result, .. }) = reply else { return Ok(false) };
+        let Ok(RpcResponse { body: result, .. }) = reply else { return Ok(false) };
         let Err(rejection) = result else { return Ok(true) };
         let (how, reason) = match rejection {
             Rejection::LeaseGone(ended) => {
-                let reason = app.service.reason_of(&ended).await.filter(contention::is_specified);
+                let reason =
+                    app.service.force_reason(&ended).await.filter(contention::is_specified);
                 (labels::lease_end(ended.how), reason.map(|reason| reason.to_string()))
             }
             Rejection::LeaseUnknown => ("unknown", None),

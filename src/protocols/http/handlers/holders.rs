@@ -10,12 +10,12 @@ use oarlock_core::ids::RequestId;
 use oarlock_core::named::{
     HolderAction, HolderLease, HolderRequest, HolderView, NewHolderTtl, ReleaseHolder, RenewHolder,
 };
-use oarlock_core::outcome::{Ended, Rejection};
+use oarlock_core::outcome::{LeaseEnd, Rejection};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::ask;
-use oarlock_service::call::Reply;
-use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::error::ServiceError;
+use oarlock_service::rpc::messages::RpcResponse;
+use oarlock_service::rpc::typed;
 
 use super::{command, freezes, holder_fields};
 use crate::http::request::ApiRequest;
@@ -37,7 +37,7 @@ pub(crate) async fn renew<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
         Some(id) if renew.ttl != NewHolderTtl::Keep => with_id(id, HolderAction::Renew(renew)),
         Some(_) | None => Command::RenewHolder(Box::new(renew)),
     };
-    let Reply { now, body } = app.call_leader(ask::renew_holder(command)).await?;
+    let RpcResponse { now, body } = app.call_leader(typed::renew_holder(command)).await?;
     match body {
         Ok(view) => Ok(json_response(&shown(&view, now))),
         Err(Rejection::NotHeld(contention)) => Err(app.not_held(&holder, &contention, now).await),
@@ -50,7 +50,7 @@ pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Res
     let missing = || ApiError::bad_request("`as` is missing: send the name of the holder");
     let holder =
         holder_fields::holder_id(request.app.caller(), parameters.text("as").ok_or_else(missing)?)?;
-    let Reply { now, body } = request.app.call_leader(ask::holder(holder)).await?;
+    let RpcResponse { now, body } = request.app.call_leader(typed::holder(holder)).await?;
     Ok(json_response(&shown(&*body.ok_or_else(ApiError::holder_unknown)?, now)))
 }
 
@@ -72,7 +72,7 @@ pub(crate) async fn release<R: Replicator>(
         None if wanted.abandoned => return Err(ServiceError::NotUpgraded.into()),
         None => Command::ReleaseHolder(Box::new(release)),
     };
-    let (ended, running) = request.app.propose(ask::release_holder(command)).await?.body;
+    let (ended, running) = request.app.propose(typed::release_holder(command)).await?.body;
     let mut released = wire::HolderReleased::default();
     released.holder = wanted.holder;
     released.released = ended.iter().map(released_lock).collect();
@@ -108,7 +108,7 @@ pub(crate) fn whoami<R: Replicator>(request: &ApiRequest<R>) -> Result<Response,
     Ok(json_response(&caller))
 }
 
-fn released_lock(ended: &Ended) -> wire::ReleasedLock {
+fn released_lock(ended: &LeaseEnd) -> wire::ReleasedLock {
     let mut released = wire::ReleasedLock::default();
     ended.name.shown().clone_into(&mut released.lock);
     released.freeze = ended.name.frozen().map(str::to_owned);

@@ -4,9 +4,9 @@ use axum::response::Response;
 use oarlock_client::wire;
 use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::query::LeaseView;
-use oarlock_service::ask;
-use oarlock_service::call::Reply;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::messages::RpcResponse;
+use oarlock_service::rpc::typed;
 
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
@@ -20,7 +20,7 @@ pub(crate) async fn renew<R: Replicator>(
     app: &App<R>,
     lease_id: LeaseId,
 ) -> Result<Vec<u8>, ApiError> {
-    let Reply { now, body: grant } = app.propose(ask::renew(lease_id)).await?;
+    let RpcResponse { now, body: grant } = app.propose(typed::renew(lease_id)).await?;
     let mut renewed = json::lease(&grant, now);
     if let Some(wanted) = wanted(app, &grant.name) {
         json::extend(&mut renewed, &wanted);
@@ -30,7 +30,7 @@ pub(crate) async fn renew<R: Replicator>(
 
 /// Summarizes the waiters of a lock for its holder. Returns `None` if there are none.
 pub(crate) fn wanted<R: Replicator>(app: &App<R>, name: &LockName) -> Option<wire::Wanted> {
-    let (first, waiting, newest) = app.service.wanted(name)?;
+    let (first, waiting, newest) = app.service.first_waiter(name)?;
     Some(wire::Wanted::new(waiting, translate::waiter(&first), newest))
 }
 
@@ -39,14 +39,15 @@ pub(crate) async fn release<R: Replicator>(
     app: &App<R>,
     lease_id: LeaseId,
 ) -> Result<Vec<u8>, ApiError> {
-    let ended = app.propose(ask::release(lease_id)).await?.body;
+    let ended = app.propose(typed::release(lease_id)).await?.body;
     Ok(json::released(&ended))
 }
 
 pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let lease_id = name::lease_id(request.argument())?;
     let parameters = request.query(&["consistency"])?;
-    let (reply, staleness_ms) = request.app.read(ask::lease(lease_id), parameters.stale()?).await?;
+    let (reply, staleness_ms) =
+        request.app.read(typed::lease(lease_id), parameters.stale()?).await?;
     let state = match &reply.body {
         LeaseView::Held(grant) => {
             let held = wire::LeaseState::Held(translate::lease(grant, reply.now));

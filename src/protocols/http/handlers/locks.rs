@@ -7,12 +7,12 @@ use oarlock_client::wire::{self, WithTerms};
 use oarlock_core::command::ForceTarget;
 use oarlock_core::ids::{LockName, Reason, Token};
 use oarlock_core::limits;
-use oarlock_core::outcome::{Ended, Outcome};
+use oarlock_core::outcome::{LeaseEnd, Outcome};
 use oarlock_core::time::LockDelay;
-use oarlock_service::ask;
 use oarlock_service::auth::credential::{bytes_of, hex};
-use oarlock_service::call::Reply;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::messages::RpcResponse;
+use oarlock_service::rpc::typed;
 use serde::Serialize;
 
 use super::acquire_result::AcquireContext;
@@ -66,7 +66,7 @@ pub(crate) async fn acquire<R: Replicator>(
         return Err(ApiError::already_queued());
     }
     let context = AcquireContext::of(&acquire);
-    let reply = app.call_leader(ask::outcome(acquire)).await?;
+    let reply = app.call_leader(typed::outcome(acquire)).await?;
     if let Some(place) = context.in_background(&reply.body, &lock) {
         return Ok(JsonResponse { status: StatusCode::ACCEPTED, json: encode(&place) });
     }
@@ -117,7 +117,7 @@ pub(crate) async fn inspect<R: Replicator>(
     name: LockName,
     is_stale: bool,
 ) -> Result<Vec<u8>, ApiError> {
-    let (reply, staleness) = app.read(ask::lock(name, WAITERS_SHOWN_MAX), is_stale).await?;
+    let (reply, staleness) = app.read(typed::lock(name, WAITERS_SHOWN_MAX), is_stale).await?;
     let view = &reply.body;
     let mut lock = translate::lock(view, reply.now);
     let contention = contention::of_view(view);
@@ -127,10 +127,10 @@ pub(crate) async fn inspect<R: Replicator>(
     let freezes = freezes.iter().map(|it| translate::freeze(it, reply.now)).collect();
     let mut inspected = wire::InspectedLock::new(lock, freezes, newest_build);
     if view.queue_length > 0 {
-        let in_front = app.service.build_in_front(&view.name);
+        let in_front = app.service.highest_build(&view.name);
         inspected.waiting_build = in_front.filter(|build| Some(*build) > newest_build);
     }
-    inspected.in_shortest_hold = app.service.is_in_shortest_hold(view).await;
+    inspected.in_shortest_hold = app.service.is_in_min_hold(view).await;
     let delay_until = view.closed_until.and_then(|_| app.service.lock_delay_until(&view.name));
     inspected.lock_delay_ms = translate::remaining(delay_until, reply.now);
     Ok(encode(&inspected))
@@ -141,7 +141,8 @@ pub(crate) async fn list<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
     let limit = parameters.limit()?;
     let after = parameters.text("cursor").map(decode_cursor).transpose()?;
     let prefix = parameters.prefix()?;
-    let only = request.app.service.part(request.app.caller(), prefix)?.unwrap_or_default();
+    let only =
+        request.app.service.visible_prefixes(request.app.caller(), prefix)?.unwrap_or_default();
     let parts = if only.is_empty() { vec![prefix.to_owned()] } else { only.clone() };
     let page = next_page(&request.app, parts, after, limit, parameters.stale()?).await?;
     Ok(json_response(&wire::ListedLocks::new(page, only)))
@@ -163,8 +164,8 @@ async fn next_page<R: Replicator>(
         |part: &String| after.as_ref().is_some_and(|at| at > part && !at.starts_with(part));
     let mut at = parts.iter().position(|part| !is_exhausted(part)).unwrap_or(last);
     loop {
-        let read = ask::locks(parts.get(at).cloned().unwrap_or_default(), after.clone(), limit);
-        let (Reply { now, body: page }, staleness_ms) = app.read(read, is_stale).await?;
+        let read = typed::locks(parts.get(at).cloned().unwrap_or_default(), after.clone(), limit);
+        let (RpcResponse { now, body: page }, staleness_ms) = app.read(read, is_stale).await?;
         let mut next = page.next;
         if at < last {
             let Some(end) = page.locks.last() else {
@@ -221,12 +222,13 @@ pub(crate) async fn force_release<R: Replicator>(
         peer = request.peer().map(|peer| tracing::field::display(peer.address)),
         "force release"
     );
-    let force = ask::force_release(lock.clone(), target, reason, lock_delay);
+    let force = typed::force_release(lock.clone(), target, reason, lock_delay);
     let ended = request.app.propose(force).await?.body;
-    let one = |it: &Ended| wire::Taken { token: it.token.map(|token| token.0) };
+    let one = |it: &LeaseEnd| wire::Taken { token: it.token.map(|token| token.0) };
     let released = ended.iter().map(one).collect();
-    let why = match request.app.service.look_after_force(&request.app.request, &lock).await {
-        Some(Reply { now, body: view }) => {
+    let why = match request.app.service.read_after_force_release(&request.app.request, &lock).await
+    {
+        Some(RpcResponse { now, body: view }) => {
             Some(request.app.explain(&contention::of_view(&view), now).await)
         }
         None => None,
@@ -238,7 +240,7 @@ pub(crate) async fn force_release<R: Replicator>(
 pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
     let params: wire::FenceRequest = request.json().await?;
     let lock = name::checked(&params.name)?;
-    let reply = request.app.call_leader(ask::fence(lock.clone(), Token(params.token))).await?;
+    let reply = request.app.call_leader(typed::fence(lock.clone(), Token(params.token))).await?;
     let Some(grant) = reply.body else {
         let newest = newest_token(&request.app, lock)
             .await
@@ -267,6 +269,6 @@ pub(crate) async fn fence<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
 /// Returns the latest fencing token of a lock, if it is retained and the caller may inspect the
 /// lock.
 async fn newest_token<R: Replicator>(app: &App<R>, name: LockName) -> Option<u64> {
-    let view = app.call_leader(ask::lock(name, 0)).await.ok()?.body;
+    let view = app.call_leader(typed::lock(name, 0)).await.ok()?.body;
     view.last_token.map(|token| token.0)
 }

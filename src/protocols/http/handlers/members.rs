@@ -5,10 +5,12 @@ use axum::response::Response;
 use oarlock_client::wire::{
     Invitation, InvitationRequest, Members, MembersChanged, ReplaceRequest,
 };
-use oarlock_service::ask;
-use oarlock_service::call::{MembersCall, MembersRefusal, MembersReply, NodeId};
 use oarlock_service::members::{INVITATION_MS_DEFAULT, INVITATION_MS_MAX, INVITATION_MS_MIN};
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::messages::{
+    MembershipError, MembershipRequest, MembershipResponse, NodeId,
+};
+use oarlock_service::rpc::typed;
 
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
@@ -33,7 +35,7 @@ pub(crate) async fn invite<R: Replicator>(
             "`ttl_ms` of an invitation has to be {INVITATION_MS_MIN} to {INVITATION_MS_MAX}"
         )));
     }
-    let invited = request.app.call_leader(ask::invite(node_id, ttl_ms)).await?.body;
+    let invited = request.app.call_leader(typed::invite(node_id, ttl_ms)).await?.body;
     let (token, expires_in_ms) = invited.map_err(|error| membership_error(&error))?;
     let node_id = token.node_id;
     let join_token = token.to_string();
@@ -45,7 +47,7 @@ pub(crate) async fn promote<R: Replicator>(
 ) -> Result<Response, ApiError> {
     let node_id = node_id(&request)?;
     request.expect_empty().await?;
-    change(&request.app, MembersCall::Promote(node_id)).await?;
+    change(&request.app, MembershipRequest::Promote(node_id)).await?;
     Ok(changed(node_id, "voter"))
 }
 
@@ -56,7 +58,7 @@ pub(crate) async fn remove<R: Replicator>(
     let parameters = request.query(&["force"])?;
     let force = parameters.is_set("force")?;
     body::expect_nothing(&request.bytes().await?)?;
-    change(&request.app, MembersCall::Remove { node_id, force }).await?;
+    change(&request.app, MembershipRequest::Remove { node_id, force }).await?;
     Ok(changed(node_id, "removed"))
 }
 
@@ -68,7 +70,7 @@ pub(crate) async fn replace<R: Replicator>(
     if old == new {
         return Err(ApiError::bad_request("`with` has to name another member than the path"));
     }
-    change(&request.app, MembersCall::Replace { old, new }).await?;
+    change(&request.app, MembershipRequest::Replace { old, new }).await?;
     Ok(changed(old, "removed"))
 }
 
@@ -81,48 +83,50 @@ fn node_id<R: Replicator>(request: &ApiRequest<R>) -> Result<NodeId, ApiError> {
     id.map_err(|_| ApiError::bad_request("the id of a node has to be a number"))
 }
 
-async fn change<R: Replicator>(app: &App<R>, call: MembersCall) -> Result<(), ApiError> {
-    match app.call_leader(ask::members(call)).await?.body {
-        MembersReply::Refused(error) => Err(membership_error(&error)),
-        MembersReply::Changed | MembersReply::Invited { .. } | MembersReply::Joined(_) => Ok(()),
+async fn change<R: Replicator>(app: &App<R>, call: MembershipRequest) -> Result<(), ApiError> {
+    match app.call_leader(typed::members(call)).await?.body {
+        MembershipResponse::Rejected(error) => Err(membership_error(&error)),
+        MembershipResponse::Changed
+        | MembershipResponse::Invited { .. }
+        | MembershipResponse::Joined(_) => Ok(()),
     }
 }
 
-fn membership_error(error: &MembersRefusal) -> ApiError {
+fn membership_error(error: &MembershipError) -> ApiError {
     match error {
-        MembersRefusal::NoSuchMember(id) => problems::MEMBER_UNKNOWN.error(format!(
+        MembershipError::NoSuchMember(id) => problems::MEMBER_UNKNOWN.error(format!(
             "node {id} is not a member of this cluster; `GET /v1/members` lists the members"
         )),
-        MembersRefusal::IdUsed { next } => problems::MEMBER_ID_USED.error(format!(
+        MembershipError::IdUsed { next } => problems::MEMBER_ID_USED.error(format!(
             "the cluster uses each id once: send {next} or a higher one, or leave node_id out"
         )),
-        MembersRefusal::Behind { node_id, entries: Some(entries) } => {
+        MembershipError::Behind { node_id, entries: Some(entries) } => {
             problems::MEMBER_BEHIND.error(format!(
                 "node {node_id} is {entries} log entries behind and cannot vote yet; try again once it \
                  has caught up"
             ))
         }
-        MembersRefusal::Behind { node_id, entries: None } => problems::MEMBER_BEHIND.error(format!(
+        MembershipError::Behind { node_id, entries: None } => problems::MEMBER_BEHIND.error(format!(
             "the leader has not heard from node {node_id} yet; check that it runs and that the leader \
              can reach its peer address"
         )),
-        MembersRefusal::Busy => problems::MEMBERS_BUSY.error(
+        MembershipError::Busy => problems::MEMBERS_BUSY.error(
             "another change of the members is in progress; try again when it is done",
         ),
-        MembersRefusal::TooFew { left: 0 } => {
+        MembershipError::TooFew { left: 0 } => {
             problems::QUORUM_AT_RISK.error("the last voter cannot be removed")
         }
-        MembersRefusal::TooFew { left } => problems::QUORUM_AT_RISK.error(format!(
+        MembershipError::TooFew { left } => problems::QUORUM_AT_RISK.error(format!(
             "the cluster would have {left} voters left, and the loss of one would stop it; add and \
              promote another member first, or pass force=true"
         )),
-        MembersRefusal::OutOfTouch { answer, needed } => problems::QUORUM_AT_RISK.error(format!(
+        MembershipError::OutOfTouch { answer, needed } => problems::QUORUM_AT_RISK.error(format!(
             "only {answer} of the remaining voters answer, but the cluster needs {needed}; bring the \
              others back first, or pass force=true"
         )),
-        MembersRefusal::IdTooHigh { highest } => ApiError::bad_request(format!(
+        MembershipError::IdTooHigh { highest } => ApiError::bad_request(format!(
             "`node_id` has to be at most {highest}: the cluster uses each id once"
         )),
-        MembersRefusal::Token(_) | MembersRefusal::Address(_) => unexpected(),
+        MembershipError::Token(_) | MembershipError::Address(_) => unexpected(),
     }
 }

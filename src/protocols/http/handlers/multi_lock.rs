@@ -7,10 +7,10 @@ use oarlock_core::command::{Command, HandOver};
 use oarlock_core::named::HandOverTo;
 use oarlock_core::outcome::Grant;
 use oarlock_core::time::LeaseTime;
-use oarlock_service::ask;
-use oarlock_service::call::Reply;
-use oarlock_service::descriptor::Descriptor;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::command_info::CommandInfo;
+use oarlock_service::rpc::messages::RpcResponse;
+use oarlock_service::rpc::typed;
 use serde::Serialize;
 
 use super::acquire_result::AcquireContext;
@@ -35,8 +35,8 @@ pub(crate) async fn acquire<R: Replicator>(
         return wait::respond(Wait::many(&request.app, many), |grants, now| leases_of(grants, now));
     }
     let context = AcquireContext::of(&many);
-    let first = Descriptor::of(&many).locks().next().cloned();
-    let reply = request.app.call_leader(ask::outcome(many)).await?;
+    let first = CommandInfo::of(&many).locks().next().cloned();
+    let reply = request.app.call_leader(typed::outcome(many)).await?;
     if let Some(place) = first.and_then(|first| context.in_background(&reply.body, &first)) {
         return Ok(typed_response(StatusCode::ACCEPTED, JSON, encode(&place)));
     }
@@ -92,6 +92,6 @@ pub(crate) async fn hand_over<R: Replicator>(
         }
         None => Command::HandOver(hand_over),
     };
-    let Reply { now, body: grant } = app.propose(ask::take(command)).await?;
+    let RpcResponse { now, body: grant } = app.propose(typed::acquire(command)).await?;
     Ok(json_response(&translate::named_lease(&grant, now)))
 }

@@ -5,9 +5,9 @@ use axum::http::StatusCode;
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use oarlock_client::wire::{Cluster, Leader, LeaderRequest, Level, LevelHold, Stoppage, Stoppages};
-use oarlock_service::ask;
-use oarlock_service::call::Transfer;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::messages::TransferResult;
+use oarlock_service::rpc::typed;
 use serde::Serialize;
 
 use crate::http::request::ApiRequest;
@@ -122,7 +122,7 @@ pub(crate) fn level<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, 
 
 pub(crate) async fn stoppages<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     request.query(&[])?;
-    let found = request.app.call_leader(ask::stoppages()).await?.body;
+    let found = request.app.call_leader(typed::alarms()).await?.body;
     let stoppages = found.into_iter().map(|it| Stoppage {
         reason: it.label().to_owned(),
         detail: it.detail().to_owned(),
@@ -135,30 +135,30 @@ pub(crate) async fn transfer_leader<R: Replicator>(
     mut request: ApiRequest<R>,
 ) -> Result<Response, ApiError> {
     let LeaderRequest { node_id } = request.json().await?;
-    let transfer = request.app.call_leader(ask::transfer_leader(node_id)).await?.body;
+    let transfer = request.app.call_leader(typed::transfer_leader(node_id)).await?.body;
     let problem = problems::NOT_TRANSFERRED;
     match transfer {
-        Transfer::To(leader_id) if node_id.is_none_or(|id| id == leader_id) => {
+        TransferResult::To(leader_id) if node_id.is_none_or(|id| id == leader_id) => {
             Ok(json_response(&Leader { leader_id }))
         }
         // The leader has started the transfer, so the outcome is unknown: the cluster may have a
         // new leader by now, or none.
-        Transfer::To(leader_id) => Err(problem.error(format!(
+        TransferResult::To(leader_id) => Err(problem.error(format!(
             "the node did not take over in time, and node {leader_id} was elected; check that the node \
              runs and has caught up"
         ))
         .outcome_unknown()),
-        Transfer::NotInTime => {
+        TransferResult::NotInTime => {
             Err(problem.error("no node took over in time; look at `GET /v1/cluster`").outcome_unknown())
         }
-        Transfer::Unresponsive => Err(problem.error(
+        TransferResult::Unresponsive => Err(problem.error(
             "the node has not answered the leader lately, so the leader keeps its role; check that the \
              node runs",
         )),
-        Transfer::NoSuchVoter if node_id.is_none() => {
+        TransferResult::NoSuchVoter if node_id.is_none() => {
             Err(problem.error("the cluster has no other voter"))
         }
-        Transfer::NoSuchVoter => Err(problems::MEMBER_UNKNOWN
+        TransferResult::NoSuchVoter => Err(problems::MEMBER_UNKNOWN
             .error("no voter has this id; `GET /v1/cluster` lists the members")),
     }
 }

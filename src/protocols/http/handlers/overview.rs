@@ -5,8 +5,8 @@ use axum::response::Response;
 use oarlock_client::wire;
 use oarlock_core::limits::NAME_BYTES_MAX;
 use oarlock_core::query::LockView;
-use oarlock_service::call::Reply;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::messages::RpcResponse;
 
 use crate::http::request::ApiRequest;
 use crate::http::wire::error::ApiError;
@@ -30,7 +30,7 @@ pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Respons
     let prefix = parameters.prefix()?;
     let service = &request.app.service;
     let caller = request.app.caller();
-    let (Reply { now, body: found }, age) =
+    let (RpcResponse { now, body: found }, age) =
         service.overview(caller, prefix, find, skip, limit).await?;
     let to_wire = |view: &LockView| {
         let reopens_in_ms = translate::remaining(view.closed_until, now);
@@ -46,7 +46,7 @@ pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Respons
     });
     overview.found = found.found;
     overview.locks = found.locks.iter().map(to_wire).collect();
-    overview.only = service.part(caller, prefix)?.unwrap_or_default();
+    overview.only = service.visible_prefixes(caller, prefix)?.unwrap_or_default();
     overview.staleness_ms = Some(translate::staleness(age));
     Ok(json_response(&overview))
 }

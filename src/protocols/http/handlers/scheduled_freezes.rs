@@ -4,11 +4,11 @@ use axum::response::Response;
 use oarlock_client::wire::{self, PlanState, PlannedWindow, TtlMs};
 use oarlock_core::ids::LockName;
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
-use oarlock_service::call::PlansRefusal;
-use oarlock_service::caller::Caller;
-use oarlock_service::plans::calendar::{Recurrence, Window, moment_ms};
-use oarlock_service::plans::plan::{Plan, Standing, When};
+use oarlock_service::access::caller::Caller;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::messages::ScheduleError;
+use oarlock_service::schedule::calendar::{Recurrence, Window, moment_ms};
+use oarlock_service::schedule::scheduled_freeze::{Schedule, ScheduleStatus, ScheduledFreeze};
 
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
@@ -26,7 +26,7 @@ const WINDOW_HORIZON_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 pub(crate) fn parse_schedule(
     params: &mut wire::FreezeRequest,
     now_ms: u64,
-) -> Result<Option<When>, ApiError> {
+) -> Result<Option<Schedule>, ApiError> {
     let invalid = |why: &str| Err(ApiError::bad_request(why));
     let parsed = params.until.as_deref().map(|text| moment_ms("until", text));
     let until = parsed.transpose().map_err(ApiError::bad_request)?;
@@ -46,7 +46,7 @@ pub(crate) fn parse_schedule(
             return invalid("`zone` is missing: the time zone of `every`, such as `Europe/Berlin`");
         };
         Recurrence::parse(every, zone).map_err(ApiError::bad_request)?;
-        return Ok(Some(When::Weekly { every: every.clone(), zone: zone.clone() }));
+        return Ok(Some(Schedule::Weekly { every: every.clone(), zone: zone.clone() }));
     }
     if params.zone.is_some() {
         return invalid(
@@ -68,7 +68,7 @@ pub(crate) fn parse_schedule(
         );
     }
     if let Some(from_ms) = from_ms {
-        return Ok(Some(When::Once(Window { from_ms, until_ms })));
+        return Ok(Some(Schedule::Once(Window { from_ms, until_ms })));
     }
     params.for_ms = TtlMs::Ms(lasts_ms);
     Ok(None)
@@ -77,13 +77,13 @@ pub(crate) fn parse_schedule(
 /// Stores a scheduled freeze and returns it with its current state.
 pub(crate) async fn create<R: Replicator>(
     app: &App<R>,
-    params: Plan,
+    params: ScheduledFreeze,
 ) -> Result<wire::Plan, ApiError> {
     let plan = app.service.plan_freeze(&app.request, params).await??;
     let now_ms = app.service.wall_ms();
     let (plans, _) = app.service.plans(app.caller());
     let status = plans.iter().find(|(made, _)| made.id == plan.id).map(|(_, status)| *status);
-    Ok(to_wire(&plan, status.unwrap_or(Standing::Waits), now_ms, app.caller()))
+    Ok(to_wire(&plan, status.unwrap_or(ScheduleStatus::Pending), now_ms, app.caller()))
 }
 
 pub(crate) async fn remove<R: Replicator>(
@@ -106,7 +106,7 @@ pub(crate) fn list<R: Replicator>(
     prefix: &str,
 ) -> Vec<wire::Plan> {
     let (plans, now_ms) = app.service.plans(app.caller());
-    let concerns = |(plan, _): &&(Plan, Standing)| match lock {
+    let concerns = |(plan, _): &&(ScheduledFreeze, ScheduleStatus)| match lock {
         Some(lock) => plan.covers.covers(lock) && !plan.except.iter().any(|it| it.covers(lock)),
         None => plan.covers.as_str().starts_with(prefix),
     };
@@ -117,14 +117,19 @@ pub(crate) fn list<R: Replicator>(
     shown.filter(|plan| !plan.windows.is_empty() || plan.problem.is_some()).collect()
 }
 
-fn to_wire(plan: &Plan, status: Standing, now_ms: u64, caller: &Caller) -> wire::Plan {
+fn to_wire(
+    plan: &ScheduledFreeze,
+    status: ScheduleStatus,
+    now_ms: u64,
+    caller: &Caller,
+) -> wire::Plan {
     let unreadable = plan.unreadable();
     let mut windows = if unreadable.is_some() { Vec::new() } else { plan.windows(now_ms) };
     let (state, missing) = match status {
-        Standing::Waits => (PlanState::Waits, None),
-        Standing::InForce => (PlanState::InForce, None),
-        Standing::Lifted => (PlanState::Lifted, None),
-        Standing::Missing => {
+        ScheduleStatus::Pending => (PlanState::Waits, None),
+        ScheduleStatus::Active => (PlanState::InForce, None),
+        ScheduleStatus::Lifted => (PlanState::Lifted, None),
+        ScheduleStatus::Missing => {
             let why = "its freeze should be in force and is not; the log of the leader says why";
             (PlanState::Missing, Some(why.to_owned()))
         }
@@ -146,21 +151,21 @@ fn to_wire(plan: &Plan, status: Standing, now_ms: u64, caller: &Caller) -> wire:
             .standing(state, problem.or(missing));
     shown.own = plan.is_made_by(caller.credential_name());
     match &plan.when {
-        When::Once(_) => shown,
-        When::Weekly { every, zone } => shown.weekly(every.clone(), zone.clone()),
+        Schedule::Once(_) => shown,
+        Schedule::Weekly { every, zone } => shown.weekly(every.clone(), zone.clone()),
     }
 }
 
-impl From<PlansRefusal> for ApiError {
-    fn from(error: PlansRefusal) -> Self {
+impl From<ScheduleError> for ApiError {
+    fn from(error: ScheduleError) -> Self {
         match error {
-            PlansRefusal::TooMany { limit } => {
+            ScheduleError::TooMany { limit } => {
                 Self::full(problems::FREEZES_FULL, "planned freezes", limit)
             }
-            PlansRefusal::Unreadable(why) => {
+            ScheduleError::Unreadable(why) => {
                 Self::bad_request(format!("the leader refuses the plan: {why}"))
             }
-            PlansRefusal::TooLarge => Self::bad_request(
+            ScheduleError::TooLarge => Self::bad_request(
                 "the texts of a planned freeze are too long: together they may have about 3,500 bytes",
             ),
         }

@@ -6,9 +6,9 @@ use oarlock_core::command::OpenSession;
 use oarlock_core::ids::SessionId;
 use oarlock_core::query::SessionView;
 use oarlock_core::time::Ttl;
-use oarlock_service::ask;
-use oarlock_service::call::Reply;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::messages::RpcResponse;
+use oarlock_service::rpc::typed;
 
 use super::command;
 use crate::http::app::App;
@@ -27,7 +27,7 @@ pub(crate) async fn open<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
         request_id: command::request_id(params.request_id.as_deref(), key)?,
         metadata: command::metadata_of(params.metadata)?,
     };
-    let Reply { now, body: info } = request.app.propose(ask::open_session(open)).await?;
+    let RpcResponse { now, body: info } = request.app.propose(typed::open_session(open)).await?;
     Ok(json_response(&translate::session(&info, now)))
 }
 
@@ -36,14 +36,14 @@ pub(crate) async fn renew<R: Replicator>(
     app: &App<R>,
     session_id: SessionId,
 ) -> Result<Vec<u8>, ApiError> {
-    let Reply { now, body: info } = app.propose(ask::renew_session(session_id)).await?;
+    let RpcResponse { now, body: info } = app.propose(typed::renew_session(session_id)).await?;
     Ok(encode(&translate::session(&info, now)))
 }
 
 pub(crate) async fn close<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
     let session_id = name::session_id(request.argument())?;
     request.expect_empty().await?;
-    let leases_ended = request.app.propose(ask::close_session(session_id)).await?.body;
+    let leases_ended = request.app.propose(typed::close_session(session_id)).await?.body;
     let session_id = session_id.to_string();
     Ok(json_response(&wire::SessionClosed { closed: true, session_id, leases_ended }))
 }
@@ -52,7 +52,7 @@ pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Res
     let session_id = name::session_id(request.argument())?;
     let parameters = request.query(&["consistency"])?;
     let (reply, staleness_ms) =
-        request.app.read(ask::session(session_id), parameters.stale()?).await?;
+        request.app.read(typed::session(session_id), parameters.stale()?).await?;
     match &reply.body {
         SessionView::Open(info) => {
             let body = translate::session(info, reply.now);

@@ -14,7 +14,7 @@ use axum::http::{HeaderMap, Response as HttpResponse, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream;
-use oarlock_service::caller::Counted;
+use oarlock_service::access::caller::QuotaGuard;
 use oarlock_service::replicator::Replicator;
 use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
@@ -87,7 +87,7 @@ pub(crate) fn is_stream<B>(response: &HttpResponse<B>) -> bool {
 /// returns `None`. `permits` holds a slot in the node's and the caller's stream limits until the
 /// stream is dropped.
 pub(crate) fn respond<S, F, N>(
-    permits: (OwnedSemaphorePermit, Counted),
+    permits: (OwnedSemaphorePermit, QuotaGuard),
     state: S,
     mut next: N,
 ) -> Response

@@ -2,7 +2,7 @@
 
 use oarlock_client::wire::{self, ONCE_KEY};
 use oarlock_core::command::{JobStart, LEVEL_OF_HOLDER_RULES, Mode};
-use oarlock_core::named::AcquireWith;
+use oarlock_core::named::AcquireExtended;
 use oarlock_core::time::{MinHold, Period};
 use oarlock_service::replicator::Replicator;
 
@@ -15,7 +15,7 @@ use crate::http::wire::error::ApiError;
 /// returns `None`, and adds a minimum hold of nine tenths of the period instead.
 pub(crate) fn job_start<R: Replicator>(
     app: &App<R>,
-    with: &mut AcquireWith,
+    with: &mut AcquireExtended,
     once: wire::Once,
 ) -> Result<Option<JobStart>, ApiError> {
     let period = Period::new(once.period_ms)?;

@@ -6,11 +6,11 @@ use oarlock_client::wire::{
     AccessToken, AccessTokenInfo, AccessTokenRequest, AccessTokenRevoked, AccessTokens,
     FirstTokenRequest,
 };
-use oarlock_service::auth::credential::{self, Credential, Proof, Quotas, RIGHTS_MAX};
-use oarlock_service::auth::right::Right;
-use oarlock_service::call::TokensRefusal;
-use oarlock_service::called::tokens::{NewCredential, TTL_MS_MAX, TTL_MS_MIN};
+use oarlock_service::auth::credential::{self, AuthMethod, Credential, Quotas, RIGHTS_MAX};
+use oarlock_service::auth::permission::Permission;
+use oarlock_service::gateway::tokens::{NewCredential, TTL_MS_MAX, TTL_MS_MIN};
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::messages::CredentialError;
 
 use crate::http::app::App;
 use crate::http::auth::is_local;
@@ -32,7 +32,7 @@ fn info(credential: &Credential, expires_in_ms: Option<u64>) -> AccessTokenInfo 
     AccessTokenInfo {
         token_id: credential.id.clone(),
         name: credential.name.clone(),
-        certificate: credential.proof == Proof::Certificate,
+        certificate: credential.proof == AuthMethod::Certificate,
         rights: credential.rights.iter().map(ToString::to_string).collect(),
         expires_in_ms,
         requests_per_second,
@@ -52,7 +52,7 @@ pub(crate) async fn create<R: Replicator>(
             "`rights` has to name 1 to {RIGHTS_MAX} rights"
         )));
     }
-    let right = |text: &String| Right::for_new(text);
+    let right = |text: &String| Permission::for_new(text);
     let rights = params.rights.iter().map(right).collect::<Result<_, _>>();
     let quotas = Quotas {
         requests_per_second: params.requests_per_second,
@@ -91,7 +91,7 @@ pub(crate) async fn init<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
         ));
     }
     let FirstTokenRequest { name } = request.json().await?;
-    let rights = Right::all();
+    let rights = Permission::all();
     let quotas = Quotas::default();
     create_credential(
         &request.app,
@@ -130,7 +130,7 @@ async fn create_credential<R: Replicator>(
     let expires_in_ms = params.ttl_ms;
     let (token_id, key) = app.service.create_credential(&app.request, params, first).await??;
     tracing::info!(audit = true, id = token_id, name, by = app.caller().name(), "token created");
-    let access_token = key.map(|key| key.word());
+    let access_token = key.map(|key| key.to_text());
     Ok(json_response(&AccessToken { token_id, name, access_token, expires_in_ms }))
 }
 
@@ -148,24 +148,24 @@ pub(crate) async fn revoke<R: Replicator>(
     Ok(json_response(&AccessTokenRevoked { token_id, revoked: true }))
 }
 
-impl From<TokensRefusal> for ApiError {
-    fn from(error: TokensRefusal) -> Self {
+impl From<CredentialError> for ApiError {
+    fn from(error: CredentialError) -> Self {
         match error {
-            TokensRefusal::Exists => problems::TOKEN_EXISTS.error(
+            CredentialError::Exists => problems::TOKEN_EXISTS.error(
                 "the cluster has a credential of this kind and name already; revoke it first",
             ),
-            TokensRefusal::LastAdmin => problems::LAST_ADMIN.error(
+            CredentialError::LastAdmin => problems::LAST_ADMIN.error(
                 "this is the last token that can administer the cluster; create another one with the \
                  right admin first",
             ),
-            TokensRefusal::TooMany { limit } => {
+            CredentialError::TooMany { limit } => {
                 Self::full(problems::ACCESS_TOKENS_FULL, "access tokens", limit)
             }
-            TokensRefusal::NotUpgraded => problems::NOT_UPGRADED.error(
+            CredentialError::NotUpgraded => problems::NOT_UPGRADED.error(
                 "a member is away or runs an older build, which does not know the right `backup`; upgrade \
                  every node first, and remove the setting `behaviour_level_max` if a node has it",
             ),
-            TokensRefusal::TooLarge => Self::bad_request(
+            CredentialError::TooLarge => Self::bad_request(
                 "the rights of the token are too long: together they may have about 3,500 bytes",
             ),
         }

@@ -5,9 +5,9 @@ use oarlock_client::wire;
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{Token, Value};
 use oarlock_core::limits;
-use oarlock_core::recent::Asked;
-use oarlock_service::ask;
+use oarlock_core::query::recent_grants::HistoryScope;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::typed;
 
 use super::holder_fields;
 use crate::http::app::App;
@@ -23,7 +23,7 @@ const NOTE: &str = "the cluster keeps the newest 65,536 ended grants of all lock
 pub(crate) async fn value<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     let parameters = request.query(&["consistency"])?;
-    let read = ask::lock(lock, 0);
+    let read = typed::lock(lock, 0);
     let (reply, staleness_ms) = request.app.read(read, parameters.stale()?).await?;
     let view = &reply.body;
     match translate::lock(view, reply.now).value {
@@ -39,7 +39,7 @@ pub(crate) async fn set_value<R: Replicator>(
     let params: wire::ValueRequest = request.json().await?;
     let lease_id = name::lease_id(&params.lease_id)?;
     let value = params.value.as_deref().map(Value::new).transpose()?;
-    let written = request.app.propose(ask::set_value(lock.clone(), lease_id, value)).await?.body;
+    let written = request.app.propose(typed::set_value(lock.clone(), lease_id, value)).await?.body;
     let lock = lock.as_str();
     Ok(match written {
         Some(info) => json_response(&translate::value(lock, &info, true)),
@@ -52,7 +52,7 @@ pub(crate) async fn delete_value<R: Replicator>(
 ) -> Result<Response, ApiError> {
     let lock = request.lock()?;
     request.expect_empty().await?;
-    let existed = request.app.propose(ask::delete_value(lock.clone())).await?.body;
+    let existed = request.app.propose(typed::delete_value(lock.clone())).await?.body;
     Ok(deleted(lock.as_str(), existed))
 }
 
@@ -72,7 +72,7 @@ pub(crate) async fn history<R: Replicator>(request: ApiRequest<R>) -> Result<Res
     };
     let limit = parameters.limit()?;
     let before = parameters.number("before", limits::TOKEN_MAX)?.map(Token);
-    let read = ask::history(lock.clone(), before, limit);
+    let read = typed::history(lock.clone(), before, limit);
     let (reply, staleness_ms) = request.app.read(read, parameters.stale()?).await?;
     let page = &reply.body;
     let body = wire::History {
@@ -99,7 +99,7 @@ pub(crate) async fn find_grants<R: Replicator>(
         ));
     };
     let (reply, staleness_ms) =
-        request.app.read(ask::grant(Token(token)), parameters.stale()?).await?;
+        request.app.read(typed::grant(Token(token)), parameters.stale()?).await?;
     let Some(grant) = &reply.body else {
         return Err(problems::TOKEN_UNKNOWN.error(format!(
             "the cluster remembers no grant with the token {token}; the history keeps the newest grants"
@@ -115,9 +115,9 @@ async fn recent<R: Replicator>(
     parameters: &Parameters,
 ) -> Result<Response, ApiError> {
     let scope = match (parameters.text("lock"), parameters.text("token")) {
-        (None, None) => Asked::Prefix(parameters.prefix()?.to_owned()),
+        (None, None) => HistoryScope::Prefix(parameters.prefix()?.to_owned()),
         (Some(lock), None) if parameters.text("prefix").is_none() => {
-            Asked::Lock(name::checked(lock)?)
+            HistoryScope::Lock(name::checked(lock)?)
         }
         (Some(_) | None, _) => {
             return Err(ApiError::bad_request("send one of `token`, `prefix` and `lock`"));
@@ -128,8 +128,10 @@ async fn recent<R: Replicator>(
     }
     let after = parameters.number("after", u64::MAX)?.unwrap_or(0);
     let only = match &scope {
-        Asked::Prefix(prefix) => app.service.part(app.caller(), prefix)?.unwrap_or_default(),
-        Asked::Lock(_) => Vec::new(),
+        HistoryScope::Prefix(prefix) => {
+            app.service.visible_prefixes(app.caller(), prefix)?.unwrap_or_default()
+        }
+        HistoryScope::Lock(_) => Vec::new(),
     };
     let (found, age) = app.service.recent_grants(app.caller(), scope, after).await?;
     let (freezes, grants): (Vec<_>, Vec<_>) =

@@ -20,12 +20,12 @@ use oarlock_core::command::Command;
 use oarlock_core::ids::{LeaseId, LockName, Token};
 use oarlock_core::outcome::Grant;
 use oarlock_core::time::LeaseTime;
-use oarlock_service::ask;
-use oarlock_service::called::queue_positions::QueueSnapshot;
-use oarlock_service::called::repeats::RepeatKey;
-use oarlock_service::descriptor::Descriptor;
+use oarlock_service::gateway::duplicates::DedupKey;
+use oarlock_service::gateway::queue_positions::QueueSnapshot;
 use oarlock_service::replicator::Replicator;
-use oarlock_service::traces;
+use oarlock_service::rpc::command_info::CommandInfo;
+use oarlock_service::rpc::typed;
+use oarlock_service::telemetry::traces;
 use serde::Serialize;
 use tokio::sync::watch;
 
@@ -44,7 +44,7 @@ type AcquireResult<T> = Result<(T, LeaseTime), ApiError>;
 /// An acquire in progress, which also tracks its position in the queue of each requested lock.
 pub(crate) struct Wait<R: Replicator, T> {
     pub(crate) app: App<R>,
-    dedup_key: Option<RepeatKey>,
+    dedup_key: Option<DedupKey>,
     result: Pin<Box<dyn Future<Output = AcquireResult<T>> + Send>>,
     /// One entry per requested lock.
     trackers: Vec<PositionTracker>,
@@ -83,9 +83,9 @@ impl<R: Replicator> Wait<R, Box<Grant>> {
     pub(crate) fn one(app: &App<R>, acquire: Command) -> Self {
         let trackers = trackers_for(&acquire);
         let task_app = app.clone();
-        Self::new(app, trackers, RepeatKey::of(&acquire), async move {
+        Self::new(app, trackers, DedupKey::of(&acquire), async move {
             let context = AcquireContext::of(&acquire);
-            let reply = task_app.call_leader(ask::outcome(acquire)).await?;
+            let reply = task_app.call_leader(typed::outcome(acquire)).await?;
             acquire_result::granted(&task_app, reply, &context).await
         })
     }
@@ -95,9 +95,9 @@ impl<R: Replicator> Wait<R, Vec<Grant>> {
     pub(crate) fn many(app: &App<R>, many: Command) -> Self {
         let trackers = trackers_for(&many);
         let task_app = app.clone();
-        Self::new(app, trackers, RepeatKey::of(&many), async move {
+        Self::new(app, trackers, DedupKey::of(&many), async move {
             let context = AcquireContext::of(&many);
-            let reply = task_app.call_leader(ask::outcome(many)).await?;
+            let reply = task_app.call_leader(typed::outcome(many)).await?;
             acquire_result::granted_many(&task_app, reply, &context).await
         })
     }
@@ -105,7 +105,7 @@ impl<R: Replicator> Wait<R, Vec<Grant>> {
 
 /// Creates a tracker for each lock that the command may wait for.
 fn trackers_for(command: &Command) -> Vec<PositionTracker> {
-    let Descriptor { lock, queueing, claims, .. } = Descriptor::of(command);
+    let CommandInfo { lock, queueing, claims, .. } = CommandInfo::of(command);
     let one = lock.cloned().zip(queueing.map(|it| it.lease_id));
     let many = claims.iter().map(|claim| (claim.name.clone(), claim.lease_id));
     let tracker =
@@ -117,7 +117,7 @@ impl<R: Replicator, T> Wait<R, T> {
     fn new(
         app: &App<R>,
         trackers: Vec<PositionTracker>,
-        dedup_key: Option<RepeatKey>,
+        dedup_key: Option<DedupKey>,
         result: impl Future<Output = AcquireResult<T>> + Send + 'static,
     ) -> Self {
         let result = Box::pin(traces::carried(result));
@@ -162,7 +162,7 @@ impl<R: Replicator, T> Wait<R, T> {
     /// This runs again whenever a lease id is missing from a queue, because a follower may receive
     /// the retry before it has applied the original request.
     fn adopt_original_lease_ids(&mut self) {
-        let first = self.dedup_key.as_ref().map(|key| self.app.service.waiting_of(key));
+        let first = self.dedup_key.as_ref().map(|key| self.app.service.queued_leases(key));
         for (name, lease_id) in first.into_iter().flatten() {
             if let Some(tracker) = self.trackers.iter_mut().find(|tracker| tracker.name == name) {
                 tracker.lease_id = lease_id;
@@ -230,7 +230,7 @@ pub(crate) fn respond<R: Replicator, T: Send + 'static, B: Serialize + 'static>(
     granted: fn(&T, LeaseTime) -> B,
 ) -> Result<Response, ApiError> {
     let service = &wait.app.service;
-    let permits = (service.stream_place()?, wait.app.caller().count_stream()?);
+    let permits = (service.stream_permit()?, wait.app.caller().count_stream()?);
     Ok(sse::respond(permits, Some(wait), move |wait| async move {
         let mut wait = wait?;
         Some(match wait.step(sse::PING_INTERVAL).await {

@@ -20,10 +20,10 @@ use oarlock_client::stream::{End, Gap, Only, WatchEvent};
 use oarlock_client::wire::{BACKGROUND_KEY, HOLDER_KEY};
 use oarlock_core::event::{Event, EventKind, Notice, NoticeKind};
 use oarlock_core::ids::LockName;
-use oarlock_service::called::reads::concerns_one;
-use oarlock_service::called::recent_events::FoundEvents;
-use oarlock_service::labels;
+use oarlock_service::gateway::reads::matches_any_prefix;
+use oarlock_service::gateway::recent_events::FoundEvents;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::telemetry::labels;
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
@@ -101,7 +101,7 @@ struct Watch<R: Replicator> {
 pub(crate) fn open<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     let parameters = request.query(&["prefix", "from_revision"])?;
     let prefix = parameters.prefix()?.to_owned();
-    let part = request.app.service.part(request.app.caller(), &prefix)?;
+    let part = request.app.service.visible_prefixes(request.app.caller(), &prefix)?;
     // Subscribe before reading the range, so that no event is missed in between.
     let news = request.app.service.recent().news();
     let (oldest, next) = request.app.service.recent().range();
@@ -116,7 +116,7 @@ pub(crate) fn open<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, A
         ));
         return Err(error.with(|problem| problem.oldest_revision = Some(oldest)));
     }
-    let permits = (request.app.service.stream_place()?, request.app.caller().count_stream()?);
+    let permits = (request.app.service.stream_permit()?, request.app.caller().count_stream()?);
     let ended = sse::stream_end(&request.app);
     let only = part.as_ref().map(|only| sse::event("only", None, &Only { only: only.clone() }));
     let ready = only.into_iter().chain([sse::progress_comment(from)]).collect();
@@ -236,7 +236,7 @@ fn lock_of(kind: &EventKind) -> Option<&LockName> {
 /// Converts an event to its wire form. Returns `None` if it does not refer to a watched lock. For a
 /// freeze, `lock` is the frozen name or prefix.
 fn watch_event(event: &Event, prefixes: &[String]) -> Option<WatchEvent> {
-    let name = lock_of(&event.kind).filter(|name| concerns_one(name, prefixes))?;
+    let name = lock_of(&event.kind).filter(|name| matches_any_prefix(name, prefixes))?;
     let frozen = name.frozen();
     let of_kind = |kind: &str| WatchEvent {
         kind: kind.to_owned(),

@@ -3,11 +3,11 @@
 
 use axum::body::Body;
 use axum::http::Request;
-use oarlock_core::command::{Acquire, Command, LeaseTerm, Mode};
+use oarlock_core::command::{Acquire, Command, LeaseLifetime, Mode};
 use oarlock_core::ids::{LockName, Metadata, Owner};
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
 use oarlock_service::REQUEST_DEADLINE;
-use oarlock_service::call::Call;
+use oarlock_service::rpc::messages::RpcRequest;
 
 use super::Node;
 
@@ -134,14 +134,14 @@ async fn existing_lock_with_confusable_name_remains_usable() {
             name: LockName::new("pr\u{200b}od ").expect("a stored name"),
             owner: Owner::new("me").expect("an owner"),
             mode: Mode::Exclusive,
-            term: LeaseTerm::Ttl(Ttl::new(30_000).expect("a TTL")),
+            term: LeaseLifetime::Ttl(Ttl::new(30_000).expect("a TTL")),
             wait: Wait::new(0).expect("a wait"),
             grace: Grace::new(0).expect("a grace"),
             request_id: None,
             metadata: Metadata::default(),
             lock_delay: LockDelay::NONE,
         };
-        let call = Call::Propose(Command::Acquire(acquire));
+        let call = RpcRequest::Propose(Command::Acquire(acquire));
         node.service.call(call, REQUEST_DEADLINE).await.expect("a grant");
         let path = "/v1/locks/pr%E2%80%8Bod%20";
         assert_eq!(node.get(path).await.ok()["held"], true);

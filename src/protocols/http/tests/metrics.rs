@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use oarlock_observe::metrics::Metrics;
-use oarlock_service::observer::Observer as _;
+use oarlock_service::telemetry::observer::Observer as _;
 
 use super::Node;
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_core::ids::LeaseId;
-use oarlock_service::call::REQUEST_DEADLINE;
 use oarlock_service::replicator::Leadership;
+use oarlock_service::rpc::messages::REQUEST_DEADLINE;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::task::yield_now;
@@ -202,7 +202,7 @@ async fn lost_batch_response_keeps_outcome_unknown_after_failed_retry() {
             yield_now().await;
         }
     };
-    let renew = oarlock_service::ask::renew(LeaseId(7));
+    let renew = oarlock_service::rpc::typed::renew(LeaseId(7));
     let (result, ()) = tokio::join!(app.call_leader(renew), lose);
     let error = result.expect_err("there is no leader");
     let problem = serde_json::to_value(error.problem()).expect("JSON");

@@ -10,7 +10,7 @@ use axum::http::{Method, Request};
 use axum::response::Response;
 use http_body_util::BodyExt;
 use oarlock_service::Options;
-use oarlock_service::auth::right::Verb;
+use oarlock_service::auth::permission::Action;
 use serde_json::{Value, json};
 
 use super::{Node, PORT_OF_A_PROXY, all_operations};
@@ -159,10 +159,10 @@ impl Node {
     }
 }
 
-fn scoped(verb: Verb, prefix: &str) -> String {
+fn scoped(verb: Action, prefix: &str) -> String {
     match verb {
-        Verb::Admin | Verb::Backup => verb.to_string(),
-        Verb::Acquire | Verb::Inspect | Verb::Force => format!("{verb}:{prefix}"),
+        Action::Admin | Action::Backup => verb.to_string(),
+        Action::Acquire | Action::Inspect | Action::Force => format!("{verb}:{prefix}"),
     }
 }
 
@@ -195,10 +195,10 @@ async fn every_route_enforces_authentication_and_permissions() {
         for nobody in [None, Some(unknown), Some(revoked.as_str()), Some("nonsense"), Some("")] {
             assert_eq!(status(nobody).await, 401, "{what} with {nobody:?}");
         }
-        let others: Vec<String> = Verb::ALL
+        let others: Vec<String> = Action::ALL
             .into_iter()
             .filter(|verb| !verbs.contains(verb))
-            .filter(|verb| *verb != Verb::Admin || !verbs.contains(&Verb::Backup))
+            .filter(|verb| *verb != Action::Admin || !verbs.contains(&Action::Backup))
             .map(|verb| verb.to_string())
             .collect();
         let others: Vec<&str> = others.iter().map(String::as_str).collect();
@@ -259,7 +259,7 @@ async fn client_listener_rejects_administration_for_every_caller() {
             let status = clients.open(&method, &path, body, token).await.status().as_u16();
             let what = format!("{method} {path}: {status}");
             let verbs = route.verbs(&method);
-            let is_administration = verbs == [Verb::Admin]
+            let is_administration = verbs == [Action::Admin]
                 || matches!(route.pattern, "/metrics" | "/v1/tokens/init" | "/v1/backup");
             assert_eq!(status == 421, is_administration, "{what}");
             elsewhere += u32::from(status == 421);

@@ -10,8 +10,8 @@ use axum::http::header::{CONNECTION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE}
 use axum::response::{IntoResponse, Response};
 use oarlock_client::stream::Why;
 use oarlock_client::wire::{Fate, Freeze, Obstacle, Problem, ProblemExtensions};
-use oarlock_core::ids::Invalid;
-use oarlock_service::error::ServiceError;
+use oarlock_core::ids::ValidationError;
+use oarlock_service::rpc::error::ServiceError;
 use serde::Serialize;
 
 use super::problems::{self, ProblemKind};
@@ -190,8 +190,8 @@ impl IntoResponse for ApiError {
     }
 }
 
-impl From<Invalid> for ApiError {
-    fn from(invalid: Invalid) -> Self {
+impl From<ValidationError> for ApiError {
+    fn from(invalid: ValidationError) -> Self {
         Self::bad_request(invalid.0)
     }
 }

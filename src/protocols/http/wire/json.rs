@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use oarlock_client::wire;
 use oarlock_core::ids::LeaseId;
-use oarlock_core::outcome::{Ended, Grant};
+use oarlock_core::outcome::{Grant, LeaseEnd};
 use oarlock_core::time::LeaseTime;
 use serde::Serialize;
 
@@ -92,7 +92,7 @@ pub(crate) fn lease(grant: &Grant, now: LeaseTime) -> Vec<u8> {
 }
 
 /// Encodes a [`wire::Released`].
-pub(crate) fn released(ended: &Ended) -> Vec<u8> {
+pub(crate) fn released(ended: &LeaseEnd) -> Vec<u8> {
     let mut json = Vec::with_capacity(INITIAL_CAPACITY);
     begin(ended.lease_id, ended.name.shown(), b"{\"released\":true,\"lease_id\":\"", &mut json);
     json.extend_from_slice(b",\"token\":");
@@ -175,7 +175,7 @@ mod tests {
             };
             let now = LeaseTime(2_000_000);
             assert_eq!(lease(&grant, now), encode(&translate::named_lease(&grant, now)));
-            let ended = Ended {
+            let ended = LeaseEnd {
                 lease_id: grant.lease_id,
                 name: grant.name,
                 token: is_odd.then_some(grant.token),

@@ -1,6 +1,6 @@
 //! Parses and validates the lock names and ids in paths and bodies.
 
-use oarlock_core::ids::{Invalid, LeaseId, LockName, RequestId, SessionId};
+use oarlock_core::ids::{LeaseId, LockName, RequestId, SessionId, ValidationError};
 use oarlock_text::text;
 
 use super::error::ApiError;
@@ -23,7 +23,7 @@ pub(crate) fn check_new(name: &str) -> Result<(), ApiError> {
     name_validation::check(name).map_err(|invalid| bad_name(&invalid))
 }
 
-fn bad_name(invalid: &Invalid) -> ApiError {
+fn bad_name(invalid: &ValidationError) -> ApiError {
     problems::BAD_NAME.error(invalid.0.as_str())
 }
 

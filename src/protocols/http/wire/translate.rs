@@ -9,8 +9,8 @@ use oarlock_core::ids::{Metadata, Owner};
 use oarlock_core::outcome::{Freeze, Grant, Holder, SessionInfo, TickRun, ValueInfo};
 use oarlock_core::query::{LockView, WaiterView};
 use oarlock_core::time::{LeaseTime, ms};
-use oarlock_service::called::node_state::NodeState;
-use oarlock_service::labels;
+use oarlock_service::gateway::status::NodeState;
+use oarlock_service::telemetry::labels;
 use serde::Serialize;
 
 use crate::net::http::rfc3339;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oarlock_service::observer::OfClients;
+use oarlock_service::telemetry::observer::ClientQueryFn;
 
 use super::registry::ClientRegistry;
 use super::subscribe::SubscriberCounts;
@@ -23,7 +23,7 @@ pub(crate) const KILL: &[u8] = b"kill";
 pub(crate) fn query_handler(
     subscribers: &Arc<SubscriberCounts>,
     clients: &Arc<ClientRegistry>,
-) -> OfClients {
+) -> ClientQueryFn {
     let subscribers = Arc::clone(subscribers);
     let clients = Arc::clone(clients);
     Box::new(move |query| {

@@ -10,14 +10,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use oarlock_core::event::{Event, EventKind};
-use oarlock_core::outcome::{EndReason, Ended};
+use oarlock_core::outcome::{EndReason, LeaseEnd};
 use oarlock_service::Service;
-use oarlock_service::auth::needs;
-use oarlock_service::auth::right::Scope;
-use oarlock_service::called::recent_events::FoundEvents;
-use oarlock_service::caller::{Caller, Counted};
-use oarlock_service::error::ServiceError;
+use oarlock_service::access::caller::{Caller, QuotaGuard};
+use oarlock_service::auth::permission::Scope;
+use oarlock_service::auth::route_actions;
+use oarlock_service::gateway::recent_events::FoundEvents;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::error::ServiceError;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::net::names;
@@ -119,7 +119,7 @@ pub(crate) struct Subscription {
     /// Completes when this node can no longer guarantee that it sees all messages. The mutex is
     /// never locked; it only makes the session `Sync`.
     end: Mutex<Pin<Box<dyn Future<Output = &'static str> + Send>>>,
-    _stream_slot: (OwnedSemaphorePermit, Counted),
+    _stream_slot: (OwnedSemaphorePermit, QuotaGuard),
 }
 
 impl Drop for Subscription {
@@ -136,8 +136,13 @@ impl Subscription {
         caller: &Caller,
         subscribers: &Arc<SubscriberCounts>,
     ) -> Result<Self, ServiceError> {
-        service.permit_part(caller, needs::ASK, Scope::Prefix(KEYS), format_args!("SUBSCRIBE"))?;
-        let stream_slot = (service.stream_place()?, caller.count_stream()?);
+        service.permit_partial(
+            caller,
+            route_actions::ASK,
+            Scope::Prefix(KEYS),
+            format_args!("SUBSCRIBE"),
+        )?;
+        let stream_slot = (service.stream_permit()?, caller.count_stream()?);
         // Subscribe before reading the current revision, so that no event is missed in between.
         let new_events = service.recent().news();
         let (_, from) = service.recent().range();
@@ -253,7 +258,7 @@ impl Subscription {
 
 /// Returns the database, key and Redis event name for an ended lease, or `None` if it causes no
 /// keyspace notification.
-fn keyspace_event(ended: &Ended) -> Option<(&str, Vec<u8>, &'static str)> {
+fn keyspace_event(ended: &LeaseEnd) -> Option<(&str, Vec<u8>, &'static str)> {
     let event_name = match ended.how {
         EndReason::Expired => "expired",
         EndReason::Released | EndReason::Forced => "del",

@@ -7,14 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use oarlock_core::command::{Step, Transact};
+use oarlock_core::command::{Txn, TxnOp};
 use oarlock_core::ids::LockName;
 use oarlock_core::limits::STEPS_PER_TRANSACT_MAX;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::time::LeaseTime;
-use oarlock_service::called::keys::{Age, Computed, Keys, OneOrMany};
-use oarlock_service::error::ServiceError;
+use oarlock_service::gateway::kv::{KeySnapshot, OneOrMany, ReadFreshness, TxnDecision};
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::error::ServiceError;
 
 use super::cluster_wide;
 use super::compare_scripts;
@@ -60,7 +60,7 @@ struct Batch {
 }
 
 struct PendingWrite {
-    steps: Vec<Step>,
+    steps: Vec<TxnOp>,
     /// The result of [`wants_free_key`] for the steps.
     wants_free: bool,
     /// Number of transactions that the steps are split into.
@@ -70,7 +70,7 @@ struct PendingWrite {
 }
 
 impl PendingWrite {
-    fn new(steps: Vec<Step>, reply_kind: WriteReply, request: RawCommand) -> Self {
+    fn new(steps: Vec<TxnOp>, reply_kind: WriteReply, request: RawCommand) -> Self {
         let wants_free = wants_free_key(&steps);
         let transaction_count = steps.len().div_ceil(STEPS_PER_TRANSACT_MAX).max(1);
         Self { steps, wants_free, transaction_count, reply_kind, request }
@@ -83,14 +83,14 @@ impl PendingWrite {
     }
 
     /// Moves the steps into one or more transactions.
-    fn take_transacts(&mut self, transacts: &mut OneOrMany<Transact>) {
+    fn take_transacts(&mut self, transacts: &mut OneOrMany<Txn>) {
         // Only DEL and UNLINK can have more steps than fit into one transaction.
         while self.steps.len() > STEPS_PER_TRANSACT_MAX {
             let steps = self.steps.drain(..STEPS_PER_TRANSACT_MAX).collect();
-            transacts.push(Transact { steps, messages: Vec::new() });
+            transacts.push(Txn { steps, messages: Vec::new() });
         }
         let steps = std::mem::take(&mut self.steps);
-        transacts.push(Transact { steps, messages: Vec::new() });
+        transacts.push(Txn { steps, messages: Vec::new() });
     }
 }
 
@@ -260,13 +260,17 @@ impl<R: Replicator> Session<R> {
     }
 
     /// Reads the current state of these keys, in multiple requests if there are too many.
-    async fn read_keys(&self, names: BTreeSet<LockName>) -> Result<Keys, ServiceError> {
+    async fn read_keys(&self, names: BTreeSet<LockName>) -> Result<KeySnapshot, ServiceError> {
         let service = &self.shared.service;
         if names.len() <= READS_MAX {
             return service.read_keys(&self.request, names).await;
         }
         let mut left = names.into_iter();
-        let mut all = Keys { views: BTreeMap::new(), now: LeaseTime::default(), age: Age::Current };
+        let mut all = KeySnapshot {
+            views: BTreeMap::new(),
+            now: LeaseTime::default(),
+            age: ReadFreshness::Current,
+        };
         loop {
             let names: BTreeSet<LockName> = left.by_ref().take(READS_MAX).collect();
             if names.is_empty() {
@@ -331,11 +335,11 @@ impl<R: Replicator> Session<R> {
         names: BTreeSet<LockName>,
         mut run: impl FnMut(&mut KeyOverlay<'_>) -> Result<Reply, KeyNotLoaded> + Send,
     ) -> Reply {
-        let run = |keys: &Keys| {
+        let run = |keys: &KeySnapshot| {
             let mut overlay = KeyOverlay::new(keys);
             match run(&mut overlay) {
-                Ok(reply) => Computed::Done(reply, overlay.changes()),
-                Err(not_loaded) => Computed::Reads(not_loaded.0.into_iter().collect()),
+                Ok(reply) => TxnDecision::Done(reply, overlay.changes()),
+                Err(not_loaded) => TxnDecision::Reads(not_loaded.0.into_iter().collect()),
             }
         };
         match self.shared.service.compute(&self.request, names, run).await {
@@ -380,6 +384,6 @@ impl Batch {
     }
 }
 
-fn bytes(steps: &[Step]) -> usize {
-    steps.iter().map(Step::payload_bytes).sum()
+fn bytes(steps: &[TxnOp]) -> usize {
+    steps.iter().map(TxnOp::payload_bytes).sum()
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::LockName;
-use oarlock_service::called::recent_events::FoundEvents;
+use oarlock_service::gateway::recent_events::FoundEvents;
 use oarlock_service::replicator::Replicator;
 use tokio::time::sleep;
 
@@ -22,7 +22,7 @@ impl<R: Replicator> Session<R> {
     /// an item or `timeout` elapses.
     pub(crate) async fn compute_blocking(&self, plan: &Plan, timeout: Duration) -> Reply {
         let service = &self.shared.service;
-        let stream_slot = || Ok((service.stream_place()?, self.request.caller.count_stream()?));
+        let stream_slot = || Ok((service.stream_permit()?, self.request.caller.count_stream()?));
         let names = plan.names();
         let mut held_slot = None;
         let mut deadline = std::pin::pin!(sleep(timeout));

@@ -8,8 +8,8 @@ use std::str::from_utf8;
 use std::time::Duration;
 
 use bytes::Bytes;
-use oarlock_service::auth::needs;
-use oarlock_service::auth::right::{Scope, Verb};
+use oarlock_service::auth::permission::{Action, Scope};
+use oarlock_service::auth::route_actions;
 use oarlock_service::replicator::Replicator;
 
 use crate::redis::arguments::is;
@@ -49,7 +49,12 @@ async fn pubsub<R: Replicator>(
 ) -> CommandResult {
     let service = &session.shared.service;
     let caller = &session.request.caller;
-    service.permit_part(caller, needs::ASK, Scope::Prefix(KEYS), format_args!("PUBSUB"))?;
+    service.permit_partial(
+        caller,
+        route_actions::ASK,
+        Scope::Prefix(KEYS),
+        format_args!("PUBSUB"),
+    )?;
     let [word, channels @ ..] = arguments else {
         return Ok(local_pubsub(&session.shared.subscribers, name, arguments));
     };
@@ -69,13 +74,13 @@ async fn pubsub<R: Replicator>(
 }
 
 async fn list<R: Replicator>(session: &Session<R>, filters: &[Bytes]) -> CommandResult {
-    session.permit(Verb::Inspect)?;
+    session.permit(Action::Inspect)?;
     session.shared.clients.list(filters)?;
     Ok(Reply::Bulk(query_all_nodes(session, LIST, filters).await?.concat().into()))
 }
 
 async fn kill<R: Replicator>(session: &Session<R>, filters: &[Bytes]) -> CommandResult {
-    session.permit(Verb::Force)?;
+    session.permit(Action::Force)?;
     session.shared.clients.check(filters)?;
     let mut query = vec![Bytes::from(session.id.to_string())];
     query.extend_from_slice(filters);
@@ -102,7 +107,7 @@ pub(crate) async fn add_remote_subscribers<R: Replicator>(
         return reply;
     }
     let query = [REACH.to_vec(), channel.to_vec()];
-    let others = session.shared.service.ask_other_nodes(&query, COUNT_DEADLINE).await;
+    let others = session.shared.service.query_other_nodes(&query, COUNT_DEADLINE).await;
     let counts =
         others.into_iter().flatten().filter_map(|it| from_utf8(&it).ok()?.parse::<i64>().ok());
     Reply::Integer(own + counts.sum::<i64>())
@@ -115,5 +120,5 @@ async fn query_all_nodes<R: Replicator>(
 ) -> Result<Vec<Vec<u8>>, Reply> {
     let words = std::iter::once(word).chain(arguments.iter().map(Bytes::as_ref));
     let query: Vec<Vec<u8>> = words.map(<[u8]>::to_vec).collect();
-    Ok(session.shared.service.ask_all_nodes(&query, DEADLINE).await?)
+    Ok(session.shared.service.query_all_nodes(&query, DEADLINE).await?)
 }

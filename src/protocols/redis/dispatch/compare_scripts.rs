@@ -5,7 +5,7 @@
 //! changed, and the script runs normally to produce its reply.
 
 use bytes::Bytes;
-use oarlock_core::command::{Change, Expect};
+use oarlock_core::command::{Mutation, Precondition};
 
 use crate::redis::arguments::{integer, is, ttl};
 use crate::redis::keys::steps::step;
@@ -33,13 +33,13 @@ pub(crate) fn plan(
     };
     let effect = if count.as_ref() == b"1" { script?.effect? } else { return None };
     let change = match (effect, rest) {
-        (ScriptEffect::Delete, _) => Change::Release,
+        (ScriptEffect::Delete, _) => Mutation::Release,
         (ScriptEffect::Expire(unit), [time, ..]) => {
             let remaining_ms = unit.remaining_ms(integer(time).ok()?, context.wall_ms)?;
-            Change::Write { payload: None, ttl: ttl(remaining_ms)? }
+            Mutation::Write { payload: None, ttl: ttl(remaining_ms)? }
         }
         (ScriptEffect::Expire(_), []) => return None,
     };
-    let step = step(context.name(key).ok()?, Expect::Is(payload(value).ok()?), change);
+    let step = step(context.name(key).ok()?, Precondition::Is(payload(value).ok()?), change);
     Some(Plan::Write(vec![step], WriteReply::CompareScript))
 }

@@ -1,7 +1,7 @@
 //! Connection and server commands that access no keys, such as HELLO, AUTH and INFO.
 
 use bytes::Bytes;
-use oarlock_service::access::ShownCredential;
+use oarlock_service::access::PresentedCredential;
 use oarlock_service::replicator::Replicator;
 
 use crate::redis::arguments::{integer, is, wrong_arity};
@@ -124,7 +124,7 @@ pub(crate) fn echo(request: &[Bytes], wall_ms: u64) -> Option<Reply> {
 /// Authenticates the connection with an access token.
 fn authenticate<R: Replicator>(session: &mut Session<R>, token: &Bytes) -> Result<(), Reply> {
     let word = std::str::from_utf8(token).unwrap_or_default().trim();
-    let identified = session.identify(ShownCredential::Key(word));
+    let identified = session.identify(PresentedCredential::Token(word));
     identified.map_err(|error_reply| Reply::Error(format!("WRONGPASS {error_reply}")))
 }
 

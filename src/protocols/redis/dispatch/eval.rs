@@ -11,10 +11,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use oarlock_core::command::{Expect, Transact};
+use oarlock_core::command::{Precondition, Txn};
 use oarlock_core::ids::LockName;
-use oarlock_service::error::ServiceError;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::error::ServiceError;
 
 use super::connection_commands;
 use super::scan;
@@ -239,8 +239,8 @@ async fn script<R: Replicator>(
 async fn store_script<R: Replicator>(session: &Session<R>, digest: &str, text: &[u8]) {
     let Some(name) = name_of(digest) else { return };
     let Ok(put) = session.context().put(text, ttl(SCRIPT_TTL_MS)) else { return };
-    let steps = vec![step(name, Expect::Anything, put)];
-    let transacts = [Transact { steps, messages: Vec::new() }].into();
+    let steps = vec![step(name, Precondition::Anything, put)];
+    let transacts = [Txn { steps, messages: Vec::new() }].into();
     let results = session.shared.service.propose_all(&session.request, transacts).await;
     if let Some(Err(error)) = results.first() {
         tracing::debug!(%error, "a loaded script stays on this node alone");

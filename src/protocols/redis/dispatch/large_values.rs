@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use oarlock_core::command::{Change, Expect, NewTtl, Step, Transact};
+use oarlock_core::command::{Mutation, NewTtl, Precondition, Txn, TxnOp};
 use oarlock_core::ids::{LeaseId, LockName, Payload};
 use oarlock_core::limits::PAYLOAD_BYTES_MAX;
 use oarlock_core::outcome::{Outcome, Rejection};
@@ -88,11 +88,11 @@ impl LargeValueRef {
 
     /// Returns steps that apply `change` to the slot and all chunks, on the condition that the slot
     /// still belongs to this value.
-    fn steps(&self, key: &LockName, change: &Change) -> Result<Vec<Step>, Reply> {
-        let slot_marker = Expect::Is(self.slot_marker(key)?);
+    fn steps(&self, key: &LockName, change: &Mutation) -> Result<Vec<TxnOp>, Reply> {
+        let slot_marker = Precondition::Is(self.slot_marker(key)?);
         let mut steps = vec![step(name(&self.slot.to_string())?, slot_marker, change.clone())];
         let chunk_names = self.chunk_names()?.into_iter();
-        steps.extend(chunk_names.map(|chunk| step(chunk, Expect::Anything, change.clone())));
+        steps.extend(chunk_names.map(|chunk| step(chunk, Precondition::Anything, change.clone())));
         Ok(steps)
     }
 }
@@ -136,7 +136,7 @@ async fn write<R: Replicator>(session: &Session<R>, request: &[Bytes], at: usize
         return Err(too_long(value.len(), VALUE_BYTES_MAX));
     };
     let wants_free = wants_free_key(&steps);
-    let [Step { name: key, change: Change::Put(put), .. }] = steps.as_mut_slice() else {
+    let [TxnOp { name: key, change: Mutation::Put(put), .. }] = steps.as_mut_slice() else {
         // The expiry time has already passed, so the plan deletes the key and stores nothing.
         return Ok(reply_kind.of_outcome(wants_free, propose(session, steps).await?));
     };
@@ -144,14 +144,14 @@ async fn write<R: Replicator>(session: &Session<R>, request: &[Bytes], at: usize
     let (value_ref, before) = reserve_slot(session, &key, value.len()).await?;
     put.payload = value_ref.payload()?;
     store(session, &value_ref, value).await?;
-    let persist = Change::Write { payload: None, ttl: NewTtl::Never };
+    let persist = Mutation::Write { payload: None, ttl: NewTtl::Never };
     steps.extend(value_ref.steps(&key, &persist)?);
     let outcome = propose(session, steps).await?;
     let is_done = matches!(outcome, Outcome::Transacted(_));
     let unused = if is_done { before } else { Some(value_ref) };
     if let Some(unused) = unused {
         // Best effort: if this fails, a later writer reclaims the slot.
-        let _ = propose(session, unused.steps(&key, &Change::Release)?).await;
+        let _ = propose(session, unused.steps(&key, &Mutation::Release)?).await;
     }
     Ok(reply_kind.of_outcome(wants_free, outcome))
 }
@@ -171,7 +171,7 @@ async fn reserve_slot<R: Replicator>(
     let mut used = Vec::new();
     for (slot, name) in slots.iter().enumerate() {
         match views.get(name) {
-            Some(KeyView::Free) | None => free.push((slot, Expect::Free)),
+            Some(KeyView::Free) | None => free.push((slot, Precondition::Free)),
             Some(KeyView::Held { payload, remaining_ms: None, .. }) => used.push((slot, payload)),
             // A slot with a TTL is reserved by a write in progress.
             Some(KeyView::Held { .. } | KeyView::Other(_)) => {}
@@ -201,7 +201,7 @@ async fn reserve_slot<R: Replicator>(
 async fn orphaned_slots<R: Replicator>(
     session: &Session<R>,
     used: Vec<(usize, &Payload)>,
-) -> Result<Vec<(usize, Expect)>, Reply> {
+) -> Result<Vec<(usize, Precondition)>, Reply> {
     let owner = |slot_marker: &Payload| {
         let (id, key) = std::str::from_utf8(slot_marker.as_bytes()).ok()?.split_once(' ')?;
         Some((id.parse::<LeaseId>().ok()?, LockName::new(key).ok()?))
@@ -213,15 +213,15 @@ async fn orphaned_slots<R: Replicator>(
     };
     let orphaned = used.iter().filter(|(_, (id, key))| is_orphaned(id, key));
     Ok(orphaned
-        .map(|((slot, slot_marker), _)| (*slot, Expect::Is((*slot_marker).clone())))
+        .map(|((slot, slot_marker), _)| (*slot, Precondition::Is((*slot_marker).clone())))
         .collect())
 }
 
 /// Returns a change that stores `payload` with the temporary TTL.
-fn put<R: Replicator>(session: &Session<R>, payload: Payload) -> Result<Change, Reply> {
+fn put<R: Replicator>(session: &Session<R>, payload: Payload) -> Result<Mutation, Reply> {
     let ttl =
         PayloadTtl::new(CHUNK_TTL_MS).map_err(|invalid| Reply::Error(format!("ERR {invalid}")))?;
-    Ok(Change::Put(session.context().put_of(payload, NewTtl::Ms(ttl))))
+    Ok(Mutation::Put(session.context().put_of(payload, NewTtl::Ms(ttl))))
 }
 
 async fn store<R: Replicator>(
@@ -231,7 +231,7 @@ async fn store<R: Replicator>(
 ) -> Result<(), Reply> {
     for (name, chunk) in value_ref.chunk_names()?.into_iter().zip(value.chunks(CHUNK_BYTES_MAX)) {
         let payload = raw(&[&value_ref.id.digits(), chunk].concat())?;
-        let steps = vec![step(name, Expect::Anything, put(session, payload)?)];
+        let steps = vec![step(name, Precondition::Anything, put(session, payload)?)];
         let outcome = propose(session, steps).await?;
         if !matches!(outcome, Outcome::Transacted(_)) {
             return Err(error::failed_write(&outcome));
@@ -240,8 +240,8 @@ async fn store<R: Replicator>(
     Ok(())
 }
 
-async fn propose<R: Replicator>(session: &Session<R>, steps: Vec<Step>) -> Result<Outcome, Reply> {
-    let transact = Transact { steps, messages: Vec::new() };
+async fn propose<R: Replicator>(session: &Session<R>, steps: Vec<TxnOp>) -> Result<Outcome, Reply> {
+    let transact = Txn { steps, messages: Vec::new() };
     let service = &session.shared.service;
     Ok(service.propose_all(&session.request, smallvec![transact]).await.remove(0)?)
 }

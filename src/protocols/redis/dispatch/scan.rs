@@ -1,13 +1,13 @@
 //! Commands that cover a whole database: KEYS, SCAN, DBSIZE, FLUSHDB and FLUSHALL.
 
 use bytes::Bytes;
-use oarlock_core::command::Transact;
+use oarlock_core::command::Txn;
 use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::query::KeyView;
-use oarlock_service::ask;
-use oarlock_service::auth::right::{Scope, Verb};
+use oarlock_service::auth::permission::{Action, Scope};
 use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::typed;
 
 use crate::net::names;
 use crate::redis::arguments::{integer, is, syntax, wrong_arity};
@@ -67,11 +67,13 @@ async fn page<R: Replicator>(
     let after = after.map(|name| name.as_str().to_owned());
     let service = &session.shared.service;
     let Some(kind) = kind else {
-        let page = service.ask(&session.request, ask::locks(prefix, after, PAGE_KEYS)).await?.body;
+        let page =
+            service.send(&session.request, typed::locks(prefix, after, PAGE_KEYS)).await?.body;
         let names: Vec<LockName> = page.locks.into_iter().map(|lock| lock.name).collect();
         return Ok(Page { seen: names.len(), names, next: page.next });
     };
-    let page = service.ask(&session.request, ask::key_page(prefix, after, PAGE_KEYS)).await?.body;
+    let page =
+        service.send(&session.request, typed::key_page(prefix, after, PAGE_KEYS)).await?.body;
     let has_type = |view: &KeyView| match view {
         KeyView::Free => false,
         KeyView::Held { payload, .. } => is(kind, type_of(payload)),
@@ -188,13 +190,13 @@ async fn flush_all<R: Replicator>(session: &Session<R>) -> CommandResult {
 /// Deletes all keys under `prefix`. Locks that are held through another protocol are skipped.
 pub(crate) async fn flush<R: Replicator>(session: &Session<R>, prefix: &str) -> CommandResult {
     let service = &session.shared.service;
-    service.permit(&session.request.caller, Verb::Force, Scope::Prefix(prefix))?;
+    service.permit(&session.request.caller, Action::Force, Scope::Prefix(prefix))?;
     let mut after = None;
     loop {
         let page = page(session, prefix, after.as_ref(), None).await?;
         for names in page.names.chunks(FLUSH_BATCH_KEYS) {
             let delete =
-                |name: &LockName| Transact { steps: delete([name.clone()]), messages: Vec::new() };
+                |name: &LockName| Txn { steps: delete([name.clone()]), messages: Vec::new() };
             let deletes = names.iter().map(delete).collect();
             for result in service.propose_all(&session.request, deletes).await {
                 match result? {

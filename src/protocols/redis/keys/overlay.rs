@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 
-use oarlock_core::command::{Change, Message, NewTtl, Put, Step};
-use oarlock_core::effect::Effect;
+use oarlock_core::command::{Message, Mutation, NewTtl, Put, TxnOp};
 use oarlock_core::ids::{LockName, Payload, Token};
 use oarlock_core::outcome::Contention;
 use oarlock_core::query::KeyView;
 use oarlock_core::time::{LeaseTime, PayloadTtl};
-use oarlock_service::called::keys::{Age, Changes, Keys};
+use oarlock_core::txn_effect::TxnEffect;
+use oarlock_service::gateway::kv::{KeySnapshot, ReadFreshness, WriteSet};
 
 /// The state of a Redis key, as a command sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,21 +48,21 @@ pub(crate) struct KeyNotLoaded(pub(crate) Option<LockName>);
 
 /// The keys that were read for one computation, with its uncommitted writes and messages.
 pub(crate) struct KeyOverlay<'a> {
-    pub(crate) read: &'a Keys,
-    changed: BTreeMap<LockName, (KeyState<'a>, Change)>,
+    pub(crate) read: &'a KeySnapshot,
+    changed: BTreeMap<LockName, (KeyState<'a>, Mutation)>,
     messages: Vec<Message>,
 }
 
 impl<'a> KeyOverlay<'a> {
-    pub(crate) fn new(read: &'a Keys) -> Self {
+    pub(crate) fn new(read: &'a KeySnapshot) -> Self {
         Self { read, changed: BTreeMap::new(), messages: Vec::new() }
     }
 
     /// Returns the merged changes and the messages to commit.
-    pub(crate) fn changes(self) -> Changes {
+    pub(crate) fn changes(self) -> WriteSet {
         let changes = self.changed.into_iter().map(|(name, (_, change))| (name, change));
-        let by_name = changes.filter(|(_, change)| *change != Change::Nothing).collect();
-        Changes { by_name, messages: self.messages, bound_to: None }
+        let by_name = changes.filter(|(_, change)| *change != Mutation::Nothing).collect();
+        WriteSet { by_name, messages: self.messages, bound_to: None }
     }
 
     pub(crate) fn publish(&mut self, message: Message) {
@@ -80,13 +80,13 @@ impl<'a> KeyOverlay<'a> {
     /// Returns the lease time to which the remaining TTLs refer. Fails if the keys were read from
     /// this node's state, whose clock does not advance between log entries.
     pub(crate) fn now(&self) -> Result<LeaseTime, KeyNotLoaded> {
-        if self.read.age > Age::Any { Ok(self.read.now) } else { Err(KeyNotLoaded(None)) }
+        if self.read.age > ReadFreshness::Any { Ok(self.read.now) } else { Err(KeyNotLoaded(None)) }
     }
 
     /// Applies all steps, or none if a precondition fails. Returns the number of deleted keys.
     pub(crate) fn apply(
         &mut self,
-        steps: &[Step],
+        steps: &[TxnOp],
     ) -> Result<Result<usize, PreconditionError>, KeyNotLoaded> {
         for step in steps {
             if let Err(error) = self.key(&step.name)?.check(step) {
@@ -101,7 +101,7 @@ impl<'a> KeyOverlay<'a> {
     }
 
     /// Applies one step without checking its precondition. Returns true if it deleted the key.
-    fn change(&mut self, step: &Step) -> Result<bool, KeyNotLoaded> {
+    fn change(&mut self, step: &TxnOp) -> Result<bool, KeyNotLoaded> {
         let before = self.key(&step.name)?;
         let (payload, remaining_ms, token) = match &before {
             KeyState::Free => (None, None, None),
@@ -111,10 +111,10 @@ impl<'a> KeyOverlay<'a> {
             KeyState::Other(_) => return Ok(false),
         };
         let key = match step.change.effect(payload) {
-            Effect::Nothing => return Ok(false),
-            Effect::Release => KeyState::Free,
-            Effect::Grant(put) => held(&put.payload, put.ttl, remaining_ms, None),
-            Effect::Write { payload: new, ttl } => {
+            TxnEffect::Nothing => return Ok(false),
+            TxnEffect::Release => KeyState::Free,
+            TxnEffect::Grant(put) => held(&put.payload, put.ttl, remaining_ms, None),
+            TxnEffect::Write { payload: new, ttl } => {
                 let Some(payload) = new.or(payload) else { return Ok(false) };
                 held(payload, ttl, remaining_ms, token)
             }
@@ -127,36 +127,42 @@ impl<'a> KeyOverlay<'a> {
 
     /// Merges `next` with the key's earlier change, if any. `key` is the state after `next`, and
     /// `was_held` is true if the key existed just before it.
-    fn merged(&self, name: &LockName, next: &Change, key: &KeyState<'_>, was_held: bool) -> Change {
+    fn merged(
+        &self,
+        name: &LockName,
+        next: &Mutation,
+        key: &KeyState<'_>,
+        was_held: bool,
+    ) -> Mutation {
         match (next, key) {
-            (Change::Put(put), _) => {
+            (Mutation::Put(put), _) => {
                 // If the overlay deleted the key, the state machine still sees the old grant.
                 // `Keep` must not inherit that grant's deadline.
                 let kept = if was_held { self.ttl(name, put.ttl) } else { NewTtl::Never };
                 let ttl = if put.ttl == NewTtl::Keep { kept } else { put.ttl };
-                Change::Put(Put { ttl, ..put.clone() })
+                Mutation::Put(Put { ttl, ..put.clone() })
             }
-            (Change::Write { payload: new, ttl }, KeyState::Held { payload, .. }) => {
+            (Mutation::Write { payload: new, ttl }, KeyState::Held { payload, .. }) => {
                 let ttl = self.ttl(name, *ttl);
                 match self.changed.get(name) {
-                    Some((_, Change::Put(put))) => {
-                        Change::Put(Put { payload: payload.clone(), ttl, ..put.clone() })
+                    Some((_, Mutation::Put(put))) => {
+                        Mutation::Put(Put { payload: payload.clone(), ttl, ..put.clone() })
                     }
-                    Some((_, Change::Write { payload: earlier, .. })) => {
-                        Change::Write { payload: new.clone().or_else(|| earlier.clone()), ttl }
+                    Some((_, Mutation::Write { payload: earlier, .. })) => {
+                        Mutation::Write { payload: new.clone().or_else(|| earlier.clone()), ttl }
                     }
-                    Some(_) | None => Change::Write { payload: new.clone(), ttl },
+                    Some(_) | None => Mutation::Write { payload: new.clone(), ttl },
                 }
             }
-            _ if matches!(self.read.views.get(name), Some(KeyView::Free)) => Change::Nothing,
-            _ => Change::Release,
+            _ if matches!(self.read.views.get(name), Some(KeyView::Free)) => Mutation::Nothing,
+            _ => Mutation::Release,
         }
     }
 
     /// Resolves `Keep` to the TTL of the key's earlier change, if there is one.
     fn ttl(&self, name: &LockName, new: NewTtl) -> NewTtl {
         match self.changed.get(name).map(|(_, change)| change) {
-            Some(Change::Put(Put { ttl, .. }) | Change::Write { ttl, .. })
+            Some(Mutation::Put(Put { ttl, .. }) | Mutation::Write { ttl, .. })
                 if new == NewTtl::Keep =>
             {
                 *ttl
@@ -189,7 +195,7 @@ impl<'a> KeyState<'a> {
         }
     }
 
-    fn check(&self, step: &Step) -> Result<(), PreconditionError> {
+    fn check(&self, step: &TxnOp) -> Result<(), PreconditionError> {
         let held = match self {
             Self::Free => None,
             Self::Held { payload, .. } => Some(payload),
@@ -203,10 +209,10 @@ impl<'a> KeyState<'a> {
 
 #[cfg(test)]
 mod tests {
-    use oarlock_core::command::{Command, Entry, Expect, LEVEL, Transact};
+    use oarlock_core::command::{Command, Entry, LEVEL, Precondition, Txn};
     use oarlock_core::ids::{LeaseId, Owner};
     use oarlock_core::machine::Machine;
-    use oarlock_core::outcome::{Outcome, Rejection, StepDone};
+    use oarlock_core::outcome::{Outcome, Rejection, TxnOpResult};
 
     use super::*;
 
@@ -214,25 +220,25 @@ mod tests {
         Payload::new(text.as_bytes()).expect("a payload")
     }
 
-    fn apply(machine: &mut Machine, steps: Vec<Step>) -> Outcome {
-        let transact = Command::Transact(Transact { steps, messages: Vec::new() });
+    fn apply(machine: &mut Machine, steps: Vec<TxnOp>) -> Outcome {
+        let transact = Command::Transact(Txn { steps, messages: Vec::new() });
         let commands = vec![(machine.now(), transact)];
         let applied = machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
         applied.expect("its own level").outcomes.remove(0)
     }
 
     /// Returns every kind of change to a key.
-    fn changes(next_id: &mut u128) -> Vec<Change> {
+    fn changes(next_id: &mut u128) -> Vec<Mutation> {
         let owner = Owner::new("me").expect("an owner");
         let ttls = [NewTtl::Keep, NewTtl::Never, NewTtl::Ms(PayloadTtl::new(9_000).expect("it"))];
-        let mut changes = vec![Change::Release];
+        let mut changes = vec![Mutation::Release];
         for ttl in ttls {
-            changes.push(Change::Write { payload: None, ttl });
-            changes.push(Change::Write { payload: Some(payload("w")), ttl });
+            changes.push(Mutation::Write { payload: None, ttl });
+            changes.push(Mutation::Write { payload: Some(payload("w")), ttl });
             for text in ["a", "b"] {
                 *next_id += 1;
                 let (lease_id, owner) = (LeaseId(*next_id), owner.clone());
-                changes.push(Change::Put(Put { lease_id, owner, payload: payload(text), ttl }));
+                changes.push(Mutation::Put(Put { lease_id, owner, payload: payload(text), ttl }));
             }
         }
         changes
@@ -243,17 +249,17 @@ mod tests {
     #[test]
     fn merged_change_equals_individual_steps() {
         let name = LockName::new("redis/0/k").expect("a name");
-        let step = |expect: &Expect, change: &Change| Step {
+        let step = |expect: &Precondition, change: &Mutation| TxnOp {
             name: name.clone(),
             expect: expect.clone(),
             change: change.clone(),
         };
         let expects = [
-            Expect::Anything,
-            Expect::Free,
-            Expect::Held,
-            Expect::Is(payload("a")),
-            Expect::IsNot(payload("a")),
+            Precondition::Anything,
+            Precondition::Free,
+            Precondition::Held,
+            Precondition::Is(payload("a")),
+            Precondition::IsNot(payload("a")),
         ];
         let mut ids = 0;
         for begins in [None, Some(changes(&mut ids).remove(3))] {
@@ -262,25 +268,25 @@ mod tests {
                     for expect in &expects {
                         let (mut one_by_one, mut merged_machine) = (Machine::new(), Machine::new());
                         if let Some(begin) = &begins {
-                            apply(&mut one_by_one, vec![step(&Expect::Anything, begin)]);
-                            apply(&mut merged_machine, vec![step(&Expect::Anything, begin)]);
+                            apply(&mut one_by_one, vec![step(&Precondition::Anything, begin)]);
+                            apply(&mut merged_machine, vec![step(&Precondition::Anything, begin)]);
                         }
-                        let (now, age) = (merged_machine.now(), Age::Current);
+                        let (now, age) = (merged_machine.now(), ReadFreshness::Current);
                         let views = [(
                             name.clone(),
                             merged_machine.keys([&name].into_iter(), now).remove(0),
                         )]
                         .into();
-                        let read = Keys { views, now, age };
+                        let read = KeySnapshot { views, now, age };
                         let mut overlay = KeyOverlay::new(&read);
-                        for step in [step(&Expect::Anything, &first), step(expect, &second)] {
+                        for step in [step(&Precondition::Anything, &first), step(expect, &second)] {
                             let deleted =
                                 overlay.apply(std::slice::from_ref(&step)).expect("it was read");
                             let outcome = apply(&mut one_by_one, vec![step]);
                             let expected = match outcome {
                                 Outcome::Transacted(done) => {
                                     let is_end =
-                                        |it: &&StepDone| matches!(it, StepDone::Released(_));
+                                        |it: &&TxnOpResult| matches!(it, TxnOpResult::Released(_));
                                     Ok(done.iter().filter(is_end).count())
                                 }
                                 Outcome::Rejected(Rejection::Unexpected { .. }) => {
@@ -293,7 +299,7 @@ mod tests {
                         let changes = overlay.changes().by_name.into_values();
                         apply(
                             &mut merged_machine,
-                            changes.map(|it| step(&Expect::Anything, &it)).collect(),
+                            changes.map(|it| step(&Precondition::Anything, &it)).collect(),
                         );
                         let end = |machine: &Machine| match machine
                             .keys([&name].into_iter(), now)

@@ -1,7 +1,7 @@
 //! Builds the replies to writes, including the errors for locks held through another protocol.
 
-use oarlock_core::command::{Expect, Step};
-use oarlock_core::outcome::{Contention, Found, Outcome, Rejection, StepDone};
+use oarlock_core::command::{Precondition, TxnOp};
+use oarlock_core::outcome::{ActualKeyState, Contention, Outcome, Rejection, TxnOpResult};
 
 use super::overlay::{KeyNotLoaded, KeyOverlay, PreconditionError};
 use crate::redis::error;
@@ -26,11 +26,11 @@ impl WriteReply {
     pub(crate) fn of_outcome(self, wants_free: bool, outcome: Outcome) -> Reply {
         let deleted = match outcome {
             Outcome::Transacted(done) => {
-                Ok(done.iter().filter(|done| matches!(done, StepDone::Released(_))).count())
+                Ok(done.iter().filter(|done| matches!(done, TxnOpResult::Released(_))).count())
             }
             Outcome::Rejected(Rejection::Unexpected { found, .. }) => Err(match found {
-                Found::Other(contention) => PreconditionError::Other(contention),
-                Found::Free | Found::Held { .. } => PreconditionError::Unexpected,
+                ActualKeyState::Other(contention) => PreconditionError::Other(contention),
+                ActualKeyState::Free | ActualKeyState::Held { .. } => PreconditionError::Unexpected,
             }),
             other => return error::failed_write(&other),
         };
@@ -41,7 +41,7 @@ impl WriteReply {
     /// applied them.
     pub(crate) fn run(
         self,
-        steps: &[Step],
+        steps: &[TxnOp],
         overlay: &mut KeyOverlay<'_>,
     ) -> Result<Reply, KeyNotLoaded> {
         let deleted = overlay.apply(steps)?;
@@ -66,14 +66,14 @@ impl WriteReply {
 ///
 /// For such a write, a holder from another protocol is ordinary contention and gets the normal
 /// negative reply. For any other write it is an error.
-pub(crate) fn wants_free_key(steps: &[Step]) -> bool {
-    steps.iter().any(|step| step.expect == Expect::Free)
+pub(crate) fn wants_free_key(steps: &[TxnOp]) -> bool {
+    steps.iter().any(|step| step.expect == Precondition::Free)
 }
 
 /// Applies one step to the overlay. Returns `reply`, or an error if the lock is held through
 /// another protocol.
 pub(crate) fn write(
-    step: &Step,
+    step: &TxnOp,
     reply: Reply,
     overlay: &mut KeyOverlay<'_>,
 ) -> Result<Reply, KeyNotLoaded> {

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use oarlock_core::command::{Change, Expect, Message, NewTtl, Put, Step};
+use oarlock_core::command::{Message, Mutation, NewTtl, Precondition, Put, TxnOp};
 use oarlock_core::ids::{LeaseId, LockName, Owner, Payload};
 use oarlock_core::limits::STEPS_PER_TRANSACT_MAX_AT_LEVEL_5;
 use sha2::{Digest as _, Sha256};
@@ -92,9 +92,9 @@ impl Context<'_> {
 
     /// Returns the change that sets a key. If `ttl` is `None`, the expiry time has passed and the
     /// key is deleted instead.
-    pub(crate) fn put(&self, value: &[u8], ttl: Option<NewTtl>) -> Result<Change, Reply> {
-        let Some(ttl) = ttl else { return Ok(Change::Release) };
-        Ok(Change::Put(self.put_of(payload(value)?, ttl)))
+    pub(crate) fn put(&self, value: &[u8], ttl: Option<NewTtl>) -> Result<Mutation, Reply> {
+        let Some(ttl) = ttl else { return Ok(Mutation::Release) };
+        Ok(Mutation::Put(self.put_of(payload(value)?, ttl)))
     }
 
     pub(crate) fn put_of(&self, payload: Payload, ttl: NewTtl) -> Put {
@@ -146,13 +146,13 @@ pub(crate) fn set(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Re
     let mut options = arguments[2..].iter();
     while let Some(option) = options.next() {
         let condition = if is(option, "NX") {
-            Some(Expect::Free)
+            Some(Precondition::Free)
         } else if is(option, "XX") {
-            Some(Expect::Held)
+            Some(Precondition::Held)
         } else if is(option, "IFEQ") {
-            Some(Expect::Is(payload(options.next().ok_or_else(syntax)?)?))
+            Some(Precondition::Is(payload(options.next().ok_or_else(syntax)?)?))
         } else if is(option, "IFNE") {
-            Some(Expect::IsNot(payload(options.next().ok_or_else(syntax)?)?))
+            Some(Precondition::IsNot(payload(options.next().ok_or_else(syntax)?)?))
         } else {
             None
         };
@@ -177,17 +177,17 @@ pub(crate) fn set(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Re
     };
     let name = context.name(&arguments[0])?;
     let change = context.put(&arguments[1], ttl)?;
-    let step = step(name, expect.unwrap_or(Expect::Anything), change);
+    let step = step(name, expect.unwrap_or(Precondition::Anything), change);
     Ok(if gets { get_and(step) } else { Plan::Write(vec![step], WriteReply::Ok) })
 }
 
 pub(crate) fn put_all(
     context: &Context<'_>,
     arguments: &[Bytes],
-    expect: &Expect,
+    expect: &Precondition,
     reply_kind: WriteReply,
 ) -> Result<Plan, Reply> {
-    let mut steps: Vec<Step> = Vec::with_capacity(arguments.len() / 2);
+    let mut steps: Vec<TxnOp> = Vec::with_capacity(arguments.len() / 2);
     for pair in arguments.chunks(2) {
         let [key, value] = pair else {
             return Err(wrong_arity(if reply_kind == WriteReply::Ok {
@@ -217,22 +217,22 @@ pub(crate) fn put_for(
 ) -> Result<Plan, Reply> {
     let ttl = parse_expiry(context, unit, &arguments[1], command)?;
     let change = context.put(&arguments[2], ttl)?;
-    let step = step(context.name(&arguments[0])?, Expect::Anything, change);
+    let step = step(context.name(&arguments[0])?, Precondition::Anything, change);
     Ok(Plan::Write(vec![step], WriteReply::Ok))
 }
 
 /// Plans a step that replies with the key's previous value.
-fn get_and(step: Step) -> Plan {
+fn get_and(step: TxnOp) -> Plan {
     Plan::Compute(vec![step.name.clone()], Operation::GetAnd(Some(step)))
 }
 
 pub(crate) fn get_set(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
     let change = context.put(&arguments[1], Some(NewTtl::Never))?;
-    Ok(get_and(step(context.name(&arguments[0])?, Expect::Anything, change)))
+    Ok(get_and(step(context.name(&arguments[0])?, Precondition::Anything, change)))
 }
 
 pub(crate) fn get_delete(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
-    Ok(get_and(step(context.name(&arguments[0])?, Expect::Anything, Change::Release)))
+    Ok(get_and(step(context.name(&arguments[0])?, Precondition::Anything, Mutation::Release)))
 }
 
 pub(crate) fn get_expire(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan, Reply> {
@@ -259,9 +259,9 @@ pub(crate) fn delete_if(context: &Context<'_>, arguments: &[Bytes]) -> Result<Pl
         [key] => Ok(Plan::Write(delete([context.name(key)?]), WriteReply::Deleted)),
         [key, option, value] => {
             let expect = if is(option, "IFEQ") {
-                Expect::Is
+                Precondition::Is
             } else if is(option, "IFNE") {
-                Expect::IsNot
+                Precondition::IsNot
             } else {
                 return Err(syntax());
             };
@@ -274,10 +274,10 @@ pub(crate) fn delete_if(context: &Context<'_>, arguments: &[Bytes]) -> Result<Pl
 pub(crate) fn delete_equal(
     context: &Context<'_>,
     arguments: &[Bytes],
-    expect: fn(Payload) -> Expect,
+    expect: fn(Payload) -> Precondition,
 ) -> Result<Plan, Reply> {
     let expect = expect(payload(&arguments[1])?);
-    let step = step(context.name(&arguments[0])?, expect, Change::Release);
+    let step = step(context.name(&arguments[0])?, expect, Mutation::Release);
     Ok(Plan::Write(vec![step], WriteReply::Deleted))
 }
 

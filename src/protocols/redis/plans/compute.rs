@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use oarlock_core::command::{Change, Expect, Message, NewTtl, Put, Step};
+use oarlock_core::command::{Message, Mutation, NewTtl, Precondition, Put, TxnOp};
 use oarlock_core::ids::LockName;
 
 use crate::redis::arguments::integer;
@@ -22,7 +22,7 @@ use crate::redis::structures::lists;
 pub(crate) enum Operation {
     /// Applies the step and replies with the previous value: SET with GET, GETSET, GETDEL and
     /// GETEX.
-    GetAnd(Option<Step>),
+    GetAnd(Option<TxnOp>),
     /// GETEX with an invalid expiry. Redis reports that error only if the key holds a string.
     GetOr(Reply),
     Persist,
@@ -115,7 +115,7 @@ impl Operation {
             }
             Self::Add(by, put) => match add(&key, *by, put) {
                 Ok((sum, change)) => {
-                    let step = step(name.clone(), Expect::Anything, change);
+                    let step = step(name.clone(), Precondition::Anything, change);
                     write(&step, Reply::Integer(sum), overlay)
                 }
                 Err(error_reply) => Ok(error_reply),
@@ -215,14 +215,14 @@ fn intersect(
         if overlay.key(to)? == KeyState::Free {
             return Ok(count);
         }
-        return write(&step(to.clone(), Expect::Anything, Change::Release), count, overlay);
+        return write(&step(to.clone(), Precondition::Anything, Mutation::Release), count, overlay);
     }
     let payload = match Structure::Sorted(all).payload() {
         Ok(payload) => payload,
         Err(error_reply) => return Ok(error_reply),
     };
-    let change = Change::Put(Put { payload, ..put.clone() });
-    write(&step(to.clone(), Expect::Anything, change), count, overlay)
+    let change = Mutation::Put(Put { payload, ..put.clone() });
+    write(&step(to.clone(), Precondition::Anything, change), count, overlay)
 }
 
 fn pop(
@@ -244,7 +244,7 @@ fn pop(
 }
 
 /// Increments a key. Returns the new value and the change that stores it.
-fn add(key: &KeyState<'_>, by: i64, put: &Put) -> Result<(i64, Change), Reply> {
+fn add(key: &KeyState<'_>, by: i64, put: &Put) -> Result<(i64, Mutation), Reply> {
     let before = match key {
         KeyState::Held { payload, .. } => integer(string(payload)?)?,
         KeyState::Free | KeyState::Other(_) => 0,
@@ -253,8 +253,8 @@ fn add(key: &KeyState<'_>, by: i64, put: &Put) -> Result<(i64, Change), Reply> {
     let sum = before.checked_add(by).ok_or_else(overflow)?;
     let payload = payload(sum.to_string().as_bytes())?;
     let change = match key {
-        KeyState::Held { .. } => Change::Write { payload: Some(payload), ttl: NewTtl::Keep },
-        KeyState::Free | KeyState::Other(_) => Change::Put(Put { payload, ..put.clone() }),
+        KeyState::Held { .. } => Mutation::Write { payload: Some(payload), ttl: NewTtl::Keep },
+        KeyState::Free | KeyState::Other(_) => Mutation::Put(Put { payload, ..put.clone() }),
     };
     Ok((sum, change))
 }

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use oarlock_core::command::Step;
+use oarlock_core::command::TxnOp;
 use oarlock_core::ids::LockName;
 use oarlock_core::time::LeaseTime;
 
@@ -23,7 +23,7 @@ use crate::redis::reply::Reply;
 /// A parsed and validated Redis command, classified by how it is executed.
 #[derive(Debug, Clone)]
 pub(crate) enum Plan {
-    Write(Vec<Step>, WriteReply),
+    Write(Vec<TxnOp>, WriteReply),
     Read(Vec<LockName>, ReadOp),
     Compute(Vec<LockName>, Operation),
 }

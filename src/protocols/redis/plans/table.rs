@@ -4,7 +4,7 @@
 //! Commands that only caches and queues need are reported as unknown.
 
 use bytes::Bytes;
-use oarlock_core::command::Expect;
+use oarlock_core::command::Precondition;
 
 use super::commands::{
     Context, add, delete_equal, delete_if, edit, expire_in, get_delete, get_expire, get_set,
@@ -32,9 +32,9 @@ const MANY: usize = usize::MAX;
 const COMMANDS: &[(&str, usize, usize, PlanFn)] = &[
     ("SET", 2, MANY, set),
     ("GET", 1, 1, |it, args| read_key(it, args, ReadOp::Value)),
-    ("SETNX", 2, 2, |it, args| put_all(it, args, &Expect::Free, WriteReply::One)),
-    ("MSETNX", 2, MANY, |it, args| put_all(it, args, &Expect::Free, WriteReply::One)),
-    ("MSET", 2, MANY, |it, args| put_all(it, args, &Expect::Anything, WriteReply::Ok)),
+    ("SETNX", 2, 2, |it, args| put_all(it, args, &Precondition::Free, WriteReply::One)),
+    ("MSETNX", 2, MANY, |it, args| put_all(it, args, &Precondition::Free, WriteReply::One)),
+    ("MSET", 2, MANY, |it, args| put_all(it, args, &Precondition::Anything, WriteReply::Ok)),
     ("SETEX", 3, 3, |it, args| put_for(it, args, "setex", ExpiryUnit::Seconds)),
     ("PSETEX", 3, 3, |it, args| put_for(it, args, "psetex", ExpiryUnit::Milliseconds)),
     ("GETSET", 2, 2, get_set),
@@ -43,7 +43,7 @@ const COMMANDS: &[(&str, usize, usize, PlanFn)] = &[
     ("DEL", 1, MANY, |it, args| Ok(Plan::Write(delete(it.names(args)?), WriteReply::Deleted))),
     ("UNLINK", 1, MANY, |it, args| Ok(Plan::Write(delete(it.names(args)?), WriteReply::Deleted))),
     ("DELEX", 1, 3, delete_if),
-    ("DELIFEQ", 2, 2, |it, args| delete_equal(it, args, Expect::Is)),
+    ("DELIFEQ", 2, 2, |it, args| delete_equal(it, args, Precondition::Is)),
     ("EXPIRE", 2, MANY, |it, args| expire_in(it, args, "expire", ExpiryUnit::Seconds)),
     ("PEXPIRE", 2, MANY, |it, args| expire_in(it, args, "pexpire", ExpiryUnit::Milliseconds)),
     ("EXPIREAT", 2, MANY, |it, args| expire_in(it, args, "expireat", ExpiryUnit::AtSeconds)),

@@ -5,7 +5,7 @@
 //! is deleted.
 
 use bytes::Bytes;
-use oarlock_core::command::{Change, Expect, NewTtl, Put};
+use oarlock_core::command::{Mutation, NewTtl, Precondition, Put};
 use oarlock_core::ids::LockName;
 
 use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
@@ -91,12 +91,12 @@ impl StructureOp {
         let Some(put) = put else { return Ok(reply) };
         let change = match (structure.payload(), before) {
             (Err(error_reply), _) => return Ok(error_reply),
-            (Ok(_), _) if structure.is_empty() => Change::Release,
+            (Ok(_), _) if structure.is_empty() => Mutation::Release,
             (Ok(payload), Some(before)) if payload == before => return Ok(reply),
-            (Ok(payload), Some(_)) => Change::Write { payload: Some(payload), ttl: NewTtl::Keep },
-            (Ok(payload), None) => Change::Put(Put { payload, ..put.clone() }),
+            (Ok(payload), Some(_)) => Mutation::Write { payload: Some(payload), ttl: NewTtl::Keep },
+            (Ok(payload), None) => Mutation::Put(Put { payload, ..put.clone() }),
         };
-        write(&step(name.clone(), Expect::Anything, change), reply, overlay)
+        write(&step(name.clone(), Precondition::Anything, change), reply, overlay)
     }
 
     /// Builds the reply for a key of another type. Invalid arguments take precedence over

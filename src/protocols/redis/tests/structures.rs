@@ -1,6 +1,6 @@
 //! Tests of hashes, lists, sets and sorted sets, blocking pops, and keyspace notifications.
 
-use oarlock_core::command::{Acquire, Command, LeaseTerm, Mode};
+use oarlock_core::command::{Acquire, Command, LeaseLifetime, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner};
 use oarlock_core::time::{Grace, LockDelay, Wait};
 use oarlock_service::replicator::Replicator as _;
@@ -179,7 +179,7 @@ async fn lock_of_another_protocol_reads_as_empty_with_finite_ttl() {
         name: lock,
         owner,
         mode: Mode::Exclusive,
-        term: LeaseTerm::Forever,
+        term: LeaseLifetime::Forever,
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,
