@@ -20,6 +20,7 @@ pub(super) mod history;
 pub(super) mod inspect;
 pub(super) mod list;
 pub(super) mod lock_unlock;
+mod log_filter;
 pub(super) mod members;
 pub(super) mod notify;
 mod persistent;

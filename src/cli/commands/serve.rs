@@ -13,6 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
+use crate::cli::commands::log_filter::with_current_targets;
 use crate::cli::flags::checks::trimmed_value;
 use crate::cli::output::stderr;
 use crate::cli::{CliError, stop_signal};
@@ -206,7 +207,8 @@ fn log_to_stderr(config: &Config) -> Result<(), CliError> {
         "debug" | "trace" => "warn",
         _ => "off",
     };
-    let directives = format!("openraft={level},sled={level},{}", with_packages(&config.log_level));
+    let directives =
+        format!("openraft={level},sled={level},{}", with_current_targets(&config.log_level));
     let filter = EnvFilter::try_new(directives)
         .map_err(|error| CliError::usage(format!("log_level: {error}")))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| stderr::Log);
@@ -215,37 +217,4 @@ fn log_to_stderr(config: &Config) -> Result<(), CliError> {
         LogFormat::Json => builder.json().try_init(),
     };
     set.map_err(|error| CliError::usage(format!("start logging: {error}")))
-}
-
-/// Modules that a filter may name as earlier releases did, and where their lines come from now.
-const FORMER_MODULES: [(&str, &str); 11] = [
-    ("oarlock::raft::store", "oarlock_storage"),
-    ("oarlock::raft", "oarlock_raft"),
-    ("oarlock::service", "oarlock_service"),
-    ("oarlock::auth", "oarlock_service::auth"),
-    ("oarlock::traces", "oarlock_service::telemetry::traces"),
-    ("oarlock::api", "oarlock_protocols"),
-    ("oarlock::net", "oarlock_protocols::net"),
-    ("oarlock::tls", "oarlock_tls"),
-    ("oarlock::observe", "oarlock_observe"),
-    ("oarlock::config", "oarlock_node::config"),
-    ("oarlock::node", "oarlock_node"),
-];
-
-fn with_packages(filter: &str) -> String {
-    FORMER_MODULES
-        .iter()
-        .fold(filter.to_owned(), |filter, (former, now)| filter.replace(former, now))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn log_filter_maps_former_module_paths() {
-        let now = "error,oarlock_raft=info,oarlock_storage::log=debug,oarlock::cli=warn";
-        let former = "error,oarlock::raft=info,oarlock::raft::store::log=debug,oarlock::cli=warn";
-        assert_eq!((with_packages(former), with_packages(now)), (now.to_owned(), now.to_owned()));
-    }
 }
