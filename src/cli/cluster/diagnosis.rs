@@ -123,11 +123,13 @@ pub(crate) async fn stoppages<'a>(
 ) -> Result<Vec<Stoppage>, String> {
     // A leader that cannot commit is not ready, but still reports the reason.
     let leads = |view: &Cluster| view.leader_id == Some(view.node_id);
-    let useful = views.filter(|(_, view)| view.ready || leads(view));
+    let useful =
+        views.filter(|(_, view)| view.ready || (leads(view) && view.quorum_age_ms.is_some()));
     let nearest = useful.max_by_key(|(_, view)| (view.ready, leads(view)));
     let (address, view) = nearest.ok_or(NO_LEADER)?;
     let responses = globals.client_at(address, NODE_DEADLINE).stoppages().await;
-    if !view.ready && !responses.as_ref().is_ok_and(|it| !it.stoppages.is_empty()) {
+    let is_stall = |stoppage: &Stoppage| stoppage.reason == "commit-stalled";
+    if !view.ready && !responses.as_ref().is_ok_and(|it| it.stoppages.iter().any(is_stall)) {
         return Err(NO_LEADER.to_owned());
     }
     responses.map(|response| response.stoppages).map_err(|error| match error {

@@ -66,10 +66,12 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
     let best = best(views.iter().map(|(_, cluster)| cluster.clone()).collect(), &missed);
     let Some(cluster) = best else { return Err(no_response(&missed)) };
     let serves = cluster.leader_id.is_some();
-    let unknown =
-        |why: &String| note(&format!("It is unknown whether the leader grants locks: {why}."));
-    let stoppages =
-        if serves { stoppages(globals, responding).await.inspect_err(unknown).ok() } else { None };
+    let reported = stoppages(globals, responding).await;
+    if serves && let Err(why) = &reported {
+        note(&format!("It is unknown whether the leader grants locks: {why}."));
+    }
+    // A leader that cannot commit is not ready, so it does not count as serving.
+    let stoppages = reported.ok().filter(|all| serves || !all.is_empty());
     let unreachable =
         missed.into_iter().map(|(address, reason)| Unreachable::new(address, &reason)).collect();
     let behaviour = level_of(globals, &cluster).await;
