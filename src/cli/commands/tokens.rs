@@ -89,7 +89,7 @@ pub(crate) async fn run(globals: &GlobalArgs, args: TokensCommand) -> Result<(),
     match args {
         TokensCommand::BreakGlass => break_glass()?,
         TokensCommand::Init { name, config: _ } => {
-            show_made(globals, &client.first_token(&name).await?)
+            show_made(globals, &client.first_token(&name).await?);
         }
         TokensCommand::Create(new) => {
             let request = AccessTokenRequest {

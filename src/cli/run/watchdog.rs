@@ -112,7 +112,7 @@ impl Watchdog {
     async fn on_command(&mut self, order: Option<WatchdogCommand>) -> ControlFlow<()> {
         match order {
             Some(WatchdogCommand::Start { command, variables }) => {
-                self.start(&command, variables).await
+                self.start(&command, variables).await;
             }
             // After SIGTERM has been sent, a renewal no longer extends the deadline.
             Some(WatchdogCommand::Renewed(new)) => {
