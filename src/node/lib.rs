@@ -32,6 +32,7 @@ mod systemd;
 
 pub use error::NodeError;
 pub use listeners::{api_files, peer_files};
+pub use oarlock_storage::rejection::FILE_NAME as REJECTION_FILE;
 pub use oarlock_storage::restore::progress::RestoreStep;
 pub use oarlock_storage::restore::source::{Origin, Source, Summary};
 pub use oarlock_storage::restore::{PreparedRestore, TokenBound};
@@ -40,6 +41,6 @@ pub use runtime::block_on;
 pub use server::run;
 pub use startup::{FirstStart, node_id};
 
-/// The allocator is set here because the binary crate is not optimized in a development build.
+/// The allocator is set here because the `release` profile does not optimize the binary crate.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

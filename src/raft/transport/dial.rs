@@ -27,7 +27,7 @@ type LookupResult = Result<Vec<SocketAddr>, String>;
 #[derive(Default)]
 struct CacheEntry {
     last: Vec<SocketAddr>,
-    look_up: Option<Shared<BoxFuture<'static, LookupResult>>>,
+    lookup: Option<Shared<BoxFuture<'static, LookupResult>>>,
 }
 
 static DNS_CACHE: Mutex<BTreeMap<String, CacheEntry>> = Mutex::new(BTreeMap::new());
@@ -52,8 +52,8 @@ async fn resolve(name: &str) -> LookupResult {
     let (last, found) = {
         let mut names = lock(&DNS_CACHE);
         let known = names.entry(name.to_owned()).or_default();
-        let begin = || look_up_in_background(name.to_owned());
-        (known.last.clone(), known.look_up.get_or_insert_with(begin).clone())
+        let begin = || spawn_lookup(name.to_owned());
+        (known.last.clone(), known.lookup.get_or_insert_with(begin).clone())
     };
     if last.is_empty() {
         return found.await;
@@ -61,8 +61,8 @@ async fn resolve(name: &str) -> LookupResult {
     Ok(timeout(LOOKUP_WAIT, found).await.ok().and_then(Result::ok).unwrap_or(last))
 }
 
-fn look_up_in_background(name: String) -> Shared<BoxFuture<'static, LookupResult>> {
-    let looking = tokio::spawn(async move {
+fn spawn_lookup(name: String) -> Shared<BoxFuture<'static, LookupResult>> {
+    let task = tokio::spawn(async move {
         let resolved = lookup_host(&name).await.map_err(|error| error.to_string());
         let found = resolved.map(Iterator::collect::<Vec<_>>).and_then(|found| {
             if found.is_empty() { Err(format!("{name} has no address")) } else { Ok(found) }
@@ -70,13 +70,13 @@ fn look_up_in_background(name: String) -> Shared<BoxFuture<'static, LookupResult
         let mut names = lock(&DNS_CACHE);
         let known = names.entry(name).or_default();
         // The next connection starts a new lookup.
-        known.look_up = None;
+        known.lookup = None;
         if let Ok(found) = &found {
             known.last.clone_from(found);
         }
         found
     });
-    looking.map(|ended| ended.unwrap_or_else(|error| Err(error.to_string()))).boxed().shared()
+    task.map(|ended| ended.unwrap_or_else(|error| Err(error.to_string()))).boxed().shared()
 }
 
 #[cfg(test)]
@@ -90,8 +90,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let at = listener.local_addr().expect("an address");
         let name = "peer.example:1".to_owned();
-        let look_up = Some(std::future::pending().boxed().shared());
-        lock(&DNS_CACHE).insert(name.clone(), CacheEntry { last: vec![at], look_up });
+        let lookup = Some(std::future::pending().boxed().shared());
+        lock(&DNS_CACHE).insert(name.clone(), CacheEntry { last: vec![at], lookup });
         let stream = timeout(Duration::from_secs(5), dial(&name)).await.expect("in time");
         assert_eq!(stream.expect("connected").peer_addr().expect("a peer"), at);
     }

@@ -156,7 +156,7 @@ pub(super) async fn admit_legacy(
 fn check_report(local: &LocalNode, peer: NodeId, report: &PeerReport) -> Result<(), String> {
     let admission = &local.admission;
     let process = report.incarnation.process;
-    match admission.check_report(local.node_id, report) {
+    match admission.check_peer(local.node_id, peer, report) {
         Ok(()) => Ok(()),
         Err(Contradiction::Diverged) => {
             admission.conflicts.diverged(peer, process);
@@ -168,7 +168,10 @@ fn check_report(local: &LocalNode, peer: NodeId, report: &PeerReport) -> Result<
             } else {
                 admission.conflicts.duplicate(peer, process);
             }
-            Err(format!("node {} lacks state that node {peer} remembers of it", local.node_id))
+            Err(format!(
+                "node {peer} remembers another state of node {}: one of the two is a copy",
+                local.node_id
+            ))
         }
     }
 }

@@ -344,9 +344,9 @@ impl PeerSession {
 
     /// Returns whether the peer is a member. A valid certificate may be issued for any id.
     fn is_of_member(&self) -> bool {
-        let look = || self.handlers.raft.get()?.member(self.from);
+        let find_member = || self.handlers.raft.get()?.member(self.from);
         let noted = |_| *self.is_member.get_or_init(|| ());
-        self.is_member.get().is_some() || look().map(noted).is_some()
+        self.is_member.get().is_some() || find_member().map(noted).is_some()
     }
 
     /// Spawns the task for a forwarded client request.

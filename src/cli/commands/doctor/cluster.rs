@@ -17,7 +17,7 @@ use crate::cli::output::rejection::TLS_ADVICE;
 /// Timeout for fetching a node's metrics. All nodes are queried concurrently.
 const METRICS_DEADLINE: Duration = Duration::from_secs(3);
 
-const NO_LEADER_ADVICE: &str = "a majority of the voters must run and reach each other: start what is down; if a majority is \
+const NO_LEADER_ADVICE: &str = "unless `commits` reports a stall, a majority of the voters is down or unreachable: start what is down; if a majority is \
                                 lost for good, see `oarlock restore --help`";
 /// Age of the last quorum contact that causes a warning. A healthy leader has several per second.
 const QUORUM_WARN_MS: u64 = 2_000;

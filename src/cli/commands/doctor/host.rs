@@ -49,6 +49,7 @@ pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
     checks.extend(doubts.chain(of_unit).map(|finding| finding.named("file")));
     checks.extend(user(&config).map(|finding| finding.named("user")));
     checks.extend(disk::examine(&config).await);
+    checks.extend(rejection(&config).map(|finding| finding.named("rejection")));
     checks.push(open_files(Some(&config)).named("open files"));
     checks.push(clocks().await.named("clocks"));
     let others = config.members.iter().filter(|member| member.id != config.node_id);
@@ -335,6 +336,17 @@ async fn peers(config: &Config) -> Finding {
     }
     let found = format!("{} of {count} others do not listen: {}", missed.len(), missed.join(", "));
     warn(found, "do they run? are names, ports and firewalls right?")
+}
+
+/// Fails if the cluster has rejected this node permanently, so that it cannot start.
+fn rejection(config: &Config) -> Option<Finding> {
+    let file = config.data_dir.join(oarlock_node::REJECTION_FILE);
+    let reason = std::fs::read(&file).ok()?;
+    Some(fail(
+        format!("{} exists: {}", file.display(), String::from_utf8_lossy(&reason).trim()),
+        "the node does not start; `oarlock serve` prints the next step, and `Copied and reverted disks` in \
+         docs/members.md explains it",
+    ))
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ struct Conflict {
     first_seen: Instant,
     last_seen: Instant,
     is_reported: bool,
+    is_diverged: bool,
 }
 
 /// Recently rejected processes, by member id and process id.
@@ -34,7 +35,7 @@ pub(in crate::transport) struct Conflicts(Mutex<BTreeMap<(NodeId, u64), Conflict
 impl Conflicts {
     /// Records a process whose committed history differs from this node's.
     pub(in crate::transport) fn diverged(&self, peer: NodeId, process: u64) {
-        if self.note(peer, process, Duration::ZERO) {
+        if self.note(peer, process, true) {
             tracing::error!(
                 peer,
                 "a process that claims to be node {peer} has committed other entries than this \
@@ -46,7 +47,7 @@ impl Conflicts {
 
     /// Records a process that contradicts the processes at the members' addresses.
     pub(in crate::transport) fn duplicate(&self, peer: NodeId, process: u64) {
-        if self.note(peer, process, DUPLICATE_GRACE) {
+        if self.note(peer, process, false) {
             tracing::error!(
                 peer,
                 "a process that claims to be node {peer} keeps connecting, and is rejected. It \
@@ -56,8 +57,8 @@ impl Conflicts {
         }
     }
 
-    /// Returns true when the conflict has lasted for `grace` and was not reported before.
-    fn note(&self, peer: NodeId, process: u64, grace: Duration) -> bool {
+    /// Returns true if the conflict has to be reported now.
+    fn note(&self, peer: NodeId, process: u64, is_diverged: bool) -> bool {
         let now = clock::timer_now();
         let mut conflicts = lock(&self.0);
         conflicts.retain(|_, conflict| now - conflict.last_seen < RETENTION);
@@ -67,12 +68,24 @@ impl Conflicts {
         if conflicts.len() >= PROCESSES_MAX {
             return false;
         }
-        let new = Conflict { first_seen: now, last_seen: now, is_reported: false };
+        let new =
+            Conflict { first_seen: now, last_seen: now, is_reported: false, is_diverged: false };
         let conflict = conflicts.entry((peer, process)).or_insert(new);
         conflict.last_seen = now;
-        let is_due = !conflict.is_reported && now - conflict.first_seen >= grace;
+        conflict.is_diverged |= is_diverged;
+        let is_certain = is_diverged || now - conflict.first_seen >= DUPLICATE_GRACE;
+        let is_due = is_certain && !conflict.is_reported;
         conflict.is_reported |= is_due;
         is_due
+    }
+
+    /// Returns the processes of a member that were recently rejected for a diverged history.
+    pub(super) fn diverged_processes(&self, peer: NodeId) -> Vec<u64> {
+        let now = clock::timer_now();
+        let conflicts = lock(&self.0);
+        let of_peer = conflicts.range((peer, 0)..=(peer, u64::MAX));
+        let diverged = of_peer.filter(|(_, it)| it.is_diverged && now - it.last_seen < RETENTION);
+        diverged.map(|((_, process), _)| *process).collect()
     }
 
     /// Returns the members that have a reported conflict.

@@ -204,7 +204,24 @@ impl Admission {
         report: &PeerReport,
     ) -> Result<(), Contradiction> {
         let Some((incarnations, disk)) = self.own.get() else { return Ok(()) };
-        rule::check_report(own, incarnations, disk.as_ref(), report)
+        rule::check_report(own, incarnations, self.recorded(own), disk.as_ref(), report)
+    }
+
+    /// Like [`Self::check_report`], but also considers earlier handshakes with the member `peer`.
+    ///
+    /// Two histories never converge again, but their log ids can come to look alike. A process that
+    /// has diverged therefore stays rejected, and its member cannot make this node exit.
+    pub(super) fn check_peer(
+        &self,
+        own: NodeId,
+        peer: NodeId,
+        report: &PeerReport,
+    ) -> Result<(), Contradiction> {
+        let diverged = self.conflicts.diverged_processes(peer);
+        let result = self.check_report(own, report);
+        let is_diverged = diverged.contains(&report.incarnation.process)
+            || (result.is_err() && !diverged.is_empty());
+        if is_diverged { Err(Contradiction::Diverged) } else { result }
     }
 
     /// Checks a peer below feature level 6 for a reverted disk. Such a peer exchanges no reports

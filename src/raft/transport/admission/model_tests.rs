@@ -248,7 +248,9 @@ impl World {
             Flaw::IgnoresMemory => report.yours = DurableMark::default(),
             _ => {}
         }
-        rule::check_report(member as u64, &self.disk(own).incarnations(), self.disk(own), &report)
+        let disk = self.disk(own);
+        let recorded = disk.recorded(member).map(start);
+        rule::check_report(member as u64, &disk.incarnations(), recorded, disk, &report)
     }
 
     /// Runs a handshake, and returns whether both sides accept.

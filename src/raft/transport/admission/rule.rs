@@ -20,12 +20,14 @@ pub(in crate::transport) enum Contradiction {
     RolledBack(String),
 }
 
-/// Compares a peer's report with the incarnations and the disk of the node `own`.
+/// Compares a peer's report with the incarnations and the disk of the node `own`. `recorded` is
+/// the node's latest incarnation according to its own replicated state.
 ///
 /// A durable mark only grows, so a report that was delayed can never accuse a healthy node.
 pub(super) fn check_report(
     own: NodeId,
     incarnations: &IncarnationLog,
+    recorded: Option<Incarnation>,
     disk: &dyn OwnDisk,
     report: &PeerReport,
 ) -> Result<(), Contradiction> {
@@ -36,18 +38,21 @@ pub(super) fn check_report(
             return Err(Contradiction::Diverged);
         }
     }
+    let foreign = report.your_incarnation.filter(|theirs| !incarnations.contains(*theirs));
+    // Log ids are equal if both sides have elected the same leader in the same term. But one
+    // history records the incarnations of a member in order, each descending from the one before.
+    if foreign.zip(recorded).is_some_and(|(theirs, ours)| ours.number >= theirs.number) {
+        return Err(Contradiction::Diverged);
+    }
     check_not_behind(own, report.yours, durable.vote, durable.last)
         .map_err(Contradiction::RolledBack)?;
-    match report.your_incarnation {
-        Some(incarnation) if !incarnations.contains(incarnation) => {
-            Err(Contradiction::RolledBack(format!(
-                "{WENT_BACK}, or it is a copy: another process has acted as node {own} since, in \
+    foreign.map_or(Ok(()), |incarnation| {
+        Err(Contradiction::RolledBack(format!(
+            "{WENT_BACK}, or it is a copy: another process has acted as node {own} since, in \
              start {} of its data directory",
-                incarnation.number
-            )))
-        }
-        Some(_) | None => Ok(()),
-    }
+            incarnation.number
+        )))
+    })
 }
 
 /// Returns whether one log can contain both entries: each index has one entry, and leader ids never

@@ -96,6 +96,31 @@ fn short_history_with_a_later_term_is_diverged_and_not_newer() {
     assert_eq!(clone.check_report(1, &production.report(1)), Err(Contradiction::Diverged));
 }
 
+#[test]
+fn sibling_incarnations_reveal_divergence_when_log_ids_are_equal() {
+    let original = node(vote(2), entry(2, 17));
+    original.set_recorded([(2, INCARNATION)].into());
+    let follower_of_clones = node(vote(2), entry(2, 39));
+    follower_of_clones.set_recorded([(2, Incarnation { process: 99, ..INCARNATION })].into());
+    follower_of_clones.memory.raise(2, follower_of_clones.durable_mark());
+    let report = follower_of_clones.report(2);
+    assert_eq!(original.check_report(2, &report), Err(Contradiction::Diverged));
+}
+
+#[test]
+fn member_that_has_diverged_cannot_make_this_node_exit_later() {
+    let original = node(vote(2), entry(2, 17));
+    let peer = node(vote(2), entry(2, 39));
+    original.conflicts.diverged(3, INCARNATION.process);
+    assert_eq!(original.check_peer(2, 3, &peer.report(2)), Err(Contradiction::Diverged));
+
+    let restarted = Incarnation { number: 2, process: 8 };
+    let report = || PeerReport { incarnation: restarted, ..peer.report(2) };
+    assert_eq!(original.check_peer(2, 3, &report()), Ok(()), "it may have a good disk now");
+    peer.memory.raise(2, peer.durable_mark());
+    assert_eq!(original.check_peer(2, 3, &report()), Err(Contradiction::Diverged));
+}
+
 #[tokio::test]
 async fn longer_log_detects_divergence_by_looking_up_the_peers_commit_position() {
     let dir = tempfile::tempdir().expect("a directory");

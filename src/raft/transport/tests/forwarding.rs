@@ -176,8 +176,8 @@ async fn request_above_peer_feature_level_is_not_sent() {
     let (_permits, _seeing) = serve_calls(&node);
     let peers = peers(&node);
     let newer = || peers.forward(2, None, RpcRequest::Read(Query::Keys(Vec::new())));
-    let unheard = newer().await;
-    assert!(matches!(unheard, Err(ForwardError::NotSent(_))), "{unheard:?}");
+    let unknown_level = newer().await;
+    assert!(matches!(unknown_level, Err(ForwardError::NotSent(_))), "{unknown_level:?}");
     peers.local.levels.announced(2, 2);
     let Err(ForwardError::Remote(ServiceError::Overloaded(why))) = newer().await else {
         panic!("it was sent to an older build");
@@ -214,8 +214,8 @@ async fn forwarded_request_from_non_member_is_rejected() {
 #[tokio::test]
 async fn beacons_are_sent_only_to_connected_peers() {
     let node = Node::start(2).await;
-    let (heard, mut beacons) = mpsc::channel(16);
-    let hear = move |beacon| heard.try_send(beacon).expect("room");
+    let (sender, mut beacons) = mpsc::channel(16);
+    let hear = move |beacon| sender.try_send(beacon).expect("room");
     assert!(node.handlers.beacon.set(Box::new(hear)).is_ok());
     let peers = peers(&node);
     let beacon = |term| Beacon {
@@ -228,6 +228,6 @@ async fn beacons_are_sent_only_to_connected_peers() {
     peers.broadcast_beacon(&beacon(1));
     assert!(peers.forward(2, None, call(1)).await.is_err(), "no service, but a connection");
     peers.broadcast_beacon(&beacon(2));
-    let beacon_heard = timeout(LONG, beacons.recv()).await.expect("in time");
-    assert_eq!(beacon_heard, Some(beacon(2)), "the first found no connection");
+    let received = timeout(LONG, beacons.recv()).await.expect("in time");
+    assert_eq!(received, Some(beacon(2)), "the first found no connection");
 }

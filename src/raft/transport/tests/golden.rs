@@ -133,8 +133,8 @@ fn hello_and_welcome_match_golden_bytes() {
     let mark = HelloState { process: 7, vote: Some(vote()), last: Some(log_id(9)) };
     assert_eq!(hex(&codec::encode(&mark)), "070103010101030109");
     assert_eq!(hex(&codec::encode(&HelloState::default())), "000000");
-    let unborn = Hello { cluster_id: None, ..hello(Purpose::Bootstrap) };
-    assert_eq!(hex(&codec::encode(&unborn)), "0603000165020001");
+    let without_identity = Hello { cluster_id: None, ..hello(Purpose::Bootstrap) };
+    assert_eq!(hex(&codec::encode(&without_identity)), "0603000165020001");
 }
 
 #[test]
@@ -149,8 +149,8 @@ fn requests_match_golden_bytes() {
     appended.entries.push(entry(9, EntryPayload::Normal(proposal)));
     let members = meta().last_membership.membership().clone();
     appended.entries.push(entry(10, EntryPayload::Membership(members)));
-    let mut asked = VoteRequest::new(vote(), Some(log_id(9)));
-    asked.leadership_transfer = true;
+    let mut vote_request = VoteRequest::new(vote(), Some(log_id(9)));
+    vote_request.leadership_transfer = true;
     assert_golden(&[
         (
             Request::Append(appended),
@@ -158,7 +158,7 @@ fn requests_match_golden_bytes() {
              0000000000000100000000000000020470323a310461323a32fe000000000000000002000000000000000103\
              0107",
         ),
-        (Request::Vote(asked), "010301010103010901"),
+        (Request::Vote(vote_request), "010301010103010901"),
         (Request::PreVote(VoteRequest::new(vote(), None)), "020301010000"),
         (
             Request::Transfer(TransferLeaderRequest::new(vote(), 2, Some(log_id(9)))),

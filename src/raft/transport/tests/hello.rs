@@ -130,8 +130,8 @@ async fn rejected_clone_cannot_change_member_address() {
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
     let moved = original.join(2, request.clone()).await.expect("an answer");
     assert_eq!(moved, Ok(MembershipResponse::Changed));
-    let refused = process(12, &node).join(2, request).await.expect_err("of a copy").to_string();
-    assert!(refused.contains("another process of node 1 is connected"), "{refused}");
+    let rejected = process(12, &node).join(2, request).await.expect_err("of a copy").to_string();
+    assert!(rejected.contains("another process of node 1 is connected"), "{rejected}");
 }
 
 #[tokio::test]
@@ -167,12 +167,12 @@ async fn removed_member_is_dropped_from_peers() {
 
 #[tokio::test]
 async fn node_without_identity_serves_only_bootstrap_requests() {
-    let unborn = Node::start_as(2, None, "127.0.0.1:0").await;
-    let why = rejection_reason(&peers(&unborn)).await;
+    let without_identity = Node::start_as(2, None, "127.0.0.1:0").await;
+    let why = rejection_reason(&peers(&without_identity)).await;
     assert!(why.contains("this node is not part of a cluster yet"), "{why}");
-    let reply = peers(&unborn).probe(2).await.expect("a reply");
+    let reply = peers(&without_identity).probe(2).await.expect("a reply");
     assert_eq!((reply.node_id, reply.identity), (2, None));
-    assert_eq!(reply.first_members, [(2, unborn.address.clone())]);
+    assert_eq!(reply.first_members, [(2, without_identity.address.clone())]);
 
     let born = Node::start(2).await;
     let why = rejection_reason(&peers_as(1, None, 2, &born.address)).await;
@@ -201,15 +201,15 @@ async fn identity_offer_is_idempotent_across_restart() {
         Box::pin(std::future::ready(heard))
     };
     assert!(node.handlers.bootstrap.set(Box::new(accept)).is_ok());
-    let unborn = peers_as(1, None, 2, &node.address);
-    unborn.offer_identity(2, offer(CLUSTER)).await.expect("accepted");
+    let without_identity = peers_as(1, None, 2, &node.address);
+    without_identity.offer_identity(2, offer(CLUSTER)).await.expect("accepted");
     assert_eq!(offers.recv().await, Some(offer(CLUSTER)));
 
     // After a restart with its identity, the node has no handler for offers.
     let node = Node::start_as(2, Some(identity(2, CLUSTER)), "127.0.0.1:0").await;
-    let unborn = peers_as(1, None, 2, &node.address);
-    unborn.offer_identity(2, offer(CLUSTER)).await.expect("accepted");
-    let error = unborn.offer_identity(2, offer(8)).await.expect_err("another cluster");
+    let without_identity = peers_as(1, None, 2, &node.address);
+    without_identity.offer_identity(2, offer(CLUSTER)).await.expect("accepted");
+    let error = without_identity.offer_identity(2, offer(8)).await.expect_err("another cluster");
     assert!(error.to_string().contains("another cluster"), "{error}");
 }
 

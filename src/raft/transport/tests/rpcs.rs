@@ -52,15 +52,15 @@ async fn every_raft_rpc_gets_response() {
     let transfer = TransferLeaderRequest::new(vote(), 2, None);
     assert_eq!(network.transfer_leader(transfer, option()).await.expect("an answer"), Ok(()));
     node.raft.flow();
-    let answer = network.append_entries(append(1), option()).await.expect("an answer");
-    assert!(answer.is_success());
+    let response = network.append_entries(append(1), option()).await.expect("an answer");
+    assert!(response.is_success());
     let mut beats = factory(peers).new_heartbeat_client(2, &place(&node)).await;
     let input = stream::iter([heartbeat()]);
-    let answers: Vec<_> =
+    let responses: Vec<_> =
         beats.stream_append(input, option()).await.expect("a stream").collect().await;
     assert!(
-        matches!(answers.as_slice(), [Ok(Ok(last))] if *last == Some(log_id(3))),
-        "{answers:?}"
+        matches!(responses.as_slice(), [Ok(Ok(last))] if *last == Some(log_id(3))),
+        "{responses:?}"
     );
     let did = node.raft.did.lock().expect("unpoisoned").clone();
     let expected = [
@@ -79,21 +79,21 @@ async fn pipelined_appends_keep_their_order() {
     let mut network = client(peers(&node), &node).await;
     let (sent, mut input) = tokio::sync::mpsc::channel(200);
     let input = stream::poll_fn(move |context| input.poll_recv(context));
-    let mut answers = network.stream_append(input, option()).await.expect("a stream");
+    let mut responses = network.stream_append(input, option()).await.expect("a stream");
     // These exceed the in-flight limit, and none has a response yet.
     for index in 0..200 {
         sent.try_send(append(index)).expect("room");
     }
-    let early = timeout(Duration::from_millis(300), answers.next()).await;
+    let early = timeout(Duration::from_millis(300), responses.next()).await;
     assert!(early.is_err(), "the disk is slow: {early:?}");
     let expected: Vec<_> = (0..64).map(Some).collect();
     assert_eq!(node.raft.appended(), expected, "as many as may be on their way, in order");
 
     node.raft.flow();
     drop(sent);
-    let answers: Vec<_> = answers.map(|answer| answer.expect("an answer")).collect().await;
+    let responses: Vec<_> = responses.map(|response| response.expect("an answer")).collect().await;
     let expected: Vec<_> = (0..200).map(|index| Ok(Some(log_id(index)))).collect();
-    assert_eq!(answers, expected);
+    assert_eq!(responses, expected);
     let expected: Vec<_> = (0..200).map(Some).collect();
     assert_eq!(node.raft.appended(), expected);
 }
@@ -104,20 +104,20 @@ async fn earlier_response_with_same_last_log_id_is_suppressed() {
     let mut network = client(peers(&node), &node).await;
     let (sent, mut input) = tokio::sync::mpsc::channel(3);
     let input = stream::poll_fn(move |context| input.poll_recv(context));
-    let mut answers = network.stream_append(input, option()).await.expect("a stream");
+    let mut responses = network.stream_append(input, option()).await.expect("a stream");
     sent.try_send(append(1)).expect("room");
-    let early = timeout(Duration::from_millis(100), answers.next()).await;
+    let early = timeout(Duration::from_millis(100), responses.next()).await;
     assert!(early.is_err(), "the disk is slow: {early:?}");
     // A commit-only append while the response is outstanding, and then a new entry.
     let told = AppendEntriesRequest { prev_log_id: Some(log_id(1)), entries: vec![], ..append(1) };
     sent.try_send(told).expect("room");
     sent.try_send(append(2)).expect("room");
     drop(sent);
-    let early = timeout(Duration::from_millis(100), answers.next()).await;
+    let early = timeout(Duration::from_millis(100), responses.next()).await;
     assert!(early.is_err(), "the disk is slow: {early:?}");
     node.raft.flow();
-    let answers: Vec<_> = answers.map(|answer| answer.expect("an answer")).collect().await;
-    assert_eq!(answers, [Ok(Some(log_id(1))), Ok(Some(log_id(2)))], "once for both of the first");
+    let responses: Vec<_> = responses.map(|response| response.expect("an answer")).collect().await;
+    assert_eq!(responses, [Ok(Some(log_id(1))), Ok(Some(log_id(2)))], "once for both of the first");
 }
 
 /// openraft builds such a request if its thread is descheduled for the duration of two elections.
@@ -139,9 +139,12 @@ async fn append_from_earlier_leadership_is_not_sent() {
         }
         std::task::Poll::Ready(next)
     });
-    let answers = network.stream_append(input, option()).await.expect("a stream");
-    let answers: Vec<_> = answers.collect().await;
-    assert!(answers.iter().all(Result::is_ok), "openraft sees that it leads no more: {answers:?}");
+    let responses = network.stream_append(input, option()).await.expect("a stream");
+    let responses: Vec<_> = responses.collect().await;
+    assert!(
+        responses.iter().all(Result::is_ok),
+        "openraft sees that it leads no more: {responses:?}"
+    );
     // Requests of one connection arrive in order.
     let last = network.append_entries(append(3), option()).await;
     assert!(last.expect("an answer").is_success());
@@ -153,9 +156,9 @@ async fn votes_and_heartbeats_do_not_wait_for_appends() {
     let node = Node::start(2).await;
     let peers = peers(&node);
     let mut network = client(Arc::clone(&peers), &node).await;
-    let mut answers =
+    let mut responses =
         network.stream_append(stream::iter([append(1)]), option()).await.expect("a stream");
-    let stuck = timeout(Duration::from_millis(100), answers.next()).await;
+    let stuck = timeout(Duration::from_millis(100), responses.next()).await;
     assert!(stuck.is_err(), "{stuck:?}");
     let mut candidate = client(Arc::clone(&peers), &node).await;
     let granted = candidate.vote(VoteRequest::new(vote(), None), option()).await;
@@ -170,17 +173,17 @@ async fn votes_and_heartbeats_do_not_wait_for_appends() {
 async fn starting_or_stopped_peer_is_unreachable() {
     let starting = Node::start_as(2, Some(identity(2, CLUSTER)), "127.0.0.1:0").await;
     let mut network = client(peers(&starting), &starting).await;
-    let answer = network.vote(VoteRequest::new(vote(), None), option()).await;
-    let Err(RPCError::Unreachable(why)) = answer else { panic!("{answer:?}") };
+    let response = network.vote(VoteRequest::new(vote(), None), option()).await;
+    let Err(RPCError::Unreachable(why)) = response else { panic!("{response:?}") };
     assert!(why.to_string().contains("starting"), "{why}");
     starting.kill().await;
 
     let input = stream::iter([append(1), append(2)]);
-    let answers = network.stream_append(input, option()).await.expect("a stream");
-    let answers: Vec<_> = answers.collect().await;
-    assert_eq!(answers.len(), 1, "an error ends the stream: {answers:?}");
-    let answer = network.pre_vote(VoteRequest::new(vote(), None), option()).await;
-    assert!(matches!(answer, Err(RPCError::Unreachable(_))), "{answer:?}");
+    let responses = network.stream_append(input, option()).await.expect("a stream");
+    let responses: Vec<_> = responses.collect().await;
+    assert_eq!(responses.len(), 1, "an error ends the stream: {responses:?}");
+    let response = network.pre_vote(VoteRequest::new(vote(), None), option()).await;
+    assert!(matches!(response, Err(RPCError::Unreachable(_))), "{response:?}");
 }
 
 #[tokio::test]

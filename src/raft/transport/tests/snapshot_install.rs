@@ -64,8 +64,8 @@ async fn snapshot_install_waits_for_unsynced_entries() {
     settle().await;
     let installed = node.drive(installing).await;
     assert_eq!(installed.expect("Raft lives").vote, Vote::new_committed(1, 1));
-    for answer in [entries, heartbeat] {
-        node.drive(answer).await.expect("it is answered");
+    for response in [entries, heartbeat] {
+        node.drive(response).await.expect("it is answered");
     }
     assert_eq!(node.machine.with_position(|_, at| at.last_log_id), Some(id(50)));
 }

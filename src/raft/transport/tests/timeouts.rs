@@ -72,8 +72,8 @@ fn after(begun: Instant) -> Duration {
 async fn nothing_is_sent_without_welcome() {
     let (peers, mut far) = node();
     let begun = Instant::now();
-    let answer = peers.forward(2, None, call()).await;
-    assert!(matches!(answer, Err(ForwardError::NotSent(_))), "{answer:?}");
+    let result = peers.forward(2, None, call()).await;
+    assert!(matches!(result, Err(ForwardError::NotSent(_))), "{result:?}");
     assert!(after(begun) <= Duration::from_secs(1));
     drop(far.recv().await);
 }
@@ -86,8 +86,8 @@ async fn forwarded_request_fails_when_pings_time_out() {
         let (_, reader) = welcome(&mut far).await;
         (reader, far.recv().await)
     });
-    let answer = peers.forward(2, None, call()).await;
-    assert!(matches!(answer, Err(ForwardError::Broken(_))), "{answer:?}");
+    let result = peers.forward(2, None, call()).await;
+    assert!(matches!(result, Err(ForwardError::Broken(_))), "{result:?}");
     assert_eq!(after(begun).as_secs(), 3);
     silent.abort();
 }
@@ -102,7 +102,7 @@ async fn forwarded_request_waits_while_pings_succeed() {
         let mut waiting = None;
         loop {
             let (id, request) = reader.next::<Request>(KIND_REQUEST).await.expect("a request");
-            let answer = match request {
+            let result = match request {
                 Request::Ping => wire::response(id, &Response::Pong),
                 Request::Call(_) => {
                     waiting = Some(id);
@@ -110,7 +110,7 @@ async fn forwarded_request_waits_while_pings_succeed() {
                 }
                 other => panic!("{other:?}"),
             };
-            reader.stream_mut().write_all(&answer).await.expect("write");
+            reader.stream_mut().write_all(&result).await.expect("write");
             if let Some(id) = waiting.filter(|_| begun.elapsed() > Duration::from_hours(1)) {
                 let done = wire::response(id, &Response::Failed("done".to_owned()));
                 reader.stream_mut().write_all(&done).await.expect("write");
@@ -118,8 +118,8 @@ async fn forwarded_request_waits_while_pings_succeed() {
             }
         }
     });
-    let answer = peers.forward(2, None, call()).await;
-    assert_eq!(answer, Err(ForwardError::Broken("done".to_owned())));
+    let result = peers.forward(2, None, call()).await;
+    assert_eq!(result, Err(ForwardError::Broken("done".to_owned())));
     drop(peer.await);
 }
 
@@ -160,8 +160,8 @@ async fn pre_vote_uses_openraft_deadline() {
     let mut network = factory(peers).new_client(2, &member(2)).await;
     let begun = Instant::now();
     let option = RPCOption::new(Duration::from_millis(400));
-    let answer = network.pre_vote(VoteRequest::new(vote(), None), option).await;
-    assert!(matches!(answer, Err(RPCError::Unreachable(_))), "{answer:?}");
+    let result = network.pre_vote(VoteRequest::new(vote(), None), option).await;
+    assert!(matches!(result, Err(RPCError::Unreachable(_))), "{result:?}");
     assert_eq!(after(begun).as_millis(), 300, "the soft limit, connecting included");
     drop(far.recv().await);
 }
@@ -175,7 +175,7 @@ async fn connection_attempt_outlives_its_callers() {
     assert!(network.pre_vote(vote(), option()).await.is_err());
     assert!(network.pre_vote(vote(), option()).await.is_err());
     let (_, mut reader) = welcome(&mut far).await;
-    let answering = async {
+    let responding = async {
         loop {
             let (id, request) = reader.next::<Request>(KIND_REQUEST).await.expect("a request");
             if let Request::Vote(rpc) = request {
@@ -186,8 +186,8 @@ async fn connection_attempt_outlives_its_callers() {
         }
     };
     tokio::select! {
-        () = answering => {}
-        answer = network.vote(vote(), option()) => assert!(answer.expect("an answer").vote_granted),
+        () = responding => {}
+        result = network.vote(vote(), option()) => assert!(result.expect("an answer").vote_granted),
     }
     assert!(far.try_recv().is_err(), "one connection was enough");
 }
@@ -210,8 +210,8 @@ async fn stalled_append_stream_closes_connection() {
             };
             if index < 2 {
                 tokio::time::sleep(Duration::from_millis(900)).await;
-                let answer = Response::Append(openraft::raft::AppendEntriesResponse::Success);
-                let frame = wire::response(id, &answer);
+                let result = Response::Append(openraft::raft::AppendEntriesResponse::Success);
+                let frame = wire::response(id, &result);
                 reader.stream_mut().write_all(&frame).await.expect("write");
             }
         }
@@ -224,11 +224,11 @@ async fn stalled_append_stream_closes_connection() {
     });
     let option = RPCOption::new(Duration::from_millis(100));
     let input = stream::iter((1..=3).map(append));
-    let answers = network.stream_append(input, option).await.expect("a stream");
-    let answers: Vec<_> = answers.collect().await;
+    let responses = network.stream_append(input, option).await.expect("a stream");
+    let responses: Vec<_> = responses.collect().await;
     assert!(
-        matches!(answers.as_slice(), [Ok(Ok(_)), Ok(Ok(_)), Err(RPCError::Timeout(_))]),
-        "{answers:?}"
+        matches!(responses.as_slice(), [Ok(Ok(_)), Ok(Ok(_)), Err(RPCError::Timeout(_))]),
+        "{responses:?}"
     );
     assert_eq!(after(begun).as_millis(), 900 + 900 + 3 * 900, "the timeout follows the responses");
     assert_eq!(peer.await.expect("joined"), io::ErrorKind::UnexpectedEof);
@@ -287,7 +287,7 @@ async fn snapshot_transfer_waits_while_pings_succeed() {
 async fn commit_only_append_is_delayed_briefly() {
     // A commit-only request would suppress an outstanding response, so it waits for that response.
     let cases = [(4, 0, 4), (1_000, 0, 10), (1_000, 30, 30), (20, 30, 20)];
-    for (grows_after_ms, answered_after_ms, asked_after_ms) in cases {
+    for (grows_after_ms, responded_after_ms, requested_after_ms) in cases {
         let (peers, mut far) = node();
         let log = |index| SubmittedState { last: Some(log_id(index)), ..SubmittedState::default() };
         let (log_end, grown) = watch::channel(log(2));
@@ -297,10 +297,10 @@ async fn commit_only_append_is_delayed_briefly() {
             while let Ok((id, request)) = reader.next::<Request>(KIND_REQUEST).await {
                 if let Request::Append(append) = request {
                     if append.prev_log_id.is_some_and(|id| id.index > 0) {
-                        tokio::time::sleep(Duration::from_millis(answered_after_ms)).await;
+                        tokio::time::sleep(Duration::from_millis(responded_after_ms)).await;
                     }
-                    let answer = Response::Append(openraft::raft::AppendEntriesResponse::Success);
-                    let frame = wire::response(id, &answer);
+                    let result = Response::Append(openraft::raft::AppendEntriesResponse::Success);
+                    let frame = wire::response(id, &result);
                     reader.stream_mut().write_all(&frame).await.expect("write");
                 }
             }
@@ -317,14 +317,14 @@ async fn commit_only_append_is_delayed_briefly() {
             std::task::Poll::Ready(next)
         });
         let option = RPCOption::new(Duration::from_millis(100));
-        let answers = network.stream_append(input, option).await.expect("a stream");
+        let responses = network.stream_append(input, option).await.expect("a stream");
         let growing = async {
             tokio::time::sleep(Duration::from_millis(grows_after_ms)).await;
             log_end.send_replace(log(3));
         };
-        let (answers, ()) = tokio::join!(answers.collect::<Vec<_>>(), growing);
-        assert!(matches!(answers.as_slice(), [Ok(Ok(_)), Ok(Ok(_))]), "{answers:?}");
-        assert_eq!(heard.recv().await, Some(asked_after_ms));
+        let (responses, ()) = tokio::join!(responses.collect::<Vec<_>>(), growing);
+        assert!(matches!(responses.as_slice(), [Ok(Ok(_)), Ok(Ok(_))]), "{responses:?}");
+        assert_eq!(heard.recv().await, Some(requested_after_ms));
         peer.abort();
     }
 }
