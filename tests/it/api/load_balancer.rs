@@ -1,4 +1,4 @@
-//! Tests single-address clients behind HAProxy, configured with the shipped `cluster/haproxy.cfg`.
+//! Tests single-address clients behind a load balancer, with the shipped `cluster/haproxy.cfg`.
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
@@ -10,7 +10,7 @@ use crate::support::cluster::{Cluster, eventually, free_ports};
 use crate::support::http::send_request;
 use crate::support::requires::{HAPROXY, is_missing};
 
-/// An HAProxy process, which is killed on drop.
+/// A `haproxy` process, which is killed on drop.
 struct Balancer(Child);
 
 impl Drop for Balancer {
@@ -20,7 +20,7 @@ impl Drop for Balancer {
     }
 }
 
-/// Starts HAProxy with the shipped configuration, substituting the addresses of this cluster.
+/// Starts `haproxy` with the shipped configuration, substituting the addresses of this cluster.
 fn balance(cluster: &Cluster, port: u16) -> Balancer {
     let shipped = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/haproxy.cfg");
     let mut text = fs::read_to_string(shipped).expect("a configuration");

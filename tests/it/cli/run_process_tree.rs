@@ -68,7 +68,7 @@ fn outlives_lock(cluster: &Cluster, number: usize, how: &str, ttl: &str) -> (boo
         start_escaped(cluster.api(1), &[&lock, "--ttl", ttl], number, stubborn, &file);
     match how {
         "forced" => {
-            drop(cluster.retry_request("DELETE", &format!("/v1/locks/{lock}?all=true"), ""))
+            drop(cluster.retry_request("DELETE", &format!("/v1/locks/{lock}?all=true"), ""));
         }
         "wrapper-killed" => signal(&wrapper, "-KILL"),
         _ => machine::signal(watchdog_of(&wrapper), "KILL").expect("it runs"),

@@ -243,7 +243,7 @@ fn failover_keeps_20000_leases_until_they_expire() {
     let kept = MANY / 20 / LOCKS_PER_REQUEST * LOCKS_PER_REQUEST;
     let hour = begun + Duration::from_hours(1);
     (0..kept / LOCKS_PER_REQUEST).for_each(|it| {
-        take_until(&cluster, it * LOCKS_PER_REQUEST..(it + 1) * LOCKS_PER_REQUEST, hour)
+        take_until(&cluster, it * LOCKS_PER_REQUEST..(it + 1) * LOCKS_PER_REQUEST, hour);
     });
     let due = Instant::now() + 30 * begun.elapsed() + Duration::from_secs(5);
     for first in (kept..MANY).step_by(LOCKS_PER_REQUEST) {

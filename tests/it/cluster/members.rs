@@ -293,7 +293,7 @@ fn rejoined_hosts_do_not_bootstrap_after_disk_loss() {
         assert_eq!(cluster.retry_request("POST", &path, "").status, 200);
     }
     (1..=3).for_each(|machine| {
-        assert_eq!(rejoin_after_disk_loss(&mut cluster, machine, machine), machine + 5)
+        assert_eq!(rejoin_after_disk_loss(&mut cluster, machine, machine), machine + 5);
     });
     // Nodes 4 and 5 keep running. Their membership lists these hosts as nodes 6 to 8.
     lose_disks(&mut cluster, &[1, 2, 3]);

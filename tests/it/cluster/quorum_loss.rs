@@ -213,10 +213,10 @@ fn lost_nodes_that_return_after_a_restore_exit_and_stay_down() {
         return;
     }
     let mut cluster = Cluster::start();
-    [1, 2].into_iter().for_each(|id| cluster.kill(id));
+    (1..=2).for_each(|id| cluster.kill(id));
     restore_on_node_3(&mut cluster, "--first-restore");
     for _ in 0..2 {
-        [1, 2].into_iter().for_each(|id| cluster.restart(id));
+        (1..=2).for_each(|id| cluster.restart(id));
         for id in [1, 2] {
             assert_eq!(cluster.wait_exit(id), 2);
             assert!(cluster.log(id).contains("a restore has replaced"), "{}", cluster.log(id));
@@ -232,9 +232,9 @@ fn drill_does_not_stop_old_nodes_that_return() {
         return;
     }
     let mut cluster = Cluster::start();
-    [1, 2].into_iter().for_each(|id| cluster.kill(id));
+    (1..=2).for_each(|id| cluster.kill(id));
     restore_on_node_3(&mut cluster, "--drill");
-    [1, 2].into_iter().for_each(|id| cluster.restart(id));
+    (1..=2).for_each(|id| cluster.restart(id));
     assert_old_cluster_serves(&cluster);
 }
 

@@ -181,7 +181,7 @@ fn metadata_json(metadata: &Metadata) -> Value {
 fn with_mode(mode: Mode, mut object: Value) -> Value {
     object["mode"] = match mode {
         Mode::Exclusive => json!("exclusive"),
-        Mode::SharedCluster => json!("shared"),
+        Mode::Shared => json!("shared"),
         Mode::Permits(permits) => {
             object["permits"] = json!(permits.count());
             object["limit"] = json!(permits.limit());
@@ -428,7 +428,7 @@ fn released_incarnation_counter_continues() {
             let dir = recording.copy_node(node);
             let files = Disk::open(dir.path()).expect("the data directory");
             let starts = IncarnationLog::begin(&files, 7).expect("the file `starts` opens");
-            assert_eq!(starts.newest().number, count + 1, "{node} of {}", recording.commit);
+            assert_eq!(starts.current().number, count + 1, "{node} of {}", recording.commit);
         }
     }
 }

@@ -25,7 +25,7 @@ struct Example {
 }
 
 impl Example {
-    /// Returns whether this example uses the given method and OpenAPI path, such as
+    /// Returns whether this example uses the given method and documented path, such as
     /// `/v1/leases/{id}`. A trailing `{name}` matches the rest of the path.
     fn calls(&self, method: &str, described: &str) -> bool {
         let after = |start: &str, ends: &[char]| {

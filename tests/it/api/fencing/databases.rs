@@ -1,4 +1,4 @@
-//! Tests the fencing checks in `clients/sql` against real PostgreSQL and SQLite databases.
+//! Tests the fencing checks in `clients/sql` against real databases.
 
 use std::fs;
 use std::os::unix::fs::chown;
@@ -14,7 +14,7 @@ use crate::support::requires::{POSTGRESQL, PYTHON, SQLITE3, is_missing};
 
 const SQL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/sql");
 
-/// A dedicated PostgreSQL server that listens on a Unix socket in a temporary directory.
+/// A dedicated database server that listens on a Unix socket in a temporary directory.
 struct Postgres {
     directory: tempfile::TempDir,
     server: Child,

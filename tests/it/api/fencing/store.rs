@@ -41,7 +41,7 @@ struct Object {
     text: String,
     token: Option<HeaderValue>,
     content_type: Option<HeaderValue>,
-    /// The number of writes, from which the ETag and the generation are derived.
+    /// The number of writes, from which the `ETag` and the generation are derived.
     writes: u64,
 }
 
