@@ -1,4 +1,4 @@
-//! Reading `POST /v1/backup`: the state of a cluster, piece by piece.
+//! Streams a backup of the cluster state from `POST /v1/backup`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,72 +9,77 @@ use hyper::body::{Body, Incoming};
 use hyper::{Method, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::call::{HttpCall, Repeat, read};
 use crate::client::Client;
-use crate::connection::{Answer, HttpConnection, Lost, Sent, request, whole};
-use crate::error::{ClientError, refusal};
-use crate::race::{TryReport, Turn, after};
+use crate::connection::{
+    AttemptError, HttpConnection, RawResponse, SendState, read_response, request,
+};
+use crate::error::{ClientError, response_error};
+use crate::hedge::{AttemptContext, AttemptLog, after};
+use crate::retry::{HttpCall, RetryPolicy, read};
 use crate::wire::BackupProgress;
 
-/// How long a node may make no progress with its copy. It gives up itself after two minutes.
-const STANDSTILL_MAX: Duration = Duration::from_secs(150);
-/// Time between two questions how far a node is.
+/// Time limit for a node that makes no progress on its backup. The node itself aborts after two
+/// minutes.
+const STALL_TIMEOUT: Duration = Duration::from_secs(150);
+/// Interval between progress queries.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
-/// The client gives up a copy after this long without data.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// The download fails after this long without data.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A copy on its way.
+/// A backup download in progress.
 pub struct Backup {
-    /// Bytes of the whole.
+    /// Total size in bytes.
     pub bytes: u64,
     /// Bytes read so far.
     pub done: u64,
-    /// The node that sends it.
+    /// Address of the node that sends the backup.
     pub address: String,
     body: Incoming,
     _connection: HttpConnection,
 }
 
-/// How a node answers the request for a copy.
+/// A node's response to a backup request.
 enum BackupStart {
     Copy(Incoming),
-    Refused(Answer),
+    Refused(RawResponse),
 }
 
 impl Client {
-    /// Asks a node that answers for a copy of the state, which has all that was acknowledged before the
-    /// call, and then the others. The deadline of the options is for finding each node; the copy itself may
-    /// take longer.
+    /// Starts a backup that includes every write acknowledged before this call. If one node fails
+    /// to produce it, the next is tried. The client's deadline limits the search for each live
+    /// node, not the backup itself.
     pub async fn backup(&self) -> Result<Backup, ClientError> {
         self.backup_observed(|_, _| {}).await
     }
 
-    /// Does what [`Client::backup`] does. While a node writes its copy, calls `observe` every second with the address of
-    /// the node and the number of rows that are left. A lock has about two rows.
+    /// Like [`Client::backup`], with progress reports. While a node prepares the backup, `observe`
+    /// is called every second with the node's address and the number of rows left. A lock takes
+    /// about two rows.
     pub async fn backup_observed(
         &self,
         mut observe: impl FnMut(&str, u64) + Send,
     ) -> Result<Backup, ClientError> {
-        let mut report = TryReport::default();
+        let mut report = AttemptLog::default();
         let mut identity = self.nodes.credentials.number();
         self.nodes.has_new_identity(identity).await;
         for _ in 0..=self.nodes.count() {
             let until = after(self.options.deadline);
-            let (node, mut connection) = self.living(until, &mut report).await?;
+            let (node, mut connection) = self.live_connection(until, &mut report).await?;
             let head = request(&Method::POST, "/v1/backup");
-            let sent = Sent::default();
+            let sent = SendState::default();
             let asking = async {
                 let response = connection.send(head, &Bytes::new(), &sent).await?;
                 if response.status().is_success() {
                     return Ok(BackupStart::Copy(response.into_body()));
                 }
-                whole(response).await.map(BackupStart::Refused)
+                read_response(response).await.map(BackupStart::Refused)
             };
-            let stalled =
-                || Lost::NotDone(format!("no progress within {} s", STANDSTILL_MAX.as_secs()));
+            let stalled = || {
+                AttemptError::NotDone(format!("no progress within {} s", STALL_TIMEOUT.as_secs()))
+            };
             let asked = tokio::select! {
                 asked = asking => asked,
-                () = self.stands_still(node, &mut observe) => Err(stalled()),
+                () = self.wait_for_stall(node, &mut observe) => Err(stalled()),
             };
             let why = match asked {
                 Ok(BackupStart::Copy(body)) => {
@@ -82,7 +87,7 @@ impl Client {
                     let address = self.nodes.address(node).to_owned();
                     return Ok(Backup { bytes, done: 0, address, body, _connection: connection });
                 }
-                Ok(BackupStart::Refused((status, body))) => match refusal(status, &body) {
+                Ok(BackupStart::Refused((status, body))) => match response_error(status, &body) {
                     _ if status == StatusCode::UNAUTHORIZED
                         && self.nodes.has_new_identity(identity).await =>
                     {
@@ -100,13 +105,13 @@ impl Client {
         Err(report.error(&self.nodes))
     }
 
-    /// Returns once a node has made no progress with its copy for too long.
-    async fn stands_still(&self, node: usize, observe: &mut (impl FnMut(&str, u64) + Send)) {
+    /// Completes once the node has made no progress for [`STALL_TIMEOUT`].
+    async fn wait_for_stall(&self, node: usize, observe: &mut (impl FnMut(&str, u64) + Send)) {
         let mut least = (u64::MAX, u64::MAX);
         let mut since = Instant::now();
-        while since.elapsed() < STANDSTILL_MAX {
+        while since.elapsed() < STALL_TIMEOUT {
             sleep(PROGRESS_EVERY).await;
-            // An earlier release reports no progress.
+            // Older releases do not report progress.
             let Ok(Ok(left)) = timeout(PROGRESS_EVERY, self.left(node)).await else {
                 continue;
             };
@@ -120,10 +125,10 @@ impl Client {
     }
 
     async fn left(&self, node: usize) -> Result<BackupProgress, ClientError> {
-        let call = HttpCall::new(Method::GET, "/v1/backup", Bytes::new(), Repeat::Freely);
-        let turn = Turn { node, nth: 0, sent: Arc::default() };
-        let answer = self.ask(&call, turn).await;
-        let (status, body) = answer.map_err(|lost| ClientError::Unreachable(lost.to_string()))?;
+        let call = HttpCall::new(Method::GET, "/v1/backup", Bytes::new(), RetryPolicy::Hedged);
+        let turn = AttemptContext { node, nth: 0, sent: Arc::default() };
+        let reply = self.attempt_request(&call, turn).await;
+        let (status, body) = reply.map_err(|lost| ClientError::Unreachable(lost.to_string()))?;
         read(status, &body)
     }
 }
@@ -134,10 +139,10 @@ impl Backup {
         ClientError::Unreachable(format!("{address}: {why} after {done} of {bytes} bytes"))
     }
 
-    /// The next piece, or `None` at the end. A copy that ends early is an error.
+    /// Returns the next chunk, or `None` at the end. A truncated download is an error.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         loop {
-            let Ok(frame) = timeout(SILENCE_MAX, self.body.frame()).await else {
+            let Ok(frame) = timeout(IDLE_TIMEOUT, self.body.frame()).await else {
                 return Err(self.lost("the copy stopped"));
             };
             match frame {

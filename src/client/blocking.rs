@@ -1,4 +1,4 @@
-//! For programs without an async runtime: calls of the client wait in the thread that makes them.
+//! Blocking interface for applications without an async runtime.
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -14,8 +14,8 @@
 //! }
 //! ```
 //!
-//! Locks are renewed in a thread of this module, so work that blocks its own thread loses none. As with every
-//! runtime of tokio, these functions panic in a thread that runs async tasks.
+//! Locks are renewed on a background thread, so blocking the calling thread does not lose them.
+//! Like any tokio `block_on`, these functions panic on a thread that runs async tasks.
 
 use std::fmt;
 use std::future::Future;
@@ -30,32 +30,32 @@ use crate::error::ClientError;
 use crate::guard;
 use crate::lock::LockBuilder;
 
-/// Longest time for which dropping a guard waits until the cluster confirms the release.
+/// Maximum time for which dropping a guard blocks until the release is confirmed.
 const DROP_DEADLINE: Duration = Duration::from_secs(5);
 
-/// One for the process, because a lock may outlive the client that took it.
+/// One runtime per process, because a lock may outlive the client that acquired it.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     let runtime =
         Builder::new_multi_thread().worker_threads(1).thread_name("oarlock").enable_all().build();
     runtime.expect("the system starts a thread")
 });
 
-/// Waits for a call of the client, or for any other future, such as that of
+/// Blocks on a client request or any other future, such as
 /// [`LockGuard::lost`](guard::LockGuard::lost).
 pub fn wait<F: Future>(call: F) -> F::Output {
     RUNTIME.block_on(call)
 }
 
 impl LockBuilder {
-    /// Does what [`LockBuilder::acquire`] does, for programs without an async runtime.
+    /// Blocking version of [`LockBuilder::acquire`].
     pub fn acquire_blocking(self) -> Result<LockGuard, ClientError> {
         let lock = wait(self.acquire())?;
         Ok(LockGuard { lock: Some(lock) })
     }
 }
 
-/// Locks that are held in a program without an async runtime. Dropping the guard releases them, and waits for
-/// that for up to 5 s.
+/// A lock guard for applications without an async runtime. Dropping it releases the locks and
+/// blocks for up to 5 s until the release is confirmed.
 #[must_use = "a lock is released when its guard is dropped"]
 pub struct LockGuard {
     /// `None` once it is released.
@@ -77,8 +77,8 @@ impl Deref for LockGuard {
 }
 
 impl LockGuard {
-    /// Releases the lock and waits until the cluster confirms it. Fails with `lease-gone` if the lock had ended
-    /// before.
+    /// Releases the lock and waits for confirmation. Fails with `lease-gone` if the lease had
+    /// already ended.
     pub fn release(mut self) -> Result<(), ClientError> {
         self.lock.take().map_or(Ok(()), |lock| wait(lock.release()))
     }

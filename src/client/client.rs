@@ -1,4 +1,4 @@
-//! The client and its options. Other files add its calls.
+//! The client and its options. The request methods are implemented in the other modules.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -13,29 +13,31 @@ use crate::nodes::Nodes;
 use crate::time::{Trust, ms};
 use crate::wire::Lease;
 
-/// What stays as it is in a path. The slash separates the parts of a name.
+/// Characters to percent-encode in a path. The slash separates the segments of a lock name and is
+/// not encoded.
 pub(crate) const PATH: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
-/// What stays as it is in a query.
+/// Characters to percent-encode in a query value.
 pub(crate) const QUERY: &AsciiSet = &PATH.add(b'/');
 
-/// A further parameter of a query, if it has a value.
+/// Formats `&name=value`, or an empty string if there is no value.
 pub(crate) fn parameter(name: &str, value: Option<impl Display>) -> String {
     value.map(|value| format!("&{name}={value}")).unwrap_or_default()
 }
 
-/// How long a node may be silent before the next one is asked as well. A healthy node answers within a few
-/// milliseconds; less would send requests twice whenever a disk is slow.
-pub(crate) const STAGGER: Duration = Duration::from_millis(250);
+/// Time without a response after which the request is also sent to the next node. A healthy node
+/// responds within a few milliseconds, but a shorter delay would duplicate requests whenever a disk
+/// is slow.
+pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
-/// How a client behaves.
+/// Configuration of a [`Client`].
 #[derive(Debug, Clone)]
 pub struct Options {
     /// `host:port` of some nodes, in the order in which they are tried.
     pub endpoints: Vec<String>,
-    /// How long one call may take, not counting the wait that it asks for.
+    /// Time limit of one request, including retries but excluding any requested wait for a lock.
     pub deadline: Duration,
-    /// Who asks, where the cluster wants to know.
+    /// Credentials and TLS settings, if the cluster requires them.
     pub identity: Identity,
 }
 
@@ -46,27 +48,30 @@ impl Default for Options {
     }
 }
 
-/// A client of one cluster. Calls run side by side. A few have a connection each, which is kept for later calls; many
-/// share one. A node that does not answer holds up no call while others serve.
+/// A client of one cluster.
 ///
-/// Clones are cheap, and share connections and what is known of the nodes.
+/// Requests run concurrently. Under light load each uses a pooled connection; under heavy load they
+/// are multiplexed on one. An unresponsive node does not block requests while other nodes are
+/// available.
+///
+/// Clones are cheap, and share connections and node health.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) options: Arc<Options>,
     pub(crate) nodes: Arc<Nodes>,
-    /// How long a renewal waits for one node before it goes to the next as well.
-    pub(crate) renewal_stagger_ms: Arc<AtomicU64>,
-    /// How many things are being given back.
+    /// Current hedging delay for renewals.
+    pub(crate) renewal_hedge_ms: Arc<AtomicU64>,
+    /// Number of releases and cancellations in progress; see [`Client::given_back`].
     pub(crate) returns: Arc<watch::Sender<usize>>,
     /// Whether a request that is rejected with `not-upgraded` is retried until its deadline.
     pub(crate) waits_for_upgrade: bool,
 }
 
-/// A fresh request id. A program that gives its acquire one can repeat it after an unknown outcome, also
-/// from another process.
+/// Generates a request id. An application that sets one on its acquire can safely retry after an
+/// unknown outcome, even from another process.
 ///
-/// It is a UUID of version 7: the time, then 74 random bits. Nodes keep the ids of a minute in order, and find those
-/// that begin with the time much sooner.
+/// The id is a version 7 UUID: a timestamp followed by 74 random bits. Nodes keep the last minute's
+/// ids sorted, and look up time-ordered ids much faster than random ones.
 pub fn request_id() -> String {
     #[expect(clippy::disallowed_methods, reason = "the time only sorts ids; any value is correct")]
     request_id_at(SystemTime::now())
@@ -80,20 +85,14 @@ fn request_id_at(time: SystemTime) -> String {
 }
 
 impl Client {
-    /// A client; connections are made when they are needed. Endpoints may carry `http://` or `https://`, a
-    /// trailing slash and white space.
+    /// Creates a client, which connects lazily. Endpoints may have an `http://` or `https://`
+    /// prefix, a trailing slash and surrounding white space.
     pub fn new(options: Options) -> Self {
         let nodes = Nodes::new(&options.endpoints, options.identity.clone());
-        let renewal_stagger_ms = Arc::new(AtomicU64::new(ms(STAGGER)));
+        let renewal_hedge_ms = Arc::new(AtomicU64::new(ms(HEDGE_DELAY)));
         let options = Arc::new(options);
         let nodes = Arc::new(nodes);
-        Self {
-            options,
-            nodes,
-            renewal_stagger_ms,
-            returns: Arc::default(),
-            waits_for_upgrade: true,
-        }
+        Self { options, nodes, renewal_hedge_ms, returns: Arc::default(), waits_for_upgrade: true }
     }
 
     /// Returns a clone that reports `not-upgraded` immediately, as [`ClientError::Refused`]. By
@@ -108,17 +107,17 @@ impl Client {
     }
 }
 
-/// Who chose the id of a request for locks.
+/// Origin of the request id of an acquire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IdFrom {
-    /// This call. No other request has the id.
+pub(crate) enum IdSource {
+    /// Generated for this call, so no earlier request has it.
     Call,
-    /// The program. The request may repeat an earlier one, and the program may repeat it.
+    /// Supplied by the application. The request may be a retry, and may be retried later.
     Program,
 }
 
-impl IdFrom {
-    /// Gives a request an id if it has none.
+impl IdSource {
+    /// Generates a request id if there is none, and returns the origin of the id.
     pub(crate) fn of(request_id: &mut Option<String>) -> Self {
         if request_id.is_some() {
             return Self::Program;
@@ -127,11 +126,11 @@ impl IdFrom {
         Self::Call
     }
 
-    /// How long a lease may be believed that such a request was granted.
+    /// Computes the local deadline of a lease that was granted to such a request.
     pub(crate) fn trust(self, sent_at: Duration, lease: &Lease) -> Trust {
         match self {
             Self::Call => Trust::of_grant(sent_at, lease),
-            Self::Program => Trust::of_repeat(sent_at, lease),
+            Self::Program => Trust::of_retry(sent_at, lease),
         }
     }
 }
@@ -143,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_id_is_a_uuid_that_begins_with_the_time() {
+    fn request_id_is_uuid_v7_with_timestamp() {
         let time = UNIX_EPOCH + Duration::from_millis(1_800_000_000_123);
         let id = Uuid::parse_str(&request_id_at(time)).expect("a UUID");
         assert_eq!((id.get_version_num(), id.get_variant()), (7, Variant::RFC4122));

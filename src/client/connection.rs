@@ -1,4 +1,4 @@
-//! One HTTP/1.1 connection that is kept alive.
+//! A persistent HTTP/1.1 connection to one node, and the errors of a single attempt.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -14,75 +14,78 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 
-use crate::error::refusal;
+use crate::error::response_error;
 use crate::identity::Identity;
 use crate::tls::refused_certificate;
 
-/// Largest answer that is read; a page of a listing is far below it.
-pub(crate) const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// How long a connection may take to end an answer whose last event came before.
+/// Maximum size of a response body. A page of a listing is far smaller.
+pub(crate) const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Time limit for draining an event stream after its last event, before the connection is reused.
 const REST_DEADLINE: Duration = Duration::from_millis(100);
-/// What a node sends where a client asks for events.
+/// Media type of server-sent events.
 pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 
-/// Why a try brought no useful answer.
+/// The failure of one attempt at one node.
 #[derive(Debug)]
-pub(crate) enum Lost {
-    /// The request had no effect: nothing was sent, or the node says so.
+pub(crate) enum AttemptError {
+    /// The request was not applied: it was never sent, or the node reported so.
     NotDone(String),
-    /// The request was sent, at least in part, and may have an effect.
-    InDoubt(String),
-    /// The request must not be sent there, now or later.
-    Leaks(String),
-    /// The node refuses the certificate of this client, and had read nothing.
-    Uncertified(String),
-    /// A limit keeps the node from doing it now, which says nothing of other copies of the request.
-    Busy(Answer),
+    /// The request was sent, at least in part, and may have been applied.
+    Ambiguous(String),
+    /// Sending to this endpoint would expose the access token. Never retried there.
+    Insecure(String),
+    /// The node rejected the client certificate before it read the request.
+    CertRejected(String),
+    /// The node responded with status 429. Other copies of the request may still be applied.
+    Busy(RawResponse),
 }
 
-impl std::fmt::Display for Lost {
+impl std::fmt::Display for AttemptError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::NotDone(why) | Self::InDoubt(why) | Self::Leaks(why) | Self::Uncertified(why) => {
-                f.write_str(why)
-            }
-            Self::Busy((status, body)) => refusal(*status, body).fmt(f),
+            Self::NotDone(why)
+            | Self::Ambiguous(why)
+            | Self::Insecure(why)
+            | Self::CertRejected(why) => f.write_str(why),
+            Self::Busy((status, body)) => response_error(*status, body).fmt(f),
         }
     }
 }
 
-/// What a connection is used for. A node answers plain requests faster on connections that had no
-/// others.
+/// The kind of traffic on a connection. The pool keeps the kinds apart, because a node serves plain
+/// requests faster on a connection that has carried nothing else.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    Answers,
+    Responses,
     Events,
 }
 
-/// What one try handed over to connections, for calls that end before the try does.
+/// Tracks whether an attempt has sent its request. It is shared with the caller, which needs this
+/// information when it cancels the attempt.
 #[derive(Debug, Default)]
-pub(crate) struct Sent {
+pub(crate) struct SendState {
     any: AtomicBool,
     lost: AtomicBool,
 }
 
-impl Sent {
-    /// Whether the node may have the request.
+impl SendState {
+    /// Whether the node may have received the request.
     pub(crate) fn any(&self) -> bool {
         self.any.load(Relaxed)
     }
 
-    /// The node may have the request from now on.
+    /// Records that the request is being sent.
     pub(crate) fn note(&self) {
         self.any.store(true, Relaxed);
     }
 
-    /// The outcome of the request is open, and the try goes on with another copy.
+    /// Records that the copy sent so far, if any, has an unknown outcome. The attempt continues
+    /// with another copy.
     pub(crate) fn lose(&self) {
         self.lost.store(self.any(), Relaxed);
     }
 
-    /// Whether the request may have an effect although a later copy had none.
+    /// Whether an earlier copy may have been applied, regardless of the result of the latest one.
     pub(crate) fn was_lost(&self) -> bool {
         self.lost.load(Relaxed)
     }
@@ -94,20 +97,20 @@ pub(crate) struct HttpConnection {
     sender: SendRequest<Full<Bytes>>,
     host: HeaderValue,
     authorization: Option<HeaderValue>,
-    /// Number of the identity with which it was opened.
+    /// Generation of the identity that opened the connection.
     pub(crate) identity: u64,
-    /// An answer that was read to its last event, but not to its end.
+    /// Body of an event stream whose last event was read, but not its end.
     rest: Option<Incoming>,
-    /// Counts the connections of its node.
+    /// Reference that counts this connection towards its endpoint.
     _count: Arc<()>,
 }
 
-pub(crate) fn not_done(error: impl std::fmt::Display) -> Lost {
-    Lost::NotDone(error.to_string())
+pub(crate) fn not_done(error: impl std::fmt::Display) -> AttemptError {
+    AttemptError::NotDone(error.to_string())
 }
 
-fn in_doubt(error: impl std::fmt::Display) -> Lost {
-    Lost::InDoubt(error.to_string())
+fn ambiguous(error: impl std::fmt::Display) -> AttemptError {
+    AttemptError::Ambiguous(error.to_string())
 }
 
 impl HttpConnection {
@@ -117,7 +120,7 @@ impl HttpConnection {
         identity: &Identity,
         purpose: Purpose,
         count: Arc<()>,
-    ) -> Result<Self, Lost> {
+    ) -> Result<Self, AttemptError> {
         let host = HeaderValue::from_str(address).map_err(not_done)?;
         let socket = identity.open(address, turn).await?;
         let (sender, connection) = handshake(TokioIo::new(socket)).await.map_err(not_done)?;
@@ -132,18 +135,18 @@ impl HttpConnection {
         !self.sender.is_closed()
     }
 
-    /// Keeps what remains of an answer, which the next request reads to its end.
+    /// Stores the unread rest of a response, which is drained before the next request.
     pub(crate) fn leave(&mut self, rest: Incoming) {
         self.rest = Some(rest);
     }
 
-    /// Sends a request and reads the head of its answer.
+    /// Sends a request and reads the response head.
     pub(crate) async fn send(
         &mut self,
         request: Builder,
         body: &Bytes,
-        sent: &Sent,
-    ) -> Result<Response<Incoming>, Lost> {
+        sent: &SendState,
+    ) -> Result<Response<Incoming>, AttemptError> {
         let mut request = request.header(HOST, &self.host);
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization);
@@ -156,36 +159,38 @@ impl HttpConnection {
             .body(Full::new(body.clone()))
             .map_err(not_done)?;
         if let Some(rest) = self.rest.take() {
-            // Without its end, the connection closes, and `ready` says so.
+            // If draining times out, the connection closes and `ready` fails.
             let _ = timeout(REST_DEADLINE, rest.collect()).await;
         }
         self.sender.ready().await.map_err(not_done)?;
         sent.note();
         self.sender.send_request(request).await.map_err(|error| {
-            // The node read nothing before it accepted the certificate.
+            // A node that rejects the certificate has not read the request.
             let refused = refused_certificate(&error).map(str::to_owned);
-            refused.map_or_else(|| in_doubt(&error), Lost::Uncertified)
+            refused.map_or_else(|| ambiguous(&error), AttemptError::CertRejected)
         })
     }
 }
 
-/// Status and body.
-pub(crate) type Answer = (StatusCode, Bytes);
+/// Status and body of a complete response.
+pub(crate) type RawResponse = (StatusCode, Bytes);
 
-/// Reads an answer to its end.
-pub(crate) async fn whole(response: Response<Incoming>) -> Result<Answer, Lost> {
+/// Reads a response body to its end.
+pub(crate) async fn read_response(
+    response: Response<Incoming>,
+) -> Result<RawResponse, AttemptError> {
     let status = response.status();
-    let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
-    Ok((status, body.map_err(in_doubt)?.to_bytes()))
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+    Ok((status, body.map_err(ambiguous)?.to_bytes()))
 }
 
-/// Whether an answer comes as events.
+/// Whether the response is a successful event stream.
 pub(crate) fn is_events(response: &Response<Incoming>) -> bool {
     let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
     response.status().is_success() && kind.is_some_and(|kind| kind.starts_with(EVENT_STREAM))
 }
 
-/// Begins a request.
+/// Creates a request builder.
 pub(crate) fn request(method: &hyper::Method, path: &str) -> Builder {
     Request::builder().method(method).uri(path)
 }

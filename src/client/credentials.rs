@@ -1,4 +1,4 @@
-//! The identity of a client, which a program may renew while it runs: access tokens and certificates end.
+//! Reloads the client's identity at run time, because access tokens and certificates expire.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,37 +10,37 @@ use tokio::time::timeout;
 use crate::identity::{Identity, Source};
 use crate::time::{ms, since_boot};
 
-/// How old the identity of a client that sends requests may be.
+/// Age at which an active client reloads its identity.
 const FRESH: Duration = Duration::from_secs(5);
-/// How long a call waits for the source of a new identity. A disk that hangs must not hold it up.
+/// Time limit for a reload, so that a hung disk does not block requests.
 const READ_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) struct Credentials {
-    present: Arc<Present>,
+    present: Arc<CurrentIdentity>,
     source: Option<Source>,
-    /// When the source was asked last, in milliseconds since boot.
+    /// Time of the last reload, in milliseconds since boot.
     asked_at_ms: AtomicU64,
-    /// Calls that were refused at the same time ask once.
+    /// Serializes reloads, so that concurrently rejected requests trigger only one.
     turn: tokio::sync::Mutex<()>,
 }
 
-struct Present {
+struct CurrentIdentity {
     // The standard mutex: it is never held across an await.
     identity: Mutex<Identity>,
-    /// Whether the source works on an answer.
+    /// Whether a call to the source is in progress.
     is_asked: AtomicBool,
 }
 
-/// Notes the end of a question, also if the source panics.
-struct Asking(Arc<Present>);
+/// Clears the in-progress flag when the source returns or panics.
+struct RefreshGuard(Arc<CurrentIdentity>);
 
-impl Drop for Asking {
+impl Drop for RefreshGuard {
     fn drop(&mut self) {
         self.0.is_asked.store(false, Relaxed);
     }
 }
 
-impl Present {
+impl CurrentIdentity {
     fn identity(&self) -> MutexGuard<'_, Identity> {
         self.identity.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -51,7 +51,7 @@ impl Credentials {
         let source = identity.source.take();
         let identity = Mutex::new(identity);
         let is_asked = AtomicBool::new(false);
-        let present = Arc::new(Present { identity, is_asked });
+        let present = Arc::new(CurrentIdentity { identity, is_asked });
         let asked_at_ms = ms(since_boot()).into();
         let turn = tokio::sync::Mutex::default();
         Self { present, source, asked_at_ms, turn }
@@ -61,35 +61,35 @@ impl Credentials {
         self.present.identity().clone()
     }
 
-    /// Grows with each new identity.
+    /// Generation of the current identity; incremented on each change.
     pub(crate) fn number(&self) -> u64 {
         self.present.identity().number
     }
 
-    /// Whether the program may get another identity.
+    /// Whether the identity has a source that can replace it.
     pub(crate) fn can_change(&self) -> bool {
         self.source.is_some()
     }
 
-    /// Whether it is time to ask the source again.
+    /// Whether a periodic reload is due.
     pub(crate) fn is_old(&self) -> bool {
         let age_ms = ms(since_boot()).saturating_sub(self.asked_at_ms.load(Relaxed));
         self.source.is_some() && age_ms >= ms(FRESH)
     }
 
-    /// Asks the source. Returns whether there is a newer identity than the one with that number.
+    /// Reloads the identity. Returns whether there is now a generation newer than `known`.
     pub(crate) async fn renewed(&self, known: u64) -> bool {
         let Some(source) = &self.source else { return false };
         let _turn = self.turn.lock().await;
         if self.number() == known && !self.present.is_asked.swap(true, Relaxed) {
             self.asked_at_ms.store(ms(since_boot()), Relaxed);
             let source = Arc::clone(source);
-            let asking = Asking(Arc::clone(&self.present));
-            // A late answer counts for the next call.
+            let asking = RefreshGuard(Arc::clone(&self.present));
+            // A result that arrives after the timeout is still stored, for later requests.
             let asked = spawn_blocking(move || {
                 let Some(mut new) = source() else { return };
                 let mut identity = asking.0.identity();
-                if new.mark != identity.mark {
+                if new.fingerprint != identity.fingerprint {
                     new.number = identity.number + 1;
                     new.source = None;
                     *identity = new;
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn another_identity_is_told_from_the_same_one() {
+    async fn refresh_detects_changed_identity() {
         let next = Arc::new(Mutex::new("oarkey1-a"));
         let source = Arc::clone(&next);
         let identity = token("oarkey1-a").renewed_by(move || {
@@ -125,7 +125,7 @@ mod tests {
         assert!(!credentials.renewed(0).await);
         next.clear_poison();
         *next.lock().expect("one") = "oarkey1-b";
-        // Both were refused with the first one.
+        // Two requests were rejected with generation 0, and both see the new one.
         assert!(credentials.renewed(0).await && credentials.renewed(0).await);
         assert_eq!(bearer().as_deref(), Some("Bearer oarkey1-b"));
         assert!(!credentials.renewed(1).await, "there is no other one");

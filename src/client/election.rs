@@ -1,4 +1,5 @@
-//! Leader election: the leader holds an exclusive lock, its token is the term, and a watch reports changes.
+//! Leader election on top of an exclusive lock. The holder is the leader, its fencing token is the
+//! term, and observers watch the lock.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,46 +11,47 @@ use crate::lock::LockBuilder;
 use crate::watch::Watch;
 use crate::wire::Holder;
 
-/// The office of a leader. Dropping it resigns, as [`LockGuard`] describes.
+/// Leadership of an election. Dropping it resigns; see [`LockGuard`] for details.
 #[derive(Debug)]
 #[must_use = "a leader resigns when its leadership is dropped"]
 pub struct Leadership(LockGuard);
 
 impl LockBuilder {
-    /// Stands for election under the name of this lock, and waits until this program leads, however long that
-    /// takes. Observers see the owner and the metadata of the builder, such as an address.
+    /// Campaigns in the election named by this lock, and waits without a time limit until it is
+    /// won. Observers see the builder's owner and metadata, such as an address.
     ///
-    /// An error ends the candidacy. [`ClientError::Refused`] needs a change, and after any other error the
-    /// program may stand again.
+    /// An error ends the campaign. [`ClientError::Refused`] means that something must be changed
+    /// first; after any other error the application may campaign again.
     pub async fn campaign(self) -> Result<Leadership, ClientError> {
         self.wait(Duration::MAX).acquire().await.map(Leadership)
     }
 }
 
 impl Leadership {
-    /// The term: each later leader has a greater one. Send it with everything that a leader writes, and let the
-    /// target refuse smaller ones.
+    /// The leader's term, which is greater for each later leader. Send it with every write, and
+    /// have the target reject smaller terms.
     pub fn term(&self) -> u64 {
         self.0.token()
     }
 
-    /// Completes when this program has to stop leading, before another one can lead.
+    /// Completes when the application must stop acting as leader, before another leader can be
+    /// elected.
     pub fn lost(&self) -> UntilLost {
         self.0.lost()
     }
 
-    /// The lock behind the office.
+    /// The underlying lock.
     pub fn lock(&self) -> &LockGuard {
         &self.0
     }
 
-    /// Resigns, so that the next candidate leads at once.
+    /// Resigns, so that the next candidate is elected immediately.
     pub async fn resign(self) -> Result<(), ClientError> {
         self.0.release().await
     }
 }
 
-/// Follows who leads. Made by [`Client::observe`].
+/// Reports the leader of an election. Created by [`Client::observe`].
 pub struct Observer<'a> {
     client: &'a Client,
     name: String,
@@ -67,7 +69,7 @@ impl fmt::Debug for Observer<'_> {
 }
 
 impl Client {
-    /// Follows who leads under the name of a lock.
+    /// Observes the election with this lock name.
     pub fn observe(&self, name: impl Into<String>) -> Observer<'_> {
         let name = name.into();
         let watch = self.watch(&name, None);
@@ -76,9 +78,9 @@ impl Client {
 }
 
 impl Observer<'_> {
-    /// Returns the leader at once when first called, and then after each change; `None` while there is none.
-    /// Leaders that follow each other quickly may be left out, but never the last one. After an error it can be
-    /// called again.
+    /// Returns the current leader on the first call, and then waits for each change. `None` means
+    /// that there is no leader. Short-lived leaders may be skipped, but never the latest one. It is
+    /// safe to call this again after an error.
     pub async fn next(&mut self) -> Result<Option<Holder>, ClientError> {
         loop {
             // The watch is open before the lock is read, so that no change falls in between.
@@ -93,7 +95,7 @@ impl Observer<'_> {
             }
             match self.watch.advance().await {
                 Ok(Some(event)) => {
-                    // The watch also has the events of locks whose names are longer.
+                    // The watch matches by prefix, so it also reports other locks.
                     self.is_stale |= event.kind == "gap" || event.data["lock"] == *self.name;
                 }
                 Ok(None) => self.is_stale = true,

@@ -1,4 +1,4 @@
-//! What a caller may conclude from a failed call, and why an identity cannot be used.
+//! Error types of the client.
 
 use std::fmt;
 
@@ -6,42 +6,46 @@ use hyper::StatusCode;
 
 use crate::wire::{Fate, Problem, ProblemExtensions};
 
-/// The type of the problem that a client makes itself when no node accepts its certificate.
+/// Problem type that the client synthesizes when no node accepts its certificate.
 const CERTIFICATE_REFUSED: &str = "certificate-refused";
 
-/// Begins the reason of a node that answered `overloaded`, in [`ClientError::Unreachable`].
+/// Marks an `overloaded` response in the message of [`ClientError::Unreachable`].
 pub(crate) const OVERLOADED: &str = "refused for now: ";
-/// Begins the reason of a node that answered `not-upgraded`, in [`ClientError::Unreachable`].
+/// Marks a `not-upgraded` response in the message of [`ClientError::Unreachable`].
 pub(crate) const NOT_UPGRADED: &str = "refused until all nodes are upgraded: ";
 
-/// Why a call brought no result.
+/// A failed request. The variant indicates whether the request may have been applied.
 #[derive(Debug, Clone)]
 pub enum ClientError {
-    /// The cluster answered no, and why. Nothing changed.
+    /// The cluster rejected the request. Nothing changed.
     Refused(Box<Problem>),
-    /// No node, or no leader, could be reached by the deadline. Nothing was done.
+    /// No node, or no leader, was reachable before the deadline. The request was not applied.
     Unreachable(String),
-    /// It may or may not have happened. Repeat with the same request id, or look.
+    /// The request may or may not have been applied. Retry with the same request id, or read the
+    /// state.
     Unknown(String),
-    /// It would have given the access token away, and was not sent. Nothing was done.
+    /// The request was not sent, because it would have exposed the access token in plaintext.
     Insecure(String),
-    /// The answer is not one of oarlock's: is something else listening there?
+    /// The response is not a valid oarlock response. Another service may be listening at the
+    /// endpoint.
     Protocol(String),
 }
 
 impl ClientError {
-    /// Every node that could be asked refuses the certificate of this client.
+    /// Creates the error for a client certificate that every reachable node rejected.
     pub(crate) fn uncertified(detail: String) -> Self {
         let title = "The nodes refuse the client certificate";
         Self::Refused(Box::new(Problem::new(CERTIFICATE_REFUSED, title, 401, detail)))
     }
 
-    /// Whether a node was reached, and refused the call until the deadline because it or the cluster is at a limit.
+    /// Whether a node kept rejecting the request until the deadline because it or the cluster is
+    /// overloaded.
     pub fn is_overloaded(&self) -> bool {
         matches!(self, Self::Unreachable(why) if why.contains(OVERLOADED))
     }
 
-    /// Whether a node was reached, and refused the call until the deadline because not every member knows its feature.
+    /// Whether a node kept rejecting the request until the deadline because some member does not
+    /// support the feature.
     pub fn is_not_upgraded(&self) -> bool {
         matches!(self, Self::Unreachable(why) if why.contains(NOT_UPGRADED))
     }
@@ -53,7 +57,7 @@ impl ClientError {
         matches!(self, Self::Refused(it) if ["bad-request", "not-upgraded"].contains(&it.kind.as_str()))
     }
 
-    /// Whether no repetition can succeed with the certificate that this client has.
+    /// Whether retries cannot succeed with the current client certificate.
     pub(crate) fn is_uncertified(&self) -> bool {
         matches!(self, Self::Refused(problem) if problem.kind == CERTIFICATE_REFUSED)
     }
@@ -76,8 +80,8 @@ impl fmt::Display for ClientError {
 
 impl std::error::Error for ClientError {}
 
-/// The error that an answer without success means.
-pub(crate) fn refusal(status: StatusCode, body: &[u8]) -> ClientError {
+/// Converts an unsuccessful response to an error.
+pub(crate) fn response_error(status: StatusCode, body: &[u8]) -> ClientError {
     match serde_json::from_slice::<Problem>(body) {
         Ok(problem) if status.is_server_error() && problem.outcome == Fate::Unknown => {
             ClientError::Unknown(problem.detail)
@@ -90,18 +94,20 @@ pub(crate) fn refusal(status: StatusCode, body: &[u8]) -> ClientError {
     }
 }
 
-/// Why [`Client::acquire_locks`](crate::Client::acquire_locks) brought no locks. `?` makes a [`ClientError`] of it.
+/// Error of [`Client::acquire_locks`](crate::Client::acquire_locks). Converts to [`ClientError`]
+/// with `?`.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct AcquireError {
-    /// What the caller may conclude.
+    /// The underlying error.
     pub error: ClientError,
-    /// Further fields of a refusal, such as the freezes that cover the lock. Empty for other errors.
+    /// Additional fields of a rejection, such as the freezes that cover the lock. Empty for other
+    /// errors.
     pub extensions: ProblemExtensions,
 }
 
 impl AcquireError {
-    /// Adds the further fields in the body of the answer that caused the error.
+    /// Attaches the additional fields found in the body of the error response.
     pub(crate) fn new(error: ClientError, body: &[u8]) -> Self {
         Self { error, extensions: serde_json::from_slice(body).unwrap_or_default() }
     }
@@ -127,7 +133,7 @@ impl fmt::Display for AcquireError {
 
 impl std::error::Error for AcquireError {}
 
-/// Why something cannot prove an identity.
+/// An access token, certificate or key is invalid. Contains the error message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BadIdentity(pub String);
 

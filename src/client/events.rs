@@ -1,4 +1,4 @@
-//! A reader of server-sent events.
+//! Parser for server-sent events.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::time::{Instant, timeout_at};
 
-/// Longest event; a node's own are far shorter.
+/// Maximum size of an event. Events from a node are far smaller.
 const EVENT_BYTES_MAX: usize = 1024 * 1024;
 
 /// One event of a stream.
@@ -15,22 +15,22 @@ const EVENT_BYTES_MAX: usize = 1024 * 1024;
 pub struct StreamEvent {
     /// The type of the event, such as `granted`.
     pub kind: String,
-    /// Where the stream may be resumed.
+    /// The revision from which the stream can be resumed.
     pub revision: Option<u64>,
-    /// The JSON that came with it.
+    /// The JSON payload.
     pub data: serde_json::Value,
 }
 
-/// Why a stream brings no more events.
+/// The failure that ended an event stream.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Broken {
-    /// The connection ended, or was silent for too long.
-    Lost(String),
-    /// What came is no event.
-    Nonsense(String),
+pub(crate) enum StreamError {
+    /// The connection closed or timed out.
+    Disconnected(String),
+    /// The data is not a valid event.
+    Malformed(String),
 }
 
-/// The events of an answer.
+/// The event stream in a response body.
 pub(crate) struct Events {
     pub(crate) body: Incoming,
     reader: Reader,
@@ -43,33 +43,40 @@ impl Events {
         Self { body, reader: Reader::default(), received_at: Instant::now() }
     }
 
-    /// Up to which revision the events that were returned are complete, if the stream says so.
+    /// The revision up to which all events have been returned, if the stream has reported one.
     pub(crate) fn complete_to(&self) -> Option<u64> {
         if self.reader.ready.is_empty() { self.reader.complete_to } else { None }
     }
 
-    /// The next event. Comments are none, but show that the node lives. Dropping the future loses no event, and does not
-    /// prolong a silence.
-    pub(crate) async fn next(&mut self, silence_max: Duration) -> Result<StreamEvent, Broken> {
+    /// Returns the next event. SSE comments are skipped, but reset the idle timeout. This is
+    /// cancel-safe: dropping the future neither loses an event nor resets the timeout.
+    pub(crate) async fn next(
+        &mut self,
+        idle_timeout: Duration,
+    ) -> Result<StreamEvent, StreamError> {
         loop {
             if let Some(event) = self.reader.ready.pop_front() {
                 return Ok(event);
             }
-            let silent =
-                |_| Broken::Lost(format!("no sign of life within {} s", silence_max.as_secs()));
-            let until = self.received_at + silence_max;
+            let silent = |_| {
+                StreamError::Disconnected(format!(
+                    "no sign of life within {} s",
+                    idle_timeout.as_secs()
+                ))
+            };
+            let until = self.received_at + idle_timeout;
             let frame = timeout_at(until, self.body.frame()).await.map_err(silent)?;
             self.received_at = Instant::now();
             let Some(Ok(frame)) = frame else {
-                return Err(Broken::Lost("the stream broke off".to_owned()));
+                return Err(StreamError::Disconnected("the stream broke off".to_owned()));
             };
             let Ok(bytes) = frame.into_data() else { continue };
-            self.reader.take(&bytes).map_err(Broken::Nonsense)?;
+            self.reader.take(&bytes).map_err(StreamError::Malformed)?;
         }
     }
 }
 
-/// Makes events of bytes, however they are cut.
+/// Incremental parser that accepts input split at any byte.
 #[derive(Default)]
 struct Reader {
     bytes: Vec<u8>,
@@ -105,7 +112,7 @@ impl Reader {
             "event" => value.clone_into(&mut self.kind),
             "id" => self.revision = value.parse().ok(),
             "data" => self.data.push_str(value),
-            // A comment, or a field that a newer server knows.
+            // A comment, or a field added by a newer server.
             _ => {}
         }
         Ok(())
@@ -132,7 +139,7 @@ mod tests {
     const TWO: &str = ": ping\n\nid: 7\nevent: granted\ndata: {\"lock\":\"a\"}\n\nevent: gap\ndata: {\"oldest_revision\":9}\n\n";
 
     #[test]
-    fn events_are_read_however_their_bytes_are_cut() {
+    fn events_parse_at_any_chunk_boundary() {
         for size in 1..TWO.len() {
             let mut reader = Reader::default();
             TWO.as_bytes().chunks(size).for_each(|part| reader.take(part).expect("events"));

@@ -1,9 +1,9 @@
-//! The guard of a held lock: its token, how long it may be trusted, and the news of its loss.
+//! The guard of a held lock, which exposes its fencing token, its local deadline and its loss.
 //!
 //! ```text
 //!  grant                                  lost() completes      lease ends: others may hold
-//!    |--- renewals --- no answer --- … ---|--- stop_before ---|-|
-//!                                                    trust ends
+//!    |--- renewals -- no response -- … ---|--- stop_before ---|-|
+//!                                                    local deadline
 //! ```
 
 use std::fmt;
@@ -16,35 +16,35 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
-use crate::alarm;
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::keeper::{GuardState, Keeper, Loss, Reply, release_all, renew_all};
+use crate::keeper::{GuardState, KeepAlive, Loss, Reply, release_all, renew_all};
 use crate::time::{Trust, since_boot};
+use crate::timer;
 use crate::wire::{Lease, Wanted};
 
-/// How long a lock that cannot be kept may take to be released.
+/// Time limit for releasing locks whose initial renewal failed.
 const RELEASE_MAX: Duration = Duration::from_secs(2);
 
-/// Locks that are held, and renewed by a task of the runtime that acquired them.
+/// Holds one or more locks, which a background task renews on the runtime that acquired them.
 ///
-/// Dropping the guard releases the locks in that task. A program whose runtime ends at the same moment, as at
-/// the end of `main`, calls [`LockGuard::release`] instead, or [`Client::given_back`] afterwards: otherwise others wait
-/// until the TTL is over.
+/// Dropping the guard releases the locks in that task. If the runtime is about to shut down, as at
+/// the end of `main`, call [`LockGuard::release`], or [`Client::given_back`] after the drop.
+/// Otherwise other clients must wait until the TTL expires.
 ///
-/// The task needs its share of the runtime, or the locks are lost. Work that blocks a thread belongs into
-/// `spawn_blocking`. [`LockGuard::lost`] and [`LockGuard::is_held`] report the loss in time all the same.
+/// The locks are lost if the task is starved, so run blocking work in `spawn_blocking`.
+/// [`LockGuard::lost`] and [`LockGuard::is_held`] report the loss in time even then.
 #[must_use = "a lock is released when its guard is dropped"]
 pub struct LockGuard {
     client: Client,
     leases: Vec<Lease>,
     state: watch::Receiver<GuardState>,
-    /// Asks the keeper to release.
+    /// Signals the keep-alive task to release the locks.
     keeper: Option<oneshot::Sender<Reply>>,
 }
 
 impl fmt::Debug for LockGuard {
-    /// Without lease ids, which are the right to release the locks.
+    /// Omits the lease ids, which are secrets that allow releasing the locks.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let locks: Vec<_> = self.leases.iter().map(|lease| (&lease.lock, lease.token)).collect();
         f.debug_struct("LockGuard").field("locks", &locks).finish_non_exhaustive()
@@ -52,9 +52,9 @@ impl fmt::Debug for LockGuard {
 }
 
 impl Client {
-    /// Keeps locks that this program took with [`Client::acquire`] or [`Client::acquire_many`], as
-    /// [`LockBuilder::acquire`](crate::LockBuilder::acquire) does. Renews them first if little is left of the
-    /// trust in them.
+    /// Wraps leases from [`Client::acquire`] or [`Client::acquire_many`] in a guard that renews
+    /// them, as [`LockBuilder::acquire`](crate::LockBuilder::acquire) does. Renews them first if
+    /// `trust` has less than 90 % of their remaining time left.
     pub async fn keep(
         &self,
         leases: Vec<Lease>,
@@ -63,7 +63,8 @@ impl Client {
     ) -> Result<LockGuard, ClientError> {
         let lease_ids: Arc<[String]> = leases.iter().map(|it| it.lease_id.clone()).collect();
         let ttl = leases.iter().filter_map(|lease| lease.remaining_ms).min();
-        // A long wait takes from the trust, because the clocks of client and leader may differ in rate.
+        // The allowance for clock drift grows with the time spent in the queue, so a long wait
+        // shortens the local deadline.
         let fresh = ttl.map(|ms| Duration::from_millis(ms) * 9 / 10);
         if trust.left() < fresh {
             let renewed = Box::pin(renew_all(self.clone(), Arc::clone(&lease_ids))).await;
@@ -73,7 +74,7 @@ impl Client {
             }
             trust = renewed?.0;
         }
-        let (task, state) = Keeper::new(self.clone(), lease_ids, trust, stop_before);
+        let (task, state) = KeepAlive::new(self.clone(), lease_ids, trust, stop_before);
         let (keeper, end) = oneshot::channel();
         tokio::spawn(task.run(end));
         Ok(LockGuard { client: self.clone(), leases, state, keeper: Some(keeper) })
@@ -81,18 +82,19 @@ impl Client {
 }
 
 impl LockGuard {
-    /// The fencing token, for everything that is written under the lock. With several locks it is the token of
-    /// the first one, and protects all: each later grant, of any lock, has a greater token.
+    /// The fencing token to send with every write under the lock. With multiple locks this is the
+    /// token of the first. It protects all of them, because every later grant of any lock has a
+    /// greater token.
     pub fn token(&self) -> u64 {
         self.leases.first().map(|lease| lease.token).unwrap_or_default()
     }
 
-    /// The leases as they were granted, in the order in which the locks were named.
+    /// The leases as originally granted, in request order.
     pub fn leases(&self) -> &[Lease] {
         &self.leases
     }
 
-    /// How long the lock may be trusted unless it is renewed. It grows with each renewal.
+    /// The local deadline until which the lock may be assumed held. Each renewal extends it.
     pub fn trust(&self) -> Trust {
         self.state.borrow().trust
     }
@@ -103,36 +105,37 @@ impl LockGuard {
         state.loss.is_none() && state.over_at.is_none_or(|over_at| since_boot() < over_at)
     }
 
-    /// The requests of others for these locks, so that the program can give way. It learns them with its renewals.
+    /// Reports other clients that wait for these locks, so that the application can yield. The
+    /// information is updated with each renewal.
     pub fn requests(&self) -> Requests {
         Requests { state: self.state.clone(), returned: None }
     }
 
-    /// Completes when the lock is lost, early enough to stop work before another client can hold it; see
-    /// [`LockBuilder::stop_before`](crate::LockBuilder::stop_before). It completes as well when the lock is
-    /// released, so that no task goes on without it.
+    /// Completes when the lock is lost, early enough to stop work before another client can acquire
+    /// it; see [`LockBuilder::stop_before`](crate::LockBuilder::stop_before). Also completes when
+    /// the lock is released, so that no task continues without it.
     ///
-    /// Two cases leave no time: an operator who takes the lock away without a lock-delay, and a machine that was
-    /// suspended. Only the token protects then.
+    /// There is no advance warning after a force-release without a lock-delay, or when the host was
+    /// suspended. Only the fencing token protects the resource in those cases.
     pub fn lost(&self) -> UntilLost {
         UntilLost { state: self.state.clone(), wait: Mutex::default() }
     }
 
-    /// Follows the renewals, for programs that pass the end of the trust on to others.
+    /// Reports each renewal, for applications that pass the local deadline on to other components.
     pub fn renewals(&self) -> Renewals {
         Renewals(self.state.clone())
     }
 
-    /// Releases the lock and waits until the cluster confirms it. Fails with `lease-gone` if the lock had ended
-    /// before. Dropping this future does not stop the release.
+    /// Releases the lock and waits for confirmation. Fails with `lease-gone` if the lease had
+    /// already ended. Dropping this future does not cancel the release.
     pub async fn release(mut self) -> Result<(), ClientError> {
         let (reply, released) = oneshot::channel();
-        let end = (reply, self.client.begin_return());
+        let end = (reply, self.client.begin_cleanup());
         let is_asked = self.keeper.take().is_some_and(|keeper| keeper.send(end).is_ok());
         if is_asked && let Ok(released) = released.await {
             return released;
         }
-        // The runtime that renewed the lock has ended.
+        // The runtime of the keep-alive task has shut down, so release directly.
         let lease_ids: Vec<_> = self.leases.iter().map(|lease| lease.lease_id.clone()).collect();
         release_all(&self.client, &lease_ids).await
     }
@@ -142,16 +145,16 @@ impl Drop for LockGuard {
     fn drop(&mut self) {
         if let Some(keeper) = self.keeper.take() {
             let (reply, _) = oneshot::channel();
-            // This fails if the runtime of the keeper has ended.
-            let _ = keeper.send((reply, self.client.begin_return()));
+            // This fails if the runtime of the keep-alive task has shut down.
+            let _ = keeper.send((reply, self.client.begin_cleanup()));
         }
     }
 }
 
-/// Completes with the reason when a lock is lost. Clones can be waited for side by side.
+/// A future that completes with the reason when a lock is lost. Clones can be awaited concurrently.
 pub struct UntilLost {
     state: watch::Receiver<GuardState>,
-    /// In a mutex that is never locked, so that tasks may share references.
+    /// The mutex is never locked; it only makes this type `Sync`.
     wait: Mutex<Option<Pin<Box<dyn Future<Output = Loss> + Send>>>>,
 }
 
@@ -186,7 +189,7 @@ impl Future for UntilLost {
                             Ok(()) => continue,
                             Err(_) => "the runtime has ended",
                         },
-                        () = alarm::reached(over_at) => "the runtime that renews it is busy",
+                        () = timer::reached(over_at) => "the runtime that renews it is busy",
                     };
                     return Loss::NotRenewed(why.to_owned());
                 }
@@ -200,7 +203,7 @@ impl Future for UntilLost {
     }
 }
 
-/// The requests of others for a lock, as its renewals report them.
+/// A stream of competing requests for a held lock, as reported by its renewals.
 #[derive(Debug, Clone)]
 pub struct Requests {
     state: watch::Receiver<GuardState>,
@@ -208,7 +211,8 @@ pub struct Requests {
 }
 
 impl Requests {
-    /// Completes when another request waits first, or a newer build; `None` once the lock is lost or released.
+    /// Completes when the first waiter changes or a newer build waits. Returns `None` once the lock
+    /// is lost or released.
     pub async fn next(&mut self) -> Option<Wanted> {
         loop {
             let GuardState { loss, wanted, .. } = self.state.borrow_and_update().clone();
@@ -228,12 +232,13 @@ impl Requests {
     }
 }
 
-/// The renewals of a lock, as they happen.
+/// A stream of the renewals of a lock.
 #[derive(Debug, Clone)]
 pub struct Renewals(watch::Receiver<GuardState>);
 
 impl Renewals {
-    /// The trust after the next renewal; `None` once the lock is lost or released.
+    /// Returns the local deadline after the next renewal, or `None` once the lock is lost or
+    /// released.
     pub async fn next(&mut self) -> Option<Trust> {
         self.0.changed().await.ok()?;
         let state = self.0.borrow_and_update();

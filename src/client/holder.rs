@@ -1,4 +1,4 @@
-//! Holders with a name: their locks outlive the program that took them.
+//! Named holders, whose locks outlive the process that acquired them.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use crate::call::{HttpCall, Repeat, encode, read};
-use crate::client::{Client, IdFrom, PATH, QUERY, parameter, request_id};
+use crate::client::{Client, IdSource, PATH, QUERY, parameter, request_id};
 use crate::error::{AcquireError, ClientError};
 use crate::owner;
+use crate::retry::{HttpCall, RetryPolicy, encode, read};
 use crate::time::{Trust, ms, since_boot};
 use crate::wait::{GRACE_MS, Queued};
 use crate::wire::{
@@ -23,13 +23,14 @@ use crate::wire::{
 
 /// Time after which a wait is sent again. Below feature level 7, a wait ends after an hour, and a
 /// new request of the holder before then keeps the queue position.
-const REPEAT_AFTER: Duration = Duration::from_mins(50);
+const RESEND_AFTER: Duration = Duration::from_mins(50);
 const RELEASE_PATH: &str = "/v1/holders/release";
 
-/// The calls of one holder with a name. Made by [`Client::holder`].
+/// A client that acts as one named holder. Created by [`Client::holder`].
 ///
-/// Nothing is renewed in the background, and nothing is released when this value or one of its futures is dropped: a
-/// lock may belong to an earlier program with the same name.
+/// Nothing is renewed in the background, and nothing is released when this value or one of its
+/// futures is dropped, because a lock may have been acquired by an earlier process with the same
+/// name.
 #[derive(Clone)]
 pub struct HolderClient {
     client: Client,
@@ -47,13 +48,14 @@ impl fmt::Debug for HolderClient {
 pub enum Enqueued {
     /// The holder has the locks.
     Granted(Leases),
-    /// The holder has a place in the queue, which needs no connection.
+    /// The holder is queued, and stays queued without a connection.
     Waiting(wire::Queued),
 }
 
 impl Client {
-    /// The holder with this name. Every program with the same name and the same identity is the same holder, so one
-    /// can take a lock, another one work under it, and a third one release it.
+    /// Returns a client for the named holder `name`. All processes with the same name and identity
+    /// are the same holder, so one can acquire a lock, another can work under it, and a third can
+    /// release it.
     ///
     /// ```no_run
     /// # async fn example(client: oarlock_client::Client) -> Result<(), oarlock_client::ClientError> {
@@ -75,10 +77,10 @@ impl Client {
 
     /// Returns the name of the access token or certificate of this client; `None` without access control.
     pub async fn whoami(&self) -> Result<Option<String>, ClientError> {
-        self.credential().await.map(|answer| answer.name)
+        self.credential().await.map(|reply| reply.name)
     }
 
-    /// Returns the name and the rights of the access token or certificate of this client.
+    /// Returns the name and permissions of this client's access token or certificate.
     pub async fn credential(&self) -> Result<WhoAmI, ClientError> {
         self.get("/v1/whoami").await
     }
@@ -90,8 +92,8 @@ impl HolderClient {
         &self.name
     }
 
-    /// Takes an exclusive lock, or waits for it. A repeat returns the same lease. All locks of the holder end `ttl` after
-    /// the last use of its name.
+    /// Acquires an exclusive lock, waiting up to `wait`. A retry returns the same lease. All locks
+    /// of the holder expire `ttl` after the last use of its name.
     pub async fn acquire(
         &self,
         lock: &str,
@@ -128,8 +130,8 @@ impl HolderClient {
             // The server reads a take-over that waits for exactly one hour as one without a limit.
             let extra_ms = u64::from(left_ms == WAIT_MS_MAX && named.terms.take_over.is_some());
             named.request.wait_ms = Some(left_ms.min(LONG_WAIT_MS_MAX) + extra_ms);
-            let patience = if left_ms > WAIT_MS_MAX { REPEAT_AFTER } else { Duration::MAX };
-            let acquiring = self.client.acquire_all(&named, IdFrom::Program, &mut on_queued);
+            let patience = if left_ms > WAIT_MS_MAX { RESEND_AFTER } else { Duration::MAX };
+            let acquiring = self.client.acquire_all(&named, IdSource::Program, &mut on_queued);
             match timeout(patience, acquiring).await {
                 Ok(Err(failed))
                     if may_requeue && since_boot() < until && has_lost_its_place(&failed) => {}
@@ -142,8 +144,8 @@ impl HolderClient {
         }
     }
 
-    /// Takes the locks if they are free, and otherwise leaves the holder in the queue and returns. The place lasts until
-    /// the grant, a release, or the end of the holder's TTL.
+    /// Acquires the locks if they are free, and otherwise queues the holder and returns. It stays
+    /// queued until the grant, a release, or the expiry of the holder's TTL.
     pub async fn enqueue(
         &self,
         request: WithTerms<AcquireManyRequest>,
@@ -151,14 +153,14 @@ impl HolderClient {
         let mut named = self.named(request);
         named.request.wait_ms = None;
         named.terms.background = Some(true);
-        let call = HttpCall::new(Method::POST, "/v1/locks", encode(&named)?, Repeat::Freely);
-        let (status, body) = self.client.answered(&call).await?;
-        let answer = if status == StatusCode::ACCEPTED {
+        let call = HttpCall::new(Method::POST, "/v1/locks", encode(&named)?, RetryPolicy::Hedged);
+        let (status, body) = self.client.execute(&call).await?;
+        let reply = if status == StatusCode::ACCEPTED {
             read(status, &body).map(Enqueued::Waiting)
         } else {
             read(status, &body).map(Enqueued::Granted)
         };
-        answer.map_err(|error| AcquireError::new(error, &body))
+        reply.map_err(|error| AcquireError::new(error, &body))
     }
 
     /// Renews the holder, and with it all its locks. Fails with `holder-unknown` if it has none.
@@ -177,11 +179,14 @@ impl HolderClient {
         request.ttl_ms = ttl_ms;
         let path = "/v1/holders/renew";
         if ttl_ms == TtlMs::Absent {
-            return self.client.send(Method::POST, path, encode(&request)?, Repeat::Freely).await;
+            return self
+                .client
+                .send(Method::POST, path, encode(&request)?, RetryPolicy::Hedged)
+                .await;
         }
         // A delayed duplicate must not restore an old TTL.
         let identified = RenewHolderRequest { request_id: Some(request_id()), ..request.clone() };
-        self.send_once(path, &identified, &request, Repeat::AfterLoss).await
+        self.send_once(path, &identified, &request, RetryPolicy::Sequential).await
     }
 
     /// Returns the grants to this holder among the latest `limit` grants of a lock, newest first.
@@ -199,18 +204,20 @@ impl HolderClient {
         self.client.get(&format!("/v1/history/{lock}?as={name}&limit={limit}{before}")).await
     }
 
-    /// Returns the leases and places of the holder without renewing it; `None` if it has none.
+    /// Returns the holder's leases and queue positions without renewing it, or `None` if it has
+    /// neither.
     pub async fn inspect(&self) -> Result<Option<NamedHolder>, ClientError> {
         let path = format!("/v1/holders?as={}", utf8_percent_encode(&self.name, QUERY));
         match self.client.get(&path).await {
             Err(ClientError::Refused(problem)) if problem.kind == "holder-unknown" => Ok(None),
-            answer => answer.map(Some),
+            reply => reply.map(Some),
         }
     }
 
-    /// Releases one lock, or without one all locks and freezes of the holder, and leaves their queues. Programs that work
-    /// under them lose them, and such a lock stays closed while they may still be at work. The request is
-    /// retried during a failover. After [`ClientError::Unknown`] the caller may repeat it.
+    /// Releases `lock`, or for `None` all locks and freezes of the holder, and leaves their queues.
+    /// Processes that work under those locks lose them, and such a lock stays unavailable while
+    /// they may still be running. The request is retried during a failover, and the caller may
+    /// retry after [`ClientError::Unknown`].
     pub async fn release(&self, lock: Option<&str>) -> Result<HolderReleased, ClientError> {
         let mut request = ReleaseHolderRequest::new(self.name.clone());
         request.lock = lock.map(str::to_owned);
@@ -232,7 +239,7 @@ impl HolderClient {
         request.abandoned = true;
         request.request_id = Some(request_id());
         let client = self.client.without_upgrade_wait();
-        client.send(Method::POST, RELEASE_PATH, encode(&request)?, Repeat::Freely).await
+        client.send(Method::POST, RELEASE_PATH, encode(&request)?, RetryPolicy::Hedged).await
     }
 
     async fn send_release(
@@ -241,7 +248,7 @@ impl HolderClient {
     ) -> Result<HolderReleased, ClientError> {
         // Without the id, a duplicate could end a lock that the holder has acquired since.
         let identified = ReleaseHolderRequest { request_id: Some(request_id()), ..request.clone() };
-        self.send_once(RELEASE_PATH, &identified, request, Repeat::Never).await
+        self.send_once(RELEASE_PATH, &identified, request, RetryPolicy::Never).await
     }
 
     /// Sends a request with a request id, which makes it safe to retry. If the cluster is below
@@ -251,10 +258,10 @@ impl HolderClient {
         path: &str,
         identified: &B,
         legacy: &B,
-        legacy_policy: Repeat,
+        legacy_policy: RetryPolicy,
     ) -> Result<T, ClientError> {
         let client = self.client.without_upgrade_wait();
-        match client.send(Method::POST, path, encode(identified)?, Repeat::Freely).await {
+        match client.send(Method::POST, path, encode(identified)?, RetryPolicy::Hedged).await {
             Err(error) if error.may_be_unsupported() => {}
             result => return result,
         }
@@ -268,7 +275,8 @@ impl HolderClient {
     }
 }
 
-/// Whether a request left the queue because no node could be reached for too long. A release by name ends it for good.
+/// Whether the request dropped out of the queue because no node was reachable for too long. An
+/// explicit release does not count, because it must cancel the wait permanently.
 fn has_lost_its_place(failed: &AcquireError) -> bool {
     let ClientError::Refused(problem) = &failed.error else { return false };
     ["lease-gone", "lease-unknown"].contains(&problem.kind.as_str())

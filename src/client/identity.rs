@@ -1,4 +1,4 @@
-//! Who a client is: the access token that it sends, or the certificate that it shows.
+//! Client credentials: an access token, TLS settings and a client certificate.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -11,28 +11,29 @@ use rustls::ClientConfig;
 use crate::error::BadIdentity;
 use crate::tls::{self, Certified};
 
-/// Returns the present identity of a program, if it can be had now.
+/// Callback that loads the current identity, or returns `None` if it is unavailable.
 pub(crate) type Source = Arc<dyn Fn() -> Option<Identity> + Send + Sync>;
 
-/// What a client shows of itself; nothing by default. Shows no secret to logs.
+/// The credentials and TLS settings of a client. The default is anonymous and plaintext. The
+/// `Debug` output contains no secrets.
 #[derive(Clone, Default)]
 pub struct Identity {
-    /// The header that goes with every request.
+    /// The `Authorization` header of every request.
     pub(crate) authorization: Option<HeaderValue>,
-    /// How connections are encrypted, if they are.
+    /// `None` for plaintext connections.
     pub(crate) tls: Option<Arc<ClientConfig>>,
-    /// The token may go where others on the way can read it.
+    /// Allows sending the token to remote hosts in plaintext.
     in_clear: bool,
-    /// Where a client gets the next identity.
+    /// Reloads the identity; see [`Identity::renewed_by`].
     pub(crate) source: Option<Source>,
-    /// Counts the identities of a client.
+    /// Generation, incremented whenever a reload changes the identity.
     pub(crate) number: u64,
-    /// Differs if the token, the authority or the certificate does.
-    pub(crate) mark: u64,
+    /// Hash of the token, CA and certificate, to detect changes.
+    pub(crate) fingerprint: u64,
 }
 
-/// A number for some texts. Equal ones have the same in one process.
-fn mark_of(texts: &[&[u8]]) -> u64 {
+/// Hashes byte strings. The result is only stable within one process.
+fn fingerprint_of(texts: &[&[u8]]) -> u64 {
     let mut hasher = DefaultHasher::new();
     texts.hash(&mut hasher);
     hasher.finish()
@@ -49,8 +50,8 @@ impl fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// With an access token, as `oarlock tokens create` printed it. Byte order marks, white space, quotes and
-    /// other lines around it are ignored; an empty text is no token.
+    /// Sets the access token, as printed by `oarlock tokens create`. Byte order marks, white space,
+    /// quotes and surrounding lines are ignored. An empty string means no token.
     pub fn with_token(mut self, token: &str) -> Result<Self, BadIdentity> {
         if token.contains('\0') {
             return Err(BadIdentity(format!("the access token: {}", DecodeError::Utf16)));
@@ -67,12 +68,12 @@ impl Identity {
         let mut header = HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| bad())?;
         header.set_sensitive(true);
         self.authorization = Some(header);
-        self.mark ^= mark_of(&[b"token", token.as_bytes()]);
+        self.fingerprint ^= fingerprint_of(&[b"token", token.as_bytes()]);
         Ok(self)
     }
 
-    /// Over TLS, to nodes with certificates of this authority (PEM) for the hosts of their endpoints;
-    /// and with a certificate of the client, if it has one.
+    /// Enables TLS. Each node must present a certificate from this CA (PEM) that is valid for the
+    /// host of its endpoint. `certified` is the optional client certificate.
     pub fn with_tls(
         mut self,
         authority: &[u8],
@@ -81,28 +82,29 @@ impl Identity {
         self.tls = Some(tls::config(authority, certified)?);
         let (certificate, key) =
             certified.map_or((&b""[..], &b""[..]), |it| (it.certificate, it.key));
-        self.mark ^= mark_of(&[b"tls", authority, certificate, key]);
+        self.fingerprint ^= fingerprint_of(&[b"tls", authority, certificate, key]);
         Ok(self)
     }
 
-    /// Over TLS, to the one node that shows this certificate (PEM), whatever address leads there. For programs on
-    /// the machine of the node, which can read the file `tls_cert`.
+    /// Enables TLS and trusts only the node that presents this certificate (PEM), at any address.
+    /// Intended for applications on the node's host, which can read its `tls_cert` file.
     pub fn with_tls_to(mut self, certificate: &[u8]) -> Result<Self, BadIdentity> {
         self.tls = Some(tls::pinned(certificate)?);
         Ok(self)
     }
 
-    /// Has a client ask for the present identity every five seconds while it sends requests, and when the nodes refuse the
-    /// one that it has. `source` may read files, and returns `None` if it has no identity now. So a program keeps its locks when
-    /// its token or certificate is renewed.
+    /// Reloads the identity from `source` every five seconds while the client sends requests, and
+    /// whenever the nodes reject the current one. The application thus keeps its locks when its
+    /// token or certificate is rotated. `source` may block to read files, and returns `None` if no
+    /// identity is available.
     #[must_use]
     pub fn renewed_by(mut self, source: impl Fn() -> Option<Self> + Send + Sync + 'static) -> Self {
         self.source = Some(Arc::new(source));
         self
     }
 
-    /// Sends the token to other machines even without encryption. Anyone who can read the traffic
-    /// can then use the token, so do this only on a network that is private or encrypts by itself.
+    /// Allows sending the token to remote hosts without TLS. Anyone who can read the traffic can
+    /// then use the token, so use this only on a private or encrypted network.
     #[must_use]
     pub fn insecure(mut self) -> Self {
         self.in_clear = true;
@@ -115,12 +117,12 @@ impl Identity {
         self.authorization.is_some() || self.tls.as_ref().is_some_and(is_certified)
     }
 
-    /// Whether there is a token that a connection in clear, to another machine, would give away.
+    /// Whether connecting to a remote host would expose the token without the user's consent.
     pub(crate) fn would_leak(&self) -> bool {
         self.authorization.is_some() && self.tls.is_none() && !self.in_clear
     }
 
-    /// The value of the header that carries its token, if it has one. A secret.
+    /// The value of the `Authorization` header, if there is a token. This is a secret.
     pub fn bearer(&self) -> Option<&str> {
         self.authorization.as_ref().and_then(|header| header.to_str().ok())
     }

@@ -1,4 +1,9 @@
-//! The task that renews locks, notices their loss in time, and releases them at the end.
+//! The keep-alive task, which renews a guard's leases, detects their loss and releases them.
+//!
+//! The application needs time to stop its work before another client can acquire the lock. The task
+//! therefore reports a loss some time (the notice) before the local deadline, and starts each
+//! renewal halfway to that point. After a loss it does not release until the guard is released or
+//! dropped, because the work may still be running.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,32 +13,33 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until as sleep_until_instant};
 
+use crate::cleanup::CleanupGuard;
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::returns::Return;
 use crate::time::{Trust, ms, since_boot, sleep_until};
 use crate::wire::{Problem, Wanted};
 
-/// How often a lock without expiry is asked about, to notice that an operator took it away.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// Shortest time between two renewals, or two tries of one.
+/// Renewal interval for a lock without a TTL, which serves only to detect a force-release.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum time between two renewals or renewal attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
-/// Shortest time between two renewals of a lock that keeps step with others.
+/// Minimum renewal interval for which renewals are aligned; see [`align_renewal`].
 const STEP_MIN: Duration = Duration::from_millis(200);
-/// Tries of one renewal that may wait for an answer at the same time.
-const TRIES_MAX: usize = 4;
+/// Maximum concurrent attempts of one renewal.
+const ATTEMPTS_MAX: usize = 4;
 
-/// Why a lock is no longer held.
+/// The reason why a lock is no longer held.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Loss {
-    /// The cluster ended the lease; `how` of the problem says how, such as `forced` or `expired`.
+    /// The cluster ended the lease. The problem's `how` field gives the cause, such as `forced` or
+    /// `expired`.
     Ended(Box<Problem>),
-    /// No node confirmed a renewal in time. The text says what they answered.
+    /// No node confirmed a renewal in time. Contains the last error.
     NotRenewed(String),
-    /// The longest hold that the program asked for ends, and no renewal changes that.
+    /// The requested maximum hold time is about to elapse, and renewals cannot extend it.
     MaxHoldOver,
-    /// This program released the lock, or dropped its guard.
+    /// The application released the lock or dropped its guard.
     Released,
 }
 
@@ -50,24 +56,26 @@ impl fmt::Display for Loss {
 
 impl std::error::Error for Loss {}
 
-/// Where a keeper sends the result of the release. Until then the locks count as being given back.
-pub(crate) type Reply = (oneshot::Sender<Result<(), ClientError>>, Return);
+/// The channel for the result of the release, and a guard that marks the release as in progress.
+pub(crate) type Reply = (oneshot::Sender<Result<(), ClientError>>, CleanupGuard);
 
-/// Longest time that the keeper has to report a loss itself. It knows the reason.
+/// Maximum head start of the keep-alive task over the fallback timer. The task's report is
+/// preferred because it has the precise reason.
 const REPORT_MAX: Duration = Duration::from_millis(100);
 
-/// What is known of the locks.
+/// State that the keep-alive task publishes to the guard.
 #[derive(Debug, Clone)]
 pub(crate) struct GuardState {
     pub(crate) trust: Trust,
-    /// When the locks are lost without a report of the keeper, whose runtime may be busy.
+    /// Time at which the locks are treated as lost even without a report from the task, whose
+    /// runtime may be busy.
     pub(crate) over_at: Option<Duration>,
     pub(crate) loss: Option<Loss>,
-    /// Who waits for one of the locks.
+    /// A competing request for one of the locks.
     pub(crate) wanted: Option<Wanted>,
 }
 
-/// How long locks may be trusted after a renewal, and who waits for one of them.
+/// Result of a renewal: the new local deadline, and a competing request if there is one.
 pub(crate) type AfterRenewal = (Trust, Option<Wanted>);
 
 impl GuardState {
@@ -79,7 +87,7 @@ impl GuardState {
     }
 }
 
-pub(crate) struct Keeper {
+pub(crate) struct KeepAlive {
     client: Client,
     lease_ids: Arc<[String]>,
     stop_before: Option<Duration>,
@@ -87,24 +95,24 @@ pub(crate) struct Keeper {
     state: watch::Sender<GuardState>,
 }
 
-/// Moments of one renewal, on the clock since boot.
+/// Schedule of one renewal, in time since boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct RenewalPlan {
     begin_at: Duration,
-    /// When the lock counts as lost without a renewal.
+    /// The lock is reported as lost at this time unless the renewal has succeeded.
     lost_at: Option<Duration>,
-    /// How long that is before the end of the trust.
+    /// Time between `lost_at` and the local deadline.
     notice: Duration,
 }
 
 impl RenewalPlan {
-    /// With the defaults the renewal begins after a third of the TTL, and has another third to succeed.
+    /// By default the renewal starts after a third of the TTL, and has another third to succeed.
     ///
-    /// The notice is at least that of the plan before. No renewal moves the end of a longest hold, and a part of what is
-    /// left would shrink to nothing.
+    /// The notice is at least `before`, that of the previous plan. Renewals do not extend a maximum
+    /// hold time, so a notice computed as a fraction of the remaining time would shrink to zero.
     fn new(now: Duration, trust: Trust, stop_before: Option<Duration>, before: Duration) -> Self {
         let Some(until) = trust.until() else {
-            return Self { begin_at: now + LOOK_EVERY, lost_at: None, notice: before };
+            return Self { begin_at: now + POLL_INTERVAL, lost_at: None, notice: before };
         };
         let left = until.saturating_sub(now);
         let notice = stop_before.unwrap_or(left / 3).min(left / 2).max(before);
@@ -114,17 +122,20 @@ impl RenewalPlan {
     }
 }
 
-/// Whether a renewal moved the end of the trust by much less than the time since the one before.
+/// Whether a renewal extended the deadline by less than half the elapsed time, which indicates that
+/// the maximum hold time caps it.
 fn is_capped(before: Trust, after: Trust, since_before: Duration) -> bool {
     let moved = before.until().zip(after.until()).map(|(one, other)| other.saturating_sub(one));
     moved.is_some_and(|moved| moved < since_before / 2)
 }
 
-/// The last moment until `begin_at` at which a program renews all its locks with that TTL. Their renewals then share
-/// packets, log entries and syncs. `phase` differs from program to program.
-fn in_step(now: Duration, begin_at: Duration, phase: Duration) -> Duration {
+/// Rounds `begin_at` down to a grid that all of the client's locks with this TTL share. Aligned
+/// renewals are batched into the same packets, log entries and fsyncs. `phase` is random per
+/// client, so that different clients do not align.
+fn align_renewal(now: Duration, begin_at: Duration, phase: Duration) -> Duration {
     let span_ms = ms(begin_at.saturating_sub(now));
-    // The spans of equal locks differ by some milliseconds, so only their first five bits count.
+    // The intervals of equal locks differ by a few milliseconds, so keep only the five most
+    // significant bits.
     let rest = u64::MAX.checked_shr(span_ms.leading_zeros() + 5).unwrap_or_default();
     let step_ms = span_ms & !rest;
     match ms(begin_at.saturating_add(phase)).checked_rem(step_ms) {
@@ -135,8 +146,8 @@ fn in_step(now: Duration, begin_at: Duration, phase: Duration) -> Duration {
     }
 }
 
-impl Keeper {
-    /// Returns a keeper of locks that are held, and the receiver of its state.
+impl KeepAlive {
+    /// Creates the task for held locks, and a receiver for its state.
     pub(crate) fn new(
         client: Client,
         lease_ids: Arc<[String]>,
@@ -148,7 +159,7 @@ impl Keeper {
         (Self { client, lease_ids, stop_before, plan, state }, receiver)
     }
 
-    /// Renews until the guard ends, and then releases.
+    /// Renews until the guard is released or dropped, and then releases the locks.
     pub(crate) async fn run(self, mut end: oneshot::Receiver<Reply>) {
         let reply = tokio::select! {
             biased;
@@ -158,7 +169,7 @@ impl Keeper {
             }
             loss = self.renew_until_lost() => {
                 self.lose(loss);
-                // The lease may live on for the time that work has to stop.
+                // Do not release yet: the lease may still protect work that is stopping.
                 end.await
             }
         };
@@ -176,17 +187,17 @@ impl Keeper {
         let mut plan = self.plan;
         let mut trust = self.state.borrow().trust;
         let mut moved_at = since_boot();
-        // Renewals succeed and move the end of the trust no more.
+        // Set when renewals succeed but no longer extend the deadline.
         let mut is_last = false;
         loop {
-            sleep_until(in_step(since_boot(), plan.begin_at, self.client.nodes.phase)).await;
+            sleep_until(align_renewal(since_boot(), plan.begin_at, self.client.nodes.phase)).await;
             let began = since_boot();
             let (renewed, wanted) = match self.renewed(plan, is_last).await {
                 Ok(renewed) => renewed,
                 Err(loss) => return loss,
             };
             let now = since_boot();
-            // A slow answer says nothing about the end.
+            // Discount the latency, so that a slow response is not mistaken for a capped deadline.
             let slow = 2 * now.saturating_sub(began);
             let since = began.saturating_sub(moved_at).saturating_sub(slow);
             is_last = is_capped(trust, renewed, since);
@@ -199,10 +210,10 @@ impl Keeper {
         }
     }
 
-    /// Renews once. A try that stays without an answer does not hold up the next one.
+    /// Performs one renewal. Attempts overlap, so an unresponsive one does not delay the next.
     async fn renewed(&self, plan: RenewalPlan, is_last: bool) -> Result<AfterRenewal, Loss> {
         let time = plan.lost_at.map(|lost_at| lost_at.saturating_sub(plan.begin_at));
-        let stagger = (time.unwrap_or(LOOK_EVERY) / 4).max(PAUSE_MIN);
+        let hedge_delay = (time.unwrap_or(POLL_INTERVAL) / 4).max(PAUSE_MIN);
         let mut tries = JoinSet::new();
         let mut next = Instant::now();
         let mut why = "no node answered".to_owned();
@@ -213,7 +224,7 @@ impl Keeper {
                 () = sleep_until(plan.lost_at.unwrap_or(Duration::MAX)) => {
                     return Err(if is_last { Loss::MaxHoldOver } else { Loss::NotRenewed(why) });
                 }
-                Some(answer) = tries.join_next() => match answer {
+                Some(result) = tries.join_next() => match result {
                     Ok(Ok(renewed)) => return Ok(renewed),
                     Ok(Err(ClientError::Refused(problem))) if is_end(&problem.kind) => {
                         return Err(Loss::Ended(problem));
@@ -223,26 +234,28 @@ impl Keeper {
                     }
                     Ok(Err(error)) => {
                         why = error.to_string();
-                        next = next.min(Instant::now() + (stagger / 4).max(PAUSE_MIN));
+                        next = next.min(Instant::now() + (hedge_delay / 4).max(PAUSE_MIN));
                     }
                     Err(error) => why = error.to_string(),
                 },
-                () = sleep_until_instant(next), if tries.len() < TRIES_MAX => {
+                () = sleep_until_instant(next), if tries.len() < ATTEMPTS_MAX => {
                     tries.spawn(renew_all(self.client.clone(), Arc::clone(&self.lease_ids)));
-                    next = Instant::now() + stagger;
+                    next = Instant::now() + hedge_delay;
                 }
             }
         }
     }
 }
 
-/// Whether a refused renewal means that the lease is over. Other refusals, such as a token that an administrator
-/// is about to replace, may pass; that of the client's certificate does not, and is handled apart.
+/// Whether a rejected renewal means that the lease has ended. Other rejections may be transient,
+/// such as that of a token that is about to be replaced. A rejected client certificate is handled
+/// separately.
 fn is_end(kind: &str) -> bool {
     ["lease-gone", "lease-unknown", "session-gone", "session-unknown"].contains(&kind)
 }
 
-/// Renews leases side by side, and says how long all of them may be trusted, and who waits for one.
+/// Renews leases concurrently. Returns their earliest local deadline, and a competing request if
+/// there is one.
 pub(crate) async fn renew_all(
     client: Client,
     lease_ids: Arc<[String]>,
@@ -259,11 +272,11 @@ pub(crate) async fn renew_all(
     }
     let mut all: Option<Trust> = None;
     let mut wanted = None;
-    while let Some(answer) = renewals.join_next().await {
+    while let Some(result) = renewals.join_next().await {
         let (renewed, trust) =
-            answer.map_err(|error| ClientError::Unknown(error.to_string()))??;
+            result.map_err(|error| ClientError::Unknown(error.to_string()))??;
         all = Some(all.map_or(trust, |all| all.or_sooner(trust)));
-        // The answers come in any order.
+        // Responses arrive in any order, so choose by rank to keep the result stable.
         let rank = |it: &Wanted| (it.waiting_build, it.wanted_by.owner.clone());
         wanted = wanted.into_iter().chain(renewed.wanted).max_by_key(rank);
     }
@@ -271,7 +284,7 @@ pub(crate) async fn renew_all(
         .ok_or_else(|| ClientError::Protocol("there is no lease to renew".to_owned()))
 }
 
-/// Releases all leases side by side, and returns the first failure.
+/// Releases all leases concurrently, and returns the first error.
 pub(crate) async fn release_all(client: &Client, lease_ids: &[String]) -> Result<(), ClientError> {
     let mut tasks = JoinSet::new();
     for lease_id in lease_ids {
@@ -308,28 +321,28 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_begins_at_a_third_and_gives_up_at_two_thirds_of_the_ttl() {
-        // The trust in 30 s is 29.65 s.
+    fn renewal_starts_at_one_third_and_fails_at_two_thirds_of_ttl() {
+        // A TTL of 30 s gives a local deadline of 29.65 s.
         let RenewalPlan { begin_at, lost_at, .. } = plan(Some(30_000), None);
         assert!((ms(9_800)..ms(10_000)).contains(&begin_at), "{begin_at:?}");
         assert!(lost_at.is_some_and(|it| (ms(19_700)..ms(20_000)).contains(&it)), "{lost_at:?}");
     }
 
     #[test]
-    fn more_time_to_stop_makes_renewals_more_frequent_and_is_at_most_half() {
+    fn stop_before_advances_renewal_and_is_capped_at_half() {
         let RenewalPlan { begin_at, lost_at, .. } = plan(Some(30_000), Some(ms(14_000)));
         assert_eq!((begin_at, lost_at), (ms(7_825), Some(ms(15_650))));
         assert_eq!(plan(Some(30_000), Some(ms(60_000))).lost_at, Some(ms(14_825)));
     }
 
     #[test]
-    fn locks_with_one_ttl_are_renewed_at_the_same_moments() {
+    fn renewals_with_equal_ttl_are_aligned() {
         let phase = ms(123_456_789);
         let mut moments = std::collections::BTreeSet::new();
         for taken_at in (0..10_000).step_by(7) {
             let (mut now, span) = (ms(1_000_000 + taken_at), ms(9_870 + taken_at % 20));
             for nth in 0..5 {
-                let renewed_at = in_step(now, now + span, phase);
+                let renewed_at = align_renewal(now, now + span, phase);
                 assert!(renewed_at <= now + span, "none is later than alone");
                 assert!(nth == 0 || renewed_at > now + span * 9 / 10, "and few are much earlier");
                 now = renewed_at;
@@ -337,11 +350,11 @@ mod tests {
             moments.insert(now);
         }
         assert!(moments.len() <= 2, "{moments:?}");
-        assert_eq!(in_step(ms(5), ms(105), phase), ms(105), "short ones go alone");
+        assert_eq!(align_renewal(ms(5), ms(105), phase), ms(105), "short ones go alone");
     }
 
     #[test]
-    fn a_renewal_that_moves_no_end_is_told_from_a_slow_one() {
+    fn capped_renewal_is_distinguished_from_slow_renewal() {
         let until = |at| Trust::new(ms(at), 0, Some(30_000));
         assert!(is_capped(until(0), until(0), ms(100)) && is_capped(until(0), until(40), ms(100)));
         assert!(!is_capped(until(0), until(9_000), ms(10_000)));
@@ -349,13 +362,13 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_without_expiry_is_looked_at_and_never_lost_by_time() {
-        let wanted = RenewalPlan { begin_at: LOOK_EVERY, lost_at: None, notice: ms(0) };
+    fn lock_without_ttl_is_polled_and_never_times_out() {
+        let wanted = RenewalPlan { begin_at: POLL_INTERVAL, lost_at: None, notice: ms(0) };
         assert_eq!(plan(None, None), wanted);
     }
 
     #[test]
-    fn the_notice_does_not_shrink_before_the_end_of_a_longest_hold() {
+    fn loss_notice_does_not_shrink_near_max_hold() {
         let trust = trust(Some(35_000));
         let first = RenewalPlan::new(ms(5_000), trust, None, ms(0));
         let last = RenewalPlan::new(ms(20_000), trust, None, first.notice);

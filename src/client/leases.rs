@@ -1,4 +1,4 @@
-//! Calls about locks, leases, sessions and the cluster.
+//! Requests for locks, leases, sessions and cluster status.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -8,11 +8,11 @@ use hyper::Method;
 use percent_encoding::utf8_percent_encode;
 use serde::Deserialize;
 
-use crate::call::{HttpCall, Repeat, encode, read};
-use crate::client::{Client, IdFrom, PATH, QUERY, parameter, request_id};
-use crate::error::{AcquireError, ClientError, refusal};
-use crate::returns::Pending;
-use crate::take::{Way, of_several};
+use crate::acquire::{Route, to_multi_lock};
+use crate::cleanup::Pending;
+use crate::client::{Client, IdSource, PATH, QUERY, parameter, request_id};
+use crate::error::{AcquireError, ClientError, response_error};
+use crate::retry::{HttpCall, RetryPolicy, encode, read};
 use crate::time::{Trust, since_boot};
 use crate::wait::{GRACE_MS, Queued};
 use crate::wire::{
@@ -21,9 +21,9 @@ use crate::wire::{
     SessionClosed, SessionRequest, Stoppages, Wanted, WithTerms,
 };
 
-/// The answer to a renewal.
+/// The response to a renewal.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Renewed {
+pub(crate) struct RenewResponse {
     #[serde(flatten)]
     pub(crate) lease: Lease,
     #[serde(flatten)]
@@ -31,15 +31,18 @@ pub(crate) struct Renewed {
 }
 
 impl Client {
-    /// Takes a lock, or waits for it as long as the request says. Gives the request a request id if
-    /// it has none, so that a lost answer costs no second lock. Also returns how long the grant may
-    /// be trusted. A request that brings its own id may repeat an earlier one, so the time that it
-    /// waited does not count: renew the lease before you rely on it.
+    /// Acquires a lock, waiting for up to the request's `wait_ms`. Returns the lease and its local
+    /// deadline.
     ///
-    /// Ask with the whole wait at once: a free lock costs no more with it, and a held one then takes one request.
+    /// A request id is generated if there is none, so that retries cannot acquire twice. A request
+    /// with a caller-supplied id may be a retry, so its time in the queue does not count towards
+    /// the deadline: renew the lease before you rely on it.
     ///
-    /// If the request brings no id, dropping this future leaves the queue, and gives back what was granted meanwhile, in a
-    /// task of its own. The same happens after [`ClientError::Unknown`].
+    /// Specify the full wait in the first request. It costs nothing extra for a free lock, and
+    /// saves a request for a held one.
+    ///
+    /// With a generated id, dropping this future leaves the queue and releases any grant in a
+    /// background task. The same happens after [`ClientError::Unknown`].
     pub async fn acquire(
         &self,
         name: &str,
@@ -48,24 +51,25 @@ impl Client {
         self.acquire_observed(name, request, |_| {}).await
     }
 
-    /// Does what [`Client::acquire`] does, and calls `on_queued` with each new place while the request
-    /// waits; a wait of less than 200 ms may bring none. A request without a `grace_ms` keeps its place for 20 s, so that it
-    /// survives a node that hangs.
+    /// Like [`Client::acquire`], but calls `on_queued` with each new queue position. A wait of less
+    /// than 200 ms may report none. `grace_ms` defaults to 20 s, so that the queue position
+    /// survives a hung node.
     pub async fn acquire_observed(
         &self,
         name: &str,
         mut request: AcquireRequest,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Lease, Trust), ClientError> {
-        let id_from = IdFrom::of(&mut request.request_id);
+        let id_source = IdSource::of(&mut request.request_id);
         request.grace_ms.get_or_insert(GRACE_MS);
-        let mut pending = Pending::new(self, id_from, Way::Shortest, || of_several(name, &request));
+        let mut pending =
+            Pending::new(self, id_source, Route::Shortest, || to_multi_lock(name, &request));
         let on_queued = |queued: Queued| {
             pending.note(&queued);
             on_queued(queued);
         };
-        let answer = self.acquire_one(name, &request, id_from, on_queued).await;
-        let granted = answer.inspect_err(|failed| pending.failed(failed))?;
+        let reply = self.acquire_one(name, &request, id_source, on_queued).await;
+        let granted = reply.inspect_err(|failed| pending.failed(failed))?;
         pending.end();
         Ok(granted)
     }
@@ -75,49 +79,51 @@ impl Client {
         &self,
         name: &str,
         request: &AcquireRequest,
-        id_from: IdFrom,
+        id_source: IdSource,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Lease, Trust), AcquireError> {
         let sent_at = since_boot();
         let wait = Duration::from_millis(request.wait_ms.unwrap_or(0));
         let path = lock_path(name);
         let body = encode(request)?;
-        let (status, body) = self.acquired(&path, body, wait, &mut on_queued, id_from).await?;
+        let (status, body) =
+            self.send_acquire(&path, body, wait, &mut on_queued, id_source).await?;
         let lease: Lease = read(status, &body).map_err(|error| AcquireError::new(error, &body))?;
-        self.heed_ttl(lease.ttl_ms);
+        self.observe_ttl(lease.ttl_ms);
         if !wait.is_zero() {
             self.nodes.last_wait_ms.store(lease.waited_ms, Relaxed);
         }
-        let trust = id_from.trust(sent_at, &lease);
+        let trust = id_source.trust(sent_at, &lease);
         Ok((lease, trust))
     }
 
-    /// Returns whether a request would get its lock now, and what keeps it out. It takes nothing.
+    /// Reports whether a request would be granted now, and what blocks it, without acquiring
+    /// anything.
     pub async fn dry_run(
         &self,
         name: &str,
         request: WithTerms<AcquireRequest>,
     ) -> Result<DryRun, ClientError> {
         let path = format!("{}?dry_run=true", lock_path(name));
-        self.send(Method::POST, &path, encode(&request)?, Repeat::Freely).await
+        self.send(Method::POST, &path, encode(&request)?, RetryPolicy::Hedged).await
     }
 
-    /// Renews a lease; also says how long it may be believed from now on.
+    /// Renews a lease, and returns it with its new local deadline.
     pub async fn renew(&self, lease_id: &str) -> Result<(Lease, Trust), ClientError> {
         let (renewed, trust) = self.renew_wanted(lease_id).await?;
         Ok((renewed.lease, trust))
     }
 
-    /// Renews a lease, and also returns who waits for the lock.
+    /// Renews a lease. The response also reports a competing request.
     pub(crate) async fn renew_wanted(
         &self,
         lease_id: &str,
-    ) -> Result<(Renewed, Trust), ClientError> {
+    ) -> Result<(RenewResponse, Trust), ClientError> {
         let sent_at = since_boot();
         let path = format!("/v1/leases/{}/renew", utf8_percent_encode(lease_id, QUERY));
-        let renewed: Renewed = self.keep_alive(&path).await?;
-        self.heed_ttl(renewed.lease.ttl_ms);
-        let trust = Trust::of_repeat(sent_at, &renewed.lease);
+        let renewed: RenewResponse = self.keep_alive(&path).await?;
+        self.observe_ttl(renewed.lease.ttl_ms);
+        let trust = Trust::of_retry(sent_at, &renewed.lease);
         Ok((renewed, trust))
     }
 
@@ -128,21 +134,21 @@ impl Client {
         request: EditLeaseRequest,
     ) -> Result<Lease, ClientError> {
         let path = format!("/v1/leases/{}", utf8_percent_encode(lease_id, QUERY));
-        self.send(Method::PATCH, &path, encode(&request)?, Repeat::AfterLoss).await
+        self.send(Method::PATCH, &path, encode(&request)?, RetryPolicy::Sequential).await
     }
 
-    /// Gives a lease back, or leaves the queue.
+    /// Releases a lease, or leaves the queue if it is still waiting.
     pub async fn release(&self, lease_id: &str) -> Result<Released, ClientError> {
         let path = format!("/v1/leases/{}", utf8_percent_encode(lease_id, QUERY));
-        self.send(Method::DELETE, &path, Bytes::new(), Repeat::Freely).await
+        self.send(Method::DELETE, &path, Bytes::new(), RetryPolicy::Hedged).await
     }
 
-    /// Shows one lock.
+    /// Returns the state of one lock. With `stale`, reads the node's local state.
     pub async fn inspect(&self, name: &str, stale: bool) -> Result<Lock, ClientError> {
         self.inspect_all(name, stale).await.map(|inspected| inspected.lock)
     }
 
-    /// Shows one lock with its freezes and its newest build.
+    /// Returns the state of one lock, with its freezes and its latest build number.
     pub async fn inspect_all(&self, name: &str, stale: bool) -> Result<InspectedLock, ClientError> {
         let path = format!("{}{}", lock_path(name), if stale { "?consistency=stale" } else { "" });
         self.get(&path).await
@@ -155,10 +161,11 @@ impl Client {
         limit: u32,
         cursor: Option<&str>,
     ) -> Result<Locks, ClientError> {
-        whole(self.list_visible(prefix, limit, cursor).await?)
+        require_complete(self.list_visible(prefix, limit, cursor).await?)
     }
 
-    /// Does what [`Client::list`] does, also if the caller may see only a part of the locks, and says which part.
+    /// Like [`Client::list`], but also succeeds if the caller may see only some of the locks. The
+    /// response lists the visible prefixes.
     pub async fn list_visible(
         &self,
         prefix: &str,
@@ -168,17 +175,17 @@ impl Client {
         self.get(&listing(prefix, &format!("limit={limit}"), cursor)).await
     }
 
-    /// One page of the locks whose names start with a prefix, as the node itself knows them.
+    /// Like [`Client::list`], but reads the node's local state, which may be stale.
     pub async fn list_stale(
         &self,
         prefix: &str,
         cursor: Option<&str>,
     ) -> Result<Locks, ClientError> {
-        whole(self.get(&listing(prefix, "consistency=stale", cursor)).await?)
+        require_complete(self.get(&listing(prefix, "consistency=stale", cursor)).await?)
     }
 
-    /// Counts the locks whose names start with a prefix, and lists `limit` of them after the first `skip`: those with the longest
-    /// waits first. The called node answers from its own state.
+    /// Counts the locks under a prefix, and lists `limit` of them after the first `skip`, longest
+    /// wait first. Reads the local state of the responding node.
     pub async fn overview(
         &self,
         prefix: &str,
@@ -189,8 +196,8 @@ impl Client {
         self.get(&format!("/v1/overview?prefix={prefix}&skip={skip}&limit={limit}")).await
     }
 
-    /// Takes a lock from the grant with this token, or from all holders. It then stays closed for
-    /// the lock-delay, or for what remained of the lease.
+    /// Force-releases the grant with this token, or all grants for `None`. The lock then stays
+    /// unavailable for the lock-delay, or for the remaining time of the lease.
     pub async fn force_release(
         &self,
         name: &str,
@@ -202,8 +209,8 @@ impl Client {
         let reason = utf8_percent_encode(reason, QUERY);
         let delay = parameter("lock_delay_ms", lock_delay_ms);
         let path = format!("{}?{target}&reason={reason}{delay}", lock_path(name));
-        // Taking from all holders again could take from one who was granted the lock meanwhile.
-        let repeat = if token.is_some() { Repeat::AfterLoss } else { Repeat::Never };
+        // Without a token, a retry could revoke a grant that was made in the meantime.
+        let repeat = if token.is_some() { RetryPolicy::Sequential } else { RetryPolicy::Never };
         self.send(Method::DELETE, &path, Bytes::new(), repeat).await
     }
 
@@ -212,8 +219,8 @@ impl Client {
         request.request_id.get_or_insert_with(request_id);
         let body = encode(&request)?;
         let session: Session =
-            self.send(Method::POST, "/v1/sessions", body, Repeat::Freely).await?;
-        self.heed_ttl(Some(session.ttl_ms));
+            self.send(Method::POST, "/v1/sessions", body, RetryPolicy::Hedged).await?;
+        self.observe_ttl(Some(session.ttl_ms));
         Ok(session)
     }
 
@@ -221,23 +228,24 @@ impl Client {
     pub async fn renew_session(&self, session_id: &str) -> Result<Session, ClientError> {
         let path = format!("/v1/sessions/{}/renew", utf8_percent_encode(session_id, QUERY));
         let session: Session = self.keep_alive(&path).await?;
-        self.heed_ttl(Some(session.ttl_ms));
+        self.observe_ttl(Some(session.ttl_ms));
         Ok(session)
     }
 
     /// Closes a session, and with it all its leases.
     pub async fn close_session(&self, session_id: &str) -> Result<SessionClosed, ClientError> {
         let path = format!("/v1/sessions/{}", utf8_percent_encode(session_id, QUERY));
-        // The answer to a second request counts no leases.
-        self.send(Method::DELETE, &path, Bytes::new(), Repeat::AfterLoss).await
+        // Not hedged, because the response to a duplicate would report zero leases.
+        self.send(Method::DELETE, &path, Bytes::new(), RetryPolicy::Sequential).await
     }
 
-    /// What a node knows of its cluster.
+    /// Returns the cluster status as seen by the responding node.
     pub async fn cluster(&self) -> Result<Cluster, ClientError> {
         self.get("/v1/cluster").await
     }
 
-    /// The behaviour level of the cluster, and which members hold it there, as a node knows it.
+    /// Returns the cluster's feature level and the members that pin it, as seen by the responding
+    /// node.
     pub async fn level(&self) -> Result<Level, ClientError> {
         self.get("/v1/cluster/level").await
     }
@@ -253,31 +261,32 @@ impl Client {
         self.get("/v1/cluster").await.map(|it: Reachability| it.silent)
     }
 
-    /// Asks the leader why it grants no locks, if it does not.
+    /// Returns the leader's active alarms ("stoppages"): conditions that block all grants.
     pub async fn stoppages(&self) -> Result<Stoppages, ClientError> {
         self.get("/v1/cluster/stoppages").await
     }
 
-    /// Hands leadership to that node, or to the voter that is closest behind.
+    /// Transfers leadership to the given node, or to the most up-to-date voter.
     pub async fn transfer_leader(&self, node_id: Option<u64>) -> Result<Leader, ClientError> {
         let body = encode(&LeaderRequest { node_id })?;
-        let repeat = if node_id.is_some() { Repeat::AfterLoss } else { Repeat::Never };
+        let repeat = if node_id.is_some() { RetryPolicy::Sequential } else { RetryPolicy::Never };
         self.send(Method::POST, "/v1/cluster/leader", body, repeat).await
     }
 
-    /// The metrics of the node that answers, in the form of Prometheus.
+    /// Returns the metrics of the responding node in the Prometheus text format.
     pub async fn metrics(&self) -> Result<String, ClientError> {
-        let call = HttpCall::new(Method::GET, "/metrics", Bytes::new(), Repeat::Freely);
-        let (status, page) = self.answered(&call).await?;
+        let call = HttpCall::new(Method::GET, "/metrics", Bytes::new(), RetryPolicy::Hedged);
+        let (status, page) = self.execute(&call).await?;
         if !status.is_success() {
-            return Err(refusal(status, &page));
+            return Err(response_error(status, &page));
         }
         Ok(String::from_utf8_lossy(&page).into_owned())
     }
 }
 
-/// Refuses a part of the locks: a caller that checks for holders must not mistake it for all.
-fn whole(listed: ListedLocks) -> Result<Locks, ClientError> {
+/// Rejects a partial listing, which a caller that checks for holders could mistake for a complete
+/// one.
+fn require_complete(listed: ListedLocks) -> Result<Locks, ClientError> {
     if listed.only.is_empty() {
         return Ok(listed.page);
     }
@@ -310,16 +319,17 @@ mod tests {
 
     const GRANT: &str = r#"{"lease_id":"0123456789abcdef0123456789abcdef","lock":"a","mode":"exclusive","owner":"me","token":7,"ttl_ms":1000,"remaining_ms":990,"waited_ms":0,"metadata":{}}"#;
 
-    /// Hosts that a client takes for other machines, although they lead to this one: a guard that fails sends
-    /// the token no further.
+    /// Hosts that the client treats as remote but that route to this host, so that the token stays
+    /// local even if the check fails.
     const NOT_LOOPBACK: [&str; 3] = ["0.0.0.0", "[::]", "[::ffff:0.0.0.0]"];
 
-    /// Answers each request with the next of these; an empty one cuts the connection.
+    /// Starts a fake node that sends these responses in order. Status 0 closes the connection
+    /// instead.
     async fn node(answers: Vec<(u16, String)>) -> (String, tokio::task::JoinHandle<Vec<String>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
         let task = tokio::spawn(async move {
-            let mut heard = Vec::new();
+            let mut received = Vec::new();
             for (status, body) in answers {
                 let (mut stream, _) = listener.accept().await.expect("a client");
                 let mut bytes = vec![0; 4096];
@@ -329,16 +339,16 @@ mod tests {
                     let count = stream.read(&mut bytes).await.expect("its body");
                     text.push_str(&String::from_utf8_lossy(&bytes[..count]));
                 }
-                heard.push(text);
+                received.push(text);
                 if status > 0 {
-                    let answer = format!(
+                    let reply = format!(
                         "HTTP/1.1 {status} x\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
                         body.len()
                     );
-                    stream.write_all((answer + &body).as_bytes()).await.expect("written");
+                    stream.write_all((reply + &body).as_bytes()).await.expect("written");
                 }
             }
-            heard
+            received
         });
         (address, task)
     }
@@ -348,7 +358,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_part_of_the_locks_is_not_taken_for_all() {
+    async fn partial_listing_is_rejected() {
         let part = r#"{"locks":[],"cursor":null,"staleness_ms":null,"only":["dev/"]}"#.to_owned();
         let answers = vec![(200, part.clone()), (200, part.clone()), (200, part)];
         let (address, _heard) = node(answers).await;
@@ -370,16 +380,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lost_answer_is_asked_for_again_under_the_same_request_id() {
+    async fn lost_response_is_retried_with_same_request_id() {
         let (address, node) = node(vec![(0, String::new()), (200, GRANT.to_owned())]).await;
         let (lease, _) = client(vec![address]).acquire("a", request()).await.expect("granted");
         assert_eq!(lease.token, 7);
-        let heard = node.await.expect("it ended");
-        assert_eq!(request_id(&heard[0]), request_id(&heard[1]));
+        let received = node.await.expect("it ended");
+        assert_eq!(request_id(&received[0]), request_id(&received[1]));
     }
 
     #[tokio::test]
-    async fn a_node_that_is_down_or_without_a_leader_is_passed_over() {
+    async fn down_or_leaderless_node_is_skipped() {
         let gone = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let down = gone.local_addr().expect("an address").to_string();
         drop(gone);
@@ -392,7 +402,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_is_final_and_tells_why() {
+    async fn rejection_is_final_and_has_problem_type() {
         let held = r#"{"type":"lock-held","title":"t","status":409,"detail":"held by b","outcome":"not_done"}"#;
         let (address, _) = node(vec![(409, held.to_owned())]).await;
         let refused = client(vec![address]).acquire("a", request()).await;
@@ -401,7 +411,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_limit_of_one_node_says_nothing_of_another_copy() {
+    async fn quota_error_after_ambiguous_attempt_is_unknown() {
         let busy = r#"{"type":"quota-exceeded","title":"t","status":429,"detail":"too many calls","outcome":"not_done"}"#;
         let (silent, _) = node(vec![(0, String::new())]).await;
         let (refusing, _) = node(vec![(429, busy.to_owned())]).await;
@@ -415,7 +425,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lock_goes_back_if_the_caller_does_not_learn_that_it_has_it() {
+    async fn lock_is_released_after_unreadable_grant() {
         let released = r#"{"released":true,"lease_id":"0","lock":"a","token":7}"#;
         let answers = [(200, "damaged"), (200, GRANT), (200, released)];
         let (address, node) = node(answers.map(|(s, b)| (s, b.to_owned())).into()).await;
@@ -423,17 +433,20 @@ mod tests {
         let lost = client.acquire("a", request()).await;
         assert!(matches!(lost, Err(ClientError::Protocol(_))), "{lost:?}");
         client.given_back().await;
-        let heard = node.await.expect("it ended");
-        assert_eq!(request_id(&heard[0]), request_id(&heard[1]));
-        assert!(heard[2].starts_with("DELETE /v1/leases/0123456789abcdef"), "{heard:?}");
+        let received = node.await.expect("it ended");
+        assert_eq!(request_id(&received[0]), request_id(&received[1]));
+        assert!(received[2].starts_with("DELETE /v1/leases/0123456789abcdef"), "{received:?}");
     }
 
     #[tokio::test]
-    async fn a_program_that_gave_up_its_place_does_not_stand_in_the_queue_again() {
+    async fn released_waiter_is_not_requeued() {
         let left = r#"{"type":"lease-gone","title":"t","status":410,"detail":"it was released","outcome":"not_done","how":"released"}"#;
         let (address, _) = node(vec![(410, left.to_owned())]).await;
-        let waited = client(vec![address]).lock("a").wait(Duration::from_mins(1)).acquire().await;
-        let Err(ClientError::Refused(problem)) = waited else { panic!("{waited:?}") };
+        let wait_on_stream =
+            client(vec![address]).lock("a").wait(Duration::from_mins(1)).acquire().await;
+        let Err(ClientError::Refused(problem)) = wait_on_stream else {
+            panic!("{wait_on_stream:?}")
+        };
         assert_eq!(problem.kind, "lease-gone");
     }
 
@@ -473,7 +486,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_token_is_not_sent_in_clear_to_another_machine() {
+    async fn token_is_not_sent_in_plaintext_to_remote_host() {
         let (here, _node) = node(vec![(0, String::new())]).await;
         for host in NOT_LOOPBACK {
             let elsewhere = here.replace("127.0.0.1", host);
@@ -491,7 +504,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_token_that_must_not_be_sent_leaves_what_was_sent_before_in_doubt() {
+    async fn insecure_endpoint_after_ambiguous_attempt_is_unknown() {
         let (address, _node) = node(vec![(0, String::new())]).await;
         let elsewhere = address.replace("127.0.0.1", NOT_LOOPBACK[0]);
         let client = with_token(vec![address, elsewhere], |it| it);
@@ -500,7 +513,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_without_endpoints_says_so_at_once() {
+    async fn client_without_endpoints_fails_immediately() {
         let client = client(Vec::new());
         let lock = || client.lock("a").owner("me");
         let failures = [
@@ -522,7 +535,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_release_that_loses_its_connection_does_not_poison_the_client() {
+    async fn broken_connection_is_not_reused() {
         let released = r#"{"released":true,"lease_id":"0","lock":"a","token":7}"#;
         let answers =
             [(0, ""), (0, ""), (200, released), (200, GRANT)].map(|(s, b)| (s, b.to_owned()));

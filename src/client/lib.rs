@@ -3,10 +3,10 @@
 #![doc = include_str!("README.md")]
 #![warn(missing_docs)]
 
-mod alarm;
+mod acquire;
 pub mod backup;
 pub mod blocking;
-mod call;
+mod cleanup;
 mod client;
 mod connection;
 mod credentials;
@@ -17,26 +17,26 @@ mod events;
 pub mod fence;
 mod freezes;
 mod guard;
+mod hedge;
 mod holder;
 mod identity;
 mod keeper;
-mod leader;
+mod leader_routing;
 mod leases;
 mod lock;
-mod many;
 mod members;
+mod multi_lock;
+mod multiplex;
 mod nodes;
 mod once;
 mod owner;
-mod pinned;
-mod race;
+mod pinned_cert;
 mod records;
-mod returns;
-mod shared;
+mod retry;
 mod socket;
 pub mod stream;
-mod take;
 mod time;
+mod timer;
 mod tls;
 mod tokens;
 mod wait;

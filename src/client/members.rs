@@ -1,31 +1,33 @@
-//! Changing the members of a cluster.
+//! Cluster membership requests.
 
 use bytes::Bytes;
 use hyper::Method;
 
-use crate::call::{Repeat, encode};
 use crate::client::Client;
 use crate::error::ClientError;
+use crate::retry::{RetryPolicy, encode};
 use crate::wire::{Invitation, InvitationRequest, Members, MembersChanged, ReplaceRequest};
 
 impl Client {
-    /// The members, as the node that answers knows them.
+    /// Lists the members as seen by the responding node.
     pub async fn members(&self) -> Result<Members, ClientError> {
         self.get("/v1/members").await
     }
 
-    /// Invites one machine. An invitation whose answer was lost opens nothing.
+    /// Creates a join token for one new node. If the response is lost, the unused token is
+    /// harmless.
     pub async fn invite(&self, request: &InvitationRequest) -> Result<Invitation, ClientError> {
-        self.send(Method::POST, "/v1/members", encode(request)?, Repeat::Never).await
+        self.send(Method::POST, "/v1/members", encode(request)?, RetryPolicy::Never).await
     }
 
-    /// Makes a member that has caught up a voter.
+    /// Promotes a learner that has caught up to voter.
     pub async fn promote(&self, node_id: u64) -> Result<MembersChanged, ClientError> {
         let path = format!("/v1/members/{node_id}/promote");
-        self.send(Method::POST, &path, Bytes::new(), Repeat::AfterLoss).await
+        self.send(Method::POST, &path, Bytes::new(), RetryPolicy::Sequential).await
     }
 
-    /// Removes a member for good; by force also when too few voters are left or answer.
+    /// Removes a member permanently. With `force`, proceeds even if too few voters would remain or
+    /// are reachable.
     pub async fn remove_member(
         &self,
         node_id: u64,
@@ -33,13 +35,18 @@ impl Client {
     ) -> Result<MembersChanged, ClientError> {
         let force = if force { "?force=true" } else { "" };
         let path = format!("/v1/members/{node_id}{force}");
-        self.send(Method::DELETE, &path, Bytes::new(), Repeat::AfterLoss).await
+        self.send(Method::DELETE, &path, Bytes::new(), RetryPolicy::Sequential).await
     }
 
-    /// Makes one member a voter and removes the other, in one change.
+    /// Promotes `new` to voter and removes `old` in one membership change.
     pub async fn replace_member(&self, old: u64, new: u64) -> Result<MembersChanged, ClientError> {
         let body = encode(&ReplaceRequest { with: new })?;
-        self.send(Method::POST, &format!("/v1/members/{old}/replace"), body, Repeat::AfterLoss)
-            .await
+        self.send(
+            Method::POST,
+            &format!("/v1/members/{old}/replace"),
+            body,
+            RetryPolicy::Sequential,
+        )
+        .await
     }
 }

@@ -1,10 +1,10 @@
-//! The nodes of a cluster as one client knows them: addresses, the order in which they are tried, and idle
-//! connections.
+//! The client's endpoints, their order of preference, and the connection pool.
 //!
-//! The node that answered last comes first, and a node that failed comes last. Calls share all of it, so
-//! that one call finds out that a node hangs and the others go elsewhere.
+//! The node that last responded is tried first, and a node that failed is tried last. All requests
+//! share this state, so once one request detects a hung node, the others avoid it.
 //!
-//! When a program has several calls under way at once, its further calls to that node share one connection.
+//! When enough requests to one node are in flight, further requests to it use a multiplexed
+//! connection.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,35 +13,37 @@ use std::time::Duration;
 use oarlock_text::text;
 use tokio::time::Instant;
 
-use crate::connection::{HttpConnection, Lost, Purpose};
+use crate::connection::{AttemptError, HttpConnection, Purpose};
 use crate::credentials::Credentials;
 use crate::identity::Identity;
-use crate::shared::SharedConnection;
+use crate::multiplex::SharedConnection;
 use crate::time::since_boot;
 
-/// Idle connections that a client keeps. Calls beyond it open new ones.
+/// Maximum number of pooled idle connections.
 const IDLE_MAX: usize = 32;
-/// Calls under way at one node from which on the next ones share a connection.
+/// Number of in-flight requests to one node at which the client starts multiplexing.
 const SHARED_FROM: usize = 4;
-/// How often a node that offers no shared connection is asked again. It may be upgraded.
-const ASK_EVERY: Duration = Duration::from_mins(1);
-/// How long an endpoint that failed is not preferred because it leads: others may reach it, and this client not.
+/// Interval for retrying multiplexing with a node that did not offer it. The node may have been
+/// upgraded.
+const UPGRADE_RETRY_INTERVAL: Duration = Duration::from_mins(1);
+/// Time for which a failed endpoint is not preferred even if it is the leader. It may be reachable
+/// for its peers but not for this client.
 const FAILED_FOR: Duration = Duration::from_mins(1);
-/// Longest time between two calls without an answer that count as one silence.
+/// Cancelled requests that are at most this far apart count as one unresponsive period.
 const SILENCE_GAP: Duration = Duration::from_secs(1);
 
-/// Where a node listens.
+/// The client API address of a node.
 struct Endpoint {
     /// `host:port`.
     address: String,
-    /// The user wrote `https://`, so that a connection in clear would be wrong.
+    /// The endpoint has the `https://` scheme, so plaintext is not allowed.
     is_https: bool,
-    /// Each connection to it has a copy.
+    /// Each connection holds a clone, so the reference count tracks the number of connections.
     count: Arc<()>,
 }
 
 impl Endpoint {
-    /// Reads `host:port`, with or without a scheme, a trailing slash and white space.
+    /// Parses `host:port`, with an optional scheme, trailing slash and white space.
     fn new(text: &str) -> Option<Self> {
         let text = text::value(text);
         let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
@@ -51,48 +53,50 @@ impl Endpoint {
     }
 }
 
-/// The connection that the calls to one node share.
+/// State of the multiplexed connection to one node.
 #[derive(Default)]
-enum Common {
+enum MultiplexState {
     #[default]
     None,
-    /// The node was asked for one at that time since boot, and has offered none.
+    /// An upgrade was requested at this time since boot, and has not succeeded.
     Asked(Duration),
     Open(Arc<SharedConnection>),
 }
 
-/// What the client has learnt of one endpoint.
+/// Health and connection state of one endpoint.
 #[derive(Default)]
 struct EndpointState {
-    /// How often it failed. Another try begins at another address of its name.
+    /// Number of failures. Rotates the addresses of a host name, so that a retry starts with
+    /// another one.
     failures: usize,
     /// When it failed last, as time since boot.
     failed_at: Option<Duration>,
-    /// The start of the first and the end of the last of the calls that were given up since its last answer.
+    /// Start and end of the current run of requests that were cancelled without a response.
     silence: Option<(Instant, Instant)>,
-    common: Common,
+    common: MultiplexState,
 }
 
 struct NodesState {
-    /// Indexes of endpoints, the first to try first.
+    /// Endpoint indexes, most preferred first.
     order: Vec<usize>,
-    /// Of each endpoint.
+    /// Indexed by endpoint.
     known: Vec<EndpointState>,
-    /// The newest last.
+    /// Pooled connections, most recently used last.
     idle: Vec<(usize, HttpConnection)>,
-    /// The endpoint of the leader, if it is known. Answers of others do not make them the first to try.
+    /// The leader's endpoint, if known. Responses from other nodes do not displace it from first
+    /// place.
     leader: Option<usize>,
 }
 
-/// Each node goes by the index of its endpoint.
+/// The endpoints of a cluster. A node is identified by the index of its endpoint.
 pub(crate) struct Nodes {
     endpoints: Vec<Endpoint>,
     pub(crate) credentials: Credentials,
-    /// Moves the moments at which the client renews its locks away from those of others.
+    /// Random offset that spreads the renewals of different clients over time.
     pub(crate) phase: Duration,
-    /// When the client last looked who leads, in milliseconds since boot.
+    /// Time of the last leader lookup, in milliseconds since boot.
     pub(crate) looked_at_ms: AtomicU64,
-    /// How long the last request that was ready to wait for a lock had to.
+    /// Queue time of the last acquire that was willing to wait; predicts that of the next.
     pub(crate) last_wait_ms: AtomicU64,
     // The standard mutex: it is never held across an await.
     state: Mutex<NodesState>,
@@ -105,7 +109,8 @@ impl Nodes {
         let known = endpoints.iter().map(|_| EndpointState::default()).collect();
         let state = Mutex::new(NodesState { order, known, idle: Vec::new(), leader: None });
         let mut phase = [0; 4];
-        // Without random numbers, this client renews in step with others.
+        // If this fails, the phase is zero, and renewals merely coincide with those of other
+        // clients.
         let _ = getrandom::fill(&mut phase);
         let phase = Duration::from_millis(u32::from_le_bytes(phase).into());
         Self {
@@ -130,12 +135,12 @@ impl Nodes {
         &self.endpoints[node].address
     }
 
-    /// The first node in the order of trying that suits.
+    /// Returns the most preferred node that satisfies the predicate.
     pub(crate) fn first(&self, suits: impl Fn(usize) -> bool) -> Option<usize> {
         self.state().order.iter().copied().find(|node| suits(*node))
     }
 
-    /// The node answered: the next call begins with it.
+    /// Records a response, and prefers the node unless another one is the known leader.
     pub(crate) fn put_first(&self, node: usize) {
         let mut state = self.state();
         state.known[node].silence = None;
@@ -145,7 +150,7 @@ impl Nodes {
         }
     }
 
-    /// Begins with the endpoint at this address, as long as it answers.
+    /// Prefers the leader at this address until it fails.
     pub(crate) fn prefer(&self, address: Option<&str>) {
         let is_there = |endpoint: &Endpoint| Some(endpoint.address.as_str()) == address;
         let has_failed = |node: &usize| {
@@ -159,7 +164,8 @@ impl Nodes {
         }
     }
 
-    /// The node failed, or was silent: others are tried first, and later calls open new connections to it.
+    /// Records a failure or timeout: moves the node to the end of the order and discards its
+    /// connections.
     pub(crate) fn put_last(&self, node: usize) {
         let mut state = self.state();
         state.order.retain(|it| *it != node);
@@ -168,15 +174,16 @@ impl Nodes {
         known.failures = known.failures.wrapping_add(1);
         known.failed_at = Some(since_boot());
         known.silence = None;
-        // Calls that wait for answers of a shared connection keep it until they end.
-        if matches!(known.common, Common::Open(_)) {
-            known.common = Common::None;
+        // In-flight requests keep the multiplexed connection alive until they finish.
+        if matches!(known.common, MultiplexState::Open(_)) {
+            known.common = MultiplexState::None;
         }
         state.idle.retain(|(it, _)| *it != node);
         state.leader = state.leader.filter(|leader| *leader != node);
     }
 
-    /// Notes that a call was given up before the node answered. Returns since when it is silent.
+    /// Records a request that was cancelled without a response. Returns since when the node has
+    /// been unresponsive.
     pub(crate) fn silent_since(&self, node: usize, began: Instant) -> Instant {
         let silence = &mut self.state().known[node].silence;
         let since = silence
@@ -186,34 +193,35 @@ impl Nodes {
         since
     }
 
-    /// The connection that calls to the node share, if there is one.
+    /// Returns the node's multiplexed connection, if it is open.
     pub(crate) fn shared(&self, node: usize) -> Option<Arc<SharedConnection>> {
         let mut state = self.state();
         let common = &mut state.known[node].common;
         match common {
-            Common::Open(shared) if shared.is_open() => return Some(Arc::clone(shared)),
-            Common::Open(_) => *common = Common::None,
-            Common::None | Common::Asked(_) => {}
+            MultiplexState::Open(shared) if shared.is_open() => return Some(Arc::clone(shared)),
+            MultiplexState::Open(_) => *common = MultiplexState::None,
+            MultiplexState::None | MultiplexState::Asked(_) => {}
         }
         None
     }
 
-    /// Asks the node for a shared connection once enough calls are under way there.
+    /// Opens a multiplexed connection in the background once enough requests to the node are in
+    /// flight.
     fn share(self: &Arc<Self>, node: usize) {
         let mut state = self.state();
         let idle = state.idle.iter().filter(|(it, _)| *it == node).count();
-        // One of the copies is the count itself.
+        // One reference belongs to the endpoint itself.
         if Arc::strong_count(&self.endpoints[node].count) <= SHARED_FROM + idle {
             return;
         }
         let common = &mut state.known[node].common;
         let may_ask = match common {
-            Common::None => true,
-            Common::Asked(at) => since_boot().saturating_sub(*at) >= ASK_EVERY,
-            Common::Open(_) => false,
+            MultiplexState::None => true,
+            MultiplexState::Asked(at) => since_boot().saturating_sub(*at) >= UPGRADE_RETRY_INTERVAL,
+            MultiplexState::Open(_) => false,
         };
         if may_ask {
-            *common = Common::Asked(since_boot());
+            *common = MultiplexState::Asked(since_boot());
             tokio::spawn(Arc::clone(self).open_shared(node));
         }
     }
@@ -225,20 +233,20 @@ impl Nodes {
         if let Some(shared) = opened
             && identity.number == self.credentials.number()
         {
-            self.state().known[node].common = Common::Open(Arc::new(shared));
+            self.state().known[node].common = MultiplexState::Open(Arc::new(shared));
         }
     }
 
-    /// Has later calls take another connection than this one.
+    /// Stops using this multiplexed connection for new requests.
     pub(crate) fn forget_shared(&self, node: usize, shared: &Arc<SharedConnection>) {
         let mut state = self.state();
         let common = &mut state.known[node].common;
-        if matches!(common, Common::Open(it) if Arc::ptr_eq(it, shared)) {
-            *common = Common::None;
+        if matches!(common, MultiplexState::Open(it) if Arc::ptr_eq(it, shared)) {
+            *common = MultiplexState::None;
         }
     }
 
-    /// An idle connection to the node.
+    /// Takes an idle connection to the node from the pool.
     pub(crate) fn take(&self, node: usize, purpose: Purpose) -> Option<HttpConnection> {
         let number = self.credentials.number();
         let mut state = self.state();
@@ -254,7 +262,7 @@ impl Nodes {
         }
     }
 
-    /// Keeps a connection for a later call.
+    /// Returns a connection to the pool.
     pub(crate) fn keep(&self, node: usize, connection: HttpConnection) {
         if !connection.is_open() {
             return;
@@ -266,17 +274,18 @@ impl Nodes {
         state.idle.push((node, connection));
     }
 
-    /// Opens a connection. `nth` counts the tries at this node that are under way.
+    /// Opens a connection. `nth` is the number of this request's attempts already in flight at the
+    /// node.
     pub(crate) async fn open(
         self: &Arc<Self>,
         node: usize,
         nth: usize,
         purpose: Purpose,
-    ) -> Result<HttpConnection, Lost> {
+    ) -> Result<HttpConnection, AttemptError> {
         let endpoint = &self.endpoints[node];
         let identity = self.credentials.get();
         if endpoint.is_https && identity.tls.is_none() {
-            return Err(Lost::NotDone(
+            return Err(AttemptError::NotDone(
                 "https needs the authority of the nodes: --ca, `Identity::with_tls`".to_owned(),
             ));
         }
@@ -287,20 +296,21 @@ impl Nodes {
         HttpConnection::open(&endpoint.address, turn, &identity, purpose, count).await
     }
 
-    /// Looks for a new identity if that is due.
-    pub(crate) fn look_who_asks(self: &Arc<Self>) {
+    /// Reloads the identity in the background if a reload is due.
+    pub(crate) fn refresh_identity_if_due(self: &Arc<Self>) {
         if self.credentials.is_old() {
             let nodes = Arc::clone(self);
             tokio::spawn(async move { nodes.has_new_identity(nodes.credentials.number()).await });
         }
     }
 
-    /// Whether the program has another identity by now than the one with that number, which the nodes refused.
+    /// Reloads the identity, and returns whether it is newer than generation `known`. If so,
+    /// discards the multiplexed connections, which use the old one.
     pub(crate) async fn has_new_identity(&self, known: u64) -> bool {
         let is_new = self.credentials.renewed(known).await;
         if is_new {
             for known in &mut self.state().known {
-                known.common = Common::None;
+                known.common = MultiplexState::None;
             }
         }
         is_new
@@ -328,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_answers_comes_first_and_one_that_fails_comes_last() {
+    fn responsive_node_moves_first_and_failed_node_last() {
         let nodes = nodes(&["a:1", "b:1", "c:1"]);
         let order = |nodes: &Nodes| nodes.state().order.clone();
         nodes.put_first(1);
@@ -353,8 +363,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_https_endpoint_is_not_spoken_to_in_clear() {
-        let lost = nodes(&["https://127.0.0.1:1"]).open(0, 0, Purpose::Answers).await;
-        assert!(matches!(lost, Err(Lost::NotDone(why)) if why.contains("--ca")));
+    async fn https_endpoint_requires_tls() {
+        let lost = nodes(&["https://127.0.0.1:1"]).open(0, 0, Purpose::Responses).await;
+        assert!(matches!(lost, Err(AttemptError::NotDone(why)) if why.contains("--ca")));
     }
 }

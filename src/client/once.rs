@@ -1,4 +1,4 @@
-//! A scheduled job that several programs start, and that runs once per tick.
+//! Runs a scheduled job once per tick, although multiple hosts start it.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

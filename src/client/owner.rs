@@ -1,4 +1,4 @@
-//! What other clients see of a request whose program names no owner.
+//! The default owner of an acquire.
 
 use oarlock_core::ids::Owner;
 use oarlock_text::text;
@@ -6,8 +6,8 @@ use oarlock_text::text;
 use crate::identity::Identity;
 use crate::wire::AcquireManyRequest;
 
-/// Gives a request the owner in `OARLOCK_OWNER`, or the default one. The default of a holder with a name is that name, so
-/// its process goes into the metadata.
+/// Sets a missing owner from `OARLOCK_OWNER`, or to the default. A named holder's owner defaults to
+/// its name, so the process is recorded in the metadata instead.
 pub(crate) fn sign(request: &mut AcquireManyRequest, has_holder: bool, identity: &Identity) {
     if request.owner.is_none() {
         let variable = std::env::var("OARLOCK_OWNER").unwrap_or_default();
@@ -17,8 +17,9 @@ pub(crate) fn sign(request: &mut AcquireManyRequest, has_holder: bool, identity:
         let metadata = request.metadata.get_or_insert_default();
         metadata.entry("host".to_owned()).or_insert_with(|| process(&program()));
     } else if request.owner.is_none() {
-        // A node writes the name of the credential before an owner that begins with `@`. A repeat with a renewed credential
-        // of another name would be another request, and lose its place in the queue.
+        // A node prepends the credential's name to an owner that starts with `@`. Avoid that if the
+        // credential can be rotated: a retry under another name would be a different request and
+        // lose its queue position.
         let is_fixed = identity.has_credential() && identity.source.is_none();
         let name = if is_fixed { String::new() } else { program() };
         request.owner = Some(process(&name));
@@ -30,7 +31,7 @@ fn program() -> String {
     path.as_deref().and_then(|path| path.file_name()?.to_str()).unwrap_or("program").to_owned()
 }
 
-/// `name@host:pid`, as far as that is a valid owner.
+/// Returns `name@host:pid`, or `process PID` if that is not a valid owner.
 fn process(name: &str) -> String {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let owner = format!("{name}@{host}:{}", std::process::id());

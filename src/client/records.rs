@@ -1,12 +1,12 @@
-//! The calls about what a lock carries and what is remembered: values, history, sessions.
+//! Requests for lock values, grant history, fencing checks and sessions.
 
 use bytes::Bytes;
 use hyper::Method;
 use percent_encoding::utf8_percent_encode;
 
-use crate::call::{Repeat, encode};
 use crate::client::{Client, PATH, QUERY, parameter};
 use crate::error::ClientError;
+use crate::retry::{RetryPolicy, encode};
 use crate::wire::{
     Fence, FenceRequest, History, PastGrant, RecentGrants, Session, Value, ValueDeleted,
     ValueRequest,
@@ -26,7 +26,7 @@ impl Client {
         value: &str,
     ) -> Result<Value, ClientError> {
         let body = value_body(lease_id, Some(value))?;
-        self.send(Method::PUT, &value_path(name), body, Repeat::AfterLoss).await
+        self.send(Method::PUT, &value_path(name), body, RetryPolicy::Sequential).await
     }
 
     /// Deletes the value of a lock, under the lease that holds it.
@@ -36,10 +36,11 @@ impl Client {
         lease_id: &str,
     ) -> Result<ValueDeleted, ClientError> {
         let body = value_body(lease_id, None)?;
-        self.send(Method::PUT, &value_path(name), body, Repeat::AfterLoss).await
+        self.send(Method::PUT, &value_path(name), body, RetryPolicy::Sequential).await
     }
 
-    /// Who held a lock, the newest first; `before` is the `next` of the page before.
+    /// Returns the grants of a lock, latest first. For the next page, pass the previous page's
+    /// `next` as `before`.
     pub async fn history(
         &self,
         name: &str,
@@ -52,15 +53,15 @@ impl Client {
         self.get(&path).await
     }
 
-    /// The newest of those who held a lock, as the node itself knows them.
+    /// Returns the latest grants of a lock from the node's local state, which may be stale.
     pub async fn history_stale(&self, name: &str, limit: u32) -> Result<History, ClientError> {
         let name = utf8_percent_encode(name, PATH);
         let path = format!("/v1/history/{name}?limit={limit}&consistency=stale");
         self.get(&path).await
     }
 
-    /// The newest grants, of one lock or with a slash at the end of `name` of all below it, as the node itself
-    /// knows them. `/` asks for all. Nodes of releases before 0.2 refuse it.
+    /// Returns recent grants from the node's local state: of one lock, or of all locks under `name`
+    /// if it ends in a slash. `/` selects all locks. Releases before 0.2 reject this request.
     pub async fn recent_grants(&self, name: &str) -> Result<RecentGrants, ClientError> {
         let asked = if name.ends_with('/') { "prefix" } else { "lock" };
         let name = if name == "/" { "" } else { name };
@@ -72,10 +73,10 @@ impl Client {
         self.get(&format!("/v1/history?token={token}")).await
     }
 
-    /// Asks whether a token is held at this instant; if not, the call is refused with `token-stale`.
+    /// Checks that a fencing token is currently held. Fails with `token-stale` otherwise.
     pub async fn fence(&self, name: &str, token: u64) -> Result<Fence, ClientError> {
         let body = encode(&FenceRequest { name: name.to_owned(), token })?;
-        self.send(Method::POST, "/v1/fence", body, Repeat::Freely).await
+        self.send(Method::POST, "/v1/fence", body, RetryPolicy::Hedged).await
     }
 
     /// Shows the session with this id.

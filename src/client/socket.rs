@@ -1,5 +1,5 @@
-//! Opens connections to nodes: TCP, with TLS where the identity has it. The one place that decides whether
-//! a token may be sent to an address.
+//! Opens TCP and TLS connections to nodes. This is the only place that decides whether an access
+//! token may be sent to an address.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,42 +13,43 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
-use crate::connection::{Lost, not_done};
+use crate::connection::{AttemptError, not_done};
 use crate::error::ClientError;
 use crate::identity::Identity;
-use crate::tls::shake;
+use crate::tls::tls_handshake;
 
-/// Limit of finding the address and connecting, and again of the TLS handshake.
+/// Time limit for DNS resolution plus connect, and separately for the TLS handshake.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
-/// A connection on which nothing comes for this long is probed.
+/// Idle time before the first TCP keepalive probe.
 const PROBE_AFTER: Duration = Duration::from_secs(10);
 /// Time between two probes.
 const PROBE_EVERY: Duration = Duration::from_secs(5);
-/// A connection whose peer acknowledges neither data nor probes for this long is broken. Linux then
-/// ignores the number of lost probes, so that one lost probe ends nothing. Other systems count probes.
+/// TCP user timeout: the connection fails if neither data nor probes are acknowledged for this
+/// long. Linux then ignores the probe count, so one lost probe is harmless. Other systems count
+/// probes.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const DEAD_PEER_MS: u32 = 20_000;
 
-/// What bytes go over.
+/// A connection to a node.
 #[derive(Debug)]
 pub enum Socket {
-    /// In clear.
+    /// Plaintext TCP.
     Plain(TcpStream),
     /// Over TLS.
     Secured(Box<TlsStream<TcpStream>>),
 }
 
-/// Why a token is not sent, and what to do.
-fn leaks(address: &str) -> Lost {
-    Lost::Leaks(format!(
+/// Builds the error for a token that would be sent in plaintext.
+fn leaks(address: &str) -> AttemptError {
+    AttemptError::Insecure(format!(
         "{address} is another machine, and nothing encrypts the way there: the access token was not \
          sent. Give the node a certificate and name its authority (--ca, `Identity::with_tls`), or \
          say that the network is private (--insecure, `Identity::insecure`)"
     ))
 }
 
-/// Connects to one of the addresses of a `host:port`. A name may stand for several nodes, so that each
-/// turn begins with the next of them.
+/// Connects to `host:port`. A name may resolve to multiple nodes, so `turn` rotates the address
+/// that is tried first.
 async fn dial(address: &str, turn: usize) -> io::Result<TcpStream> {
     let mut addresses: Vec<SocketAddr> = lookup_host(address).await?.collect();
     let first = turn % addresses.len().max(1);
@@ -56,7 +57,7 @@ async fn dial(address: &str, turn: usize) -> io::Result<TcpStream> {
     TcpStream::connect(addresses.as_slice()).await
 }
 
-/// Sends small requests at once, and finds out when the machine at the other end is gone.
+/// Disables Nagle's algorithm and enables dead peer detection.
 fn tune(stream: &TcpStream) -> io::Result<()> {
     use rustix::net::sockopt;
     stream.set_nodelay(true)?;
@@ -68,38 +69,39 @@ fn tune(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether an address can be seen to be of another machine, without asking for it.
-fn is_elsewhere(address: &str) -> bool {
+/// Whether the host is a literal non-loopback IP address. Does not resolve names.
+fn is_remote_ip(address: &str) -> bool {
     text::host(address).parse::<IpAddr>().is_ok_and(|ip| !ip.to_canonical().is_loopback())
 }
 
 impl Identity {
-    /// Connects to the node at that `host:port`. Refuses, for good, where the token of this identity
-    /// would go in clear to another machine.
+    /// Connects to the node at `host:port`. Fails with [`ClientError::Insecure`] if this identity's
+    /// token would be sent to a remote host in plaintext.
     pub async fn connect(&self, address: &str) -> Result<Socket, ClientError> {
         self.open(address, 0).await.map_err(|lost| match lost {
-            Lost::Leaks(why) => ClientError::Insecure(why),
+            AttemptError::Insecure(why) => ClientError::Insecure(why),
             lost => ClientError::Unreachable(format!("{address}: {lost}")),
         })
     }
 
-    /// Connects to the node. The turn chooses among several addresses of a name.
-    pub(crate) async fn open(&self, address: &str, turn: usize) -> Result<Socket, Lost> {
-        if self.would_leak() && is_elsewhere(address) {
+    /// Connects to the node. `turn` selects among the addresses of a host name.
+    pub(crate) async fn open(&self, address: &str, turn: usize) -> Result<Socket, AttemptError> {
+        if self.would_leak() && is_remote_ip(address) {
             return Err(leaks(address));
         }
-        let late =
-            |what: &str| Lost::NotDone(format!("{what} within {} s", CONNECT_DEADLINE.as_secs()));
+        let late = |what: &str| {
+            AttemptError::NotDone(format!("{what} within {} s", CONNECT_DEADLINE.as_secs()))
+        };
         let connecting = timeout(CONNECT_DEADLINE, dial(address, turn)).await;
         let stream = connecting.map_err(|_| late("no connection"))?.map_err(not_done)?;
         tune(&stream).map_err(not_done)?;
-        // A name may lead anywhere.
+        // A host name may resolve to any address, so check the actual peer.
         let there = stream.peer_addr().map_err(not_done)?;
         if self.would_leak() && !there.ip().to_canonical().is_loopback() {
             return Err(leaks(address));
         }
         let Some(tls) = &self.tls else { return Ok(Socket::Plain(stream)) };
-        let shaking = timeout(CONNECT_DEADLINE, shake(tls, address, stream)).await;
+        let shaking = timeout(CONNECT_DEADLINE, tls_handshake(tls, address, stream)).await;
         let stream = shaking.map_err(|_| late("no TLS handshake"))?.map_err(not_done)?;
         Ok(Socket::Secured(Box::new(stream)))
     }
@@ -150,12 +152,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_of_another_machine_unless_it_is_a_loopback_address_or_a_name() {
+    fn only_non_loopback_ip_is_remote() {
         for there in ["192.0.2.1:7400", "[2001:db8::1]:7400", "[::ffff:192.0.2.1]:7400"] {
-            assert!(is_elsewhere(there), "{there}");
+            assert!(is_remote_ip(there), "{there}");
         }
         for here in ["127.0.0.9:7400", "[::1]:7400", "[::ffff:127.0.0.1]:7400", "localhost:7400"] {
-            assert!(!is_elsewhere(here), "{here}");
+            assert!(!is_remote_ip(here), "{here}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The JSON of the events in streams. Field names carry units.
+//! JSON payloads of server-sent events. Field names include their units.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,36 +17,37 @@ pub struct WatchEvent {
     pub kind: String,
     /// The name of the lock.
     pub lock: String,
-    /// Grows with every change in the cluster.
+    /// The cluster revision, which increases with every change.
     pub revision: u64,
-    /// Of a grant: its fencing token.
+    /// For a grant: its fencing token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<u64>,
-    /// Who the event is about.
+    /// The owner of the affected lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
-    /// How the lock was asked for.
+    /// The requested mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mode: Option<Mode>,
-    /// Of `queued`: waiters, this one included.
+    /// For `queued`: waiters, this one included.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue_length: Option<u64>,
-    /// Of `left-queue`: how the waiter left. Of `thawed`: how the freeze ended. Of `granted`: `override`, if the request
-    /// passed freezes and newer builds.
+    /// For `left-queue`: how the waiter left. For `thawed`: how the freeze ended. For `granted`:
+    /// `override` if the request bypassed freezes and newer builds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub how: Option<String>,
-    /// Of `forced`, `frozen`, `thawed` and an override: why.
+    /// For `forced`, `frozen`, `thawed` and overrides: the reason given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Of the end of a grant: how long the lock was held.
+    /// For the end of a grant: how long the lock was held.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held_ms: Option<u64>,
-    /// Of `granted`: whether it came from the queue.
+    /// For `granted`: whether it came from the queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queued: Option<bool>,
 }
 
-/// Events were dropped before they could be sent: look at the locks again, then go on reading.
+/// Events were dropped before they could be sent. Read the locks again, then continue with the
+/// stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Gap {
@@ -54,11 +55,11 @@ pub struct Gap {
     pub oldest_revision: u64,
 }
 
-/// First event of a watch that covers only a part of the locks, because the caller may see no others.
+/// First event of a watch whose caller may see only some of the locks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Only {
-    /// What their names begin with.
+    /// The visible name prefixes.
     pub only: Vec<String>,
 }
 
@@ -66,11 +67,11 @@ pub struct Only {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct End {
-    /// For people.
+    /// Human-readable reason.
     pub why: String,
 }
 
-/// A place in the queue, sent when it changes, at most once a second.
+/// A queue position. Sent when it changes, at most once a second.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Place {
@@ -78,9 +79,9 @@ pub struct Place {
     pub lock: String,
     /// 1 for the next in line.
     pub position: u64,
-    /// A guess from the recent hold times; `None` while nothing is known.
+    /// Estimated wait, based on recent hold times; `None` if there is no data.
     pub estimate_ms: Option<u64>,
-    /// What stands between the request and its lock.
+    /// The reason why the request is blocked.
     pub why: Why,
 }
 
@@ -88,19 +89,19 @@ pub struct Place {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Held {
-    /// The lease, as in the answer to an acquire.
+    /// The lease, as in the response to an acquire.
     #[serde(flatten)]
     pub lease: Lease,
-    /// What to mind, for people.
+    /// Human-readable usage note.
     pub note: String,
 }
 
-/// The last event of a hold whose lease is over.
+/// The last event of a hold whose lease has ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Lost {
     /// The name of the lock.
     pub lock: String,
-    /// How it ended.
+    /// The cause of the end.
     pub how: String,
 }

@@ -1,10 +1,10 @@
-//! For how long a client may believe that it holds a lock.
+//! The local lease deadline, until which a client may assume that it holds a lock.
 //!
-//! The trust begins when the client *sends* the request. It lasts for the time that the request
-//! waited plus what then remained of the lease, less one per cent for the difference of two clocks
-//! and 50 ms for everything else, on a clock that counts suspension. The leader reads the remaining
-//! time after the request was sent, so the lease lives at least that long, whether by its own TTL
-//! or its session's.
+//! A response can be delayed arbitrarily, so the deadline is measured from the time at which the
+//! request was *sent*. It adds the time spent in the queue and the remaining time of the lease, and
+//! subtracts 1 % for clock drift and a margin of 50 ms. The leader reads the remaining time after
+//! the request was sent, so the lease lasts at least that long, whether it has its own TTL or a
+//! session's. The clock keeps running while the host is suspended.
 
 use std::time::Duration;
 
@@ -21,11 +21,11 @@ const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(any(target_os = "linux", target_os = "android", target_os = "openbsd")))]
 const CLOCK: ClockId = ClockId::Monotonic;
 
-/// Longest sleep between two looks at the clock. Timers stand still while the machine is suspended, so that
-/// a longer one would fire that much later after it.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Maximum sleep between clock reads. Timers stop while the host is suspended, so a longer timer
+/// would fire that much later after resume.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Subtracted in addition to the one per cent.
+/// Safety margin, subtracted in addition to the 1 % for drift.
 const MARGIN: Duration = Duration::from_millis(50);
 
 /// Time since boot, suspension included: the clock of [`Trust::until`]. All processes of a machine read the
@@ -41,25 +41,26 @@ pub async fn sleep_until(since_boot: Duration) {
         if left.is_zero() {
             return;
         }
-        sleep(left.min(LOOK_EVERY)).await;
+        sleep(left.min(POLL_INTERVAL)).await;
     }
 }
 
-/// A bound on belief in one lease.
+/// The local deadline of a lease, until which the client may assume that it holds the lock. It is
+/// measured from when the request was sent, and allows 1 % for clock drift plus a margin of 50 ms.
 #[derive(Debug, Clone, Copy)]
 pub struct Trust {
     until: Option<Duration>,
 }
 
 impl Trust {
-    /// From an answer to a request that was first sent at `sent_at`.
+    /// Computes the deadline for a grant whose request was first sent at `sent_at`.
     pub(crate) fn of_grant(sent_at: Duration, lease: &Lease) -> Self {
         Self::new(sent_at, lease.waited_ms, lease.remaining_ms)
     }
 
-    /// The trust after a request that may repeat an earlier one. The wait belongs to the first
-    /// request, whose time is not known, so it does not count.
-    pub(crate) fn of_repeat(sent_at: Duration, lease: &Lease) -> Self {
+    /// Computes the deadline for a request that may be a retry. The queue time is ignored, because
+    /// it may have started with an earlier request whose send time is unknown.
+    pub(crate) fn of_retry(sent_at: Duration, lease: &Lease) -> Self {
         Self::new(sent_at, 0, lease.remaining_ms)
     }
 
@@ -72,17 +73,17 @@ impl Trust {
         Self { until }
     }
 
-    /// Of two, the one that ends first.
+    /// Returns the earlier of two deadlines.
     pub(crate) fn or_sooner(self, other: Self) -> Self {
         Self { until: self.until.into_iter().chain(other.until).min() }
     }
 
-    /// When it ends, as time [since boot](since_boot); `None` for a lease without expiry.
+    /// The deadline as time [since boot](since_boot); `None` for a lease without expiry.
     pub fn until(&self) -> Option<Duration> {
         self.until
     }
 
-    /// What is left of it; `None` for a lease without expiry, zero once it is over.
+    /// The time until the deadline, or zero if it has passed; `None` for a lease without expiry.
     pub fn left(&self) -> Option<Duration> {
         self.until.map(|until| until.saturating_sub(since_boot()))
     }
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn belief_ends_before_the_lease_counted_from_sending() {
+    fn local_deadline_precedes_expiry_measured_from_send() {
         assert_eq!(Trust::of_grant(SENT, &lease(0, Some(10_000))).until, Some(after_ms(9_850)));
         assert_eq!(Trust::of_grant(SENT, &lease(0, Some(100))).until, Some(after_ms(49)));
         assert_eq!(Trust::of_grant(SENT, &lease(0, Some(20))).until, Some(after_ms(0)));
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wait_counts_with_the_rate_error_of_both_clocks() {
+    fn queue_time_is_included_with_drift_allowance() {
         assert_eq!(
             Trust::of_grant(SENT, &lease(5_000, Some(10_000))).until,
             Some(after_ms(14_800))
@@ -126,21 +127,18 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_is_nearly_over_is_believed_no_longer_than_it_lives() {
+    fn local_deadline_uses_remaining_session_time() {
         // Its TTL is a minute, and a second of that is left.
         assert_eq!(Trust::of_grant(SENT, &lease(0, Some(1_000))).until, Some(after_ms(940)));
     }
 
     #[test]
-    fn a_repeat_does_not_count_the_wait_of_the_first_request() {
-        assert_eq!(
-            Trust::of_repeat(SENT, &lease(5_000, Some(10_000))).until,
-            Some(after_ms(9_850))
-        );
+    fn retry_excludes_queue_time() {
+        assert_eq!(Trust::of_retry(SENT, &lease(5_000, Some(10_000))).until, Some(after_ms(9_850)));
     }
 
     #[test]
-    fn several_leases_are_believed_as_long_as_the_first_to_end() {
+    fn multiple_leases_use_earliest_deadline() {
         let [long, short] = [10_000, 1_000].map(|ms| Trust::of_grant(SENT, &lease(0, Some(ms))));
         let forever = Trust::of_grant(SENT, &lease(0, None));
         assert_eq!(long.or_sooner(short).until, short.until);

@@ -1,4 +1,4 @@
-//! TLS to the nodes: their certificates are checked against one authority that the user names.
+//! Client TLS configuration. Node certificates are verified against a CA that the user supplies.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -15,12 +15,12 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::error::BadIdentity;
-use crate::pinned::Pinned;
+use crate::pinned_cert::PinnedVerifier;
 
 /// A certificate of a client and its key, in PEM.
 #[derive(Clone, Copy)]
 pub struct Certified<'a> {
-    /// The certificate, with those between it and the authority after it.
+    /// The certificate, followed by any intermediate certificates.
     pub certificate: &'a [u8],
     /// The private key of the certificate.
     pub key: &'a [u8],
@@ -30,7 +30,7 @@ fn bad(what: &str) -> impl FnOnce(&dyn Display) -> BadIdentity {
     move |why| BadIdentity(format!("{what}: {why}"))
 }
 
-/// PEM without what editors and other tools add.
+/// Normalizes PEM by removing what editors and other tools add.
 fn clean(bytes: &[u8], what: &str) -> Result<Vec<u8>, BadIdentity> {
     pem::clean(bytes).map_err(|error| bad(what)(&error))
 }
@@ -45,19 +45,19 @@ fn certificates(bytes: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>
     }
 }
 
-/// The private key in a PEM text. No error says what the text holds.
+/// Parses a PEM private key. Errors never include the input.
 fn private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, BadIdentity> {
     let text = clean(bytes, "the key")?;
     let key = PrivateKeyDer::from_pem_slice(&text);
     key.map_err(|_| bad("the key")(&pem::why_no_key(&text)))
 }
 
-/// TLS 1.3, to the node that shows the first certificate of this PEM text.
+/// Builds a TLS 1.3 configuration that trusts only the first certificate in this PEM input.
 pub(crate) fn pinned(certificate: &[u8]) -> Result<Arc<ClientConfig>, BadIdentity> {
     let what = "the certificate of the node";
     let certificate = certificates(certificate, what)?.swap_remove(0);
     let provider = Arc::new(default_provider());
-    let pinned = Arc::new(Pinned { certificate, provider: Arc::clone(&provider) });
+    let pinned = Arc::new(PinnedVerifier { certificate, provider: Arc::clone(&provider) });
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| bad("TLS")(&error))?
@@ -68,7 +68,7 @@ pub(crate) fn pinned(certificate: &[u8]) -> Result<Arc<ClientConfig>, BadIdentit
     Ok(Arc::new(config))
 }
 
-/// TLS 1.3, to nodes with a certificate of this authority for the host of their endpoint.
+/// Builds a TLS 1.3 configuration that verifies nodes against this CA and their endpoint's host.
 pub(crate) fn config(
     authority: &[u8],
     certified: Option<Certified<'_>>,
@@ -94,7 +94,7 @@ pub(crate) fn config(
 }
 
 /// The handshake with the node at that `host:port`.
-pub(crate) async fn shake(
+pub(crate) async fn tls_handshake(
     config: &Arc<ClientConfig>,
     address: &str,
     stream: TcpStream,
@@ -103,8 +103,8 @@ pub(crate) async fn shake(
     TlsConnector::from(Arc::clone(config)).connect(name, stream).await
 }
 
-/// What to do about a client certificate that the node refused, if that is why a request failed. With TLS 1.3 a
-/// client learns it when it reads the first answer, and not in the handshake.
+/// Returns advice if a request failed because the node rejected the client certificate. With TLS
+/// 1.3 the client receives that alert when it reads the first response, not during the handshake.
 pub(crate) fn refused_certificate(error: &hyper::Error) -> Option<&'static str> {
     let error = error.source()?.downcast_ref::<io::Error>()?;
     let Some(rustls::Error::AlertReceived(alert)) = error.get_ref()?.downcast_ref() else {

@@ -1,45 +1,46 @@
-//! Making, listing and revoking access tokens.
+//! Requests that create, list and revoke access tokens.
 
 use bytes::Bytes;
 use hyper::Method;
 use percent_encoding::utf8_percent_encode;
 
-use crate::call::{Repeat, encode};
 use crate::client::{Client, QUERY};
 use crate::error::ClientError;
+use crate::retry::{RetryPolicy, encode};
 use crate::wire::{
     AccessToken, AccessTokenRequest, AccessTokenRevoked, AccessTokens, FirstTokenRequest,
 };
 
 impl Client {
-    /// The tokens, as the node that answers knows them; without their secrets.
+    /// Lists the tokens, without their secrets, as seen by the responding node.
     pub async fn tokens(&self) -> Result<AccessTokens, ClientError> {
         self.get("/v1/tokens").await
     }
 
-    /// Creates a token. If the answer is lost, the token may exist, and no client knows its secret:
-    /// list the tokens, and revoke it.
+    /// Creates a token. If the response is lost, the token may exist although no client has its
+    /// secret. List the tokens and revoke it in that case.
     pub async fn create_token(
         &self,
         request: &AccessTokenRequest,
     ) -> Result<AccessToken, ClientError> {
-        self.send(Method::POST, "/v1/tokens", encode(request)?, Repeat::Never).await
+        self.send(Method::POST, "/v1/tokens", encode(request)?, RetryPolicy::Never).await
     }
 
-    /// Makes the first token, with all rights; only on the machine of a node.
+    /// Creates the first token, which has all permissions. Allowed only from a node's own host.
     pub async fn first_token(&self, name: &str) -> Result<AccessToken, ClientError> {
         let body = encode(&FirstTokenRequest { name: name.to_owned() })?;
-        self.send(Method::POST, "/v1/tokens/init", body, Repeat::Never).await
+        self.send(Method::POST, "/v1/tokens/init", body, RetryPolicy::Never).await
     }
 
-    /// Revokes the token with this id, or this token. Repeated, it says that there is none.
+    /// Revokes a token, given its id or the full token. A second call reports that it does not
+    /// exist.
     pub async fn revoke_token(&self, token_id: &str) -> Result<AccessTokenRevoked, ClientError> {
         let path = format!("/v1/tokens/{}", utf8_percent_encode(id_of(token_id), QUERY));
-        self.send(Method::DELETE, &path, Bytes::new(), Repeat::Never).await
+        self.send(Method::DELETE, &path, Bytes::new(), RetryPolicy::Never).await
     }
 }
 
-/// The id, also in a whole token: its secret must not stand in a path, which proxies log.
+/// Extracts the id from a full token. The secret must not appear in the URL, which proxies log.
 fn id_of(text: &str) -> &str {
     let text = text.trim();
     let after_kind = text.strip_prefix("oarkey1-");

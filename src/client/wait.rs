@@ -1,12 +1,13 @@
-//! Waiting for locks over events, which show at any time that the node lives.
+//! Waits for locks over an event stream, whose heartbeats reveal a hung node.
 //!
 //! ```text
 //!  POST … Accept: text/event-stream -> queued* -> granted | refused
-//!                        |  silence, or a broken connection
-//!                        +-> the next node, with the same request id: the place in the queue stays
+//!                        |  idle timeout or broken connection
+//!                        +-> the next node, with the same request id: the queue position is kept
 //! ```
 //!
-//! A node that has no room for another stream, and a proxy that passes none, answer once at the end.
+//! A node at its stream limit, or a proxy that does not pass streams, sends a single response at
+//! the end of the wait instead.
 
 use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
@@ -18,55 +19,57 @@ use oarlock_core::limits::WAIT_MS_MAX;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::call::{HttpCall, Repeat, encode, is_stranger, read};
-use crate::client::{Client, IdFrom, STAGGER};
-use crate::connection::{Answer, HttpConnection, Lost, Purpose, Sent, is_events, whole};
-use crate::error::{ClientError, refusal};
-use crate::events::{Broken, Events};
-use crate::race::{Pauses, TryReport, Turn, after, race};
+use crate::client::{Client, HEDGE_DELAY, IdSource};
+use crate::connection::{
+    AttemptError, HttpConnection, Purpose, RawResponse, SendState, is_events, read_response,
+};
+use crate::error::{ClientError, response_error};
+use crate::events::{Events, StreamError};
+use crate::hedge::{AttemptContext, AttemptLog, Backoff, after, hedge};
+use crate::retry::{HttpCall, RetryPolicy, encode, is_unauthenticated, read};
 use crate::stream::Place;
 use crate::time::ms;
 use crate::wire::{Fate, Freeze, Problem};
 
-/// A node writes at least a comment every 10 s. One that is silent for longer is lost.
-const SILENCE_MAX: Duration = Duration::from_secs(12);
-/// How long the cluster keeps the place of a request whose node is silent: longer than a silent node
-/// stays unnoticed, and than it takes to reach another one.
+/// A node sends a heartbeat at least every 10 s, so a stream that is idle for this long has failed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
+/// Grace period for which the cluster keeps a disconnected waiter queued. It exceeds the time to
+/// detect a hung node and reach another.
 pub(crate) const GRACE_MS: u64 = 20_000;
-/// Pause before a request in a queue asks whether its renewed credential is there.
+/// Interval at which a queued request checks for a rotated credential.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// After a wait of this length the next requests take a connection of their own at once. A node ends a wait on a shared
-/// connection after 150 ms.
+/// After a wait of this length, the next acquires skip the multiplexed connection, on which a node
+/// ends a wait after 150 ms.
 const LONG_WAIT_MS: u64 = 120;
-/// The cluster remembers the id of a request that waited, however briefly.
+/// The shortest wait that makes the cluster record a rejected request for deduplication.
 pub(crate) const SHORTEST_WAIT_MS: u64 = 1;
 
-/// The place of a request that waits for a lock.
+/// Queue status of a waiting acquire.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Queued {
-    /// Where the request stands, and what it waits for.
+    /// The queue position, and the reason for the wait.
     pub place: Place,
-    /// The id under which [`Client::release`] leaves the queue, or gives the lock back if it was granted
-    /// meanwhile. Nodes of the first release do not send it.
+    /// Pass this id to [`Client::release`] to leave the queue, or to release the lock if it was
+    /// granted meanwhile. Nodes of the first release do not send it.
     pub lease_id: Option<String>,
     /// The freezes that cover the lock, the widest first. `None` from nodes up to release 0.2.0, which do not send them.
     pub freezes: Option<Vec<Freeze>>,
 }
 
 impl fmt::Debug for Queued {
-    /// Without the lease id, which is the right to release the lock.
+    /// Omits the lease id, which is a secret that allows releasing the lock.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Queued").field("place", &self.place).finish_non_exhaustive()
     }
 }
 
-/// Receives each new place.
+/// Callback for each new queue position.
 pub(crate) type OnQueued<'a> = &'a mut (dyn FnMut(Queued) + Send);
 
-/// How a node takes a request that may wait.
-enum Begun {
-    Over(Answer),
+/// A node's initial response to a waiting acquire: a final result or an event stream.
+enum WaitStart {
+    Over(RawResponse),
     Waits(Box<(HttpConnection, Events)>),
 }
 
@@ -75,32 +78,33 @@ impl Client {
     ///
     /// Below feature level 7, a wait ends with `wait-timeout` after an hour. New nodes shorten a
     /// longer wait themselves. Old nodes reject it, so it is shortened here and sent again.
-    pub(crate) async fn acquired(
+    pub(crate) async fn send_acquire(
         &self,
         path: &str,
         body: Bytes,
         wait: Duration,
         on_queued: OnQueued<'_>,
-        id_from: IdFrom,
-    ) -> Result<Answer, ClientError> {
-        let answer = self.acquired_as_is(path, body.clone(), wait, on_queued, id_from).await?;
-        if answer.0 != StatusCode::BAD_REQUEST || ms(wait) <= WAIT_MS_MAX {
-            return Ok(answer);
+        id_source: IdSource,
+    ) -> Result<RawResponse, ClientError> {
+        let reply =
+            self.acquire_with_reauth(path, body.clone(), wait, on_queued, id_source).await?;
+        if reply.0 != StatusCode::BAD_REQUEST || ms(wait) <= WAIT_MS_MAX {
+            return Ok(reply);
         }
         let shortened = with_wait(&body, WAIT_MS_MAX)?;
         let hour = Duration::from_millis(WAIT_MS_MAX);
-        Box::pin(self.acquired_as_is(path, shortened, hour, on_queued, id_from)).await
+        Box::pin(self.acquire_with_reauth(path, shortened, hour, on_queued, id_source)).await
     }
 
-    async fn acquired_as_is(
+    async fn acquire_with_reauth(
         &self,
         path: &str,
         body: Bytes,
         wait: Duration,
         on_queued: OnQueued<'_>,
-        id_from: IdFrom,
-    ) -> Result<Answer, ClientError> {
-        self.nodes.look_who_asks();
+        id_source: IdSource,
+    ) -> Result<RawResponse, ClientError> {
+        self.nodes.refresh_identity_if_due();
         let credentials = &self.nodes.credentials;
         let mut has_place = false;
         let mut refused_at = None;
@@ -111,13 +115,14 @@ impl Client {
                 is_placed = true;
                 on_queued(queued);
             };
-            let answer =
-                self.acquired_once(path, body.clone(), wait, &mut on_queued, id_from).await;
-            if !is_stranger(&answer) {
-                return answer;
+            let reply =
+                self.acquire_attempt(path, body.clone(), wait, &mut on_queued, id_source).await;
+            if !is_unauthenticated(&reply) {
+                return reply;
             }
-            // A credential that ends during a wait leaves the outcome open, also before the first event.
-            if is_placed || answer.as_ref().is_ok_and(|(_, body)| is_open(body)) {
+            // If the credential expires during a wait, the request may still be queued, even if no
+            // event has arrived.
+            if is_placed || reply.as_ref().is_ok_and(|(_, body)| is_open(body)) {
                 has_place = true;
                 refused_at = None;
             }
@@ -128,54 +133,63 @@ impl Client {
             if is_new && is_first {
                 continue;
             }
-            // The cluster keeps the place for a while, in which the credential may be renewed.
+            // The request stays queued for the grace period, during which the credential may be
+            // rotated.
             let may_change = is_new || has_place && credentials.can_change();
             if !may_change || ms(refused_for) >= GRACE_MS {
-                return answer;
+                return reply;
             }
             sleep(LOOK_AGAIN).await;
         }
     }
 
-    async fn acquired_once(
+    async fn acquire_attempt(
         &self,
         path: &str,
         body: Bytes,
         wait: Duration,
         on_queued: OnQueued<'_>,
-        id_from: IdFrom,
-    ) -> Result<Answer, ClientError> {
-        let mut call = HttpCall::new(Method::POST, path, body, Repeat::Freely);
+        id_source: IdSource,
+    ) -> Result<RawResponse, ClientError> {
+        let mut call = HttpCall::new(Method::POST, path, body, RetryPolicy::Hedged);
         if !wait.is_zero() {
-            let mut in_doubt = false;
-            // The last wait is the guess for this one. A request that does not wait costs the nodes least.
+            let mut ambiguous = false;
+            // Predict this wait from the last one. An acquire that does not wait is cheapest for
+            // the nodes.
             let last_wait_ms = self.nodes.last_wait_ms.load(Relaxed);
             call.waits_briefly = last_wait_ms > 0;
-            if id_from == IdFrom::Call
+            if id_source == IdSource::Call
                 && last_wait_ms < LONG_WAIT_MS
-                && let Some(answer) = self.answered_soon(&call, &mut in_doubt).await
+                && let Some(reply) = self.try_fast_path(&call, &mut ambiguous).await
             {
-                return Ok(answer);
+                return Ok(reply);
             }
             let call = HttpCall { may_share: false.into(), ..call };
-            return Box::pin(self.waited(&call, wait, on_queued, in_doubt)).await;
+            return Box::pin(self.wait_on_stream(&call, wait, on_queued, ambiguous)).await;
         }
-        let (answer, has_copies) = self.raced(&call).await?;
-        if has_copies && id_from != IdFrom::Program && is_held(&answer) {
-            return Box::pin(self.settled(&call, answer)).await;
+        let (reply, has_copies) = self.send_hedged(&call).await?;
+        if has_copies && id_source != IdSource::Program && is_held(&reply) {
+            return Box::pin(self.finalize_rejection(&call, reply)).await;
         }
-        Ok(answer)
+        Ok(reply)
     }
 
-    /// Makes the refusal of a request final whose copies may still be on their way: a slow node could send one
-    /// to the leader when the lock is free again, for a client that has given up. The cluster remembers the id of
-    /// a request that waited, however briefly, and answers all copies alike.
-    async fn settled(&self, call: &HttpCall<'_>, refused: Answer) -> Result<Answer, ClientError> {
+    /// Makes a rejection final while hedged copies of the request may still be in flight.
+    ///
+    /// An acquire that is rejected without waiting is not recorded for deduplication. A slow node
+    /// could deliver its copy after the lock is released, and acquire it for a client that has
+    /// given up. Resending with a minimal wait records the request id, so that all copies get the
+    /// same result.
+    async fn finalize_rejection(
+        &self,
+        call: &HttpCall<'_>,
+        refused: RawResponse,
+    ) -> Result<RawResponse, ClientError> {
         let body = with_wait(&call.body, SHORTEST_WAIT_MS)?;
-        let mut again = HttpCall::new(Method::POST, call.path, body, Repeat::Freely);
+        let mut again = HttpCall::new(Method::POST, call.path, body, RetryPolicy::Hedged);
         again.may_share = false.into();
-        match self.answered(&again).await {
-            Ok(answer) if answer.0.is_success() => Ok(answer),
+        match self.execute(&again).await {
+            Ok(reply) if reply.0.is_success() => Ok(reply),
             Ok(_wait_timeout) => Ok(refused),
             Err(error) => Err(ClientError::Unknown(format!(
                 "the lock was held, and a node that is silent may still take it: {error}"
@@ -183,97 +197,111 @@ impl Client {
         }
     }
 
-    /// Takes a lock that is free, or soon will be, over the connection that calls share. The request that waits longer has the
-    /// same request id, so both have one effect. `in_doubt` is set if the request may hold the lock or stand in its queue.
-    async fn answered_soon(&self, call: &HttpCall<'_>, in_doubt: &mut bool) -> Option<Answer> {
+    /// Tries to acquire a free or soon-free lock over the multiplexed connection. Returns `None` if
+    /// the caller must fall back to a full wait, which has the same request id and so cannot
+    /// acquire twice. Sets `ambiguous` if this attempt may have been granted or queued.
+    async fn try_fast_path(
+        &self,
+        call: &HttpCall<'_>,
+        ambiguous: &mut bool,
+    ) -> Option<RawResponse> {
         let node = self.nodes.first(|_| true)?;
-        let sent = Sent::default();
-        let answer = match timeout(STAGGER, self.ask_shared(call, node, &sent)).await {
-            Ok(answer) => answer?.and_then(|it| self.useful(it)),
-            Err(_) => Err(Lost::InDoubt("no answer".to_owned())),
+        let sent = SendState::default();
+        let reply = match timeout(HEDGE_DELAY, self.send_multiplexed(call, node, &sent)).await {
+            Ok(reply) => reply?.and_then(|it| self.classify(it)),
+            Err(_) => Err(AttemptError::Ambiguous("no answer".to_owned())),
         };
-        if answer.is_ok() {
+        if reply.is_ok() {
             self.nodes.put_first(node);
         }
-        match answer {
-            // A wait may end any conflict, such as that with another limit of permits.
+        match reply {
+            // Waiting may resolve any conflict, including a different permit limit.
             Ok((StatusCode::CONFLICT, body)) => {
                 self.nodes.last_wait_ms.store(LONG_WAIT_MS, Relaxed);
-                *in_doubt = is_open(&body);
+                *ambiguous = is_open(&body);
                 None
             }
-            Ok(answer) => Some(answer),
+            Ok(reply) => Some(reply),
             Err(lost) => {
-                *in_doubt = matches!(lost, Lost::InDoubt(_));
+                *ambiguous = matches!(lost, AttemptError::Ambiguous(_));
                 None
             }
         }
     }
 
-    async fn waited(
+    async fn wait_on_stream(
         &self,
         call: &HttpCall<'_>,
         wait: Duration,
         on_queued: OnQueued<'_>,
-        in_doubt: bool,
-    ) -> Result<Answer, ClientError> {
+        ambiguous: bool,
+    ) -> Result<RawResponse, ClientError> {
         let until = after(self.options.deadline.saturating_add(wait));
-        let pace = self.pace(until, STAGGER, SILENCE_MAX, true);
-        let mut report = TryReport::default();
-        let mut pauses = Pauses::new();
-        report.in_doubt |= in_doubt;
+        let hedge_config = self.hedge_config(until, HEDGE_DELAY, IDLE_TIMEOUT, true);
+        let mut report = AttemptLog::default();
+        let mut backoff = Backoff::new();
+        report.ambiguous |= ambiguous;
         loop {
             let attempt = |turn| self.enqueue(call, turn);
-            let (node, begun) = race(&self.nodes, pace, &mut report, attempt).await?;
+            let (node, begun) = hedge(&self.nodes, hedge_config, &mut report, attempt).await?;
             let (mut connection, mut events) = match begun {
-                Begun::Over(answer) => return Ok(answer),
-                Begun::Waits(begun) => *begun,
+                WaitStart::Over(reply) => return Ok(reply),
+                WaitStart::Waits(begun) => *begun,
             };
-            let answer = match timeout_at(until, last_event(&mut events, &mut *on_queued)).await {
-                Ok(answer) => answer.and_then(|it| self.useful(it)),
-                Err(_) => Err(Lost::InDoubt("no answer when the wait was over".to_owned())),
+            let reply = match timeout_at(until, last_event(&mut events, &mut *on_queued)).await {
+                Ok(reply) => reply.and_then(|it| self.classify(it)),
+                Err(_) => {
+                    Err(AttemptError::Ambiguous("no answer when the wait was over".to_owned()))
+                }
             };
-            match answer {
-                Ok(answer) => {
+            match reply {
+                Ok(reply) => {
                     connection.leave(events.body);
                     self.nodes.keep(node, connection);
-                    return Ok(answer);
+                    return Ok(reply);
                 }
-                // The node may have put the request into the queue before it failed.
-                Err(Lost::InDoubt(why) | Lost::Leaks(why)) => {
-                    report.in_doubt = true;
+                // The node may have queued the request before it failed.
+                Err(AttemptError::Ambiguous(why) | AttemptError::Insecure(why)) => {
+                    report.ambiguous = true;
                     report.add(node, why);
                 }
-                Err(Lost::NotDone(why) | Lost::Uncertified(why)) => report.add(node, why),
-                Err(Lost::Busy((status, body))) if !report.in_doubt => {
-                    return Err(refusal(status, &body));
+                Err(AttemptError::NotDone(why) | AttemptError::CertRejected(why)) => {
+                    report.add(node, why);
                 }
-                Err(busy @ Lost::Busy(_)) => report.add(node, busy.to_string()),
+                Err(AttemptError::Busy((status, body))) if !report.ambiguous => {
+                    return Err(response_error(status, &body));
+                }
+                Err(busy @ AttemptError::Busy(_)) => report.add(node, busy.to_string()),
             }
             self.nodes.put_last(node);
-            pauses.after_failure(&self.nodes).await;
+            backoff.after_failure(&self.nodes).await;
         }
     }
 
-    async fn enqueue(&self, call: &HttpCall<'_>, turn: Turn) -> Result<Begun, Lost> {
+    async fn enqueue(
+        &self,
+        call: &HttpCall<'_>,
+        turn: AttemptContext,
+    ) -> Result<WaitStart, AttemptError> {
         let (connection, response) = self.begin(call, Purpose::Events, &turn).await?;
         if is_events(&response) {
             let events = Events::new(response.into_body());
-            return Ok(Begun::Waits(Box::new((connection, events))));
+            return Ok(WaitStart::Waits(Box::new((connection, events))));
         }
-        let answer = whole(response).await?;
-        // Streams have bounds of their own, for nodes and for credentials.
+        let reply = read_response(response).await?;
+        // Streams have separate limits per node and per credential, so a plain request may still
+        // succeed.
         let has_no_room =
-            [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&answer.0);
+            [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&reply.0);
         if !has_no_room {
             self.nodes.keep(turn.node, connection);
-            return self.useful(answer).map(Begun::Over);
+            return self.classify(reply).map(WaitStart::Over);
         }
-        // A proxy may have passed the request on.
-        if matches!(self.useful(answer), Err(Lost::InDoubt(_))) {
+        // A proxy may have forwarded the request.
+        if matches!(self.classify(reply), Err(AttemptError::Ambiguous(_))) {
             turn.sent.lose();
         }
-        self.ask(call, turn).await.map(Begun::Over)
+        self.attempt_request(call, turn).await.map(WaitStart::Over)
     }
 }
 
@@ -284,30 +312,37 @@ fn with_wait(body: &[u8], wait_ms: u64) -> Result<Bytes, ClientError> {
     encode(&request)
 }
 
-/// Whether a refusal leaves open what becomes of the request.
+/// Whether an error response reports an unknown outcome.
 fn is_open(body: &[u8]) -> bool {
     serde_json::from_slice::<Problem>(body).is_ok_and(|it| it.outcome == Fate::Unknown)
 }
 
-fn is_held(answer: &Answer) -> bool {
-    let (status, body) = answer;
+fn is_held(reply: &RawResponse) -> bool {
+    let (status, body) = reply;
     let problem = || serde_json::from_slice::<Problem>(body);
     *status == StatusCode::CONFLICT
         && problem().is_ok_and(|it| ["lock-held", "frozen"].contains(&it.kind.as_str()))
 }
 
-/// Reads until the wait is over, and makes an ordinary answer of the last event.
-async fn last_event(events: &mut Events, on_queued: OnQueued<'_>) -> Result<Answer, Lost> {
+/// Reads events until the wait ends, and converts the last one to a regular response.
+async fn last_event(
+    events: &mut Events,
+    on_queued: OnQueued<'_>,
+) -> Result<RawResponse, AttemptError> {
     loop {
-        let event = events.next(SILENCE_MAX).await.map_err(|broken| match broken {
-            Broken::Lost(why) | Broken::Nonsense(why) => Lost::InDoubt(why),
+        let event = events.next(IDLE_TIMEOUT).await.map_err(|broken| match broken {
+            StreamError::Disconnected(why) | StreamError::Malformed(why) => {
+                AttemptError::Ambiguous(why)
+            }
         })?;
         let status = match event.kind.as_str() {
             "granted" => StatusCode::OK,
             "refused" => {
                 let problem = serde_json::from_value::<Problem>(event.data.clone());
                 let status = problem.ok().and_then(|it| StatusCode::from_u16(it.status).ok());
-                status.ok_or_else(|| Lost::InDoubt("a refusal without a status".to_owned()))?
+                status.ok_or_else(|| {
+                    AttemptError::Ambiguous("a refusal without a status".to_owned())
+                })?
             }
             "queued" => {
                 let lease_id = event.data["lease_id"].as_str().map(str::to_owned);
@@ -317,7 +352,7 @@ async fn last_event(events: &mut Events, on_queued: OnQueued<'_>) -> Result<Answ
                 }
                 continue;
             }
-            // An event that a newer node knows.
+            // An event type added by a newer node.
             _ => continue,
         };
         return Ok((status, event.data.to_string().into()));

@@ -1,8 +1,8 @@
-//! Reading `GET /v1/watch`: a stream of events that resumes where it stopped.
+//! A resumable client for `GET /v1/watch`.
 //!
-//! A stream that breaks, ends or falls silent is opened again, at another node first, with the last
-//! revision seen, so that an event is neither lost nor delivered twice. What cannot be resumed is said:
-//! the server answers `revision-gone`, or sends a `gap`.
+//! When the stream breaks, ends or stalls, it is reopened from the last revision seen, preferably
+//! at another node, so that no event is lost or delivered twice. If that is impossible, the server
+//! responds with `revision-gone` or sends a `gap` event.
 
 use std::time::Duration;
 
@@ -11,17 +11,17 @@ use hyper::Method;
 use percent_encoding::utf8_percent_encode;
 use tokio::time::sleep;
 
-use crate::call::useful;
-use crate::client::{Client, QUERY, STAGGER, parameter};
-use crate::connection::{HttpConnection, Lost, Purpose, request, whole};
-use crate::error::{ClientError, refusal};
-use crate::events::{Broken, Events, StreamEvent};
-use crate::race::{TryReport, Turn, after, jitter, race};
+use crate::client::{Client, HEDGE_DELAY, QUERY, parameter};
+use crate::connection::{AttemptError, HttpConnection, Purpose, read_response, request};
+use crate::error::{ClientError, response_error};
+use crate::events::{Events, StreamError, StreamEvent};
+use crate::hedge::{AttemptContext, AttemptLog, after, hedge, jitter};
+use crate::retry::classify;
 
-/// A node writes at least a comment every 10 s; one that was silent for this long is gone.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Longest pause before a stream is opened again that broke: a node that ends each one at once is not
-/// asked more often.
+/// A node sends a heartbeat at least every 10 s, so a stream that is idle for this long has failed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum delay before reopening a stream. Prevents a busy loop if a node closes each stream
+/// immediately.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Events of the locks whose names start with a prefix.
@@ -39,10 +39,10 @@ struct Open {
     events: Events,
 }
 
-/// How a node answers the request for a stream.
-enum Opening {
+/// A node's final response to a watch request.
+enum OpenResult {
     Open(Box<Open>),
-    /// No other node would answer differently.
+    /// A rejection that every node would return.
     Refused(ClientError),
 }
 
@@ -56,8 +56,8 @@ impl Client {
 }
 
 impl Watch<'_> {
-    /// The next event. Waits for ever while nodes answer; fails once none has for the deadline,
-    /// which begins when the stream breaks, however long it was silent before. Dropping the future loses no event.
+    /// Returns the next event, waiting indefinitely while nodes respond. Fails if no node responds
+    /// within the deadline, measured from when the stream breaks. This is cancel-safe.
     pub async fn next(&mut self) -> Result<StreamEvent, ClientError> {
         loop {
             if let Some(event) = self.advance().await? {
@@ -66,7 +66,8 @@ impl Watch<'_> {
         }
     }
 
-    /// The revision up to which all events were returned, as far as the nodes say. A later watch can go on after it.
+    /// The revision up to which all events have been returned, as reported by the nodes. A later
+    /// watch can resume after it.
     pub fn revision(&self) -> Option<u64> {
         self.open.as_ref().and_then(|open| open.events.complete_to()).or(self.last)
     }
@@ -75,21 +76,21 @@ impl Watch<'_> {
         self.open.is_some()
     }
 
-    /// The next event, or `None` when a stream was opened. It resumes after the last event, and before the first
-    /// one it begins at that moment.
+    /// Returns the next event, or `None` after opening a stream. The stream resumes after the last
+    /// event; before the first event, it starts as originally requested.
     pub(crate) async fn advance(&mut self) -> Result<Option<StreamEvent>, ClientError> {
         loop {
             let Some(open) = &mut self.open else {
                 self.open = Some(self.connect().await?);
                 return Ok(None);
             };
-            match open.events.next(SILENCE_MAX).await {
+            match open.events.next(IDLE_TIMEOUT).await {
                 Ok(event) if event.kind != "end" => {
                     self.last = event.revision.or(self.last);
                     return Ok(Some(event));
                 }
-                Ok(_) | Err(Broken::Lost(_)) => {}
-                Err(Broken::Nonsense(why)) => return Err(ClientError::Protocol(why)),
+                Ok(_) | Err(StreamError::Disconnected(_)) => {}
+                Err(StreamError::Malformed(why)) => return Err(ClientError::Protocol(why)),
             }
             self.client.nodes.put_last(open.node);
             self.last = self.revision();
@@ -100,7 +101,7 @@ impl Watch<'_> {
 
     async fn connect(&self) -> Result<Open, ClientError> {
         let nodes = &self.client.nodes;
-        nodes.look_who_asks();
+        nodes.refresh_identity_if_due();
         let identity = nodes.credentials.number();
         match self.connect_once().await {
             Err(ClientError::Refused(problem))
@@ -114,18 +115,18 @@ impl Watch<'_> {
 
     async fn connect_once(&self) -> Result<Open, ClientError> {
         let until = after(self.client.options.deadline);
-        let pace = self.client.pace(until, STAGGER, SILENCE_MAX, false);
+        let hedge_config = self.client.hedge_config(until, HEDGE_DELAY, IDLE_TIMEOUT, false);
         let attempt = |turn| self.attempt(turn);
         let (_, opening) =
-            race(&self.client.nodes, pace, &mut TryReport::default(), attempt).await?;
+            hedge(&self.client.nodes, hedge_config, &mut AttemptLog::default(), attempt).await?;
         match opening {
-            Opening::Open(open) => Ok(*open),
-            Opening::Refused(error) => Err(error),
+            OpenResult::Open(open) => Ok(*open),
+            OpenResult::Refused(error) => Err(error),
         }
     }
 
-    /// Asks one node for a stream.
-    async fn attempt(&self, turn: Turn) -> Result<Opening, Lost> {
+    /// Opens a stream at one node.
+    async fn attempt(&self, turn: AttemptContext) -> Result<OpenResult, AttemptError> {
         let node = turn.node;
         let mut connection = self.client.nodes.open(node, turn.nth, Purpose::Events).await?;
         let mut head = request(&Method::GET, &self.path);
@@ -135,14 +136,14 @@ impl Watch<'_> {
         let response = connection.send(head, &Bytes::new(), &turn.sent).await?;
         if response.status().is_success() {
             let events = Events::new(response.into_body());
-            return Ok(Opening::Open(Box::new(Open { node, _connection: connection, events })));
+            return Ok(OpenResult::Open(Box::new(Open { node, _connection: connection, events })));
         }
-        let (status, body) = useful(whole(response).await?)?;
-        let error = refusal(status, &body);
+        let (status, body) = classify(read_response(response).await?)?;
+        let error = response_error(status, &body);
         if status.is_client_error() {
-            Ok(Opening::Refused(error))
+            Ok(OpenResult::Refused(error))
         } else {
-            Err(Lost::NotDone(error.to_string()))
+            Err(AttemptError::NotDone(error.to_string()))
         }
     }
 }
@@ -155,16 +156,17 @@ mod tests {
     use tokio::net::TcpListener;
     use tokio::time::Instant;
 
-    /// What a node does with one connection.
-    enum Turn {
-        /// Takes the request and hangs up.
-        HangsUp,
-        /// Sends an event of this revision, is silent for this long, and hangs up.
-        Tells(u64, Duration),
+    /// The fake node's behaviour on one connection.
+    enum Step {
+        /// Reads the request and disconnects.
+        Disconnects,
+        /// Sends an event with this revision, idles for this long, and disconnects.
+        SendsEvent(u64, Duration),
     }
 
-    /// A node that does these one after the other, and then tells what it was asked.
-    async fn node(turns: Vec<Turn>) -> (String, tokio::task::JoinHandle<Vec<String>>) {
+    /// Starts a fake node that performs these steps in order, and returns the requests that it
+    /// received.
+    async fn node(turns: Vec<Step>) -> (String, tokio::task::JoinHandle<Vec<String>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
         let task = tokio::spawn(async move {
@@ -174,7 +176,7 @@ mod tests {
                 let mut bytes = vec![0; 4096];
                 let count = stream.read(&mut bytes).await.expect("a request");
                 asked.push(String::from_utf8_lossy(&bytes[..count]).into_owned());
-                let Turn::Tells(revision, silence) = turn else { continue };
+                let Step::SendsEvent(revision, silence) = turn else { continue };
                 let event = format!(
                     "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\nid: {revision}\nevent: released\ndata: {{}}\n\n"
                 );
@@ -188,7 +190,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_broken_stream_is_resumed_after_the_last_revision_seen() {
-        let turns = vec![Turn::Tells(7, Duration::ZERO), Turn::Tells(8, Duration::ZERO)];
+        let turns = vec![Step::SendsEvent(7, Duration::ZERO), Step::SendsEvent(8, Duration::ZERO)];
         let (address, node) = node(turns).await;
         let options = Options { endpoints: vec![address], ..Options::default() };
         let client = Client::new(options);
@@ -201,13 +203,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_that_breaks_after_a_long_silence_is_tried_again_until_the_deadline() {
+    async fn stream_broken_after_idle_period_is_retried_until_deadline() {
         let deadline = Duration::from_millis(500);
         let turns = vec![
-            Turn::Tells(7, 2 * deadline),
-            Turn::HangsUp,
-            Turn::HangsUp,
-            Turn::Tells(8, Duration::ZERO),
+            Step::SendsEvent(7, 2 * deadline),
+            Step::Disconnects,
+            Step::Disconnects,
+            Step::SendsEvent(8, Duration::ZERO),
         ];
         let (address, node) = node(turns).await;
         let client =
@@ -217,7 +219,7 @@ mod tests {
         assert_eq!(watch.next().await.expect("an event").revision, Some(8));
         let asked = node.await.expect("it ended");
         assert!(asked[1..].iter().all(|it| it.contains("last-event-id: 7\r\n")), "{asked:?}");
-        // The node is gone: it was asked again for as long as that may take, and no longer.
+        // The node is down, so the watch retries until the deadline and then fails.
         let broke = Instant::now();
         let lost = watch.next().await;
         assert!(matches!(lost, Err(ClientError::Unreachable(_))), "{lost:?}");

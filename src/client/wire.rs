@@ -1,7 +1,7 @@
-//! The JSON of the native HTTP API, shared by server and client.
+//! JSON types of the native HTTP API, shared by server and client.
 //!
-//! Requests refuse unknown fields and duplicate keys, so that a misspelt `ttl_ms` is never a
-//! silent default. Answers are read leniently: a newer server may say more than this client knows.
+//! Requests reject unknown fields and duplicate keys, so that a misspelt `ttl_ms` never falls back
+//! to a default. Responses are parsed leniently, because a newer server may add fields.
 
 mod cluster;
 mod holders;
@@ -53,13 +53,13 @@ pub use tokens::{
 };
 pub use wanted::{DryRun, Obstacle, Wanted};
 
-/// Free texts that the holder wants others to see.
+/// Free-form key-value strings that are visible to other clients.
 pub type Metadata = BTreeMap<String, String>;
 
-/// How long a lease lives: absent, `null` (no expiry, asked for explicitly) or milliseconds.
+/// A TTL field: absent, an explicit `null` for no expiry, or milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TtlMs {
-    /// Not said, as for a lock in a session.
+    /// Not specified, as for a lock in a session.
     #[default]
     Absent,
     /// No expiry.
@@ -106,7 +106,7 @@ impl<'de> Deserialize<'de> for TtlMs {
     }
 }
 
-/// Reads an object of texts and refuses a key that comes twice, which serde's own map would not.
+/// Deserializes a map of strings and rejects duplicate keys, which serde's map would accept.
 fn metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Metadata>, D::Error> {
     struct Pairs;
     impl<'de> Visitor<'de> for Pairs {
@@ -138,37 +138,37 @@ fn metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Metadat
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AcquireRequest {
-    /// Who asks, for people; needed without a session.
+    /// Human-readable owner; required without a session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
-    /// How long the lease lives without a renewal, `null` for no expiry; needed without a session.
+    /// The TTL of the lease, `null` for no expiry; required without a session.
     #[serde(default, skip_serializing_if = "TtlMs::is_absent")]
     pub ttl_ms: TtlMs,
-    /// How long to stand in the queue; without it the answer comes at once.
+    /// Maximum time to wait in the queue. By default the request does not wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_ms: Option<u64>,
-    /// How to hold the lock; exclusively if not said.
+    /// The lock mode; `exclusive` by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mode: Option<Mode>,
-    /// With mode `permits`: how many, 1 if not said.
+    /// With mode `permits`: the number of permits to acquire; 1 by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permits: Option<u64>,
-    /// With mode `permits`: how many there are.
+    /// With mode `permits`: the total number of permits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<u64>,
-    /// How long the lock stays closed if this holder is lost rather than released.
+    /// Time for which the lock stays unavailable if this holder is lost without releasing it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock_delay_ms: Option<u64>,
-    /// The session that the lease lives with, instead of a TTL.
+    /// The session that keeps the lease alive, instead of a TTL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session_id: Option<String>,
     /// A UUID with hyphens; also as the `Idempotency-Key` header.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// How long a waiter keeps its place when its connection is gone; 5 s if not said.
+    /// Time for which a disconnected waiter keeps its queue position; 5 s by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace_ms: Option<u64>,
-    /// Texts that others see with the owner.
+    /// Key-value strings that other clients can see.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "metadata")]
     pub metadata: Option<Metadata>,
 }
@@ -177,73 +177,73 @@ pub struct AcquireRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Lease {
-    /// The right to renew and release the lock: a secret.
+    /// The secret id that allows renewing and releasing the lock.
     pub lease_id: String,
     /// The name of the lock.
     pub lock: String,
-    /// How the lock is held.
+    /// The lock mode.
     pub mode: Mode,
-    /// How many permits, with mode `permits`.
+    /// The number of permits, with mode `permits`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permits: Option<u32>,
-    /// How many permits there are, with mode `permits`.
+    /// The total number of permits, with mode `permits`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<u32>,
-    /// Who holds the lock, for people.
+    /// Human-readable owner.
     pub owner: String,
     /// The fencing token: greater than that of every earlier grant.
     pub token: u64,
     /// `None` for a lease without expiry.
     pub ttl_ms: Option<u64>,
-    /// How long the lease lives unless it is renewed; `None` without expiry.
+    /// Time until the lease expires unless it is renewed; `None` without expiry.
     pub remaining_ms: Option<u64>,
-    /// How long the request waited for the lock.
+    /// Time that the request spent in the queue.
     pub waited_ms: u64,
-    /// The session that the lease lives with.
+    /// The session that keeps the lease alive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session_id: Option<String>,
-    /// Texts that others see with the owner.
+    /// Key-value strings that other clients can see.
     #[serde(default)]
     pub metadata: Metadata,
 }
 
-/// Answer of `GET /v1/leases/{id}`; a lease that ended is a problem `lease-gone`.
+/// Response of `GET /v1/leases/{id}`. An ended lease yields the error `lease-gone`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "state", rename_all = "lowercase")]
 pub enum LeaseState {
     /// The lock is held.
     Held(Lease),
-    /// The request stands in the queue.
+    /// The request is queued.
     Waiting {
-        /// The right to leave the queue: a secret.
+        /// The secret id that allows leaving the queue.
         lease_id: String,
         /// The name of the lock.
         lock: String,
-        /// Who waits, for people.
+        /// Human-readable owner.
         owner: String,
-        /// How the lock was asked for.
+        /// The requested mode.
         mode: Mode,
         /// 1 for the next in line.
         position: u64,
-        /// For how long it has waited.
+        /// Time spent in the queue so far.
         waiting_ms: u64,
     },
 }
 
-/// An answer that may come from a node's own state, with its age if so.
+/// A response with its staleness, if it was served from a node's local state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Aged<T> {
-    /// The answer itself.
+    /// The response body.
     #[serde(flatten)]
     pub body: T,
-    /// How old a stale answer may be.
+    /// Maximum age of a stale response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<Staleness>,
 }
 
-/// Answer of `DELETE /v1/leases/{id}`.
+/// Response of `DELETE /v1/leases/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Released {
@@ -261,30 +261,30 @@ pub struct Released {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Holder {
-    /// Who holds the lock, for people.
+    /// Human-readable owner.
     pub owner: String,
-    /// How the lock is held.
+    /// The lock mode.
     pub mode: Mode,
-    /// How many permits, with mode `permits`.
+    /// The number of permits, with mode `permits`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permits: Option<u32>,
-    /// How many permits there are, with mode `permits`.
+    /// The total number of permits, with mode `permits`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<u32>,
     /// The fencing token of the grant.
     pub token: u64,
-    /// Wall clock of the grant, for people; RFC 3339.
+    /// Wall-clock time of the grant, for display only; RFC 3339.
     pub since: String,
-    /// For how long the lock is or was held.
+    /// Time for which the lock has been held.
     pub held_ms: u64,
-    /// Since the last renewal, or the grant.
+    /// Time since the last renewal or the grant.
     #[serde(default)]
     pub renewed_ms_ago: u64,
     /// `None` for a lease without expiry.
     pub remaining_ms: Option<u64>,
-    /// Whether the lease lives with a session.
+    /// Whether the lease belongs to a session.
     pub in_session: bool,
-    /// Texts that others see with the owner.
+    /// Key-value strings that other clients can see.
     #[serde(default)]
     pub metadata: Metadata,
 }
@@ -293,25 +293,25 @@ pub struct Holder {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Waiter {
-    /// Who waits, for people.
+    /// Human-readable owner.
     pub owner: String,
-    /// How the lock was asked for.
+    /// The requested mode.
     pub mode: Mode,
-    /// How many permits, with mode `permits`.
+    /// The number of permits, with mode `permits`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permits: Option<u32>,
     /// 1 for the next in line.
     pub position: u64,
-    /// For how long it has waited.
+    /// Time spent in the queue so far.
     pub waiting_ms: u64,
-    /// Whether its connection is known to live.
+    /// Whether the waiter is known to be connected.
     pub attached: bool,
-    /// Texts that others see with the owner.
+    /// Key-value strings that other clients can see.
     #[serde(default)]
     pub metadata: Metadata,
 }
 
-/// Answer of `GET /v1/locks/{name}`.
+/// Response of `GET /v1/locks/{name}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Lock {
@@ -319,78 +319,78 @@ pub struct Lock {
     pub lock: String,
     /// Whether a client holds it.
     pub held: bool,
-    /// Who holds it; the first of them if there are many.
+    /// The holders; truncated if there are many.
     pub holders: Vec<Holder>,
-    /// How many hold it.
+    /// The number of holders.
     pub holder_count: u64,
-    /// Who waits, in order; the first of them if there are many.
+    /// The waiters in queue order; truncated if there are many.
     pub waiters: Vec<Waiter>,
-    /// How many requests wait.
+    /// The number of waiters.
     pub queue_length: u64,
-    /// The newest token of this lock while it is remembered.
+    /// The latest fencing token of this lock, while it is retained.
     pub last_token: Option<u64>,
     /// No token above it was ever granted, to any lock.
     pub token_ceiling: u64,
-    /// When it last changed; `None` for a lock that is not in use.
+    /// The revision of the last change; `None` for a lock that is not in use.
     pub revision: Option<u64>,
-    /// What a request would have to wait for now; only when one lock is inspected.
+    /// The reason why a new request would wait. Present only when a single lock is inspected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<Why>,
     /// The value that the lock carries; not in listings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<Value>,
-    /// How old a stale answer may be.
+    /// Maximum age of a stale response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<Staleness>,
 }
 
-/// What stands between a request and its lock.
+/// The kind of obstacle that blocks an acquire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
     /// Others hold it.
     Held,
-    /// It is free for the first in the queue.
+    /// The lock is free, but the first waiter has precedence.
     Queue,
-    /// It stays closed for a while: its last holder was lost, or it is frozen.
+    /// The lock is temporarily unavailable: its last holder was lost, or it is frozen.
     LockDelay,
-    /// Nothing.
+    /// Nothing blocks the request.
     Free,
 }
 
-/// Why a lock cannot be had now, for people and programs.
+/// Explains why a lock cannot be acquired now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Why {
-    /// For programs.
+    /// Machine-readable cause.
     pub cause: Cause,
-    /// The cause as a sentence for people. Its wording may change.
+    /// Human-readable cause. The wording may change.
     pub text: String,
-    /// Who holds the lock; the first of them if there are many.
+    /// The holders; truncated if there are many.
     pub holders: Vec<Holder>,
     /// Waiters that would be served first.
     pub ahead: u64,
-    /// While the lock is in its lock-delay.
+    /// Remaining lock-delay, if the lock is in one.
     pub reopens_in_ms: Option<u64>,
-    /// A guess from the recent hold times; `None` while nothing is known.
+    /// Estimated wait, based on recent hold times; `None` if there is no data.
     pub estimate_ms: Option<u64>,
 }
 
-/// Answer of `GET /v1/locks`.
+/// Response of `GET /v1/locks`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Locks {
     /// In the order of their names.
     pub locks: Vec<Lock>,
-    /// Pass it on as `?cursor=` for the next page; `None` on the last.
+    /// Pass as `?cursor=` for the next page; `None` on the last.
     pub cursor: Option<String>,
-    /// How old a stale answer may be.
+    /// Maximum age of a stale response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<Staleness>,
 }
 
-/// How old a stale answer may be: a number of milliseconds, or `"unknown"`.
+/// Maximum age of a stale response: a number of milliseconds, or `"unknown"`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Staleness {
     /// At most this many milliseconds.
@@ -426,7 +426,7 @@ impl<'de> Deserialize<'de> for Staleness {
     }
 }
 
-/// Answer of `DELETE /v1/locks/{name}`: what was taken, empty if it had ended already.
+/// Response of `DELETE /v1/locks/{name}`: the revoked grants, or none if they had already ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ForceReleased {
@@ -451,11 +451,11 @@ pub struct Taken {
 pub struct FenceRequest {
     /// The name of the lock.
     pub name: String,
-    /// The fencing token that a writer showed.
+    /// The fencing token that a writer presented.
     pub token: u64,
 }
 
-/// Answer of `POST /v1/fence` while the token is held; else it is a problem `token-stale`.
+/// Response of `POST /v1/fence` if the token is held. Otherwise the error is `token-stale`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Fence {
@@ -463,15 +463,15 @@ pub struct Fence {
     pub held: bool,
     /// The name of the lock.
     pub lock: String,
-    /// The fencing token that was asked about.
+    /// The fencing token that was checked.
     pub token: u64,
-    /// How long the lease lives unless it is renewed; `None` without expiry.
+    /// Time until the lease expires unless it is renewed; `None` without expiry.
     pub remaining_ms: Option<u64>,
-    /// What to mind, for people.
+    /// Human-readable usage note.
     pub note: String,
 }
 
-/// A body of a call that takes none: nothing, or `{}`.
+/// Body of a request without parameters: empty, or `{}`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]

@@ -1,7 +1,7 @@
-//! The driver with which tests/clients/conformance plays its scenarios to this client.
+//! The driver through which `tests/clients/conformance` runs its scenarios against this client.
 //!
-//! Reads commands from standard input and writes events to standard output, as the page there describes. Each lock
-//! has a task of its own, so no command holds up another.
+//! Reads commands from standard input and writes events to standard output, as specified in the
+//! README of that suite. Each lock has a dedicated task, so commands do not block each other.
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "events and errors are the product")]
 
@@ -22,10 +22,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// How long the program may go on to leave queues. The cluster keeps a place for no longer.
+/// Time limit for leaving queues at exit. The cluster drops a disconnected waiter after this long
+/// anyway.
 const GIVE_BACK_MAX: Duration = Duration::from_secs(20);
 
-/// A command or an option that no driver knows.
+/// An unknown command or option.
 struct Unusable(String);
 
 #[tokio::main]
@@ -39,7 +40,8 @@ async fn main() -> ExitCode {
     }
 }
 
-/// The lines of standard input. The runtime would wait for a read of its own when the program ends.
+/// Reads standard input on a plain thread, because the runtime would wait for a pending read at
+/// exit.
 fn commands() -> mpsc::Receiver<String> {
     let (sender, lines) = mpsc::channel(1);
     thread::spawn(move || {
@@ -49,7 +51,7 @@ fn commands() -> mpsc::Receiver<String> {
     lines
 }
 
-/// Does what the commands say until `quit` or their end, and gives all locks back.
+/// Executes commands until `quit` or end of input, then releases all locks.
 async fn follow(mut commands: mpsc::Receiver<String>) -> Result<(), Unusable> {
     let client = client();
     let mut tasks = JoinSet::new();
@@ -82,13 +84,13 @@ async fn follow(mut commands: mpsc::Receiver<String>) -> Result<(), Unusable> {
     drop(locks);
     tasks.join_all().await;
     if let Ok(client) = client {
-        // The runtime would end the tasks that leave queues.
+        // Runtime shutdown would cancel the tasks that leave queues.
         let _in_time = timeout(GIVE_BACK_MAX, client.given_back()).await;
     }
     Ok(())
 }
 
-/// The client that the variables of the command line describe.
+/// Creates a client from the same environment variables as the CLI.
 fn client() -> Result<Client, String> {
     let mut options = Options::default();
     if let Some(endpoints) = variable("OARLOCK_ENDPOINTS") {
@@ -99,7 +101,7 @@ fn client() -> Result<Client, String> {
     Ok(Client::new(Options { identity, ..options }))
 }
 
-/// What proves who the program is, as its files say now.
+/// Loads the current credentials from the environment and the files that it references.
 fn identity() -> Result<Identity, String> {
     let read = |name| variable(name).map(|path| fs::read(text::value(&path))).transpose();
     let describe = |error: io::Error| error.to_string();
@@ -125,7 +127,7 @@ fn variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|text| !text::value(text).is_empty())
 }
 
-/// The lock that the words of a command describe.
+/// Parses the arguments of a `lock` command.
 #[expect(clippy::disallowed_methods, reason = "`busy` stands for a callback that blocks")]
 fn wanted(
     client: &Client,
@@ -165,7 +167,7 @@ fn wanted(
     }))
 }
 
-/// Takes a lock and holds it until it is released or lost.
+/// Acquires a lock and holds it until it is released or lost.
 async fn hold(label: String, lock: LockBuilder, mut released: oneshot::Receiver<()>) {
     let taken = tokio::select! {
         taken = lock.acquire() => taken,
@@ -181,7 +183,8 @@ async fn hold(label: String, lock: LockBuilder, mut released: oneshot::Receiver<
         biased;
         why = guard.lost() => {
             println!("{label} lost {} {}", now(), why.to_string().replace('\n', " "));
-            // The lease may live on. The program has stopped its work, so others need not wait for the end.
+            // The lease may still be valid. Work has stopped, so release it instead of letting it
+            // expire.
             drop(guard);
             let _ends_with_the_label = released.await;
             println!("{label} gone {}", now());
@@ -193,7 +196,7 @@ async fn hold(label: String, lock: LockBuilder, mut released: oneshot::Receiver<
 async fn give_back(label: &str, guard: LockGuard) {
     let (was_held, at) = (guard.is_held(), now());
     let answer = guard.release().await;
-    // Without an answer the lock ends with its TTL, and was held until `at` nevertheless.
+    // Without a response the lock expires with its TTL, but it was still held until `at`.
     let is_gone = matches!(answer, Err(ClientError::Refused(_)));
     println!("{label} {} {at}", if was_held && !is_gone { "released" } else { "gone" });
 }
@@ -213,7 +216,7 @@ fn refused(label: &str, kind: &str) {
     println!("{label} refused {kind} {}", now());
 }
 
-/// The word of the protocol for an error.
+/// Maps an error to its name in the driver protocol.
 fn kind(error: &ClientError) -> &str {
     match error {
         ClientError::Refused(problem) if problem.kind == "lock-held" => "held",

@@ -1,7 +1,7 @@
-//! Leader election: one instance leads, and all know its address.
+//! Leader election: one instance is the leader, and all instances observe its address.
 //!
-//! Start `oarlock dev`, run `cargo run -p oarlock-client --example election 10.0.0.1:80` and the same with another
-//! address in a second terminal, and end the leader.
+//! Start `oarlock dev`, run `cargo run -p oarlock-client --example election 10.0.0.1:80` and the
+//! same with another address in a second terminal, then stop the leader.
 
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
@@ -16,7 +16,7 @@ pub(crate) async fn lead(client: &Client, address: &str) -> Result<Leadership, C
     office.metadata("address", address).campaign().await
 }
 
-/// Passes on the address of each new leader, until that returns false.
+/// Calls `heed` with the address of each new leader, until it returns false.
 pub(crate) async fn follow(
     client: &Client,
     mut heed: impl FnMut(Option<&str>) -> bool,

@@ -1,4 +1,5 @@
-//! A store that checks fencing tokens: it refuses a writer that lost its lock and does not know it yet.
+//! A store that checks fencing tokens, and so rejects a writer that has lost its lock without
+//! noticing.
 //!
 //! Start `oarlock dev`, and run `cargo run -p oarlock-client --example fenced_writer`.
 
@@ -6,7 +7,7 @@
 
 use oarlock_client::{Client, ClientError, Options};
 
-/// Keeps the greatest token beside the data, in one transaction if it is a database.
+/// Stores the greatest token with the data. A database would update both in one transaction.
 #[derive(Debug, Default)]
 pub(crate) struct Store {
     greatest_token: u64,
@@ -14,7 +15,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Writes unless a later holder of the lock was here. Returns whether it did.
+    /// Writes unless a later holder has already written. Returns whether the write was accepted.
     pub(crate) fn write(&mut self, token: u64, text: &str) -> bool {
         if token < self.greatest_token {
             return false;
@@ -25,14 +26,16 @@ impl Store {
     }
 }
 
-/// Two writers, of which the first one loses its lock to the second. Returns which of the writes the store took.
+/// Runs two writers, the first of which loses its lock to the second. Returns which writes the
+/// store accepted.
 pub(crate) async fn two_writers(
     client: &Client,
     store: &mut Store,
 ) -> Result<[bool; 3], ClientError> {
     let first = client.lock("ledger").owner("first").acquire().await?;
     let before = store.write(first.token(), "by the first");
-    // An operator takes the lock away and opens it at once, so that the first writer has no time to notice.
+    // An operator force-releases the lock without a lock-delay, so the first writer has no time to
+    // notice.
     client.force_release("ledger", Some(first.token()), "to show fencing", Some(0)).await?;
     let second = client.lock("ledger").owner("second").acquire().await?;
     let second_write = store.write(second.token(), "by the second");

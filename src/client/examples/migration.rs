@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use oarlock_client::{Client, ClientError, Options, blocking};
 
-/// Migrates to a version unless that was done before. The lock carries the version. Returns whether this call did
-/// the work.
+/// Migrates to `version` unless the lock's value shows that this was already done. Returns whether
+/// this call ran the migration.
 pub(crate) fn migrate(
     client: &Client,
     version: &str,
@@ -20,7 +20,7 @@ pub(crate) fn migrate(
     if done.is_some_and(|done| done.value == version) {
         return Ok(false);
     }
-    // The database refuses a smaller token than it has seen, should this machine be suspended meanwhile.
+    // If this host is suspended meanwhile, the database rejects the stale token.
     work(lock.token());
     blocking::wait(client.set_value("db/schema", &lock.leases()[0].lease_id, version))?;
     lock.release()?;

@@ -1,4 +1,4 @@
-//! A semaphore: of all downloads, on all machines, three run at a time.
+//! A semaphore: at most three downloads run at a time, across all hosts.
 //!
 //! Start `oarlock dev`, and run `cargo run -p oarlock-client --example semaphore`.
 
@@ -15,7 +15,7 @@ pub(crate) async fn with_permit<T>(
     client: &Client,
     work: impl Future<Output = T>,
 ) -> Result<T, ClientError> {
-    // All who ask name the same number of permits.
+    // All clients must specify the same limit.
     let permit = client.lock("downloads").permits(1, 3).wait(Duration::from_mins(5));
     let permit = permit.acquire().await?;
     let result = work.await;

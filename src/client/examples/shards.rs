@@ -1,16 +1,15 @@
-//! Several clusters behind one program: each lock lives in the cluster that its name chooses.
+//! Client-side sharding: the name of a lock determines which of multiple clusters stores it.
 //!
-//! `cargo run -p oarlock-client --example shards` shows how names spread, and which of them move when
-//! a cluster is added; `docs/scaling.md` says what to mind then. The choice is rendezvous hashing: the
-//! cluster with the highest score for a name has it. Programs that know the same cluster names
-//! agree, in whatever order they list them, and a new cluster takes names from all others but moves none
-//! between those.
+//! `cargo run -p oarlock-client --example shards` shows the distribution of names, and how many
+//! move when a cluster is added; see `docs/scaling.md` before adding one. The example uses
+//! rendezvous hashing: a name belongs to the cluster with the highest score for it. The result does
+//! not depend on the order of the clusters, and adding a cluster moves names only to the new one.
 
 #![expect(clippy::print_stdout, reason = "an example talks to whoever runs it")]
 
 use oarlock_client::{Client, Options};
 
-/// The clusters, by names that never change; addresses may.
+/// The clusters by name. Addresses may change, but names must not.
 struct Shards(Vec<(String, Client)>);
 
 impl Shards {
@@ -23,20 +22,22 @@ impl Shards {
         Self(clusters.iter().map(named).collect())
     }
 
-    /// Where a lock lives, and the client to ask for it.
+    /// Returns the name and client of the cluster that stores `lock`.
     fn of(&self, lock: &str) -> Option<&(String, Client)> {
         self.0.iter().max_by_key(|(cluster, _)| score(cluster, shard_key(lock)))
     }
 }
 
-/// What of a name chooses. Locks with the same first part share a cluster, so that they can be taken
-/// together and by one session; a program that never does so may use the whole name.
+/// Returns the first segment of the name. Locks with the same first segment share a cluster, so
+/// they can be acquired atomically or in one session. An application that needs neither may use the
+/// full name.
 fn shard_key(lock: &str) -> &str {
     lock.split('/').next().unwrap_or(lock)
 }
 
-/// FNV-1a of both names, then the last steps of `MurmurHash3`, without which names that differ in
-/// their last letter would score alike. Every program must compute the same, for ever.
+/// FNV-1a of both names, followed by the `MurmurHash3` finalizer, without which names that differ
+/// only in the last letter would have similar scores. All applications must use the same function,
+/// and it must never change.
 fn score(cluster: &str, key: &str) -> u64 {
     let bytes = cluster.bytes().chain([0]).chain(key.bytes());
     let fnv = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
@@ -59,7 +60,7 @@ fn cluster_of<'a>(shards: &'a Shards, lock: &str) -> &'a str {
     shards.of(lock).map_or("", |(cluster, _)| cluster)
 }
 
-/// How many of the names each cluster has, in the order of the list.
+/// Counts the names assigned to each cluster, in list order.
 fn shares(shards: &Shards) -> Vec<(&str, usize)> {
     let names: Vec<String> = (0..NAMES).map(|number| format!("service-{number}/deploy")).collect();
     let count =
@@ -67,8 +68,8 @@ fn shares(shards: &Shards) -> Vec<(&str, usize)> {
     shards.0.iter().map(|(cluster, _)| (cluster.as_str(), count(cluster))).collect()
 }
 
-/// How many names change their cluster from one list to the other, and how many of those go to
-/// this one.
+/// Returns how many names move between the two configurations, and how many of those move to
+/// `cluster`.
 fn moved(from: &Shards, to: &Shards, cluster: &str) -> (usize, usize) {
     let names = (0..NAMES).map(|number| format!("service-{number}/deploy"));
     let moves = names.filter(|name| cluster_of(from, name) != cluster_of(to, name));
@@ -89,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_stays_where_it_is_whatever_the_order_of_the_list() {
+    fn shard_is_independent_of_cluster_order() {
         let (mut list, shards) = (THREE, Shards::new(&THREE));
         list.reverse();
         let reversed = Shards::new(&list);
@@ -102,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn clusters_have_about_the_same_and_a_new_one_takes_its_share_from_all() {
+    fn shards_are_balanced_and_only_move_to_new_cluster() {
         let (three, four) = (Shards::new(&THREE), Shards::new(&[&THREE[..], &[FOURTH]].concat()));
         for (shards, parts) in [(&three, 3), (&four, 4)] {
             let even = NAMES as usize / parts;

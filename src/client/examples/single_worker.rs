@@ -1,7 +1,7 @@
-//! One active worker: every machine runs this program, one of them works, and the others stand by.
+//! Active/standby: every host runs this program, one does the work, and the others stand by.
 //!
-//! Start `oarlock dev`, run `cargo run -p oarlock-client --example single_worker` in two terminals, and end the
-//! one that works.
+//! Start `oarlock dev`, run `cargo run -p oarlock-client --example single_worker` in two terminals,
+//! and stop the active one.
 
 #![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
@@ -23,7 +23,7 @@ pub(crate) async fn stand_by_and_work<T>(
             lock.release().await?;
             Ok(Some(result))
         }
-        // There is time left to end in good order: another worker starts a few seconds later.
+        // There is time for a graceful stop: another worker starts a few seconds later.
         why = lock.lost() => {
             println!("this worker stands by again: {why}");
             Ok(None)

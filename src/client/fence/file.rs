@@ -1,6 +1,6 @@
-//! The file in which a service keeps the newest tokens: a JSON object of lock names and numbers.
+//! Persists the latest fencing tokens as a JSON object that maps lock names to tokens.
 //!
-//! Each write replaces the whole file, so that a crash leaves the old tokens or the new ones.
+//! Each write replaces the file atomically, so a crash leaves either the old or the new tokens.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 #[derive(Debug)]
 pub(super) struct TokenFile {
     path: PathBuf,
-    /// Locked for as long as this process lives. The tokens themselves are in a file that is replaced, which would
-    /// take a lock along.
+    /// Excludes other processes. This is a separate file, because replacing the token file would
+    /// discard a lock on it.
     _locked: File,
 }
 
 impl TokenFile {
-    /// Opens the file with the tokens that it has.
+    /// Locks the file and loads its tokens.
     pub(super) fn open(path: PathBuf) -> io::Result<(Self, BTreeMap<String, u64>)> {
         let lock_path = path.with_added_extension("lock");
         let locked = File::options().create(true).truncate(false).write(true).open(&lock_path)?;

@@ -1,4 +1,4 @@
-//! The layer for services of `tower`, and what it answers to a client that lost its lock.
+//! The `tower` middleware that checks fencing tokens, and its error responses.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -13,10 +13,10 @@ use tower_service::Service;
 
 use super::{Fences, Flaw, Refused};
 
-/// The header with the token of a request.
+/// The request header that carries the fencing token.
 pub const TOKEN_HEADER: &str = "oarlock-token";
 
-/// Refuses requests without the newest token of one lock.
+/// Middleware that rejects requests with a missing, malformed or stale fencing token for one lock.
 #[derive(Debug, Clone)]
 pub struct FenceLayer {
     lock: Arc<str>,
@@ -24,7 +24,8 @@ pub struct FenceLayer {
 }
 
 impl FenceLayer {
-    /// For the requests that act under this lock. Layers of several locks may share their `fences`.
+    /// Creates a layer for requests protected by `lock`. Layers for different locks may share
+    /// `fences`.
     pub fn new(lock: &str, fences: Fences) -> Self {
         Self { lock: lock.into(), fences }
     }
@@ -61,7 +62,7 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        // The service that is ready answers this request; its clone has to become ready first.
+        // Use the instance that was polled ready for this request. Its clone is not ready yet.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
         let FenceLayer { lock, fences } = self.layer.clone();
@@ -74,7 +75,8 @@ where
     }
 }
 
-/// The token of a request. Two headers are as wrong as a text: a proxy may have added one.
+/// Returns the token header. Multiple values are joined and thus rejected as malformed, because a
+/// proxy may have added one.
 fn shown<B>(request: &Request<B>) -> Option<String> {
     let values = request.headers().get_all(TOKEN_HEADER).iter();
     let all: Vec<_> = values.map(|value| String::from_utf8_lossy(value.as_bytes())).collect();

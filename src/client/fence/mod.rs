@@ -1,7 +1,8 @@
-//! Fencing for HTTP services: requests of a client that lost its lock are refused.
+//! Fencing for HTTP services: rejects requests from a client that has lost its lock.
 //!
-//! A client sends the token of its grant in the header `Oarlock-Token`. The service remembers the newest token of the
-//! lock, and answers smaller ones with a problem (RFC 9457) that names it:
+//! A client sends its fencing token in the `Oarlock-Token` header. The service tracks the latest
+//! token of the lock, and rejects smaller ones with a problem response (RFC 9457) that includes the
+//! latest:
 //!
 //! ```
 //! use oarlock_client::fence::{FenceLayer, Fences};
@@ -16,14 +17,15 @@
 //! # }
 //! ```
 //!
-//! This holds for locks in the mode `exclusive`, whose tokens grow from holder to holder. Shared holders and holders
-//! of permits work at the same time with different tokens.
+//! This works for `exclusive` locks, whose tokens increase from holder to holder. Shared holders
+//! and permit holders work concurrently with different tokens.
 //!
-//! A service knows only the tokens that it has seen. So a client sends its token also with the request that reads what it
-//! will write: until then, the former holder can change it.
+//! A service can only compare against tokens that it has seen. A client must therefore also send
+//! its token when it reads data that it will modify. Until the service sees the new token, the
+//! former holder can still write.
 //!
-//! The check stands before the service. A request that passed it goes on when a newer holder arrives: where both write
-//! the same rows, check the token in the transaction as well.
+//! The check runs before the inner service, and an admitted request continues when a newer holder
+//! arrives. If both can write the same rows, check the token in the database transaction as well.
 
 mod file;
 mod layer;
@@ -39,28 +41,29 @@ use oarlock_core::limits::TOKEN_MAX;
 use self::file::TokenFile;
 pub use self::layer::{FenceLayer, FenceService, TOKEN_HEADER};
 
-/// The newest token of each lock that a service has seen. Clones share them.
+/// The latest fencing token that a service has seen for each lock. Clones share this state.
 ///
-/// Every name that is checked stays in memory: take the names from the program, not from requests.
+/// Lock names are never evicted, so take them from the application, not from requests.
 #[derive(Debug, Clone)]
 pub struct Fences(Arc<KnownTokens>);
 
 #[derive(Debug)]
 struct KnownTokens {
-    /// Held for a look or a change, never while the file is written.
+    /// Held only to read or update the map, never during file I/O.
     newest: Mutex<BTreeMap<String, u64>>,
-    /// Held while it is written, which puts the changes of the tokens in an order.
+    /// Held during a write, which serializes token updates.
     file: Mutex<Option<TokenFile>>,
 }
 
 impl Fences {
-    /// Keeps the tokens in memory. After a restart of the service a former holder is accepted until a newer one
-    /// has called.
+    /// Keeps the tokens in memory. After a restart, the service accepts a former holder until it
+    /// sees a newer token.
     pub fn in_memory() -> Self {
         Self::new(BTreeMap::new(), None)
     }
 
-    /// Keeps the tokens in a file, which is made if it does not exist, and locked against a second process.
+    /// Keeps the tokens in a file, which is created if necessary and locked against other
+    /// processes.
     pub fn in_file(path: impl Into<PathBuf>) -> io::Result<Self> {
         let (file, newest) = TokenFile::open(path.into())?;
         Ok(Self::new(newest, Some(file)))
@@ -70,19 +73,20 @@ impl Fences {
         Self(Arc::new(KnownTokens { newest: Mutex::new(newest), file: Mutex::new(file) }))
     }
 
-    /// The newest token of a lock, if one was ever shown.
+    /// The latest token seen for a lock, if any.
     pub fn newest(&self, lock: &str) -> Option<u64> {
         held(&self.0.newest).get(lock).copied()
     }
 
-    /// Accepts the newest token of a lock and greater ones, which it remembers. With a file, the first call with a
-    /// greater token returns after the file is synced; async programs call [`Self::admit`] instead.
+    /// Accepts a token that is at least the latest one seen, and records it. With a file, the first
+    /// call with a greater token blocks until the file is synced; use [`Self::admit`] in async
+    /// code.
     pub fn check(&self, lock: &str, token: Option<&str>) -> Result<u64, Refused> {
         let (token, is_known) = self.compare(lock, token)?;
         if is_known { Ok(token) } else { self.remember(lock, token) }
     }
 
-    /// [`Self::check`] for async programs: writes the file on a thread for blocking work.
+    /// Async version of [`Self::check`], which writes the file on a blocking thread.
     pub async fn admit(&self, lock: &str, token: Option<&str>) -> Result<u64, Refused> {
         let (token, is_known) = self.compare(lock, token)?;
         if is_known {
@@ -96,13 +100,13 @@ impl Fences {
         })
     }
 
-    /// Reads a token, and says whether it is the newest one already.
+    /// Parses and validates a token. Also returns whether it is already recorded as the latest.
     fn compare(&self, lock: &str, token: Option<&str>) -> Result<(u64, bool), Refused> {
         let Some(text) = token.map(str::trim).filter(|text| !text.is_empty()) else {
             return Err(self.refused(lock, Flaw::Missing));
         };
         let is_plain = text.bytes().all(|byte| byte.is_ascii_digit());
-        // A token above the greatest would lock out all holders.
+        // Recording a token above `TOKEN_MAX` would lock out every real holder.
         let token = text.parse().ok().filter(|token| is_plain && (1..=TOKEN_MAX).contains(token));
         let Some(token) = token else { return Err(self.refused(lock, Flaw::Malformed)) };
         match self.newest(lock) {
@@ -131,33 +135,34 @@ impl Fences {
     }
 }
 
-/// The tokens are whole at every moment, so a panic elsewhere does not spoil them.
+/// Locks the mutex and ignores poisoning: the data is consistent at every point.
 fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Why a request may not act under a lock.
+/// A request failed the fencing check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refused {
     /// The name of the lock.
     pub lock: String,
-    /// What is wrong with the token.
+    /// The reason for the rejection.
     pub flaw: Flaw,
-    /// The newest token of the lock that is known here.
+    /// The latest token that this service has seen for the lock.
     pub newest: Option<u64>,
 }
 
-/// What is wrong with a token.
+/// The reason why a fencing token was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Flaw {
-    /// There is none.
+    /// The request has no token.
     Missing,
-    /// It is not a whole number from 1 to 2^53 - 1.
+    /// The token is not an integer from 1 to 2^53 - 1.
     Malformed,
-    /// A newer holder was here.
+    /// The service has already seen a greater token than this one.
     Stale(u64),
-    /// It is good, and the file could not be written. Nothing is accepted that a restart would forget.
+    /// The token is valid, but could not be persisted. It is rejected because a restart would lose
+    /// it.
     NotRemembered(String),
 }
 

@@ -1,4 +1,4 @@
-//! The guard of HTTP services: which tokens it accepts, what it remembers, and what it answers.
+//! Tests of the fencing middleware: token checks, persistence and error responses.
 #![cfg(feature = "tower")]
 
 use std::convert::Infallible;
@@ -12,7 +12,7 @@ use tower_layer::Layer as _;
 use tower_service::Service;
 
 #[test]
-fn a_missing_malformed_or_smaller_token_is_refused_with_the_newest() {
+fn missing_malformed_or_stale_token_is_rejected() {
     let fences = Fences::in_memory();
     let flaw = |token| fences.check("a", token).expect_err("refused");
     assert_eq!(flaw(None).to_string(), "the token of `a` is missing; none is known here yet");
@@ -28,7 +28,7 @@ fn a_missing_malformed_or_smaller_token_is_refused_with_the_newest() {
 }
 
 #[test]
-fn a_file_keeps_the_tokens_over_a_restart_and_for_one_process() {
+fn token_file_survives_restart_and_is_exclusive() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("tokens.json");
     let fences = Fences::in_file(&path).expect("a new file");
@@ -44,7 +44,7 @@ fn a_file_keeps_the_tokens_over_a_restart_and_for_one_process() {
 }
 
 #[test]
-fn a_token_that_cannot_be_kept_is_refused() {
+fn token_is_rejected_if_file_write_fails() {
     let directory = tempfile::tempdir().expect("a directory");
     let fences = Fences::in_file(directory.path().join("tokens.json")).expect("a new file");
     drop(directory);
@@ -53,7 +53,7 @@ fn a_token_that_cannot_be_kept_is_refused() {
     assert_eq!(fences.newest("a"), None);
 }
 
-/// Answers every request.
+/// A service that accepts every request.
 #[derive(Clone)]
 struct Writer;
 
@@ -72,7 +72,7 @@ impl Service<Request<()>> for Writer {
 }
 
 #[tokio::test]
-async fn the_layer_answers_a_refusal_as_a_problem_and_passes_on_the_rest() {
+async fn layer_rejects_bad_tokens_and_forwards_valid_ones() {
     let mut service = FenceLayer::new("ledger", Fences::in_memory()).layer(Writer);
     let expected =
         [(&["7"][..], 200), (&["6"], 409), (&[], 400), (&["x"], 400), (&["8", "9"], 400)];

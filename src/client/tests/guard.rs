@@ -1,4 +1,4 @@
-//! The guard of a lock against a node that grants, renews and releases as its test wants.
+//! Tests of `LockGuard` against a scriptable fake node.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -11,18 +11,18 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-/// No condition takes longer, on slow machines too.
-const PATIENCE: Duration = Duration::from_mins(1);
+/// Generous time limit for any condition, even on a slow host.
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 struct Node {
     renewals: AtomicUsize,
     session_renewals: AtomicUsize,
-    /// Renewals stay without an answer.
+    /// Renewals get no response.
     is_silent: AtomicBool,
-    /// Renewals are refused: the lease was forced out.
+    /// Renewals are rejected as if the lease had been force-released.
     is_forced: AtomicBool,
-    /// Requests for locks stay without an answer after the place in the queue.
+    /// Acquires report a queue position and then hang.
     is_busy: AtomicBool,
     /// Locks are granted after a TTL has passed.
     is_slow: AtomicBool,
@@ -121,7 +121,7 @@ impl Node {
     }
 
     async fn until(&self, what: &str, condition: impl Fn(&Self) -> bool) {
-        let waited = timeout(PATIENCE, async {
+        let waited = timeout(TIMEOUT, async {
             while !condition(self) {
                 sleep(Duration::from_millis(5)).await;
             }
@@ -155,7 +155,7 @@ async fn locks_are_renewed_until_they_are_released() {
 }
 
 #[tokio::test]
-async fn a_grant_that_comes_late_is_renewed_before_it_is_trusted() {
+async fn late_grant_is_renewed_before_use() {
     let (node, client) = Node::start().await;
     node.is_slow.store(true, Relaxed);
     let lock = client.lock("lock0").ttl(TTL).acquire().await.expect("granted");
@@ -181,7 +181,7 @@ async fn a_guard_that_is_dropped_releases() {
 }
 
 #[tokio::test]
-async fn without_renewals_lost_completes_while_time_is_left_to_stop() {
+async fn loss_is_reported_before_local_deadline() {
     let (node, client) = Node::start().await;
     node.is_silent.store(true, Relaxed);
     let began = Instant::now();
@@ -220,7 +220,7 @@ async fn lost_completes_while_the_runtime_that_renews_is_busy() {
         let executor = Builder::new_current_thread().build().expect("a runtime");
         let _given_up = tell.send(executor.block_on(lost));
     });
-    let lost = timeout(PATIENCE, told).await.expect("it is lost").expect("no panic");
+    let lost = timeout(TIMEOUT, told).await.expect("it is lost").expect("no panic");
     assert!(lost.to_string().contains("busy"), "{lost}");
     go_on.send(()).expect("it waits");
     holder.join().expect("no panic");
@@ -230,28 +230,28 @@ async fn lost_completes_while_the_runtime_that_renews_is_busy() {
 async fn a_session_is_renewed_while_its_lock_is_waited_for() {
     let (node, client) = Node::start().await;
     node.is_busy.store(true, Relaxed);
-    let acquire = tokio::spawn(client.lock("lock0").session("s").wait(PATIENCE).acquire());
+    let acquire = tokio::spawn(client.lock("lock0").session("s").wait(TIMEOUT).acquire());
     node.until("it is renewed", |node| node.session_renewals.load(Relaxed) > 2).await;
     acquire.abort();
 }
 
 #[tokio::test]
-async fn a_lock_that_was_forced_out_is_lost_with_the_next_renewal() {
+async fn force_release_is_detected_at_next_renewal() {
     let (node, client) = Node::start().await;
     let lock = client.lock("lock0").ttl(TTL).acquire().await.expect("granted");
     node.is_forced.store(true, Relaxed);
-    let lost = timeout(PATIENCE, lock.lost()).await.expect("it is lost");
+    let lost = timeout(TIMEOUT, lock.lost()).await.expect("it is lost");
     let Loss::Ended(problem) = &lost else { panic!("{lost:?}") };
     assert_eq!(problem.how.as_deref(), Some("forced"));
     assert!(lost.to_string().contains("ann"));
 }
 
 #[tokio::test]
-async fn an_acquire_that_is_given_up_leaves_the_queue() {
+async fn cancelled_acquire_leaves_queue() {
     let (node, client) = Node::start().await;
     node.is_busy.store(true, Relaxed);
     let (sender, mut queued) = tokio::sync::mpsc::channel(1);
-    let lock = client.lock("lock0").wait(PATIENCE).on_queued(move |place| {
+    let lock = client.lock("lock0").wait(TIMEOUT).on_queued(move |place| {
         let _full = sender.try_send(place);
     });
     let acquire = tokio::spawn(lock.acquire());
@@ -261,7 +261,7 @@ async fn an_acquire_that_is_given_up_leaves_the_queue() {
 }
 
 #[test]
-fn what_was_dropped_is_given_back_before_the_runtime_ends_if_the_program_waits() {
+fn given_back_waits_for_background_releases() {
     let runtime = Runtime::new().expect("a runtime");
     let (node, client) = runtime.block_on(Node::start());
     // The node has a runtime of its own, and outlives that of the program.
@@ -270,7 +270,7 @@ fn what_was_dropped_is_given_back_before_the_runtime_ends_if_the_program_waits()
         let held = client.lock("lock0").acquire().await.expect("granted");
         node.is_busy.store(true, Relaxed);
         let (sender, mut queued) = tokio::sync::mpsc::channel(1);
-        let lock = client.lock("lock0").wait(PATIENCE).on_queued(move |place| {
+        let lock = client.lock("lock0").wait(TIMEOUT).on_queued(move |place| {
             let _full = sender.try_send(place);
         });
         tokio::select! {
@@ -278,20 +278,20 @@ fn what_was_dropped_is_given_back_before_the_runtime_ends_if_the_program_waits()
             _ = queued.recv() => {}
         }
         drop(held);
-        timeout(PATIENCE, client.given_back()).await.expect("it does not last");
+        timeout(TIMEOUT, client.given_back()).await.expect("it does not last");
     });
     drop(program);
     assert_eq!(node.released().len(), 2, "{:?}", node.released());
 }
 
 #[tokio::test]
-async fn a_lock_goes_back_if_the_program_drops_the_request_before_its_answer() {
+async fn acquire_cancelled_before_response_is_released() {
     let (node, client) = Node::start().await;
     node.is_slow.store(true, Relaxed);
     let request = serde_json::from_str(r#"{"owner":"me","ttl_ms":30000}"#).expect("a request");
     let dropped = timeout(Duration::from_millis(1), client.acquire("lock0", request)).await;
     assert!(dropped.is_err(), "the node answers later");
-    timeout(PATIENCE, client.given_back()).await.expect("in time");
+    timeout(TIMEOUT, client.given_back()).await.expect("in time");
     assert_eq!(node.released(), ["lease0"]);
 }
 

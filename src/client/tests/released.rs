@@ -324,7 +324,7 @@ fn causes_and_states_are_those_that_programs_match() {
 }
 
 #[tokio::test]
-async fn every_call_ends_with_an_error_that_programs_match_when_no_node_is_there() {
+async fn unreachable_cluster_returns_released_error_variants() {
     let gone = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = gone.local_addr().expect("an address").to_string();
     drop(gone);

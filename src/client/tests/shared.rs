@@ -1,4 +1,4 @@
-//! Tasks of one program that share a connection, beside nodes that offer one and nodes that do not.
+//! Tests of connection multiplexing, against nodes with and without support for it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Of one call.
+/// Deadline of one request.
 const DEADLINE: Duration = Duration::from_secs(5);
 const NO_LEADER: &str =
     r#"{"type":"no-leader","title":"t","status":503,"detail":"d","outcome":"not_done"}"#;
@@ -23,26 +23,27 @@ const IN_QUEUE: &str =
     r#"{"type":"lock-held","title":"t","status":409,"detail":"d","outcome":"unknown"}"#;
 const TOKEN_ENDED: &str =
     r#"{"type":"unauthenticated","title":"t","status":401,"detail":"d","outcome":"unknown"}"#;
-/// No slow machine needs that long.
-const PATIENCE: Duration = Duration::from_mins(1);
+/// Generous time limit, even for a slow host.
+const TIMEOUT: Duration = Duration::from_mins(1);
 
-/// A node that grants everything, and counts the requests of each connection. Until a client has asked for a shared
-/// connection, it answers nothing else.
+/// A fake node that grants every acquire and counts requests per connection. It withholds responses
+/// until the client has requested an upgrade.
 #[derive(Clone)]
 struct Node {
     offers_shared: bool,
-    /// Shared connections take requests with a number.
+    /// Multiplexed connections support numbered requests.
     knows_numbers: Arc<AtomicBool>,
-    /// Counts these requests. Each gets its answer only behind that to the next request.
+    /// Counts numbered requests. Each response is withheld until after the response to the next
+    /// request.
     numbered: watch::Sender<usize>,
-    /// Shared connections stay without answers, as behind a balancer whose node hangs.
+    /// Multiplexed connections hang, as behind a load balancer with a hung node.
     hangs: Arc<AtomicBool>,
-    /// The problem that answers the next request on a shared connection.
+    /// The error for the next request on a multiplexed connection.
     refusal: Arc<Mutex<Option<&'static str>>>,
-    /// Other connections are answered that there is no leader.
+    /// Other requests fail with `no-leader`.
     has_no_leader: Arc<AtomicBool>,
     was_asked: watch::Sender<bool>,
-    heard: Arc<Mutex<BTreeMap<usize, usize>>>,
+    received: Arc<Mutex<BTreeMap<usize, usize>>>,
 }
 
 impl Node {
@@ -57,7 +58,7 @@ impl Node {
             refusal: Arc::default(),
             has_no_leader: Arc::default(),
             was_asked: watch::Sender::new(false),
-            heard: Arc::default(),
+            received: Arc::default(),
         };
         let serving = node.clone();
         tokio::spawn(async move {
@@ -96,7 +97,7 @@ impl Node {
                 assert!(!head.contains("upgrade"), "{head}");
                 let mut was_asked = self.was_asked.subscribe();
                 drop(was_asked.wait_for(|it| *it).await);
-                *self.heard.lock().expect("no panic").entry(connection).or_default() += 1;
+                *self.received.lock().expect("no panic").entry(connection).or_default() += 1;
                 let lock = path.rsplit('/').next().expect("a name");
                 let waited_ms = u8::from(lock == "busy");
                 let lease = format!(
@@ -124,20 +125,20 @@ impl Node {
         self.refusal.lock().expect("no panic").take()
     }
 
-    /// Takes locks until the client uses a shared connection. Returns the number of its other connections.
+    /// Acquires locks until the client multiplexes. Returns the number of its other connections.
     async fn shared_by(&self, client: &Client) -> usize {
         take(client, 8).await;
-        let (_, connections) = self.heard();
-        while self.heard().1 == connections {
+        let (_, connections) = self.received();
+        while self.received().1 == connections {
             take(client, 1).await;
         }
         connections
     }
 
     /// The highest number of requests over one connection, and the number of connections.
-    fn heard(&self) -> (usize, usize) {
-        let heard = self.heard.lock().expect("no panic");
-        (heard.values().copied().max().unwrap_or(0), heard.len())
+    fn received(&self) -> (usize, usize) {
+        let received = self.received.lock().expect("no panic");
+        (received.values().copied().max().unwrap_or(0), received.len())
     }
 }
 
@@ -162,7 +163,7 @@ async fn read(stream: &mut BufReader<TcpStream>) -> Option<(String, String)> {
     Some((head, path))
 }
 
-/// Takes so many locks at once, and checks that each task has its own.
+/// Acquires `count` locks concurrently, and checks that each task gets its own response.
 async fn take(client: &Client, count: usize) {
     let mut tasks = JoinSet::new();
     for number in 0..count {
@@ -179,7 +180,7 @@ async fn take(client: &Client, count: usize) {
             done.expect("no panic");
         }
     };
-    timeout(PATIENCE, all).await.expect("all in time");
+    timeout(TIMEOUT, all).await.expect("all in time");
 }
 
 #[tokio::test]
@@ -187,26 +188,26 @@ async fn many_tasks_share_a_connection() {
     let (node, client) = Node::start(true).await;
     let connections = node.shared_by(&client).await;
     take(&client, 200).await;
-    let (most, now) = node.heard();
+    let (most, now) = node.received();
     assert!(most >= 200 && now == connections + 1, "{most} over one of {now}");
 }
 
 #[tokio::test]
-async fn tasks_that_are_ready_to_wait_take_free_locks_over_the_shared_connection() {
+async fn acquire_with_wait_uses_multiplexed_connection_for_free_lock() {
     let (node, client) = Node::start(true).await;
     let connections = node.shared_by(&client).await;
     let request = AcquireRequest { wait_ms: Some(60_000), ..AcquireRequest::default() };
     for _ in 0..100 {
         client.acquire("free", request.clone()).await.expect("granted");
     }
-    let (most, now) = node.heard();
+    let (most, now) = node.received();
     assert!(most >= 100 && now == connections + 1, "{most} over one of {now}");
     node.refuse_next(OTHER_LIMIT);
     client.acquire("resized", request).await.expect("a request that waits sets another limit");
 }
 
 #[tokio::test]
-async fn after_a_brief_wait_the_next_is_answered_out_of_turn_if_the_node_can_do_that() {
+async fn brief_wait_uses_numbered_request_if_supported() {
     for knows_numbers in [true, false] {
         let (node, client) = Node::start(true).await;
         node.knows_numbers.store(knows_numbers, Relaxed);
@@ -216,8 +217,8 @@ async fn after_a_brief_wait_the_next_is_answered_out_of_turn_if_the_node_can_do_
         assert_eq!(*node.numbered.borrow(), 0, "a free lock needs no number");
         let (waited, ()) = tokio::join!(client.acquire("busy", request), async {
             let mut numbered = node.numbered.subscribe();
-            let heard = numbered.wait_for(|count| *count == usize::from(knows_numbers));
-            drop(timeout(PATIENCE, heard).await.expect("the node has the request"));
+            let received = numbered.wait_for(|count| *count == usize::from(knows_numbers));
+            drop(timeout(TIMEOUT, received).await.expect("the node has the request"));
             take(&client, 1).await;
         });
         assert_eq!(waited.expect("granted").0.lock, "busy");
@@ -226,26 +227,26 @@ async fn after_a_brief_wait_the_next_is_answered_out_of_turn_if_the_node_can_do_
 }
 
 #[tokio::test]
-async fn a_node_that_offers_no_such_connection_serves_each_task_over_its_own() {
+async fn node_without_multiplexing_gets_dedicated_connections() {
     let (node, client) = Node::start(false).await;
     for _ in 0..3 {
         take(&client, 8).await;
     }
-    assert_eq!(node.heard().1, 8);
+    assert_eq!(node.received().1, 8);
 }
 
 #[tokio::test]
-async fn a_shared_connection_without_answers_is_left() {
+async fn stalled_multiplexed_connection_is_abandoned() {
     let (node, client) = Node::start(true).await;
     node.shared_by(&client).await;
     node.hangs.store(true, Relaxed);
     take(&client, 100).await;
-    let (_, connections) = node.heard();
+    let (_, connections) = node.received();
     assert!(connections > 8 + 1, "they took connections of their own");
 }
 
 #[tokio::test]
-async fn a_wait_behind_a_silent_try_does_not_claim_that_nothing_was_done() {
+async fn wait_after_unresponsive_attempt_is_unknown() {
     let (node, client) = Node::start(true).await;
     node.shared_by(&client).await;
     node.hangs.store(true, Relaxed);
@@ -255,7 +256,7 @@ async fn a_wait_behind_a_silent_try_does_not_claim_that_nothing_was_done() {
 }
 
 #[tokio::test]
-async fn a_wait_that_could_not_move_does_not_claim_that_nothing_was_done() {
+async fn queued_wait_that_cannot_fail_over_is_unknown() {
     let (node, client) = Node::start(true).await;
     node.shared_by(&client).await;
     node.refuse_next(IN_QUEUE);
@@ -265,7 +266,7 @@ async fn a_wait_that_could_not_move_does_not_claim_that_nothing_was_done() {
 }
 
 #[tokio::test]
-async fn a_request_whose_token_ended_during_a_brief_wait_is_sent_again() {
+async fn brief_wait_is_retried_after_token_expiry() {
     let (node, client) = Node::start(true).await;
     node.shared_by(&client).await;
     node.refuse_next(TOKEN_ENDED);

@@ -1,5 +1,6 @@
-//! A client beside nodes that accept connections and do not answer. A client that depends on one of them
-//! fails these tests at its deadline, which no slow machine reaches. `race.rs` tests the times themselves.
+//! Tests against nodes that accept connections but never respond. A client that depends on such a
+//! node fails at its deadline, which is far longer than a slow host needs. `hedge.rs` tests the
+//! exact timing.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -27,7 +28,7 @@ const NO: &str =
 
 const DEADLINE: Duration = Duration::from_mins(1);
 
-/// What a node does with a request.
+/// The fake node's reaction to a request.
 enum Reply {
     Json(u16, &'static str),
     /// Events, each after a pause. The stream then stays open and silent.
@@ -38,7 +39,7 @@ enum Reply {
 
 struct Node {
     address: String,
-    heard: Arc<Mutex<Vec<String>>>,
+    received: Arc<Mutex<Vec<String>>>,
     /// While this is set the node reads nothing.
     is_suspended: Arc<AtomicBool>,
 }
@@ -54,20 +55,20 @@ impl Node {
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
-        let (heard, is_suspended) = (Arc::default(), Arc::new(AtomicBool::new(false)));
-        let node = Self { address, heard, is_suspended };
-        let (heard, is_suspended) = (Arc::clone(&node.heard), Arc::clone(&node.is_suspended));
+        let (received, is_suspended) = (Arc::default(), Arc::new(AtomicBool::new(false)));
+        let node = Self { address, received, is_suspended };
+        let (received, is_suspended) = (Arc::clone(&node.received), Arc::clone(&node.is_suspended));
         let reply = Arc::new(reply);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (heard, is_suspended) = (Arc::clone(&heard), Arc::clone(&is_suspended));
+                let (received, is_suspended) = (Arc::clone(&received), Arc::clone(&is_suspended));
                 let (reply, tls) = (Arc::clone(&reply), tls.clone());
                 tokio::spawn(async move {
                     let answer = |request: &str| {
                         if is_suspended.load(Relaxed) {
                             return Reply::Silence;
                         }
-                        heard.lock().expect("no panic").push(request.to_owned());
+                        received.lock().expect("no panic").push(request.to_owned());
                         reply(request)
                     };
                     match tls {
@@ -84,7 +85,7 @@ impl Node {
         node
     }
 
-    /// A node that answers every call with a refusal, which shows that the call arrived.
+    /// A node that rejects every request, which proves that the request arrived.
     async fn refusing() -> Self {
         Self::start(|request| {
             if request.starts_with("GET /livez") {
@@ -100,8 +101,8 @@ impl Node {
         Self::start(|_| Reply::Silence).await
     }
 
-    fn heard(&self) -> Vec<String> {
-        self.heard.lock().expect("no panic").clone()
+    fn received(&self) -> Vec<String> {
+        self.received.lock().expect("no panic").clone()
     }
 }
 
@@ -216,7 +217,7 @@ fn every_call() -> Vec<(&'static str, Ask)> {
 }
 
 #[tokio::test]
-async fn every_call_passes_a_silent_node() {
+async fn every_request_fails_over_from_unresponsive_node() {
     let (silent, good) = (Node::silent().await, Node::refusing().await);
     for (call, ask) in every_call() {
         let answer = ask(&client_of(&[&silent, &good])).await;
@@ -225,14 +226,14 @@ async fn every_call_passes_a_silent_node() {
 }
 
 #[tokio::test]
-async fn a_call_that_must_not_be_repeated_is_sent_to_one_node_that_lives() {
+async fn non_idempotent_request_is_sent_once_to_live_node() {
     let (silent, good) = (Node::silent().await, Node::refusing().await);
     let client = client_of(&[&silent, &good]);
     let refused = client.force_release("a", None, "why", None).await;
     assert!(matches!(refused, Err(ClientError::Refused(_))), "{refused:?}");
-    let sent = |node: &Node| node.heard().iter().filter(|it| it.starts_with("DELETE")).count();
+    let sent = |node: &Node| node.received().iter().filter(|it| it.starts_with("DELETE")).count();
     assert_eq!((sent(&silent), sent(&good)), (0, 1));
-    // A node that takes it and says nothing leaves the outcome open.
+    // A node that receives the request and disconnects leaves the outcome unknown.
     let torn = Node::start(|request| {
         if request.starts_with("GET") { Reply::Json(200, "{}") } else { Reply::HangsUp }
     });
@@ -244,25 +245,29 @@ async fn a_call_that_must_not_be_repeated_is_sent_to_one_node_that_lives() {
 }
 
 #[tokio::test]
-async fn a_renewal_reaches_another_node_when_a_kept_connection_hangs() {
+async fn renewal_fails_over_when_pooled_connection_hangs() {
     let [first, second] = [(); 2].map(|()| Node::start(|_| Reply::Json(200, GRANT)));
     let (first, second) = (first.await, second.await);
     let client = client_of(&[&first, &second]);
     client.acquire("a", request(0)).await.expect("granted");
     client.renew("0").await.expect("renewed");
-    assert_eq!((first.heard().len(), second.heard().len()), (2, 0), "a node that answers is kept");
-    // It hangs with the connection that the client kept.
+    assert_eq!(
+        (first.received().len(), second.received().len()),
+        (2, 0),
+        "a node that answers is kept"
+    );
+    // The node hangs on the pooled connection.
     first.is_suspended.store(true, Relaxed);
     client.renew("0").await.expect("renewed by the other node");
-    assert!(!second.heard().is_empty());
+    assert!(!second.received().is_empty());
 }
 
 #[tokio::test]
-async fn a_program_that_gives_up_a_renewal_early_reaches_another_node_with_the_next() {
+async fn renewal_after_cancelled_renewal_uses_another_node() {
     let silent = Node::silent().await;
     let good = Node::start(|_| Reply::Json(200, GRANT)).await;
     let client = client_of(&[&silent, &good]);
-    // Shorter than the client's own patience with one node.
+    // Shorter than the hedging delay.
     let limit = Duration::from_millis(100);
     let mut renewed = false;
     for _ in 0..100 {
@@ -272,7 +277,7 @@ async fn a_program_that_gives_up_a_renewal_early_reaches_another_node_with_the_n
 }
 
 #[tokio::test]
-async fn one_endpoint_that_stands_for_several_nodes_gets_a_second_connection() {
+async fn load_balanced_endpoint_gets_second_connection() {
     let is_first = AtomicBool::new(true);
     let balancer = Node::start(move |_| {
         if is_first.swap(false, Relaxed) { Reply::Silence } else { Reply::Json(200, GRANT) }
@@ -282,7 +287,7 @@ async fn one_endpoint_that_stands_for_several_nodes_gets_a_second_connection() {
 }
 
 #[tokio::test]
-async fn calls_of_one_client_run_side_by_side() {
+async fn requests_of_one_client_run_concurrently() {
     let node = Node::start(|request| {
         let is_wait = request.starts_with("POST /v1/locks/b");
         if is_wait { Reply::Events(vec![]) } else { Reply::Json(200, GRANT) }
@@ -290,7 +295,7 @@ async fn calls_of_one_client_run_side_by_side() {
     let node = node.await;
     let client = client_of(&[&node]);
     let renewals = async {
-        while node.heard().is_empty() {
+        while node.received().is_empty() {
             tokio::task::yield_now().await;
         }
         for _ in 0..20 {
@@ -305,7 +310,7 @@ async fn calls_of_one_client_run_side_by_side() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_goes_on_at_another_node_when_its_node_falls_silent() {
+async fn wait_fails_over_when_stream_stalls() {
     let place = r#"{"lock":"a","position":1,"estimate_ms":null,"lease_id":"0a","why":{"cause":"held","text":"t","holders":[],"ahead":0,"reopens_in_ms":null,"estimate_ms":null}}"#;
     let ping = || (Duration::from_secs(10), ": ping\n\n".to_owned());
     let queued = move || (Duration::from_millis(50), event("queued", place));
@@ -319,21 +324,22 @@ async fn a_wait_goes_on_at_another_node_when_its_node_falls_silent() {
     let client = client_of(&[&lost, &good]);
     let granted = client.acquire_observed("a", request(3_600_000), |it| places.push(it)).await;
     assert_eq!(granted.expect("granted").0.token, 7);
-    // Three comments, the silence, and what the other node takes.
+    // Three pings, the idle timeout, and the wait at the second node.
     assert!(began.elapsed() < Duration::from_secs(30 + 15 + 16), "{:?}", began.elapsed());
-    assert!(lost.heard()[0].contains(r#""grace_ms":20000"#), "its place outlasts the silence");
-    assert_eq!(request_id_in(&lost.heard()[0]), request_id_in(&good.heard()[0]));
+    assert!(lost.received()[0].contains(r#""grace_ms":20000"#), "its place outlasts the silence");
+    assert_eq!(request_id_in(&lost.received()[0]), request_id_in(&good.received()[0]));
     let Queued { place, lease_id, .. } = places.last().expect("a place");
     assert_eq!((place.position, lease_id.as_deref()), (1, Some("0a")));
     assert!(!format!("{places:?}").contains("0a"), "a lease id is in no log");
 }
 
 #[tokio::test]
-async fn a_refusal_is_final_although_another_node_has_the_request() {
+async fn rejection_is_finalized_after_ambiguous_attempt() {
     const OVER: &str =
         r#"{"type":"wait-timeout","title":"t","status":409,"detail":"over","outcome":"not_done"}"#;
     for (status, answer) in [(409, OVER), (200, GRANT)] {
-        // The first node passes the request on and fails. Another one refuses it before it arrives.
+        // The first node may have forwarded the request before it failed. The second rejects its
+        // copy before that one arrives.
         let torn = Node::start(|_| Reply::HangsUp).await;
         let good = Node::start(move |request| {
             let waits = request.contains(r#""wait_ms":1"#);
@@ -347,21 +353,21 @@ async fn a_refusal_is_final_although_another_node_has_the_request() {
             }
             lost => panic!("{lost:?}"),
         }
-        let heard = good.heard();
-        assert_eq!(heard.len(), 2);
-        assert_eq!(request_id_in(&heard[0]), request_id_in(&heard[1]));
+        let received = good.received();
+        assert_eq!(received.len(), 2);
+        assert_eq!(request_id_in(&received[0]), request_id_in(&received[1]));
     }
 }
 
 #[tokio::test]
-async fn a_request_that_the_program_drops_is_made_final() {
+async fn cancelled_acquire_is_finalized_with_short_wait() {
     let is_first = AtomicBool::new(true);
     let node = Node::start(move |_| {
         if is_first.swap(false, Relaxed) { Reply::Silence } else { Reply::Json(409, NO) }
     });
     let node = node.await;
     let arrived = async |count| {
-        while node.heard().len() < count {
+        while node.received().len() < count {
             sleep(Duration::from_millis(5)).await;
         }
     };
@@ -370,16 +376,16 @@ async fn a_request_that_the_program_drops_is_made_final() {
         () = arrived(1) => {}
     }
     timeout(DEADLINE, arrived(2)).await.expect("it is taken back");
-    let heard = node.heard();
+    let received = node.received();
     assert!(
-        heard[0].contains(r#""wait_ms":0"#) && heard[1].contains(r#""wait_ms":1"#),
-        "{heard:?}"
+        received[0].contains(r#""wait_ms":0"#) && received[1].contains(r#""wait_ms":1"#),
+        "{received:?}"
     );
-    assert_eq!(request_id_in(&heard[0]), request_id_in(&heard[1]));
+    assert_eq!(request_id_in(&received[0]), request_id_in(&received[1]));
 }
 
 #[tokio::test]
-async fn a_wait_is_granted_by_a_node_that_answers_in_json_or_has_no_room_for_streams() {
+async fn wait_succeeds_without_event_stream() {
     let full =
         r#"{"type":"overloaded","title":"t","status":503,"detail":"d","outcome":"not_done"}"#;
     for refuses_streams in [false, true] {
@@ -397,7 +403,7 @@ async fn a_wait_is_granted_by_a_node_that_answers_in_json_or_has_no_room_for_str
 }
 
 #[tokio::test]
-async fn a_stream_that_a_proxy_may_have_passed_on_leaves_the_outcome_unknown() {
+async fn proxy_error_on_stream_is_unknown() {
     let no_leader =
         r#"{"type":"no-leader","title":"t","status":503,"detail":"d","outcome":"not_done"}"#;
     let proxy = Node::start(move |request| {
@@ -412,7 +418,7 @@ async fn a_stream_that_a_proxy_may_have_passed_on_leaves_the_outcome_unknown() {
 }
 
 #[tokio::test]
-async fn a_refused_wait_is_an_ordinary_refusal() {
+async fn rejection_event_becomes_client_error() {
     let refused = || Reply::Events(vec![(Duration::ZERO, event("refused", NO))]);
     let node = Node::start(move |_| refused()).await;
     let refused = client_of(&[&node]).acquire("a", request(1_000)).await;
@@ -421,7 +427,7 @@ async fn a_refused_wait_is_an_ordinary_refusal() {
 }
 
 #[tokio::test]
-async fn an_error_names_each_endpoint_with_its_reason() {
+async fn error_lists_each_endpoint_with_reason() {
     let silent = Node::silent().await;
     let gone = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let closed = gone.local_addr().expect("an address").to_string();
@@ -449,12 +455,12 @@ async fn a_cluster_without_a_leader_is_not_flooded() {
         panic!("no leader, and nothing done")
     };
     assert!(why.contains("no leader"), "{why}");
-    // A minute with pauses of 50 ms that grow to 1 s.
-    let asked = one.heard().len() + two.heard().len();
+    // One minute of backoff that grows from 50 ms to 1 s.
+    let asked = one.received().len() + two.received().len();
     assert!((2..=300).contains(&asked), "{asked} requests");
 }
 
-/// An authority, and how a node with a certificate of it takes connections.
+/// Returns a CA certificate, and an acceptor with a server certificate from that CA.
 fn authority() -> (String, TlsAcceptor) {
     let key = KeyPair::generate().expect("a key");
     let mut params = CertificateParams::new(Vec::new()).expect("parameters");
@@ -521,7 +527,7 @@ fn a_token_is_read_from_a_file_of_any_editor() {
 }
 
 #[tokio::test]
-async fn a_request_that_must_not_be_repeated_is_in_doubt_after_a_proxy_lost_its_node() {
+async fn non_idempotent_request_is_unknown_after_proxy_error() {
     let node = Node::start(|request| match request {
         it if it.starts_with("GET /livez") => Reply::Json(200, "{}"),
         _ => Reply::Json(503, "upstream connection termination"),
@@ -529,12 +535,12 @@ async fn a_request_that_must_not_be_repeated_is_in_doubt_after_a_proxy_lost_its_
     let node = node.await;
     let forced = client_of(&[&node]).force_release("a", None, "stuck", None).await;
     assert!(matches!(forced, Err(ClientError::Unknown(_))), "{forced:?}");
-    let heard = node.heard.lock().expect("no panic");
-    assert_eq!(heard.iter().filter(|it| it.starts_with("DELETE")).count(), 1, "{heard:?}");
+    let received = node.received.lock().expect("no panic");
+    assert_eq!(received.iter().filter(|it| it.starts_with("DELETE")).count(), 1, "{received:?}");
 }
 
 #[tokio::test]
-async fn calls_that_are_given_up_after_a_moment_go_to_another_node_in_the_end() {
+async fn quickly_cancelled_requests_eventually_fail_over() {
     let silent = Node::start(|_| Reply::Silence).await;
     let lively = Node::start(|_| Reply::Json(200, GRANT)).await;
     let client = client_of(&[&silent, &lively]);

@@ -1,30 +1,30 @@
-//! What a node knows of its cluster, and who leads it.
+//! Cluster status and leadership.
 
 use serde::{Deserialize, Serialize};
 
-/// Answer of `GET /v1/cluster`.
+/// Response of `GET /v1/cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Cluster {
-    /// Given at the birth of the cluster.
+    /// Assigned when the cluster is bootstrapped.
     pub cluster_id: Option<String>,
-    /// The node that answers.
+    /// The responding node.
     pub node_id: u64,
-    /// The node that leads, as far as it is known.
+    /// The leader, if known.
     pub leader_id: Option<u64>,
-    /// The term of Raft.
+    /// The Raft term.
     pub term: u64,
     /// All members.
     pub members: Vec<Member>,
-    /// The newest entry in the log of this node.
+    /// The latest entry in the log of this node.
     pub last_log_index: u64,
-    /// The newest entry that this node has applied.
+    /// The latest entry that this node has applied.
     pub applied_index: u64,
-    /// The newest entry in a snapshot of this node.
+    /// The latest entry in a snapshot of this node.
     pub snapshot_index: u64,
-    /// Time since a majority last acknowledged the leader, as far as this node knows.
+    /// Time since a quorum last acknowledged the leader, as seen by this node.
     pub quorum_age_ms: Option<u64>,
-    /// Whether this node serves fresh answers.
+    /// Whether this node can serve up-to-date reads.
     pub ready: bool,
 }
 
@@ -34,69 +34,71 @@ pub struct Cluster {
 pub struct Member {
     /// The id of the node.
     pub id: u64,
-    /// Where clients reach it.
+    /// The address for clients.
     pub api_address: String,
-    /// Where the other nodes reach it.
+    /// The address for other nodes.
     pub peer_address: String,
-    /// Whether it counts for majorities.
+    /// Whether the member counts towards the quorum.
     pub voter: bool,
-    /// Entries it has not yet acknowledged; only the leader knows.
+    /// Number of entries that the member has not acknowledged. Reported only by the leader.
     pub lag_entries: Option<u64>,
 }
 
-/// Answer of `GET /v1/cluster/level`.
+/// Response of `GET /v1/cluster/level`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Level {
-    /// The behaviour level of the log, as far as this node has applied it.
+    /// The feature level of the log, as far as this node has applied it.
     pub level: u16,
-    /// The highest level that the build of this node knows.
+    /// The highest feature level that this node supports.
     pub highest: u16,
-    /// The members whose setting `behaviour_level_max` is below `highest`. The leader knows all that run.
+    /// The members whose `behaviour_level_max` is below `highest`. The leader reports all running
+    /// ones.
     pub held_by: Vec<LevelHold>,
 }
 
-/// A member that keeps the behaviour level from rising.
+/// A member that pins the feature level.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LevelHold {
     /// The id of the node.
     pub node_id: u64,
-    /// The level above which this node lets the log not rise.
+    /// The highest feature level that this node allows.
     pub behaviour_level_max: u16,
 }
 
-/// How far a node is with the copy that a backup waits for.
+/// A node's progress in preparing a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BackupProgress {
-    /// Rows that the node has to write until a copy of its present state is complete. A lock has some two rows.
+    /// Rows that the node must still write to complete a copy of its current state. A lock takes
+    /// about two rows.
     pub rows_left: u64,
-    /// Log entries that it has to apply first. Each may bring new rows.
+    /// Log entries that the node must apply first. Each may add rows.
     #[serde(default)]
     pub entries_left: u64,
 }
 
-/// Who shall lead. Without a node the voter that is closest behind takes over.
+/// A leadership transfer request. Without a node id, the most up-to-date voter is chosen.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct LeaderRequest {
-    /// The node that shall lead.
+    /// The node that should become leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_id: Option<u64>,
 }
 
-/// Who leads since leadership was transferred.
+/// The leader after a leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Leader {
-    /// The node that leads.
+    /// The leader.
     pub leader_id: u64,
 }
 
-/// Answer of `GET /v1/cluster/stoppages`.
+/// Response of `GET /v1/cluster/stoppages`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Stoppages {
@@ -104,14 +106,14 @@ pub struct Stoppages {
     pub stoppages: Vec<Stoppage>,
 }
 
-/// A reason for which the leader refuses requests of all clients.
+/// An alarm: a condition under which the leader rejects requests from all clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Stoppage {
-    /// A word for programs, such as `disk-full`. Later releases may have more of them.
+    /// A machine-readable code such as `disk-full`. Later releases may add codes.
     pub reason: String,
-    /// What is refused, for people.
+    /// Human-readable description of what is rejected.
     pub detail: String,
-    /// What an operator does about it.
+    /// The recommended action for an operator.
     pub advice: String,
 }

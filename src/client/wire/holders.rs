@@ -1,4 +1,4 @@
-//! Holders with a name: every client with that name and the same identity acts as the same holder.
+//! Named holders. All clients with the same holder name and identity act as one holder.
 
 use std::borrow::Cow;
 
@@ -11,7 +11,8 @@ pub const HOLDER_KEY: &str = "oarlock.as";
 /// The key of metadata with which nodes mark a request that waited in the background.
 pub const BACKGROUND_KEY: &str = "oarlock.background";
 
-/// Returns who holds or waits, for people: the owner, the name of the holder, or `name (owner)` if they differ.
+/// Formats a holder or waiter for display: the owner, the holder name, or `name (owner)` if they
+/// differ.
 pub fn who<'a>(owner: &'a str, metadata: &Metadata) -> Cow<'a, str> {
     match metadata.get(HOLDER_KEY) {
         Some(name) if name != owner => format!("{name} ({owner})").into(),
@@ -19,7 +20,7 @@ pub fn who<'a>(owner: &'a str, metadata: &Metadata) -> Cow<'a, str> {
     }
 }
 
-/// What `ttl_ms` applies to in a request for kept leases.
+/// The scope of `ttl_ms` in a request for persistent leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
@@ -31,7 +32,7 @@ pub enum TtlScope {
     Lock,
 }
 
-/// Answer with status 202 to an acquire with `background` that has to wait.
+/// Response with status 202 to an acquire with `background` that has to wait.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -48,7 +49,7 @@ pub struct Queued {
 }
 
 impl Queued {
-    /// The place of a holder in the queue of a lock.
+    /// Creates the response for a holder at this queue position.
     pub fn new(lock: String, position: u64, holder: String) -> Self {
         Self { queued: true, lock, position, holder }
     }
@@ -67,7 +68,7 @@ pub struct RenewHolderRequest {
     #[serde(default, skip_serializing_if = "TtlMs::is_absent")]
     #[cfg_attr(feature = "schema", schemars(schema_with = "super::schema::long_ms"))]
     pub ttl_ms: TtlMs,
-    /// A lock that the holder must hold; otherwise the answer is `not-held`.
+    /// A lock that the holder must hold; otherwise the error is `not-held`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock: Option<String>,
     /// A UUID with hyphens; also as the `Idempotency-Key` header. A retry with it changes nothing.
@@ -82,7 +83,7 @@ impl RenewHolderRequest {
     }
 }
 
-/// Answer of `POST /v1/holders/renew` and `GET /v1/holders`.
+/// Response of `POST /v1/holders/renew` and `GET /v1/holders`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -90,17 +91,17 @@ pub struct NamedHolder {
     /// The name of the holder.
     #[serde(rename = "as")]
     pub holder: String,
-    /// How long the holder lives without a use of its name; `None` without expiry.
+    /// The holder's TTL, which each use of its name renews; `None` without expiry.
     pub ttl_ms: Option<u64>,
-    /// How long it lives unless it is renewed; `None` without expiry.
+    /// Time until the holder expires unless it is renewed; `None` without expiry.
     pub remaining_ms: Option<u64>,
     /// The locks and freezes that it holds.
     pub leases: Vec<HolderLease>,
-    /// The places of the holder in queues.
+    /// The holder's queue positions.
     pub waiting: Vec<HolderPlace>,
 }
 
-/// A lease of a holder with a name.
+/// A lease of a named holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -108,7 +109,7 @@ pub struct HolderLease {
     /// The lease. For a freeze, `lock` is what is frozen.
     #[serde(flatten)]
     pub lease: Lease,
-    /// What is frozen, if the lease is a freeze.
+    /// The frozen name, if the lease is a freeze.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub freeze: Option<String>,
     /// Whether the lease belongs to a running command or a connection.
@@ -123,7 +124,7 @@ impl HolderLease {
     }
 }
 
-/// A place of a holder in a queue.
+/// A queue position of a named holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -156,7 +157,7 @@ pub struct ReleaseHolderRequest {
     /// Ends only the freeze of this name, exactly as it was frozen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub freeze: Option<String>,
-    /// Ends only the kept waits whose connection is gone, and the kept grants that no client has
+    /// Ends only the persistent waits whose connection is gone, and the persistent grants that no client has
     /// received. A client sends this after it has cancelled a wait.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub abandoned: bool,
@@ -172,7 +173,7 @@ impl ReleaseHolderRequest {
     }
 }
 
-/// Answer of `POST /v1/holders/release`.
+/// Response of `POST /v1/holders/release`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -180,20 +181,21 @@ pub struct HolderReleased {
     /// The name of the holder.
     #[serde(rename = "as")]
     pub holder: String,
-    /// What ended, once for each lock or freeze; empty if the holder had nothing.
+    /// The ended leases, one entry for each lock or freeze; empty if the holder had nothing.
     pub released: Vec<ReleasedLock>,
-    /// How many inside leases ended: their commands have lost the lock.
+    /// The number of command-scoped (`inside`) leases that ended. Their commands have lost the
+    /// lock.
     pub running: u64,
 }
 
-/// A lock, a place in a queue or a freeze that a holder released.
+/// A lock, queue position or freeze that a holder released.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ReleasedLock {
     /// The name of the lock. For a freeze, what was frozen.
     pub lock: String,
-    /// What was frozen, if the lease was a freeze.
+    /// The frozen name, if the lease was a freeze.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub freeze: Option<String>,
     /// `None` if it was still waiting.
@@ -215,15 +217,15 @@ pub struct EditLeaseRequest {
     pub reason: Option<String>,
 }
 
-/// Body of `POST /v1/freezes/edit`, with `for_ms`, `reason` or both. The answer is the [`Freeze`](super::Freeze).
+/// Body of `POST /v1/freezes/edit`, with `for_ms`, `reason` or both. The response is the [`Freeze`](super::Freeze).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct EditFreezeRequest {
-    /// What is frozen, exactly as it was frozen.
+    /// The frozen name, exactly as it was frozen.
     pub name: String,
-    /// The fencing token of the freeze; needed if several freezes have the name.
+    /// The fencing token of the freeze; required if several freezes have the name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<u64>,
     /// The new end, counted from now, or `null` until it is lifted.
@@ -235,14 +237,15 @@ pub struct EditFreezeRequest {
     pub reason: Option<String>,
 }
 
-/// Answer of `GET /v1/whoami`.
+/// Response of `GET /v1/whoami`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct WhoAmI {
     /// The name of the caller's access token or certificate; `None` without access control.
     pub name: Option<String>,
-    /// The rights of the caller, such as `acquire:ci/`; empty without access control, and from an older node.
+    /// The caller's permissions, such as `acquire:ci/`. Empty without access control, and from
+    /// older nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rights: Vec<String>,
 }

@@ -4,11 +4,11 @@ use serde::{Deserialize, Serialize};
 
 use super::Member;
 
-/// Answer of `GET /v1/members`.
+/// Response of `GET /v1/members`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Members {
-    /// The node that leads, as far as it is known.
+    /// The leader, if known.
     pub leader_id: Option<u64>,
     /// All members.
     pub members: Vec<Member>,
@@ -19,23 +19,23 @@ pub struct Members {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct InvitationRequest {
-    /// Above every id that was ever given; without it the next one.
+    /// Must exceed every id ever assigned. Defaults to the next id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_id: Option<u64>,
-    /// How long the invitation is good for; 15 minutes without it.
+    /// Validity of the join token. Defaults to 15 minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
 }
 
-/// An invitation for one machine.
+/// A join token for one new node.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Invitation {
     /// The id that the new node gets.
     pub node_id: u64,
-    /// A secret that admits one node. It is shown this once.
+    /// A secret that admits one node. It is returned only once.
     pub join_token: String,
-    /// How long the invitation is good for.
+    /// Remaining validity of the join token.
     pub expires_in_ms: u64,
 }
 
@@ -50,15 +50,15 @@ impl std::fmt::Debug for Invitation {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ReplaceRequest {
-    /// The member that votes from then on.
+    /// The member to promote to voter.
     pub with: u64,
 }
 
-/// The members are as was asked for.
+/// Confirms a membership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MembersChanged {
-    /// The member that the call was about.
+    /// The affected member.
     pub node_id: u64,
     /// `voter` or `removed`.
     pub is_now: String,

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::de::{self, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// Who may hold the lock together.
+/// The lock mode, which determines who may hold the lock concurrently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
@@ -15,12 +15,13 @@ pub enum Mode {
     Exclusive,
     /// Any number of holders that share it.
     Shared,
-    /// Some of a number of permits, named in `permits` and `limit`.
+    /// A counting semaphore, configured by `permits` and `limit`.
     Permits,
 }
 
 impl<'de> Deserialize<'de> for Mode {
-    /// From its name alone: derived, it would take an object with the name as its key, too.
+    /// Accepts only a string. The derived implementation would also accept an object with the name
+    /// as its key.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Name;
         impl Visitor<'_> for Name {

@@ -1,10 +1,10 @@
-//! An overview of many locks, with those first that need attention.
+//! An overview of many locks, with those that need attention first.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Lock, Staleness, Waiter};
 
-/// Answer of `GET /v1/overview`. The numbers count all locks with the prefix, whatever `find`, `skip` and `limit` say.
+/// Response of `GET /v1/overview`. The numbers count all locks with the prefix, whatever `find`, `skip` and `limit` say.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -13,18 +13,19 @@ pub struct Overview {
     pub held: u64,
     /// Locks with a queue.
     pub queues: u64,
-    /// Places in all queues.
+    /// Waiters in all queues.
     pub waiting: u64,
     /// The request that has waited for longest.
     pub longest: Option<LongestWait>,
-    /// Locks on all pages: those that have the words of `find`, or all.
+    /// Number of locks on all pages: those that match `find`, or all.
     pub found: u64,
-    /// Locks with a queue, the longest wait first; then closed, held and free ones, each by name.
+    /// Locks with a queue, longest wait first; then unavailable, held and free locks, each sorted
+    /// by name.
     pub locks: Vec<OverviewLock>,
-    /// What their names begin with; empty if the caller may see all that it asked for.
+    /// The visible name prefixes; empty if the caller may see all requested locks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub only: Vec<String>,
-    /// How old the state of the node may be.
+    /// Maximum age of the node's state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<Staleness>,
 }
@@ -56,13 +57,13 @@ pub struct OverviewLock {
     /// The lock, with its first ten holders and waiters.
     #[serde(flatten)]
     pub lock: Lock,
-    /// For how long it stays closed, if it is.
+    /// Time until the lock is available again, if it is temporarily unavailable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reopens_in_ms: Option<u64>,
 }
 
 impl OverviewLock {
-    /// A lock, and for how long it stays closed.
+    /// Creates an entry from a lock and the time until it is available again.
     pub fn new(lock: Lock, reopens_in_ms: Option<u64>) -> Self {
         Self { lock, reopens_in_ms }
     }

@@ -1,36 +1,36 @@
-//! Freezes that begin by themselves.
+//! Scheduled freezes, which the API calls plans.
 
 use serde::{Deserialize, Serialize};
 
 use super::{HOLDER_KEY, Metadata};
 
-/// A planned freeze: answer of `POST /v1/freezes` to a request with `from` or `every`.
+/// A scheduled freeze: the response of `POST /v1/freezes` to a request with `from` or `every`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Plan {
-    /// Names the plan in `DELETE /v1/freezes/{id}`.
+    /// The id for `DELETE /v1/freezes/{id}`.
     pub plan: String,
-    /// What it freezes.
+    /// The lock or prefix to freeze.
     pub name: String,
-    /// Who planned it, for people.
+    /// Human-readable name of the creator.
     pub owner: String,
-    /// The name of the holder, with which a repeat replaces the plan.
+    /// The named holder. Sending the request again under this name replaces the plan.
     #[serde(default, rename = "as", skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
     /// Whether the identity of the caller made the plan; true without access control.
     #[serde(default)]
     pub own: bool,
-    /// Why.
+    /// The reason for the freeze.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// What stays open.
+    /// Names that are exempt from the freeze.
     #[serde(default)]
     pub except: Vec<String>,
-    /// Texts that others see with the owner.
+    /// Key-value strings that other clients can see.
     #[serde(default)]
     pub metadata: Metadata,
-    /// When it comes again, such as `fri 17:00 to mon 08:00`; absent if it comes once.
+    /// The recurrence, such as `fri 17:00 to mon 08:00`. Absent for a one-time freeze.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every: Option<String>,
     /// The time zone of `every`.
@@ -41,7 +41,7 @@ pub struct Plan {
     /// Whether it has a freeze in force now.
     #[serde(default)]
     pub state: PlanState,
-    /// What is wrong with it, and what follows.
+    /// A description of any problem with the plan, and its consequence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -76,13 +76,13 @@ pub struct PlannedWindow {
     pub until: String,
 }
 
-/// Answer of `DELETE /v1/freezes/{id}`.
+/// Response of `DELETE /v1/freezes/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlanRemoved {
     /// The plan.
     pub plan: String,
-    /// Always true: an unknown plan is refused.
+    /// Always true: an unknown plan is an error.
     pub removed: bool,
 }
 

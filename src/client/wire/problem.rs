@@ -1,17 +1,17 @@
-//! Errors: what went wrong, and whether the call happened.
+//! Error responses.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Freeze, Holder, Tick, Why};
 
-/// Whether a refused call happened.
+/// Indicates whether a failed request was applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Fate {
-    /// Certainly not: it may be repeated.
+    /// The request was not applied, and may be retried.
     NotDone,
-    /// Perhaps: repeat it with the same request id, or look.
+    /// The request may have been applied. Retry with the same request id, or read the state.
     Unknown,
 }
 
@@ -22,49 +22,49 @@ pub struct Problem {
     /// A stable code such as `lock-held`, in JSON `type`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// A short text for people.
+    /// A short human-readable summary.
     pub title: String,
     /// The HTTP status.
     pub status: u16,
-    /// A sentence that a person can act on.
+    /// A human-readable, actionable explanation.
     pub detail: String,
-    /// Whether the call happened.
+    /// Whether the request was applied.
     pub outcome: Fate,
-    /// The lock that it is about.
+    /// The affected lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock: Option<String>,
-    /// Who holds the lock; the first of them if there are many.
+    /// The holders; truncated if there are many.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holders: Option<Vec<Holder>>,
-    /// How many hold the lock.
+    /// The number of holders.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder_count: Option<u64>,
-    /// How many requests wait.
+    /// The number of waiters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue_length: Option<u64>,
-    /// How a lease or session ended: `released`, `expired`, `forced`, `session-closed`,
+    /// The cause of the end of a lease or session: `released`, `expired`, `forced`, `session-closed`,
     /// `session-expired`, `wait-timeout`, `abandoned` or `handed-over`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub how: Option<String>,
-    /// The fencing token that it is about.
+    /// The affected fencing token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<u64>,
-    /// The limit that was exceeded, or the number of permits that others named.
+    /// The limit that was exceeded, or the permit limit that other clients specified.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<u64>,
-    /// Of `lock-held` and `wait-timeout`.
+    /// For `lock-held` and `wait-timeout`: the reason why the lock is unavailable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<Box<Why>>,
-    /// Of `revision-gone`: the oldest revision that may be asked for.
+    /// For `revision-gone`: the oldest revision that can be requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest_revision: Option<u64>,
-    /// Of a deadlock: who waits for whom, beginning and ending with the one who asks.
+    /// For a deadlock: the wait-for cycle, which starts and ends with the caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cycle: Option<Vec<CycleStep>>,
 }
 
 impl Problem {
-    /// A call that did not happen.
+    /// Creates an error for a request that was not applied.
     pub fn new(kind: &str, title: &str, status: u16, detail: String) -> Self {
         Self {
             kind: kind.to_owned(),
@@ -92,32 +92,33 @@ impl Problem {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ProblemExtensions {
-    /// Of `frozen` and `wait-timeout`: the freezes that cover the lock, the widest first.
+    /// For `frozen` and `wait-timeout`: the freezes that cover the lock, the widest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub freezes: Vec<Freeze>,
-    /// Of `superseded`: the build that was granted the lock or waits for it.
+    /// For `superseded`: the build that was granted the lock or waits for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newer_build: Option<u64>,
-    /// Of `lock-held`: the lock is closed because its last holder released it within its shortest hold. The work is done.
+    /// For `lock-held`: the last holder released the lock within its minimum hold time, so the work
+    /// is already done.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_shortest_hold: bool,
-    /// Of `tick-done` and `tick-failed`: the run of this tick. Of `lock-held`: the run of the
+    /// For `tick-done` and `tick-failed`: the run of this tick. Of `lock-held`: the run of the
     /// previous tick, if it still holds the lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tick: Option<Box<Tick>>,
-    /// Of `lock-held` for a take-over: how long the request would have to wait.
+    /// For `lock-held` for a take-over: how long the request would have to wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub take_over_in_ms: Option<u64>,
 }
 
-/// One session of a circle of waits.
+/// One session in a wait-for cycle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CycleStep {
-    /// Who waits.
+    /// The owner of the waiting session.
     pub owner: String,
-    /// For which lock.
+    /// The lock that it waits for.
     pub waits_for: String,
-    /// Who holds it, or waits for it first.
+    /// The owner that holds that lock, or is ahead in its queue.
     pub held_by: String,
 }

@@ -1,4 +1,4 @@
-//! What a lock carries and what is remembered of it: its value and its history.
+//! The value and grant history of a lock.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::{Metadata, Mode};
 pub struct ValueRequest {
     /// The lease that holds the lock.
     pub lease_id: String,
-    /// At most 4 KiB; `null` deletes the value, and must be said.
+    /// At most 4 KiB. An explicit `null` deletes the value; the field is required.
     #[serde(deserialize_with = "Option::deserialize")]
     pub value: Option<String>,
 }
@@ -24,21 +24,21 @@ pub struct ValueRequest {
 pub struct Value {
     /// The name of the lock.
     pub lock: String,
-    /// The text.
+    /// The stored string.
     pub value: String,
-    /// Of the grant under which it was written.
+    /// The fencing token of the grant under which the value was written.
     pub token: u64,
-    /// Who wrote it.
+    /// The owner that wrote the value.
     pub owner: String,
-    /// Wall clock of the write, for people; RFC 3339.
+    /// Wall-clock time of the write, for display only; RFC 3339.
     pub written: String,
-    /// When it was written.
+    /// The revision of the write.
     pub revision: u64,
     /// Whether the grant that wrote it holds the lock now.
     pub current: bool,
 }
 
-/// Answer of `PUT` with `null` and of `DELETE /v1/values/{name}`.
+/// Response of `PUT` with `null` and of `DELETE /v1/values/{name}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ValueDeleted {
@@ -56,67 +56,68 @@ pub struct PastGrant {
     pub lock: String,
     /// The fencing token of the grant.
     pub token: u64,
-    /// Who held the lock, for people.
+    /// Human-readable owner.
     pub owner: String,
-    /// How the lock was held.
+    /// The lock mode.
     pub mode: Mode,
-    /// How many permits, with mode `permits`.
+    /// The number of permits, with mode `permits`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permits: Option<u32>,
-    /// How many permits there are, with mode `permits`.
+    /// The total number of permits, with mode `permits`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<u32>,
-    /// Texts that others see with the owner.
+    /// Key-value strings that other clients can see.
     #[serde(default)]
     pub metadata: Metadata,
-    /// Wall clock of the grant, for people; RFC 3339.
+    /// Wall-clock time of the grant, for display only; RFC 3339.
     pub since: String,
     /// Wall clock of the end; `None` while it is held.
     pub until: Option<String>,
-    /// How long the request waited for the lock.
+    /// Time that the request spent in the queue.
     pub waited_ms: u64,
-    /// For how long the lock is or was held.
+    /// Time for which the lock has been held.
     pub held_ms: u64,
-    /// How it ended; `None` while it is held.
+    /// The cause of the end; `None` while it is held.
     pub how: Option<String>,
-    /// Why it was forced.
+    /// The reason given for a force-release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
 
-/// Answer of `GET /v1/history/{name}`: the newest first.
+/// Response of `GET /v1/history/{name}`: the latest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct History {
     /// The name of the lock.
     pub lock: String,
-    /// The newest first.
+    /// The latest first.
     pub grants: Vec<PastGrant>,
-    /// Pass it on as `?before=` for the next page; `None` on the last.
+    /// Pass as `?before=` for the next page; `None` on the last.
     pub next: Option<u64>,
-    /// What bounds the memory.
+    /// Describes the retention limits of the history.
     pub note: String,
 }
 
-/// Answer of `GET /v1/history` with a `prefix` or a `lock`.
+/// Response of `GET /v1/history` with a `prefix` or a `lock`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct RecentGrants {
-    /// Grants that are held, the first thousand by name, then those that ended, the newest end first.
+    /// Grants that are held, the first thousand by name, then those that ended, the latest end first.
     pub grants: Vec<PastGrant>,
     /// Freezes over these locks that ended. `lock` is what was frozen.
     pub freezes: Vec<PastGrant>,
-    /// What these freezes left open of the locks that were asked for, by the token of the freeze.
+    /// The requested locks that were exempt from these freezes, by the freeze's token.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub except: BTreeMap<String, Vec<String>>,
-    /// What ended later is here, and older grants may be forgotten; RFC 3339. `None` if nothing ended.
+    /// The list is complete for grants that ended after this time (RFC 3339); older ones may have
+    /// been evicted. `None` if nothing ended.
     pub complete_from: Option<String>,
-    /// Whether older grants were left out because the answer is full.
+    /// Whether older grants were omitted because the response is full.
     pub more: bool,
-    /// Pass it on as `?after=` to learn what ended since.
+    /// Pass as `?after=` to get the grants that have ended since.
     pub next: u64,
-    /// What the names of the locks begin with; empty if the caller may see all that it asked for.
+    /// The visible name prefixes; empty if the caller may see all requested locks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub only: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! Schemas of the types whose JSON is written by hand. Everything else derives its own.
+//! JSON schemas for the types with hand-written serialization. All other schemas are derived.
 
 use std::borrow::Cow;
 
@@ -26,7 +26,7 @@ impl JsonSchema for TtlMs {
     }
 }
 
-/// The schema of a [`TtlMs`] that may be as long as a longest hold.
+/// The schema of a [`TtlMs`] whose limit is that of the maximum hold time.
 pub(super) fn long_ms(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": ["integer", "null"], "minimum": TTL_MS_MIN, "maximum": MAX_HOLD_MS_MAX })
 }

@@ -1,4 +1,4 @@
-//! Sessions, whose leases live and end together.
+//! Sessions, which renew and expire a group of leases together.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,14 +9,14 @@ use super::{Metadata, metadata};
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SessionRequest {
-    /// Who opens it, for people.
+    /// Human-readable owner of the session.
     pub owner: String,
-    /// How long the session lives without a renewal.
+    /// The TTL of the session.
     pub ttl_ms: u64,
     /// A UUID with hyphens; also as the `Idempotency-Key` header.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// Texts that others see with the owner.
+    /// Key-value strings that other clients can see.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "metadata")]
     pub metadata: Option<Metadata>,
 }
@@ -25,22 +25,22 @@ pub struct SessionRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Session {
-    /// The right to renew and close the session: a secret.
+    /// The secret id that allows renewing and closing the session.
     pub session_id: String,
-    /// Who opened it, for people.
+    /// Human-readable owner of the session.
     pub owner: String,
-    /// How long it lives without a renewal.
+    /// The TTL of the session.
     pub ttl_ms: u64,
-    /// How long it lives unless it is renewed.
+    /// Time until the session expires unless it is renewed.
     pub remaining_ms: u64,
-    /// How many leases, held or waiting, live with it.
+    /// The number of its leases, held or waiting.
     pub leases: u64,
-    /// Texts that others see with the owner.
+    /// Key-value strings that other clients can see.
     #[serde(default)]
     pub metadata: Metadata,
 }
 
-/// Answer of `DELETE /v1/sessions/{id}`.
+/// Response of `DELETE /v1/sessions/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SessionClosed {
@@ -48,6 +48,6 @@ pub struct SessionClosed {
     pub closed: bool,
     /// The session that ended.
     pub session_id: String,
-    /// How many leases ended with it.
+    /// The number of leases that ended with the session.
     pub leases_ended: u64,
 }

@@ -1,4 +1,4 @@
-//! What a request for locks may ask for besides them, and freezes.
+//! Acquire options ([`Terms`]) and freezes.
 
 use std::borrow::Cow;
 use std::marker::PhantomData;
@@ -9,34 +9,36 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{Holder, Lock, Locks, Metadata, Once, Plan, Staleness, TtlMs, TtlScope, metadata};
 
-/// Further fields of the bodies of `POST /v1/locks` and `POST /v1/locks/{name}`. Nodes of releases before 0.2 refuse
-/// them.
+/// Acquire options: additional fields in the bodies of `POST /v1/locks` and `POST
+/// /v1/locks/{name}`. Releases before 0.2 reject them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Terms {
-    /// After how long the grant ends, however often it is renewed.
+    /// Maximum hold time, after which the grant ends regardless of renewals.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_hold_ms: Option<u64>,
-    /// How long after the grant no other client gets the lock, even if it is released before.
+    /// Minimum hold time: no other client acquires the lock for this long after the grant, even if
+    /// it is released earlier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_hold_ms: Option<u64>,
-    /// A number that grows with each build: a newer one replaces older ones that wait, and no older one follows it.
+    /// An increasing build number. A newer build replaces waiting older ones, and an older build
+    /// cannot follow it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub build: Option<u64>,
     /// 0 to 9; greater ones are served first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub priority: Option<u8>,
-    /// One of the locks is enough: the first of the request that is free.
+    /// Acquires only the first free lock of the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub any: Option<bool>,
-    /// With `any`: how many of the locks are enough. They are granted in one step, or none is.
+    /// With `any`: the number of locks to acquire. They are granted atomically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
-    /// The lease id of a freeze, which does not keep this request out.
+    /// The lease id of a freeze that this request bypasses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub under: Option<String>,
-    /// Why this request passes all freezes and newer builds; needs the right `force`.
+    /// Bypasses all freezes and newer builds, for this reason. Requires the `force` permission.
     #[serde(default, rename = "override", skip_serializing_if = "Option::is_none")]
     pub overrides: Option<String>,
     /// The name of the holder. The lease outlives its client, and `ttl_ms` is that of the holder: up to 366 days.
@@ -45,16 +47,19 @@ pub struct Terms {
     /// With `as`: an ordinary lease with its own `ttl_ms`, which joins the grant of the holder if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inside: Option<bool>,
-    /// With `as`: refuses with `not-held` unless the holder holds the lock already.
+    /// With `as`: fails with `not-held` unless the holder already holds the lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<bool>,
-    /// With `as`: a request that has to wait is answered at once, and keeps its place without a connection.
+    /// With `as`: a request that has to wait returns immediately, and stays queued without a
+    /// connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub background: Option<bool>,
-    /// Why this request ends the present holders and goes to the front of the queue; needs the right `force`.
+    /// Revokes the current holders and moves to the front of the queue, for this reason. Requires
+    /// the `force` permission.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub take_over: Option<String>,
-    /// With `take_over`: no former holder is at work, so the lock does not stay closed in between.
+    /// With `take_over`: asserts that no former holder is still working, so the lock is granted
+    /// without a delay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub now: Option<bool>,
     /// With `inside`: the name comes from the environment. The request joins only a lock that the
@@ -64,7 +69,7 @@ pub struct Terms {
     /// With `inherited`: the lease ids of the commands that enclose this one; at most 256.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub enclosing: Option<Vec<String>>,
-    /// With `as`, for kept leases: what `ttl_ms` applies to.
+    /// With `as`, for persistent leases: the scope of `ttl_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_scope: Option<TtlScope>,
     /// Grants the lock to only one start of each scheduled tick.
@@ -73,12 +78,12 @@ pub struct Terms {
 }
 
 impl Terms {
-    /// The fields that [`Self::read`] knows, for the error about an unknown field.
+    /// The fields that [`Self::read`] accepts, for the error about an unknown field.
     const NAMES: &str = "`any`, `as`, `background`, `build`, `count`, `enclosing`, `held`, `inherited`, \
          `inside`, `max_hold_ms`, `min_hold_ms`, `now`, `once`, `override`, `priority`, `take_over`, \
          `ttl_scope`, `under`";
 
-    /// Reads the field with this name. Returns whether there is one.
+    /// Reads the value of the field `name`. Returns false if it is not an acquire option.
     fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, from: &mut A) -> Result<bool, A::Error> {
         match name {
             "max_hold_ms" => once(&mut self.max_hold_ms, name, from)?,
@@ -124,7 +129,7 @@ pub struct WithTerms<T> {
     /// The request itself.
     #[serde(flatten)]
     pub request: T,
-    /// What it asks for besides.
+    /// The acquire options.
     #[serde(flatten)]
     pub terms: Terms,
 }
@@ -150,8 +155,8 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for WithTerms<T> {
     }
 }
 
-/// The fields of an object without its terms, which are read on the way. So the request itself refuses what it does not
-/// know.
+/// Filters the acquire options out of an object and passes the other fields on, so that the inner
+/// request still rejects unknown fields.
 struct Others<'t, A> {
     fields: A,
     terms: &'t mut Terms,
@@ -191,102 +196,102 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Others<'_, A> {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct FreezeRequest {
-    /// The lock to freeze, or with a slash at its end everything below it; `/` for all locks.
+    /// The lock to freeze, or a prefix that ends in a slash; `/` for all locks.
     pub name: String,
-    /// Who freezes, for people; needed without `as`.
+    /// Human-readable owner; required without `as`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub owner: String,
-    /// The name of the holder. A repeat edits the freeze or the plan that this holder has for `name`.
+    /// The named holder. If it already has a freeze or plan for `name`, the request edits that one.
     #[serde(default, rename = "as", skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
-    /// Why, for those who meet the freeze.
+    /// The reason, which is shown to blocked clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// For how long, or `null` until it is lifted.
+    /// The duration, or `null` until the freeze is lifted.
     #[serde(default, skip_serializing_if = "TtlMs::is_absent")]
     pub for_ms: TtlMs,
-    /// Plans a freeze that begins then; RFC 3339.
+    /// Schedules the freeze to start at this time; RFC 3339.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// When it ends, instead of `for_ms`; RFC 3339.
+    /// The end time, instead of `for_ms`; RFC 3339.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<String>,
-    /// Plans a freeze that comes again every week, such as `fri 17:00 to mon 08:00`.
+    /// Schedules a weekly freeze, such as `fri 17:00 to mon 08:00`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every: Option<String>,
     /// The time zone of `every`, such as `Europe/Berlin`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// How long the freeze lives without a renewal of its lease; without it, it needs none.
+    /// The TTL of the freeze's lease. By default it needs no renewal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// At most 16 names, or beginnings of names with a slash at their end, that stay open.
+    /// At most 16 names, or prefixes that end in a slash, that are exempt from the freeze.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub except: Vec<String>,
     /// A UUID with hyphens; also as the `Idempotency-Key` header.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// Texts that others see with the owner.
+    /// Key-value strings that other clients can see.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "metadata")]
     pub metadata: Option<Metadata>,
 }
 
-/// A freeze in force, as others see it.
+/// An active freeze, as other clients see it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Freeze {
-    /// What is frozen.
+    /// The frozen name.
     pub name: String,
-    /// Who froze it, for people.
+    /// Human-readable owner.
     pub owner: String,
-    /// Why.
+    /// The reason for the freeze.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// The fencing token of the freeze.
     pub token: u64,
-    /// Wall clock of its beginning, for people; RFC 3339.
+    /// Wall-clock start time, for display only; RFC 3339.
     pub since: String,
-    /// `None` until it is lifted.
+    /// Remaining duration; `None` if the freeze lasts until it is lifted.
     pub ends_in_ms: Option<u64>,
-    /// What stays open.
+    /// Names that are exempt from the freeze.
     #[serde(default)]
     pub except: Vec<String>,
-    /// Texts that others see with the owner.
+    /// Key-value strings that other clients can see.
     #[serde(default)]
     pub metadata: Metadata,
 }
 
-/// Answer of `GET /v1/freezes`.
+/// Response of `GET /v1/freezes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Freezes {
-    /// In the order of what they cover.
+    /// Active freezes, sorted by name.
     pub freezes: Vec<Freeze>,
-    /// Those that begin by themselves, in force or not.
+    /// Scheduled freezes, active or not.
     #[serde(default)]
     pub plans: Vec<Plan>,
-    /// What the names of locks begin with of which the caller learns; empty if it learns of all that it asked for.
+    /// The visible name prefixes; empty if the caller may see all requested locks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub only: Vec<String>,
-    /// How old a stale answer may be.
+    /// Maximum age of a stale response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staleness_ms: Option<Staleness>,
 }
 
-/// Answer of `POST /v1/freezes`.
+/// Response of `POST /v1/freezes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Frozen {
-    /// What is frozen.
+    /// The frozen name.
     pub name: String,
-    /// The right to lift the freeze, and to take locks in spite of it: a secret.
+    /// The secret id that allows lifting and bypassing the freeze.
     pub lease_id: String,
     /// The fencing token of the freeze.
     pub token: u64,
-    /// `None` until it is lifted.
+    /// Remaining duration; `None` if the freeze lasts until it is lifted.
     pub ends_in_ms: Option<u64>,
     /// Locks that are still held; the first hundred if there are many.
     pub running: Vec<Running>,
@@ -333,7 +338,7 @@ impl Freeze {
     }
 }
 
-/// Answer of `GET /v1/locks/{name}`: a lock, and what coordinates deployments under it.
+/// Response of `GET /v1/locks/{name}`: a lock with its freezes and build numbers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -344,23 +349,24 @@ pub struct InspectedLock {
     /// The freezes that cover it, the widest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub freezes: Vec<Freeze>,
-    /// The newest build that was granted it lately.
+    /// The latest build that was recently granted the lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest_build: Option<u64>,
-    /// A still newer build that waits for it. Older ones are refused already.
+    /// A newer build that is waiting. Older builds are already rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting_build: Option<u64>,
-    /// Whether it is closed because its last holder gave it back before its shortest hold was over: the work is done.
+    /// Whether the lock is unavailable because its last holder released it within its minimum hold
+    /// time, which means that the work is done.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_shortest_hold: bool,
-    /// The remaining lock-delay, if the lock is closed because a holder was lost or forced out.
-    /// Zero if only a minimum hold time still keeps it closed.
+    /// The remaining lock-delay after a holder was lost or force-released. Zero if only a minimum
+    /// hold time still blocks the lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock_delay_ms: Option<u64>,
 }
 
 impl InspectedLock {
-    /// A lock with the freezes that cover it and its newest build.
+    /// A lock with the freezes that cover it and its latest build.
     pub fn new(lock: Lock, freezes: Vec<Freeze>, newest_build: Option<u64>) -> Self {
         Self {
             lock,
@@ -373,7 +379,7 @@ impl InspectedLock {
     }
 }
 
-/// Answer of `GET /v1/locks`: a page of locks, and which part of them the caller may see.
+/// Response of `GET /v1/locks`: a page of locks, and which part of them the caller may see.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -381,13 +387,13 @@ pub struct ListedLocks {
     /// The locks.
     #[serde(flatten)]
     pub page: Locks,
-    /// What their names begin with; empty if the caller may see all that it asked for.
+    /// The visible name prefixes; empty if the caller may see all requested locks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub only: Vec<String>,
 }
 
 impl ListedLocks {
-    /// A page, and what the names begin with that the caller may see.
+    /// Creates a listing from a page and the visible name prefixes.
     pub fn new(page: Locks, only: Vec<String>) -> Self {
         Self { page, only }
     }
@@ -398,18 +404,18 @@ impl ListedLocks {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct LiftRequest {
-    /// What is frozen, exactly as it was frozen.
+    /// The frozen name, exactly as it was frozen.
     pub name: String,
-    /// Why, for the audit log and the history.
+    /// The reason, for the audit log and the history.
     pub reason: String,
 }
 
-/// Answer of `POST /v1/freezes/lift`.
+/// Response of `POST /v1/freezes/lift`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Lifted {
-    /// What was frozen.
+    /// The frozen name.
     pub name: String,
-    /// How many freezes ended.
+    /// The number of freezes that were lifted.
     pub lifted: u64,
 }

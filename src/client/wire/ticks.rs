@@ -1,4 +1,4 @@
-//! Jobs that several machines start on one schedule, and that only one of them should run.
+//! Scheduled jobs that multiple hosts start, but only one should run.
 
 use serde::{Deserialize, Serialize};
 
@@ -40,7 +40,7 @@ pub struct Tick {
     pub started: String,
     /// Whether the run still holds the lock.
     pub running: bool,
-    /// How the grant ended, such as `released` or `expired`.
+    /// The cause of the end of the grant, such as `released` or `expired`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub how: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! Access tokens, and the rights of client certificates.
+//! Access tokens, and the permissions of client certificates.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,30 +7,31 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AccessTokenRequest {
-    /// Of the identity: letters, digits, dots, hyphens and underscores.
+    /// The name of the identity: letters, digits, dots, hyphens and underscores.
     pub name: String,
-    /// `acquire`, `inspect` or `force`, each with `:` and the beginning of the names that it is for,
-    /// or alone for all names; `backup`; or `admin`.
+    /// The permissions: `acquire`, `inspect` or `force`, each optionally limited by `:` and a name
+    /// prefix; `backup`; or `admin`.
     pub rights: Vec<String>,
-    /// Give the rights to clients that show a certificate with this name, instead of a token.
+    /// Grants the permissions to clients that present a certificate with this name, instead of
+    /// creating a token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<bool>,
-    /// Without it the token does not expire.
+    /// The lifetime of the token. By default it does not expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// At each node.
+    /// Rate limit, per node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u32>,
-    /// Calls that wait for a lock at once, at each node.
+    /// Maximum concurrent requests that wait for a lock, per node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<u32>,
-    /// Streams open at once, at each node.
+    /// Maximum concurrent streams, per node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub streams: Option<u32>,
-    /// Locks held or waited for at once, in the whole cluster.
+    /// Maximum locks held or waited for, in the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locks: Option<u32>,
-    /// Sessions open at once, in the whole cluster.
+    /// Maximum open sessions, in the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sessions: Option<u32>,
 }
@@ -40,19 +41,19 @@ pub struct AccessTokenRequest {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct FirstTokenRequest {
-    /// Of the identity that gets all rights.
+    /// The name of the identity that gets all permissions.
     pub name: String,
 }
 
-/// A token that was made.
+/// A newly created token.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AccessToken {
-    /// Names it in lists; not a secret.
+    /// The public id of the token; not a secret.
     pub token_id: String,
-    /// Of the identity.
+    /// The name of the identity.
     pub name: String,
-    /// A secret, shown this once: `Authorization: Bearer` and this. None for a certificate.
+    /// The secret for `Authorization: Bearer`, returned only once. `None` for a certificate.
     pub access_token: Option<String>,
     /// `None` for a token that does not expire.
     pub expires_in_ms: Option<u64>,
@@ -64,11 +65,11 @@ impl std::fmt::Debug for AccessToken {
     }
 }
 
-/// Answer of `GET /v1/tokens`.
+/// Response of `GET /v1/tokens`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AccessTokens {
-    /// All tokens, and certificates with rights.
+    /// All tokens, and all certificates with permissions.
     pub tokens: Vec<AccessTokenInfo>,
 }
 
@@ -76,38 +77,38 @@ pub struct AccessTokens {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AccessTokenInfo {
-    /// Names it in other calls; not a secret.
+    /// The public id of the token; not a secret.
     pub token_id: String,
-    /// Of the identity.
+    /// The name of the identity.
     pub name: String,
     /// Whether a client certificate with this name proves the identity.
     pub certificate: bool,
-    /// As in the request that made it.
+    /// The permissions, as given at creation.
     pub rights: Vec<String>,
     /// 0 if it has expired.
     pub expires_in_ms: Option<u64>,
-    /// At each node.
+    /// Rate limit, per node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u32>,
-    /// Calls that wait for a lock at once, at each node.
+    /// Maximum concurrent requests that wait for a lock, per node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<u32>,
-    /// Streams open at once, at each node.
+    /// Maximum concurrent streams, per node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub streams: Option<u32>,
-    /// Locks held or waited for at once, in the whole cluster.
+    /// Maximum locks held or waited for, in the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locks: Option<u32>,
-    /// Sessions open at once, in the whole cluster.
+    /// Maximum open sessions, in the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sessions: Option<u32>,
 }
 
-/// Answer of `DELETE /v1/tokens/{id}`.
+/// Response of `DELETE /v1/tokens/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AccessTokenRevoked {
-    /// The token that ended.
+    /// The revoked token.
     pub token_id: String,
     /// Always true.
     pub revoked: bool,

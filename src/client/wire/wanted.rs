@@ -1,25 +1,25 @@
-//! Who waits for a lock, as its holder learns it, and what keeps a request out.
+//! Competing requests as reported to a holder, and dry-run results.
 
 use serde::{Deserialize, Serialize};
 
 use super::Waiter;
 
-/// Further fields of the answer to a renewal while others wait for the lock.
+/// Additional fields of a renewal response while other clients wait for the lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Wanted {
-    /// How many requests wait.
+    /// The number of waiters.
     pub waiting: u64,
-    /// The first of them.
+    /// The first waiter.
     pub wanted_by: Waiter,
-    /// The newest build that waits, if any request has a build.
+    /// The latest build that waits, if any request has a build.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting_build: Option<u64>,
 }
 
 impl Wanted {
-    /// The number of requests that wait, with the first of them and the newest build.
+    /// The number of requests that wait, with the first of them and the latest build.
     pub fn new(waiting: u64, wanted_by: Waiter, waiting_build: Option<u64>) -> Self {
         Self { waiting, wanted_by, waiting_build }
     }
@@ -31,20 +31,20 @@ impl Wanted {
     }
 }
 
-/// Answer of `POST /v1/locks/{name}?dry_run=true`.
+/// Response of `POST /v1/locks/{name}?dry_run=true`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct DryRun {
     /// The name of the lock.
     pub lock: String,
-    /// Whether the request would get the lock at once.
+    /// Whether the request would be granted immediately.
     pub would_get: bool,
-    /// All that keeps it out.
+    /// Everything that blocks the request.
     pub obstacles: Vec<Obstacle>,
 }
 
-/// One thing that keeps a request from its lock.
+/// One condition that blocks an acquire.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -53,12 +53,12 @@ pub struct Obstacle {
     /// that the request would get.
     #[serde(rename = "type")]
     pub kind: String,
-    /// A sentence for people.
+    /// Human-readable description.
     pub text: String,
 }
 
 impl DryRun {
-    /// What a request for this lock meets.
+    /// Creates the result for a lock from its obstacles.
     pub fn new(lock: String, obstacles: Vec<Obstacle>) -> Self {
         Self { lock, would_get: obstacles.is_empty(), obstacles }
     }

@@ -1,4 +1,8 @@
-//! What a client gives back in tasks of its own: places in queues and locks that the program dropped.
+//! Background cleanup of dropped guards and cancelled acquires.
+//!
+//! When an acquire is cancelled or its outcome is unknown, the cluster may have queued or granted
+//! it without the client having a lease id. The client then resends the request with the same
+//! request id, which returns the original leases, and releases them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -6,44 +10,45 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::client::{Client, IdFrom};
+use crate::acquire::{Route, take};
+use crate::client::{Client, IdSource};
 use crate::error::{AcquireError, ClientError};
-use crate::take::{Way, take};
 use crate::wait::{Queued, SHORTEST_WAIT_MS};
 use crate::wire::{AcquireManyRequest, WithTerms};
 
-/// One thing that is being given back, until it is dropped.
-pub(crate) struct Return(Arc<watch::Sender<usize>>);
+/// Counts one cleanup as in progress until dropped.
+pub(crate) struct CleanupGuard(Arc<watch::Sender<usize>>);
 
-impl Drop for Return {
+impl Drop for CleanupGuard {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
 }
 
 impl Client {
-    /// Notes that something is being given back.
-    pub(crate) fn begin_return(&self) -> Return {
+    /// Registers a cleanup that [`Client::given_back`] must wait for.
+    pub(crate) fn begin_cleanup(&self) -> CleanupGuard {
         self.returns.send_modify(|count| *count += 1);
-        Return(Arc::clone(&self.returns))
+        CleanupGuard(Arc::clone(&self.returns))
     }
 
-    /// Gives something back in a task of its own. Without a runtime, a place in a queue ends with its grace, and a lock
-    /// with its TTL.
-    pub(crate) fn give_back(&self, giving: impl Future<Output = ()> + Send + 'static) {
+    /// Runs a cleanup in a background task. Without a runtime it is skipped: a waiter then expires
+    /// with its grace period, and a lock with its TTL.
+    pub(crate) fn spawn_cleanup(&self, giving: impl Future<Output = ()> + Send + 'static) {
         let Ok(runtime) = Handle::try_current() else { return };
-        let returned = self.begin_return();
+        let returned = self.begin_cleanup();
         runtime.spawn(async move {
             giving.await;
             drop(returned);
         });
     }
 
-    /// Completes when everything is given back that the program dropped: locks with their guards, and waits for locks
-    /// with their futures. Clones of a client count together.
+    /// Waits for the background releases of all dropped guards and cancelled acquires, across all
+    /// clones of this client.
     ///
-    /// Call it at the end of `main`, with a time limit, because the runtime ends these tasks. Otherwise others wait until
-    /// the TTL of a lock is over, or for the 20 s for which the cluster keeps the place of a silent waiter.
+    /// Call it with a timeout at the end of `main`, because runtime shutdown cancels those tasks.
+    /// Other clients would then wait for the TTL of a lock, or for the 20 s grace period of a
+    /// disconnected waiter.
     ///
     /// ```no_run
     /// # async fn example(client: oarlock_client::Client) {
@@ -57,7 +62,7 @@ impl Client {
     }
 }
 
-/// The lease ids of a request that waits, by the names of the locks.
+/// The lease ids of a queued request, by lock name.
 type Places = BTreeMap<String, String>;
 
 fn note(places: &mut Places, queued: &Queued) {
@@ -66,21 +71,21 @@ fn note(places: &mut Places, queued: &Queued) {
     }
 }
 
-/// A request for locks whose end is not known. If it is dropped, the client leaves the queues, and gives back the locks
-/// that were granted meanwhile.
+/// An acquire whose outcome the caller has not received. Dropping it leaves the queues and releases
+/// any grants.
 pub(crate) struct Pending<'a, F: Fn() -> WithTerms<AcquireManyRequest>> {
     client: &'a Client,
     /// Makes a copy of the request.
     request: F,
-    way: Way,
+    way: Route,
     places: Mutex<Places>,
     is_over: bool,
 }
 
 impl<'a, F: Fn() -> WithTerms<AcquireManyRequest>> Pending<'a, F> {
-    pub(crate) fn new(client: &'a Client, id_from: IdFrom, way: Way, request: F) -> Self {
-        // A program that chose the id may ask for the locks again.
-        let is_over = id_from == IdFrom::Program;
+    pub(crate) fn new(client: &'a Client, id_source: IdSource, way: Route, request: F) -> Self {
+        // An application that supplied the id may retry, so its request is never cleaned up.
+        let is_over = id_source == IdSource::Program;
         Self { client, request, way, places: Mutex::default(), is_over }
     }
 
@@ -88,12 +93,12 @@ impl<'a, F: Fn() -> WithTerms<AcquireManyRequest>> Pending<'a, F> {
         note(&mut self.places.lock().unwrap_or_else(PoisonError::into_inner), queued);
     }
 
-    /// The caller knows what became of the request.
+    /// Disables the cleanup, because the caller has the outcome.
     pub(crate) fn end(&mut self) {
         self.is_over = true;
     }
 
-    /// The request ended with this error. If it does not say whether the locks are held, they go back.
+    /// Records an error. The cleanup stays enabled only if the locks may have been granted.
     pub(crate) fn failed(&mut self, failed: &AcquireError) {
         self.is_over |= !matches!(failed.error, ClientError::Unknown(_) | ClientError::Protocol(_));
     }
@@ -105,31 +110,32 @@ impl<F: Fn() -> WithTerms<AcquireManyRequest>> Drop for Pending<'_, F> {
             let places = self.places.get_mut().unwrap_or_else(PoisonError::into_inner);
             let client = self.client.clone();
             let places = std::mem::take(places);
-            self.client.give_back(take_back(client, (self.request)(), self.way, places));
+            self.client.spawn_cleanup(cancel_acquire(client, (self.request)(), self.way, places));
         }
     }
 }
 
-async fn take_back(
+async fn cancel_acquire(
     client: Client,
     mut request: WithTerms<AcquireManyRequest>,
-    way: Way,
+    way: Route,
     places: Places,
 ) {
     let is_any = request.terms.any == Some(true);
     let count = request.request.locks.len();
-    // The cluster remembers a request that waited, so that no copy of it takes a lock later.
+    // Only a request with a wait is recorded for deduplication, which stops a delayed copy from
+    // acquiring later.
     request.request.wait_ms = Some(SHORTEST_WAIT_MS);
     let mut lease_ids: Vec<String> = places.values().cloned().collect();
-    // A request for any of several locks may hold one under the lease of another.
+    // With `any`, a lock may be granted under the lease id that was queued for another lock.
     if lease_ids.len() < count || is_any {
         let places = watch::Sender::new(places);
         let mut known = places.subscribe();
-        // A repeat under the same request id finds the leases of the first request.
+        // A retry with the same request id returns the leases of the original request.
         let on_queued = |queued| places.send_modify(|places| note(places, &queued));
-        let again = take(&client, &request, IdFrom::Program, way, on_queued);
+        let again = take(&client, &request, IdSource::Program, way, on_queued);
         lease_ids = tokio::select! {
-            answer = again => match answer {
+            reply = again => match reply {
                 Ok((granted, _)) => granted.leases.into_iter().map(|it| it.lease_id).collect(),
                 Err(_) => return,
             },

@@ -1,31 +1,32 @@
-//! One form for requests for locks, however many they name. A single lock goes through the call for one, which is quicker.
+//! A common form for single-lock and multi-lock acquires. A plain single lock uses the single-lock
+//! endpoint, which is faster.
 
-use crate::client::{Client, IdFrom};
+use crate::client::{Client, IdSource};
 use crate::error::AcquireError;
 use crate::time::Trust;
 use crate::wait::Queued;
 use crate::wire::{AcquireManyRequest, AcquireRequest, ClaimRequest, Leases, Terms, WithTerms};
 
-/// The way of a request to the cluster, which its repeats have to go as well.
+/// Selects the endpoint of an acquire. Retries must use the same one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
-    /// A single lock without terms goes through the call for one.
+pub(crate) enum Route {
+    /// Use the single-lock endpoint for one lock without [`Terms`].
     Shortest,
-    OfSeveral,
+    MultiLock,
 }
 
-/// Takes the locks of a request.
+/// Sends an acquire to the endpoint that `way` selects.
 pub(crate) async fn take(
     client: &Client,
     request: &WithTerms<AcquireManyRequest>,
-    id_from: IdFrom,
-    way: Way,
+    id_source: IdSource,
+    way: Route,
     on_queued: impl FnMut(Queued) + Send,
 ) -> Result<(Leases, Trust), AcquireError> {
     let WithTerms { request: many, terms } = request;
     let claim = match many.locks.as_slice() {
-        [claim] if way == Way::Shortest && *terms == Terms::default() => claim,
-        _ => return client.acquire_all(request, id_from, on_queued).await,
+        [claim] if way == Route::Shortest && *terms == Terms::default() => claim,
+        _ => return client.acquire_all(request, id_source, on_queued).await,
     };
     let one = AcquireRequest {
         owner: many.owner.clone(),
@@ -40,12 +41,12 @@ pub(crate) async fn take(
         grace_ms: many.grace_ms,
         metadata: many.metadata.clone(),
     };
-    let (lease, trust) = client.acquire_one(&claim.name, &one, id_from, on_queued).await?;
+    let (lease, trust) = client.acquire_one(&claim.name, &one, id_source, on_queued).await?;
     Ok((Leases { leases: vec![lease] }, trust))
 }
 
-/// A request for one lock in that form.
-pub(crate) fn of_several(name: &str, request: &AcquireRequest) -> WithTerms<AcquireManyRequest> {
+/// Converts a single-lock request to the multi-lock form.
+pub(crate) fn to_multi_lock(name: &str, request: &AcquireRequest) -> WithTerms<AcquireManyRequest> {
     let AcquireRequest { mode, permits, limit, lock_delay_ms, .. } = *request;
     let claim = ClaimRequest { name: name.to_owned(), mode, permits, limit, lock_delay_ms };
     let one = request.clone();

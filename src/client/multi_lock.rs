@@ -1,23 +1,23 @@
-//! Several locks in one decision, and handing one over.
+//! Atomic acquisition of multiple locks, and hand-over of a held lock.
 
 use std::time::Duration;
 
 use hyper::Method;
 use percent_encoding::utf8_percent_encode;
 
-use crate::call::{Repeat, encode, read};
-use crate::client::{Client, IdFrom, QUERY, request_id};
+use crate::acquire::{Route, take};
+use crate::cleanup::Pending;
+use crate::client::{Client, IdSource, QUERY, request_id};
 use crate::error::{AcquireError, ClientError};
-use crate::returns::Pending;
-use crate::take::{Way, take};
+use crate::retry::{RetryPolicy, encode, read};
 use crate::time::{Trust, since_boot};
 use crate::wait::{GRACE_MS, Queued};
 use crate::wire::{AcquireManyRequest, HandOverRequest, Lease, Leases, Terms, WithTerms};
 
 impl Client {
-    /// Takes all the locks or none, or waits for all of them as long as the request says. Gives the
-    /// request a request id if it has none, like [`Client::acquire`]. The trust covers all leases
-    /// together.
+    /// Acquires all of the locks or none, waiting for up to the request's `wait_ms`. Generates a
+    /// request id if there is none, like [`Client::acquire`]. The returned deadline is the earliest
+    /// of all leases.
     pub async fn acquire_many(
         &self,
         request: AcquireManyRequest,
@@ -25,8 +25,8 @@ impl Client {
         self.acquire_many_observed(request, |_| {}).await
     }
 
-    /// Does what [`Client::acquire_many`] does, and calls `on_queued` with each new place in each
-    /// of the queues while the request waits. Releasing one of the leases ends the wait for all.
+    /// Like [`Client::acquire_many`], but calls `on_queued` with each new position in each queue.
+    /// Releasing one of the leases cancels the entire wait.
     pub async fn acquire_many_observed(
         &self,
         request: AcquireManyRequest,
@@ -36,48 +36,51 @@ impl Client {
         self.acquire_with_terms(request, on_queued).await
     }
 
-    /// Does what [`Client::acquire_many_observed`] does for a request with terms, such as a build number. If it asks for
-    /// any of its locks, the answer has one lease.
+    /// Like [`Client::acquire_many_observed`], with additional options ([`Terms`]) such as a build
+    /// number. A request for any one of its locks returns one lease.
     pub async fn acquire_with_terms(
         &self,
         request: WithTerms<AcquireManyRequest>,
         on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), ClientError> {
-        Ok(self.acquire_by(Way::OfSeveral, request, on_queued).await?)
+        Ok(self.acquire_by(Route::MultiLock, request, on_queued).await?)
     }
 
-    /// Takes one lock or several, with any terms, and calls `on_queued` with each new place while the request waits. Its
-    /// error has all fields of a refusal, such as the freezes that cover the lock.
+    /// Acquires one or more locks with any options, and calls `on_queued` with each new queue
+    /// position. The error includes all fields of a rejection, such as the freezes that cover the
+    /// lock.
     ///
-    /// A request for one lock without terms is sent as [`Client::acquire`] sends it, and any other as
-    /// [`Client::acquire_with_terms`] does. That matters to a repeat with the same request id.
+    /// A request for one lock without [`Terms`] is sent like [`Client::acquire`], and any other
+    /// like [`Client::acquire_with_terms`]. A retry with the same request id must use the same
+    /// form.
     pub async fn acquire_locks(
         &self,
         request: WithTerms<AcquireManyRequest>,
         on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), AcquireError> {
-        self.acquire_by(Way::Shortest, request, on_queued).await
+        self.acquire_by(Route::Shortest, request, on_queued).await
     }
 
     async fn acquire_by(
         &self,
-        way: Way,
+        way: Route,
         mut request: WithTerms<AcquireManyRequest>,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), AcquireError> {
-        let mut id_from = IdFrom::of(&mut request.request.request_id);
-        // The lease that a holder keeps may be that of an earlier request, so it is never taken back.
+        let mut id_source = IdSource::of(&mut request.request.request_id);
+        // A named holder's persistent lease may stem from an earlier request, so cancellation must
+        // not release it.
         if request.terms.holder.is_some() && request.terms.inside != Some(true) {
-            id_from = IdFrom::Program;
+            id_source = IdSource::Program;
         }
         request.request.grace_ms.get_or_insert(GRACE_MS);
-        let mut pending = Pending::new(self, id_from, way, || request.clone());
+        let mut pending = Pending::new(self, id_source, way, || request.clone());
         let on_queued = |queued: Queued| {
             pending.note(&queued);
             on_queued(queued);
         };
-        let answer = take(self, &request, id_from, way, on_queued).await;
-        let granted = answer.inspect_err(|failed| pending.failed(failed))?;
+        let reply = take(self, &request, id_source, way, on_queued).await;
+        let granted = reply.inspect_err(|failed| pending.failed(failed))?;
         pending.end();
         Ok(granted)
     }
@@ -86,19 +89,20 @@ impl Client {
     pub(crate) async fn acquire_all(
         &self,
         request: &WithTerms<AcquireManyRequest>,
-        id_from: IdFrom,
+        id_source: IdSource,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), AcquireError> {
         let sent_at = since_boot();
         let wait = Duration::from_millis(request.request.wait_ms.unwrap_or(0));
         let body = encode(request)?;
         let (status, body) =
-            self.acquired("/v1/locks", body, wait, &mut on_queued, id_from).await?;
+            self.send_acquire("/v1/locks", body, wait, &mut on_queued, id_source).await?;
         let granted: Leases =
             read(status, &body).map_err(|error| AcquireError::new(error, &body))?;
-        granted.leases.iter().for_each(|lease| self.heed_ttl(lease.ttl_ms));
-        // The wait of a holder with a name may have begun with an earlier request.
-        let waited_by = if request.terms.holder.is_some() { IdFrom::Program } else { id_from };
+        granted.leases.iter().for_each(|lease| self.observe_ttl(lease.ttl_ms));
+        // A named holder may have been queued by an earlier request, so its queue time does not
+        // count.
+        let waited_by = if request.terms.holder.is_some() { IdSource::Program } else { id_source };
         let each = granted.leases.iter().map(|lease| waited_by.trust(sent_at, lease));
         let all = each
             .reduce(Trust::or_sooner)
@@ -116,8 +120,8 @@ impl Client {
         self.hand_over_to(lease_id, None, request).await
     }
 
-    /// Does what [`Client::hand_over`] does. With a name, that [holder](Client::holder) keeps the new lease, and `ttl_ms`
-    /// is the TTL of the holder.
+    /// Like [`Client::hand_over`]. If `holder` is given, that [named holder](Client::holder)
+    /// receives the new lease, and `ttl_ms` is the holder's TTL.
     pub async fn hand_over_to(
         &self,
         lease_id: &str,
@@ -129,7 +133,7 @@ impl Client {
         self.hand_over_with_terms(lease_id, request).await
     }
 
-    /// Does what [`Client::hand_over_to`] does. Of the terms, `holder` and `ttl_scope` apply.
+    /// Like [`Client::hand_over_to`]. Of the [`Terms`], only `holder` and `ttl_scope` apply.
     pub async fn hand_over_with_terms(
         &self,
         lease_id: &str,
@@ -139,9 +143,9 @@ impl Client {
         let sent_at = since_boot();
         let path = format!("/v1/leases/{}/hand-over", utf8_percent_encode(lease_id, QUERY));
         let lease: Lease =
-            self.send(Method::POST, &path, encode(&request)?, Repeat::Freely).await?;
-        self.heed_ttl(lease.ttl_ms);
-        let trust = Trust::of_repeat(sent_at, &lease);
+            self.send(Method::POST, &path, encode(&request)?, RetryPolicy::Hedged).await?;
+        self.observe_ttl(lease.ttl_ms);
+        let trust = Trust::of_retry(sent_at, &lease);
         Ok((lease, trust))
     }
 }

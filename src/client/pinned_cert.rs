@@ -1,5 +1,5 @@
-//! Trust in one certificate: the client has the certificate of the node itself, and needs neither its authority nor a
-//! name in it.
+//! Certificate pinning. A client that has the node's own certificate needs neither its CA nor a
+//! matching host name.
 
 use std::sync::Arc;
 
@@ -8,14 +8,14 @@ use rustls::crypto::{CryptoProvider, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 
-/// Accepts a server that shows exactly this certificate and proves that it has the key.
+/// Accepts only a server that presents exactly this certificate and proves possession of its key.
 #[derive(Debug)]
-pub(crate) struct Pinned {
+pub(crate) struct PinnedVerifier {
     pub(crate) certificate: CertificateDer<'static>,
     pub(crate) provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedVerifier {
     fn verify_server_cert(
         &self,
         shown: &CertificateDer<'_>,

@@ -1,14 +1,16 @@
-//! One connection to a node for the calls of many tasks. Requests do not wait for each other, and answers come in
-//! their order.
+//! A multiplexed connection, which carries the requests of many tasks to one node. Requests are
+//! pipelined, and responses arrive in request order.
 //!
 //! ```text
 //!  task A ─┐                 ┌─ one write ─> node
-//!  task B ─┼─> what to send ─┘
-//!  task C ─┘   who waits     <── answers ── node
+//!  task B ─┼─> send buffer ──┘
+//!  task C ─┘   waiters     <── responses ── node
 //! ```
-//! The node serves them side by side (`docs/api/README.md`, Many calls on one connection). Only a request with a number, which
-//! is answered out of turn, waits for a lock there, and only briefly; it then goes on over a connection of its own. A node that
-//! does not know such connections, or a proxy in between, refuses the upgrade, and each call takes a connection of its own.
+//!
+//! The node serves the requests concurrently; see `/v1/calls` in `docs/api/README.md`. Only a
+//! numbered request, whose response may arrive out of order, can wait for a lock here, and only
+//! briefly. It then continues on a dedicated connection. If an old node or a proxy rejects the
+//! upgrade, every request uses a dedicated connection.
 
 use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
@@ -23,26 +25,29 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-use crate::connection::{ANSWER_BYTES_MAX, Answer, Lost, Sent};
+use crate::connection::{AttemptError, RESPONSE_BYTES_MAX, RawResponse, SendState};
 use crate::identity::Identity;
 use crate::socket::Socket;
 use crate::time::since_boot;
 
-/// Longest request that a node reads on such a connection.
+/// Maximum request size that a node accepts on a multiplexed connection.
 const REQUEST_BYTES_MAX: usize = 4 * 1024;
-/// How long a node may take to agree.
-const AGREE_DEADLINE: Duration = Duration::from_secs(2);
+/// Time limit for the protocol upgrade.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(2);
 const HEADERS_MAX: usize = 16;
-/// How long an unused connection is kept. A node closes it after 75 s, and a call at that moment would be lost.
+/// Idle time after which the connection is no longer used. A node closes it after 75 s, which would
+/// fail a request sent at that moment.
 const UNUSED_MAX: Duration = Duration::from_mins(1);
-/// The header with the number of a request and of its answer. A node that knows it also sends it when it agrees.
+/// Header with the number of a request and its response. A node advertises support by including it
+/// in the upgrade response.
 const NUMBER: &str = "oarlock-call";
-/// Numbers begin again here, because a node reads at most eight digits. No call lasts until then.
+/// Request numbers wrap here, because a node reads at most eight digits. No request is in flight
+/// for a full cycle.
 const NUMBERS: usize = 100_000_000;
-/// Space for one read.
+/// Buffer space reserved for each read.
 const READ_BYTES: usize = 16 * 1024;
 
-/// Whether such a connection takes the request: it acquires, inspects, renews or releases.
+/// Whether the request can be multiplexed: a small acquire, inspect, renew or release.
 pub(crate) fn takes(method: &Method, path: &str, body: &Bytes) -> bool {
     let is_frequent = match *method {
         Method::POST => path.starts_with("/v1/locks/") || path.ends_with("/renew"),
@@ -50,7 +55,7 @@ pub(crate) fn takes(method: &Method, path: &str, body: &Bytes) -> bool {
         Method::DELETE => path.starts_with("/v1/leases/"),
         _ => false,
     };
-    // An empty id, for which there is an answer elsewhere.
+    // A path with an empty name or id gets its response on a regular connection.
     let is_whole = !path.ends_with('/') && !path.contains("//");
     // Method, version and headers need less than 100 bytes.
     is_frequent
@@ -60,37 +65,37 @@ pub(crate) fn takes(method: &Method, path: &str, body: &Bytes) -> bool {
 }
 
 #[derive(Default)]
-struct LineState {
+struct PipelineState {
     /// Requests that were not written yet.
     unsent: Vec<u8>,
-    /// Who waits for the answers, in the order of the requests. As many as the program has calls under way: the node
-    /// serves 256 of them at once, which takes a few milliseconds.
-    waiting: VecDeque<oneshot::Sender<Answer>>,
-    /// The calls that wait for an answer out of turn, by their numbers.
-    numbered: HashMap<usize, oneshot::Sender<Answer>>,
-    /// The number of the last such request; `None` if the node knows no numbers.
+    /// Response channels in request order, one per in-flight request. The node serves 256 at a
+    /// time, which takes a few milliseconds.
+    waiting: VecDeque<oneshot::Sender<RawResponse>>,
+    /// Response channels of numbered requests, whose responses may arrive out of order.
+    numbered: HashMap<usize, oneshot::Sender<RawResponse>>,
+    /// The last number used, or `None` if the node does not support numbered requests.
     last_number: Option<usize>,
-    /// When the last request was taken, as time since boot.
+    /// Time of the last request, since boot.
     used_at: Duration,
-    /// No further request is taken.
+    /// Set when the connection accepts no more requests.
     is_over: bool,
 }
 
 #[derive(Default)]
-struct SharedLine {
+struct MultiplexInner {
     // The standard mutex: it is never held across an await.
-    state: Mutex<LineState>,
+    state: Mutex<PipelineState>,
     news: Notify,
 }
 
-impl SharedLine {
-    fn state(&self) -> MutexGuard<'_, LineState> {
+impl MultiplexInner {
+    fn state(&self) -> MutexGuard<'_, PipelineState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The connection, as tasks use it. It closes when the last of them drops it.
-pub(crate) struct SharedConnection(Arc<SharedLine>);
+/// Handle to a multiplexed connection. Dropping it closes the connection.
+pub(crate) struct SharedConnection(Arc<MultiplexInner>);
 
 impl Drop for SharedConnection {
     fn drop(&mut self) {
@@ -100,34 +105,35 @@ impl Drop for SharedConnection {
 }
 
 impl SharedConnection {
-    /// Asks a node for such a connection. `None` if it offers none, or cannot be reached.
+    /// Connects and upgrades. Returns `None` if the node is unreachable or rejects the upgrade.
     pub(crate) async fn open(address: &str, turn: usize, identity: &Identity) -> Option<Self> {
         let mut socket = identity.open(address, turn).await.ok()?;
-        let agreed = timeout(AGREE_DEADLINE, agree(&mut socket, address, identity)).await;
+        let agreed = timeout(UPGRADE_TIMEOUT, upgrade(&mut socket, address, identity)).await;
         let head = agreed.ok()?.ok().filter(|head| head.starts_with("HTTP/1.1 101 "))?;
-        let line = Arc::<SharedLine>::default();
+        let line = Arc::<MultiplexInner>::default();
         line.state().last_number = head.contains(&format!("\n{NUMBER}:")).then_some(0);
         line.state().used_at = since_boot();
-        tokio::spawn(serve(Served(Arc::clone(&line)), socket));
+        tokio::spawn(serve(CloseGuard(Arc::clone(&line)), socket));
         Some(Self(line))
     }
 
-    /// Whether it takes requests.
+    /// Whether the connection accepts requests.
     pub(crate) fn is_open(&self) -> bool {
         let state = self.0.state();
         !state.is_over && since_boot().saturating_sub(state.used_at) < UNUSED_MAX
     }
 
-    /// Takes a request, and returns what becomes of it. `None` if the connection takes no more requests now.
+    /// Queues a request and returns a future for its response, or `None` if the connection is
+    /// closed.
     pub(crate) fn send(
         &self,
         method: &Method,
         path: &str,
         body: &Bytes,
         is_out_of_turn: bool,
-        sent: &Sent,
-    ) -> Option<impl Future<Output = Result<Answer, Lost>> + use<>> {
-        let (answer, answered) = oneshot::channel();
+        sent: &SendState,
+    ) -> Option<impl Future<Output = Result<RawResponse, AttemptError>> + use<>> {
+        let (reply, answered) = oneshot::channel();
         let mut state = self.0.state();
         if state.is_over {
             return None;
@@ -139,9 +145,9 @@ impl SharedConnection {
             let number = (last + 1) % NUMBERS;
             let _ = write!(state.unsent, "{NUMBER}: {number}\r\n");
             state.last_number = Some(number);
-            state.numbered.insert(number, answer);
+            state.numbered.insert(number, reply);
         } else {
-            state.waiting.push_back(answer);
+            state.waiting.push_back(reply);
         }
         state.unsent.extend_from_slice(b"\r\n");
         state.unsent.extend_from_slice(body);
@@ -149,32 +155,35 @@ impl SharedConnection {
         drop(state);
         sent.note();
         self.0.news.notify_one();
-        let lost = |_| Lost::InDoubt("the connection closed before the answer".to_owned());
+        let lost =
+            |_| AttemptError::Ambiguous("the connection closed before the answer".to_owned());
         Some(async move { answered.await.map_err(lost) })
     }
 }
 
-/// Asks the node to serve requests side by side. Returns the head of its answer.
-async fn agree(socket: &mut Socket, address: &str, identity: &Identity) -> io::Result<String> {
+/// Sends the upgrade request, and returns the response head.
+async fn upgrade(socket: &mut Socket, address: &str, identity: &Identity) -> io::Result<String> {
     let token = identity.bearer().map(|it| format!("authorization: {it}\r\n")).unwrap_or_default();
     let request = format!(
         "GET /v1/calls HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\nupgrade: oarlock-calls\r\n{token}\r\n"
     );
     socket.write_all(request.as_bytes()).await?;
     socket.flush().await?;
-    let mut answer = Vec::new();
-    while !answer.ends_with(b"\r\n\r\n") && answer.len() < REQUEST_BYTES_MAX {
-        // A byte at a time: the answers to calls come next. Nothing else is that rare.
-        answer.push(socket.read_u8().await?);
+    let mut reply = Vec::new();
+    while !reply.ends_with(b"\r\n\r\n") && reply.len() < REQUEST_BYTES_MAX {
+        // Read byte by byte, so as not to consume data after the head. Upgrades are rare, so the
+        // cost is irrelevant.
+        reply.push(socket.read_u8().await?);
     }
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    Ok(String::from_utf8_lossy(&reply).into_owned())
 }
 
-/// Ends the line also if its runtime ends, before or after the first poll.
-struct Served(Arc<SharedLine>);
+/// Closes the connection when its task is dropped, even if the runtime shuts down before the first
+/// poll.
+struct CloseGuard(Arc<MultiplexInner>);
 
-impl Drop for Served {
-    /// Fails all calls that wait for an answer.
+impl Drop for CloseGuard {
+    /// Fails all in-flight requests.
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.is_over = true;
@@ -183,12 +192,12 @@ impl Drop for Served {
     }
 }
 
-async fn serve(served: Served, socket: Socket) {
+async fn serve(served: CloseGuard, socket: Socket) {
     let (mut reader, mut writer) = split(socket);
     let sending = async {
         loop {
             served.0.news.notified().await;
-            // Tasks that are ready now send with the same write.
+            // Let other ready tasks add their requests to this write.
             yield_now().await;
             let (unsent, is_over) = {
                 let mut state = served.0.state();
@@ -208,13 +217,13 @@ async fn serve(served: Served, socket: Socket) {
             if reader.read_buf(&mut input).await? == 0 {
                 return Err::<Infallible, io::Error>(io::ErrorKind::UnexpectedEof.into());
             }
-            while let Some((number, answer)) = next_answer(&mut input)? {
+            while let Some((number, reply)) = parse_response(&mut input)? {
                 let waiting = match number {
                     Some(number) => served.0.state().numbered.remove(&number),
                     None => served.0.state().waiting.pop_front(),
                 };
-                // A task may have given up.
-                let _ = waiting.ok_or(io::ErrorKind::InvalidData)?.send(answer);
+                // The request may have been cancelled.
+                let _ = waiting.ok_or(io::ErrorKind::InvalidData)?.send(reply);
             }
         }
     };
@@ -224,8 +233,8 @@ async fn serve(served: Served, socket: Socket) {
     }
 }
 
-/// Takes the next answer, behind its number, if it has arrived whole.
-fn next_answer(input: &mut BytesMut) -> io::Result<Option<(Option<usize>, Answer)>> {
+/// Removes the next complete response from `input`, and returns it with its number, if any.
+fn parse_response(input: &mut BytesMut) -> io::Result<Option<(Option<usize>, RawResponse)>> {
     let nonsense = || io::Error::from(io::ErrorKind::InvalidData);
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut headers);
@@ -239,7 +248,7 @@ fn next_answer(input: &mut BytesMut) -> io::Result<Option<(Option<usize>, Answer
     let number = number_in(NUMBER).transpose()?;
     let length = number_in("content-length").transpose()?;
     let status = response.code.and_then(|code| StatusCode::from_u16(code).ok());
-    let length = length.filter(|length| *length <= ANSWER_BYTES_MAX);
+    let length = length.filter(|length| *length <= RESPONSE_BYTES_MAX);
     let (length, status) = length.zip(status).ok_or_else(nonsense)?;
     if input.len().saturating_sub(head) < length {
         return Ok(None);
