@@ -25,8 +25,8 @@ use crate::types::ids::{LeaseId, LockName, RequestId, SessionId, Subject};
 use crate::types::limits::count;
 use crate::types::time::LeaseTime;
 
-pub(crate) fn ensure(holds: bool, broken: impl fmt::Display) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(broken.to_string()) }
+pub(crate) fn ensure(holds: bool, violation: impl fmt::Display) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(violation.to_string()) }
 }
 
 /// Checks invariant 7, or invariant 17 for a lease with a payload, whose deadline a write may leave
@@ -57,15 +57,16 @@ impl Machine {
     /// Checks all invariants. The error describes the first violation.
     pub fn check(&self) -> Result<(), String> {
         for (name, lock) in self.table.locks.iter() {
-            self.check_lock(name, lock).map_err(|broken| format!("lock {name}: {broken}"))?;
+            self.check_lock(name, lock).map_err(|violation| format!("lock {name}: {violation}"))?;
         }
         for (lease_id, lease) in self.table.leases.iter() {
-            self.check_lease(lease_id, lease)
-                .map_err(|broken| format!("lease {lease_id:?} of {}: {broken}", lease.name))?;
+            self.check_lease(lease_id, lease).map_err(|violation| {
+                format!("lease {lease_id:?} of {}: {violation}", lease.name)
+            })?;
         }
         for (session_id, opened) in &self.sessions.open {
             self.check_session(*session_id, opened)
-                .map_err(|broken| format!("session {session_id:?}: {broken}"))?;
+                .map_err(|violation| format!("session {session_id:?}: {violation}"))?;
         }
         self.check_holders()?;
         self.check_counts()?;
@@ -128,8 +129,8 @@ impl Machine {
 
     /// Whether any lock of this waiter's request has grants deferred to an `Advance`.
     fn is_deferred(&self, lease_id: LeaseId) -> bool {
-        let alone = [lease_id];
-        let all = self.table.group(lease_id).map_or(alone.as_slice(), Vec::as_slice);
+        let single = [lease_id];
+        let all = self.table.group(lease_id).map_or(single.as_slice(), Vec::as_slice);
         all.iter().any(|id| {
             self.table.leases.get(id).is_some_and(|lease| {
                 let lock = self.table.locks.at(lease.lock);
@@ -168,11 +169,11 @@ impl Machine {
                 Mode::Permits(permits) => u64::from(permits.count()),
             })
             .sum();
-        let alone = held.len() == 1;
+        let single = held.len() == 1;
         let shared = held.iter().all(|mode| *mode == Mode::Shared);
         let within = held.iter().all(|mode| matches!(mode, Mode::Permits(_)))
             && (has_new_limit || permits <= u64::from(pool.limit));
-        ensure(alone || shared || within, "holders that cannot hold together (P1)")?;
+        ensure(single || shared || within, "holders that cannot hold together (P1)")?;
         ensure(permits == u64::from(lock.holders.permits()), "permits miscounted")
     }
 
@@ -215,7 +216,7 @@ impl Machine {
 
     /// Invariant 14: a multi-lock request waits in the queues of all its locks.
     fn check_group(&self, lease_id: LeaseId, lease: &Lease) -> Result<(), String> {
-        if lease.together().is_none() {
+        if lease.membership().is_none() {
             return Ok(());
         }
         let Some(all) = self.table.group(lease_id) else {
@@ -367,8 +368,9 @@ impl Machine {
         let times = log.kept.iter().flatten().map(Tombstone::ended_at);
         ensure(times.is_sorted(), format_args!("{kind:?} is out of order"))?;
         for tombstone in log.kept.iter().flatten() {
-            self.check_tombstone(kind, tombstone)
-                .map_err(|broken| format!("the end of {:?}: {broken}", tombstone.subject()))?;
+            self.check_tombstone(kind, tombstone).map_err(|violation| {
+                format!("the end of {:?}: {violation}", tombstone.subject())
+            })?;
         }
         Ok(())
     }

@@ -1,153 +1,203 @@
-//! The rules of oarlock's locks: a pure, deterministic machine.
+//! The lock state machine of oarlock. This is an internal crate without a stable API; applications
+//! use `oarlock-client`.
+//!
+//! Every node applies the Raft log to a [`machine::Machine`], which decides who holds each lock.
 //!
 //! ```text
-//!   log entry {level, wall_ms, [(at, command), …]}
-//!        │
-//!        ▼ machine::Machine::apply
-//!   for each command:  clock = max(clock, at) ─ end what is due ─ forget what is old ─ run it
-//!        │                         │                                     │
-//!        ▼                         ▼                                     ▼
-//!   outcomes (answer callers)   events (wake waiters and watchers)   changed rows (are stored)
+//! log entry { level, wall_ms, [(timestamp, command), ...] }
+//!      |
+//!      v  Machine::apply
+//! for each command: advance the clock, expire leases, evict tombstones, run the command
+//!      |                       |                               |
+//!      v                       v                               v
+//! outcomes (responses)    events (waiters and watchers)    dirty rows (state store)
 //! ```
 //!
-//! The core reads no clock and has no randomness, no input or output, no floating point and no hash
-//! order: ids and time come in with the entry. `apply` is total: it applies whatever decodes and
-//! never panics. It only rejects an entry of an unknown level, and then the node halts.
-//! [`level::LEVEL`] lists what each level changed. P1 to P10 are the promises of
-//! `docs/guarantees.md`.
+//! All replicas must reach the same state, so the crate is deterministic. It has no clock,
+//! randomness, I/O, floating point or dependence on hash order; ids and time arrive in the entry.
+//! `apply` accepts every entry that can be decoded and never panics. Its only error is an
+//! unsupported feature level, at which the node halts. [`feature_level::LEVEL`] lists what each
+//! level changed. P1 to P10 refer to the guarantees in `docs/guarantees.md`.
 //!
-//! # Terms
+//! # Layout
 //!
-//! A *lock* is a name that is held, waited for, closed, or carries a value; a free one is
-//! forgotten. A *lease* is one claim on one lock: it *waits* in the lock's queue, or it is *held*,
-//! and then it *ends*. A held lease has a *grant* with a *token*. A *session* keeps leases alive
-//! that have no deadline of their own. A waiter is *attached* until its connection is known to be
-//! gone; after that it is *detached*. A grant to a detached waiter, or of several locks to any
-//! waiter, is *unclaimed* until the waiter attaches, repeats its request, or renews. *Lease time* is the replicated clock. What ended is
-//! *remembered* for a while. *Terms* are what a request asks for besides its locks.
+//! Each layer depends only on those listed before it. Start reading at `machine.rs` and
+//! `rules/mod.rs`.
 //!
-//! # The rules
+//! - `collections/`: containers that grow without latency spikes.
+//! - `types/`: commands, outcomes, events, ids and limits.
+//! - `state/`: the tables and indexes of the replicated state.
+//! - `machine.rs`: the state machine and its `apply` loop; `invariants.rs` checks it.
+//! - `rules/`: the behaviour of each command.
+//! - `query/` and `snapshot/`: read-only queries, and conversion to and from rows.
 //!
-//! - **Advance.** The clock never goes back. Before each command, what is due ends in (deadline,
-//!   id) order, leases before sessions: at most `EXPIRIES_PER_ADVANCE_MAX` leases before an
-//!   `Advance`, at most `EXPIRIES_PER_COMMAND_MAX` before any other command. The rest stays held
-//!   and can be renewed. A session ends whole; if it is the first that is due, an `Advance` ends it
-//!   whatever its size. These ends, and the grants that follow, carry the clock after the move.
-//! - **Acquire.** Granted at once if the lock's holders and the queue leave room. Otherwise
-//!   rejected if the caller does not wait, else queued. No client overtakes another (P8). A request
-//!   with a known request id or lease id is a *repeat* if it asks for the same, and is answered
-//!   from the present state (P7); if it asks for something else it is rejected. A rejection is not
-//!   remembered.
-//! - **Settle.** After a lease has left a lock, the next waiters are granted as long as the
-//!   holders leave room: one exclusive, or shared ones up to the next exclusive. One step lets in a
-//!   few: `GRANTS_PER_ADVANCE_MAX` at an `Advance`, `GRANTS_PER_COMMAND_MAX` at any other command.
-//!   The others keep their places, and the next `Advance` continues with them.
-//! - **Permits.** Holders may have some of a limit that all of them name. While permits are held or waited for, a request
-//!   with another limit is rejected unless it may wait; then it joins the queue, and its limit counts for all. Small requests do
-//!   not overtake a large one (P8).
-//! - **Lock-delay.** A lock whose holder expired stays closed for the lease's lock-delay. A lock
-//!   whose holder was forced out stays closed for as long as that relies on the lease, unless the command
-//!   names another time. While the lock is closed no request is granted and waiters keep their
-//!   places; then the queue settles. A later lock-delay never shortens an earlier one, with one
-//!   exception: a force release of all holders sets the time that it names, and zero opens the
-//!   lock. A force release that names the newest grant of a lock without holders does the same. A
-//!   grant that ends unclaimed closes nothing, because no client knew of it. A closed lock counts as
-//!   a lease towards `LEASES_MAX` and the quota of the account that lost it.
-//! - **Values.** The holder of a lock may write its value. The value outlives the grant until it
-//!   is written again or deleted, and carries the token under which it was written.
-//! - **Records** belong to the cluster itself, not to a lock. They are changed by compare and set
-//!   alone, and appear in no list, watch or history.
-//! - **History.** Ended grants are kept in one bounded ring. No rule reads it.
-//! - **Freezes** are shared leases on names that no client can choose: `\u{1}` and the lock or prefix that is covered. No
-//!   request is granted a covered lock unless it passes the freeze; holders and places in queues stay. Others pass over
-//!   waiters that a freeze keeps out of any of their locks. When a freeze ends, its lock settles, and the locks below a
-//!   prefix do so part by part at each `Advance`.
-//! - **Builds.** A request with a build ends waiting requests with older ones, and takes the best of their places. It ends
-//!   none that overrides, or that passes a freeze which keeps out the new one. Once a grant is claimed, its lock remembers
-//!   the build, ends the older ones that still wait, and rejects others. Holders are left alone.
-//! - **Priority.** First in a queue are requests that pass all freezes, then the others by priority; equal ones by their
-//!   position in the log. While a freeze covers the lock, those that pass it go first.
-//! - **Hold limits.** A grant ends after its longest hold, however often it is renewed. When it has ended before its
-//!   shortest hold, what it had stays taken for the rest of that: an exclusive lock closes, and a shared hold or a permit
-//!   passes to a *placeholder*, a grant that ends by itself.
-//! - **One of several.** Such a request waits in all its queues, and leaves the others when it is granted one lock. One
-//!   for a number of them gets that many in one step, once it is next at as many.
-//! - **Re-acquire.** A session that holds a lock may take it again in the same mode, past the
-//!   queue. That adds a lease to the same grant and token; the grant ends with its last lease.
-//! - **Several locks** of one request are granted in one step, with consecutive tokens. If they
-//!   have to wait, they wait in all queues from one position of the log, and none of them is held
-//!   before the others. An attach then claims all of them, or none if one has ended; until
-//!   then, a release of one ends all.
-//! - **Transactions** change leases that hold with a payload, for clients that know a lock by
-//!   name and payload: all steps run if every lock is as expected, else none. Another payload
-//!   overwrites a grant past the queue; a write may shorten the TTL.
-//! - **Hand-over.** The holder ends its grant, and the grant of its successor begins in the same
-//!   step.
-//! - **Named holders.** A holder is an identity and a name, and exists while it has a lease. *Kept*
-//!   leases outlive their client and end with the holder's TTL, *inside* leases belong to one command,
-//!   and *bound* leases hold with a payload. [`named`] has the rules.
-//! - **Ticks.** A lock remembers when the last run of a scheduled job started, and rejects other
-//!   starts of the same tick. It is not closed in between.
-//! - **Take-over.** The request goes to the front of the queue, and the holders end as by a force release. A request that is
-//!   rejected ends no grant, and one whose wait would run out while the lock is closed is rejected.
-//! - **Edits** change the longest hold or the reason of a lease. Its token stays, and a hand-over keeps the new end.
-//! - **Deadlock.** A wait or hand-over of a session or a named holder that would close a cycle of waits is
+//! # Terminology
+//!
+//! - A *lock* is a name. It has state only while it is held, waited for or closed, or stores a
+//!   value, a build number or a tick.
+//! - A *lease* is one request for one lock. It first *waits* in the lock's queue or is *held* right
+//!   away, and eventually *ends* by release, expiry or revocation. A held lease belongs to a
+//!   *grant*, which has a fencing *token*.
+//! - A *session* gives many leases one shared deadline. It corresponds to a lease in etcd.
+//! - A waiter is *attached* while its client is presumed connected, and *detached* otherwise.
+//! - A grant to a detached waiter, or of multiple locks to any waiter, is *unclaimed* until the
+//!   client attaches, retries its request or renews. An unclaimed grant ends after a short grace
+//!   period.
+//! - A *closed* lock cannot be granted, because of a lock-delay or a minimum hold time.
+//! - A *tombstone* records how a lease or session ended.
+//! - *Lease time* is the replicated clock, which is driven by timestamps in the log.
+//!
+//! # Rules
+//!
+//! ## Time and expiry
+//!
+//! - **Advance.** The clock never moves backwards. Before each command, everything that has passed
+//!   its deadline expires in (deadline, id) order, leases before sessions. At most
+//!   `EXPIRIES_PER_ADVANCE_MAX` leases expire before an `Advance`, and at most
+//!   `EXPIRIES_PER_COMMAND_MAX` before any other command. The rest stay held and can still be
+//!   renewed. A session expires atomically; if it is first in order, an `Advance` expires it
+//!   whatever its size. Expiries and the resulting grants carry the new clock value.
+//! - **Renewal** never shortens a lease (P3). Renewing a lease of a session renews the session.
+//! - **Sessions.** When a session ends, all its held and waiting leases end before any waiter is
+//!   granted, so nothing is granted to the ending session.
+//! - **Detached waiters** keep their positions for their grace period. If one is granted the lock
+//!   in that time, it must claim the grant within another grace period, or within its TTL if that
+//!   is shorter.
+//! - **Hold limits.** A grant expires at its maximum hold time regardless of renewals. If it ends
+//!   before its minimum hold time, its share of the lock stays unavailable until then: an exclusive
+//!   lock is closed, and a shared grant or a permit goes to a *placeholder* grant that expires by
+//!   itself.
+//! - **Lock-delay.** A lock whose holder expired stays closed for the lease's lock-delay. After a
+//!   force release it stays closed for as long as the holder may assume that it has the lease,
+//!   unless the command specifies a time. Waiters keep their positions and are granted when the
+//!   lock reopens. A later lock-delay never shortens an earlier one, except that a force release of
+//!   all holders, or of the latest grant of a lock without holders, sets the time that it
+//!   specifies; zero reopens the lock. An unclaimed grant causes no lock-delay, because no client
+//!   knew of it. A closed lock counts as a lease towards `LEASES_MAX` and towards the quota of the
+//!   account that lost it.
+//!
+//! ## Acquire and release
+//!
+//! - **Acquire.** A request is granted immediately if it is compatible with the holders and
+//!   overtakes no waiter (P8). Otherwise it is queued, or rejected if it does not wait.
+//! - **Deduplication.** A request with a known request id or lease id and the same content is a
+//!   duplicate, and returns the current state of the original (P7). With different content it is
+//!   rejected. Rejections are not recorded. A tombstone with a request id is retained for at least
+//!   `TOMBSTONE_RETENTION_MS` of lease time, and new request ids are rejected while the table holds
+//!   `REQUEST_IDS_MAX`. Tombstones without a request id are retained as long, unless newer ones
+//!   displace them. An `Advance` evicts old tombstones unless it has just expired a large session;
+//!   if the table is full, every command evicts a few.
+//! - **Release** is keyed by lease id and is idempotent. A force release revokes grants and does
+//!   not affect waiters.
+//! - **Granting waiters.** After a lease leaves a lock, waiters are granted in order while they are
+//!   compatible with the holders: one exclusive waiter, or all shared waiters up to the next
+//!   exclusive one. One command grants at most `GRANTS_PER_COMMAND_MAX` waiters, and an `Advance`
+//!   at most `GRANTS_PER_ADVANCE_MAX`. The others keep their positions until the next `Advance`.
+//! - **Priority.** Requests that bypass all freezes come first, then the others by priority, and
+//!   equal ones by log position. While a freeze covers the lock, the waiters that bypass it go
+//!   first.
+//! - **Permits** make a lock a counting semaphore, whose limit every request specifies. While
+//!   permits are held or waited for, a request with a different limit is rejected unless it is
+//!   willing to wait; it then joins the queue, and its limit applies to all. Small requests do not
+//!   overtake a large one (P8).
+//! - **Multi-lock requests** are granted atomically, with consecutive tokens. A request that has to
+//!   wait joins all queues at one log position and holds none of its locks in the meantime. An
+//!   attach then claims all grants, or none if one has ended. Until then, releasing one releases
+//!   all.
+//! - **Any-of requests** wait in all their queues, and leave the others when one lock is granted. A
+//!   request for a number of locks is granted atomically once it is next at that many.
+//! - **Re-acquire.** A session may acquire a lock that it holds again in the same mode, bypassing
+//!   the queue. This adds a lease to the same grant and token. The grant ends with its last lease.
+//! - **Hand-over** atomically ends a grant and starts that of a successor chosen by the holder.
+//! - **Take-over** force-releases the holders and puts the request at the front of the queue. A
+//!   rejected take-over revokes nothing, and one that would time out while the lock is closed is
 //!   rejected.
-//! - **Detached waiters** keep their place for their grace. If they are granted the lock in that
-//!   time, they hold it for a grace counted from the grant, or their TTL if that is shorter, until
-//!   they claim it.
-//! - **Renewal** never shortens (P3). A renewal of a session's lease renews the session.
-//! - **Release** is keyed by the lease id and may be repeated. A force release ends grants, not
-//!   waiters.
-//! - **Sessions.** When a session ends, all its leases and places in queues end first, then the
-//!   queues settle: nothing is granted to a session that is ending.
-//! - **Memory.** Ends with a request id are kept for at least `ANSWER_KEPT_MS` of lease time; if
-//!   `ANSWERS_MAX` are kept, new request ids are rejected. Ends without a request id are kept as
-//!   long, but make room for newer ones. An `Advance` forgets them unless it has just ended a large session; if the
-//!   memory is full, every command forgets a few.
+//! - **Deadlock.** A wait or hand-over of a session or named holder is rejected if it would close a
+//!   cycle in the wait-for graph.
+//!
+//! ## Deployments and scheduled jobs
+//!
+//! - **Freezes** block new grants on a lock or prefix, unless the request bypasses the freeze.
+//!   Holders and queue positions are not affected, and a waiter that is blocked from any of its
+//!   locks is skipped. A freeze is a shared lease on a reserved name: `\u{1}` followed by what it
+//!   covers. When it ends, a single lock is granted immediately, and the locks under a prefix
+//!   incrementally by `Advance` commands.
+//! - **Builds.** A request with a build number supersedes waiting requests with lower numbers and
+//!   inherits the best of their positions. It does not supersede a request that overrides, or one
+//!   that bypasses a freeze that blocks the new request. Once a grant is claimed, the lock stores
+//!   its number, supersedes the older builds that still wait, and rejects further ones. Holders are
+//!   not affected.
+//! - **Named holders** let independent processes with the same identity and name share a lock.
+//!   *Kept* leases outlive their client and expire with the holder's TTL, *inside* leases belong to
+//!   one command, and *bound* leases have a payload. See [`named`].
+//! - **Ticks.** A lock stores when the last run of a scheduled job started, and rejects other
+//!   starts of the same tick. It is not closed between runs.
+//! - **Edits** change the maximum hold time or the reason of a lease. The token does not change,
+//!   and a hand-over preserves the new end.
+//!
+//! ## Data
+//!
+//! - **Values.** The holder of a lock may write its value. The value outlives the grant until it is
+//!   overwritten or deleted, and carries the token under which it was written.
+//! - **Transactions** modify leases with payloads, for clients that identify a lock by name and
+//!   payload. All operations are applied if all preconditions hold, and otherwise none. A different
+//!   payload overwrites a grant and bypasses the queue, and a write may shorten the TTL.
+//! - **System records** belong to the cluster rather than to a lock. They are modified only by
+//!   compare-and-set, and appear in no listing, watch or history.
+//! - **History.** Ended grants are kept in a bounded ring and a per-lock archive. No rule reads
+//!   them.
 //!
 //! # Invariants
 //!
-//! [`machine::Machine::check`] checks them; scripts, the model and the simulation do so after every
-//! step.
+//! [`machine::Machine::check`] verifies these. The golden scripts, the model tests and the
+//! simulation call it after every step.
 //!
-//! 1. The holders of a lock are one exclusive lease, or any number of shared ones, or leases whose
-//!    permits together are within the limit that all of them name, unless a request has changed it (P1).
-//! 2. Tokens only grow: none is above the ceiling, each lock's newest is its `last_token`, and none
-//!    is ever given twice (P2).
-//! 3. A lock that is remembered is held, waited for, closed, carries a value, or knows a build.
-//! 4. A lease either holds, and its lock says so, or is in its lock's queue once. It knows the
-//!    place of its lock, which has a name.
-//! 5. The first waiter that no freeze keeps out could not hold beside the holders, unless the lock is
-//!    closed, no token is left, or the lock is put off until an `Advance` (P4, P8).
-//! 6. A session and its leases know each other.
-//! 7. Each lease and each session has at most one deadline in the index, and it is the current one;
-//!    a held lease's own deadline is never before its last renewal plus its TTL (P3), unless it holds
-//!    with a payload, or is an inside lease that the maximum hold time of its grant limits.
-//! 8. The request id of a live or remembered lease or session leads to it and nothing else (P7).
-//! 9. No lease or session is both live and remembered as ended. Ends are remembered in the order in
-//!    which they happened, indexed, in full chunks except the last.
-//! 10. Every bound of [`limits`] is kept; leases and closed locks share one.
-//! 11. The rows are the state: drained changes add up to the image, and a machine made of the image
-//!     goes on like the one that wrote it (by test, not by `check`).
-//! 12. All claims for permits of one lock, held or waiting, name the same limit, unless a request has changed it.
-//! 13. A closed lock has its reopening in the index; a value's token was granted to its own lock.
-//! 14. A request for several locks waits in all their queues. Its first lease has the deadline and
-//!     is attached or detached.
-//! 15. A grant that is held by several leases is held by one session or named holder, in one mode, and its lowest
-//!     lease id stands among the holders.
-//! 16. No record has a revision above the last one given, and no two have the same.
-//! 17. A lease with a payload holds its lock alone, and has neither session nor request id. It has a
-//!     deadline if the last TTL that was asked for is not *never*.
-//! 18. Whatever counts for an account exists, and the account's counters are its number.
-//! 19. A lock knows the build of each request that waits for it with one, and the end of the memory of its newest build
-//!     is in the index.
-//! 20. A named holder has a lease that is not bound, and knows all its leases. Its deadline is in the index.
-//! 21. Apart from inherited leases, the leases of a holder on one lock have one mode and one grant.
-//!     At most one claimed lease is kept. No request waits although it could join all its locks.
+//! 1. The holders of a lock are one exclusive lease, any number of shared leases, or leases whose
+//!    permits together are within the limit that they all specify, unless a request has changed the
+//!    limit (P1).
+//! 2. Tokens only increase. No token is above the ceiling, each lock's latest token is its
+//!    `last_token`, and no token is granted twice (P2).
+//! 3. A lock in the table is held, waited for or closed, or stores a value, a build number or a
+//!    tick.
+//! 4. A lease is either among its lock's holders or in its lock's queue exactly once. It stores the
+//!    slot of its lock, and that lock has a name.
+//! 5. The first waiter that no freeze blocks is incompatible with the holders, unless the lock is
+//!    closed, tokens are exhausted, or its grants are deferred to an `Advance` (P4, P8).
+//! 6. A session and its leases reference each other.
+//! 7. Each lease and session has at most one entry in the deadline index, and that entry is
+//!    current. A held lease's own deadline is never before its last renewal plus its TTL (P3),
+//!    unless it has a payload, or is an inside lease limited by the maximum hold time of its grant.
+//! 8. The request id of a live lease or session, or of a tombstone, maps to that object and to
+//!    nothing else (P7).
+//! 9. No lease or session is both live and has a tombstone. Tombstones are indexed and in
+//!    chronological order, and all their chunks except the last are full.
+//! 10. No bound in [`limits`] is exceeded. Leases and closed locks share one bound.
+//! 11. The rows are the complete state: the drained dirty rows add up to a full export, and a
+//!     machine built from that export behaves like the original. Tests verify this; `check` does
+//!     not.
+//! 12. All held and waiting claims for permits of one lock specify the same limit, unless a request
+//!     has changed it.
+//! 13. A closed lock has its reopening time in the deadline index. The token of a value was granted
+//!     on the value's own lock.
+//! 14. A waiting multi-lock request is in the queues of all its locks. Its first lease has the
+//!     deadline and is attached or detached.
+//! 15. A grant with multiple leases belongs to one session or named holder and has one mode. Its
+//!     lowest lease id is the one in the holder set.
+//! 16. No system record has a revision above the last one assigned, and no two have the same
+//!     revision.
+//! 17. A lease with a payload holds its lock exclusively, and has neither a session nor a request
+//!     id. It has a deadline unless the last requested TTL was *never*.
+//! 18. Everything that is charged to an account exists, and the account's counters match.
+//! 19. A lock tracks the build number of each waiter that has one. The retention deadline of its
+//!     latest build is in the deadline index.
+//! 20. A named holder has at least one lease that is not bound, and indexes all its leases. Its
+//!     deadline is in the deadline index.
+//! 21. Apart from inherited leases, a holder's leases on one lock have one mode and one grant, and
+//!     at most one claimed lease among them is kept. No request waits if it could join all its
+//!     locks.
 //! 22. No bound lease outlives what it was bound to.
-//! 23. A stored lock-delay or minimum hold ends no later than its lock opens. The last tick of a
-//!     lock has its deadline in the index, and knows whether its run still holds the lock.
+//! 23. A stored lock-delay or minimum hold ends no later than its lock reopens. The last tick of a
+//!     lock has its deadline in the index, and records whether its run still holds the lock.
 #![no_std]
 #![warn(missing_docs)]
 

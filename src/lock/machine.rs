@@ -314,7 +314,7 @@ impl Machine {
     /// grants.
     fn advance(&mut self, at: LeaseTime, before: &Command, ctx: &mut ApplyContext) {
         self.clock = self.clock.max(at);
-        let (budget, mut alone) = match before {
+        let (budget, mut single) = match before {
             Command::Advance => (self.limits.expiries_per_advance_max, true),
             _ => (self.limits.expiries_per_command_max, false),
         };
@@ -328,10 +328,10 @@ impl Machine {
                 DeadlineKind::Session(session_id) => self.session_lease_count(*session_id).max(1),
                 DeadlineKind::Holder(id) => self.table.named.get(id).map_or(1, NamedHolder::len),
             };
-            if !alone && spent.saturating_add(cost) > budget {
+            if !single && spent.saturating_add(cost) > budget {
                 break;
             }
-            alone = false;
+            single = false;
             spent = spent.saturating_add(cost);
             // Remove the deadline first, so that the loop cannot visit it again.
             self.deadlines.remove_first(&self.table.leases, deadline, &due);

@@ -1,11 +1,12 @@
-//! A queue in blocks that never move, for the reason that [`crate::collections::block_vec`] gives.
+//! A FIFO queue made of blocks that never move. See [`super::block_vec`] for the reason.
 
 use alloc::collections::VecDeque;
 
 /// Items in one block.
 const BLOCK: usize = 4_096;
 
-/// Items in order. All blocks but the first and the last are full.
+/// A FIFO queue with indexed access that grows without copying. All blocks except the first and the
+/// last are full.
 #[derive(Debug, Clone)]
 pub(crate) struct BlockDeque<T> {
     blocks: VecDeque<VecDeque<T>>,
@@ -31,7 +32,7 @@ impl<T> BlockDeque<T> {
         self.blocks.iter().flatten()
     }
 
-    /// The block and the index in it.
+    /// Splits an index into a block number and an offset.
     fn split(&self, index: usize) -> (usize, usize) {
         let first = self.blocks.front().map_or(0, VecDeque::len);
         match index.checked_sub(first) {
@@ -78,7 +79,7 @@ impl<T> BlockDeque<T> {
         Some(item)
     }
 
-    /// Removes an item and puts the last one in its place.
+    /// Removes an item and moves the last item to its index.
     pub(crate) fn swap_remove_back(&mut self, index: usize) -> Option<T> {
         if index >= self.len {
             return None;

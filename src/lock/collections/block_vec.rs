@@ -1,9 +1,9 @@
-//! A list in blocks that never move. A `Vec` of ten million items copies all of them when it grows,
-//! and every client would wait for that one command.
+//! A vector made of blocks that never move. A `Vec` of ten million items copies all of them when it
+//! grows, and every client would have to wait for that one command.
 
 use alloc::vec::Vec;
 
-/// Items in order, in blocks of 2^`BITS`. Blocks are never freed.
+/// A growable vector stored in blocks of 2^`BITS` items. Blocks are never moved or freed.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BlockVec<T, const BITS: u32 = 12> {
     blocks: Vec<Vec<T>>,
@@ -47,7 +47,7 @@ impl<T, const BITS: u32> BlockVec<T, BITS> {
 
     #[cold]
     fn begin_block(&mut self, item: T) {
-        // The first block grows on demand, so that a small machine needs little memory.
+        // The first block grows on demand, so that a small state needs little memory.
         let size = if self.blocks.is_empty() { 0 } else { Self::BLOCK };
         let mut block = Vec::with_capacity(size);
         block.push(item);
@@ -66,7 +66,7 @@ impl<T, const BITS: u32> BlockVec<T, BITS> {
         self.blocks.iter().flatten()
     }
 
-    /// Removes an item and puts the last one in its place.
+    /// Removes an item and moves the last item to its index.
     pub(crate) fn swap_remove(&mut self, index: usize) -> Option<T> {
         let last = self.pop()?;
         match self.get_mut(index) {
@@ -77,7 +77,7 @@ impl<T, const BITS: u32> BlockVec<T, BITS> {
 }
 
 impl<T: Clone, const BITS: u32> BlockVec<T, BITS> {
-    /// Appends copies of an item until the list has this index.
+    /// Appends copies of `item` until `index` is valid.
     #[inline]
     pub(crate) fn extend_to(&mut self, index: usize, item: &T) {
         while self.len <= index {

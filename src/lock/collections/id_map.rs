@@ -1,11 +1,12 @@
-//! A hash map for random ids. A lookup touches two places in memory whatever the size of the map;
-//! an ordered map touches one on each of its levels.
+//! A hash map for random ids. A lookup takes two memory accesses regardless of the size of the map,
+//! whereas a B-tree takes one per level.
 //!
-//! A fixed mix of the id's bits selects the bucket. That is safe for ids that servers create at
-//! random. Names and request ids belong in an ordered map, because clients choose them and could
-//! put them all into one bucket. Iteration is in id order, so the internal order never shows.
+//! The hash function is fixed and unkeyed. That is safe for ids that servers generate at random.
+//! Names and request ids belong in an ordered map, because clients choose them and could make them
+//! all collide. Iteration is in id order, so the internal order is never observable.
 //!
-//! The buckets grow one at a time, so that no single command pays for a resize.
+//! The map uses linear hashing: it adds one bucket at a time, so no single command pays for a
+//! resize.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -27,10 +28,10 @@ struct Node<K, V> {
     value: V,
 }
 
-/// Values by their ids.
+/// A hash map from random ids to values, in which each value keeps a stable slot id.
 #[derive(Clone)]
 pub(crate) struct IdMap<K, V> {
-    /// The first node of each bucket. Their number is twice the highest number of nodes so far.
+    /// The first node of each bucket. There are twice as many buckets as the peak number of nodes.
     buckets: BlockVec<SlotId>,
     nodes: Slab<Node<K, V>>,
 }
@@ -47,7 +48,7 @@ impl<K: Id + fmt::Debug, V: fmt::Debug> fmt::Debug for IdMap<K, V> {
     }
 }
 
-/// The hash of an id. Its high bits are the best.
+/// Hashes an id. The high bits are the best mixed.
 pub(crate) fn mixed(id: impl Id) -> u64 {
     let bits = id.bits();
     #[expect(clippy::cast_possible_truncation, reason = "both halves count")]
@@ -55,7 +56,7 @@ pub(crate) fn mixed(id: impl Id) -> u64 {
     folded.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// The bucket of an id (linear hashing). Adding a bucket only moves ids of one other bucket.
+/// Returns the bucket of an id. Adding a bucket moves ids out of only one other bucket.
 fn bucket<K: Id>(id: K, buckets: usize) -> usize {
     let mixed = usize::try_from(mixed(id) >> 32).unwrap_or_default();
     let mask = buckets.next_power_of_two().saturating_sub(1);
@@ -72,7 +73,7 @@ impl<K: Id, V> IdMap<K, V> {
         self.buckets.get(bucket).copied().unwrap_or(NO_SLOT)
     }
 
-    /// The place of the value with this id. It stays the same until the value is removed.
+    /// Returns the slot of the value with this id. The slot is stable until the value is removed.
     #[inline]
     pub(crate) fn find(&self, id: K) -> Option<SlotId> {
         let mut slot_id = self.first(bucket(id, self.buckets.len()));
@@ -123,7 +124,7 @@ impl<K: Id, V> IdMap<K, V> {
         if let Some(known) = self.get_mut(&id) {
             return Some(core::mem::replace(known, value));
         }
-        // Twice as many buckets as nodes: most ids that are looked up are new, and should meet an
+        // Keep twice as many buckets as nodes: most lookups are for new ids, and should hit an
         // empty bucket.
         while self.buckets.len() <= self.nodes.len().saturating_mul(2) {
             self.grow();
@@ -134,7 +135,7 @@ impl<K: Id, V> IdMap<K, V> {
         None
     }
 
-    /// Adds a bucket. Its ids all come from one other bucket.
+    /// Adds a bucket by splitting an existing one.
     fn grow(&mut self) {
         let fresh = self.buckets.len();
         self.buckets.push(NO_SLOT);
@@ -175,7 +176,7 @@ impl<K: Id, V> IdMap<K, V> {
         Some(node.value)
     }
 
-    /// All values in id order. Sorts them first.
+    /// Iterates in id order, which requires sorting all entries first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (K, &V)> + Clone {
         let mut all: Vec<(K, &V)> = self.nodes.iter().map(|node| (node.id, &node.value)).collect();
         all.sort_unstable_by_key(|(id, _)| *id);

@@ -1,22 +1,22 @@
-//! A slab: stores items of one type, each under the number that it got when it was inserted.
+//! A slab allocator: stores items of one type under small integer slot ids.
 //!
-//! Items lie in blocks that never move, so a million of them need neither an allocation each nor a
-//! pause to copy all of them. A free place is reused before the slab grows; blocks are never freed.
-//! The numbers depend on the history of the process, not on the replicated state, so none may reach
-//! an outcome, an event or a row.
+//! Items are stored in blocks that never move, so a million items need neither an allocation each
+//! nor a pause for copying. Free slots are reused before the slab grows, and blocks are never
+//! freed. Slot ids depend on the history of the process rather than on the replicated state, so
+//! they must not appear in an outcome, an event or a row.
 
 use crate::collections::block_vec::BlockVec;
 
-/// The number of an item.
+/// The index of an item in a [`Slab`].
 pub(crate) type SlotId = u32;
 
-/// Stands for no place. The limits of the core keep the number of items far below it.
+/// The null slot id. The limits of the state machine keep the number of items far below it.
 pub(crate) const NO_SLOT: SlotId = SlotId::MAX;
 
-/// Items by their places. The place that was freed last is reused first.
+/// A collection of items addressed by slot id. The most recently freed slot is reused first.
 #[derive(Debug, Clone)]
 pub(crate) struct Slab<T> {
-    /// In small blocks, so that a small machine needs little memory.
+    /// Uses small blocks, so that a small state needs little memory.
     items: BlockVec<Option<T>, 8>,
     left: BlockVec<SlotId>,
 }
@@ -27,7 +27,7 @@ impl<T> Default for Slab<T> {
     }
 }
 
-/// The place as an index of a list.
+/// Converts a slot id to a `usize` index.
 pub(crate) fn index(slot_id: SlotId) -> usize {
     usize::try_from(slot_id).unwrap_or(usize::MAX)
 }
@@ -37,7 +37,7 @@ impl<T> Slab<T> {
         self.items.len().saturating_sub(self.left.len())
     }
 
-    /// The place behind all that were ever taken.
+    /// Returns the slot id after the highest one ever used.
     pub(crate) fn end(&self) -> SlotId {
         SlotId::try_from(self.items.len()).unwrap_or(NO_SLOT)
     }
@@ -68,7 +68,7 @@ impl<T> Slab<T> {
         Some(new_item)
     }
 
-    /// Items in the order of their places, which has no meaning.
+    /// Iterates in slot order, which is not deterministic across nodes.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.items.iter().filter_map(Option::as_ref)
     }

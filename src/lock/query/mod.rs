@@ -262,15 +262,15 @@ impl Machine {
         names: impl Iterator<Item = &'a LockName> + Clone,
         now: LeaseTime,
     ) -> Vec<KeyView> {
-        let passed = self.bypassed_by_holder(names.clone());
-        names.map(|name| self.key_view(name, &self.key_at(name, &passed), now)).collect()
+        let bypassed = self.bypassed_by_holder(names.clone());
+        names.map(|name| self.key_view(name, &self.key_at(name, &bypassed), now)).collect()
     }
 
     /// Returns the key views that a transaction would see.
     pub fn keys_of(&self, transact: &Txn, now: LeaseTime) -> Vec<KeyView> {
-        let passed = self.bypassed_by(transact, self.level);
+        let bypassed = self.bypassed_by(transact, self.level);
         let names = transact.steps.iter().map(|step| &step.name);
-        names.map(|name| self.key_view(name, &self.key_at(name, &passed), now)).collect()
+        names.map(|name| self.key_view(name, &self.key_at(name, &bypassed), now)).collect()
     }
 
     pub(crate) fn key_view(&self, name: &LockName, key: &KeyState<'_>, now: LeaseTime) -> KeyView {
@@ -348,8 +348,8 @@ impl Machine {
         let Some(Subject::Lease(first)) = self.dedup.by_request(Some(request_id)) else {
             return Vec::new();
         };
-        let alone = [first];
-        let all = self.waiting_group(first).map_or(alone.as_slice(), Vec::as_slice);
+        let single = [first];
+        let all = self.waiting_group(first).map_or(single.as_slice(), Vec::as_slice);
         let waits = |lease_id: &LeaseId| {
             let lease = self.table.leases.get(lease_id)?;
             let waiting = matches!(lease.state, LeaseState::Waiting(_));

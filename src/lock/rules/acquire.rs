@@ -61,33 +61,33 @@ impl Machine {
         }
         // The name lookup dominates the cost of an acquire. To do it only once, insert a single
         // lock up front and remove it again if the request is rejected.
-        let named = others.is_empty().then(|| self.table.locks.find_or_insert(&first.name));
-        if let Some(named) = &named
-            && named.is_new
+        let lookup = others.is_empty().then(|| self.table.locks.find_or_insert(&first.name));
+        if let Some(lookup) = &lookup
+            && lookup.is_new
             && self.takes_unused_lock(request)
         {
             return Ok(self
-                .grant_unused(request, first, named, ctx)
+                .grant_unused(request, first, lookup, ctx)
                 .map_or(Outcome::Done, Outcome::Granted));
         }
-        match self.decide(request, named.as_ref().map(|named| named.lock)) {
-            Ok(Decision::Grant) => Ok(self.grant_immediately(request, named, ctx)),
+        match self.decide(request, lookup.as_ref().map(|lookup| lookup.lock)) {
+            Ok(Decision::Grant) => Ok(self.grant_immediately(request, lookup, ctx)),
             Ok(Decision::GrantOnly(claims)) => {
                 let narrowed = LockRequest {
                     claims: Claims::List(&claims),
                     link: request.link.clone(),
                     ..*request
                 };
-                Ok(self.grant_immediately(&narrowed, named, ctx))
+                Ok(self.grant_immediately(&narrowed, lookup, ctx))
             }
-            Ok(Decision::Queue) => Ok(self.enqueue(request, named, ctx)),
-            Ok(Decision::TakeOver { is_open }) => self.take_over(request, named, is_open, ctx),
+            Ok(Decision::Queue) => Ok(self.enqueue(request, lookup, ctx)),
+            Ok(Decision::TakeOver { is_open }) => self.take_over(request, lookup, is_open, ctx),
             Ok(Decision::Share(held)) => {
-                let named = named.unwrap_or_else(|| self.table.locks.find_or_insert(&first.name));
-                self.share_grant(request, first, &named, held, ctx)
+                let lookup = lookup.unwrap_or_else(|| self.table.locks.find_or_insert(&first.name));
+                self.share_grant(request, first, &lookup, held, ctx)
             }
             Err(rejection) => {
-                if named.is_some_and(|named| named.is_new) {
+                if lookup.is_some_and(|lookup| lookup.is_new) {
                     self.table.locks.remove(&first.name);
                 }
                 Err(rejection)
@@ -101,14 +101,14 @@ impl Machine {
         &mut self,
         request: &LockRequest<'_>,
         claim: &Claim,
-        named: &LockLookup,
+        lookup: &LockLookup,
         ctx: &mut ApplyContext,
     ) -> Option<Box<Grant>> {
         let token = self.next_token()?;
         let held = self.new_grant_state(token, request.term, None, ctx);
-        let lease = self.new_lease(request, claim, named, None, LeaseState::Held(held));
+        let lease = self.new_lease(request, claim, lookup, None, LeaseState::Held(held));
         let grant = self.grant_of_lease(claim.lease_id, &lease)?;
-        self.insert_lease(claim.lease_id, named, lease);
+        self.insert_lease(claim.lease_id, lookup, lease);
         let granted = EventKind::Granted {
             grant: grant.clone(),
             attached: true,
@@ -116,7 +116,7 @@ impl Machine {
             in_group: false,
         };
         let revision = self.emit(granted, ctx);
-        self.touch(named.lock, &named.name, revision);
+        self.touch(lookup.lock, &lookup.name, revision);
         Some(grant)
     }
 
@@ -129,21 +129,21 @@ impl Machine {
         ctx: &mut ApplyContext,
     ) -> Outcome {
         let grant = |claim: &Claim| {
-            let named =
+            let lookup =
                 known.take().unwrap_or_else(|| self.table.locks.find_or_insert(&claim.name));
             if self.joined_by(request, claim).is_some() {
-                return self.join_immediately(request, claim, &named, ctx);
+                return self.join_immediately(request, claim, &lookup, ctx);
             }
             self.replace_builds(&claim.name, request.terms, ctx);
-            self.set_limit(named.lock, claim);
+            self.set_limit(lookup.lock, claim);
             let token = self.next_token()?;
             let held = self.new_grant_state(token, request.term, request.terms, ctx);
             let more = LeaseExtras::of(request, claim);
-            self.insert_claim(request, claim, &named, more, LeaseState::Held(held));
-            let grant = self.emit_immediate_grant(claim.lease_id, request.alone().is_none(), ctx);
+            self.insert_claim(request, claim, &lookup, more, LeaseState::Held(held));
+            let grant = self.emit_immediate_grant(claim.lease_id, request.single().is_none(), ctx);
             // The superseded builds may have been blocking other waiters.
             if request.terms.is_some_and(|terms| terms.build.is_some()) {
-                self.grant_waiters_at(named.lock, &claim.name, ctx);
+                self.grant_waiters_at(lookup.lock, &claim.name, ctx);
             }
             grant
         };
@@ -161,13 +161,13 @@ impl Machine {
         let rank = (ctx.level >= LEVEL_OF_TERMS).then(|| self.rank(request));
         let mut has_new_limit = false;
         let mut join = |claim: &Claim| {
-            let named =
+            let lookup =
                 known.take().unwrap_or_else(|| self.table.locks.find_or_insert(&claim.name));
             has_new_limit |=
-                self.anchor_for(request, claim).is_none() && self.set_limit(named.lock, claim);
-            self.join_queue(request, claim, &named, rank, ctx)
+                self.anchor_for(request, claim).is_none() && self.set_limit(lookup.lock, claim);
+            self.join_queue(request, claim, &lookup, rank, ctx)
         };
-        let outcome = match request.alone() {
+        let outcome = match request.single() {
             Some(claim) => Outcome::Queued(join(claim)),
             None => Outcome::QueuedMany(request.claims().iter().map(join).collect()),
         };
@@ -187,12 +187,12 @@ impl Machine {
         &mut self,
         request: &LockRequest<'_>,
         claim: &Claim,
-        named: &LockLookup,
+        lookup: &LockLookup,
         rank: Option<Rank>,
         ctx: &mut ApplyContext,
     ) -> QueuePosition {
         let replaced = self.replace_builds(&claim.name, request.terms, ctx);
-        let queue = &self.lock_of(claim, Some(named.lock)).queue;
+        let queue = &self.lock_of(claim, Some(lookup.lock)).queue;
         let front = request.take_over.and_then(|_| queue.front_ticket());
         let first = if ctx.level >= LEVEL_OF_NAMED_HOLDERS { TICKET_OF_OVERRIDES } else { 0 };
         let last = front.unwrap_or_else(|| queue.next_ticket(rank).max(first));
@@ -200,8 +200,8 @@ impl Machine {
         let ticket = inherited.fold(last, u64::min);
         let wait_until = request.wait_until(self.clock);
         let state = LeaseState::Waiting(WaitState { ticket, wait_until, grace_until: None });
-        self.insert_claim(request, claim, named, LeaseExtras::of(request, claim), state);
-        let lock = self.lock_of(claim, Some(named.lock));
+        self.insert_claim(request, claim, lookup, LeaseExtras::of(request, claim), state);
+        let lock = self.lock_of(claim, Some(lookup.lock));
         let queue_length = count(lock.queue.len());
         let position =
             if request.terms.is_some() { self.position(lock, ticket) } else { queue_length };
@@ -209,7 +209,7 @@ impl Machine {
         let metadata = request.metadata.clone();
         let kind = EventKind::Queued { name, owner: request.owner.clone(), metadata, queue_length };
         let revision = self.emit(kind, ctx);
-        self.touch(named.lock, &claim.name, revision);
+        self.touch(lookup.lock, &claim.name, revision);
         QueuePosition { lease_id: claim.lease_id, position }
     }
 
@@ -319,9 +319,9 @@ impl Machine {
         in_group: bool,
         ctx: &mut ApplyContext,
     ) -> Option<Box<Grant>> {
-        let claim = request.alone()?;
-        let named = self.table.locks.find_or_insert(&claim.name);
-        self.insert_claim(request, claim, &named, more, LeaseState::Held(held));
+        let claim = request.single()?;
+        let lookup = self.table.locks.find_or_insert(&claim.name);
+        self.insert_claim(request, claim, &lookup, more, LeaseState::Held(held));
         self.emit_immediate_grant(claim.lease_id, in_group, ctx)
     }
 
@@ -363,13 +363,13 @@ impl Machine {
         &mut self,
         request: &LockRequest<'_>,
         claim: &Claim,
-        named: &LockLookup,
+        lookup: &LockLookup,
         more: Option<LeaseExtras>,
         state: LeaseState,
     ) {
-        let lease = self.new_lease(request, claim, named, more, state);
+        let lease = self.new_lease(request, claim, lookup, more, state);
         self.open_holder(request);
-        self.insert_lease(claim.lease_id, named, lease);
+        self.insert_lease(claim.lease_id, lookup, lease);
     }
 
     /// Builds the lease for a claim.
@@ -377,7 +377,7 @@ impl Machine {
         &self,
         request: &LockRequest<'_>,
         claim: &Claim,
-        named: &LockLookup,
+        lookup: &LockLookup,
         more: Option<LeaseExtras>,
         state: LeaseState,
     ) -> Lease {
@@ -391,7 +391,7 @@ impl Machine {
             })
         });
         Lease {
-            name: named.name.clone(),
+            name: lookup.name.clone(),
             owner: request.owner.clone(),
             metadata: request.metadata.clone(),
             mode: claim.mode,
@@ -407,16 +407,16 @@ impl Machine {
     }
 
     /// Inserts a new lease into all indexes. Its named holder, if any, must already exist.
-    pub(crate) fn insert_lease(&mut self, lease_id: LeaseId, named: &LockLookup, lease: Lease) {
-        if named.is_new {
-            self.dirty.locks.created(named.lock, &named.name);
+    pub(crate) fn insert_lease(&mut self, lease_id: LeaseId, lookup: &LockLookup, lease: Lease) {
+        if lookup.is_new {
+            self.dirty.locks.created(lookup.lock, &lookup.name);
         }
         self.dedup.begin(lease.request_id(), Subject::Lease(lease_id));
         if let Some(session_id) = lease.session_id() {
             self.sessions.join(session_id, lease_id);
         }
         let is_named = lease.holder().is_some();
-        let inserted = self.table.insert(lease_id, LeaseEntry { lock: named.lock, lease });
+        let inserted = self.table.insert(lease_id, LeaseEntry { lock: lookup.lock, lease });
         debug_assert!(inserted, "a decision gave a place that is taken");
         if let Some(slot_id) = self.table.leases.find(lease_id) {
             self.deadlines.follow(&self.table.leases, slot_id);

@@ -54,7 +54,7 @@ impl Machine {
             self.check_holder_has_locks(request)?;
             self.check_has_expiry(request)?;
         }
-        let may_share = request.alone().is_some() || self.level >= LEVEL_OF_INHERITED_OPTIONS;
+        let may_share = request.single().is_some() || self.level >= LEVEL_OF_INHERITED_OPTIONS;
         let held = match (request.term, request.claims()) {
             (LeaseLifetime::Session(session_id), [claim]) if may_share => {
                 self.held_already(session_id, claim, self.lock_of(claim, slot_id))

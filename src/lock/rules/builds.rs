@@ -212,11 +212,11 @@ impl Machine {
     }
 
     /// Raises the stored build number when a session re-acquires its lock with a newer build.
-    pub(crate) fn raise_build(&mut self, named: &LockLookup, build: u64, ctx: &mut ApplyContext) {
-        let newest = self.newest_build(&named.name);
+    pub(crate) fn raise_build(&mut self, lookup: &LockLookup, build: u64, ctx: &mut ApplyContext) {
+        let newest = self.newest_build(&lookup.name);
         if ctx.level >= LEVEL_OF_INHERITED_OPTIONS && newest < Some(build) {
-            self.store_build(named.lock, &named.name, build);
-            self.end_replaced(&named.name, build, None, ctx);
+            self.store_build(lookup.lock, &lookup.name, build);
+            self.end_replaced(&lookup.name, build, None, ctx);
         }
     }
 

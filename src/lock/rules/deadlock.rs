@@ -328,7 +328,7 @@ impl<'a> CycleSearch<'a> {
         let mut waiters = Vec::new();
         for lease_id in ahead.into_iter().rev() {
             let Some(lease) = table.leases.get(&lease_id) else { continue };
-            if lease.together().is_some() || behind.is_blocked_by(lease.mode) {
+            if lease.membership().is_some() || behind.is_blocked_by(lease.mode) {
                 waiters.push(lease_id);
             }
             behind = behind.and(lease.mode);

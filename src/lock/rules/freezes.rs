@@ -33,12 +33,12 @@ impl Tables {
         if self.locks.freezes == 0 || name.frozen().is_some() {
             return false;
         }
-        let passed = match terms.and_then(|terms| terms.passes.as_deref()) {
+        let bypassed = match terms.and_then(|terms| terms.passes.as_deref()) {
             Some(FreezeBypass::All(_)) => return false,
             Some(FreezeBypass::Under(by)) => usize::from(self.is_covered_by(*by, name)),
             None => 0,
         };
-        self.freeze_index.count(name) > passed
+        self.freeze_index.count(name) > bypassed
     }
 
     /// Whether a lease is a freeze that covers the lock.
@@ -142,12 +142,12 @@ impl Machine {
             let locks = self.covered_after(&covered, thaw.after.as_ref(), left);
             let is_last = locks.len() < left;
             let mut after = thaw.after.clone();
-            let mut is_whole = true;
+            let mut is_complete = true;
             let before = left;
             for (lock, name) in locks {
                 // Stop here, because deferring a lock costs as much as granting it.
                 if ctx.grant_budget.is_exhausted {
-                    is_whole = false;
+                    is_complete = false;
                     break;
                 }
                 left = left.saturating_sub(1);
@@ -160,7 +160,7 @@ impl Machine {
                 left = left.saturating_sub(1);
             }
             let key = RowKey::Thaw(covered.clone());
-            if is_whole && is_last {
+            if is_complete && is_last {
                 self.thaws.remove(&covered);
                 self.dirty.deleted(key);
             } else {

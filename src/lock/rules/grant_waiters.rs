@@ -88,22 +88,22 @@ impl Machine {
         // With an exhausted budget, defer without even selecting the next waiter.
         let mut is_deferred = ctx.grant_budget.is_exhausted && self.table.is_awaited(lock);
         while !is_deferred && let Some(lease_id) = self.next_in_line(lock, None) {
-            let together = self.table.group(lease_id);
+            let membership = self.table.group(lease_id);
             let Some(lease) = self.table.leases.get(&lease_id) else { break };
             let is_any = lease.is_any();
             // An any-of request leaves its other queues, which costs as much as being granted all
             // of them.
-            let size = together.map_or(1, Vec::len);
+            let size = membership.map_or(1, Vec::len);
             if !ctx.grant_budget.take(size.saturating_add(self.follower_count(lease))) {
                 is_deferred = true;
                 break;
             }
             // If tokens are exhausted, the waiter keeps its position.
-            let needed = together.map_or(1, |_| self.table.needed_by(lease_id));
+            let needed = membership.map_or(1, |_| self.table.needed_by(lease_id));
             if (needed > 1 && !self.has_enough(lease_id)) || self.tokens_left() < count(needed) {
                 break;
             }
-            let is_joint = together.is_some() && !is_any;
+            let is_joint = membership.is_some() && !is_any;
             others.extend(self.grant_request(lease_id, ctx));
             if is_joint {
                 others.retain(|(other, _)| *other != lock);

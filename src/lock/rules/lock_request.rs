@@ -2,7 +2,7 @@
 //!
 //! The log has four acquire commands, each with or without an account, and their encodings cannot
 //! change. All of them are converted to one [`LockRequest`], so that the rules exist only once. The
-//! original form then matters only for the fingerprint and for [`LockRequest::alone`].
+//! original form then matters only for the fingerprint and for [`LockRequest::single`].
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -139,7 +139,7 @@ impl<'a> LockRequest<'a> {
 
     /// Returns the only claim of a single-lock request. Otherwise the leases form a group and the
     /// outcome is a list. A list without options is a group even if it has only one claim.
-    pub(crate) fn alone(&self) -> Option<&Claim> {
+    pub(crate) fn single(&self) -> Option<&Claim> {
         match &self.claims {
             Claims::One(claim) => Some(claim),
             Claims::List([claim]) if self.terms.is_some() => Some(claim),
@@ -182,7 +182,7 @@ impl<'a> LockRequest<'a> {
 
     /// Builds the outcome that reports these grants.
     pub(crate) fn granted(&self, mut grants: impl Iterator<Item = Box<Grant>>) -> Outcome {
-        if self.alone().is_some() || (self.is_any() && self.any_count.is_none()) {
+        if self.single().is_some() || (self.is_any() && self.any_count.is_none()) {
             return grants.next().map_or(Outcome::Done, Outcome::Granted);
         }
         Outcome::GrantedMany(grants.map(|grant| *grant).collect())
@@ -253,8 +253,8 @@ impl LeaseExtras {
     /// Builds the extras of a claim's lease: the options of the request and its group membership.
     /// The first lease lists the whole group.
     pub(crate) fn of(request: &LockRequest<'_>, claim: &Claim) -> Option<Self> {
-        let together = match request.claims() {
-            all @ [first, ..] if request.alone().is_none() => {
+        let membership = match request.claims() {
+            all @ [first, ..] if request.single().is_none() => {
                 Some(if claim.lease_id == first.lease_id {
                     let all = all.iter().map(|claim| claim.lease_id).collect();
                     match request.any_count {
@@ -268,8 +268,8 @@ impl LeaseExtras {
             _ => None,
         };
         match request.terms {
-            Some(terms) => Some(Self::with(terms, together)),
-            None => together,
+            Some(terms) => Some(Self::with(terms, membership)),
+            None => membership,
         }
     }
 }

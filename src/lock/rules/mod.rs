@@ -1,4 +1,37 @@
-//! Module.
+//! The lock semantics: one module per feature, each adding methods to
+//! [`Machine`](crate::machine::Machine). The crate documentation summarizes the rules.
+//!
+//! # The life of a lease
+//!
+//! ```text
+//! command -> lock_request -> acquire -> admission -+-> granted -> release (renew, end)
+//!                                                  |      ^             |
+//!                                                  |      |             v
+//!                                                  +-> queued <--- grant_waiters, next_waiter
+//!                                                  +-> rejected
+//! ```
+//!
+//! [`lock_request`] normalizes the acquire commands. [`acquire`] deduplicates the request and
+//! executes the decision of [`admission`]. [`release`] ends a lease for any cause, after which
+//! [`grant_waiters`] grants the lock to the waiter that [`next_waiter`] selects. Read these six
+//! modules first.
+//!
+//! The other modules add features:
+//!
+//! - Lifetimes: [`sessions`], [`named`], [`detach`], [`edit`].
+//! - Ways to acquire: [`multi_lock`], [`reacquire`], [`handover`], [`take_over`], [`txn`],
+//!   [`ticks`].
+//! - Conditions that block a grant: [`lock_delay`], [`min_hold`], [`freezes`], [`builds`],
+//!   [`deadlock`], [`quotas`].
+//! - Per-lock data: [`values`], [`permit_limit`].
+//!
+//! # Conventions
+//!
+//! - There is no rollback, so a rule runs all its checks before it modifies the state.
+//! - A rule that removes a lease or reopens a lock must call `grant_waiters` before the command
+//!   ends. That call also removes a lock that has become idle.
+//! - Old log entries must always produce the same result. A change of behaviour is therefore
+//!   guarded by a constant from [`feature_level`](crate::feature_level), and the old branch stays.
 
 pub(crate) mod acquire;
 pub(crate) mod admission;

@@ -50,7 +50,7 @@ impl Machine {
                 first.lease.more.as_deref_mut().and_then(LeaseExtras::unlinked)
         {
             let count = u8::try_from(needed).unwrap_or(u8::MAX);
-            with.together =
+            with.membership =
                 (needed > 1).then(|| LeaseExtras::FirstOfAny { all: kept.to_vec(), count });
         }
         for lease_id in kept {

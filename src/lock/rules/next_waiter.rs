@@ -45,8 +45,9 @@ impl Machine {
         // Thousands of waiters may be queued on a frozen lock, so scan only those that can bypass a
         // freeze.
         if self.table.is_frozen(&first.name, None) {
-            let passing = lock.extras().passing.iter().filter_map(|ticket| lock.queue.get(*ticket));
-            return self.first_unblocked(passing, known_unblocked);
+            let bypassing =
+                lock.extras().bypassing.iter().filter_map(|ticket| lock.queue.get(*ticket));
+            return self.first_unblocked(bypassing, known_unblocked);
         }
         self.first_unblocked(lock.queue.iter().map(|(_, lease_id)| lease_id), known_unblocked)
     }
@@ -106,8 +107,8 @@ impl Machine {
     /// bypass a freeze.
     fn ahead<'a>(&self, lock: &'a Lock) -> &'a BTreeSet<u64> {
         static NONE: BTreeSet<u64> = BTreeSet::new();
-        let passing = &lock.extras().passing;
-        if passing.is_empty()
+        let bypassing = &lock.extras().bypassing;
+        if bypassing.is_empty()
             || self.table.locks.freezes == 0
             || self.level < LEVEL_OF_SKIPPED_WAITERS
         {
@@ -115,7 +116,7 @@ impl Machine {
         }
         let first = lock.queue.front().and_then(|first| self.table.leases.get(&first));
         let is_frozen = first.is_some_and(|first| self.table.is_frozen(&first.name, None));
-        if is_frozen { passing } else { &NONE }
+        if is_frozen { bypassing } else { &NONE }
     }
 
     /// Returns the waiters of a lock in the order in which they would currently be served.
@@ -155,8 +156,8 @@ impl Machine {
 
     /// Whether each of these waiters is next at its lock or can join its named holder's grant. The
     /// caller has checked that no freeze blocks them.
-    pub(crate) fn are_next(&self, together: &[LeaseId]) -> bool {
-        together.iter().all(|id| {
+    pub(crate) fn are_next(&self, membership: &[LeaseId]) -> bool {
+        membership.iter().all(|id| {
             self.table.leases.get(id).is_some_and(|lease| {
                 self.may_join(lease) || self.next_in_line(lease.lock, Some(*id)) == Some(*id)
             })

@@ -199,9 +199,9 @@ impl Machine {
         {
             return Some(limit);
         }
-        let is_whole = level >= LEVEL_OF_WHOLE_QUOTAS;
+        let counts_closed = level >= LEVEL_OF_WHOLE_QUOTAS;
         let locks_max = account.leases_max.map(u64::from);
-        let with_closed = usage.leases.saturating_add(if is_whole { usage.closed } else { 0 });
+        let with_closed = usage.leases.saturating_add(if counts_closed { usage.closed } else { 0 });
         let (limit, used, more) = match demand {
             QuotaRequest::HandOver(..) => return None,
             QuotaRequest::Session(_) => (u64::from(account.sessions_max?), usage.sessions, 1),
@@ -214,7 +214,7 @@ impl Machine {
                 let used = with_closed.saturating_sub(self.counted_again(account.id, it, level));
                 (limit, used.max(usage.leases), it.counted_leases(level))
             }
-            QuotaRequest::Transact(it, _) if is_whole => {
+            QuotaRequest::Transact(it, _) if counts_closed => {
                 (locks_max?, with_closed, self.new_leases(account.id, it))
             }
             QuotaRequest::Transact(it, _) => {

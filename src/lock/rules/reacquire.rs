@@ -51,7 +51,7 @@ impl Machine {
         &mut self,
         request: &LockRequest<'_>,
         claim: &Claim,
-        named: &LockLookup,
+        lookup: &LockLookup,
         first: LeaseId,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
@@ -66,12 +66,12 @@ impl Machine {
         // Copy the options, so that the hold limits apply whichever lease ends last.
         let terms = self.table.leases.get(&first).and_then(|lease| lease.terms());
         let more = terms.map(|terms| LeaseExtras::with(terms, None));
-        self.insert_claim(request, claim, named, more, state);
+        self.insert_claim(request, claim, lookup, more, state);
         if was_unclaimed {
             self.record_claimed_build(claim.lease_id, ctx);
         }
         if let Some(build) = request.terms.and_then(|terms| terms.build) {
-            self.raise_build(named, build, ctx);
+            self.raise_build(lookup, build, ctx);
         }
         Ok(self.grant(claim.lease_id).map_or(Outcome::Done, Outcome::Granted))
     }

@@ -59,7 +59,7 @@ impl Machine {
         // If a multi-lock request was granted but not yet claimed, the client is cancelling the
         // whole request.
         let lease = self.table.leases.get(&lease_id);
-        let others = match lease.and_then(|lease| lease.together()) {
+        let others = match lease.and_then(|lease| lease.membership()) {
             Some(_) if ctx.level >= LEVEL_OF_JOINT_CLAIMS => self.unclaimed_with(lease_id),
             Some(_) | None => Vec::new(),
         };
@@ -190,14 +190,14 @@ impl Machine {
     ) -> Option<LeaseEnd> {
         let lease = self.table.leases.get(&lease_id)?;
         let lock = lease.lock;
-        let group = lease.together().and_then(|_| self.waiting_group(lease_id).cloned());
-        let Some(together) = group else {
+        let group = lease.membership().and_then(|_| self.waiting_group(lease_id).cloned());
+        let Some(membership) = group else {
             let ended = self.end_lease(lease_id, how, None, ctx)?;
             self.grant_waiters_at(lock, &ended.name, ctx);
             return Some(ended);
         };
         let end = |id: &LeaseId| self.end_lease(*id, how, None, ctx);
-        let ended: Vec<LeaseEnd> = together.iter().filter_map(end).collect();
+        let ended: Vec<LeaseEnd> = membership.iter().filter_map(end).collect();
         for one in &ended {
             self.grant_waiters(&one.name, ctx);
         }
@@ -226,12 +226,13 @@ impl Machine {
             self.record_holder_lease_end(link, &lease, how);
         }
         let may_share = lease.session_id().is_some() || lease.holder().is_some();
-        let goes_on = may_share
+        let is_still_held = may_share
             && token.is_some_and(|token| {
                 let lock = self.table.locks.at(lease.lock);
                 lock.is_some_and(|lock| lock.holders.get(token).is_some())
             });
-        let placeholder_until = self.close_after(lease_id, &lease, how, goes_on, account, ctx);
+        let placeholder_until =
+            self.close_after(lease_id, &lease, how, is_still_held, account, ctx);
         let ended =
             LeaseEnd { lease_id, name: lease.name.clone(), token, how, ended_at: self.clock };
         let tombstone = Tombstone {
@@ -240,7 +241,7 @@ impl Machine {
             end: TombstoneKind::Lease(ended.clone()),
         };
         self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
-        if goes_on {
+        if is_still_held {
             self.leave_grant(lease_id, &lease, how, ctx);
         } else {
             let remark = self.remark_on_release(&lease, how);

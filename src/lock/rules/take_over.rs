@@ -40,8 +40,8 @@ impl Machine {
         // Do not revoke the holders for a request that would time out before the lock reopens. A
         // wait of exactly one hour is exempt, because clients of earlier releases split a long wait
         // into such requests.
-        let outwaits = Some(request.wait_until(self.clock)) > closed_until;
-        if !outwaits && request.wait.ms() != WAIT_MS_MAX {
+        let outlasts_delay = Some(request.wait_until(self.clock)) > closed_until;
+        if !outlasts_delay && request.wait.ms() != WAIT_MS_MAX {
             let found = Contention { closed_until, ..self.contention(&claim.name, lock) };
             return Err(Rejection::LockHeld(Box::new(found)));
         }
@@ -53,22 +53,22 @@ impl Machine {
     pub(crate) fn take_over(
         &mut self,
         request: &LockRequest<'_>,
-        named: Option<LockLookup>,
+        lookup: Option<LockLookup>,
         is_open: bool,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let (Some(take_over), Some(claim)) = (request.take_over, request.alone()) else {
+        let (Some(take_over), Some(claim)) = (request.take_over, request.single()) else {
             return Err(Rejection::ClaimsInvalid);
         };
         if !is_open {
             self.force_release(&claim.name, ForceTarget::All, &take_over.reason, None, ctx);
-            return Ok(self.enqueue(request, named, ctx));
+            return Ok(self.enqueue(request, lookup, ctx));
         }
         for lease_id in self.force_targets(&claim.name, ForceTarget::All, ctx.level) {
             self.end_lease(lease_id, EndReason::Forced, Some(&take_over.reason), ctx);
         }
         // Grant before reopening the lock, so that no waiter gets it first.
-        let outcome = self.grant_immediately(request, named, ctx);
+        let outcome = self.grant_immediately(request, lookup, ctx);
         self.set_reopen_time(&claim.name, self.clock, ctx);
         self.grant_waiters(&claim.name, ctx);
         Ok(outcome)

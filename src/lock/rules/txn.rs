@@ -181,8 +181,8 @@ impl Machine {
 
     /// Whether all preconditions of the transaction hold now.
     pub fn meets(&self, transact: &Txn) -> bool {
-        let passed = self.bypassed_by(transact, self.level);
-        transact.steps.iter().all(|step| self.key_for(step, &passed).meets(&step.expect))
+        let bypassed = self.bypassed_by(transact, self.level);
+        transact.steps.iter().all(|step| self.key_for(step, &bypassed).meets(&step.expect))
     }
 
     /// Returns the freezes that a transaction bypasses.
@@ -235,14 +235,14 @@ impl Machine {
             return held.next().map_or(BypassedFreezes::None, |_| BypassedFreezes::All);
         }
         let freeze_index = &self.table.freeze_index;
-        let mut passed: BTreeSet<Token> = BTreeSet::new();
+        let mut bypassed: BTreeSet<Token> = BTreeSet::new();
         let mut edges: BTreeSet<LockName> = BTreeSet::new();
         for name in held {
             if edges.len() < EDGES_PASSED_MAX
                 && let Some(edge) = freeze_index.edge(name)
                 && edges.insert(edge.clone())
             {
-                passed.extend(freeze_index.over(name).map(|(token, _)| token));
+                bypassed.extend(freeze_index.over(name).map(|(token, _)| token));
             }
         }
         let mut others: BTreeSet<&LockName> = BTreeSet::new();
@@ -250,7 +250,7 @@ impl Machine {
             if let Some(edge) = freeze_index.edge(name).filter(|edge| !edges.contains(*edge))
                 && others.len() < EDGES_PASSED_MAX
                 && others.insert(edge)
-                && freeze_index.over(name).all(|(token, _)| passed.contains(&token))
+                && freeze_index.over(name).all(|(token, _)| bypassed.contains(&token))
             {
                 edges.insert(edge.clone());
             }
@@ -259,9 +259,9 @@ impl Machine {
     }
 
     /// Whether a freeze that is not bypassed blocks a free lock.
-    fn is_blocked_by_freeze(&self, name: &LockName, passed: &BypassedFreezes) -> bool {
+    fn is_blocked_by_freeze(&self, name: &LockName, bypassed: &BypassedFreezes) -> bool {
         self.table.is_frozen(name, None)
-            && match passed {
+            && match bypassed {
                 BypassedFreezes::None => true,
                 BypassedFreezes::All => false,
                 BypassedFreezes::Within(edges) => {
@@ -275,9 +275,9 @@ impl Machine {
     /// A read-only operation may carry a precondition from an earlier read, at which a freeze still
     /// blocked the client. Whether the client bypasses the freeze depends on the other operations,
     /// so the blocked state satisfies such a precondition too.
-    fn key_for(&self, step: &command::TxnOp, passed: &BypassedFreezes) -> KeyState<'_> {
-        let key = self.key_at(&step.name, passed);
-        if matches!(passed, BypassedFreezes::Within(_)) && step.change == Mutation::Nothing {
+    fn key_for(&self, step: &command::TxnOp, bypassed: &BypassedFreezes) -> KeyState<'_> {
+        let key = self.key_at(&step.name, bypassed);
+        if matches!(bypassed, BypassedFreezes::Within(_)) && step.change == Mutation::Nothing {
             let stopped = self.key_at(&step.name, &BypassedFreezes::None);
             if stopped.meets(&step.expect) {
                 return stopped;
@@ -287,10 +287,10 @@ impl Machine {
     }
 
     /// Returns the state of a lock, ignoring the bypassed freezes.
-    pub(crate) fn key_at(&self, name: &LockName, passed: &BypassedFreezes) -> KeyState<'_> {
+    pub(crate) fn key_at(&self, name: &LockName, bypassed: &BypassedFreezes) -> KeyState<'_> {
         match self.table.locks.get(name) {
-            Some(lock) => self.key_of(name, lock, passed),
-            None if self.is_blocked_by_freeze(name, passed) => KeyState::Other(None),
+            Some(lock) => self.key_of(name, lock, bypassed),
+            None if self.is_blocked_by_freeze(name, bypassed) => KeyState::Other(None),
             None => KeyState::Free,
         }
     }
@@ -300,7 +300,7 @@ impl Machine {
         &'a self,
         name: &LockName,
         lock: &'a Lock,
-        passed: &BypassedFreezes,
+        bypassed: &BypassedFreezes,
     ) -> KeyState<'a> {
         let Some((token, lease_id)) = self.table.holders(lock).next() else {
             let is_next = if self.level < LEVEL_OF_SKIPPED_WAITERS {
@@ -310,7 +310,7 @@ impl Machine {
             };
             let is_open = is_next
                 && lock.extras().closed_until.is_none()
-                && !self.is_blocked_by_freeze(name, passed);
+                && !self.is_blocked_by_freeze(name, bypassed);
             return if is_open { KeyState::Free } else { KeyState::Other(Some(lock)) };
         };
         let lease = self.table.leases.get(&lease_id).map(|lease_entry| &lease_entry.lease);
@@ -331,9 +331,9 @@ impl Machine {
         }
         let mut needs = TxnCost::default();
         let mut plan = Vec::with_capacity(transact.steps.len());
-        let passed = self.bypassed_by(transact, level);
+        let bypassed = self.bypassed_by(transact, level);
         for (index, step) in (0..).zip(&transact.steps) {
-            let key = self.key_for(step, &passed);
+            let key = self.key_for(step, &bypassed);
             let planned =
                 if key.meets(&step.expect) { key.planned(&step.change, &mut needs) } else { None };
             plan.push(planned.ok_or_else(|| Rejection::Unexpected {

@@ -316,8 +316,8 @@ impl Machine {
                 lease.name
             )));
         }
-        let named = self.table.locks.find_or_insert(&lease.name);
-        lease.name = named.name;
+        let lookup = self.table.locks.find_or_insert(&lease.name);
+        lease.name = lookup.name;
         self.restore_request(lease.request_id(), Subject::Lease(lease_id))?;
         if let Some(session_id) = lease.session_id()
             && !self.sessions.join(session_id, lease_id)
@@ -329,7 +329,7 @@ impl Machine {
                 "the lease {lease_id:?} has a token above the ceiling"
             )));
         }
-        if !self.table.insert(lease_id, LeaseEntry { lock: named.lock, lease }) {
+        if !self.table.insert(lease_id, LeaseEntry { lock: lookup.lock, lease }) {
             return Err(InvalidSnapshotError(format!(
                 "the lease {lease_id:?} has no place in its lock"
             )));

@@ -1,4 +1,7 @@
-//! A log of what ended, in chunks: each chunk is a row, so one more end rewrites few others.
+//! An append-only log that is persisted in chunks, used for tombstones and the grant history.
+//!
+//! Each chunk is one row. An append rewrites only the last chunk, and eviction deletes a whole
+//! chunk.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -7,16 +10,17 @@ use crate::state::dirty_rows::DirtyRows;
 use crate::state::row_key::RowKey;
 use crate::types::limits::{TOMBSTONES_PER_CHUNK, count};
 
-/// No cluster lives long enough to reach this chunk number, so a higher one means a damaged row.
+/// No cluster lives long enough to reach this chunk number, so a higher one indicates a corrupt
+/// row.
 const NUMBER_MAX: u64 = u64::MAX >> 1;
 
-/// Every offset in a chunk fits into 16 bits. The limits keep chunks far smaller, so a larger one
-/// means a damaged row.
+/// Keeps every offset within 16 bits. Real chunks are far smaller, so a larger one indicates a
+/// corrupt row.
 const ITEMS_MAX: usize = 1 << 15;
 const _: () = assert!(TOMBSTONES_PER_CHUNK <= ITEMS_MAX);
 
-/// Items in the order in which they came. The chunks are numbered without gaps. The numbers start
-/// again at zero when the log is empty, so that they follow from its rows.
+/// A FIFO log whose items are grouped into consecutively numbered chunks. Numbering restarts at
+/// zero when the log becomes empty, so that it can be derived from the rows.
 #[derive(Debug, Clone)]
 pub(crate) struct ChunkedLog<T> {
     /// The number of the oldest chunk.
@@ -43,8 +47,8 @@ impl<T> ChunkedLog<T> {
         (self.first..).zip(&self.kept)
     }
 
-    /// Adds an item, in a new chunk if the last one has `size` items. Returns the number of the
-    /// chunk and the offset of the item in it.
+    /// Appends an item, starting a new chunk if the last one has `size` items. Returns the chunk
+    /// number and the offset of the item.
     pub(crate) fn push(
         &mut self,
         item: T,
@@ -74,7 +78,7 @@ impl<T> ChunkedLog<T> {
         (number, offset)
     }
 
-    /// Forgets the oldest chunk and returns its items.
+    /// Evicts the oldest chunk and returns its items.
     pub(crate) fn pop(
         &mut self,
         row_key: impl Fn(u64) -> RowKey,
@@ -87,8 +91,8 @@ impl<T> ChunkedLog<T> {
         Some(chunk)
     }
 
-    /// Builds the log from its rows. Returns the number of the first chunk that is empty, too large
-    /// or does not follow the one before it as an error.
+    /// Rebuilds the log from its rows. The error is the number of the first chunk that is empty,
+    /// too large or out of sequence.
     pub(crate) fn from_rows(rows: BTreeMap<u64, Vec<T>>) -> Result<Self, u64> {
         let first = rows.keys().next().copied().unwrap_or_default();
         let mut log = Self { first, ..Self::default() };

@@ -1,21 +1,21 @@
-//! A heap of deadlines that also finds the entry of each place.
+//! An indexed min-heap of lease deadlines.
 //!
-//! Most deadlines are later than the ones before them, and are removed long before they come. A
-//! heap does both at little cost. The caller's `earlier` orders items that are due at the same
-//! moment, so the heap's internal order never shows.
+//! Most deadlines are later than all earlier ones, and are removed long before they expire. A heap
+//! handles both cases cheaply. The caller supplies a tie-breaker for equal deadlines, so the heap's
+//! internal order is never observable.
 
 use crate::collections::block_vec::BlockVec;
 use crate::collections::slab::{NO_SLOT, SlotId, index};
 use crate::types::time::LeaseTime;
 
-/// Children of each entry. A flat heap touches fewer places in memory.
+/// The number of children per entry. A flatter heap needs fewer memory accesses.
 const BRANCHES: usize = 4;
 
-/// Deadlines with their places; the earliest is the first.
+/// A min-heap of deadlines that supports update and removal by slot id.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DeadlineHeap {
     entries: BlockVec<(LeaseTime, SlotId)>,
-    /// For each place the index of its entry, or `NO_SLOT`.
+    /// Maps each slot to the index of its entry, or to `NO_SLOT`.
     numbers: BlockVec<SlotId>,
 }
 
@@ -37,8 +37,8 @@ impl DeadlineHeap {
         self.entries.get(self.number(slot_id)?).map(|(deadline, _)| *deadline)
     }
 
-    /// Sets, changes or removes the deadline of the item at this place. `earlier` says which of two
-    /// places comes first if both are due at the same moment.
+    /// Sets, changes or removes the deadline of a slot. `earlier` orders two slots with equal
+    /// deadlines.
     pub(crate) fn set(
         &mut self,
         slot_id: SlotId,
@@ -132,7 +132,7 @@ mod tests {
 
     use super::*;
 
-    /// Orders places differently from their numbers.
+    /// A tie-breaker that differs from slot order.
     fn rank(slot_id: SlotId) -> SlotId {
         slot_id.wrapping_mul(37) % 64
     }

@@ -1,12 +1,12 @@
-//! All deadlines of the machine, in the order in which they are due.
+//! The index of all deadlines, in expiry order.
 //!
-//! This is only an index: each entry follows from a lease, a session or a closed lock, and none is
-//! persisted. Each of them has at most one entry, so an advance of the clock never meets a stale
-//! one. Leases are many and short-lived, so they are in a heap by their places; the others are in
-//! an ordered set.
+//! Every entry is derived from a lease, a session, a named holder or a lock, so the index is not
+//! persisted. An entry is updated whenever its deadline changes, so expiry never encounters a stale
+//! one. Leases are numerous and short-lived, and are kept in a heap by slot id; everything else is
+//! in ordered sets.
 //!
-//! Locks whose next waiters were put off have an order of their own: only an `Advance` continues
-//! with them, and they must not delay what ends.
+//! Locks with deferred grants are ordered separately. Only an `Advance` resumes them, and they must
+//! not delay expiries.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -19,35 +19,35 @@ use crate::types::command::named::HolderId;
 use crate::types::ids::{LeaseId, LockName, SessionId};
 use crate::types::time::LeaseTime;
 
-/// What is due. At the same moment leases come before sessions, sessions before named holders,
-/// those before closed locks, and those before builds; then ids and names decide.
+/// The object to which a deadline belongs. Equal deadlines are ordered by variant, and then by id
+/// or name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DeadlineKind {
     Lease(LeaseId),
     Session(SessionId),
-    /// The TTL of a named holder has run out.
+    /// The TTL of a named holder.
     Holder(Box<HolderId>),
-    /// The lock-delay of the lock is over.
+    /// The time at which a closed lock reopens.
     Lock(LockName),
-    /// The lock forgets the latest build that was granted it.
+    /// The retention of a lock's latest build number.
     Build(LockName),
-    /// The lock forgets its last tick.
+    /// The retention of a lock's last tick.
     Tick(LockName),
 }
 
-/// Every deadline of the machine in (deadline, id) order.
+/// An index of all deadlines in the state machine, in (deadline, id) order.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Deadlines {
     leases: DeadlineHeap,
-    /// Deadlines of sessions and closed locks.
+    /// Deadlines of sessions, named holders, closed locks and ticks.
     others: BTreeSet<(LeaseTime, DeadlineKind)>,
-    /// Locks that remember a build, the oldest first, and until when.
+    /// Retention deadlines of stored build numbers.
     builds: BTreeSet<(LeaseTime, LockName)>,
-    /// Locks whose next waiters were put off, the longest first, and since when.
+    /// Locks with deferred grants, by the time of the deferral.
     pub(crate) deferred: BTreeSet<(LeaseTime, LockName)>,
 }
 
-/// The order of leases that are due at the same moment.
+/// The tie-breaker for leases with equal deadlines.
 fn by_id(leases: &Leases) -> impl Fn(SlotId, SlotId) -> bool {
     |one, other| leases.id_at(one) < leases.id_at(other)
 }
@@ -60,7 +60,7 @@ impl Deadlines {
         self.leases.set(slot_id, deadline, by_id(leases));
     }
 
-    /// Removes the entry of a lease. Call it before the lease leaves its place.
+    /// Removes the entry of a lease. Must be called while the lease is still in its slot.
     pub(crate) fn forget(&mut self, leases: &Leases, slot_id: SlotId) {
         self.leases.set(slot_id, None, by_id(leases));
     }
@@ -70,7 +70,7 @@ impl Deadlines {
         self.leases.get(leases.find(lease_id)?)
     }
 
-    /// Adds the deadline of a session, a closed lock or a build.
+    /// Adds a deadline other than that of a lease.
     pub(crate) fn add(&mut self, deadline: LeaseTime, due: DeadlineKind) {
         match due {
             DeadlineKind::Build(name) => self.builds.insert((deadline, name)),
@@ -78,7 +78,7 @@ impl Deadlines {
         };
     }
 
-    /// The lock whose latest build has been remembered for longest, and until when.
+    /// Returns the stored build number that expires first, as its deadline and lock.
     pub(crate) fn oldest_build(&self) -> Option<(LeaseTime, LockName)> {
         self.builds.first().cloned()
     }
@@ -88,7 +88,7 @@ impl Deadlines {
         self.leases.first().is_none() && self.others.is_empty()
     }
 
-    /// Removes the deadline of a session, a closed lock or a build.
+    /// Removes a deadline other than that of a lease.
     pub(crate) fn remove(&mut self, deadline: LeaseTime, due: DeadlineKind) {
         match due {
             DeadlineKind::Build(name) => self.builds.remove(&(deadline, name)),
@@ -119,7 +119,8 @@ impl Deadlines {
         }
     }
 
-    /// The earliest deadline. Every command asks for it, and few need [`Self::first`].
+    /// Returns the earliest deadline. Every command calls this, and it is cheaper than
+    /// [`Self::first`].
     pub(crate) fn earliest(&self) -> Option<LeaseTime> {
         let lease = self.leases.first().map(|(deadline, _)| deadline);
         let other = self.others.first().map(|(deadline, _)| *deadline);
@@ -145,7 +146,7 @@ impl Deadlines {
         }
     }
 
-    /// Whether a session, a closed lock or a build has this entry.
+    /// Whether the index has this entry. Does not cover leases.
     pub(crate) fn contains(&self, deadline: LeaseTime, due: DeadlineKind) -> bool {
         match due {
             DeadlineKind::Build(name) => self.builds.contains(&(deadline, name)),

@@ -1,10 +1,17 @@
-//! Gives a repeated request one effect (P7): remembers request ids, lease ids and session ids, and
-//! how the leases and sessions ended.
+//! Request deduplication (P7).
 //!
-//! Ended leases and sessions are kept in two logs of chunks; each chunk is a row. *Answers* had a
-//! request id. None is forgotten before its time; when too many are kept, new request ids are
-//! rejected. *Recent ends* had none. They only let a late renewal learn how its lease ended, so the
-//! oldest ones make room.
+//! The leader may commit an acquire and fail before it responds. The client then retries, and the
+//! retry must not create a second lease. The table therefore maps each request id to the lease or
+//! session that it created. A fingerprint of the request distinguishes a retry from a different
+//! request that reuses the id.
+//!
+//! When a lease or session ends, it leaves a *tombstone* that records how it ended. Tombstones are
+//! kept in two chunked logs:
+//!
+//! - Tombstones with a request id (`answers`) are retained for at least 60 s of lease time and are
+//!   never evicted early. When the table is full, new request ids are rejected.
+//! - Tombstones without a request id (`recent`) only let a late renewal report how its lease ended,
+//!   so the oldest are evicted when that log is full.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -27,7 +34,8 @@ use crate::types::limits::{Limits, count};
 use crate::types::outcome::{EndReason, LeaseEnd};
 use crate::types::time::{LeaseTime, MaxHold, MinHold};
 
-/// How a lease or session ended, and the request that had created it. Persisted in chunks.
+/// The record of an ended lease or session, with the id and fingerprint of the request that created
+/// it. Persisted in chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tombstone {
     pub(crate) request_id: Option<RequestId>,
@@ -35,7 +43,7 @@ pub struct Tombstone {
     pub(crate) end: TombstoneKind,
 }
 
-/// What ended. Persisted.
+/// The object that a tombstone describes, and how it ended. Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum TombstoneKind {
     Lease(LeaseEnd),
@@ -86,23 +94,24 @@ impl LogKind {
     }
 }
 
-/// Ends in the order in which they happened.
+/// Tombstones in the order of their creation.
 pub(crate) type TombstoneLog = ChunkedLog<Tombstone>;
 
 impl TombstoneLog {
-    /// Until when the oldest chunk is kept.
+    /// Returns the end of the retention time of the oldest chunk.
     fn kept_until(&self, kept_ms: u64) -> Option<LeaseTime> {
         let newest = self.kept.front().and_then(|chunk| chunk.last());
         newest.map(|tombstone| tombstone.ended_at().plus_ms(kept_ms))
     }
 }
 
-/// All known request ids, and all remembered ends.
+/// The deduplication table. Maps each request id to the lease or session that it created, so that a
+/// retry does not create a second one, and keeps tombstones of ended leases and sessions.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DedupTable {
     pub(crate) answers: TombstoneLog,
     pub(crate) recent: TombstoneLog,
-    /// Request ids of live and remembered leases and sessions.
+    /// The request ids of live leases and sessions and of tombstones.
     pub(crate) requests: BTreeMap<RequestId, Subject>,
     pub(crate) ended: TombstoneIndex,
 }
@@ -126,8 +135,8 @@ impl DedupTable {
         self.answers.len == 0 && self.recent.len == 0
     }
 
-    /// Whether there is no room for another request id. Live request ids count, because each
-    /// becomes an answer when its lease or session ends.
+    /// Whether the table has no capacity for another request id. The ids of live leases and
+    /// sessions count, because each becomes a tombstone later.
     pub(crate) fn is_full(&self, limits: &Limits) -> bool {
         self.requests.len() >= limits.answers_max
     }
@@ -159,7 +168,7 @@ impl DedupTable {
             .find(|tombstone| tombstone.subject() == subject)
     }
 
-    /// How the lease ended, if that is remembered.
+    /// Returns how the lease ended, if it has a tombstone.
     pub(crate) fn lease_end(&self, lease_id: LeaseId) -> Option<&LeaseEnd> {
         let TombstoneKind::Lease(ended) = &self.tombstone(Subject::Lease(lease_id))?.end else {
             return None;
@@ -167,14 +176,14 @@ impl DedupTable {
         Some(ended)
     }
 
-    /// How the session ended, if that is remembered.
+    /// Returns how the session ended, if it has a tombstone.
     pub(crate) fn session_end(&self, session_id: SessionId) -> Option<EndReason> {
         let tombstone = self.tombstone(Subject::Session(session_id))?;
         let TombstoneKind::Session { how, .. } = tombstone.end else { return None };
         Some(how)
     }
 
-    /// Remembers an end. Its request id stays known.
+    /// Stores a tombstone. Its request id stays in the table until the tombstone is evicted.
     pub(crate) fn insert_tombstone(
         &mut self,
         tombstone: Tombstone,
@@ -192,14 +201,14 @@ impl DedupTable {
         self.ended.insert(subject, TombstonePos { kind, chunk, offset });
     }
 
-    /// The first moment at which [`Self::forget`] has something to do.
+    /// Returns the earliest time at which [`Self::forget`] can evict a chunk.
     pub(crate) fn next_eviction_at(&self, limits: &Limits) -> Option<LeaseTime> {
         let until = |log: &TombstoneLog| log.kept_until(limits.answer_kept_ms);
         let first = earlier(until(&self.answers), until(&self.recent));
         first.map(|LeaseTime(until)| LeaseTime(until.saturating_add(1)))
     }
 
-    /// Forgets at most `chunks` chunks whose latest end is old enough.
+    /// Evicts at most `chunks` chunks whose tombstones have all passed their retention time.
     pub(crate) fn forget(
         &mut self,
         clock: LeaseTime,
@@ -231,9 +240,9 @@ impl DedupTable {
     }
 }
 
-/// FNV-1a hash over a canonical form: each field as its length or a tag, then its bytes. It
-/// separates a repeat from a mistake. It need not resist attacks: a client can only collide with
-/// its own request.
+/// An FNV-1a hash of a request's content, which distinguishes a retry from an accidental reuse of
+/// its id. Each field is hashed as its length or a tag, followed by its bytes. The hash need not
+/// resist attacks, because a client can only collide with its own request.
 struct Fingerprint(u64);
 
 const PRIME: u64 = 0x0100_0000_01b3;
@@ -251,9 +260,9 @@ const PRIME_POWERS: [u64; 9] = {
 
 impl Fingerprint {
     fn new(kind: u8) -> Self {
-        let mut print = Self(0xcbf2_9ce4_8422_2325);
-        print.bytes(&[kind]);
-        print
+        let mut hasher = Self(0xcbf2_9ce4_8422_2325);
+        hasher.bytes(&[kind]);
+        hasher
     }
 
     fn bytes(&mut self, bytes: &[u8]) {
@@ -262,8 +271,8 @@ impl Fingerprint {
         }
     }
 
-    /// Hashes the eight bytes of a number. High bytes of zero only multiply the hash, so they take
-    /// one step together.
+    /// Hashes the eight bytes of a number. Zero bytes only multiply the hash, so the high zero
+    /// bytes are handled in one multiplication.
     fn number(&mut self, number: u64) {
         let mut left = number;
         let mut zeros = 8_usize;
@@ -319,112 +328,113 @@ impl Fingerprint {
     }
 }
 
-/// Equal for two acquires that ask for the same. Ignores ids and the wait.
+/// Fingerprints an acquire. Ignores the ids and the wait, which may differ in a retry.
 pub(crate) fn acquire_fingerprint(acquire: &Acquire) -> u64 {
-    let mut print = Fingerprint::new(1);
-    print.text(acquire.name.as_str());
-    print.text(acquire.owner.as_str());
-    print.mode(acquire.mode);
-    print.term(acquire.term);
-    print.number(acquire.grace.ms());
-    print.number(acquire.lock_delay.ms());
-    print.metadata(&acquire.metadata);
-    print.0
+    let mut hasher = Fingerprint::new(1);
+    hasher.text(acquire.name.as_str());
+    hasher.text(acquire.owner.as_str());
+    hasher.mode(acquire.mode);
+    hasher.term(acquire.term);
+    hasher.number(acquire.grace.ms());
+    hasher.number(acquire.lock_delay.ms());
+    hasher.metadata(&acquire.metadata);
+    hasher.0
 }
 
-/// Equal for two requests for the same locks in the same order.
+/// Fingerprints a multi-lock request. The order of the locks is significant.
 pub(crate) fn many_fingerprint(many: &AcquireMany) -> u64 {
-    let mut print = Fingerprint::new(3);
+    let mut hasher = Fingerprint::new(3);
     for claim in &many.claims {
-        print.text(claim.name.as_str());
-        print.mode(claim.mode);
-        print.number(claim.lock_delay.ms());
+        hasher.text(claim.name.as_str());
+        hasher.mode(claim.mode);
+        hasher.number(claim.lock_delay.ms());
     }
-    print.text(many.owner.as_str());
-    print.term(many.term);
-    print.number(many.grace.ms());
-    print.metadata(&many.metadata);
-    print.0
+    hasher.text(many.owner.as_str());
+    hasher.term(many.term);
+    hasher.number(many.grace.ms());
+    hasher.metadata(&many.metadata);
+    hasher.0
 }
 
-/// Equal for two requests for the same locks with the same terms. Ignores how long a freeze lasts:
-/// if its client names the end by the wall clock, a repeat lasts for less.
+/// Adds the options to a fingerprint. Ignores the duration of a freeze: if the client specifies the
+/// end as a wall-clock time, a retry has a shorter duration.
 pub(crate) fn fingerprint_with(without_terms: u64, asked: &AcquireWithOptions) -> u64 {
-    let mut print = Fingerprint(without_terms);
+    let mut hasher = Fingerprint(without_terms);
     let terms = &asked.terms;
     let max_hold = if asked.is_freeze() { None } else { terms.max_hold };
-    print.number(max_hold.map_or(0, MaxHold::ms));
-    print.number(terms.min_hold.map_or(0, MinHold::ms));
-    print.number(terms.build.map_or(0, |build| build.saturating_add(1)));
-    print.bytes(&[terms.priority.number(), u8::from(terms.is_any)]);
+    hasher.number(max_hold.map_or(0, MaxHold::ms));
+    hasher.number(terms.min_hold.map_or(0, MinHold::ms));
+    hasher.number(terms.build.map_or(0, |build| build.saturating_add(1)));
+    hasher.bytes(&[terms.priority.number(), u8::from(terms.is_any)]);
     match terms.passes.as_deref() {
-        None => print.bytes(&[0]),
+        None => hasher.bytes(&[0]),
         Some(FreezeBypass::Under(lease_id)) => {
-            print.bytes(&[1]);
-            print.bytes(&lease_id.0.to_le_bytes());
+            hasher.bytes(&[1]);
+            hasher.bytes(&lease_id.0.to_le_bytes());
         }
         Some(FreezeBypass::All(reason)) => {
-            print.bytes(&[2]);
-            print.text(reason.as_str());
+            hasher.bytes(&[2]);
+            hasher.text(reason.as_str());
         }
     }
     for name in &terms.except {
-        print.text(name.as_str());
+        hasher.text(name.as_str());
     }
-    print.0
+    hasher.0
 }
 
-/// Equal for two requests of the same holder. One for kept leases may change all but its locks.
+/// Adds the named holder to a fingerprint. A request for kept leases is identified by its holder
+/// and locks only, and may change everything else.
 pub(crate) fn fingerprint_of_named(without_holder: u64, with: &AcquireExtended) -> u64 {
-    let mut print = Fingerprint::new(5);
+    let mut hasher = Fingerprint::new(5);
     if let Some(holder) = &with.holder {
-        print.holder(&holder.id);
+        hasher.holder(&holder.id);
     }
     if let Some(count) = with.any_count {
-        print.bytes(&[count]);
+        hasher.bytes(&[count]);
     }
     if matches!(with.holder.as_ref().map(|holder| &holder.kind), Some(LeaseKind::Kept { .. })) {
-        with.asked.request.claims.iter().for_each(|claim| print.text(claim.name.as_str()));
+        with.asked.request.claims.iter().for_each(|claim| hasher.text(claim.name.as_str()));
     } else {
-        print.number(without_holder);
-        print.bytes(&[u8::from(with.take_over.is_some())]);
+        hasher.number(without_holder);
+        hasher.bytes(&[u8::from(with.take_over.is_some())]);
     }
-    print.0
+    hasher.0
 }
 
-/// Equal for two operations of the same kind on the same holder and lock.
+/// Fingerprints an operation by name: its kind, holder and lock.
 pub(crate) fn holder_fingerprint(action: &HolderAction) -> u64 {
     let (kind, holder, lock) = match action {
         HolderAction::Renew(it) => (6, &it.holder, &it.lock),
         HolderAction::Release(it) => (7, &it.holder, &it.lock),
         HolderAction::ReleaseAbandoned(it) => (8, &it.holder, &it.lock),
     };
-    let mut print = Fingerprint::new(kind);
-    print.holder(holder);
-    print.text(lock.as_ref().map_or("", |name| name.as_str()));
-    print.0
+    let mut hasher = Fingerprint::new(kind);
+    hasher.holder(holder);
+    hasher.text(lock.as_ref().map_or("", |name| name.as_str()));
+    hasher.0
 }
 
-/// Equal for two hand-overs of the same lease to the same owner and holder.
+/// Fingerprints a hand-over.
 pub(crate) fn hand_over_fingerprint(hand_over: &HandOver, holder: Option<&HolderId>) -> u64 {
-    let mut print = Fingerprint::new(4);
+    let mut hasher = Fingerprint::new(4);
     if let Some(holder) = holder {
-        print.holder(holder);
+        hasher.holder(holder);
     }
-    print.bytes(&hand_over.lease_id.0.to_le_bytes());
-    print.text(hand_over.owner.as_str());
-    print.term(hand_over.term);
-    print.metadata(&hand_over.metadata);
-    print.0
+    hasher.bytes(&hand_over.lease_id.0.to_le_bytes());
+    hasher.text(hand_over.owner.as_str());
+    hasher.term(hand_over.term);
+    hasher.metadata(&hand_over.metadata);
+    hasher.0
 }
 
-/// Equal for two requests that open the same session. Ignores ids.
+/// Fingerprints a request to open a session. Ignores the ids.
 pub(crate) fn session_fingerprint(open: &OpenSession) -> u64 {
-    let mut print = Fingerprint::new(2);
-    print.text(open.owner.as_str());
-    print.number(open.ttl.ms());
-    print.metadata(&open.metadata);
-    print.0
+    let mut hasher = Fingerprint::new(2);
+    hasher.text(open.owner.as_str());
+    hasher.number(open.ttl.ms());
+    hasher.metadata(&open.metadata);
+    hasher.0
 }
 
 #[cfg(test)]

@@ -1,9 +1,11 @@
-//! Tracks which rows changed since the store last took them.
+//! Tracks the rows that have changed since the last flush to the state store.
 //!
-//! The rules only mark rows here; a row is built when the store takes it. A row that is created and
-//! deleted between two calls leaves no trace, so a lock that is taken and released in that time
-//! costs no write. Locks and leases change with every command, so they are marked by their places,
-//! which needs no search. All other rows are marked by their keys.
+//! The rules only mark a row as dirty; its value is built when the store drains the marks. A row
+//! that is created and deleted between two flushes leaves no mark, so a lock that is acquired and
+//! released in that time costs no write.
+//!
+//! Locks and leases change with almost every command, so they are tracked by slot id, which needs
+//! no search. All other rows are tracked by key.
 
 use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -15,14 +17,15 @@ use crate::collections::slab::{NO_SLOT, SlotId, index};
 use crate::state::row_key::{Meta, RowKey};
 use crate::types::ids::{LeaseId, LockName};
 
-/// Whether the store may have a row under a marked key.
+/// Whether the store may already have a row with a dirty key (`Flushed`), or the row was created
+/// since the last flush (`Fresh`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    HandedOut,
+    Flushed,
     Fresh,
 }
 
-/// The marked rows, and the last `Meta` that the store took.
+/// The set of rows that have changed since the last flush, and the last flushed `Meta` row.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DirtyRows {
     pub(crate) locks: DirtySlots<LockName>,
@@ -37,7 +40,7 @@ impl DirtyRows {
     }
 
     pub(crate) fn changed(&mut self, key: RowKey) {
-        self.others.entry(key).or_insert(Origin::HandedOut);
+        self.others.entry(key).or_insert(Origin::Flushed);
     }
 
     pub(crate) fn deleted(&mut self, key: RowKey) {
@@ -46,7 +49,7 @@ impl DirtyRows {
                 mark.remove();
             }
             mark => {
-                mark.or_insert(Origin::HandedOut);
+                mark.or_insert(Origin::Flushed);
             }
         }
     }
@@ -56,7 +59,7 @@ impl DirtyRows {
         placed.saturating_add(self.others.len())
     }
 
-    /// Takes at most `at_most` marked keys in key order, without those of locks and leases.
+    /// Drains at most `at_most` dirty keys in key order, excluding locks and leases.
     pub(crate) fn take(&mut self, at_most: usize) -> Vec<RowKey> {
         if at_most >= self.others.len() {
             return core::mem::take(&mut self.others).into_keys().collect();
@@ -72,26 +75,26 @@ struct DirtySlot<K> {
     key: K,
 }
 
-/// Marks of rows that belong to a place in a slab.
+/// The dirty set for rows whose items are stored in a slab, indexed by slot id.
 #[derive(Debug, Clone)]
 pub(crate) struct DirtySlots<K> {
     /// Marks of existing items, roughly in the order in which they were set.
-    there: BlockDeque<DirtySlot<K>>,
-    /// The number of the first mark in `there`. The others follow without gaps.
+    live: BlockDeque<DirtySlot<K>>,
+    /// The sequence number of the first mark in `live`. The others are numbered consecutively.
     first: SlotId,
-    /// For each place the number of its mark, or `NO_SLOT`.
+    /// Maps each slot to the sequence number of its mark, or to `NO_SLOT`.
     numbers: BlockVec<SlotId>,
     /// Keys of deleted items whose rows the store may have.
-    gone: BTreeSet<K>,
+    deleted_keys: BTreeSet<K>,
 }
 
 impl<K> Default for DirtySlots<K> {
     fn default() -> Self {
         Self {
-            there: BlockDeque::default(),
+            live: BlockDeque::default(),
             first: 0,
             numbers: BlockVec::default(),
-            gone: BTreeSet::new(),
+            deleted_keys: BTreeSet::new(),
         }
     }
 }
@@ -99,41 +102,41 @@ impl<K> Default for DirtySlots<K> {
 impl<K: Ord + Clone> DirtySlots<K> {
     /// Marks a new item. The store may still have the row of an earlier item with the same key.
     pub(crate) fn created(&mut self, slot_id: SlotId, key: &K) {
-        let before = !self.gone.is_empty() && self.gone.remove(key);
-        self.mark(slot_id, if before { Origin::HandedOut } else { Origin::Fresh }, key);
+        let before = !self.deleted_keys.is_empty() && self.deleted_keys.remove(key);
+        self.mark(slot_id, if before { Origin::Flushed } else { Origin::Fresh }, key);
     }
 
     pub(crate) fn changed(&mut self, slot_id: SlotId, key: &K) {
-        self.mark(slot_id, Origin::HandedOut, key);
+        self.mark(slot_id, Origin::Flushed, key);
     }
 
     /// Marks the row for deletion if the store may have it.
     pub(crate) fn deleted(&mut self, slot_id: SlotId, key: &K) {
         if self.unmark(slot_id) != Some(Origin::Fresh) {
-            self.gone.insert(key.clone());
+            self.deleted_keys.insert(key.clone());
         }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.there.len().saturating_add(self.gone.len())
+        self.live.len().saturating_add(self.deleted_keys.len())
     }
 
-    /// Takes at most `at_most` marks and returns them in key order, with the places of items that
-    /// still exist. Takes the oldest marks first: a new item is often deleted soon and then costs
-    /// no row.
+    /// Drains at most `at_most` marks and returns them in key order, with the slots of the items
+    /// that still exist. The oldest marks are drained first, because a new item is often deleted
+    /// soon and then needs no write.
     pub(crate) fn take(&mut self, at_most: usize) -> Vec<(K, Option<SlotId>)> {
-        let count = self.there.len().min(at_most);
+        let count = self.live.len().min(at_most);
         let mut taken = Vec::with_capacity(at_most.min(self.len()));
         for _ in 0..count {
-            let Some(mark) = self.there.pop_front() else { break };
+            let Some(mark) = self.live.pop_front() else { break };
             self.numbers.set(index(mark.slot_id), NO_SLOT);
             taken.push((mark.key, Some(mark.slot_id)));
         }
-        // There are no more marks than places, so the count fits.
+        // There are no more marks than slots, so the count fits.
         let count = SlotId::try_from(count).unwrap_or(NO_SLOT);
-        self.first = if self.there.is_empty() { 0 } else { self.first.saturating_add(count) };
+        self.first = if self.live.is_empty() { 0 } else { self.first.saturating_add(count) };
         while taken.len() < at_most {
-            let Some(key) = self.gone.pop_first() else { break };
+            let Some(key) = self.deleted_keys.pop_first() else { break };
             taken.push((key, None));
         }
         taken.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
@@ -151,19 +154,19 @@ impl<K: Ord + Clone> DirtySlots<K> {
             Some(number) if *number == NO_SLOT => *number = next,
             Some(_) | None => return,
         }
-        self.there.push_back(DirtySlot { slot_id, origin, key: key.clone() });
+        self.live.push_back(DirtySlot { slot_id, origin, key: key.clone() });
     }
 
-    /// The number of the next mark, or `NO_SLOT` when the numbers ran out.
+    /// Returns the next sequence number, or `NO_SLOT` if the numbers are exhausted.
     fn next(&self) -> SlotId {
-        let len = SlotId::try_from(self.there.len()).unwrap_or(NO_SLOT);
+        let len = SlotId::try_from(self.live.len()).unwrap_or(NO_SLOT);
         self.first.saturating_add(len)
     }
 
     /// Restarts the numbering at zero, once in four billion marks.
     fn renumber(&mut self) {
         self.first = 0;
-        for (number, mark) in (0..).zip(self.there.iter()) {
+        for (number, mark) in (0..).zip(self.live.iter()) {
             self.numbers.set(index(mark.slot_id), number);
         }
     }
@@ -171,9 +174,9 @@ impl<K: Ord + Clone> DirtySlots<K> {
     fn unmark(&mut self, slot_id: SlotId) -> Option<Origin> {
         let number = core::mem::replace(self.numbers.get_mut(index(slot_id))?, NO_SLOT);
         let at = index(number.checked_sub(self.first)?);
-        let mark = self.there.swap_remove_back(at)?;
+        let mark = self.live.swap_remove_back(at)?;
         // The last mark moved into the gap and takes over the number.
-        if let Some(moved) = self.there.get(at) {
+        if let Some(moved) = self.live.get(at) {
             self.numbers.set(index(moved.slot_id), number);
         }
         Some(mark.origin)
@@ -195,7 +198,7 @@ mod tests {
             if self.0.get(&key) == Some(&Origin::Fresh) {
                 self.0.remove(&key);
             } else {
-                self.0.insert(key, Origin::HandedOut);
+                self.0.insert(key, Origin::Flushed);
             }
         }
     }
@@ -207,10 +210,10 @@ mod tests {
         fn dirty_slots_match_reference_model(
             steps in prop::collection::vec((0..12_u8, 0..9_u8), 0..300),
         ) {
-            // Starts so high that the numbers run out during the test.
+            // Start high enough that the sequence numbers are exhausted during the test.
             let mut marks = DirtySlots { first: NO_SLOT - 5, ..DirtySlots::default() };
-            let mut naive = ReferenceModel::default();
-            // The places of existing items. The place that was freed last is reused first.
+            let mut reference = ReferenceModel::default();
+            // The slots of existing items. The most recently freed slot is reused first.
             let mut slot_ids: BTreeMap<u8, SlotId> = BTreeMap::new();
             let mut left: Vec<SlotId> = (0..12).collect();
             for (key, what) in steps {
@@ -219,17 +222,17 @@ mod tests {
                         let slot_id = left.pop().expect("as many places as keys");
                         slot_ids.insert(key, slot_id);
                         marks.created(slot_id, &key);
-                        naive.0.entry(key).or_insert(Origin::Fresh);
+                        reference.0.entry(key).or_insert(Origin::Fresh);
                     }
                     (0..3, Some(slot_id)) => {
                         marks.changed(slot_id, &key);
-                        naive.0.entry(key).or_insert(Origin::HandedOut);
+                        reference.0.entry(key).or_insert(Origin::Flushed);
                     }
                     (3..8, Some(slot_id)) => {
                         slot_ids.remove(&key);
                         left.push(slot_id);
                         marks.deleted(slot_id, &key);
-                        naive.deleted(key);
+                        reference.deleted(key);
                     }
                     (8, _) => {
                         let taken = marks.take(usize::from(key));
@@ -237,15 +240,15 @@ mod tests {
                         prop_assert!(taken.is_sorted());
                         for (key, slot_id) in taken {
                             prop_assert_eq!(slot_id, slot_ids.get(&key).copied());
-                            prop_assert!(naive.0.remove(&key).is_some());
+                            prop_assert!(reference.0.remove(&key).is_some());
                         }
                     }
                     _ => {}
                 }
-                prop_assert_eq!(marks.len(), naive.0.len());
+                prop_assert_eq!(marks.len(), reference.0.len());
             }
             let all: Vec<u8> = marks.take(usize::MAX).into_iter().map(|(key, _)| key).collect();
-            prop_assert!(all.iter().eq(naive.0.keys()));
+            prop_assert!(all.iter().eq(reference.0.keys()));
         }
     }
 }

@@ -1,24 +1,27 @@
-//! Which freezes cover a lock.
+//! Finds the freezes that cover a lock.
 //!
-//! A thousand freezes may cover one lock, with sixteen exceptions each, and every request asks. So
-//! a request looks at no freeze: it adds up what is noted under its name and under each prefix of
-//! it.
+//! A thousand freezes may cover one lock, each with sixteen exceptions, and every request has to be
+//! checked against them. Instead of scanning the freezes, the index stores them under the name or
+//! prefix that they cover and under each exception. A lookup adds up the counts for the lock's name
+//! and for each of its prefixes.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use crate::types::ids::{LeaseId, LockName, Token, covers};
 
-/// All freezes, by what they cover and what they leave out.
+/// An index of all active freezes by covered name or prefix and by exception.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct FreezeIndex {
     by_prefix: BTreeMap<LockName, PrefixFreezes>,
-    /// Freezes, also those that leave out all that they cover.
+    /// The number of freezes, including those whose exceptions cancel them completely.
     pub(crate) len: usize,
 }
 
-/// The freezes that a name or prefix begins or ends. None covers a lock twice, so the difference
-/// counts.
+/// The freezes that cover one name or prefix, and those that have it as an exception.
+///
+/// A freeze is counted at most once in each map along a lock's prefixes, so the difference of the
+/// sums is the number of freezes that cover the lock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct PrefixFreezes {
     frozen: BTreeMap<Token, LeaseId>,
@@ -32,15 +35,15 @@ fn above(lock: &str) -> impl Iterator<Item = &str> {
     core::iter::once("/").chain(prefixes.filter(|prefix| *prefix != "/")).chain(itself)
 }
 
-/// The exceptions that leave out a part of what is covered, each of them once. `None` if one leaves
-/// out all of it.
+/// Returns the exceptions that lie within `covered`, without nested ones. Returns `None` if an
+/// exception cancels the whole freeze.
 fn parts<'a>(covered: &str, except: &'a [LockName]) -> Option<Vec<&'a LockName>> {
     if except.iter().any(|it| covers(it.as_str(), covered)) {
         return None;
     }
     let mut parts: Vec<&LockName> =
         except.iter().filter(|it| covers(covered, it.as_str())).collect();
-    // A wider one comes before those that it covers.
+    // A prefix sorts before the names that it covers.
     parts.sort_unstable();
     parts.dedup_by(|later, earlier| earlier.covers(later));
     Some(parts)
@@ -81,14 +84,14 @@ impl FreezeIndex {
         above(lock.as_str()).filter_map(|name| self.by_prefix.get(name))
     }
 
-    /// The narrowest name or prefix above a lock at which a freeze begins or ends. The same freezes
-    /// cover all locks that have it in common.
+    /// Returns the *edge* of a lock: its longest prefix, or its own name, that is a key of the
+    /// index. Locks with the same edge are covered by the same freezes.
     pub(crate) fn edge(&self, lock: &LockName) -> Option<&LockName> {
         let edges = above(lock.as_str()).filter_map(|name| self.by_prefix.get_key_value(name));
         edges.last().map(|(name, _)| name)
     }
 
-    /// How many freezes cover a lock.
+    /// Returns the number of freezes that cover a lock.
     pub(crate) fn count(&self, lock: &LockName) -> usize {
         let add = |(frozen, excepted): (usize, usize), by_prefix: &PrefixFreezes| {
             let frozen = frozen.saturating_add(by_prefix.frozen.len());
@@ -119,7 +122,7 @@ mod tests {
 
     use super::*;
 
-    /// Names of locks and what may cover them, within each other and side by side.
+    /// Lock names and prefixes, both nested and disjoint.
     const NAMES: [&str; 10] = ["/", "a", "a/", "a/b", "a/b/", "a/b/c", "a/bc", "/a", "b/", "b/c"];
 
     fn name(index: usize) -> LockName {

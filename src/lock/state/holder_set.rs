@@ -1,4 +1,4 @@
-//! Who holds a lock, and which claims may hold it together.
+//! The set of holders of one lock, and the compatibility of lock modes.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -7,8 +7,8 @@ use crate::collections::slab::SlotId;
 use crate::types::command::Mode;
 use crate::types::ids::Token;
 
-/// The holders of a lock, by the places of their leases. `One` avoids an allocation in the common
-/// case.
+/// The current grants of one lock, each with the slot of its lease. `One` avoids an allocation in
+/// the common case.
 #[derive(Debug, Clone, Default)]
 pub(crate) enum HolderSet {
     #[default]
@@ -32,7 +32,8 @@ fn permits(mode: Mode) -> u32 {
     permits.count()
 }
 
-/// Whether `mode` fits beside one or more holders of the mode `held` that have `taken` permits.
+/// Whether `mode` is compatible with existing holders in mode `held` that have `taken` permits in
+/// total.
 fn fits_beside(held: Mode, taken: u32, mode: Mode, limit: u32) -> bool {
     match (held, mode) {
         (Mode::Shared, Mode::Shared) => true,
@@ -65,8 +66,8 @@ impl HolderSet {
         }
     }
 
-    /// Whether a claim with `mode` may hold the lock together with these holders, under that limit
-    /// of permits (P1).
+    /// Whether a claim in `mode` may hold the lock together with these holders, given the permit
+    /// limit (P1).
     pub(crate) fn compatible(&self, mode: Mode, limit: u32) -> bool {
         let held = match self {
             Self::None => return true,
@@ -134,7 +135,7 @@ impl HolderSet {
         }
     }
 
-    /// Tokens and places of leases in token order.
+    /// Iterates over tokens and lease slots in token order.
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (Token, SlotId)> {
         let (one, many) = match self {
             Self::None => (None, None),

@@ -1,4 +1,4 @@
-//! One lease, as it is stored, and what follows from its fields.
+//! The stored form of a lease, and properties derived from it.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -15,8 +15,10 @@ use crate::types::ids::{LeaseId, LockName, Metadata, Owner, Payload, RequestId, 
 use crate::types::outcome::EndReason;
 use crate::types::time::{Grace, LeaseTime, LockDelay, PayloadTtl};
 
-/// One claim on one lock. Persisted as a row: changing its layout requires a new row version. There
-/// may be millions, so rarely used fields are boxed, which no byte of the row shows.
+/// One client's request for one lock, either waiting in the queue or held.
+///
+/// Persisted as a row, so changing the layout requires a new row version. There may be millions of
+/// leases, so rarely used fields are boxed; this does not affect the encoding.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     pub(crate) name: LockName,
@@ -33,23 +35,23 @@ pub struct Lease {
     pub(crate) state: LeaseState,
 }
 
-/// Extra data of a lease that belongs to a request for multiple locks or with terms, or that holds
-/// with a payload. Persisted within its lease: append variants, never reorder them.
+/// The optional data of a lease: group membership, options, payload or named holder. Persisted
+/// within the lease, so append variants and never reorder them.
 ///
-/// While a request for multiple locks waits, its first lease represents all of them: only that one
-/// has a deadline and is attached or detached.
+/// While a multi-lock request waits, its first lease represents the group: only that lease has a
+/// deadline and is attached or detached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LeaseExtras {
     /// In the first lease of a request: all its leases, in the order of the request.
     First(Vec<LeaseId>),
     /// In the other leases: the first lease.
     Member(LeaseId),
-    /// In a lease that holds with a payload. Such a lease has no term, no session and no request
-    /// id, and never waits.
+    /// In a lease that is held with a payload. Such a lease has no session and no request id, takes
+    /// its TTL from the payload, and never waits.
     Payload(LeasePayload),
-    /// In the leases of a request with terms.
+    /// In the leases of a request with options.
     Terms(Box<OptionsExtras>),
-    /// In a lease that keeps a part of a lock for the rest of a minimum hold, since level 6.
+    /// In a lease that occupies part of a lock for the rest of a minimum hold. Since level 6.
     Placeholder,
     /// In a lease of a named holder, since level 6.
     Named(Box<HolderExtras>),
@@ -57,22 +59,21 @@ pub(crate) enum LeaseExtras {
     FirstOfAny { all: Vec<LeaseId>, count: u8 },
 }
 
-/// The holder of a lease. Persisted within it.
+/// The extras of a lease that belongs to a named holder. Persisted within the lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HolderExtras {
     link: HolderLink,
-    /// What the lease would have without a holder.
+    /// The extras that the lease would have without a holder.
     more: Option<LeaseExtras>,
 }
 
 impl LeaseExtras {
-    /// For a lease with these terms, which belongs to a request for multiple locks if `together`
-    /// says so.
-    pub(crate) fn with(terms: &AcquireOptions, together: Option<Self>) -> Self {
-        Self::Terms(Box::new(OptionsExtras { terms: terms.clone(), together }))
+    /// Builds the extras of a lease with options. `membership` is its group membership, if any.
+    pub(crate) fn with(terms: &AcquireOptions, membership: Option<Self>) -> Self {
+        Self::Terms(Box::new(OptionsExtras { terms: terms.clone(), membership }))
     }
 
-    /// Itself, apart from the link to a holder.
+    /// Returns the extras without the link to a named holder.
     pub(crate) fn unlinked(&mut self) -> Option<&mut Self> {
         match self {
             Self::Named(with) => with.more.as_mut(),
@@ -80,7 +81,7 @@ impl LeaseExtras {
         }
     }
 
-    /// For a lease with `more`, which belongs to a named holder if `link` says so.
+    /// Wraps `more` in a link to a named holder, if there is one.
     pub(crate) fn linked(link: Option<HolderLink>, more: Option<Self>) -> Option<Box<Self>> {
         match link {
             Some(link) => Some(Box::new(Self::Named(Box::new(HolderExtras { link, more })))),
@@ -89,21 +90,21 @@ impl LeaseExtras {
     }
 }
 
-/// The terms of a lease. Persisted within it.
+/// The extras of a lease whose request had options. Persisted within the lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OptionsExtras {
     pub(crate) terms: AcquireOptions,
     /// [`LeaseExtras::First`] or [`LeaseExtras::Member`] if the request is for multiple locks.
-    pub(crate) together: Option<LeaseExtras>,
+    pub(crate) membership: Option<LeaseExtras>,
 }
 
-/// The payload with which a lock is held. Persisted within its lease.
+/// The payload of a lease that was created by a transaction. Persisted within the lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LeasePayload {
     pub(crate) payload: Payload,
     /// Starts at 1 and increases with each write.
     pub(crate) version: u32,
-    /// The TTL that a client last asked for. A restored state starts it again.
+    /// The most recently requested TTL. A restore restarts it.
     pub(crate) ttl: Option<PayloadTtl>,
 }
 
@@ -114,7 +115,7 @@ pub(crate) enum LeaseState {
     Held(GrantState),
 }
 
-/// A place in the queue. Persisted.
+/// The state of a queued lease: its ticket, which orders the queue, and its deadlines. Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WaitState {
     pub(crate) ticket: u64,
@@ -123,7 +124,7 @@ pub(crate) struct WaitState {
     pub(crate) grace_until: Option<LeaseTime>,
 }
 
-/// A grant. Persisted.
+/// The state of a held lease: its fencing token, timestamps and deadlines. Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GrantState {
     pub(crate) token: Token,
@@ -132,12 +133,13 @@ pub(crate) struct GrantState {
     pub(crate) renewed_at: LeaseTime,
     /// The lease's own deadline; `None` for a lease of a session or without expiry.
     pub(crate) expires_at: Option<LeaseTime>,
-    /// Set while the grant is unclaimed: the waiter was detached and has not come back yet.
+    /// Set while the grant is unclaimed, that is, until its client has received it. The grant ends
+    /// at this time otherwise.
     pub(crate) claim_until: Option<Box<LeaseTime>>,
 }
 
 impl Lease {
-    /// When the lease ends by itself. Ignores the deadline of its session.
+    /// Returns when the lease expires, ignoring the deadline of its session.
     pub(crate) fn deadline(&self) -> Option<LeaseTime> {
         match &self.state {
             LeaseState::Waiting(_) if self.is_member() || self.is_background() => None,
@@ -216,40 +218,40 @@ impl Lease {
         }
     }
 
-    /// Whether it waits in the place that a take-over gave it.
+    /// Whether it is queued at the position of a take-over.
     pub(crate) fn takes_over(&self) -> bool {
         matches!(&self.state, LeaseState::Waiting(it) if it.ticket < TICKET_OF_OVERRIDES)
     }
 
-    /// Changes its terms. A lease without terms gets the default ones first.
+    /// Modifies the options of the lease, starting from the defaults if it has none.
     pub(crate) fn change_terms(&mut self, change: impl FnOnce(&mut AcquireOptions)) {
         let mut terms = self.terms().cloned().unwrap_or_default();
         change(&mut terms);
-        let more = LeaseExtras::with(&terms, self.together().cloned());
+        let more = LeaseExtras::with(&terms, self.membership().cloned());
         self.more = LeaseExtras::linked(self.link().cloned(), Some(more));
     }
 
-    /// What the lease of a request for multiple locks knows of the others.
-    pub(crate) fn together(&self) -> Option<&LeaseExtras> {
+    /// Returns the group membership of a lease of a multi-lock request.
+    pub(crate) fn membership(&self) -> Option<&LeaseExtras> {
         match self.more()? {
-            LeaseExtras::Terms(with) => with.together.as_ref(),
-            together @ (LeaseExtras::First(_)
+            LeaseExtras::Terms(with) => with.membership.as_ref(),
+            membership @ (LeaseExtras::First(_)
             | LeaseExtras::FirstOfAny { .. }
-            | LeaseExtras::Member(_)) => Some(together),
+            | LeaseExtras::Member(_)) => Some(membership),
             LeaseExtras::Payload(_) | LeaseExtras::Placeholder | LeaseExtras::Named(_) => None,
         }
     }
 
     /// Whether another lease represents this one while it waits.
     pub(crate) fn is_member(&self) -> bool {
-        matches!(self.together(), Some(LeaseExtras::Member(_)))
+        matches!(self.membership(), Some(LeaseExtras::Member(_)))
     }
 
-    /// Whether it stands for a request that needs multiple locks at once.
+    /// Whether it represents a request that needs multiple locks atomically.
     pub(crate) fn is_joint(&self) -> bool {
-        match self.together() {
+        match self.membership() {
             Some(LeaseExtras::First(_)) => !self.is_any(),
-            together => matches!(together, Some(LeaseExtras::FirstOfAny { .. })),
+            membership => matches!(membership, Some(LeaseExtras::FirstOfAny { .. })),
         }
     }
 
@@ -260,20 +262,20 @@ impl Lease {
 
     /// All leases of its request, if it is the first of several.
     pub(crate) fn members(&self) -> Option<&Vec<LeaseId>> {
-        let (LeaseExtras::First(all) | LeaseExtras::FirstOfAny { all, .. }) = self.together()?
+        let (LeaseExtras::First(all) | LeaseExtras::FirstOfAny { all, .. }) = self.membership()?
         else {
             return None;
         };
         Some(all)
     }
 
-    /// What the request of the lease asked for besides the lock.
+    /// Returns the options of the lease's request.
     pub(crate) fn terms(&self) -> Option<&AcquireOptions> {
         let LeaseExtras::Terms(with) = self.more()? else { return None };
         Some(&with.terms)
     }
 
-    /// The names that a freeze leaves open.
+    /// Returns the exceptions of a freeze.
     pub(crate) fn except(&self) -> &[LockName] {
         self.terms().map_or(&[], |terms| terms.except.as_slice())
     }
@@ -284,8 +286,8 @@ impl Lease {
         Some((self.terms()?.build?, waiting.ticket))
     }
 
-    /// The ticket of a waiter that may pass a freeze.
-    pub(crate) fn passing(&self) -> Option<u64> {
+    /// Returns the ticket of a waiter that can bypass a freeze.
+    pub(crate) fn bypassing(&self) -> Option<u64> {
         let LeaseState::Waiting(waiting) = &self.state else { return None };
         self.terms()?.passes.as_ref().map(|_| waiting.ticket)
     }
@@ -313,13 +315,13 @@ impl Lease {
         earlier(own_deadline(self.term, now), self.terms().and_then(|it| it.latest_end(granted_at)))
     }
 
-    /// The grant of the lease, if a client may be at work under it.
+    /// Returns the grant, if a client may be working under it.
     fn used_grant(&self, level: u16) -> Option<&GrantState> {
         let LeaseState::Held(held) = &self.state else { return None };
         (held.claim_until.is_none() || level < LEVEL_OF_UNCLAIMED_GRANTS).then_some(held)
     }
 
-    /// When the lock-delay is over, if the lease ends like this now and that causes one.
+    /// Returns the end of the lock-delay that would result if the lease ended now for this reason.
     pub(crate) fn delay_end(
         &self,
         how: EndReason,
@@ -330,16 +332,16 @@ impl Lease {
         is_lost.then(|| now.plus_ms(self.lock_delay.ms()))
     }
 
-    /// When the minimum hold is over, if that outlasts an end like this. A force release and a
-    /// hand-over leave none.
+    /// Returns the end of the minimum hold, if it still applies after the lease ends for this
+    /// reason. A force release and a hand-over cancel it.
     pub(crate) fn minimum_end(&self, how: EndReason, level: u16) -> Option<LeaseTime> {
         let min_hold = self.terms()?.min_hold?;
         let held = self.used_grant(level)?;
-        let lets_go = matches!(how, EndReason::Released | EndReason::SessionClosed);
-        (lets_go || how.is_holder_loss()).then(|| held.granted_at.plus_ms(min_hold.ms()))
+        let is_voluntary = matches!(how, EndReason::Released | EndReason::SessionClosed);
+        (is_voluntary || how.is_holder_loss()).then(|| held.granted_at.plus_ms(min_hold.ms()))
     }
 
-    /// The claim of a lease that takes the place of this one.
+    /// Builds the claim for a lease that replaces this one.
     pub(crate) fn claim_for(&self, lease_id: LeaseId) -> Claim {
         Claim { lease_id, name: self.name.clone(), mode: self.mode, lock_delay: self.lock_delay }
     }
@@ -373,7 +375,7 @@ impl Lease {
         if self.held().is_some() { LeaseStatus::Holds } else { LeaseStatus::Waits }
     }
 
-    /// Whether it stands for a waiting request whose connection is not known to be gone.
+    /// Whether it represents a waiting request whose client is presumed connected.
     pub(crate) fn is_attached(&self) -> bool {
         matches!(&self.state, LeaseState::Waiting(waiting) if waiting.grace_until.is_none())
             && !self.is_member()

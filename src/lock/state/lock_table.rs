@@ -1,9 +1,9 @@
-//! All locks, found by name or by place.
+//! The table of locks, with access by name or by slot id.
 //!
-//! Finding a name among a million costs more than the rest of a command, so a command looks it up
-//! once. After that it uses the lock's place, which each lease of the lock also knows. The map is
-//! ordered by name, because listings and rows need that order. It is not a hash map, because
-//! clients choose the names and could make them collide.
+//! Finding one name among a million costs more than the rest of a command, so a command looks it up
+//! once and then uses the lock's slot id, which each of its leases also stores. The map is ordered
+//! because listings and rows need name order. A hash map would also be vulnerable to collisions,
+//! because clients choose the names.
 
 use alloc::boxed::Box;
 use alloc::collections::btree_map::Entry;
@@ -20,8 +20,8 @@ use crate::types::ids::{LockName, Revision, Token};
 use crate::types::outcome::{TickRun, ValueInfo};
 use crate::types::time::LeaseTime;
 
-/// The permit limit that the claims of a lock name. It applies as long as there is one, unless a
-/// request changes it.
+/// The permit limit specified by the claims of a lock. It applies while at least one such claim
+/// exists, unless a request changes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PermitPool {
     pub(crate) limit: u32,
@@ -29,23 +29,24 @@ pub(crate) struct PermitPool {
     pub(crate) claims: u32,
 }
 
-/// What a lock knows of builds.
+/// The build numbers associated with one lock: the latest granted build and the waiting ones.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LockBuilds {
     pub(crate) newest: Option<LatestBuild>,
-    /// Number and ticket of each request that waits with a number.
+    /// The build number and ticket of each waiting request that has one.
     pub(crate) waiting: BTreeSet<(u64, u64)>,
 }
 
-/// The latest build that was granted a lock. Persisted as a row.
+/// The latest build number that was granted a lock. Persisted as a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LatestBuild {
     pub(crate) build: u64,
-    /// Until when the lock remembers it.
+    /// The end of its retention.
     pub(crate) kept_until: LeaseTime,
 }
 
-/// A lock that is held, waited for, closed, or carries a value; a free one is not remembered.
+/// The state of one lock: its holders, its queue and optional extras. A lock without any state is
+/// removed from the table.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Lock {
     pub(crate) holders: HolderSet,
@@ -61,7 +62,7 @@ pub(crate) struct Lock {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LockExtras {
     pub(crate) pool: Option<PermitPool>,
-    /// The limit of permits, if a request has changed it. The claims may name different ones then.
+    /// The permit limit, if a request has changed it. The claims may then specify different limits.
     pub(crate) new_limit: Option<u32>,
     /// The end of the minimum hold time that closed the lock, if one did.
     pub(crate) minimum_until: Option<LeaseTime>,
@@ -72,12 +73,13 @@ pub(crate) struct LockExtras {
     /// Set while a lock-delay or a minimum hold keeps the lock closed.
     pub(crate) closed_until: Option<LeaseTime>,
     pub(crate) value: Option<Box<ValueInfo>>,
-    /// Since when the next waiters wait for an `Advance`, because a command may let in only a few.
+    /// The time at which grants were deferred to an `Advance` because a command exhausted its
+    /// budget.
     pub(crate) deferred_at: Option<LeaseTime>,
     /// `None` if no build number is known.
     pub(crate) builds: Option<Box<LockBuilds>>,
-    /// The tickets of waiters that may pass a freeze.
-    pub(crate) passing: BTreeSet<u64>,
+    /// The tickets of the waiters that can bypass a freeze.
+    pub(crate) bypassing: BTreeSet<u64>,
 }
 
 static NO_EXTRAS: LockExtras = LockExtras {
@@ -90,11 +92,11 @@ static NO_EXTRAS: LockExtras = LockExtras {
     value: None,
     deferred_at: None,
     builds: None,
-    passing: BTreeSet::new(),
+    bypassing: BTreeSet::new(),
 };
 
 impl Lock {
-    /// The state of all locks that are not remembered.
+    /// Returns the state of a lock that is not in the table.
     pub(crate) fn free() -> &'static Self {
         static FREE: Lock = Lock {
             holders: HolderSet::None,
@@ -144,10 +146,10 @@ impl Lock {
         self.newest = self.newest.max(token.unwrap_or_default());
     }
 
-    /// Whether the lock can be removed: not held, not waited for, not closed, without a value or
-    /// the memory of a build. One whose waiters were put off has to be settled first.
+    /// Whether the lock has no state and can be removed. A lock with deferred grants is not idle
+    /// until they have been processed.
     pub(crate) fn is_idle(&self) -> bool {
-        // Only a claim sets the pool.
+        // The permit pool is set only while a claim exists.
         self.holders.is_empty() && self.queue.is_empty() && self.extras.is_none()
     }
 
@@ -156,7 +158,7 @@ impl Lock {
         self.extras().new_limit.or(self.extras().pool.map(|pool| pool.limit))
     }
 
-    /// Whether the holders leave room for a claim with `mode` (P1).
+    /// Whether a claim in `mode` is compatible with the current holders (P1).
     pub(crate) fn is_compatible(&self, mode: Mode) -> bool {
         self.holders.compatible(mode, self.permit_limit().unwrap_or(u32::MAX))
     }
@@ -186,7 +188,7 @@ impl Lock {
     }
 }
 
-/// The result of a lookup by name.
+/// The result of looking up or inserting a lock by name.
 pub(crate) struct LockLookup {
     /// The name, sharing its text with all leases of the lock.
     pub(crate) name: LockName,
@@ -195,13 +197,13 @@ pub(crate) struct LockLookup {
     pub(crate) is_new: bool,
 }
 
-/// Locks in name order.
+/// All locks that have state, ordered by name and addressable by slot id.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LockTable {
     slot_ids: BTreeMap<LockName, SlotId>,
     kept: Slab<Lock>,
-    /// How many of the names stand for freezes. Most clusters have none, and then no request looks
-    /// for one.
+    /// The number of entries that are freezes. It is usually zero, which lets requests skip the
+    /// freeze check.
     pub(crate) freezes: usize,
 }
 
@@ -252,8 +254,8 @@ impl LockTable {
         }
     }
 
-    /// The locks at the next `at_most` places, and the place after them if there are more. That is
-    /// many times faster than their order by name.
+    /// Returns the locks in the next `at_most` slots, and the slot at which to resume if there are
+    /// more. This is many times faster than iterating in name order.
     pub(crate) fn part(
         &self,
         from: SlotId,

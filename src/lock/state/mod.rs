@@ -1,4 +1,32 @@
-//! Module.
+//! The data structures of the replicated state. They keep themselves consistent, but make no
+//! decisions; those are in `rules/`.
+//!
+//! # Persisted data
+//!
+//! - [`tables`] owns the locks ([`lock_table`]) and the leases ([`lease`]).
+//! - [`session_table`] and [`named_holder_table`] group leases under a shared lifetime.
+//! - [`dedup`] maps request ids to what they created, and keeps tombstones of ended leases and
+//!   sessions.
+//! - [`history`] keeps ended grants for display. It and the tombstones are stored in a
+//!   [`chunked_log`].
+//! - [`quota_usage`] records which account each object is charged to.
+//! - [`thaw_queue`] holds the work that remains after a prefix freeze is lifted.
+//! - [`system_records`] is a small key-value store for the cluster's own data.
+//!
+//! # Derived indexes
+//!
+//! These are not persisted, and are rebuilt when a snapshot is loaded:
+//!
+//! - [`holder_set`] and [`queue`]: the holders and the waiters of one lock.
+//! - [`deadlines`] and [`deadline_heap`]: everything that expires, in deadline order.
+//! - [`freeze_index`]: the freezes that cover a name.
+//! - [`tombstone_index`]: tombstones by lease or session id.
+//!
+//! # Change tracking
+//!
+//! The state is stored as key-value rows ([`row_key`]). Every change to persisted data must mark
+//! its row in [`dirty_rows`]. A missing mark does not affect the running node, but loses the change
+//! after a restart.
 
 pub(crate) mod chunked_log;
 pub(crate) mod deadline_heap;

@@ -1,5 +1,4 @@
-//! The named holders, and the index of their leases. The table of leases keeps the index up to
-//! date.
+//! The named holders and the index of their leases, which [`super::tables`] keeps up to date.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
@@ -10,28 +9,30 @@ use crate::types::ids::{LeaseId, LockName};
 use crate::types::limits::HOLDER_ACTIVE_MS;
 use crate::types::time::{HolderTtl, LeaseTime};
 
-/// Ties a lease to its holder. Persisted within the lease.
+/// Links a lease to its named holder. Persisted within the lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HolderLink {
     pub(crate) holder: HolderId,
     pub(crate) role: HolderRole,
 }
 
-/// The stored part of a holder. Persisted as a row: changing its layout requires a new row version.
+/// The persisted part of a named holder: its TTL and the time of its last use. Changing the layout
+/// requires a new row version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderRow {
     pub(crate) ttl: Option<HolderTtl>,
     pub(crate) renewed_at: LeaseTime,
 }
 
-/// Held leases sort before waiting ones, so that one lookup finds the grant of a holder.
+/// Whether a lease is held or waiting. Held leases sort first, so that one lookup finds a holder's
+/// grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LeaseStatus {
     Holds,
     Waits,
 }
 
-/// A holder and its leases. All but the row is rebuilt from the rows of the leases.
+/// A named holder and its leases. Everything except `row` is rebuilt from the lease rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct NamedHolder {
     pub(crate) row: HolderRow,
@@ -39,7 +40,7 @@ pub(crate) struct NamedHolder {
     pub(crate) indexed: Option<LeaseTime>,
     /// The kept and inside leases.
     leases: BTreeSet<(LockName, LeaseStatus, LeaseId)>,
-    /// The kept leases that hold. A lock may have many inside leases, and joins look for these.
+    /// The held kept leases. Joins search for these, and a lock may have many inside leases.
     kept: BTreeSet<(LockName, LeaseId)>,
     pub(crate) bound: BTreeSet<LeaseId>,
     /// The number of its kept leases, held or waiting, to which its TTL applies.
@@ -53,8 +54,8 @@ pub(crate) struct NamedHolder {
 }
 
 impl HolderRole {
-    /// Whether a lease stops the TTL of its holder: a client is at work or waits, and the lease
-    /// ends when that client is gone.
+    /// Whether a lease suspends the TTL of its holder. That is the case if a client is working or
+    /// waiting, and the lease would end if that client disappeared.
     pub(crate) fn keeps_alive(self, status: LeaseStatus) -> bool {
         match self {
             Self::Kept { is_background } | Self::Pinned { is_background } => {
@@ -139,13 +140,14 @@ impl NamedHolder {
         !self.kept.is_empty()
     }
 
-    /// Until when a client may be working under a kept lease, however long the TTL is.
+    /// Returns the time until which a client may be working under a kept lease, however long the
+    /// TTL is.
     pub(crate) fn active_until(&self, now: LeaseTime) -> LeaseTime {
         let last_use = if self.alive_count > 0 { now } else { self.row.renewed_at };
         last_use.plus_ms(HOLDER_ACTIVE_MS)
     }
 
-    /// When its TTL runs out; `None` while a lease keeps it alive.
+    /// Returns when the TTL expires; `None` while a lease suspends it.
     pub(crate) fn deadline(&self) -> Option<LeaseTime> {
         if self.alive_count > 0 {
             return None;
@@ -153,8 +155,8 @@ impl NamedHolder {
         self.row.ttl.map(|ttl| self.row.renewed_at.plus_ms(ttl.ms()))
     }
 
-    /// The moment that its clients can rely on. The TTL starts again when the last lease ends that
-    /// keeps it alive.
+    /// Returns the deadline that clients can rely on. The TTL restarts when the last lease that
+    /// suspends it ends.
     pub(crate) fn lives_until(&self, now: LeaseTime) -> Option<LeaseTime> {
         self.deadline().or_else(|| self.row.ttl.map(|ttl| now.plus_ms(ttl.ms())))
     }

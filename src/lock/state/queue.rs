@@ -1,10 +1,11 @@
-//! The waiters of one lock: greater priorities first, equal ones first come, first served (P8).
+//! The wait queue of one lock: higher priorities first, and FIFO within a priority (P8).
 //!
-//! A new waiter's ticket is one more than that of the last waiter with its rank, so the tickets
-//! order the queue and need no stored counter. Each rank has a range of tickets. Requests from
-//! before level 5 are in the first. Waiters are kept in blocks, and a position is the sum of the
-//! lengths of the blocks before it. Without blocks, ten thousand repeats after a fail-over would
-//! cost ten thousand walks along the queue.
+//! Waiters are ordered by *ticket*. Each rank has its own range of tickets, and a new waiter gets
+//! the ticket after the last one in that range, so no counter has to be stored. Requests from
+//! before level 5 use the first range.
+//!
+//! Waiters are stored in blocks, so that a position can be computed by adding up block lengths.
+//! Without blocks, ten thousand retries after a failover would each walk the whole queue.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -13,9 +14,9 @@ use crate::types::acquire_options::Priority;
 use crate::types::ids::LeaseId;
 use crate::types::limits::{PRIORITY_MAX, count};
 
-/// Waiters in one block at most.
+/// The maximum number of waiters in a block.
 const BLOCK_MAX: usize = 256;
-/// A block with fewer joins the one before it, so that waiters who leave do not leave many short
+/// A smaller block is merged with a neighbour, so that departing waiters do not leave many short
 /// blocks.
 const BLOCK_MIN: usize = 64;
 /// Tickets of one rank differ only in these low bits.
@@ -25,27 +26,27 @@ const RANK_BITS: u32 = 56;
 /// it, the latest the lowest.
 pub(crate) const TICKET_OF_OVERRIDES: u64 = 1 << (RANK_BITS - 1);
 
-/// Before which others a waiter stands.
+/// The precedence class of a waiter, which selects its range of tickets.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Rank {
-    /// Before all of them: no freeze keeps it out.
+    /// First: the request bypasses all freezes.
     Overrides,
-    /// Before those that a freeze keeps out: it passes that one. Only below level 6.
+    /// Second: the request bypasses one freeze. Used only below level 6.
     UnderFreeze,
-    /// Before those of lower priority.
+    /// All other requests, by descending priority.
     Of(Priority),
 }
 
 /// The number of the rank of the highest priority.
 const FIRST_OF_PRIORITIES: u64 = 2;
 
-/// Whether a waiter with its own ticket may have this one, which an older build leaves. The places
-/// of requests that pass freezes are for such requests alone.
+/// Whether a waiter with the ticket `own` may inherit the ticket `left` of a superseded build. The
+/// ranks that bypass freezes are reserved for such requests.
 pub(crate) fn may_inherit(own: u64, left: u64) -> bool {
     left >> RANK_BITS >= (own >> RANK_BITS).min(FIRST_OF_PRIORITIES)
 }
 
-/// Waiters in ticket order.
+/// The waiters of one lock, in ticket order.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Queue {
     /// `None` if the queue is empty, which is the common case.
@@ -55,8 +56,8 @@ pub(crate) struct Queue {
 #[derive(Debug, Clone, Default)]
 struct Waiters {
     len: usize,
-    /// By a ticket that none of their waiters is before, and all waiters of earlier blocks are. No
-    /// block is empty.
+    /// Keyed by a lower bound on the block's tickets, which is above all tickets of earlier blocks.
+    /// No block is empty.
     blocks: BTreeMap<u64, Block>,
 }
 
@@ -99,7 +100,8 @@ impl Queue {
         self.iter().next().map(|(_, lease_id)| lease_id)
     }
 
-    /// The ticket of the next waiter with this rank. `None` stands for the order before level 5.
+    /// Returns the ticket for a new waiter of this rank. `None` selects the plain FIFO order used
+    /// before level 5.
     pub(crate) fn next_ticket(&self, rank: Option<Rank>) -> u64 {
         let rank = rank.map(|rank| match rank {
             Rank::Overrides => 0,
@@ -110,8 +112,8 @@ impl Queue {
         let first = rank.map_or(0, |rank| rank << RANK_BITS);
         let end = rank.map_or(u64::MAX, |rank| rank.saturating_add(1) << RANK_BITS);
         let blocks = self.line.iter().flat_map(|line| line.blocks.range(..end));
-        // The last of these blocks may have later tickets alone, and then the one before it has
-        // not.
+        // The last of these blocks may contain only later tickets, in which case the previous block
+        // has the result.
         let last = blocks.rev().find_map(|(_, block)| block.range(..end).next_back());
         last.map_or(0, |(ticket, _)| ticket.saturating_add(1)).max(first)
     }
@@ -135,8 +137,7 @@ impl Queue {
                 block.insert(ticket, lease_id);
             }
             Some((first, block)) => {
-                // Behind the last waiter this begins a block, so that a queue which only grows has
-                // full ones.
+                // An append starts a new block here, so a queue that only grows has full blocks.
                 let mut rest = block.split_off(&ticket);
                 rest.insert(ticket, lease_id);
                 let first = *first;
@@ -188,7 +189,7 @@ impl Queue {
 }
 
 impl Waiters {
-    /// Joins a short block with a neighbour, if both fit into one.
+    /// Merges a short block with a neighbour, if both fit into one block.
     fn join(&mut self, first: u64) {
         let size =
             |block: Option<(&u64, &Block)>| block.map(|(first, block)| (*first, block.len()));

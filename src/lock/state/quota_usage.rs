@@ -1,4 +1,4 @@
-//! How much each account has. The rules in `accounts` keep this up to date.
+//! Per-account usage counters for quotas. `rules::quotas` keeps them up to date.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -8,17 +8,17 @@ use crate::types::ids::{AccountId, LeaseId, LockName, SessionId, Subject};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Accounts {
-    /// The account of everything that counts for one. All of it exists.
+    /// The account of every charged item. An entry is removed when its item ends.
     pub(crate) charged: BTreeMap<QuotaItem, AccountId>,
     pub(crate) usage: BTreeMap<AccountId, Usage>,
 }
 
-/// What counts for an account: a lease or a session, or what a lease can leave behind.
+/// An object that counts towards the quota of an account.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum QuotaItem {
     Lease(LeaseId),
     Session(SessionId),
-    /// This lock, closed because the lease was lost.
+    /// A lock that was closed after the account's lease ended.
     Closed(LockName),
     /// The value of this lock.
     Value(LockName),
@@ -37,7 +37,7 @@ impl From<Subject> for QuotaItem {
     }
 }
 
-/// How much an account has.
+/// The number of items charged to one account, by kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Usage {
     pub(crate) leases: usize,
@@ -58,7 +58,7 @@ impl Usage {
 }
 
 impl Accounts {
-    /// Charges an account, unless another one is charged already. Returns whether it did.
+    /// Charges an item to an account, unless it is already charged. Returns whether it did.
     pub(crate) fn charge(&mut self, counted: QuotaItem, account: AccountId) -> bool {
         if self.charged.contains_key(&counted) {
             return false;

@@ -1,4 +1,4 @@
-//! The keys under which the state is stored, row by row.
+//! The keys of the rows in which the state is stored.
 
 use alloc::boxed::Box;
 
@@ -9,8 +9,8 @@ use crate::types::command::named::HolderId;
 use crate::types::ids::{LeaseId, LockName, RecordKey, Revision, SessionId, Token};
 use crate::types::time::LeaseTime;
 
-/// The key of a row. Its order is that of the image; a store may sort its keys differently.
-/// Persisted.
+/// The key of one row of the serialized state. Exports are in this order, but a store may sort its
+/// keys differently. Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RowKey {
     /// The clock and the counters; always present.
@@ -21,15 +21,15 @@ pub enum RowKey {
     Lease(LeaseId),
     /// An open session.
     Session(SessionId),
-    /// Ends of leases and sessions that had a request id, oldest chunk first.
+    /// A chunk of tombstones that have a request id. Lower numbers are older.
     Answers(u64),
-    /// Ends of leases and sessions without a request id, oldest chunk first.
+    /// A chunk of tombstones without a request id. Lower numbers are older.
     Recent(u64),
     /// The value of a lock.
     Value(LockName),
     /// Grants that ended, oldest chunk first.
     History(u64),
-    /// The last revision that a record was given; absent before the first.
+    /// The last revision assigned to a system record; absent before the first write.
     RecordRevision,
     /// A system record.
     Record(RecordKey),
@@ -41,11 +41,11 @@ pub enum RowKey {
     ClosedAccount(LockName),
     /// The account that the value of a lock is charged to.
     ValueAccount(LockName),
-    /// A lock whose next waiters wait for an `Advance`.
+    /// A lock whose grants are deferred to an `Advance`.
     PutOff(LockName),
     /// The latest build that was granted a lock.
     Build(LockName),
-    /// Locks below a prefix whose waiters wait for an `Advance`, because a freeze has ended.
+    /// A prefix whose freeze has ended, and whose waiters have yet to be granted by an `Advance`.
     Thaw(LockName),
     /// A named holder. Boxed, so that the other keys stay small.
     Holder(Box<HolderId>),
@@ -91,7 +91,8 @@ impl RowKey {
     }
 }
 
-/// The clock and the counters. Persisted.
+/// The global fields of the state: feature level, lease clock, last token and last revision.
+/// Persisted as a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
     pub(crate) level: u16,

@@ -1,10 +1,10 @@
-//! System records: small texts under keys, apart from all locks. Their content (invitations,
-//! removed nodes) has no meaning here. Records are changed by compare and set, so that the second
-//! of two concurrent writers learns that the state has changed.
+//! System records: a small key-value store for the cluster's own data, such as join tokens and
+//! removed nodes. The state machine does not interpret the values.
 //!
-//! Records appear in no list, watch or history, and do not expire. Their revisions are a sequence
-//! of their own. No revision is given twice, not even to a record that was deleted and written
-//! again.
+//! Records are modified by compare-and-set, so that the second of two concurrent writers detects
+//! the conflict. They do not expire, and appear in no listing, watch or history. They have their
+//! own sequence of revisions, and a revision is never reused, even if a record is deleted and
+//! written again.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -18,7 +18,8 @@ use crate::types::ids::{RecordKey, RecordValue, Revision};
 use crate::types::limits::{CREDENTIAL_RECORDS, KEPT_RECORDS, RECORD_CHANGES_KEPT, count};
 use crate::types::outcome::{CommandResult, Outcome, Rejection};
 
-/// One record. Persisted.
+/// A system record: a value in the cluster's internal key-value store, with its revision.
+/// Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The content of the record.
@@ -27,15 +28,15 @@ pub struct Record {
     pub revision: Revision,
 }
 
-/// All records, and the last revision that was given.
+/// All system records, and the last revision assigned.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SystemRecords {
     pub(crate) kept: BTreeMap<RecordKey, Record>,
     pub(crate) revision: Revision,
-    /// The keys of the latest changes, each with the last revision after it. No part of the
+    /// The most recently changed keys, each with the revision after the change. Not part of the
     /// replicated state.
     changed: VecDeque<(Revision, RecordKey)>,
-    /// `changed` lacks no change after which the last revision was this one or higher.
+    /// `changed` is complete from this revision on.
     complete_from: Revision,
 }
 
@@ -47,36 +48,36 @@ impl SystemRecords {
 
     /// See [`Machine::records_changed_since`](crate::machine::Machine::records_changed_since).
     pub(crate) fn changed_since(&self, seen: Revision) -> Option<impl Iterator<Item = &RecordKey>> {
-        // A deletion gives no revision, so changes at `seen` may be new to the reader.
+        // A deletion does not advance the revision, so the reader may have missed changes at `seen`
+        // itself.
         let newer = self.changed.iter().rev().take_while(move |(revision, _)| *revision >= seen);
         (seen >= self.complete_from).then(|| newer.map(|(_, key)| key))
     }
 
     fn record_change(&mut self, key: &RecordKey) {
         if self.changed.len() >= RECORD_CHANGES_KEPT
-            && let Some((forgotten, _)) = self.changed.pop_front()
+            && let Some((evicted_item, _)) = self.changed.pop_front()
         {
-            self.complete_from = Revision(forgotten.0.saturating_add(1));
+            self.complete_from = Revision(evicted_item.0.saturating_add(1));
         }
         self.changed.push_back((self.revision, key.clone()));
     }
 
-    /// Deletes the records of a state that comes from a backup, because they describe another
-    /// cluster, except those under [`KEPT_RECORDS`] and [`CREDENTIAL_RECORDS`]. Their revisions are
-    /// not given again.
+    /// Deletes the records of a restored state, which describe another cluster, except those under
+    /// [`KEPT_RECORDS`] and [`CREDENTIAL_RECORDS`]. Their revisions are not reused.
     pub(crate) fn forget(&mut self, dirty: &mut DirtyRows) {
         let is_kept = |key: &RecordKey| {
             [KEPT_RECORDS, CREDENTIAL_RECORDS].iter().any(|kept| key.as_str().starts_with(kept))
         };
-        let forgotten: Vec<_> = self.kept.keys().filter(|key| !is_kept(key)).cloned().collect();
-        for key in forgotten {
+        let evicted_item: Vec<_> = self.kept.keys().filter(|key| !is_kept(key)).cloned().collect();
+        for key in evicted_item {
             self.kept.remove(&key);
             self.record_change(&key);
             dirty.deleted(RowKey::Record(key));
         }
     }
 
-    /// Writes or deletes a record if it is as expected.
+    /// Writes or deletes a record if the precondition holds.
     pub(crate) fn put(
         &mut self,
         key: &RecordKey,

@@ -1,7 +1,8 @@
 //! Locks and leases, the main part of the state.
 //!
-//! The table keeps its own parts consistent: each lease, its lock's holders or queue, and the
-//! counters. The rules that call it update deadlines, sessions and rows.
+//! [`Tables`] keeps each lease consistent with its lock's holder set or queue, and with the indexes
+//! and counters in this module. The calling rule is responsible for deadlines, sessions and dirty
+//! rows.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -16,7 +17,7 @@ use crate::state::named_holder_table::NamedHolders;
 use crate::types::command::Mode;
 use crate::types::ids::{LeaseId, Token};
 
-/// A lease, and the place of its lock.
+/// A lease and the slot of its lock, which saves a lookup by name.
 #[derive(Debug, Clone)]
 pub(crate) struct LeaseEntry {
     pub(crate) lock: SlotId,
@@ -40,20 +41,20 @@ impl DerefMut for LeaseEntry {
 /// All leases by their ids.
 pub(crate) type Leases = IdMap<LeaseId, LeaseEntry>;
 
-/// All locks and leases.
+/// All locks, leases and named holders, with the indexes that connect them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tables {
     pub(crate) locks: LockTable,
     pub(crate) leases: Leases,
-    /// Waiters whose connection is not known to be gone, so that `DetachAll` finds them.
+    /// Waiters that are presumed connected, so that `DetachAll` can find them.
     pub(crate) attached: BTreeSet<LeaseId>,
-    /// The first leases of requests that wait for multiple locks at once.
+    /// The first leases of the waiting requests that need multiple locks atomically.
     pub(crate) joint: BTreeSet<LeaseId>,
-    /// For a grant that one session or named holder has by several leases: all its leases except
-    /// the one with the lowest id, which is among the holders.
+    /// The additional leases of each grant that a session or named holder holds through multiple
+    /// leases. The lease with the lowest id is in the lock's holder set instead.
     pub(crate) shares: BTreeMap<Token, BTreeSet<LeaseId>>,
     pub(crate) named: NamedHolders,
-    /// What the freezes cover.
+    /// The active freezes by name and prefix.
     pub(crate) freeze_index: FreezeIndex,
     pub(crate) waiting_count: usize,
     /// Bytes of all payloads.
@@ -61,8 +62,8 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
-    /// Inserts a new lease into its lock; the caller sets the lock's revision. Returns `false` and
-    /// inserts nothing if the holders or the queue have no place for it.
+    /// Inserts a new lease and adds it to its lock. The caller updates the lock's revision. Returns
+    /// `false` and changes nothing if the lease conflicts with the holders or its ticket is taken.
     pub(crate) fn insert(&mut self, lease_id: LeaseId, lease_entry: LeaseEntry) -> bool {
         self.leases.insert(lease_id, lease_entry);
         let inserted = self.join(lease_id);
@@ -76,7 +77,7 @@ impl Tables {
         let Some(slot_id) = self.leases.find(lease_id) else { return false };
         let Some(lease) = self.leases.at(slot_id) else { return false };
         let Some(lock) = self.locks.at_mut(lease.lock) else { return false };
-        // After a change of the limit, the claims may name different ones and the holders may
+        // After the limit was changed, claims may specify different limits and the holders may
         // exceed it.
         let limit = match (lock.extras().new_limit, lease.mode) {
             (None, _) if lock.other_limit(lease.mode).is_some() => return false,
@@ -111,8 +112,8 @@ impl Tables {
         if let Some((build, ticket)) = lease.waiting_build() {
             lock.change_builds(|builds| builds.waiting.insert((build, ticket)));
         }
-        if let Some(ticket) = lease.passing() {
-            lock.update_extras(|extras| extras.passing.insert(ticket));
+        if let Some(ticket) = lease.bypassing() {
+            lock.update_extras(|extras| extras.bypassing.insert(ticket));
         }
         self.payload_bytes = self.payload_bytes.saturating_add(lease.payload_bytes());
         match &lease.state {
@@ -157,8 +158,8 @@ impl Tables {
             if let Some(waiting) = lease.waiting_build() {
                 lock.change_builds(|builds| builds.waiting.remove(&waiting));
             }
-            if let Some(ticket) = lease.passing() {
-                lock.update_extras(|extras| extras.passing.remove(&ticket));
+            if let Some(ticket) = lease.bypassing() {
+                lock.update_extras(|extras| extras.bypassing.remove(&ticket));
             }
         }
         match &lease.state {
@@ -215,15 +216,15 @@ impl Tables {
     /// The first lease of the request for multiple locks that this lease belongs to.
     fn first_of(&self, lease_id: LeaseId) -> Option<&LeaseEntry> {
         let lease = self.leases.get(&lease_id)?;
-        match lease.together()? {
+        match lease.membership()? {
             LeaseExtras::Member(first) => self.leases.get(first),
             _ => Some(lease),
         }
     }
 
-    /// How many locks the request of a waiter needs.
+    /// Returns how many locks the request of a waiter needs.
     pub(crate) fn needed_by(&self, lease_id: LeaseId) -> usize {
-        match self.first_of(lease_id).and_then(|first| first.together()) {
+        match self.first_of(lease_id).and_then(|first| first.membership()) {
             Some(LeaseExtras::FirstOfAny { count, .. }) => usize::from(*count),
             _ => self.all_of(lease_id).map_or(1, Vec::len),
         }

@@ -1,4 +1,5 @@
-//! What is left to do after freezes of prefixes have ended, in order. `freezes` does it.
+//! The queue of prefixes whose freeze has ended and whose waiters still have to be granted.
+//! `rules::freezes` processes it.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
@@ -7,20 +8,19 @@ use serde::{Deserialize, Serialize};
 use crate::types::ids::LockName;
 use crate::types::time::LeaseTime;
 
-/// The locks below a prefix that a freeze left, and which of them were looked at. Persisted as a
-/// row.
+/// The progress of granting waiters under a prefix after its freeze has ended. Persisted as a row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingThaw {
     pub(crate) since: LeaseTime,
-    /// The last lock that was looked at.
+    /// The last lock processed.
     pub(crate) after: Option<LockName>,
 }
 
-/// What has to be looked at, by prefix. A client may end thousands of freezes at once.
+/// The pending thaws, by prefix and by age. A client may lift thousands of freezes at once.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ThawQueue {
     pub(crate) kept: BTreeMap<LockName, PendingThaw>,
-    /// The prefixes of `kept`, the one that has waited for longest first.
+    /// The prefixes of `kept`, oldest first.
     order: BTreeSet<(LeaseTime, LockName)>,
 }
 
@@ -34,7 +34,7 @@ impl ThawQueue {
         self.kept.is_empty()
     }
 
-    /// Since when the first of them waits.
+    /// Returns the time at which the oldest thaw was queued.
     pub(crate) fn since(&self) -> Option<LeaseTime> {
         self.order.first().map(|(since, _)| *since)
     }
@@ -44,7 +44,7 @@ impl ThawQueue {
         Some((covered.clone(), self.kept.get(covered)?.clone()))
     }
 
-    /// Returns whether the prefix is new.
+    /// Inserts or replaces a thaw. Returns whether the prefix is new.
     pub(crate) fn insert(&mut self, covered: LockName, thaw: PendingThaw) -> bool {
         let is_new = !self.remove(&covered);
         self.order.insert((thaw.since, covered.clone()));

@@ -1,10 +1,12 @@
-//! Finds a remembered end by the id of its lease or session.
+//! Finds a tombstone by its lease or session id.
 //!
-//! Every acquire looks for a new id among up to two million ends, and every release adds one. A
-//! hash table answers the first from one byte per end, which mostly stays in the cache. It keeps a
-//! part of each hash and no id, so it grows without reading the ends, and the caller compares the
-//! id. There are many small tables, so that no single command pays for a large resize. Nothing
-//! iterates over them.
+//! Every acquire checks that its id is not among up to two million tombstones, and every release
+//! adds one. A hash table rules out a new id by reading one control byte per entry, which mostly
+//! stays in the CPU cache. Entries store part of the hash rather than the id, so the table can grow
+//! without reading the tombstones, and the caller compares the id.
+//!
+//! The index is split into many small tables, so that no single command pays for a large resize. It
+//! is never iterated, so hash order cannot affect the state.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -18,14 +20,15 @@ use crate::types::ids::Subject;
 /// One table for each value of a byte.
 const TABLES: usize = 1 << u8::BITS;
 
-/// One of the two logs of ends.
+/// Selects one of the two tombstone logs: `Answers` for tombstones with a request id, `Recent` for
+/// those without.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LogKind {
     Answers,
     Recent,
 }
 
-/// The position of an end.
+/// The position of a tombstone: its log, chunk and offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 // Aligned like a u32, so that a slot has 16 bytes.
 #[repr(Rust, packed(4))]
@@ -47,7 +50,7 @@ impl Slot {
     }
 }
 
-/// The positions of all remembered ends.
+/// A hash index from lease and session ids to the positions of their tombstones.
 #[derive(Clone)]
 pub(crate) struct TombstoneIndex {
     tables: Vec<HashTable<Slot>>,
@@ -65,13 +68,13 @@ impl fmt::Debug for TombstoneIndex {
     }
 }
 
-/// The table of an id, and its hash there.
+/// Returns the table of an id and its hash within that table.
 fn locate(subject: Subject) -> (usize, u32) {
     let [table, hash @ .., _, _, _] = mixed(subject).to_be_bytes();
     (usize::from(table), u32::from_be_bytes(hash))
 }
 
-/// A table uses the highest and the lowest bits of 64.
+/// Duplicates the hash into both halves, because `HashTable` uses the highest and the lowest bits.
 fn widened(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
@@ -81,7 +84,7 @@ impl TombstoneIndex {
         self.tables.iter().map(HashTable::len).sum()
     }
 
-    /// The positions of ends with the hash of this id, in no order.
+    /// Returns the positions of the tombstones whose hash matches this id, in arbitrary order.
     pub(crate) fn candidates(&self, subject: Subject) -> impl Iterator<Item = TombstonePos> {
         let (table, hash) = locate(subject);
         let slots =
@@ -95,7 +98,7 @@ impl TombstoneIndex {
         table.insert_unique(widened(hash), Slot { hash, tombstone_pos }, Slot::wide_hash);
     }
 
-    /// Removes an end, and gives back the memory of a burst.
+    /// Removes an entry, and shrinks the table after a burst.
     pub(crate) fn remove(&mut self, subject: Subject, tombstone_pos: TombstonePos) {
         let (table, hash) = locate(subject);
         let Some(table) = self.tables.get_mut(table) else { return };

@@ -1,4 +1,4 @@
-//! What a request may ask for besides its locks, since level 5.
+//! Optional parameters of a lock request (since level 5).
 
 use alloc::boxed::Box;
 use alloc::format;
@@ -11,36 +11,39 @@ use crate::types::ids::{LeaseId, LockName, Reason, ValidationError};
 use crate::types::limits::{MIN_HOLD_MS_MAX_BELOW_LEVEL_6, PRIORITY_MAX};
 use crate::types::time::{LeaseTime, MaxHold, MinHold};
 
-/// What a request asks for besides its locks. Persisted within its leases.
+/// The optional parameters of a lock request: hold limits, build number, priority and freeze
+/// handling. Persisted within its leases.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcquireOptions {
-    /// After how long the grant ends, however often it is renewed.
+    /// The time after which the grant expires, regardless of renewals.
     pub max_hold: Option<MaxHold>,
-    /// How long after the grant no other client gets the lock, even if it is released before.
+    /// The time after the grant during which no other client gets the lock, even if it is released
+    /// earlier.
     pub min_hold: Option<MinHold>,
-    /// A number that grows with each build of the program that is deployed. A newer build takes the
-    /// place of older ones that wait, and no older one follows it.
+    /// A number that increases with each build of the deployed application. A newer build
+    /// supersedes older waiting builds, and no older build is granted after it.
     pub build: Option<u64>,
-    /// Requests with a greater one are served first.
+    /// Requests with a higher priority are served first.
     pub priority: Priority,
-    /// One of the locks is enough: the first of the request that is free.
+    /// Makes this an any-of request, which is granted the first of its locks that is free.
     pub is_any: bool,
-    /// The freezes that do not keep the client out.
+    /// The freezes that do not apply to the request.
     pub passes: Option<Box<FreezeBypass>>,
-    /// For a freeze: names, and prefixes that end in a slash, that it does not cover.
+    /// For a freeze: the names, and prefixes ending in a slash, that it does not cover.
     pub except: Vec<LockName>,
 }
 
-/// Which freezes a request passes.
+/// Exempts a request from one freeze or from all freezes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FreezeBypass {
-    /// The one with this lease id, which only its owner knows.
+    /// Bypasses the freeze with this lease id, which only its owner has.
     Under(LeaseId),
-    /// All of them, and the memory of newer builds, for this reason.
+    /// An override with this reason: bypasses all freezes and the build order.
     All(Reason),
 }
 
-/// 0 to 9. Greater ones are served first, equal ones in the order of their arrival.
+/// The queue priority of a request, from 0 to 9. Higher priorities are served first, and equal ones
+/// in arrival order.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -72,24 +75,24 @@ impl From<Priority> for u8 {
 }
 
 impl AcquireOptions {
-    /// The lowest level whose builds can read these terms.
+    /// Returns the lowest feature level that supports these options.
     pub(crate) fn level(&self) -> u16 {
         let is_long = self.min_hold.is_some_and(|it| it.ms() > MIN_HOLD_MS_MAX_BELOW_LEVEL_6);
         if is_long { LEVEL_OF_LONG_MINIMUMS } else { LEVEL_OF_TERMS }
     }
 
-    /// Whether the request overrides what would keep it out, for a reason.
+    /// Whether the request overrides all freezes and the build order.
     pub(crate) fn overrides(&self) -> bool {
         matches!(self.passes.as_deref(), Some(FreezeBypass::All(_)))
     }
 
-    /// When a grant that began then ends at the latest.
+    /// Returns when a grant that started at `granted_at` reaches its maximum hold time.
     pub(crate) fn latest_end(&self, granted_at: LeaseTime) -> Option<LeaseTime> {
         self.max_hold.map(|max_hold| granted_at.plus_ms(max_hold.ms()))
     }
 
-    /// The terms of a lease that takes over from one with these, which held for so long. The
-    /// minimum hold time goes on.
+    /// Returns the options for the successor in a hand-over, after the lock was held for `held_ms`.
+    /// The minimum hold continues rather than restarting.
     pub(crate) fn inherited(&self, held_ms: u64) -> Self {
         let left = |it: MinHold| MinHold::new(it.ms().saturating_sub(held_ms)).ok();
         let min_hold = self.min_hold.and_then(left);

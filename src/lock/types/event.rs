@@ -1,6 +1,7 @@
-//! Events wake waiters on the leader and feed watchers on every node. Each has its own revision, in
-//! log order. Lease ids in events are for the node's own use: a surface never shows a client the
-//! lease id of another client.
+//! Events describe state changes. They wake waiters on the leader and feed watchers on every node.
+//!
+//! Each event has a unique revision, in log order. Lease ids in events are for internal use: a
+//! protocol must never reveal the lease id of another client.
 
 use alloc::boxed::Box;
 
@@ -10,7 +11,7 @@ use crate::types::command::Message;
 use crate::types::ids::{LeaseId, LockName, Metadata, Owner, Reason, Revision, SessionId, Token};
 use crate::types::outcome::{Grant, LeaseEnd};
 
-/// One event.
+/// A state change that is reported to waiters and watchers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// The position of the event in the sequence of all events.
@@ -18,26 +19,25 @@ pub struct Event {
     /// Wall clock of the leader, in milliseconds since 1970; for display.
     #[serde(skip)]
     pub wall_ms: u64,
-    /// What happened.
+    /// The change.
     pub kind: EventKind,
 }
 
 /// The kind of an event, with its details.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventKind {
-    /// A lease was granted. `attached` is false for a waiter whose connection is known to be gone:
-    /// the grant lasts only for the waiter's grace, and the client learns of it once an attach is
-    /// applied.
+    /// A lease was granted. `attached` is false for a disconnected waiter: the grant then lasts
+    /// only for the grace period, and is delivered to the client when an attach is applied.
     Granted {
-        /// What was granted.
+        /// The new grant.
         grant: Box<Grant>,
-        /// Whether the client may learn of the grant already.
+        /// Whether the grant can be delivered to the client immediately.
         attached: bool,
         /// Whether the lease waited in the queue before.
         queued: bool,
-        /// Whether other locks were granted in the same decision. If they were waited for, the
-        /// client learns of all grants by an attach, and they last only until then or for five
-        /// seconds, or its grace if that is longer.
+        /// Whether other locks were granted atomically with this one. If the request was queued,
+        /// the client receives all grants through an attach. Without one, they end after five
+        /// seconds or the grace period, whichever is longer.
         in_group: bool,
     },
     /// A request joined the queue.
@@ -54,7 +54,7 @@ pub enum EventKind {
     },
     /// A held lease, or a waiter (`token` is `None`), ended.
     Ended {
-        /// What ended, and how.
+        /// The lease and the cause of its end.
         ended: LeaseEnd,
         /// The owner of the lease.
         owner: Owner,
@@ -90,15 +90,15 @@ pub enum EventKind {
     },
     /// A client sent a message to watchers. The only event with payloads in it.
     Published(Message),
-    /// A lease was edited or repeated, or joined or left the grant of a named holder. No grant
-    /// began or ended, but a deadline may be earlier now. A client that waits for the lease learns
-    /// its state by an attach.
+    /// A lease was edited, updated by a duplicate, or joined or left the grant of a named holder.
+    /// No grant started or ended, but a deadline may now be earlier. A client waiting for the lease
+    /// gets its state through an attach.
     LeaseChanged {
         /// The lease.
         lease_id: LeaseId,
         /// The lock.
         name: LockName,
-        /// Set if watchers should learn of the change.
+        /// Set if the change is reported to watchers.
         #[serde(skip)]
         notice: Option<Box<Notice>>,
     },
@@ -107,7 +107,7 @@ pub enum EventKind {
 /// A change of a held lease that is reported to watchers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notice {
-    /// What happened.
+    /// The change.
     pub kind: NoticeKind,
     /// The token of the grant, which continues.
     pub token: Token,

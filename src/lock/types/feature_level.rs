@@ -1,29 +1,32 @@
-//! Feature levels: by which rules an entry is applied.
+//! Feature levels: versions of the replicated rules.
 //!
-//! A cluster writes a level once all members know it, and every build applies older entries by
-//! their own rules for ever.
+//! During a rolling upgrade, nodes with different binaries apply the same log and must reach the
+//! same state. Each entry therefore carries the level whose rules apply to it. The leader uses a
+//! level only after all members support it, and every binary permanently retains the rules of all
+//! lower levels.
 
-/// The newest behaviour level that this build knows. Each entry carries the level that it was
-/// written for, and every build applies it by the rules of that level:
+/// The highest feature level that this binary supports.
 ///
-/// - Level 1 has the rules that the crate documentation describes, without those that the constants below name.
-/// - Level 2 lets a force release of all holders decide alone how long the lock stays closed.
-/// - Level 3 adds `Command::Transact` and the leases with payloads that it makes.
-/// - Level 4 adds `Command::Charged`, with which the log counts quotas.
-/// - Level 5 bounds the work of each command, counts what leases leave behind towards quotas, and adds `Command::AcquireWithOptions`
-///   for deployments.
-/// - Level 6 lets all requests through that no freeze keeps out, and leaves no lock held or closed for a client that is gone.
-///   It adds named holders, take-overs and edits. Nodes that know it send each other what they have on their disks.
+/// - Level 1 has the rules in the crate documentation, except those listed by the constants in this
+///   module.
+/// - Level 2 lets a force release of all holders override the lock-delay.
+/// - Level 3 adds `Command::Transact` and leases with payloads.
+/// - Level 4 adds `Command::Charged`, which enforces quotas in the log.
+/// - Level 5 bounds the work of each command, charges closed locks and values to quotas, and adds
+///   `Command::AcquireWithOptions` for deployments.
+/// - Level 6 lets requests skip the waiters that a freeze blocks, and leaves no lock held or closed
+///   for a client that has disconnected. It adds named holders, take-overs and edits. Nodes that
+///   support it exchange their durable state in the handshake.
 /// - Level 7 lets the state machine decide which grant a named holder's request joins and which TTL
 ///   it gets. It adds ticks, waits of more than an hour, and request ids for operations by name.
 ///
-/// Each rule or command that a level changes or adds has a constant below, in the order of the levels. Several constants have
-/// one number, so that a comparison says which rule it is about.
+/// Each added or changed rule has its own `LEVEL_OF_` constant, even if it shares the number with
+/// others, so that a comparison in the code identifies the rule.
 pub const LEVEL: u16 = 7;
 
-/// From this level on, a force release of all holders that names a lock-delay replaces the time for
-/// which the lock is closed, also where nothing is held. Below it, a force release only lengthens
-/// that time, and does nothing to a lock without holders.
+/// From this level on, a force release of all holders with an explicit lock-delay replaces the time
+/// for which the lock is closed, even if it has no holders. Below it, a force release can only
+/// extend that time, and does nothing to a lock without holders.
 pub(crate) const LEVEL_OF_DELAY_OVERRIDE: u16 = 2;
 
 /// The first level at which entries may carry `Command::Transact`.
@@ -32,94 +35,91 @@ pub(crate) const LEVEL_OF_TRANSACTIONS: u16 = 3;
 /// The first level at which entries may carry `Command::Charged`.
 pub const LEVEL_OF_QUOTAS: u16 = 4;
 
-/// From this level on, one command lets in a bounded number of waiters, forces out a bounded number
-/// of holders, and detaches a bounded number of waiters; an `Advance` forgets old answers, and
-/// other commands do so only if the memory is full; and the search for a deadlock looks at fewer
-/// leases. Below it, one command does all of it at once.
+/// From this level on, one command grants, revokes and detaches only a bounded number of leases.
+/// Tombstones are evicted by `Advance`, and by other commands only if the table is full. The
+/// deadlock search has a lower limit. Below it, one command does all of this work.
 pub(crate) const LEVEL_OF_BOUNDED_STEPS: u16 = 5;
 
-/// From this level on, a force release that names the latest grant of a lock without holders, and a
-/// lock-delay, decides how long that lock stays closed. Below it, it changes nothing.
+/// From this level on, a force release that specifies the latest token of a lock without holders,
+/// and a lock-delay, sets how long that lock stays closed. Below it, it has no effect.
 pub const LEVEL_OF_NAMED_OPENING: u16 = 5;
 
-/// From this level on, quotas count the locks that a lock-delay keeps closed and the values that an
-/// account has left, and leases that a transaction releases make room for those that it begins.
+/// From this level on, quotas include closed locks and values, and the leases that a transaction
+/// releases offset those that it creates.
 pub const LEVEL_OF_WHOLE_QUOTAS: u16 = 5;
 
-/// From this level on, a grant that its client never claimed closes no lock, even if it expires.
+/// From this level on, a grant that was never claimed causes no lock-delay, even if it expires.
 pub(crate) const LEVEL_OF_UNCLAIMED_GRANTS: u16 = 5;
 
 /// The first level at which entries may carry `Command::AcquireWithOptions`.
 pub const LEVEL_OF_TERMS: u16 = 5;
 
-/// From this level on, one `Txn` may have 256 steps. Below it, 64.
+/// From this level on, a transaction may have 256 operations. Below it, 64.
 pub(crate) const LEVEL_OF_LONG_TRANSACTIONS: u16 = 5;
 
-/// From this level on, a transaction passes the freezes that cover a key which its client holds or
-/// releases. Below it, it passes all freezes if there is such a key.
+/// From this level on, a transaction bypasses only the freezes that cover a key that its client
+/// holds or releases. Below it, such a key bypasses all freezes.
 pub(crate) const LEVEL_OF_COVERED_KEYS: u16 = 6;
 
-/// From this level on, a request that no freeze keeps out of any of its locks passes over all that
-/// one keeps out of any of theirs. Below it, only the first waiter of a queue is looked at, and
-/// blocks the others unless that lock is frozen for it.
+/// From this level on, an unblocked request skips all waiters that a freeze blocks from any of
+/// their locks. Below it, only the first waiter of a queue is considered, and it blocks the others
+/// unless that lock is frozen for it.
 pub(crate) const LEVEL_OF_SKIPPED_WAITERS: u16 = 6;
 
-/// From this level on, a new build ends only the older ones that wait and are kept out by at least
-/// as much, and a build is remembered once its grant is claimed. Below it, a new build ends all
-/// others that wait, and any grant is remembered.
+/// From this level on, a new build supersedes only older waiting builds that bypass no more freezes
+/// than it does, and a build number is stored when its grant is claimed. Below it, a new build
+/// supersedes all other waiting builds, and the number is stored at the grant.
 pub(crate) const LEVEL_OF_BUILD_ORDER: u16 = 6;
 
-/// From this level on, remembered builds have a limit of their own, at which the oldest one is
-/// forgotten. Below it, they share that of values, and a request with a build is rejected there.
+/// From this level on, stored build numbers have their own limit, at which the oldest is evicted.
+/// Below it, they share the limit of values, at which a request with a build is rejected.
 pub(crate) const LEVEL_OF_BUILD_EVICTION: u16 = 6;
 
-/// From this level on, a prefix without locks counts as one of those that an `Advance` looks at
-/// after freezes have ended.
+/// From this level on, a thawed prefix without locks counts towards the work limit of an `Advance`.
 pub(crate) const LEVEL_OF_COUNTED_THAWS: u16 = 6;
 
-/// From this level on, a cluster has room for more freezes than clients may make. Below it, for as
-/// many.
+/// From this level on, the cluster has capacity for more freezes than clients may create. Below it,
+/// the two limits are equal.
 pub(crate) const LEVEL_OF_RESERVED_FREEZES: u16 = 6;
 
-/// From this level on, a waiter claims the grants of multiple locks by an attach, all of them or
-/// none. Below it, they are claimed from the start if its connection is there, and an attach claims
+/// From this level on, a waiter claims the grants of a multi-lock request atomically through an
+/// attach. Below it, they are claimed immediately if the waiter is connected, and an attach claims
 /// them up to the first one that has ended.
 pub(crate) const LEVEL_OF_JOINT_CLAIMS: u16 = 6;
 
-/// From this level on, a forced lock stays closed for no longer than the longest lock-delay if its
-/// holder never renews its lease. Below it, it stays closed until the maximum hold time or the TTL
-/// of the payload ends.
+/// From this level on, force-releasing a lease that is never renewed closes the lock for at most
+/// the maximum lock-delay. Below it, the lock stays closed until the maximum hold time or the
+/// payload's TTL ends.
 pub(crate) const LEVEL_OF_CAPPED_DELAYS: u16 = 6;
 
-/// From this level on, a request for any of multiple locks counts as one lock towards a quota, and
-/// a lock that a force release closes is charged to the account that lost it.
+/// From this level on, an any-of request counts towards a quota only with the locks that it needs,
+/// and a lock closed by a force release is charged to the account that lost it.
 pub(crate) const LEVEL_OF_FAIR_QUOTAS: u16 = 6;
 
-/// From this level on, a client that takes over a lock goes on with its minimum hold time, and one
-/// that takes its own lock again may do so in a request for multiple locks, and with a newer build.
-/// Below it, the minimum hold time begins anew, such a request is rejected, and the build is not
-/// remembered.
+/// From this level on, the minimum hold continues across a hand-over, and a re-acquire may use the
+/// multi-lock form and raise the build number. Below it, the minimum hold restarts, such a request
+/// is rejected, and the build number is not stored.
 pub(crate) const LEVEL_OF_INHERITED_OPTIONS: u16 = 6;
 
-/// From this level on, a shared hold or a permit that ends before its minimum hold keeps only its
-/// own part of the lock. Below it, the whole lock closes.
+/// From this level on, a shared grant or a grant of permits that ends before its minimum hold is
+/// replaced by a placeholder. Below it, the whole lock is closed.
 pub(crate) const LEVEL_OF_PLACEHOLDERS: u16 = 6;
 
 /// From this level on, the history has the exceptions of the freezes that ended.
 pub(crate) const LEVEL_OF_PAST_EXCEPTIONS: u16 = 6;
 
-/// From this level on, the history has the build of a grant, and says whether its maximum hold time
-/// ended it.
+/// From this level on, the history records the build number of a grant, and whether it reached its
+/// maximum hold time.
 pub(crate) const LEVEL_OF_PAST_TERMS: u16 = 6;
 
 /// The first level at which entries may carry the commands of [`named`](crate::rules::named).
 pub const LEVEL_OF_NAMED_HOLDERS: u16 = 6;
 
-/// From this level on, a request for permits that names another limit and may wait sets that limit.
-/// Below it, it is rejected.
+/// From this level on, a request for permits that specifies a different limit and is willing to
+/// wait changes the limit. Below it, it is rejected.
 pub(crate) const LEVEL_OF_NEW_LIMITS: u16 = 6;
 
-/// From this level on, a minimum hold time may last longer than a day, and a lock knows that one
+/// From this level on, a minimum hold may exceed one day, and a lock records that a minimum hold
 /// closed it.
 pub(crate) const LEVEL_OF_LONG_MINIMUMS: u16 = 6;
 
@@ -136,7 +136,7 @@ pub const LEVEL_OF_HOLDER_RULES: u16 = 7;
 /// join skips all of these.
 pub(crate) const LEVEL_OF_CHECKED_JOINS: u16 = 7;
 
-/// From this level on, a repeated request for kept leases never shortens their wait or removes
+/// From this level on, a duplicate request for kept leases never shortens their wait or removes
 /// their lock-delay. Below it, the latest request replaces both.
 pub(crate) const LEVEL_OF_SAFE_DUPLICATES: u16 = 7;
 

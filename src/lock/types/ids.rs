@@ -1,8 +1,8 @@
-//! Validated identifiers and texts of the core.
+//! Validated identifiers, names and other strings.
 //!
-//! A value of these types is always valid: `serde` runs the same checks when it decodes one. Lease
-//! and session ids give rights, so `Debug` shows only their first eight digits: a log line must not
-//! give away a lock.
+//! A value of these types is always valid, because deserialization runs the same checks as the
+//! constructor. Lease and session ids are capabilities, so `Debug` prints only their first eight
+//! digits: a log line must not let its reader release a lock.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -17,7 +17,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::collections::id_map::Id;
 use crate::types::limits;
 
-/// Why a text or number is not valid. The message can be shown to people.
+/// A string or number failed validation. The message is suitable for users.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ValidationError(pub String);
 
@@ -105,7 +105,7 @@ impl Id for LeaseId {
     }
 }
 
-/// The UUID under which a client may repeat a request without repeating its effect (P7).
+/// The idempotency key of a request: a client-chosen UUID that makes retries safe (P7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 // Aligned like a u32, as lease ids are.
 #[repr(Rust, packed(4))]
@@ -123,7 +123,7 @@ pub struct Token(pub u64);
 )]
 pub struct Revision(pub u64);
 
-/// Checks decoded content like new content.
+/// A serde visitor that validates decoded content with the type's constructor.
 struct ValidatingVisitor<T: ?Sized, C>(fn(&T) -> Result<C, ValidationError>);
 
 impl<C> Visitor<'_> for ValidatingVisitor<str, C> {
@@ -171,8 +171,8 @@ macro_rules! shared_text {
     };
 }
 
-/// Looks at all bytes of a text first, because that is quick, and at its characters only if a byte
-/// is unusual.
+/// Scans the bytes first, which is fast, and decodes characters only if a byte is not printable
+/// ASCII.
 fn has_control_character(text: &str) -> bool {
     let is_unusual = |byte| !(b' '..=b'~').contains(&byte);
     text.bytes().fold(false, |found, byte| found | is_unusual(byte))
@@ -228,8 +228,8 @@ bounded_text!(
     "The name of a lock; it may hold slashes. Cloning shares the text."
 );
 
-/// Begins the names under which freezes are kept. No client can choose such a name, because it has
-/// a control character.
+/// The first character of the reserved names under which freezes are stored. Clients cannot use
+/// such a name, because it contains a control character.
 const OF_FREEZE: char = '\u{1}';
 
 /// Whether a freeze of the name or prefix `covered` covers the lock.
@@ -238,19 +238,19 @@ pub(crate) fn covers(covered: &str, lock: &str) -> bool {
 }
 
 impl LockName {
-    /// The name under which freezes of a lock, or of all names with a prefix, are kept.
+    /// Returns the reserved name under which freezes of this lock or prefix are stored.
     #[must_use]
     pub fn of_freeze(&self) -> Self {
         Self([OF_FREEZE.encode_utf8(&mut [0; 4]), self.as_str()].concat().into())
     }
 
-    /// What a freeze covers, if this is the name under which it is kept: the name of a lock, or a
-    /// prefix that ends in a slash.
+    /// If this is the reserved name of a freeze, returns what it covers: a lock name, or a prefix
+    /// that ends in a slash.
     pub fn frozen(&self) -> Option<&str> {
         self.as_str().strip_prefix(OF_FREEZE)
     }
 
-    /// The name for people: for a freeze, what it covers.
+    /// Returns the name for display. For a freeze, this is the name or prefix that it covers.
     pub fn shown(&self) -> &str {
         shown(&self.0)
     }
@@ -313,7 +313,7 @@ impl Value {
     }
 }
 
-/// Writes all bytes at once. The encoded form is that of a list of numbers.
+/// Serializes all bytes in one call. The encoding is the same as that of a sequence of `u8`.
 fn as_bytes<S: Serializer>(bytes: &Arc<[u8]>, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_bytes(bytes)
 }
@@ -398,12 +398,12 @@ impl Permits {
         }
     }
 
-    /// How many permits the claim takes.
+    /// The number of permits requested.
     pub fn count(self) -> u32 {
         self.count
     }
 
-    /// How many permits the lock has.
+    /// The total number of permits of the lock.
     pub fn limit(self) -> u32 {
         self.limit
     }
@@ -423,8 +423,8 @@ impl From<Permits> for (u32, u32) {
     }
 }
 
-/// Details that the holder shows to others, such as a job link or a host: texts by key, at most 4
-/// KiB in all.
+/// Key-value strings that a holder shows to other clients, such as a job URL or a host name. At
+/// most 4 KiB in total.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "BTreeMap<String, String>", into = "BTreeMap<String, String>")]
 pub struct Metadata(Option<Arc<BTreeMap<String, String>>>);
@@ -435,7 +435,7 @@ impl Metadata {
         self.0.iter().flat_map(|map| map.iter()).map(|(k, v)| (k.as_str(), v.as_str()))
     }
 
-    /// These entries with one more, or with another text under its key.
+    /// Returns a copy with one entry added or replaced.
     pub fn with(&self, key: &str, text: &str) -> Result<Self, ValidationError> {
         let mut entries = BTreeMap::from(self.clone());
         entries.insert(key.into(), text.into());
@@ -464,7 +464,7 @@ impl From<Metadata> for BTreeMap<String, String> {
     }
 }
 
-/// What a request created: a lease or a session.
+/// The object that a request created: a lease or a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Subject {
     Lease(LeaseId),

@@ -1,5 +1,5 @@
-//! All limits of the core. Raising one changes behaviour and needs a new `level`, because all
-//! replicas must decide alike.
+//! All limits of the state machine. Changing one changes the outcome of commands, so it requires a
+//! new feature level: all replicas must make the same decisions.
 
 /// Longest lock name, in bytes of UTF-8.
 pub const NAME_BYTES_MAX: usize = 512;
@@ -11,7 +11,7 @@ pub const REASON_BYTES_MAX: usize = 1024;
 pub const METADATA_BYTES_MAX: usize = 4096;
 /// Shortest TTL: below it, one slow disk write could cost a lease.
 pub const TTL_MS_MIN: u64 = 100;
-/// Longest TTL, one day; longer holds ask for no expiry at all, explicitly.
+/// Longest TTL, one day. A client that needs more must explicitly request no expiry.
 pub const TTL_MS_MAX: u64 = 86_400_000;
 /// Longest TTL of a named holder, 366 days.
 pub const HOLDER_TTL_MS_MAX: u64 = 366 * 86_400_000;
@@ -31,55 +31,55 @@ pub const WAIT_MS_MAX: u64 = 3_600_000;
 pub const LONG_WAIT_MS_MAX: u64 = 3_660 * 86_400_000;
 /// Longest period of a scheduled job. Nine tenths of it fit into [`MIN_HOLD_MS_MAX`].
 pub const PERIOD_MS_MAX: u64 = MIN_HOLD_MS_MAX / 9 * 10;
-/// Longest grace of a waiter whose connection is gone, five minutes.
+/// Longest grace period of a disconnected waiter, five minutes.
 pub const GRACE_MS_MAX: u64 = 300_000;
-/// Grace of a waiter that asked for none: covers a fail-over and a client's retry.
+/// The default grace period, long enough for a failover and the client's retry.
 pub const GRACE_MS_DEFAULT: u64 = 5_000;
 /// Waiters of one lock.
 pub const QUEUE_LENGTH_MAX: usize = 100_000;
 /// Shared holders of one lock.
 pub const HOLDERS_MAX: usize = 100_000;
-/// Bytes of text after which a page of a listing ends, with the lock that reached them.
+/// A page of a listing ends with the lock at which its strings reach this many bytes.
 pub const PAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Permits of one lock.
 pub const PERMITS_MAX: u32 = 100_000;
 /// Longest lock-delay, one hour.
 pub const LOCK_DELAY_MS_MAX: u64 = 3_600_000;
-/// Shortest maximum of a hold.
+/// Lower bound for a maximum hold time.
 pub const MAX_HOLD_MS_MIN: u64 = 1_000;
-/// Longest maximum of a hold, 366 days.
+/// Upper bound for a maximum hold time, 366 days.
 pub const MAX_HOLD_MS_MAX: u64 = 366 * 86_400_000;
-/// Longest minimum of a hold, 366 days.
+/// Upper bound for a minimum hold time, 366 days.
 pub const MIN_HOLD_MS_MAX: u64 = 366 * 86_400_000;
-/// Longest minimum of a hold below level 6, one day.
+/// Upper bound for a minimum hold time below level 6, one day.
 pub const MIN_HOLD_MS_MAX_BELOW_LEVEL_6: u64 = 86_400_000;
 /// Highest priority of a request.
 pub const PRIORITY_MAX: u8 = 9;
-/// Names and prefixes that a freeze may leave out.
+/// Exceptions of one freeze.
 pub const EXCEPTIONS_MAX: usize = 16;
-/// Freezes of the whole cluster. The leader keeps some of these places for operators and for
-/// planned freezes.
+/// Freezes in the cluster. The leader reserves some of this capacity for operators and scheduled
+/// freezes.
 pub const FREEZES_MAX: usize = 1_200;
 /// Freezes of the whole cluster below level 6.
 pub const FREEZES_MAX_BELOW_LEVEL_6: usize = 1_000;
-/// Requests with a build number that may wait for one lock. A newer build replaces all of them in
-/// one step.
+/// Requests with a build number that may wait for one lock. A newer build supersedes all of them in
+/// one command.
 pub const BUILDS_WAITING_MAX: usize = 256;
-/// Locks at which one search for the next waiter looks, to pass over those that a freeze keeps out.
-/// Beyond it, those behind wait until some of these leave or the freeze ends. A higher limit makes
-/// the slowest request slower.
+/// Locks that one search for the next waiter may check while it skips blocked waiters. Beyond this,
+/// the remaining waiters wait until some blocked ones leave or the freeze ends. A higher limit
+/// increases the worst-case latency.
 pub const PASSED_OVER_MAX: usize = 512;
-/// Locks of requests for several that a new freeze settles at once, to let others pass. If more are
-/// waited for like this, `Advance` does it.
+/// Claims of waiting multi-lock requests that a new freeze re-evaluates immediately. If there are
+/// more, the work is left to `Advance`.
 pub const CLAIMS_PASSED_AT_ONCE_MAX: usize = 256;
-/// Prefixes with different freezes at which one transaction goes on. At others its client is
-/// stopped.
+/// Distinctly frozen prefixes for which one transaction may bypass freezes. It is blocked at any
+/// others.
 pub const EDGES_PASSED_MAX: usize = 16;
-/// How long a lock remembers the latest build that was granted it, in lease time: seven days.
+/// How long a lock stores its latest granted build number, in lease time: seven days.
 pub const BUILD_KEPT_MS: u64 = 7 * 86_400_000;
-/// Locks that remember a build, of the whole cluster. Beyond it, the oldest memory makes room.
+/// Locks in the cluster that store a build number. Beyond this, the oldest number is evicted.
 pub const BUILDS_MAX: usize = 100_000;
-/// Locks that one `Advance` looks at after a freeze has ended, to let in their waiters.
+/// Locks that one `Advance` scans for waiters after a freeze has ended.
 pub const THAWED_PER_ADVANCE_MAX: usize = 1_024;
 /// Longest value of a lock, in bytes of UTF-8.
 pub const VALUE_BYTES_MAX: usize = 4096;
@@ -93,20 +93,21 @@ pub const PAYLOADS_BYTES_MAX: usize = 256 * 1024 * 1024;
 pub const PAYLOAD_TTL_MS_MAX: u64 = 10 * 365 * 86_400_000;
 /// Locks that one `Txn` may change.
 pub const STEPS_PER_TRANSACT_MAX: usize = 64;
-/// Locks that one `Txn` may change from level 5 on: a pool of 100 places, each with a key, is
-/// changed at once.
+/// Locks that one transaction may change from level 5 on. This allows an atomic update of a pool of
+/// 100 slots with one key each.
 pub const STEPS_PER_TRANSACT_MAX_AT_LEVEL_5: usize = 256;
 /// Messages that one `Txn` may send.
 pub const MESSAGES_PER_TRANSACT_MAX: usize = 8;
 /// Bytes of payloads that one `Txn` may carry, including the payloads that it expects. A larger
 /// command would delay the commands behind it.
 pub const TRANSACT_BYTES_MAX: usize = 1024 * 1024;
-/// Records whose keys begin with this outlive the restoration of a backup.
+/// System records with this key prefix survive a restore from a backup.
 pub const KEPT_RECORDS: &str = "keep/";
-/// Records of credentials, which outlive it as well. All others describe the old cluster.
+/// The key prefix of credentials, which also survive a restore. All other records describe the old
+/// cluster.
 pub const CREDENTIAL_RECORDS: &str = "auth/";
-/// Changes of records that a machine can name to a reader that follows them. A reader that is
-/// further behind reads all.
+/// Record changes that are retained for incremental readers. A reader that is further behind must
+/// reload all records.
 pub(crate) const RECORD_CHANGES_KEPT: usize = 256;
 /// Longest key of a system record, in bytes of UTF-8.
 pub const RECORD_KEY_BYTES_MAX: usize = 128;
@@ -114,79 +115,82 @@ pub const RECORD_KEY_BYTES_MAX: usize = 128;
 pub const RECORD_BYTES_MAX: usize = 4096;
 /// System records.
 pub const RECORDS_MAX: usize = 10_000;
-/// Ended grants that the history keeps; older ones make room.
+/// Ended grants in the history ring. Beyond this, the oldest are evicted.
 pub const HISTORY_MAX: usize = 65_536;
-/// Locks of which the archive keeps grants that are older than those. A search through it is one
-/// step, of about a millisecond.
+/// Locks in the history archive. The archive is searched in one call, which takes about a
+/// millisecond.
 pub const ARCHIVED_LOCKS_MAX: usize = 1_024;
-/// Grants that the archive keeps of one lock. They are one row.
+/// Archived grants per lock. They are stored in one row.
 pub const ARCHIVED_PER_LOCK_MAX: usize = 16;
-/// Locks that one request may ask for together.
+/// Locks in one multi-lock request.
 pub const LOCKS_PER_ACQUIRE_MAX: usize = 64;
-/// Places in locks that one search for a deadlock may visit, and leases of the sessions that it
-/// reaches. Beyond this the wait is admitted. A higher limit makes the slowest command slower.
+/// The limit of one deadlock search, applied both to visited holders and waiters and to the leases
+/// of reached sessions. Beyond it, the request is queued. A higher limit increases the worst-case
+/// latency.
 pub const DEADLOCK_WALK_MAX: usize = 10_000;
-/// Places and leases of one search for a deadlock from level 5 on, for about two milliseconds.
+/// The limit of one deadlock search from level 5 on, about two milliseconds of work.
 pub const DEADLOCK_WALK_MAX_AT_LEVEL_5: usize = 1_000;
-/// Leases of the whole cluster, held or waiting, plus locks that a lock-delay keeps closed: each of
-/// those counts for the lease that was lost.
+/// Held and waiting leases in the cluster, plus closed locks, each of which counts in place of the
+/// lease that was lost.
 pub const LEASES_MAX: usize = 10_000_000;
 /// Open sessions and named holders of the whole cluster.
 pub const SESSIONS_MAX: usize = 1_000_000;
 /// Leases of one session or named holder, which end together.
 pub const LEASES_PER_SESSION_MAX: usize = 1_000;
-/// Leases that one `Advance` may end. This is about a millisecond of work on every node, in which
-/// other commands wait. A session or a request for multiple locks ends whole, so a single one may
-/// exceed the limit.
+/// Leases that one `Advance` may expire. This is about a millisecond of work on every node, during
+/// which other commands wait. A session or a multi-lock request ends atomically, so a single one
+/// may exceed the limit.
 pub const EXPIRIES_PER_ADVANCE_MAX: usize = 64;
-/// Leases that any other command may end before it runs. If very many leases are due, a client's
-/// command is delayed by only a few of them; `Advance` ends the rest.
+/// Leases that may expire before any other command. If many leases expire together, a client's
+/// command is delayed by only a few of them, and `Advance` expires the rest.
 pub const EXPIRIES_PER_COMMAND_MAX: usize = 8;
-/// Waiters that one `Advance` may let in, about a millisecond of work. Each lock of a request for
-/// several counts, also if the request cannot be granted yet. A single request may exceed the
+/// Waiters that one `Advance` may grant, about a millisecond of work. Each lock of a multi-lock
+/// request counts, even if the request cannot be granted yet. A single request may exceed the
 /// limit.
 pub const GRANTS_PER_ADVANCE_MAX: usize = 128;
-/// Waiters that any other command may let in; the leader's next `Advance` continues. A log entry
-/// has thousands of commands, so a higher limit would hold up other clients.
+/// Waiters that any other command may grant; the rest are deferred to the next `Advance`. A log
+/// entry can have thousands of commands, so a higher limit would delay other clients.
 pub const GRANTS_PER_COMMAND_MAX: usize = 8;
-/// Leases that end with their session for each waiter that the same command lets in no more. The
-/// end of a lease costs less than a grant, but a session may have a thousand.
+/// Ending this many leases of a session uses up one grant of the command's budget. Ending a lease
+/// is cheaper than granting one, but a session may have a thousand.
 pub const ENDS_PER_GRANT: usize = 8;
 /// Leases that one force release of all holders may end. The leases of one grant end together, so a
 /// single grant may exceed the limit.
 pub const FORCED_PER_COMMAND_MAX: usize = 256;
-/// Waiters that one `DetachAll` may detach. A new leader repeats the command until none is left.
+/// Waiters that one `DetachAll` may detach. A new leader proposes the command until none is left.
 pub const DETACHED_PER_COMMAND_MAX: usize = 1_024;
-/// Values that an account may leave for each lock of its quota. Values outlive the work, so a
-/// client that takes one lock after the other needs more of them than of locks.
+/// Values that an account may store per lock of its quota. Values outlive their grants, so a client
+/// that acquires locks one after another needs more values than locks.
 pub const VALUES_PER_QUOTA_LOCK: usize = 10;
-/// Request ids of live and remembered leases and sessions. Beyond this new request ids are
-/// rejected.
+/// Request ids in the deduplication table, of live objects and of tombstones. Beyond this, new
+/// request ids are rejected.
 pub const REQUEST_IDS_MAX: usize = 2_000_000;
-/// How long an ended answer is kept at least, in lease time.
+/// The minimum retention of a tombstone with a request id, in lease time.
 pub const TOMBSTONE_RETENTION_MS: u64 = 60_000;
-/// Ended leases without a request id that are kept so that a late renewal learns how they ended.
+/// Tombstones without a request id. They let a late renewal report how its lease ended.
 pub const RECENT_ENDS_MAX: usize = 131_072;
 /// Tokens stay below 2^53 so that every JSON reader keeps them exact.
 pub const TOKEN_MAX: u64 = (1 << 53) - 1;
-/// The distance between the tokens of a restored cluster and all tokens that may have been given
-/// before (P2).
+/// The gap between the tokens of a restored cluster and all tokens that may have been granted
+/// before, if the wall clock cannot be used (P2).
 pub const TOKEN_JUMP: u64 = 1 << 40;
-/// Tokens that a restored cluster has at least, an eighth of all. With fewer, a mistyped token
-/// could leave a cluster that soon grants no lock.
+/// The minimum number of tokens that must remain after a restore, one eighth of all. This keeps a
+/// mistyped token from producing a cluster that soon cannot grant locks.
 pub const TOKENS_AFTER_RESTORE_MIN: u64 = 1 << 50;
 /// Commands in one log entry; a batch beyond it waits for the next entry.
 pub const COMMANDS_PER_ENTRY_MAX: usize = 4_096;
-/// Ended answers in one row. More makes each write larger, fewer makes more rows.
+/// Tombstones or history entries per row. A larger chunk makes each write larger, and a smaller one
+/// needs more rows.
 pub const TOMBSTONES_PER_CHUNK: usize = 128;
-/// Chunks of ended answers that one advance may forget; far more than one advance can fill.
+/// Chunks of tombstones that one advance of the clock may evict; far more than it can fill.
 pub const CHUNKS_FORGOTTEN_PER_ADVANCE_MAX: usize = 16;
-/// Chunks that one advance may forget from level 5 on, for about a millisecond. The leader repeats
-/// the `Advance`.
+/// Chunks that one `Advance` may evict from level 5 on, about a millisecond of work. The leader
+/// proposes further `Advance` commands for the rest.
 pub const CHUNKS_FORGOTTEN_MAX_AT_LEVEL_5: usize = 4;
 
-/// The limits of a machine: the constants above, except in tests that could not reach them. They
-/// are not part of the state, so all replicas must be built with the same ones.
+/// The limits of a state machine. They equal the constants in this module, except in tests that
+/// could not reach those. They are not part of the replicated state, so all replicas must be built
+/// with the same values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each field has the name of its constant")]
 pub struct Limits {
@@ -259,7 +263,7 @@ impl Default for Limits {
     }
 }
 
-/// A size as the number that outcomes and views carry.
+/// Converts a size to the `u64` used in outcomes and views.
 pub(crate) fn count(size: usize) -> u64 {
     u64::try_from(size).unwrap_or(u64::MAX)
 }
@@ -269,8 +273,8 @@ mod tests {
     use super::*;
     use crate::types::feature_level::LEVEL;
 
-    /// Another limit needs another level: replicas of two builds would decide differently, or could
-    /// not read each other's log.
+    /// Changing a limit requires a new feature level. Otherwise replicas with different binaries
+    /// would make different decisions, or could not read each other's log.
     #[test]
     fn limits_are_pinned_to_feature_level() {
         let limits = Limits {

@@ -1,8 +1,11 @@
-//! Lease time, and the durations that clients may ask for.
+//! Lease time, and the durations that clients may request.
 //!
-//! Lease time is the replicated clock: it moves only by stamps in the log and never backwards. It
-//! counts microseconds, so that rounding makes a stamp at most one microsecond early. Clients give
-//! durations in milliseconds. These are checked when they are created, also by decoding.
+//! Lease time is the replicated clock. It advances only through timestamps in the log and never
+//! moves backwards, so all nodes expire the same leases at the same log position. It counts
+//! microseconds, so that rounding makes a timestamp at most one microsecond early.
+//!
+//! Clients specify durations in milliseconds. They are validated on construction and on
+//! deserialization.
 
 use alloc::format;
 use core::time::Duration;
@@ -13,7 +16,8 @@ use crate::types::feature_level::LEVEL_OF_HOLDER_RULES;
 use crate::types::ids::ValidationError;
 use crate::types::limits;
 
-/// A moment on the lease clock: microseconds since the cluster began, without outages.
+/// A point in time on the replicated lease clock: microseconds since the cluster was created,
+/// excluding outages.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -32,7 +36,7 @@ impl LeaseTime {
     }
 }
 
-/// Whole milliseconds, as clients count them, or the most that there are.
+/// Converts a duration to whole milliseconds, saturating at `u64::MAX`.
 pub fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -91,16 +95,16 @@ bounded_ms!(
     "How long a lease or session lives without a renewal."
 );
 
-/// How long an acquire may wait in the queue; zero asks for an immediate response.
+/// The maximum time that an acquire may wait in the queue; zero means that it never queues.
 ///
-/// Every acquire carries a wait, so it is kept in 32 bits: milliseconds up to one hour, and whole
-/// seconds beyond that. It is encoded as milliseconds.
+/// Every acquire has a wait, so it is stored in 32 bits: milliseconds up to one hour, and whole
+/// seconds beyond that. It is serialized as milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u64", into = "u64")]
 pub struct Wait(u32);
 
 impl Wait {
-    /// Asks for an immediate response.
+    /// The request is granted or rejected immediately.
     pub const NONE: Self = Self(0);
 
     /// Checks the bounds; `ms` is in milliseconds. The part above one hour is rounded up to
@@ -185,14 +189,14 @@ bounded_ms!(
     "The time between two ticks of a scheduled job."
 );
 
-/// After how long a grant ends, however often it is renewed. Decoding accepts any time, because
-/// edits of a lease add up.
+/// The maximum hold time: a grant expires after this duration, regardless of renewals.
+/// Deserialization accepts any value, because repeated edits of a lease add up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MaxHold(u64);
 
 impl MaxHold {
-    /// Marks a time that stands for a fixed end. It is a bit of the number, because the stored
-    /// terms can get no new field.
+    /// Marks a duration that represents a fixed end time. It is a flag bit because the stored
+    /// options cannot get a new field.
     const FIXED_END: u64 = 1 << 63;
 
     /// Checks the bounds; `ms` is in milliseconds.
@@ -205,7 +209,8 @@ impl MaxHold {
         self.0 & !Self::FIXED_END
     }
 
-    /// The maximum hold time of a grant that goes on for this long from `now`, rounded up.
+    /// Returns the maximum hold time of a grant that continues for this duration from `now`,
+    /// rounded up.
     pub(crate) fn after(self, granted_at: LeaseTime, now: LeaseTime) -> Self {
         let held_ms = now.0.saturating_sub(granted_at.0).div_ceil(1000);
         Self(self.ms().saturating_add(held_ms) | Self::FIXED_END)
@@ -216,8 +221,8 @@ impl MaxHold {
         Self(0).after(granted_at, end)
     }
 
-    /// The maximum hold time of a grant that follows one which held for so long. A fixed end stays,
-    /// another time begins anew.
+    /// Returns the maximum hold time of the successor of a grant that was held for `held_ms`. A
+    /// fixed end is preserved; a plain duration restarts.
     pub(crate) fn inherited(self, held_ms: u64) -> Self {
         if self.0 & Self::FIXED_END == 0 {
             return self;

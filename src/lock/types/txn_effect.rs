@@ -1,11 +1,13 @@
-//! What a step does to a lock, as pure functions of its present payload. Surfaces use them too, to
-//! know the state after steps that are not in the log yet.
+//! The semantics of one transaction operation, as pure functions of the lock's current payload.
+//!
+//! The protocol layers use them too, to predict the state after operations that are not in the log
+//! yet.
 
 use crate::types::command::{Mutation, NewTtl, Precondition, Put};
 use crate::types::ids::Payload;
 use crate::types::time::PayloadTtl;
 
-/// The effect of a change on a lock that it may change.
+/// The effect of a [`Mutation`] on a lock that is free or held with a payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TxnEffect<'a> {
     /// The lock stays as it is.
@@ -24,8 +26,8 @@ pub enum TxnEffect<'a> {
 }
 
 impl Precondition {
-    /// Whether a lock is as expected that is free, or held with this payload. Expectations about a
-    /// certain grant, or about a lock that no step may change, are not met.
+    /// Evaluates the precondition for a lock that is free (`None`) or held with the given payload.
+    /// `Seen` and `Other` need more information, and evaluate to `false`.
     pub fn is_met_by(&self, held: Option<&Payload>) -> bool {
         match (self, held) {
             (Self::Anything, _) | (Self::Free | Self::IsNot(_), None) | (Self::Held, Some(_)) => {
@@ -41,7 +43,7 @@ impl Precondition {
 }
 
 impl Mutation {
-    /// What the change does to a lock that is free, or held with this payload.
+    /// Returns the effect on a lock that is free (`None`) or held with the given payload.
     pub fn effect(&self, held: Option<&Payload>) -> TxnEffect<'_> {
         match (self, held) {
             (Self::Nothing, _) | (Self::Write { .. } | Self::Release, None) => TxnEffect::Nothing,
@@ -58,8 +60,8 @@ impl Mutation {
 }
 
 impl NewTtl {
-    /// What follows from the TTL: the same as `before` if it is kept, else `new` of the time to
-    /// live, which is `None` without expiry.
+    /// Returns `before` if the TTL is kept. Otherwise calls `new` with the new TTL, which is `None`
+    /// for no expiry.
     pub fn after<T>(self, before: T, new: impl FnOnce(Option<PayloadTtl>) -> T) -> T {
         match self {
             Self::Keep => before,

@@ -1,7 +1,7 @@
 //! The entry point for requests of named holders.
 //!
-//! A request that is not a [repeat](super::duplicate) takes the path of every acquire, after its
-//! claims have been adapted to the leases that its holder already has.
+//! Unless a request is a [duplicate](super::duplicate), its claims are adapted to the leases that
+//! the holder already has, and it then follows the ordinary acquire path.
 
 use alloc::vec::Vec;
 
@@ -95,7 +95,7 @@ impl Machine {
         })
     }
 
-    /// Whether a request would get its locks at this moment.
+    /// Whether the request would be granted now, without queueing.
     pub fn would_grant_with(&self, with: &AcquireExtended) -> Result<bool, Rejection> {
         let claims = self.adapted_claims(with)?;
         let request = self.request_with(with, &claims);
@@ -111,7 +111,7 @@ impl Machine {
         })
     }
 
-    /// Whether a request repeats one for kept leases, so that it creates nothing.
+    /// Whether the request duplicates existing kept leases, and thus creates nothing.
     pub(crate) fn duplicates_kept_leases(&self, with: &AcquireExtended) -> bool {
         let claims = self.adapted_claims(with);
         claims.is_ok_and(|claims| {
@@ -135,7 +135,8 @@ impl Machine {
         if !request.only_if_held || !request.is_any() || self.level < LEVEL_OF_CHECKED_JOINS {
             return Ok(claims);
         }
-        // The client knows the request by its first lease ids, whichever locks these get.
+        // The client identifies the request by its first lease ids, so the chosen locks are
+        // assigned to those.
         let own = claims.iter().filter(|claim| self.anchor_for(&request, claim).is_some());
         let renumbered =
             |(first, own): (&Claim, &Claim)| Claim { lease_id: first.lease_id, ..own.clone() };
@@ -171,8 +172,8 @@ impl Machine {
         request
     }
 
-    /// Whether the request repeats a take-over whose holder still waits for the lock. The repeat
-    /// must not force out a client that was granted the lock in the meantime.
+    /// Whether the request duplicates a take-over whose holder is still waiting for the lock. The
+    /// duplicate must not revoke a client that was granted the lock in the meantime.
     fn waits_after_take_over(&self, request: &LockRequest<'_>, name: &LockName) -> bool {
         let Some(holder) = self.holder_of(request) else { return false };
         let mut waiters =
@@ -199,7 +200,7 @@ impl Machine {
         }
     }
 
-    /// Rejects new kept leases that would have no end although no client asked for that.
+    /// Rejects new kept leases that would never expire although no client requested that.
     pub(crate) fn check_has_expiry(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
         let is_endless = request.is_kept()
             && request.holder_ttl == NewHolderTtl::Keep
@@ -208,7 +209,8 @@ impl Machine {
         if is_endless { Err(Rejection::TtlNeeded) } else { Ok(()) }
     }
 
-    /// Rejects a new holder beyond the limit of sessions, and leases beyond the limit of one session.
+    /// Rejects a new holder beyond the limit of sessions, and leases beyond the limit of one
+    /// session.
     pub(crate) fn check_holder_capacity(
         &self,
         id: &HolderId,

@@ -32,8 +32,8 @@ impl Machine {
             HolderAction::Release(release) => self.release_holder(release, ctx),
             HolderAction::ReleaseAbandoned(release) => self.release_abandoned(release, ctx),
         };
-        // A full table must not prevent a release. The request then has no protection against
-        // a retry, like one without an id.
+        // A full table must not prevent a release. The request then has no protection against a
+        // retry, like one without an id.
         if self.check_dedup_capacity(request_id).is_ok() {
             let (ended, running) = match &outcome {
                 Outcome::HolderReleased { ended, running } => {

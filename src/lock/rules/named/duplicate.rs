@@ -1,8 +1,8 @@
-//! Repeats: a request for kept leases that its holder already has or awaits updates those leases
-//! and creates none. A pipeline job can therefore be run again.
+//! Duplicates by name: a request for kept leases that its holder already holds or waits for updates
+//! those leases and creates none. A pipeline job can therefore be rerun.
 //!
-//! A repeat has its own request id, which is recorded like any other (P7). A delayed *copy* of it
-//! thus neither undoes a newer repeat, nor acquires the lock anew after a release.
+//! Such a duplicate has its own request id, which is recorded like any other (P7). A delayed
+//! *retry* of it thus neither undoes a later update nor acquires the lock again after a release.
 
 use alloc::vec::Vec;
 
@@ -18,11 +18,11 @@ use crate::types::limits::GRACE_MS_DEFAULT;
 use crate::types::outcome::{CommandResult, EndReason, Rejection};
 use crate::types::time::LockDelay;
 
-/// What the holder has already of a request for kept leases.
+/// The holder's existing kept leases that match a request.
 pub(super) enum ExistingLeases {
     /// These leases hold the locks, in the order of the request.
     Held(Vec<LeaseId>),
-    /// These leases wait for them. The first one stands for all.
+    /// These leases are waiting for the locks. The first one represents the group.
     Waiting(Vec<LeaseId>),
 }
 
@@ -47,11 +47,12 @@ impl Machine {
             .map(ExistingLeases::Waiting)
     }
 
-    /// All leases of a kept waiter's request, if that is for the same locks and is queued by the
-    /// same terms.
+    /// Returns all leases of a kept waiter's request, if that request is for the same locks and has
+    /// the same queueing options.
     ///
-    /// A foreground request does not replace a background one, which would then end with its
-    /// connection. It waits beside it, and joins when that is granted.
+    /// A foreground request does not replace a background request, which would then end with the
+    /// connection. It is queued separately, and joins the grant when the background request is
+    /// granted.
     fn waits_for_same(&self, lease_id: LeaseId, request: &LockRequest<'_>) -> Option<Vec<LeaseId>> {
         let lease = self.table.leases.get(&lease_id)?;
         let in_line = |terms: &AcquireOptions| AcquireOptions {
@@ -106,7 +107,7 @@ impl Machine {
         }
     }
 
-    /// Rejects a repeat with an older build than its lock was granted.
+    /// Rejects a duplicate with an older build than the lock was granted.
     pub(super) fn check_duplicate_build_order(
         &self,
         request: &LockRequest<'_>,
@@ -117,8 +118,8 @@ impl Machine {
             .try_for_each(|claim| self.check_join_build_order(request, &claim.name))
     }
 
-    /// Renews and claims held kept leases. Unless the request is a copy, it also replaces their
-    /// owner, metadata and end.
+    /// Renews and claims held kept leases. Unless the request is a retry, also replaces their
+    /// owner, metadata and maximum hold time.
     fn update_held(
         &mut self,
         request: &LockRequest<'_>,
@@ -145,7 +146,8 @@ impl Machine {
             self.renew(*lease_id, ctx)?;
             self.record_build(*lease_id, ctx);
         }
-        // A client adds its wait to the time for which it trusts the lease, and this one has not waited (P3).
+        // A client adds the reported wait to its local lease deadline, and this request did not
+        // wait (P3).
         let grants = leases.iter().filter_map(|lease_id| self.grant(*lease_id));
         Ok(request.granted(grants.map(|mut grant| {
             grant.waited_ms = 0;
@@ -165,7 +167,8 @@ impl Machine {
         let first = *leases.first().ok_or(Rejection::ClaimsInvalid)?;
         let Self { clock, level, .. } = *self;
         let wait_until = request.wait_until(clock);
-        // The leader attaches the waiter next. If the call ends before that, the grace ends the wait.
+        // The leader attaches the waiter next. If the request ends before that, the wait ends after
+        // the grace period.
         let is_detached = !request.is_background() && !self.table.attached.contains(&first);
         let grace_until = clock.plus_ms(request.grace.ms().max(GRACE_MS_DEFAULT));
         for lease_id in leases {
@@ -181,7 +184,7 @@ impl Machine {
                 waiting.wait_until =
                     if is_safe { waiting.wait_until.max(wait_until) } else { wait_until };
                 waiting.grace_until = (is_detached && *lease_id == first).then_some(grace_until);
-                // The grant must not report a longer wait than the newest of its clients had (P3).
+                // The grant must not report a longer wait than the latest of its clients had (P3).
                 lease.acquired_at = clock;
                 lease.restate(request, level);
                 lease.change_terms(|own| {
@@ -206,7 +209,7 @@ impl Machine {
 }
 
 impl Lease {
-    /// Takes from a repeat everything that does not decide about the grant.
+    /// Copies from a duplicate all fields that do not affect the grant decision.
     fn restate(&mut self, request: &LockRequest<'_>, level: u16) {
         self.owner = request.owner.clone();
         self.metadata = self.metadata_after(request);
@@ -227,7 +230,8 @@ impl Lease {
         self.set_role(HolderRole::kept(is_pinned, request.is_background()));
     }
 
-    /// The metadata after a repeat. A person who extends a reservation need not restate its reason.
+    /// Returns the metadata after a duplicate. A user who extends a reservation does not need to
+    /// restate its reason.
     fn metadata_after(&self, request: &LockRequest<'_>) -> Metadata {
         let keeps_reason =
             request.holder_ttl == NewHolderTtl::Exempt && reason_in(request.metadata).is_none();

@@ -23,8 +23,9 @@ impl Machine {
             let Some(link) = lease.link() else { continue };
             let holder = found.entry(link.holder.clone()).or_default();
             holder.insert(lease_id, &lease.name, lease.status(), link.role);
-            self.check_named_lease(lease_id, lease)
-                .map_err(|broken| format!("lease {lease_id:?} of {}: {broken}", lease.name))?;
+            self.check_named_lease(lease_id, lease).map_err(|violation| {
+                format!("lease {lease_id:?} of {}: {violation}", lease.name)
+            })?;
         }
         ensure(
             found.keys().eq(self.table.named.keys()),
@@ -35,7 +36,7 @@ impl Machine {
             rebuilt.indexed = rebuilt.deadline();
             ensure(*holder == rebuilt, format_args!("holder {}: its index is wrong", id.name))?;
             self.check_holder(id, holder)
-                .map_err(|broken| format!("holder {}: {broken}", id.name))?;
+                .map_err(|violation| format!("holder {}: {violation}", id.name))?;
         }
         Ok(())
     }
@@ -57,8 +58,8 @@ impl Machine {
         let has_mode = lease.is_inherited() || self.mode_of(id, &lease.name) == Some(lease.mode);
         ensure(has_mode, "its holder has two modes")?;
         let Some(held) = lease.held() else {
-            let alone = [lease_id];
-            let all = self.table.group(lease_id).map_or(alone.as_slice(), Vec::as_slice);
+            let single = [lease_id];
+            let all = self.table.group(lease_id).map_or(single.as_slice(), Vec::as_slice);
             let joins =
                 |id: &&LeaseId| self.table.leases.get(id).is_some_and(|it| self.may_join(it));
             let joined = all.iter().filter(joins).count();

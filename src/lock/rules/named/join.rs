@@ -1,7 +1,7 @@
 //! Adds leases to the grant of a named holder, and removes them. [`anchor`](super::anchor) decides
 //! who may join.
 //!
-//! A request for several locks waits in the queues of all of them, including those that its holder
+//! A request for multiple locks waits in the queues of all of them, including those that its holder
 //! has, where it counts as next in line. It thus holds nothing while it waits, and keeps its queue
 //! position if the holder loses that lock.
 
@@ -23,7 +23,7 @@ use crate::types::limits::GRACE_MS_DEFAULT;
 use crate::types::outcome::{EndReason, Grant};
 use crate::types::time::{LeaseTime, LockDelay, MaxHold};
 
-/// What a joining lease takes over from its anchor.
+/// The fields that a joining lease inherits from its anchor.
 struct Inheritance {
     grant: GrantState,
     mode: Mode,
@@ -88,7 +88,7 @@ impl Machine {
         }
     }
 
-    /// How many other waiters may join the grant of this one.
+    /// Returns how many other waiters may join this waiter's grant.
     pub(crate) fn follower_count(&self, waiter: &Lease) -> usize {
         let holder = waiter.holder().and_then(|id| self.table.named.get(id));
         let follows = |id: &LeaseId| {
@@ -103,16 +103,16 @@ impl Machine {
         &mut self,
         request: &LockRequest<'_>,
         claim: &Claim,
-        named: &LockLookup,
+        lookup: &LockLookup,
         ctx: &mut ApplyContext,
     ) -> Option<Box<Grant>> {
         let from = self.inheritance(self.joined_by(request, claim)?)?;
         let state = LeaseState::Held(from.grant.clone());
         let mut lease =
-            self.new_lease(request, claim, named, LeaseExtras::of(request, claim), state);
+            self.new_lease(request, claim, lookup, LeaseExtras::of(request, claim), state);
         lease.join(&from, self.clock, None);
         self.open_holder(request);
-        self.insert_lease(claim.lease_id, named, lease);
+        self.insert_lease(claim.lease_id, lookup, lease);
         self.emit_change(claim.lease_id, &claim.name, None, ctx);
         self.record_build(claim.lease_id, ctx);
         self.grant(claim.lease_id)
@@ -149,8 +149,8 @@ impl Machine {
             if lease.token().is_some() {
                 continue;
             }
-            let alone = [lease_id];
-            let all = self.table.group(lease_id).map_or(alone.as_slice(), Vec::as_slice);
+            let single = [lease_id];
+            let all = self.table.group(lease_id).map_or(single.as_slice(), Vec::as_slice);
             let leases = || all.iter().filter_map(|id| self.table.leases.get(id));
             let joined = leases().filter(|lease| self.may_join(lease)).count();
             let joins = joined >= self.table.needed_by(lease_id) && self.may_join(lease);
@@ -184,7 +184,8 @@ impl Machine {
     }
 
     /// Ends the requests that may only join, after their holder has lost a grant of this lock. This
-    /// cannot wait for [`Self::reconcile_holders`], because the queue would grant them the lock anew.
+    /// cannot wait for [`Self::reconcile_holders`], because the queue would grant them the lock
+    /// anew.
     pub(crate) fn end_stranded_joins(&mut self, ended: &Lease, ctx: &mut ApplyContext) {
         let Some(holder) = ended.holder().and_then(|id| self.table.named.get(id)) else { return };
         let is_stranded = |id: &LeaseId| {
@@ -200,7 +201,7 @@ impl Machine {
         }
     }
 
-    /// The claimed kept leases of a holder on one lock, the newest last.
+    /// The claimed kept leases of a holder on one lock, the latest last.
     fn claimed_kept(&self, id: &HolderId, name: &LockName) -> Vec<LeaseId> {
         let Some(holder) = self.table.named.get(id) else { return Vec::new() };
         let claimed = holder.kept_at(name).filter_map(|lease_id| {
@@ -210,7 +211,7 @@ impl Machine {
         claimed.collect::<BTreeSet<_>>().into_iter().map(|(_, lease_id)| lease_id).collect()
     }
 
-    /// Ends the claimed kept leases of a holder on one lock except the newest. The grant continues.
+    /// Ends the claimed kept leases of a holder on one lock except the latest. The grant continues.
     pub(crate) fn keep_one(&mut self, id: &HolderId, name: &LockName, ctx: &mut ApplyContext) {
         let mut older = self.claimed_kept(id, name);
         older.pop();
@@ -219,8 +220,8 @@ impl Machine {
         }
     }
 
-    /// The lease to return for a claimed one: itself, or the newer kept lease that replaces it after
-    /// this command.
+    /// The lease to return for a claimed one: itself, or the newer kept lease that replaces it
+    /// after this command.
     pub(crate) fn survivor(&self, lease_id: LeaseId) -> LeaseId {
         let kept = self.table.leases.get(&lease_id).filter(|lease| lease.is_kept());
         let newest = kept.and_then(|lease| self.claimed_kept(lease.holder()?, &lease.name).pop());

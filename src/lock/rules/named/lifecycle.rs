@@ -61,10 +61,11 @@ impl Machine {
         }
     }
 
-    /// Applies the consequences of all recorded changes. Returns the number of leases that it ended.
+    /// Applies the consequences of all recorded changes. Returns the number of leases that it
+    /// ended.
     pub(crate) fn reconcile_holders(&mut self, ctx: &mut ApplyContext) -> usize {
         let mut ended = 0_usize;
-        // Each round grants or ends a lease, or notes nothing new.
+        // This terminates: each iteration grants or ends a lease, or records no further change.
         while let Some((id, name)) = self.pending_holders.pop_first() {
             self.follow_grant(&id, &name, ctx);
             self.keep_one(&id, &name, ctx);
@@ -179,8 +180,8 @@ impl Machine {
         Rejection::NotHeld(Box::new(self.contention(name, lock)))
     }
 
-    /// Ends the leases of a holder. A command that runs under one of them learns of that only at
-    /// its next renewal, so its lock stays closed until its lease would have expired (P10).
+    /// Ends the leases of a holder. A command running under one of them notices that only at its
+    /// next renewal, so its lock stays closed until its lease would have expired (P10).
     pub(crate) fn release_holder(
         &mut self,
         release: &ReleaseHolder,
@@ -213,8 +214,8 @@ impl Machine {
         released(ended, running.len())
     }
 
-    /// Ends the kept leases that a cancelled request has left behind, before their grace is over.
-    /// A lease that any client still waits for, or has received, stays.
+    /// Ends the kept leases that a cancelled request has left behind, before their grace is over. A
+    /// lease that any client still waits for, or has received, stays.
     pub(super) fn release_abandoned(
         &mut self,
         release: &ReleaseHolder,
@@ -246,8 +247,8 @@ impl Machine {
             let Some(lease) = self.table.leases.get(&lease_id) else { continue };
             if release.lock.as_ref().is_none_or(|name| *name == lease.name) && is_selected(lease_id)
             {
-                let alone = [lease_id];
-                let all = self.waiting_group(lease_id).map_or(alone.as_slice(), Vec::as_slice);
+                let single = [lease_id];
+                let all = self.waiting_group(lease_id).map_or(single.as_slice(), Vec::as_slice);
                 leases.extend(all.iter().filter(|id| seen.insert(**id)));
             }
         }
@@ -255,7 +256,7 @@ impl Machine {
     }
 
     /// Closes the lock of a lease that is about to end while its client may still be working. The
-    /// closed lock counts for the account of the lease.
+    /// closed lock is charged to the account of the lease.
     fn close_behind(&mut self, lease_id: LeaseId, until: LeaseTime) {
         let Some(name) = self.table.leases.get(&lease_id).map(|it| it.name.clone()) else { return };
         let account = self.accounts.charged.get(&QuotaItem::Lease(lease_id)).copied();

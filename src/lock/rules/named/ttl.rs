@@ -1,9 +1,10 @@
 //! The TTL of a named holder.
 //!
-//! A holder has one TTL, and every use of its name restarts it. Its clients do not know of each
-//! other: one job acquires a lock for a minute while another relies on a freeze without an end. So
-//! only an explicit TTL applies to everything that the holder has. Any other request may lengthen
-//! the TTL but not shorten it, and leases that must not expire are *pinned*: the TTL skips them.
+//! A holder has one TTL, and every use of its name restarts it. Its clients are unaware of each
+//! other: one job acquires a lock for a minute while another relies on a freeze that never expires.
+//! Only an explicit TTL therefore applies to all leases of the holder. Any other request may
+//! lengthen the TTL but not shorten it, and leases that must not expire are *pinned*, which exempts
+//! them from the TTL.
 
 use alloc::vec::Vec;
 

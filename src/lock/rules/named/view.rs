@@ -1,4 +1,4 @@
-//! Shows a named holder to its own clients.
+//! Builds the view of a named holder that its own clients receive.
 
 use alloc::vec::Vec;
 

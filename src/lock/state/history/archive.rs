@@ -1,9 +1,12 @@
-//! The archive: the last grants of each lock that have left the ring, so that a busy client does not wipe the history of others.
+//! The archive keeps the last few grants of each lock after they leave the ring, so that one busy
+//! client cannot flush the history of all others.
 //!
-//! It has a limited number of locks. When it is full, the names that crowd most make room: see [`PrefixFairMap`]. What the ring and the
-//! archive have of a lock are always its newest ended grants, without a gap.
+//! The number of archived locks is limited. When the archive is full, a lock is evicted from the
+//! most crowded prefix; see [`PrefixFairMap`]. The ring and the archive together always hold a
+//! lock's latest ended grants without a gap.
 //!
-//! A lock of which the ring has enough newer grants needs none here. So a busy lock changes no row of the archive.
+//! A lock with enough newer grants in the ring needs none in the archive, so a busy lock causes no
+//! archive writes.
 
 use alloc::vec::Vec;
 
@@ -16,7 +19,7 @@ use crate::state::row_key::RowKey;
 use crate::types::ids::{LockName, Token};
 use crate::types::limits::Limits;
 
-/// What the archive has of one lock. Persisted.
+/// The archived grants of one lock. Persisted as a row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveRow {
     /// The highest token of the cluster when the lock entered the archive.
@@ -28,7 +31,8 @@ pub struct ArchiveRow {
 #[derive(Debug, Clone)]
 struct ArchivedLock {
     row: ArchiveRow,
-    /// Grants of the lock in the ring with tokens above `since`. To count the others would take a walk through the ring.
+    /// The number of the lock's grants in the ring with tokens above `since`. Counting older ones
+    /// would require a scan of the ring.
     in_ring: usize,
 }
 
@@ -60,7 +64,7 @@ impl Archive {
         }
     }
 
-    /// Takes a grant that leaves the ring, or drops it.
+    /// Archives or drops a grant that leaves the ring.
     pub(super) fn take(
         &mut self,
         grant: PastGrant,
@@ -89,11 +93,11 @@ impl Archive {
         row.grants.push(grant);
     }
 
-    /// Begins the row of a lock with this grant, if there is room for it or another lock has to yield.
+    /// Creates the row for a lock, if the archive has capacity or another lock can be evicted.
     fn admit(&mut self, grant: PastGrant, since: Token, limits: &Limits, dirty: &mut DirtyRows) {
         if self.locks.entries().len() >= limits.archived_locks_max {
-            let Some(yielded) = self.locks.evict_for(&grant.name) else { return };
-            dirty.deleted(RowKey::Archive(yielded));
+            let Some(evicted) = self.locks.evict_for(&grant.name) else { return };
+            dirty.deleted(RowKey::Archive(evicted));
         }
         let name = grant.name.clone();
         dirty.created(RowKey::Archive(name.clone()));
@@ -115,7 +119,7 @@ impl Archive {
         self.locks.entries().iter().map(|(name, lock)| (name, lock.row.grants.as_slice()))
     }
 
-    /// Whether the archive is within its limits, and each entry stands under its own name.
+    /// Whether the archive is within its limits and each grant is stored under its own lock.
     pub(crate) fn is_consistent(&self, limits: &Limits) -> bool {
         let is_consistent = |(name, grants): (&LockName, &[PastGrant])| {
             grants.len() <= limits.archived_per_lock_max.max(1)

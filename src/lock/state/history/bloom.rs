@@ -1,16 +1,18 @@
-//! What a chunk of the ring may have, so that a search passes over most chunks without a look at their grants.
+//! A per-chunk summary that lets a history search skip most chunks.
 //!
-//! Names are entered in a Bloom filter: whole, and by their first bytes for the search by prefix. A digest may say yes wrongly,
-//! which costs only time. It is no part of the replicated state.
+//! It consists of the chunk's token range and a Bloom filter of its lock names. Each name is
+//! inserted in full and, for prefix searches, by some of its prefixes. A false positive only costs
+//! time. The filters are not part of the replicated state.
 
 use super::PastGrant;
 use crate::types::ids::{LockName, Token};
 
-/// Words of the filter. A chunk of 128 different names sets about a tenth of these 4,096 bits.
+/// The size of the filter in words. A chunk of 128 distinct names sets about 10 % of these 4,096
+/// bits.
 const WORDS: usize = 64;
-/// A name is entered with its first byte, and then with each further piece of this many bytes.
+/// The inserted prefixes are the first byte of a name and each extension by this many bytes.
 const PIECE_BYTES: usize = 4;
-/// Pieces of a name that count for the search by prefix. More would fill the filter.
+/// The maximum number of such extensions. More would saturate the filter.
 const PIECES_MAX: usize = 8;
 
 #[derive(Debug, Clone)]
@@ -32,7 +34,7 @@ impl ChunkFilter {
         self.lowest = self.lowest.min(grant.token);
         self.highest = self.highest.max(grant.token);
         self.has_freeze |= grant.name.frozen().is_some();
-        let whole = hash(grant.name.as_str(), |beginning| self.set(beginning));
+        let whole = hash(grant.name.as_str(), |on_prefix| self.set(on_prefix));
         self.set(whole);
     }
 
@@ -46,7 +48,7 @@ impl ChunkFilter {
 
     pub(crate) fn may_have_prefix(&self, prefix: &str) -> bool {
         let mut has_all = true;
-        hash(prefix, |beginning| has_all &= self.has(beginning));
+        hash(prefix, |on_prefix| has_all &= self.has(on_prefix));
         has_all
     }
 
@@ -67,24 +69,24 @@ impl ChunkFilter {
     }
 }
 
-/// The word and the bit of a hash, from its highest bits.
+/// Maps the highest bits of a hash to a word index and a bit mask.
 fn bit_position(hash: u64) -> (usize, u64) {
     (usize::try_from(hash >> 58).unwrap_or_default(), 1 << ((hash >> 52) & 63))
 }
 
-/// Returns the hash of a text, and calls `beginning` with those of its beginnings that the filter has.
-fn hash(text: &str, mut beginning: impl FnMut(u64)) -> u64 {
+/// Hashes a string, and calls `on_prefix` with the hash of each prefix that the filter stores.
+fn hash(text: &str, mut on_prefix: impl FnMut(u64)) -> u64 {
     let mix = |hash: u64, more: u32| {
         (hash.rotate_left(29) ^ u64::from(more)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
     };
     let Some((first, rest)) = text.as_bytes().split_first() else { return 0 };
     let mut hash = mix(0, u32::from(*first));
-    beginning(hash);
+    on_prefix(hash);
     let (pieces, last) = rest.as_chunks::<PIECE_BYTES>();
     for (number, piece) in pieces.iter().enumerate() {
         hash = mix(hash, u32::from_le_bytes(*piece));
         if number < PIECES_MAX {
-            beginning(hash);
+            on_prefix(hash);
         }
     }
     mix(hash, last.iter().fold(1, |word, byte| (word << 8) | u32::from(*byte)))

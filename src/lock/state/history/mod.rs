@@ -1,13 +1,16 @@
-//! The history of locks: ended grants with owner, times and token. No rule reads it.
+//! The history of ended grants, with their owners, times and tokens. It is for display only: no
+//! rule reads it.
 //!
 //! ```text
-//!  end of a grant -> ring: the newest of all locks, in chunks -> archive: the last few of each lock
+//! ended grant -> ring: the latest grants of all locks -> archive: the last few of each lock
 //! ```
-//! An ended grant costs one push into the ring. A read walks the ring part by part, and passes over chunks by their digests.
 //!
-//! The stored form of a grant has no field for the exceptions of a freeze. So each exception is an entry of its own, right
-//! after the freeze: see [`PastGrant::is_exception`]. It has none for terms either, so its metadata notes those that
-//! people ask for.
+//! Ending a grant costs one push into the ring. A search scans the ring incrementally, and skips
+//! chunks by means of a Bloom filter.
+//!
+//! The stored form of a grant has no field for the exceptions of a freeze, so each exception is a
+//! separate entry directly after the freeze; see [`PastGrant::is_exception`]. It has no field for
+//! acquire options either, so those of interest to users are added to its metadata.
 
 mod archive;
 mod bloom;
@@ -33,12 +36,12 @@ use crate::types::limits::{Limits, count};
 use crate::types::outcome::EndReason;
 use crate::types::time::LeaseTime;
 
-/// The key of metadata under which the history has the build of a grant.
+/// The metadata key under which the history stores the build number of a grant.
 pub const BUILD_KEY: &str = "oarlock.build";
-/// The key of metadata that marks a grant which expired because its maximum hold time was over.
+/// The metadata key that marks a grant that expired by reaching its maximum hold time.
 pub const MAX_HOLD_KEY: &str = "oarlock.max_hold";
 
-/// One grant, from its beginning to its end or to now. Persisted in chunks.
+/// A history entry: one grant, from its start to its end or to now. Persisted in chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastGrant {
     /// The lock.
@@ -62,20 +65,19 @@ pub struct PastGrant {
 }
 
 impl PastGrant {
-    /// Whether this entry is no grant, but a name that the freeze with the same token left open. It
-    /// looks like an exclusive freeze of that name; real freezes are shared.
+    /// Whether this entry is not a grant but an exception of the freeze with the same token. It is
+    /// encoded as an exclusive freeze of the excepted name; real freezes are shared.
     pub fn is_exception(&self) -> bool {
         self.mode == Mode::Exclusive && self.name.frozen().is_some()
     }
 
-    /// The entry for a name that this freeze left open.
+    /// Builds the entry for one exception of this freeze.
     pub(crate) fn exception(&self, open: &LockName) -> Self {
         let name = open.of_freeze();
         Self { name, mode: Mode::Exclusive, metadata: Metadata::default(), ..self.clone() }
     }
 
-    /// Whether the grant expired because its maximum hold time was over, and not for lack of a
-    /// renewal.
+    /// Whether the grant expired by reaching its maximum hold time rather than by a missed renewal.
     pub fn reached_max_hold(&self) -> bool {
         self.metadata.entries().any(|(key, _)| key == MAX_HOLD_KEY)
     }
@@ -97,7 +99,7 @@ impl PastGrant {
             for (key, text) in
                 build.into_iter().chain(is_over.then(|| (MAX_HOLD_KEY, "over".into())))
             {
-                // Metadata without room stays as it is.
+                // If the metadata is full, leave it unchanged.
                 metadata = metadata.with(key, &text).unwrap_or(metadata);
             }
         }
@@ -115,7 +117,7 @@ impl PastGrant {
     }
 }
 
-/// How a grant ended. Persisted within its grant.
+/// The cause and time of the end of a [`PastGrant`]. Persisted within it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastEnd {
     /// The reason of the end.
@@ -129,13 +131,13 @@ pub struct PastEnd {
 /// Grants of one lock, the latest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryPage {
-    /// At most as many as the caller asked for.
+    /// Up to the requested number.
     pub grants: Vec<PastGrant>,
     /// The last token of this page if there may be older grants.
     pub next: Option<Token>,
 }
 
-/// All ended grants that are remembered.
+/// The retained history of ended grants: a ring for all locks, and a per-lock archive.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct EndedGrants {
     /// In the order of their ends.
@@ -145,11 +147,11 @@ pub(crate) struct EndedGrants {
     pub(crate) archive: Archive,
 }
 
-/// The entries that one part of a search has to look at.
+/// The chunks that one call of an incremental search has to scan.
 pub(crate) struct HistoryPart<'a> {
     /// The latest first.
     chunks: Vec<&'a [PastGrant]>,
-    /// The chunk before which the search continues; `None` once it has passed the whole ring.
+    /// The chunk before which the search resumes; `None` once the whole ring has been scanned.
     pub(crate) next: Option<u64>,
 }
 
@@ -162,8 +164,7 @@ impl<'a> HistoryPart<'a> {
 }
 
 impl EndedGrants {
-    /// Builds the history from its rows. Returns the number of a chunk that does not follow the one
-    /// before it as an error.
+    /// Rebuilds the history from its rows. The error is the number of an invalid chunk.
     pub(crate) fn from_rows(
         chunks: BTreeMap<u64, Vec<PastGrant>>,
         archived: BTreeMap<LockName, ArchiveRow>,
@@ -181,8 +182,8 @@ impl EndedGrants {
         Ok(Self { ring, digests, archive })
     }
 
-    /// The chunks before the one with the number `end`, or all: the latest first, with their
-    /// numbers and digests.
+    /// Iterates backwards over the chunks before `end`, or over all chunks, with their numbers and
+    /// filters.
     pub(crate) fn back_from(
         &self,
         end: Option<u64>,
@@ -195,8 +196,9 @@ impl EndedGrants {
         })
     }
 
-    /// The latest chunks before `end` that may have what is sought: enough for `at_most` looks, and
-    /// at least one. To pass over a chunk is one look.
+    /// Selects the latest chunks before `end` whose filter matches, up to a cost of about
+    /// `at_most`. A selected chunk costs its length and a skipped chunk costs 1. Always makes
+    /// progress.
     pub(crate) fn part(
         &self,
         end: Option<u64>,
@@ -219,8 +221,8 @@ impl EndedGrants {
         HistoryPart { chunks, next: None }
     }
 
-    /// Enters an ended grant. If the ring is full, its oldest chunk makes room. `token_last` is the
-    /// highest token of the cluster, or `None` at a level without the archive.
+    /// Appends an ended grant. If the ring is full, its oldest chunk moves to the archive.
+    /// `token_last` is the cluster's highest token, or `None` at a level that has no archive.
     pub(crate) fn record(
         &mut self,
         grant: PastGrant,

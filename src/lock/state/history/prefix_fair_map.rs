@@ -1,21 +1,23 @@
-//! A map from lock names that knows where the names crowd.
+//! A map of lock names with fair eviction: the most crowded prefix loses an entry first.
 //!
-//! The names form a binary tree: each fork is the first bit in which the names below it differ. A walk from the root that always
-//! takes the side with more names ends in the largest crowd. So names with one prefix displace others only while those others
-//! are more, however many of them a client makes up.
+//! With FIFO eviction, one client that generates unique names would evict everybody else. Here the
+//! names form a binary radix tree, in which each fork is the first bit at which the names below it
+//! differ. Eviction walks from the root and always takes the larger side. Names with one prefix
+//! therefore displace other names only while those are more numerous.
 //!
-//! The tree follows from the names alone. It lies in two lists, in which each branch is a range.
+//! The shape of the tree depends only on the set of names, so it is the same on all nodes. It is
+//! stored in two vectors, in which each subtree is a contiguous range.
 
 use alloc::vec::Vec;
 
 use crate::types::ids::LockName;
 
-/// Values by lock name.
+/// A map keyed by lock name that evicts from the prefix with the most entries.
 #[derive(Debug, Clone)]
 pub(crate) struct PrefixFairMap<T> {
     /// In the order of the names.
     entries: Vec<(LockName, T)>,
-    /// Each fork, then the forks of its low side, then those of its high side.
+    /// In preorder: each fork, then the forks of its low side, then those of its high side.
     forks: Vec<Fork>,
 }
 
@@ -27,7 +29,8 @@ struct Fork {
     low_len: usize,
 }
 
-/// `len` entries from `first` on. If they are several, they part at the fork with this index.
+/// A subtree: `len` entries starting at `first`. If there is more than one, `fork` is the index of
+/// its root.
 #[derive(Debug, Clone, Copy)]
 struct Branch {
     fork: usize,
@@ -71,7 +74,7 @@ impl<T> PrefixFairMap<T> {
         (found == name).then_some(value)
     }
 
-    /// Adds a name that the map lacks.
+    /// Inserts a name that is not in the map yet.
     pub(crate) fn insert(&mut self, name: LockName, value: T) {
         let mut at = 0;
         if let Some(bit) = self.branch_bit(&name) {
@@ -89,8 +92,9 @@ impl<T> PrefixFairMap<T> {
         self.entries.insert(at, (name, value));
     }
 
-    /// Removes the name that has to yield to a new one, and returns it. Removes none if the new name belongs to the largest
-    /// crowd itself. Of two equal sides the walk takes that of the new name, or else the low one.
+    /// Evicts a name to make room for `name`, and returns it. Evicts nothing if the new name would
+    /// itself be the victim. On a tie the walk takes the side of the new name, or otherwise the low
+    /// side.
     pub(crate) fn evict_for(&mut self, name: &LockName) -> Option<LockName> {
         let mut subtree = self.larger_subtree(name)?;
         while let Some(fork) = self.fork_of(subtree) {
@@ -99,7 +103,8 @@ impl<T> PrefixFairMap<T> {
         Some(self.remove(subtree.first))
     }
 
-    /// The first branch beside the path to a new name that has more names than the path would have.
+    /// Returns the first subtree next to the path of a new name that has more entries than the new
+    /// name's side would have.
     fn larger_subtree(&self, name: &LockName) -> Option<Branch> {
         let bit = self.branch_bit(name)?;
         let mut branch = self.root();
@@ -114,7 +119,7 @@ impl<T> PrefixFairMap<T> {
         Some(branch).filter(|branch| branch.len > 1)
     }
 
-    /// Removes the entry with this index, and the fork right above it.
+    /// Removes the entry at this index, and its parent fork.
     fn remove(&mut self, at: usize) -> LockName {
         let mut branch = self.root();
         let mut above = None;
@@ -130,7 +135,7 @@ impl<T> PrefixFairMap<T> {
         self.entries.remove(at).0
     }
 
-    /// The index of an entry that begins with as many bits of this name as any other.
+    /// Returns the index of an entry that shares the longest bit prefix with `name`.
     fn nearest(&self, name: &LockName) -> usize {
         let mut branch = self.root();
         while let Some(fork) = self.fork_of(branch) {
@@ -139,7 +144,7 @@ impl<T> PrefixFairMap<T> {
         branch.first
     }
 
-    /// The bit at which a new name leaves the tree. `None` if the map is empty.
+    /// Returns the bit at which a new name branches off the tree, or `None` if the map is empty.
     fn branch_bit(&self, name: &LockName) -> Option<usize> {
         let (nearest, _) = self.entries.get(self.nearest(name))?;
         let pairs = name.as_str().bytes().zip(nearest.as_str().bytes());
@@ -163,7 +168,7 @@ impl<T> PrefixFairMap<T> {
     }
 }
 
-/// Zeros follow the end of a name. No name ends with a zero, so two names always differ in a bit.
+/// Names are padded with zeros. No name ends with a zero byte, so any two names differ in some bit.
 fn byte_at(name: &LockName, at: usize) -> u8 {
     name.as_str().as_bytes().get(at).copied().unwrap_or(0)
 }
@@ -178,8 +183,8 @@ mod tests {
 
     use super::*;
 
-    /// Splits all names bit by bit, and goes on with the larger part.
-    fn naive_loser(kept: &[LockName], new: &LockName) -> LockName {
+    /// Reference model: partitions all names bit by bit, and always continues with the larger part.
+    fn reference_victim(kept: &[LockName], new: &LockName) -> LockName {
         let mut subtree: Vec<&LockName> = kept.iter().chain([new]).collect();
         for bit in 0..64 {
             let (high, low): (Vec<_>, Vec<_>) = subtree.iter().partition(|it| has_bit(it, bit));
@@ -206,9 +211,9 @@ mod tests {
                     continue;
                 }
                 if kept.len() == capacity {
-                    let loser = naive_loser(&kept, &name);
-                    prop_assert_eq!(&map.evict_for(&name).unwrap_or(name.clone()), &loser);
-                    kept.retain(|it| *it != loser);
+                    let victim = reference_victim(&kept, &name);
+                    prop_assert_eq!(&map.evict_for(&name).unwrap_or(name.clone()), &victim);
+                    kept.retain(|it| *it != victim);
                 }
                 if kept.len() < capacity {
                     map.insert(name.clone(), text);

@@ -1,5 +1,5 @@
-//! The commands that a log entry can carry. They are persisted and sent between nodes: append
-//! variants and fields, never reorder them. `level` says which rules an entry was written for.
+//! The commands that a log entry can contain. They are persisted and sent between nodes, so append
+//! variants and fields and never reorder them.
 
 pub(crate) mod named;
 
@@ -24,53 +24,54 @@ pub use crate::types::feature_level::{
     LEVEL_OF_STORED_DELAYS, LEVEL_OF_TERMS, LEVEL_OF_WHOLE_QUOTAS,
 };
 
-/// One log entry: many commands, each with the lease time at which the leader received it.
+/// The payload of one Raft log entry: a batch of commands, each with the lease time at which the
+/// leader received it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Feature version: `apply` follows the rules of this level.
+    /// The feature level whose rules apply to this entry.
     pub level: u16,
     /// Wall clock of the leader in milliseconds since 1970; for display only, no rule reads it.
     pub wall_ms: u64,
-    /// The commands in the order of their receipt; stamps do not decrease.
+    /// The commands in the order of receipt. Timestamps do not decrease.
     pub commands: Vec<(LeaseTime, Command)>,
 }
 
-/// One request to the machine.
+/// A replicated operation on the lock state machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Moves the lease clock and does nothing else.
+    /// Advances the lease clock, which expires leases and resumes deferred work.
     Advance,
-    /// Takes a lock or joins its queue.
+    /// Acquires a lock or joins its queue.
     Acquire(Acquire),
-    /// The waiter's connection is back, so a grant no longer has to be claimed.
+    /// Marks a waiter as connected again, and claims its grant if it has one.
     Attach {
         /// The waiter.
         lease_id: LeaseId,
     },
-    /// The waiter's connection is gone: its grace begins. Has no effect on a holder.
+    /// Marks a waiter as disconnected, which starts its grace period. Has no effect on a holder.
     Detach {
         /// The waiter.
         lease_id: LeaseId,
     },
-    /// First command of each leadership. No connection to the old leader is known to be alive, so
-    /// all waiters are detached.
+    /// Detaches all waiters. This is the first command of each new leader, because the waiters were
+    /// connected to the previous one.
     DetachAll,
     /// Sets the lease's deadline to now + TTL; never shortens it.
     Renew {
-        /// The lease to keep.
+        /// The lease to renew.
         lease_id: LeaseId,
     },
     /// Ends a held lease, or leaves the queue.
     Release {
-        /// The lease to end, or the place in the queue to leave.
+        /// The held or waiting lease.
         lease_id: LeaseId,
     },
-    /// Takes the lock from one grant or from all its holders; waiters stay. From level 2 on, a
-    /// force release of all holders also opens a closed lock, or closes it for another time.
+    /// Revokes one grant or all grants of a lock; waiters are not affected. From level 2 on,
+    /// revoking all grants can also reopen a closed lock or change its lock-delay.
     ForceRelease {
         /// The lock.
         name: LockName,
-        /// Which of its grants.
+        /// The grants to revoke.
         target: ForceTarget,
         /// Sent to watchers and kept in the history.
         reason: Reason,
@@ -82,7 +83,7 @@ pub enum Command {
     OpenSession(OpenSession),
     /// Renews all leases of a session at once.
     RenewSession {
-        /// The session to keep.
+        /// The session to renew.
         session_id: SessionId,
     },
     /// Ends a session and all its leases.
@@ -90,7 +91,7 @@ pub enum Command {
         /// The session to end.
         session_id: SessionId,
     },
-    /// Writes the lock's value. Only the holder may.
+    /// Writes the lock's value. Requires a lease that holds the lock.
     SetValue {
         /// The lock.
         name: LockName,
@@ -104,36 +105,36 @@ pub enum Command {
         /// The lock.
         name: LockName,
     },
-    /// Takes multiple locks in one decision, or joins all their queues at once.
+    /// Acquires multiple locks atomically, or joins all their queues.
     AcquireMany(AcquireMany),
-    /// Gives a held lock to a new lease, with a new token and without a gap.
+    /// Atomically transfers a held lock to a new lease with a new token.
     HandOver(HandOver),
-    /// Writes or deletes a system record, if it is as expected.
+    /// Writes or deletes a system record if its precondition holds.
     PutRecord {
         /// The key of the record.
         key: RecordKey,
         /// `None` deletes it.
         value: Option<RecordValue>,
-        /// The condition on the present record.
+        /// The precondition on the current record.
         expected: RecordPrecondition,
     },
-    /// Changes locks that are held with payloads: all of them, or none.
+    /// Atomically modifies locks that are held with payloads.
     Transact(Txn),
     /// Creates leases or a session that count against the quotas of an account.
     Charged(Box<QuotaCommand>),
-    /// Takes locks or freezes them, with terms such as a build number.
+    /// Acquires or freezes locks, with options such as a build number.
     AcquireWithOptions(Box<AcquireWithOptions>),
-    /// Takes locks for a named holder, or takes a lock over.
+    /// Acquires locks for a named holder, takes over a lock, or acquires some locks of a pool.
     AcquireExtended(Box<AcquireExtended>),
     /// Gives a held lock to a named holder.
     HandOverTo(Box<HandOverTo>),
     /// Changes locks that are held with payloads, and binds the new grants to a named holder.
     TransactAs(Box<TransactAs>),
-    /// Starts the TTL of a named holder again.
+    /// Restarts the TTL of a named holder.
     RenewHolder(Box<RenewHolder>),
     /// Ends the leases of a named holder.
     ReleaseHolder(Box<ReleaseHolder>),
-    /// Changes the end or the reason of a held lease.
+    /// Changes the maximum hold time or the reason of a held lease.
     Edit(Box<Edit>),
     /// Renews or releases a named holder, at most once for each request id.
     HolderRequest(Box<HolderRequest>),
@@ -142,8 +143,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// Charges an account for the leases, sessions and values that this command creates. A command
-    /// that creates none stays as it is.
+    /// Wraps the command so that the leases, sessions and values that it creates are charged to
+    /// `account`. Other commands are returned unchanged.
     #[must_use]
     pub fn charged_to(self, account: Account) -> Self {
         let request = match self {
@@ -165,8 +166,7 @@ impl Command {
         Self::Charged(Box::new(QuotaCommand { account, request }))
     }
 
-    /// The lowest level whose builds can read this command. An entry that carries it needs that
-    /// level.
+    /// Returns the lowest feature level at which an entry may contain this command.
     pub fn level(&self) -> u16 {
         match self {
             Self::Charged(charged) => LEVEL_OF_QUOTAS.max(match &charged.request {
@@ -207,20 +207,20 @@ impl Command {
     }
 }
 
-/// A request, and the account whose quotas it counts against.
+/// A command together with the account whose quotas apply to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaCommand {
     /// The account of the client.
     pub account: Account,
-    /// What the client wants.
+    /// The command.
     pub request: Chargeable,
 }
 
-/// An account and its quotas, of which `None` allows any number. A new quota applies from the next
-/// request on and ends nothing.
+/// A client's quota account and its limits; `None` means unlimited. A changed quota applies from
+/// the next request on and revokes nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
-    /// Stands for the identity of the client, which the log does not know.
+    /// Represents the client's identity, which is not stored in the log.
     pub id: AccountId,
     /// How many leases the account may have, held or waiting. Closed locks count as leases. The
     /// account may leave [`VALUES_PER_QUOTA_LOCK`](crate::types::limits::VALUES_PER_QUOTA_LOCK)
@@ -233,9 +233,9 @@ pub struct Account {
 /// A command that can create leases, a session or a value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Chargeable {
-    /// Takes a lock or joins its queue.
+    /// Acquires a lock or joins its queue.
     Acquire(Acquire),
-    /// Takes multiple locks in one decision.
+    /// Acquires multiple locks atomically.
     AcquireMany(AcquireMany),
     /// Gives a held lock to a new lease. The account gets the new lease even beyond its quota.
     HandOver(HandOver),
@@ -252,9 +252,9 @@ pub enum Chargeable {
         /// What the lock carries from then on.
         value: Value,
     },
-    /// Takes or freezes locks with terms, since level 5.
+    /// Acquires or freezes locks with options, since level 5.
     AcquireWithOptions(Box<AcquireWithOptions>),
-    /// Takes locks for a named holder, or takes a lock over, since level 6.
+    /// Acquires locks for a named holder, or takes over a lock, since level 6.
     AcquireExtended(Box<AcquireExtended>),
     /// Gives a held lock to a named holder, since level 6. A new holder counts against the quota of
     /// sessions.
@@ -265,28 +265,28 @@ pub enum Chargeable {
     AcquireOnce(Box<AcquireOnce>),
 }
 
-/// One step for each of multiple locks, for clients that know a lock by its name and payload and
-/// keep no lease id. If one expectation fails, nothing changes.
+/// A conditional multi-key transaction, for clients that identify a lock by name and payload and
+/// keep no lease id. If any precondition fails, nothing changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
-    /// Their names differ, and so do the lease ids of their puts.
+    /// One operation per lock. Lock names and the lease ids of puts must be distinct.
     pub steps: Vec<TxnOp>,
-    /// Sent to watchers after the steps.
+    /// Published to watchers after the operations.
     pub messages: Vec<Message>,
 }
 
-/// What happens to one lock.
+/// One operation of a [`Txn`]: a precondition and a mutation for one lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnOp {
     /// The lock.
     pub name: LockName,
-    /// The condition on the present state of the lock.
+    /// The required state of the lock.
     pub expect: Precondition,
-    /// What is done to it.
+    /// Applied if all preconditions of the transaction hold.
     pub change: Mutation,
 }
 
-/// How a step expects its lock to be.
+/// The state that a transaction requires one of its locks to be in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Precondition {
     /// Free, or held with a payload.
@@ -311,11 +311,11 @@ pub enum Precondition {
     Other,
 }
 
-/// What a step does to its lock. Only [`Mutation::Nothing`] is possible where
-/// [`Precondition::Other`] holds.
+/// The change that a transaction makes to one lock. Only [`Mutation::Nothing`] is allowed on a lock
+/// that matches [`Precondition::Other`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mutation {
-    /// The step only expects something.
+    /// Only checks the precondition.
     Nothing,
     /// Holds the lock with this payload.
     Put(Put),
@@ -330,11 +330,11 @@ pub enum Mutation {
     Release,
 }
 
-/// Holds a lock with a payload. If the lock is held with an equal payload, that grant goes on. If
-/// it is held with another payload, that grant ends and a new one begins in the same step.
+/// A mutation that holds a lock with a payload. If the lock is held with the same payload, that
+/// grant continues. If it is held with another payload, a new grant atomically replaces it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Put {
-    /// The lease id of a new grant. Generated at random by the node that received the request.
+    /// The lease id for a new grant, generated at random by the node that received the request.
     pub lease_id: LeaseId,
     /// A human-readable name of the client.
     pub owner: Owner,
@@ -344,7 +344,7 @@ pub struct Put {
     pub ttl: NewTtl,
 }
 
-/// How long a lock is held with a payload.
+/// The TTL that a transaction sets on a lock that is held with a payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NewTtl {
     /// Keeps the deadline of the present grant, also if that is overwritten. On a free lock:
@@ -356,7 +356,7 @@ pub enum NewTtl {
     Ms(PayloadTtl),
 }
 
-/// A message to watchers. The cluster does not keep it.
+/// A publish/subscribe message for watchers. It is not stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
     /// The channel that watchers subscribe to.
@@ -365,7 +365,7 @@ pub struct Message {
     pub text: Payload,
 }
 
-/// The condition on a record. If it fails, the change is rejected.
+/// The compare-and-set condition for writing a system record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecordPrecondition {
     /// No condition.
@@ -376,7 +376,7 @@ pub enum RecordPrecondition {
     At(Revision),
 }
 
-/// The claims of one client on multiple locks: all are granted in one step, or none.
+/// A request for multiple locks, which are granted atomically or not at all.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcquireMany {
     /// One claim for each lock, in the order of the request. Their names and lease ids differ.
@@ -385,9 +385,9 @@ pub struct AcquireMany {
     pub owner: Owner,
     /// How the leases stay alive.
     pub term: LeaseLifetime,
-    /// The longest time in the queues. Zero means that the request never queues.
+    /// The maximum time in the queues. Zero means that the request never queues.
     pub wait: Wait,
-    /// How long the waiter keeps its places in the queues after its connection is gone.
+    /// How long the waiter keeps its queue positions after losing its connection.
     pub grace: Grace,
     /// The idempotency key: a retry with the same id has no second effect (P7).
     pub request_id: Option<RequestId>,
@@ -395,17 +395,17 @@ pub struct AcquireMany {
     pub metadata: Metadata,
 }
 
-/// A request with terms.
+/// A request for one or more locks, with [`AcquireOptions`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcquireWithOptions {
-    /// The locks, and who wants them.
+    /// The locks and the client.
     pub request: AcquireMany,
-    /// What the client asks for besides.
+    /// The options.
     pub terms: AcquireOptions,
 }
 
 impl AcquireWithOptions {
-    /// The lowest feature level that supports it.
+    /// The lowest feature level that supports this request.
     pub(crate) fn level(&self) -> u16 {
         self.terms.level().max(self.request.wait.level())
     }
@@ -415,7 +415,7 @@ impl AcquireWithOptions {
 /// zero its request id is recorded even if a lock is unavailable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcquireOnce {
-    /// The locks and their terms.
+    /// The locks and their options.
     pub asked: AcquireWithOptions,
     /// The schedule and the time of this start.
     pub start: JobStart,
@@ -430,7 +430,7 @@ pub struct JobStart {
     pub wall_ms: u64,
 }
 
-/// One lock of a request for several.
+/// The per-lock part of a request: one lock, its mode and the id of the lease to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     /// Generated at random by the node that received the request.
@@ -443,13 +443,12 @@ pub struct Claim {
     pub lock_delay: LockDelay,
 }
 
-/// Gives a held lock to a new lease of another client.
+/// A request to transfer a held lock atomically to a new lease of another client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandOver {
-    /// The lease that holds; it ends.
+    /// The current lease, which ends.
     pub lease_id: LeaseId,
-    /// The lease that holds from then on. Generated at random by the node that received the
-    /// request.
+    /// The id of the new lease, generated at random by the node that received the request.
     pub new_lease_id: LeaseId,
     /// The owner of the new lease.
     pub owner: Owner,
@@ -461,7 +460,7 @@ pub struct HandOver {
     pub metadata: Metadata,
 }
 
-/// The claim of one client on one lock.
+/// A request for a single lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquire {
     /// Generated at random by the node that received the request.
@@ -474,9 +473,9 @@ pub struct Acquire {
     pub mode: Mode,
     /// How the lease stays alive.
     pub term: LeaseLifetime,
-    /// The longest time in the queue. Zero means that the request never queues.
+    /// The maximum time in the queue. Zero means that the request never queues.
     pub wait: Wait,
-    /// How long the waiter keeps its place in the queue after its connection is gone.
+    /// How long the waiter keeps its queue position after losing its connection.
     pub grace: Grace,
     /// The idempotency key: a retry with the same id has no second effect (P7).
     pub request_id: Option<RequestId>,
@@ -486,30 +485,31 @@ pub struct Acquire {
     pub lock_delay: LockDelay,
 }
 
-/// How a lease stays alive.
+/// Determines when a lease expires: by its own TTL, never, or with a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LeaseLifetime {
-    /// By renewals of its own.
+    /// Expires unless it is renewed within this TTL.
     Ttl(Ttl),
-    /// Without expiry, until it is released or forced. Clients have to ask for this explicitly.
+    /// Never expires, and ends only by a release or a force release. Clients must request this
+    /// explicitly.
     Forever,
-    /// As long as its session lives.
+    /// Expires with this session.
     Session(SessionId),
 }
 
-/// Which clients may hold the lock at the same time.
+/// The lock mode, which determines which clients may hold a lock at the same time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Mode {
     /// One holder.
     Exclusive,
     /// Any number of shared holders.
     Shared,
-    /// Several holders whose permits together stay within the limit. The latest request that could
-    /// wait sets it.
+    /// A counting semaphore: the holders' permits must together stay within the limit. The latest
+    /// request that is willing to wait sets the limit.
     Permits(Permits),
 }
 
-/// Which grants a force release ends.
+/// Selects the grants that a force release revokes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ForceTarget {
     /// The grant with this token. If that has ended already, nothing changes.
@@ -518,7 +518,7 @@ pub enum ForceTarget {
     All,
 }
 
-/// Opens a session.
+/// A request to open a session, whose leases all share one TTL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenSession {
     /// Generated at random by the node that received the request.

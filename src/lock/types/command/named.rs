@@ -1,4 +1,5 @@
-//! What clients ask of named holders, take-overs and edits. Persisted in the log: append variants, never reorder them.
+//! Commands for named holders, take-overs and edits. They are persisted in the log, so append
+//! variants and never reorder them.
 
 use alloc::vec::Vec;
 
@@ -9,29 +10,30 @@ use crate::types::feature_level::{LEVEL_OF_HOLDER_RULES, LEVEL_OF_NAMED_HOLDERS}
 use crate::types::ids::{AccountId, HolderName, LeaseId, LockName, Reason, RequestId, Token};
 use crate::types::time::{HolderTtl, MaxHold};
 
-/// The key under which the metadata of a lease show the name of its holder. No rule reads it.
+/// The metadata key that shows the name of a lease's holder. No rule reads it.
 pub const HOLDER_KEY: &str = "oarlock.as";
 
-/// A named holder. Two identities that use the same name are two holders.
+/// Identifies a named holder. The same name under two identities denotes two holders.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HolderId {
-    /// Stands for the name of the client's credential; `None` without access control. A node sets it, never a client.
+    /// Represents the name of the client's credential; `None` without access control. Set by the
+    /// node, never by the client.
     pub identity: Option<AccountId>,
     /// The name that the client chose.
     pub name: HolderName,
 }
 
-/// What a lease is to its holder. Persisted within the lease.
+/// The kind of a named holder's lease, which determines its lifetime. Persisted within the lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HolderRole {
-    /// Outlives its client, and ends when the TTL of the holder runs out.
+    /// A persistent lease: it outlives its client and expires with the TTL of the holder.
     Kept {
         /// Whether it waits without a connection and without a deadline of its own.
         is_background: bool,
     },
-    /// An ordinary lease with its own TTL. It keeps the holder alive.
+    /// A command-scoped lease with its own TTL. It keeps the holder alive.
     Inside,
-    /// Holds with a payload. It ends with the holder and does not keep it alive.
+    /// A lease with a payload. It ends with the holder and does not keep it alive.
     Bound {
         /// Whether it ends with the last inside lease that the holder holds.
         ends_with_inside: bool,
@@ -48,21 +50,23 @@ pub enum HolderRole {
         enclosing: Option<LeaseId>,
     },
     /// A waiting inside lease that may only join a grant of its holder. It becomes
-    /// [`HolderRole::Inside`] when it does, and expires if the holder loses the lock. Since level 7.
+    /// [`HolderRole::Inside`] when it does, and expires if the holder loses the lock. Since level
+    /// 7.
     JoinOnly,
 }
 
-/// How long a holder lives without a use of its name.
+/// The effect of a request on the TTL of a named holder, which is how long the holder lives without
+/// being used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NewHolderTtl {
-    /// As long as before. A new holder does not expire.
+    /// Leaves the TTL unchanged. A new holder does not expire.
     Keep,
     /// Without expiry.
     Never,
     /// This long from now, even if that is earlier than the present deadline.
     Ms(HolderTtl),
-    /// The client names no TTL. A repeat changes neither TTL nor end, and new leases get the TTL of
-    /// the holder or the default one. Since level 7.
+    /// The client specifies no TTL. A duplicate changes neither the TTL nor the maximum hold time,
+    /// and new leases get the holder's TTL or the default. Since level 7.
     Default,
     /// The requested leases live at least this long, and no others expire earlier. Since level 7.
     AtLeast(HolderTtl),
@@ -81,7 +85,7 @@ impl NewHolderTtl {
         self.is_explicit() || matches!(self, Self::AtLeast(_))
     }
 
-    /// The lowest level whose builds can decode it.
+    /// The lowest feature level that supports it.
     pub(crate) fn level(self) -> u16 {
         match self {
             Self::Keep | Self::Never | Self::Ms(_) => LEVEL_OF_NAMED_HOLDERS,
@@ -90,21 +94,23 @@ impl NewHolderTtl {
     }
 }
 
-/// A request for locks with what level 6 adds: a named holder, a take-over, or a number of locks from a pool.
+/// A lock request with the features of level 6: a named holder, a take-over, or a number of locks
+/// from a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcquireExtended {
-    /// The locks and their terms.
+    /// The locks and their options.
     pub asked: AcquireWithOptions,
     /// The holder that gets the leases.
     pub holder: Option<AsHolder>,
-    /// Set if the present holders of the lock have to go.
+    /// Set to revoke the current holders of the lock.
     pub take_over: Option<TakeOver>,
-    /// How many locks a request for [any](crate::types::acquire_options::AcquireOptions::is_any) of several needs, if more than one.
+    /// How many locks a request for [any](crate::types::acquire_options::AcquireOptions::is_any) of
+    /// several needs, if more than one.
     pub any_count: Option<u8>,
 }
 
 impl AcquireExtended {
-    /// The lowest level whose builds can decode it.
+    /// The lowest feature level that supports it.
     pub(crate) fn level(&self) -> u16 {
         let of_holder = match self.holder.as_ref().map(|holder| &holder.kind) {
             None | Some(LeaseKind::Inside) => LEVEL_OF_NAMED_HOLDERS,
@@ -115,10 +121,10 @@ impl AcquireExtended {
     }
 }
 
-/// The part of a request that names its holder.
+/// The part of a lock request that specifies its named holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AsHolder {
-    /// The holder. The request opens it if it does not exist.
+    /// The holder, which is created if it does not exist.
     pub id: HolderId,
     /// The kind of the new leases.
     pub kind: LeaseKind,
@@ -126,55 +132,60 @@ pub struct AsHolder {
     pub only_if_held: bool,
 }
 
-/// The kind of lease that a holder asks for.
+/// The kind of lease that a named holder requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseKind {
-    /// See [`HolderRole::Kept`]. The term of the request is [`Forever`](crate::types::command::LeaseLifetime::Forever).
+    /// See [`HolderRole::Kept`]. The lifetime of the request must be
+    /// [`Forever`](crate::command::LeaseLifetime::Forever).
     Kept {
         /// The TTL of the holder from now on.
         ttl: NewHolderTtl,
-        /// Whether the request waits in the background. Its wait does not count then.
+        /// Whether the request waits without a connection, in which case its maximum wait is
+        /// ignored.
         is_background: bool,
     },
-    /// See [`HolderRole::Inside`]. The term of the request is a [`Ttl`](crate::types::command::LeaseLifetime::Ttl).
+    /// See [`HolderRole::Inside`]. The lifetime of the request must be a
+    /// [`Ttl`](crate::command::LeaseLifetime::Ttl).
     Inside,
-    /// See [`HolderRole::Inherited`]. The term is as for [`LeaseKind::Inside`]. Since level 7.
+    /// See [`HolderRole::Inherited`]. The lifetime is as for [`LeaseKind::Inside`]. Since level 7.
     Inherited {
         /// The leases of the commands that enclose this one.
         enclosing: Vec<LeaseId>,
     },
 }
 
-/// Puts a request for one lock at the front of its queue, and forces the present holders out.
+/// Revokes the current holders of a lock and puts the request at the front of its queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeOver {
     /// Sent to watchers and kept in the history, as the reason of a force release is.
     pub reason: Reason,
-    /// Opens the lock at once. Otherwise it stays closed for as long as its former holders rely on it.
+    /// Reopens the lock immediately. Otherwise it stays closed while the previous holders may still
+    /// be working.
     pub is_now: bool,
 }
 
 /// Gives a held lock to a kept lease of a named holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandOverTo {
-    /// The lease and its successor, whose term is [`Forever`](crate::types::command::LeaseLifetime::Forever).
+    /// The lease and its successor, whose lifetime must be
+    /// [`Forever`](crate::command::LeaseLifetime::Forever).
     pub hand_over: HandOver,
-    /// The holder. The hand-over opens it if it does not exist.
+    /// The holder, which is created if it does not exist.
     pub holder: HolderId,
     /// The TTL of the holder from now on.
     pub ttl: NewHolderTtl,
 }
 
-/// A transaction whose new grants are bound to a holder that exists.
+/// A transaction whose new grants are bound to an existing named holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactAs {
-    /// The steps.
+    /// The transaction.
     pub transact: Txn,
     /// The holder.
     pub holder: HolderId,
 }
 
-/// Starts the TTL of a holder again.
+/// A request to restart the TTL of a named holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenewHolder {
     /// The holder.
@@ -185,7 +196,7 @@ pub struct RenewHolder {
     pub lock: Option<LockName>,
 }
 
-/// Ends the leases of a holder, held or waiting. May be repeated.
+/// A request to release the held and waiting leases of a named holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleaseHolder {
     /// The holder.
@@ -214,21 +225,22 @@ pub enum HolderAction {
     ReleaseAbandoned(ReleaseHolder),
 }
 
-/// Changes the end or the reason of a held lease. Its token stays.
+/// A request to change the maximum hold time or the reason of a held lease. The token does not
+/// change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Edit {
     /// The lease.
     pub target: EditTarget,
-    /// When it ends, however often it is renewed.
+    /// The new maximum hold time.
     pub end: NewEnd,
     /// Replaces `reason` in its metadata.
     pub reason: Option<Reason>,
 }
 
-/// How an edit names its lease.
+/// Identifies the lease that an [`Edit`] modifies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EditTarget {
-    /// By the id that only its client knows.
+    /// By lease id, which only its client has.
     Lease(LeaseId),
     /// A freeze of any client.
     Freeze {
@@ -239,12 +251,12 @@ pub enum EditTarget {
     },
 }
 
-/// The longest hold of a lease after an edit.
+/// The maximum hold time of a lease after an [`Edit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NewEnd {
-    /// As before.
+    /// Unchanged.
     Keep,
-    /// None. A TTL still counts.
+    /// No maximum. A TTL still applies.
     Never,
     /// This long from now.
     After(MaxHold),

@@ -1,5 +1,6 @@
-//! Outcomes: the answers to commands. Every node computes the same outcome from the same log.
-//! Outcomes are sent between nodes: append variants and fields, never reorder them.
+//! The results of commands. Every node computes the same outcomes from the same log.
+//!
+//! Outcomes are sent between nodes, so append variants and fields and never reorder them.
 
 pub(crate) mod named;
 
@@ -13,24 +14,24 @@ use crate::types::ids::{LeaseId, LockName, Metadata, Owner, Revision, SessionId,
 use crate::types::outcome::named::HolderView;
 use crate::types::time::LeaseTime;
 
-/// The answer to one command.
+/// The result of applying one command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// The clock moved, or waiters were detached. There is nothing else to report.
     Done,
-    /// The lock is held (also by the first request with the same id, or again after an attach).
+    /// The lock is held. Also returned for a duplicate of a granted request, and for an attach.
     Granted(Box<Grant>),
     /// The request waits in the queue. An event will report its end.
     Queued(QueuePosition),
-    /// The lease is held, and this is its deadline now.
+    /// The lease was renewed; the grant has the new deadline.
     Renewed(Box<Grant>),
     /// The lease ended by this release or by an earlier one.
     Released(LeaseEnd),
     /// The grants that ended; empty if there were none.
     ForceReleased(Vec<LeaseEnd>),
-    /// The session is open (also by the first request with the same id).
+    /// The session is open. Also returned for a duplicate request.
     SessionOpened(SessionInfo),
-    /// The session is open, and this is its deadline now.
+    /// The session was renewed.
     SessionRenewed(SessionInfo),
     /// The session was closed by this command or by an earlier one.
     SessionClosed {
@@ -39,7 +40,7 @@ pub enum Outcome {
         /// Leases, held or waiting, that this command ended with it.
         leases_ended: u64,
     },
-    /// Nothing changed, for this reason.
+    /// The command was rejected and changed nothing.
     Rejected(Rejection),
     /// The value was written; `None` if it was deleted.
     ValueSet(Option<Box<ValueInfo>>),
@@ -52,37 +53,37 @@ pub enum Outcome {
     GrantedMany(Vec<Grant>),
     /// The request waits in all queues. An event will report its end.
     QueuedMany(Vec<QueuePosition>),
-    /// The record was written, at this revision; `None` if there is none now.
+    /// The record was written at this revision, or deleted if `None`.
     RecordPut(Option<Revision>),
-    /// All expectations held. One result for each step, in the order of the steps.
+    /// All preconditions held. Contains one result per operation, in order.
     Transacted(Vec<TxnOpResult>),
-    /// Some waiters were detached, and others are left: the leader has to repeat the command.
+    /// Some waiters were detached and more remain, so the leader must propose the command again.
     DetachedSome,
-    /// The request waits in all its queues without a connection, and the call is over.
+    /// The request waits in all its queues without a connection, and the client's request is
+    /// complete.
     QueuedInBackground(Vec<QueuePosition>),
-    /// The named holder exists, and this is what it has now.
+    /// The named holder was renewed; this is its current state.
     HolderRenewed(Box<HolderView>),
-    /// The named holder has none of the leases that the command meant.
+    /// The selected leases of the named holder have ended.
     HolderReleased {
-        /// What this command ended: one for each grant, and one for each lock that the holder
-        /// waited for.
+        /// One entry for each ended grant, and one for each queue that the holder left.
         ended: Vec<LeaseEnd>,
-        /// How many inside leases held. Their clients may still be at work.
+        /// The number of inside leases that were held. Their clients may still be working.
         running: u64,
     },
 }
 
-/// What the rules make of a command: its outcome, or why it changes nothing.
+/// The result of a rule: an outcome, or the reason for rejecting the command.
 pub(crate) type CommandResult = Result<Outcome, Rejection>;
 
-/// What a step did to its lock.
+/// The result of one operation of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnOpResult {
-    /// Nothing: the step asked for no change, or the lock was free already.
+    /// The operation requested no change, or the lock was already free.
     Unchanged,
     /// A grant began, with this token.
     Granted(Token),
-    /// The grant with this token goes on, with the payload and TTL that were asked for.
+    /// The grant with this token continues, with the requested payload and TTL.
     Kept(Token),
     /// The grant with this token ended.
     Released(Token),
@@ -103,10 +104,10 @@ pub struct ValueInfo {
     pub revision: Revision,
 }
 
-/// A held lease as its holder sees it.
+/// A held lease as returned to its holder, including the lease id and the fencing token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// The right to renew and release. Only the holder may see it.
+    /// The capability to renew and release. Only the holder may see it.
     pub lease_id: LeaseId,
     /// The lock.
     pub name: LockName,
@@ -122,7 +123,7 @@ pub struct Grant {
     pub ttl_ms: Option<u64>,
     /// Lease time of the grant.
     pub granted_at: LeaseTime,
-    /// Grant stamp minus stamp of the acquire, in milliseconds.
+    /// The time from the acquire to the grant, in milliseconds of lease time.
     pub waited_ms: u64,
     /// When the lease ends unless renewed; `None` for a lease without expiry.
     pub deadline: Option<LeaseTime>,
@@ -130,16 +131,16 @@ pub struct Grant {
     pub metadata: Metadata,
 }
 
-/// A place in the queue of a lock.
+/// A waiting lease and its position in the queue of its lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueuePosition {
-    /// The lease that waits. For a repeat it is the lease of the first request.
+    /// The waiting lease. For a duplicate, this is the lease of the original request.
     pub lease_id: LeaseId,
     /// The position when the command was applied; 1 for the first waiter.
     pub position: u64,
 }
 
-/// How a lease ended.
+/// The record of how and when a held or waiting lease ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseEnd {
     /// The lease.
@@ -148,41 +149,41 @@ pub struct LeaseEnd {
     pub name: LockName,
     /// `None` if it was still waiting.
     pub token: Option<Token>,
-    /// Why it ended.
+    /// The cause.
     pub how: EndReason,
     /// Lease time of its end.
     pub ended_at: LeaseTime,
 }
 
-/// Why a lease or session is over.
+/// The cause of the end of a lease or session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum EndReason {
     /// The client released the lease, or left the queue.
     Released,
     /// The TTL of the lease passed without a renewal.
     Expired,
-    /// A force release took the lock away.
+    /// The lease was revoked by a force release.
     Forced,
     /// The session was closed.
     SessionClosed,
     /// The TTL of the session passed without a renewal.
     SessionExpired,
-    /// The wait ran out before the grant.
+    /// The wait timed out before the grant.
     WaitTimeout,
-    /// The waiter's connection was gone for longer than its grace.
+    /// The waiter was disconnected for longer than its grace period.
     Abandoned,
     /// The holder gave the lock to another lease.
     HandedOver,
-    /// A client put another payload in its place.
+    /// A transaction replaced the grant with one that has another payload.
     Overwritten,
-    /// A newer build took its place in the queue.
+    /// A newer build superseded the waiter.
     Superseded,
 }
 
 /// A session as its owner sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionInfo {
-    /// The right to use, renew and close the session. Only its owner may see it.
+    /// The capability to use, renew and close the session. Only its owner may see it.
     pub session_id: SessionId,
     /// The owner of the session.
     pub owner: Owner,
@@ -196,128 +197,128 @@ pub struct SessionInfo {
     pub metadata: Metadata,
 }
 
-/// Why a command changed nothing. Replicated like every outcome; none of these is an internal
-/// error.
+/// The reason for rejecting a command. Rejections are deterministic results like any other outcome,
+/// not internal errors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rejection {
-    /// The lock is held or waited for, and the caller did not want to wait.
+    /// The lock is unavailable, and the request does not wait.
     LockHeld(Box<Contention>),
-    /// The queue is at its bound.
+    /// The lock's queue is full.
     QueueFull {
         /// The limit.
         limit: u64,
     },
-    /// The lock has as many shared holders as it may.
+    /// The lock has the maximum number of holders.
     HoldersFull {
         /// The limit.
         limit: u64,
     },
-    /// The cluster has as many leases, and locks closed by a lock-delay, as it may.
+    /// The cluster has the maximum number of leases, including closed locks.
     LeasesFull {
         /// The limit.
         limit: u64,
     },
-    /// The cluster has as many sessions as it may.
+    /// The cluster has the maximum number of sessions.
     SessionsFull {
         /// The limit.
         limit: u64,
     },
-    /// The session has as many leases as it may.
+    /// The session or named holder has the maximum number of leases.
     SessionLeasesFull {
         /// The limit.
         limit: u64,
     },
-    /// The memory of answers is full, so a new request id could not be protected against repeats.
+    /// The deduplication table is full, so a new request id could not be protected against retries.
     AnswersFull {
         /// The limit.
         limit: u64,
     },
-    /// Another command used this request id before, or this lease id.
+    /// A different request has already used this request id or lease id.
     RequestIdReused,
     /// The lease has ended.
     LeaseGone(LeaseEnd),
-    /// No such lease is remembered.
+    /// Neither the lease nor its tombstone exists.
     LeaseUnknown,
-    /// The lease waits: it cannot be renewed.
+    /// The lease is still queued, and the command requires a held lease.
     LeaseWaiting,
     /// The session has ended.
     SessionGone {
         /// `SessionClosed` or `SessionExpired`.
         how: EndReason,
     },
-    /// No such session is remembered.
+    /// Neither the session nor its tombstone exists.
     SessionUnknown,
-    /// No token is left below 2^53; nothing is granted any more.
+    /// Fencing tokens have reached 2^53, so nothing can be granted any more.
     TokensExhausted,
-    /// Permits of this lock are held or waited for under another limit, and the caller did not want
-    /// to wait.
+    /// The lock's permits are in use under a different limit, and the request does not wait.
     PermitLimitDiffers {
         /// The limit that is in force.
         limit: u64,
     },
-    /// The lease holds another lock than the one that was named.
+    /// The lease holds a different lock than the one specified.
     LeaseOfOtherLock,
-    /// The cluster carries as many values as it may.
+    /// The cluster has the maximum number of values.
     ValuesFull {
         /// The limit.
         limit: u64,
     },
-    /// The request names no locks, too many locks, or a lock or lease id twice.
+    /// The request has no locks, too many locks, a duplicate lock or lease id, or options that do
+    /// not suit its locks.
     ClaimsInvalid,
-    /// A session or named holder has this lock by several leases, so none of them can hand it over;
-    /// or the named holder that is to get it has a grant of its own.
+    /// The hand-over is impossible: the grant is held through multiple leases, or the receiving
+    /// named holder already has a grant of the lock.
     GrantShared,
-    /// The wait would close a cycle of sessions that wait for each other. The cycle begins and ends
-    /// with the session that asked.
+    /// Queueing the request would cause a deadlock. The cycle starts and ends with the requesting
+    /// session.
     Deadlock(Vec<CycleStep>),
-    /// The record is not as it was expected.
+    /// The precondition on the record does not hold.
     RecordChanged {
         /// The revision of its last change; `None` if there is no record.
         revision: Option<Revision>,
     },
-    /// The cluster has as many records as it may.
+    /// The cluster has the maximum number of system records.
     RecordsFull {
         /// The limit.
         limit: u64,
     },
-    /// A lock does not meet the expectation of its step, or is held without a payload, so that no
-    /// step may change it.
+    /// A precondition of the transaction does not hold, or an operation would modify a lock that is
+    /// held without a payload.
     Unexpected {
-        /// The index of the first such step.
+        /// The index of the first failed operation.
         step: u32,
         /// The state of its lock.
         found: ActualKeyState,
     },
-    /// Neither steps nor messages, too many of them, too many bytes, or one lock or lease id twice.
+    /// The transaction is empty, exceeds a count or size limit, or has a duplicate lock or lease
+    /// id.
     TransactInvalid,
-    /// The payloads of the cluster have as many bytes as they may.
+    /// The total size of all payloads would exceed its limit.
     PayloadsFull {
         /// The limit.
         limit: u64,
     },
-    /// The account has as many leases or sessions as its quota allows.
+    /// The request would exceed a quota of its account.
     OverQuota {
         /// The quota.
         limit: u64,
     },
-    /// A freeze covers the lock, and the caller did not want to wait.
+    /// A freeze covers the lock, and the request does not wait.
     Frozen(Box<FrozenLock>),
     /// A newer build waits for the lock, or was granted it.
     Superseded {
         /// The number of the newer build.
         build: u64,
     },
-    /// The cluster has as many freezes as it may.
+    /// The cluster has the maximum number of freezes.
     FreezesFull {
         /// The limit.
         limit: u64,
     },
     /// This identity has no holder of that name.
     HolderUnknown,
-    /// The named holder does not have this lock, and wanted only to go on.
+    /// The request requires the named holder to hold the lock already, and it does not.
     NotHeld(Box<Contention>),
-    /// The named holder has or awaits the lock in a mode that gives less, so it would wait for
-    /// itself.
+    /// The named holder holds or waits for the lock in a weaker mode, so it would wait for itself.
     HeldInOtherMode {
         /// The lock.
         name: LockName,
@@ -326,11 +327,11 @@ pub enum Rejection {
     },
     /// With the new reason, the metadata of the lease would be too large.
     MetadataFull {
-        /// The bound, in bytes.
+        /// The limit, in bytes.
         limit: u64,
     },
-    /// A request that only goes on would keep a lock for ever: it names no end, and its holder has
-    /// no TTL.
+    /// An `only_if_held` request would keep a lock forever: it has no maximum hold time, and its
+    /// holder has no TTL.
     TtlNeeded,
     /// Another start of the same tick was granted the lock.
     TickTaken {
@@ -352,7 +353,7 @@ pub struct TickRun {
     pub started_wall_ms: u64,
     /// Lease time of the grant.
     pub granted_at: LeaseTime,
-    /// When the lock forgets the run.
+    /// The end of the record's retention.
     pub kept_until: LeaseTime,
     /// How the grant ended; `None` while it is held.
     pub how: Option<EndReason>,
@@ -365,7 +366,7 @@ impl TickRun {
     }
 }
 
-/// The state in which a step found its lock.
+/// The actual state of a lock on which a transaction operation failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ActualKeyState {
     /// Free.
@@ -374,14 +375,14 @@ pub enum ActualKeyState {
     Held {
         /// The token of the grant.
         token: Token,
-        /// Whether the payload equals the one that the step would have written.
+        /// Whether the payload equals the one that the operation would have written.
         is_same: bool,
     },
     /// Held without a payload, waited for, or closed.
     Other(Box<Contention>),
 }
 
-/// One session of a circle waits for the next.
+/// One edge of a deadlock cycle: an owner that waits for a lock, and the owner that blocks it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CycleStep {
     /// The owner that waits.
@@ -392,18 +393,18 @@ pub struct CycleStep {
     pub held_by: Owner,
 }
 
-/// Why a lock cannot be granted now: its holders, its queue and its lock-delay.
+/// Describes why a lock is unavailable: its holders, its queue length and its lock-delay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contention {
     /// The lock.
     pub name: LockName,
     /// At most [`HOLDERS_SHOWN_MAX`] of them.
     pub holders: Vec<Holder>,
-    /// All of its holders.
+    /// The total number of holders.
     pub holder_count: u64,
-    /// All of its waiters.
+    /// The total number of waiters.
     pub queue_length: u64,
-    /// Until when the lock is closed by a lock-delay, if it is.
+    /// The time at which the lock reopens, if it is closed.
     pub closed_until: Option<LeaseTime>,
 }
 

@@ -14,13 +14,13 @@ use crate::types::time::LeaseTime;
 pub struct HolderView {
     /// The name.
     pub name: HolderName,
-    /// How long it lives without a use of its name; `None` without expiry.
+    /// The TTL of the holder; `None` without expiry.
     pub ttl_ms: Option<u64>,
     /// When it ends at the earliest unless it is renewed.
     pub deadline: Option<LeaseTime>,
     /// The held leases by the names of their locks, the bound ones last.
     pub leases: Vec<HolderLease>,
-    /// The places in queues, by the names of their locks.
+    /// The waiting leases, in lock name order.
     pub waiting: Vec<HolderWait>,
 }
 
@@ -29,11 +29,11 @@ pub struct HolderView {
 pub struct HolderLease {
     /// The lease and its grant.
     pub grant: Grant,
-    /// What it is to the holder.
+    /// The kind of the lease.
     pub role: HolderRole,
 }
 
-/// A place of a holder in a queue.
+/// The queue position of a named holder at one lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderWait {
     /// The lock.
