@@ -22,7 +22,7 @@ pub(super) fn install(
     audit: &Arc<Audit>,
 ) {
     let observer = Arc::clone(audit);
-    service.on_break_glass(Box::new(move |asked| observer.break_glass(asked)));
+    service.on_break_glass(Box::new(move |request| observer.break_glass(request)));
     set(service, config);
     let service = Arc::clone(service);
     let source = config.source.clone();

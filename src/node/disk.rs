@@ -38,11 +38,11 @@ pub(super) async fn watch(
     let mut backoff = TransferBackoff::default();
     loop {
         ticks.tick().await;
-        let looking = Arc::clone(&reserve);
+        let task_reserve = Arc::clone(&reserve);
         let checked = tokio::task::spawn_blocking(move || {
-            let state = looking.check()?;
+            let state = task_reserve.check()?;
             if state == DiskState::Low {
-                looking.release()?;
+                task_reserve.release()?;
             }
             Ok::<_, io::Error>(state)
         })

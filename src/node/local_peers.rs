@@ -35,8 +35,8 @@ impl Acceptor for SameUserListener {
                 let is_own = self.is_own;
 let address = from.parse().map_err(io::Error::other)?;
                 // The check reads the kernel's socket table, which blocks.
-                let looked = tokio::task::spawn_blocking(move || is_own(address, at)).await;
-                if looked.map_err(io::Error::other)? {
+                let checked = tokio::task::spawn_blocking(move || is_own(address, at)).await;
+                if checked.map_err(io::Error::other)? {
                     return Ok((stream, from));
                 }
                 // Peers retry continually, so warn only once.

@@ -1,5 +1,5 @@
-//! Creates the tokio runtime. It is in this crate because the binary crate is not optimized in a
-//! development build.
+//! Creates the tokio runtime. It is in this crate because the `release` profile does not optimize
+//! the binary crate.
 
 use std::io;
 

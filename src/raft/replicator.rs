@@ -465,8 +465,8 @@ impl Replicator for RaftReplicator {
         self.leadership.subscribe()
     }
 
-    fn with_machine<T>(&self, look: impl FnOnce(&Machine) -> T) -> T {
-        self.machine.with(look)
+    fn with_machine<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
+        self.machine.with(read)
     }
 
     fn wall_ms(&self) -> u64 {

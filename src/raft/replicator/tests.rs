@@ -231,16 +231,16 @@ async fn status_reads_do_not_deadlock_raft() {
     // A single voter would skip reading the quorum age.
     node.replicator.alone.store(false, Ordering::Release);
     let replicator = Arc::clone(&node.replicator);
-    let looks = std::thread::spawn(move || {
+    let reader = std::thread::spawn(move || {
         for _ in 0..50_000 {
             assert_eq!(replicator.status().node_id, 1);
         }
     });
-    while !looks.is_finished() {
+    while !reader.is_finished() {
         let proposal = node.replicator.propose(Command::Advance);
-        let _done_or_refused = tokio::time::timeout(TIMEOUT, proposal).await.expect("in time");
+        let _done_or_rejected = tokio::time::timeout(TIMEOUT, proposal).await.expect("in time");
     }
-    looks.join().expect("no panic");
+    reader.join().expect("no panic");
     node.stop().await;
 }
 

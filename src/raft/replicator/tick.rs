@@ -82,11 +82,11 @@ impl RaftReplicator {
         if !serving_here && !lacks_leader_for(1) {
             return;
         }
-        let mut answering = vec![self.node_id];
+        let mut responsive = vec![self.node_id];
         if serving_here {
-            answering.extend(acknowledged_within(&self.raft, self.leader_lease));
+            responsive.extend(acknowledged_within(&self.raft, self.leader_lease));
         }
-        let members = self.members().into_iter().filter(|member| answering.contains(&member.id));
+        let members = self.members().into_iter().filter(|member| responsive.contains(&member.id));
         let in_use = members.map(|member| member.peer_address).collect();
         if lacks_leader_for(LEADERLESS_LEASES) {
             tokio::join!(self.peers.handshake_with_all(), self.peers.dial_removed_members(&in_use));

@@ -59,8 +59,8 @@ impl Connector for MemoryConnector {
             return std::future::pending().boxed();
         }
         let (near, far) = tokio::io::duplex(64 * 1024);
-        let heard = lock(&self.0.listeners).get(&address).map(|listener| listener.try_send(far));
-        let connected = match heard {
+        let sent = lock(&self.0.listeners).get(&address).map(|listener| listener.try_send(far));
+        let connected = match sent {
             Some(Ok(())) => Ok(halves(near)),
             Some(Err(_)) | None => Err(io::ErrorKind::ConnectionRefused.into()),
         };
@@ -371,9 +371,9 @@ async fn foreign_cluster_prevents_bootstrap_unless_forced() {
         network.await_attempts(3, 50).await;
         // An offer that is not forced is rejected as well.
         let offer = Identity { node_id: 1, ..new_identity(&members(1..=3), false, &random_u128) };
-        let refused =
+        let rejection =
             a.peers.offer_identity(3, offer).await.expect_err("it is claimed").to_string();
-        assert!(refused.contains("calls it"), "{refused}");
+        assert!(rejection.contains("calls it"), "{rejection}");
     };
     tokio::select! {
         bootstrapped = a.bootstrapped() => panic!("it minted: {bootstrapped:?}"),
