@@ -1,5 +1,5 @@
-//! The disk of a simulated node. It loses unsynced data, tears writes, fills up, and can lose its
-//! power at any call. Every changing call goes into the trace.
+//! The disk of a simulated node. It can lose unsynced data, tear writes, fill up, and lose power at
+//! any operation. Every mutating operation is traced.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -8,7 +8,7 @@ use oarlock_storage::disk::{FileHandle, Files};
 use oarlock_storage::testing::MemoryFiles;
 pub(crate) use oarlock_storage::testing::Survival;
 
-use crate::evidence::{Evidence, FaultId};
+use crate::fault_coverage::{FaultCoverage, FaultId};
 use crate::trace::{Trace, hash, lock};
 
 #[derive(Default)]
@@ -23,13 +23,13 @@ struct State {
 pub(crate) struct SimDisk {
     id: u64,
     trace: Trace,
-    evidence: Evidence,
+    coverage: FaultCoverage,
     state: Arc<Mutex<State>>,
 }
 
 impl SimDisk {
-    pub(crate) fn new(id: u64, trace: Trace, evidence: Evidence) -> Self {
-        Self { id, trace, evidence, state: Arc::default() }
+    pub(crate) fn new(id: u64, trace: Trace, coverage: FaultCoverage) -> Self {
+        Self { id, trace, coverage, state: Arc::default() }
     }
 
     /// Returns another disk with the same files, as a copy made while no process writes.
@@ -39,12 +39,12 @@ impl SimDisk {
         Self { id, state: Arc::new(Mutex::new(state)), ..self.clone() }
     }
 
-    /// Makes the power fail after this many more changing calls.
+    /// Makes the power fail after this many more mutating operations.
     pub(crate) fn fail_after(&self, calls: u64) {
         self.files().fail_from(calls + 1);
     }
 
-    /// Sets whether the disk refuses new blocks.
+    /// Sets whether the disk is out of space.
     pub(crate) fn set_full(&self, full: bool, fault: FaultId) {
         let mut state = lock(&self.state);
         state.files.set_full(full);
@@ -56,10 +56,10 @@ impl SimDisk {
         lock(&self.state).renamed
     }
 
-    /// Leaves what the next start finds. Returns whether unsynced data was lost.
+    /// Simulates a crash. Returns whether unsynced data was lost.
     ///
-    /// If everything survives, the process died, but the machine did not: the next process reads
-    /// the unsynced data, and a later power cut can still take it.
+    /// [`Survival::Everything`] models a process crash on a running host: the next process reads
+    /// the unsynced data, which a later power cut can still destroy.
     pub(crate) fn crash(&self, survival: Survival) -> bool {
         let state = &mut *lock(&self.state);
         state.files.heal();
@@ -71,7 +71,7 @@ impl SimDisk {
         let lost = left.image() != state.files.image();
         state.files = left;
         if lost {
-            self.evidence.reach("an unsynced write lost");
+            self.coverage.reach("an unsynced write lost");
         }
         lost
     }
@@ -92,7 +92,7 @@ impl SimDisk {
             && error.kind() == io::ErrorKind::StorageFull
             && let Some(fault) = lock(&self.state).full
         {
-            self.evidence.bite(fault);
+            self.coverage.mark_triggered(fault);
         }
         changed
     }

@@ -2,79 +2,81 @@
 
 use std::time::Duration;
 
-use oarlock_service::call::Call;
+use oarlock_service::rpc::messages::RpcRequest;
 use tokio::task::JoinHandle;
 
 use crate::disk::Survival;
-use crate::evidence::HEALING;
+use crate::fault_coverage::HEALING;
 use crate::faults::Step;
+use crate::fixture::{Fixture, TIMEOUT_MS};
 use crate::node::ELECTION_MAX_MS;
-use crate::world::{PATIENCE_MS, World};
 
-/// The leader lease, the turns of both followers, and the syncs of one election. openraft's own timer begins later.
+/// The leader lease, the election slots of both followers, and the fsyncs of one election.
+/// openraft's own election timer fires later.
 const SERVED_WITHIN_MS: u64 = ELECTION_MAX_MS + 200;
 
-fn serving(seed: u64) -> (World, u64) {
-    let mut world = World::seeded(seed, &[]);
-    assert!(world.runs_until(PATIENCE_MS, |world| world.cluster.agrees()), "no node serves");
-    world.runs_until(100 + seed * 17, |_| false);
-    let leader = world.cluster.serving().expect("it serves");
-    (world, leader)
+fn serving(seed: u64) -> (Fixture, u64) {
+    let mut fixture = Fixture::seeded(seed, &[]);
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
+    fixture.runs_until(100 + seed * 17, |_| false);
+    let leader = fixture.cluster.serving().expect("it serves");
+    (fixture, leader)
 }
 
 #[test]
-fn the_next_leader_serves_soon_after_the_lease_of_a_lost_one() {
+fn new_leader_serves_soon_after_leader_lease_expires() {
     for seed in 1..=6 {
-        let (mut world, leader) = serving(seed);
+        let (mut fixture, leader) = serving(seed);
         let survival = Survival::Everything;
-        world.cluster.step(HEALING, &Step::Crash { node: leader, survival, away_ms: PATIENCE_MS });
-        let is_replaced = |world: &World| world.cluster.serving().is_some_and(|id| id != leader);
+        fixture.cluster.step(HEALING, &Step::Crash { node: leader, survival, away_ms: TIMEOUT_MS });
+        let is_replaced =
+            |fixture: &Fixture| fixture.cluster.serving().is_some_and(|id| id != leader);
         assert!(
-            !world.runs_until(ELECTION_MAX_MS - 100, is_replaced),
+            !fixture.runs_until(ELECTION_MAX_MS - 100, is_replaced),
             "seed {seed}: within the lease"
         );
         assert!(
-            world.runs_until(SERVED_WITHIN_MS - (ELECTION_MAX_MS - 100), is_replaced),
+            fixture.runs_until(SERVED_WITHIN_MS - (ELECTION_MAX_MS - 100), is_replaced),
             "seed {seed}: too late"
         );
-        assert_eq!(world.complaint(), None);
+        assert_eq!(fixture.violation(), None);
     }
 }
 
 #[test]
-fn neither_a_short_pause_of_the_leader_nor_a_long_one_of_a_follower_costs_an_election() {
-    let (mut world, leader) = serving(1);
+fn short_leader_pause_or_long_follower_pause_causes_no_election() {
+    let (mut fixture, leader) = serving(1);
     let follower = leader % 3 + 1;
     let pauses = [(leader, 100), (leader, ELECTION_MAX_MS - 200), (follower, ELECTION_MAX_MS + 60)];
-    let is_replaced = |world: &World| world.cluster.serving().is_some_and(|id| id != leader);
+    let is_replaced = |fixture: &Fixture| fixture.cluster.serving().is_some_and(|id| id != leader);
     for (node, pause_ms) in pauses {
-        world.cluster.step(HEALING, &Step::Pause { node });
-        assert!(!world.runs_until(pause_ms, is_replaced), "node {node} pauses for {pause_ms} ms");
-        world.cluster.step(HEALING, &Step::Resume { node });
-        let is_lost = |world: &World| world.cluster.serving() != Some(leader);
+        fixture.cluster.step(HEALING, &Step::Pause { node });
+        assert!(!fixture.runs_until(pause_ms, is_replaced), "node {node} pauses for {pause_ms} ms");
+        fixture.cluster.step(HEALING, &Step::Resume { node });
+        let is_lost = |fixture: &Fixture| fixture.cluster.serving() != Some(leader);
         assert!(
-            !world.runs_until(ELECTION_MAX_MS, is_lost),
+            !fixture.runs_until(ELECTION_MAX_MS, is_lost),
             "node {node} paused for {pause_ms} ms"
         );
     }
-    assert_eq!(world.complaint(), None);
+    assert_eq!(fixture.violation(), None);
 }
 
 #[test]
 fn request_that_spans_a_failover_completes_as_soon_as_the_new_leader_serves() {
     for seed in 1..=4 {
-        let (mut world, leader) = serving(seed);
+        let (mut fixture, leader) = serving(seed);
         let survival = Survival::Everything;
-        world.cluster.step(HEALING, &Step::Crash { node: leader, survival, away_ms: PATIENCE_MS });
+        fixture.cluster.step(HEALING, &Step::Crash { node: leader, survival, away_ms: TIMEOUT_MS });
         let requests = [leader % 3 + 1, (leader + 1) % 3 + 1].map(|follower| {
-            let (handle, service) = world.cluster.doors.service(follower).expect("it runs");
-            let deadline = Duration::from_millis(PATIENCE_MS);
-            handle.spawn(
-                async move { service.call(Call::Position, deadline).await.expect("a reply") },
-            )
+            let (handle, service) = fixture.cluster.listeners.service(follower).expect("it runs");
+            let deadline = Duration::from_millis(TIMEOUT_MS);
+            handle.spawn(async move {
+                service.call(RpcRequest::Position, deadline).await.expect("a reply")
+            })
         });
-        assert!(world.runs_until(PATIENCE_MS, |world| world.cluster.serving().is_some()));
-        let are_done = |_: &World| requests.iter().all(JoinHandle::is_finished);
-        assert!(world.runs_until(80, are_done), "seed {seed}: a request is still backing off");
+        assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.serving().is_some()));
+        let are_done = |_: &Fixture| requests.iter().all(JoinHandle::is_finished);
+        assert!(fixture.runs_until(80, are_done), "seed {seed}: a request is still backing off");
     }
 }

@@ -1,17 +1,26 @@
-//! Simulates whole clusters from a seed, each run in one thread. The replication, service, core and
-//! disk format are the real ones; the simulation moves the network, disks and clocks. One seed
-//! always gives the same run, down to every message. Faults come and go while clients work, and
-//! independent invariants judge the result.
+//! Deterministic simulation of whole clusters.
+//!
+//! Replication, the service, the state machine and the disk format are the production code. The
+//! network, disks and clocks are simulated, and each run executes in one thread. A seed determines
+//! the entire run, down to every message, so any failure can be reproduced.
+//!
+//! A run injects faults while clients work, then heals all faults and checks that the cluster
+//! recovers. The oracle receives every applied entry and every client response, and passes them to
+//! invariants that are independent of the code under test.
 //!
 //! ```text
 //!  run ─ cluster ─ node: runtime, real parts ── net, disk
 //!      ├ clients ──────────┘ └─ applied entries ─┐
-//!      └ faults      answers ────────────────────┴─> witness ─> invariants
+//!      └ faults    responses ────────────────────┴─> oracle ─> invariants
 //! ```
-//! A failure prints the command that repeats it. A range of seeds must also reach every event that
-//! it is meant to test. `births` has seeds of its own, for clusters that form, grow, move and lose
-//! disks, and `copied_disks` has some for copied data and for disks that go back to an earlier state. Not simulated are sled (a node starts from snapshot and log) and the HTTP API; other tests
-//! cover those.
+//!
+//! A failure prints the command that reproduces it. A large range of seeds must also trigger every
+//! kind of fault and reach every expected event; see `fault_coverage.rs`.
+//!
+//! `bootstrap.rs` has its own seeds, for clusters that form, grow, change addresses and lose disks,
+//! and so does `copied_disks.rs`, for cloned nodes and disk rollback. The other test modules run
+//! fixed scenarios. sled and the HTTP API are not simulated: a node starts from its snapshot and
+//! log, and other tests cover both.
 
 #![expect(
     clippy::cast_possible_truncation,
@@ -26,18 +35,20 @@ compile_error!(
      its chance be seeded"
 );
 
-mod births;
+mod bootstrap;
 mod clients;
 mod cluster;
 mod copied_disks;
 mod disk;
 mod elections;
-mod evidence;
+mod fault_coverage;
 mod faults;
+mod feature_levels;
+mod fixture;
 mod invariants;
-mod levels;
 mod net;
 mod node;
+mod oracle;
 mod panics;
 mod random;
 mod run;
@@ -45,17 +56,15 @@ mod seeds;
 mod slow_commits;
 mod trace;
 mod transfers;
-mod witness;
-mod world;
 
 use run::{Length, run};
 use seeds::{Seeds, run_all};
 
-/// Seeds of a run without variables, and the simulated seconds of faults in each.
+/// The default seeds, and the simulated seconds of faults in each.
 const SHORT: std::ops::Range<u64> = 1..25;
 const SHORT_SECONDS: u64 = 5;
 
-/// Simulated seconds of faults in each seed that was asked for.
+/// Simulated seconds of faults for seeds given in the environment.
 const LONG_SECONDS: u64 = 20;
 
 fn number(text: &str) -> u64 {
@@ -89,9 +98,9 @@ fn threads() -> usize {
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn same_seed_produces_same_trace() {
     let short = length(SHORT_SECONDS);
-    // Both run at once, so that state shared between threads would show.
+    // Run both concurrently, to expose any state that threads share.
     let (first, again) = std::thread::scope(|scope| {
         let again = scope.spawn(|| run(42, short));
         (run(42, short), again.join().expect("a run"))
@@ -105,8 +114,8 @@ fn the_same_seed_is_the_same_run() {
     assert_ne!(first.trace_hash, run(43, short).trace_hash, "another seed is another run");
 }
 
-/// Runs one seed with `OARLOCK_SEED=7`, a range with `OARLOCK_SEEDS=1000..2000`, else the short
-/// form. `OARLOCK_SIM_SECONDS` sets how long faults come and go in each. `OARLOCK_TRACE` prints the
+/// Runs one seed with `OARLOCK_SEED=7`, a range with `OARLOCK_SEEDS=1000..2000`, or the default
+/// seeds. `OARLOCK_SIM_SECONDS` sets the duration of the fault phase. `OARLOCK_TRACE` prints the
 /// whole trace if a single seed fails.
 #[test]
 fn seeds() {

@@ -1,6 +1,6 @@
-//! One node: the parts that `src/node/assembly.rs` assembles, over the simulated network and disk. Each node
-//! has a runtime whose clock the simulation moves. Dropping the runtime ends the process; not
-//! moving it pauses the process.
+//! One simulated node: the components that `src/node/server.rs` assembles, on the simulated network
+//! and disk. Each node has its own runtime, whose clock the simulation advances. Dropping the
+//! runtime kills the process, and not advancing it pauses the process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -8,25 +8,25 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use oarlock_core::command::{Command, Expected};
+use oarlock_core::command::{Command, RecordPrecondition};
 use oarlock_core::ids::{LeaseId, RecordKey, RecordValue};
-use oarlock_raft::presence;
-use oarlock_raft::replicator::{Parts, RaftReplicator};
+use oarlock_raft::replicator::{RaftReplicator, ReplicatorParams};
 use oarlock_raft::settings::{self, Timing};
-use oarlock_raft::transport::inbound::{self, Handlers};
-use oarlock_raft::transport::local::Local;
+use oarlock_raft::startup::peer_check;
+use oarlock_raft::transport::local_node::LocalNode;
+use oarlock_raft::transport::server::{self, Handlers};
 use oarlock_raft::transport::{NetworkFactory, Peers};
-use oarlock_service::call::{Call, KnownMember};
-use oarlock_service::observer::Silent;
-use oarlock_service::replicator::{Replicator, Upcalls};
+use oarlock_service::replicator::{ReplicationCallbacks, Replicator};
+use oarlock_service::rpc::messages::{KnownMember, RpcRequest};
+use oarlock_service::telemetry::observer::NoopObserver;
 use oarlock_service::{Options, Service};
 use oarlock_storage::blocking::work_in_place;
 use oarlock_storage::identity::Identity;
+use oarlock_storage::incarnation::IncarnationLog;
 use oarlock_storage::log::manual_writer;
 use oarlock_storage::log::manual_writer::ManualLogWriter;
 use oarlock_storage::log::{Fatal, LogOptions, LogStore, SyncWaitFn};
 use oarlock_storage::rejection;
-use oarlock_storage::starts::Starts;
 use oarlock_storage::state_machine::recovery::LogFacts;
 use oarlock_storage::state_machine::{MachineHandle, StateMachine};
 use oarlock_storage::testing::manual_flusher::{self, ManualFlusher};
@@ -36,14 +36,14 @@ use openraft::storage::RaftLogReader;
 use tokio::runtime::{Builder, Handle, RngSeed, Runtime};
 
 use crate::disk::SimDisk;
-use crate::evidence::{Evidence, HEALING};
+use crate::fault_coverage::{FaultCoverage, HEALING};
 use crate::net::Net;
+use crate::oracle::{Oracle, sum_of};
 use crate::random::Random;
 use crate::trace::{Trace, lock};
-use crate::witness::{Witness, sum_of};
 
 pub(crate) const CLUSTER_ID: u128 = 0x0a71;
-/// The longest silence before an election, and the time for which a leader trusts its quorum.
+/// The maximum election timeout, which is also the leader lease.
 pub(crate) const ELECTION_MAX_MS: u64 = 1_000;
 
 /// The values of the sample configuration.
@@ -59,19 +59,19 @@ pub(crate) struct Common {
     pub(crate) members: Vec<u64>,
     pub(crate) net: Net,
     pub(crate) trace: Trace,
-    pub(crate) witness: Arc<Mutex<Witness>>,
-    pub(crate) evidence: Evidence,
-    /// Claims that were forwarded. A client that repeats a claim gives it a new lease id; a node
-    /// that forwards it again does not.
+    pub(crate) oracle: Arc<Mutex<Oracle>>,
+    pub(crate) coverage: FaultCoverage,
+    /// Lease ids of forwarded acquires, to detect duplicate forwards. A client's retry has a new
+    /// lease id; a node's retry does not.
     pub(crate) forwarded: Arc<Mutex<BTreeSet<LeaseId>>>,
     pub(crate) snapshot_log_entries: u64,
     pub(crate) segment_bytes: u64,
-    /// The behaviour level that each node of another build announces.
+    /// Overrides of the feature level that nodes advertise, by node id.
     pub(crate) builds: Arc<Mutex<BTreeMap<u64, u16>>>,
 }
 
-/// What a node knows of itself and the others when it starts.
-pub(crate) struct Home {
+/// The identity and configuration with which a node starts.
+pub(crate) struct StartConfig {
     pub(crate) identity: Identity,
     /// Number in its peer address.
     pub(crate) place: u64,
@@ -81,8 +81,8 @@ pub(crate) struct Home {
     pub(crate) begins: bool,
 }
 
-impl Home {
-    /// The home of a member that lives where its id says, in a cluster that needs no birth.
+impl StartConfig {
+    /// The configuration of a member at its default address, in a cluster that skips bootstrap.
     pub(crate) fn of(id: u64, common: &Common) -> Self {
         Self {
             identity: identity(id, common),
@@ -93,18 +93,18 @@ impl Home {
     }
 }
 
-/// What survives the end of the process.
+/// The disks of a host, which outlive its process.
 pub(crate) struct Machine {
     pub(crate) log: SimDisk,
     pub(crate) snapshots: SimDisk,
     pub(crate) views: SimDisk,
-    /// The fault that leaves room for the reserve only, or [`HEALING`].
+    /// The fault that leaves only the reserve free, or [`HEALING`].
     pub(crate) low_of: Arc<AtomicUsize>,
 }
 
 impl Machine {
     pub(crate) fn new(id: u64, common: &Common) -> Self {
-        let disk = |id| SimDisk::new(id, common.trace.clone(), common.evidence.clone());
+        let disk = |id| SimDisk::new(id, common.trace.clone(), common.coverage.clone());
         let (log, snapshots, views) = (disk(id), disk(id + 100), disk(id + 200));
         Self { log, snapshots, views, low_of: Arc::default() }
     }
@@ -130,20 +130,21 @@ pub(crate) struct Process {
     runtime: Runtime,
     pub(crate) service: Arc<Service<RaftReplicator>>,
     pub(crate) replicator: Arc<RaftReplicator>,
-    pub(crate) local: Arc<Local>,
+    pub(crate) local: Arc<LocalNode>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) machine: MachineHandle,
     pub(crate) writer: ManualLogWriter,
-    /// Waits for the writer.
+    /// Waits until the log writer has synced.
     pub(crate) synced: SyncWaitFn,
-    pub(crate) keeper: ManualFlusher,
+    pub(crate) flusher: ManualFlusher,
     /// The vote on its disk at the start.
     pub(crate) vote_at_start: Option<Vote>,
-    /// Why the process ended itself.
+    /// The reason why the process exited.
     pub(crate) fatal: Arc<Mutex<Option<String>>>,
 }
 
-/// A paused runtime with one thread, which does all work. All its random choices come from the seed.
+/// Creates a single-threaded runtime with a paused clock, whose random choices all derive from the
+/// seed.
 pub(crate) fn runtime(random: &mut Random) -> Runtime {
     work_in_place();
     let seed = RngSeed::from_bytes(&random.next().to_le_bytes());
@@ -165,13 +166,13 @@ fn member(id: u64) -> Member {
     }
 }
 
-/// The description with which a machine asks to become a member.
+/// The member record of a joining host.
 pub(crate) fn known_member(node_id: u64) -> KnownMember {
     let Member { peer_address, api_address, instance_id } = member(node_id);
     KnownMember { node_id, peer_address, api_address, instance_id }
 }
 
-/// The identity file of a first member, or of a node that has joined.
+/// The identity file of an initial member, or of a node that has joined.
 fn identity(node_id: u64, common: &Common) -> Identity {
     let others = common.members.iter().filter(|id| **id != node_id);
     let members = others.chain([&node_id]).map(|id| (*id, member(*id))).collect();
@@ -181,7 +182,7 @@ fn identity(node_id: u64, common: &Common) -> Identity {
 impl Process {
     /// Starts a process from the machine's disks.
     pub(crate) fn start_at(
-        home: Home,
+        home: StartConfig,
         common: &Common,
         hardware: &Machine,
         mut random: Random,
@@ -203,14 +204,14 @@ impl Process {
         let snapshots = Arc::new(hardware.snapshots.clone());
         let views = Arc::new(hardware.views.clone());
         let facts = LogFacts { has: &|id| log.has(id), last_purged: log.bounds().1 };
-        let (state, machine, keeper) =
+        let (state, machine, flusher) =
             manual_flusher::open(snapshots, views, cluster_id, &facts, end)?;
-        let starts = Starts::begin(&hardware.log, random.next())?;
+        let starts = IncarnationLog::begin(&hardware.log, random.next())?;
         let low = Arc::clone(&hardware.low_of);
         let plan = Plan { home, common, low, ended: &fatal, starts };
         let parts = (log, state, machine.clone());
         let assembled = runtime.block_on(plan.assemble(parts, &mut random))?;
-        let Assembled { service, replicator, peers } = assembled;
+        let NodeParts { service, replicator, peers } = assembled;
         let disk = hardware.log.clone();
         // The simulated disk may be full or without power.
         peers.local.rejection.set_store(move |why| drop(rejection::save(&disk, why)));
@@ -223,26 +224,26 @@ impl Process {
             machine,
             writer,
             synced,
-            keeper,
+            flusher,
             vote_at_start,
             fatal,
         })
     }
 
-    /// Moves the node's clock on by this many milliseconds and runs all tasks that are due.
+    /// Advances the node's clock by `ms` and runs all tasks that become ready.
     pub(crate) fn tick(&self, ms: u64) {
         self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(ms)).await });
     }
 
-    /// Moves the clock on without running the tasks in between, as after a pause.
+    /// Advances the clock without running tasks in between, as after a process pause.
     pub(crate) fn skip(&self, ms: u64) {
         self.runtime.block_on(async { tokio::time::advance(Duration::from_millis(ms)).await });
     }
 
-    /// Offers leadership to a node, even if that node has just been lost.
+    /// Starts a leadership transfer, even if the target has just crashed.
     pub(crate) fn hand_over(&self, to: u64) {
         let replicator = Arc::clone(&self.replicator);
-        self.runtime.spawn(async move { replicator.offer(to).await.is_ok() });
+        self.runtime.spawn(async move { replicator.trigger_transfer(to).await.is_ok() });
     }
 
     pub(crate) fn handle(&self) -> Handle {
@@ -263,7 +264,7 @@ impl Process {
     pub(crate) fn propose_large(&self) {
         let key = RecordKey::new("large").expect("a key");
         let value = Some(RecordValue::new(&[b'x'; 2_000]).expect("a value"));
-        let command = Command::PutRecord { key, value, expected: Expected::Anything };
+        let command = Command::PutRecord { key, value, expected: RecordPrecondition::Anything };
         let replicator = Arc::clone(&self.replicator);
         self.runtime.spawn(async move { replicator.propose(command).await.is_ok() });
     }
@@ -274,12 +275,12 @@ impl Process {
         self.replicator.lease_now().0
     }
 
-    /// Why a peer refused the node for good, if one did.
+    /// The reason why a peer permanently rejected this node, if one did.
     pub(crate) fn refusal(&self) -> Option<String> {
         self.local.rejection.reason()
     }
 
-    /// Returns the members for which the node reports a copy.
+    /// Returns the members for which this node has detected a clone.
     pub(crate) fn conflicting_peers(&self) -> Vec<u64> {
         let _inside = self.runtime.enter();
         self.local.admission.conflicting_peers()
@@ -290,28 +291,28 @@ impl Process {
         self.refusal().is_some_and(|why| why.contains("was removed"))
     }
 
-    /// The sets of voters that the node knows: two while the membership changes.
+    /// The node's voter sets: two during a joint configuration, otherwise one.
     pub(crate) fn voters(&self) -> Vec<BTreeSet<u64>> {
         let metrics = self.replicator.raft().server_metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.membership().get_joint_config().clone()
     }
 
-    /// Compares a snapshot with what the log says at its index, if it is newer than `seen`, and the
-    /// state machine as well. Returns the index of the newest snapshot compared.
+    /// If the node has a snapshot newer than `seen`, checks it and the state machine against the
+    /// oracle. Returns the index of the latest snapshot checked.
     pub(crate) fn compare_snapshot(&self, id: u64, seen: u64, common: &Common) -> u64 {
         let Some(file) = self.machine.snapshots().current() else { return seen };
         let index = file.meta().last_log_id.map_or(0, |id| id.index);
         if index <= seen {
             return seen;
         }
-        let mut witness = lock(&common.witness);
+        let mut oracle = lock(&common.oracle);
         match file.rows().and_then(Iterator::collect::<io::Result<Vec<_>>>) {
-            Ok(rows) => witness.compare(id, index, sum_of(rows), "snapshot"),
-            Err(error) => witness.complain(format!("snapshot: of node {id}: {error}")),
+            Ok(rows) => oracle.compare(id, index, sum_of(rows), "snapshot"),
+            Err(error) => oracle.report_violation(format!("snapshot: of node {id}: {error}")),
         }
-        witness.look_at_all(id, self.applied_index(), &self.machine);
-        common.evidence.reach("a snapshot compared with the log");
+        oracle.check_full_state(id, self.applied_index(), &self.machine);
+        common.coverage.reach("a snapshot compared with the log");
         index
     }
 
@@ -321,19 +322,19 @@ impl Process {
 }
 
 /// The running parts of a node.
-struct Assembled {
+struct NodeParts {
     service: Arc<Service<RaftReplicator>>,
     replicator: Arc<RaftReplicator>,
     peers: Arc<Peers>,
 }
 
-/// What [`Plan::assemble`] needs.
+/// Inputs of [`Plan::assemble`].
 struct Plan<'a> {
-    home: Home,
+    home: StartConfig,
     common: &'a Common,
     low: Arc<AtomicUsize>,
     ended: &'a Arc<Mutex<Option<String>>>,
-    starts: Starts,
+    starts: IncarnationLog,
 }
 
 impl Plan<'_> {
@@ -341,32 +342,32 @@ impl Plan<'_> {
         self,
         (log, state, machine): (LogStore, StateMachine, MachineHandle),
         random: &mut Random,
-    ) -> io::Result<Assembled> {
-        let (Home { identity, place, listed, begins }, common) = (self.home, self.common);
+    ) -> io::Result<NodeParts> {
+        let (StartConfig { identity, place, listed, begins }, common) = (self.home, self.common);
         let (id, members) = (identity.node_id, identity.members.clone());
-        let local = Local::new(id, listed, Some(identity));
+        let local = LocalNode::new(id, listed, Some(identity));
         if let Some(level) = lock(&common.builds).get(&id) {
             local.levels.pretend(*level);
         }
         let peers = Peers::new(Arc::clone(&local), common.net.connector(place));
         let seed = random.next();
-        presence::show(&log, Some(machine.snapshots()), &local, self.starts);
+        peer_check::register_disk(&log, Some(machine.snapshots()), &local, self.starts);
         let (synced, log_bytes) = (log.synced(), log.bytes());
         let is_saving_vote = log.is_saving_vote();
         let handlers = Arc::new(Handlers::default());
         let inbound = (Arc::clone(&local), Arc::clone(&handlers));
-        tokio::spawn(inbound::listen(common.net.listen(place), inbound.0, inbound.1));
+        tokio::spawn(server::listen(common.net.listen(place), inbound.0, inbound.1));
         let network = NetworkFactory::new(Arc::clone(&peers), log.newest());
         let every = common.snapshot_log_entries;
         let raft = settings::build(id, seed, TIMING, every, network, log, state).await;
         let raft = raft.map_err(io::Error::other)?;
-        let (low, evidence) = (self.low, common.evidence.clone());
+        let (low, coverage) = (self.low, common.coverage.clone());
         let disk_is_low = move || {
             let fault = low.load(Ordering::Relaxed);
-            evidence.bite(fault);
+            coverage.mark_triggered(fault);
             fault != HEALING
         };
-        let replicator = RaftReplicator::new(Parts {
+        let replicator = RaftReplicator::new(ReplicatorParams {
             raft: raft.clone(),
             machine: machine.clone(),
             peers: Arc::clone(&peers),
@@ -381,7 +382,7 @@ impl Plan<'_> {
         let ids = Mutex::new(random.fork());
         let ids = Box::new(move || lock(&ids).next_u128());
         let options = Options::default();
-        let service = Service::new(Arc::clone(&replicator), Arc::new(Silent), ids, options);
+        let service = Service::new(Arc::clone(&replicator), Arc::new(NoopObserver), ids, options);
         wire(id, common, &machine, &service, &replicator, &handlers);
         let _first = handlers.raft.set(Arc::new((raft.clone(), machine.snapshots(), synced)));
         settings::run(&raft, random.next(), machine.snapshots(), log_bytes).await;
@@ -397,7 +398,7 @@ impl Plan<'_> {
         });
         let expires = Arc::clone(&service);
         tokio::spawn(async move { expires.expire().await });
-        Ok(Assembled { service, replicator, peers })
+        Ok(NodeParts { service, replicator, peers })
     }
 }
 
@@ -410,45 +411,47 @@ fn wire(
     handlers: &Handlers,
 ) {
     let upcalls = Arc::clone(service);
-    let (witness, looks) = (Arc::clone(&common.witness), machine.clone());
+    let (oracle, looks) = (Arc::clone(&common.oracle), machine.clone());
     machine.on_events(Box::new(move |events, outcomes| {
-        lock(&witness).applied(id, &looks, &events, outcomes);
+        lock(&oracle).applied(id, &looks, &events, outcomes);
         upcalls.applied(events, outcomes);
     }));
     let upcalls = Arc::clone(service);
-    let (evidence, forwarded) = (common.evidence.clone(), Arc::clone(&common.forwarded));
-    let answer = move |by: Option<String>, call: Call| {
+    let (coverage, forwarded) = (common.coverage.clone(), Arc::clone(&common.forwarded));
+    let answer = move |by: Option<String>, call: RpcRequest| {
         if lease_of(&call).is_some_and(|lease| !lock(&forwarded).insert(lease)) {
-            evidence.reach("a forward that arrived twice");
+            coverage.reach("a forward that arrived twice");
         }
-        Upcalls::call(&*upcalls, by, call)
+        ReplicationCallbacks::call(&*upcalls, by, call)
     };
     let _first = handlers.call.set(Box::new(answer));
     let asks = Arc::clone(service);
     let _first = handlers.join.set(Box::new(move |join| {
         let asks = Arc::clone(&asks);
-        Box::pin(async move { asks.join_elsewhere(join).await.map_err(|error| error.to_string()) })
+        Box::pin(async move { asks.forward_join(join).await.map_err(|error| error.to_string()) })
     }));
     let hears = Arc::clone(replicator);
     let _first = handlers.beacon.set(Box::new(move |beacon| hears.receive_beacon(beacon)));
 }
 
-/// The first lease id of the claim that a call makes.
-fn lease_of(call: &Call) -> Option<LeaseId> {
+/// The first lease id of an acquire request.
+fn lease_of(call: &RpcRequest) -> Option<LeaseId> {
     match call {
-        Call::Propose(Command::Acquire(acquire)) => Some(acquire.lease_id),
-        Call::Propose(Command::AcquireMany(many)) => many.claims.first().map(|it| it.lease_id),
-        Call::Propose(_)
-        | Call::ProposeAll(_)
-        | Call::Read(_)
-        | Call::Position
-        | Call::Stoppages
-        | Call::InTurn { .. }
-        | Call::TransferLeader(_)
-        | Call::Members(_)
-        | Call::StateSums
-        | Call::OfClients(_)
-        | Call::Tokens(_)
-        | Call::Plans(_) => None,
+        RpcRequest::Propose(Command::Acquire(acquire)) => Some(acquire.lease_id),
+        RpcRequest::Propose(Command::AcquireMany(many)) => {
+            many.claims.first().map(|it| it.lease_id)
+        }
+        RpcRequest::Propose(_)
+        | RpcRequest::ProposeAll(_)
+        | RpcRequest::Read(_)
+        | RpcRequest::Position
+        | RpcRequest::Alarms
+        | RpcRequest::LatchedTxn { .. }
+        | RpcRequest::TransferLeader(_)
+        | RpcRequest::Members(_)
+        | RpcRequest::StateHashes
+        | RpcRequest::ClientQuery(_)
+        | RpcRequest::Tokens(_)
+        | RpcRequest::Schedules(_) => None,
     }
 }

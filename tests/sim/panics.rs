@@ -1,7 +1,8 @@
-//! Catches panics in the tasks of nodes and clients. tokio swallows them, and the task would be
-//! missing silently. Ending the runtime instead would drop half-finished work, which could panic
-//! again and end the process with all its seeds. So the first panic of each thread is kept and
-//! fails the seed that the thread runs.
+//! Detects panics in node and client tasks.
+//!
+//! tokio catches a panic, so the task would silently disappear. Shutting down the runtime instead
+//! would drop half-finished work, which could panic again and abort the process with all its seeds.
+//! A panic hook therefore records the first panic of each thread, which fails that thread's seed.
 
 use std::cell::RefCell;
 use std::panic::{set_hook, take_hook};
@@ -11,7 +12,7 @@ thread_local! {
     static FIRST: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Starts to watch this thread, and forgets its earlier panics.
+/// Installs the hook if necessary, and clears this thread's recorded panic.
 pub(crate) fn watch() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {

@@ -31,7 +31,7 @@ impl Random {
         from + self.next() % (upto - from).max(1)
     }
 
-    /// True in this many of a thousand cases.
+    /// Returns true with a probability of `rate` per mille.
     pub(crate) fn per_mille(&mut self, rate: u64) -> bool {
         self.next() % 1_000 < rate
     }

@@ -1,25 +1,27 @@
-//! One run: faults while clients work, then healing, then rest. The seed decides everything in it.
+//! One run: a fault phase with working clients, then healing, then quiescence. The seed determines
+//! everything.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::clients::{Client, Outside, Watcher, probe, probe_by_name};
+use crate::clients::{Client, ClientEnv, Watcher, probe, probe_by_name};
 use crate::cluster::Cluster;
-use crate::evidence::{Evidence, Tally};
+use crate::fault_coverage::{FaultCoverage, Tally};
 use crate::faults;
 use crate::net::Net;
 use crate::node::{Common, runtime};
+use crate::oracle::{Counts, Oracle};
 use crate::panics;
 use crate::random::Random;
 use crate::trace::{Now, Trace, lock};
-use crate::witness::{Counts, Witness};
 
-/// Within this time after healing, the open calls end, all locks can be taken, and all nodes agree.
+/// Time after healing within which all requests must finish, all locks must be acquirable, and all
+/// nodes must agree.
 const REST_MS_MAX: u64 = 60_000;
 
-/// Number of clients that use the names of holders.
+/// Number of clients that act as named holders.
 const JOBS: u64 = 4;
 
 /// Number of clients that watch all events.
@@ -28,7 +30,7 @@ const WATCHERS: u64 = 2;
 /// Result and counts of a run.
 pub(crate) struct Report {
     pub(crate) seed: u64,
-    pub(crate) complaint: Option<String>,
+    pub(crate) violation: Option<String>,
     pub(crate) trace_hash: u64,
     pub(crate) trace_count: u64,
     pub(crate) lines: Vec<String>,
@@ -67,10 +69,10 @@ impl fmt::Display for Report {
     }
 }
 
-/// How long a run lasts and what it keeps.
+/// The duration of a run, and whether it keeps its trace.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Length {
-    /// Faults come and go for at least this long. A quiet time at the end may add to it.
+    /// Minimum duration of the fault phase. A final quiet period may extend it.
     pub(crate) busy_ms: u64,
     /// The drawn duration stays below this.
     pub(crate) busy_ms_max: u64,
@@ -78,20 +80,20 @@ pub(crate) struct Length {
 }
 
 /// The clients, in a runtime of their own.
-struct Crowd {
+struct Workload {
     runtime: tokio::runtime::Runtime,
     tasks: Vec<tokio::task::JoinHandle<()>>,
     stop: Arc<AtomicBool>,
     watchers: Vec<Watcher>,
 }
 
-impl Crowd {
-    fn gather(outside: &Outside, locks: u64, random: &mut Random) -> Self {
+impl Workload {
+    fn gather(env: &ClientEnv, locks: u64, random: &mut Random) -> Self {
         let runtime = runtime(random);
         let stop: Arc<AtomicBool> = Arc::default();
         let clients = (1..=JOBS + random.within(6, 20)).map(|id| Client {
             id,
-            outside: outside.clone(),
+            env: env.clone(),
             random: random.fork(),
             locks,
             stop: Arc::clone(&stop),
@@ -107,7 +109,7 @@ impl Crowd {
                 }
             })
             .collect();
-        let watchers = (1..=WATCHERS).map(|id| Watcher::new(id, outside.clone(), random.fork()));
+        let watchers = (1..=WATCHERS).map(|id| Watcher::new(id, env.clone(), random.fork()));
         let watchers = watchers.collect();
         Self { runtime, tasks, stop, watchers }
     }
@@ -122,31 +124,31 @@ impl Crowd {
     }
 }
 
-fn complain_of_panics(witness: &Mutex<Witness>) {
+fn report_panics(oracle: &Mutex<Oracle>) {
     if let Some(why) = panics::first() {
-        lock(witness).complain(format!("panicked: {why}"));
+        lock(oracle).report_violation(format!("panicked: {why}"));
     }
 }
 
-/// Runs one seed to its end or to the first complaint.
+/// Runs one seed to its end or to the first violation.
 pub(crate) fn run(seed: u64, length: Length) -> Report {
     panics::watch();
     let mut random = Random::new(seed);
     let now = Now::default();
     let trace = Trace::new(now.clone(), length.keeps_lines);
-    let evidence = Evidence::default();
-    let witness = Witness::new(now.clone(), trace.clone(), &evidence);
+    let coverage = FaultCoverage::default();
+    let oracle = Oracle::new(now.clone(), trace.clone(), &coverage);
     let count = if random.per_mille(250) { 5 } else { 3 };
     let members: Vec<u64> = (1..=count).collect();
-    // Often so few that a node that was away needs a snapshot.
+    // Often small enough that a restarted node needs a snapshot.
     let snapshot_log_entries =
         if random.per_mille(500) { random.within(10, 60) } else { random.within(60, 400) };
     let common = Common {
         members: members.clone(),
-        net: Net::new(now.clone(), trace.clone(), random.fork(), evidence.clone()),
+        net: Net::new(now.clone(), trace.clone(), random.fork(), coverage.clone()),
         trace: trace.clone(),
-        witness: Arc::clone(&witness),
-        evidence: evidence.clone(),
+        oracle: Arc::clone(&oracle),
+        coverage: coverage.clone(),
         forwarded: Arc::default(),
         snapshot_log_entries,
         segment_bytes: random.within(4, 32) * 1024,
@@ -155,18 +157,18 @@ pub(crate) fn run(seed: u64, length: Length) -> Report {
     let spares: Vec<u64> = (count + 1..=count + 2).collect();
     let mut cluster = Cluster::new(common, &spares, now.clone(), random.fork());
     let busy_ms = random.within(length.busy_ms, length.busy_ms_max);
-    let plan = faults::plan(&mut random.fork(), &members, busy_ms, &evidence);
-    let outside = Outside {
+    let plan = faults::plan(&mut random.fork(), &members, busy_ms, &coverage);
+    let env = ClientEnv {
         now: now.clone(),
-        doors: cluster.doors.clone(),
-        witness: Arc::clone(&witness),
-        evidence: evidence.clone(),
+        listeners: cluster.listeners.clone(),
+        oracle: Arc::clone(&oracle),
+        coverage: coverage.clone(),
         nodes: if faults::joins(&plan) { [members, spares].concat() } else { members },
     };
     let locks = random.within(2, 8);
-    let mut crowd = Crowd::gather(&outside, locks, &mut random);
+    let mut workload = Workload::gather(&env, locks, &mut random);
 
-    while now.ms() < plan.upto_ms && lock(&witness).complaint().is_none() {
+    while now.ms() < plan.upto_ms && lock(&oracle).violation().is_none() {
         if plan.quiet_from.contains(&now.ms()) {
             cluster.heal();
         }
@@ -174,24 +176,24 @@ pub(crate) fn run(seed: u64, length: Length) -> Report {
             cluster.step(*fault, step);
         }
         cluster.tick();
-        crowd.tick();
-        complain_of_panics(&witness);
+        workload.tick();
+        report_panics(&oracle);
     }
     cluster.heal();
-    crowd.stop.store(true, Ordering::Relaxed);
-    come_to_rest(&mut cluster, &mut crowd, &outside, locks, &mut random);
-    complain_of_panics(&witness);
+    workload.stop.store(true, Ordering::Relaxed);
+    quiesce(&mut cluster, &mut workload, &env, locks, &mut random);
+    report_panics(&oracle);
 
-    let complaint = lock(&witness).complaint();
-    let counts = lock(&witness).counts;
+    let violation = lock(&oracle).violation();
+    let counts = lock(&oracle).counts;
     Report {
         seed,
-        complaint,
+        violation,
         trace_hash: trace.hash(),
         trace_count: trace.count(),
         lines: trace.take_lines(),
         simulated_ms: now.ms(),
-        tally: evidence.tally(),
+        tally: coverage.tally(),
         counts,
         snapshots: cluster.snapshots(),
         crashes: cluster.crashes,
@@ -201,45 +203,45 @@ pub(crate) fn run(seed: u64, length: Length) -> Report {
     }
 }
 
-/// Waits until the cluster is at rest after healing: all clients have their replies, every lock can
-/// be taken, all nodes agree, and every watcher has seen all events.
-fn come_to_rest(
+/// Runs the healed cluster until it is quiescent: all clients have finished, every lock can be
+/// acquired, all nodes agree, and every watcher has received all events.
+fn quiesce(
     cluster: &mut Cluster,
-    crowd: &mut Crowd,
-    outside: &Outside,
+    workload: &mut Workload,
+    env: &ClientEnv,
     locks: u64,
     random: &mut Random,
 ) {
-    let healed_at = outside.now.ms();
+    let healed_at = env.now.ms();
     let mut probed = false;
-    while lock(&outside.witness).complaint().is_none() {
+    while lock(&env.oracle).violation().is_none() {
         cluster.tick();
-        crowd.tick();
-        complain_of_panics(&outside.witness);
-        let rests = crowd.is_done() && cluster.agrees();
+        workload.tick();
+        report_panics(&env.oracle);
+        let rests = workload.is_done() && cluster.agrees();
         if rests && !probed {
             probed = true;
             for number in 0..locks {
-                let there = Outside { nodes: cluster.there(), ..outside.clone() };
+                let there = ClientEnv { nodes: cluster.there(), ..env.clone() };
                 let probe = probe(there, number, random.fork());
-                crowd.tasks.push(crowd.runtime.spawn(probe));
+                workload.tasks.push(workload.runtime.spawn(probe));
             }
-            let there = Outside { nodes: cluster.there(), ..outside.clone() };
-            crowd.tasks.push(crowd.runtime.spawn(probe_by_name(there, random.fork())));
+            let there = ClientEnv { nodes: cluster.there(), ..env.clone() };
+            workload.tasks.push(workload.runtime.spawn(probe_by_name(there, random.fork())));
         } else if rests {
             let newest = cluster.newest_revision();
-            if crowd.watchers.iter().all(|watcher| watcher.has_seen(newest)) {
+            if workload.watchers.iter().all(|watcher| watcher.has_seen(newest)) {
                 break;
             }
         }
-        if outside.now.ms() > healed_at + REST_MS_MAX {
+        if env.now.ms() > healed_at + REST_MS_MAX {
             let why = format!("progress: no rest within {REST_MS_MAX} ms of healing");
-            lock(&outside.witness).complain(why);
+            lock(&env.oracle).report_violation(why);
             let newest = cluster.newest_revision();
-            crowd.watchers.iter().for_each(|watcher| watcher.rest(newest));
+            workload.watchers.iter().for_each(|watcher| watcher.rest(newest));
         }
     }
     cluster.compare();
-    cluster.judge_members();
-    lock(&outside.witness).rest();
+    cluster.check_members();
+    lock(&env.oracle).rest();
 }

@@ -1,12 +1,12 @@
-//! Runs many seeds, each in one thread, with several threads at once. Adds up what they did, and
-//! keeps each failure with the command that repeats it.
+//! Runs many seeds in parallel, each in one thread. Sums their statistics, and reports each failure
+//! with the command that reproduces it.
 
 use std::fmt::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::evidence::Tally;
+use crate::fault_coverage::Tally;
 use crate::faults;
 use crate::run::{Length, Report, run};
 use crate::trace::lock;
@@ -15,13 +15,12 @@ use crate::trace::lock;
 const LINES_MAX: u64 = 20;
 const PROGRESS_EVERY: u64 = 250;
 
-/// From this many seeds on, every kind of fault must have bitten and every expected event have
-/// happened.
-const JUDGED_FROM: u64 = 200;
+/// With at least this many seeds, every fault kind must be triggered and every expected event must
+/// occur.
+const COVERAGE_MIN_SEEDS: u64 = 200;
 
-/// From this many seeds of this length on, every kind of fault must also have met each kind of
-/// work.
-const PAIRS_JUDGED_FROM: u64 = 1_000;
+/// With at least this many long runs, every fault kind must also coincide with every activity.
+const PAIR_COVERAGE_MIN_SEEDS: u64 = 1_000;
 const LONG_BUSY_MS: u64 = 20_000;
 
 /// How many failures are described. For the rest only the seeds are printed.
@@ -54,8 +53,8 @@ impl Sum {
         self.leaders += report.leaders;
         self.slowest_recovery_ms = self.slowest_recovery_ms.max(report.slowest_recovery_ms);
         self.tally.add(&report.tally);
-        if let Some(complaint) = &report.complaint {
-            self.failures.push((report.seed, complaint.clone()));
+        if let Some(violation) = &report.violation {
+            self.failures.push((report.seed, violation.clone()));
         }
     }
 
@@ -92,7 +91,7 @@ fn repeat(seed: u64, length: Length) -> String {
     )
 }
 
-/// Runs one seed. A panic of the test code or of the product becomes a complaint, too.
+/// Runs one seed, and converts a panic in the test or the product to a failure.
 fn attempt(seed: u64, length: Length) -> Result<Report, String> {
     catch_unwind(AssertUnwindSafe(|| run(seed, length))).map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -101,7 +100,7 @@ fn attempt(seed: u64, length: Length) -> Result<Report, String> {
     })
 }
 
-/// Runs all seeds and prints what they did. Panics if one failed or too little happened.
+/// Runs all seeds and prints a summary. Panics if a seed failed or coverage is insufficient.
 pub(crate) fn run_all(seeds: &Seeds) {
     let (next, sum) = (AtomicU64::new(0), Mutex::new(Sum::default()));
     std::thread::scope(|scope| {
@@ -111,8 +110,8 @@ pub(crate) fn run_all(seeds: &Seeds) {
     });
     let sum = lock(&sum);
     eprintln!("{}\n{}", sum.text(), sum.tally.table());
-    let complaints = judge(seeds, &sum);
-    assert!(complaints.is_empty(), "{complaints}");
+    let violations = check(seeds, &sum);
+    assert!(violations.is_empty(), "{violations}");
 }
 
 fn work(seeds: &Seeds, next: &AtomicU64, sum: &Mutex<Sum>) {
@@ -128,7 +127,7 @@ fn work(seeds: &Seeds, next: &AtomicU64, sum: &Mutex<Sum>) {
                 if seeds.list.len() as u64 <= LINES_MAX {
                     eprintln!("{report}");
                 }
-                if report.complaint.is_some() && seeds.list.len() == 1 {
+                if report.violation.is_some() && seeds.list.len() == 1 {
                     report.lines.iter().for_each(|line| eprintln!("{line}"));
                 }
             }
@@ -143,7 +142,7 @@ fn work(seeds: &Seeds, next: &AtomicU64, sum: &Mutex<Sum>) {
     }
 }
 
-fn judge(seeds: &Seeds, sum: &Sum) -> String {
+fn check(seeds: &Seeds, sum: &Sum) -> String {
     let mut text = String::new();
     for (seed, why) in sum.failures.iter().take(FAILURES_SHOWN) {
         let repeat = repeat(*seed, seeds.length);
@@ -156,10 +155,10 @@ fn judge(seeds: &Seeds, sum: &Sum) -> String {
     }
     let mut missed = Vec::new();
     let are_long = seeds.length.busy_ms >= LONG_BUSY_MS;
-    if sum.runs >= JUDGED_FROM {
+    if sum.runs >= COVERAGE_MIN_SEEDS {
         missed.extend(sum.tally.never(faults::kinds(), are_long));
     }
-    if sum.runs >= PAIRS_JUDGED_FROM && are_long {
+    if sum.runs >= PAIR_COVERAGE_MIN_SEEDS && are_long {
         missed.extend(sum.tally.never_met(faults::kinds()));
     }
     if !missed.is_empty() {

@@ -1,6 +1,5 @@
-//! Everything that happened in a run, as one hash: every piece sent and delivered, every disk call,
-//! every applied entry and every reply to a client, each with its time. Two runs with equal hashes
-//! were the same run.
+//! A running hash of everything in a run: each packet sent and delivered, disk operation, applied
+//! entry and client response, with its time. Equal hashes show that two runs were identical.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +19,7 @@ impl Now {
     }
 }
 
-/// Locks a mutex that no panic can leave in a bad state.
+/// Locks a mutex, ignoring poisoning.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

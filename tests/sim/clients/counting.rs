@@ -1,29 +1,31 @@
-//! Clients that know a lock by its name and payload: they count a key up with compare-and-set.
+//! Key-value clients, which increment a counter with compare-and-set.
 
 use std::time::Duration;
 
-use oarlock_core::command::{Change, Command, Expect, NewTtl, Put, Step, Transact};
+use oarlock_core::command::{Command, Mutation, NewTtl, Precondition, Put, Txn, TxnOp};
 use oarlock_core::ids::{LeaseId, LockName, Owner, Payload, Token};
-use oarlock_core::outcome::{Outcome, StepDone};
+use oarlock_core::outcome::{Outcome, TxnOpResult};
 use oarlock_core::query::KeyView;
-use oarlock_service::call::{Call, Query, Reply, ReplyBody};
+use oarlock_service::rpc::messages::{Query, ResponseBody, RpcRequest, RpcResponse};
 use tokio::time::sleep;
 
-use super::conclude::outcome;
-use super::work::{Client, PATIENT};
-use crate::invariants::{KEYS, Told};
+use super::outcome::outcome;
+use super::work::{Client, REQUEST_TIMEOUT};
+use crate::invariants::{KEYS, Observation};
 
 impl Client {
-    /// Reads a key and counts it up, or deletes it, unless another client changed it meanwhile.
+    /// Reads the key, then increments or deletes it on condition that it has not changed.
     pub(super) async fn count(&mut self) {
         let name = LockName::new(&format!("{KEYS}count")).expect("a name");
-        let call = Call::Read(Query::Keys(vec![name.clone()]));
+        let call = RpcRequest::Read(Query::Keys(vec![name.clone()]));
         let mut found = None;
-        self.ask(call, PATIENT, |reply| {
-            let ReplyBody::Keys(views) = &reply.body else { return refused(reply) };
+        self.send_request(call, REQUEST_TIMEOUT, |reply| {
+            let ResponseBody::Keys(views) = &reply.body else { return refused(reply) };
             found = views.first().cloned();
             match &views[..] {
-                [KeyView::Held { token, payload, .. }] => told(&name, *token, count_of(payload)),
+                [KeyView::Held { token, payload, .. }] => {
+                    observed(&name, *token, count_of(payload))
+                }
                 _ => refused(reply),
             }
         })
@@ -31,20 +33,21 @@ impl Client {
         // Others may change the key meanwhile.
         sleep(Duration::from_millis(self.random.within(0, 500))).await;
         let (expect, count) = match found {
-            Some(KeyView::Free) => (Expect::Free, 0),
+            Some(KeyView::Free) => (Precondition::Free, 0),
             Some(KeyView::Held { token, version, payload, .. }) => {
-                (Expect::Seen { token, version }, count_of(&payload))
+                (Precondition::Seen { token, version }, count_of(&payload))
             }
             _ => return,
         };
         if count > 0 && self.random.per_mille(100) {
-            let step = Step { name, expect, change: Change::Release };
-            self.ask(transact(step), PATIENT, refused).await;
+            let step = TxnOp { name, expect, change: Mutation::Release };
+            self.send_request(transact(step), REQUEST_TIMEOUT, refused).await;
             return;
         }
         self.claims += 1;
         let label = format!("k{}-{}", self.id, self.claims);
-        // A put of the present payload begins no new grant, so each client writes another one.
+        // Writing an identical payload creates no new grant, so the label makes each payload
+        // unique.
         let payload = format!("{} {label}", count + 1);
         let put = Put {
             lease_id: LeaseId(self.random.next_u128()),
@@ -52,30 +55,30 @@ impl Client {
             payload: Payload::new(payload.as_bytes()).expect("a payload"),
             ttl: NewTtl::Never,
         };
-        let step = Step { name: name.clone(), expect, change: Change::Put(put) };
-        let conclude = |reply: &Reply| match outcome(reply) {
+        let step = TxnOp { name: name.clone(), expect, change: Mutation::Put(put) };
+        let conclude = |reply: &RpcResponse| match outcome(reply) {
             Some(Outcome::Transacted(done)) => match done[..] {
-                [StepDone::Granted(token)] => told(&name, token, count + 1),
+                [TxnOpResult::Granted(token)] => observed(&name, token, count + 1),
                 _ => refused(reply),
             },
-            // The first answer was lost.
-            Some(Outcome::Granted(grant)) => told(&name, grant.token, count + 1),
+            // The response to a duplicate, after the first response was lost.
+            Some(Outcome::Granted(grant)) => observed(&name, grant.token, count + 1),
             _ => refused(reply),
         };
-        self.ask(transact(step), PATIENT, conclude).await;
+        self.send_request(transact(step), REQUEST_TIMEOUT, conclude).await;
     }
 }
 
-fn transact(step: Step) -> Call {
-    Call::Propose(Command::Transact(Transact { steps: vec![step], messages: Vec::new() }))
+fn transact(step: TxnOp) -> RpcRequest {
+    RpcRequest::Propose(Command::Transact(Txn { steps: vec![step], messages: Vec::new() }))
 }
 
-fn told(name: &LockName, token: Token, count: u64) -> Told {
-    Told::Count { name: name.clone(), token, count }
+fn observed(name: &LockName, token: Token, count: u64) -> Observation {
+    Observation::Count { name: name.clone(), token, count }
 }
 
-fn refused(reply: &Reply) -> Told {
-    Told::Refused(format!("{:?}", reply.body))
+fn refused(reply: &RpcResponse) -> Observation {
+    Observation::Refused(format!("{:?}", reply.body))
 }
 
 fn count_of(payload: &Payload) -> u64 {

@@ -1,18 +1,18 @@
-//! Simulated clients. They call a node, lose connections, retry at other nodes, and report what
-//! they may conclude from each reply. Without a clear reply the outcome is unknown.
+//! Simulated clients. They send requests, lose connections, retry at other nodes, and report to the
+//! oracle what each response proves. Without a definite response the outcome is unknown.
 
-mod conclude;
+mod connection;
 mod counting;
-mod door;
 mod holding;
 mod named;
+mod outcome;
 mod probe;
 mod sessions;
 mod ticks;
 mod watcher;
 mod work;
 
-pub(crate) use door::{Doors, Outside};
+pub(crate) use connection::{ClientEnv, Listeners};
 pub(crate) use named::probe_by_name;
 pub(crate) use probe::probe;
 pub(crate) use watcher::Watcher;

@@ -1,37 +1,37 @@
-//! Jobs that share the names of a few holders. They keep locks, run commands under them with an
-//! explicit or an inherited name, use a pool, renew and release by name, and crash.
+//! Clients that share a few holder names. They acquire persistent locks, run commands under them
+//! with an explicit or inherited name, use a pool, renew and release by name, and crash.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{
-    AcquireAs, AcquireMany, Change, Claim, Command, Expect, LeaseTerm, Mode, NewTtl, Put, Step,
-    Transact,
+    AcquireMany, AcquireWithOptions, Claim, Command, LeaseLifetime, Mode, Mutation, NewTtl,
+    Precondition, Put, Txn, TxnOp,
 };
 use oarlock_core::ids::{
     HolderName, LeaseId, LockName, Metadata, Owner, Payload, Reason, RequestId,
 };
 use oarlock_core::named::{
-    AcquireWith, AsHolder, HOLDER_KEY, HolderAction, HolderId, HolderRequest, LeaseKind,
-    NewHolderTtl, ReleaseHolder, RenewHolder, Role, TakeOver, TransactAs,
+    AcquireExtended, AsHolder, HOLDER_KEY, HolderAction, HolderId, HolderRequest, HolderRole,
+    LeaseKind, NewHolderTtl, ReleaseHolder, RenewHolder, TakeOver, TransactAs,
 };
 use oarlock_core::outcome::{Grant, Outcome, Rejection};
-use oarlock_core::terms::Terms;
 use oarlock_core::time::{Grace, HolderTtl, LockDelay, Ttl, Wait};
-use oarlock_service::call::{Call, Reply};
+use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use tokio::time::sleep;
 
-use super::Outside;
-use super::conclude::outcome;
-use super::work::{Client, PATIENT};
+use super::ClientEnv;
+use super::outcome::outcome;
+use super::work::{Client, REQUEST_TIMEOUT};
 use crate::invariants::joins::{BUILD_KEY, ENCLOSING_KEY, JOB_LOCK, KIND_KEY, POOL};
-use crate::invariants::{ByName, DELAY_KEY, HOLDER_TTL_MS, NAMED, Told};
+use crate::invariants::{ByName, DELAY_KEY, HOLDER_TTL_MS, NAMED, Observation};
 use crate::random::Random;
 use crate::trace::lock;
 
 const HOLDERS: [&str; 3] = ["run-1", "run-2", "run-3"];
 const LOCKS: [&str; 2] = ["a", "b"];
-/// A lock that is kept with a short TTL, which must not apply to the other locks of its holder.
+/// A persistent lock with a short TTL, which must not shorten the other locks of its holder.
 const BRIEF_LOCK: &str = "brief";
 const BRIEF_TTL_MS: u64 = 300;
 
@@ -46,8 +46,8 @@ impl Client {
                 3..5 => self.run_nested(name).await,
                 _ => {
                     let command = self.command_by_name(name);
-                    let is_inside = matches!(&command, Command::AcquireWith(with)
-                        if with.asked.request.term != LeaseTerm::Forever);
+                    let is_inside = matches!(&command, Command::AcquireExtended(with)
+                        if with.asked.request.term != LeaseLifetime::Forever);
                     let grants = self.send_by_name(name, command).await;
                     if is_inside {
                         self.work_inside(grants).await;
@@ -62,9 +62,9 @@ impl Client {
         let random = &mut self.random;
         let inherited = LeaseKind::Inherited { enclosing: Vec::new() };
         let with = match random.within(0, 26) {
-            0..6 => deployment(name, kept(random.per_mille(250)), self.outside.now.ms(), random),
-            6..10 => deployment(name, LeaseKind::Inside, self.outside.now.ms(), random),
-            10..13 => deployment(name, inherited, self.outside.now.ms(), random),
+            0..6 => deployment(name, kept(random.per_mille(250)), self.env.now.ms(), random),
+            6..10 => deployment(name, LeaseKind::Inside, self.env.now.ms(), random),
+            10..13 => deployment(name, inherited, self.env.now.ms(), random),
             13..17 => {
                 let kind = if random.per_mille(300) { kept(false) } else { inherited };
                 let mut with = request(name, kind, &POOL, Mode::Exclusive, 1_500, random);
@@ -87,21 +87,27 @@ impl Client {
             }
             _ => return bind(holder, random),
         };
-        Command::AcquireWith(Box::new(with))
+        Command::AcquireExtended(Box::new(with))
     }
 
-    /// Sends a command, sometimes without waiting for its response. Returns the leases that it got.
+    /// Sends a command, sometimes disconnecting before the response. Returns the granted leases.
     async fn send_by_name(&mut self, name: &str, command: Command) -> Vec<Grant> {
         let hangs_up = self.random.per_mille(100);
-        let patience =
-            if hangs_up { Duration::from_millis(self.random.within(1, 1_500)) } else { PATIENT };
-        match self.ask(Call::Propose(command), patience, |reply| conclude(name, reply)).await {
-            Told::ByName { what: ByName::Granted(grants), .. } => grants,
+        let time_limit = if hangs_up {
+            Duration::from_millis(self.random.within(1, 1_500))
+        } else {
+            REQUEST_TIMEOUT
+        };
+        match self
+            .send_request(RpcRequest::Propose(command), time_limit, |reply| conclude(name, reply))
+            .await
+        {
+            Observation::ByName { what: ByName::Granted(grants), .. } => grants,
             _ => Vec::new(),
         }
     }
 
-    /// Runs a command with an inherited name, whose script asks for the same lock again.
+    /// Runs a command with an inherited name, whose script acquires the same lock again.
     async fn run_nested(&mut self, name: &str) {
         let mut grants: Vec<Grant> = Vec::new();
         for _ in 0..2 {
@@ -112,7 +118,7 @@ impl Client {
             if let Some(outer) = grants.first() {
                 note(&mut with, ENCLOSING_KEY, outer.token.0);
             }
-            grants.extend(self.send_by_name(name, Command::AcquireWith(Box::new(with))).await);
+            grants.extend(self.send_by_name(name, Command::AcquireExtended(Box::new(with))).await);
         }
         self.work_inside(grants).await;
     }
@@ -122,25 +128,26 @@ impl Client {
         sleep(Duration::from_millis(self.random.within(0, 600))).await;
         for grant in grants {
             if self.random.per_mille(800) {
-                let call = Call::Propose(Command::Release { lease_id: grant.lease_id });
-                let node = *self.random.pick(&self.outside.nodes);
+                let call = RpcRequest::Propose(Command::Release { lease_id: grant.lease_id });
+                let node = *self.random.pick(&self.env.nodes);
                 // If the release is lost, the lease expires.
-                let _ = self.outside.call(node, call, PATIENT, &mut self.random).await;
+                let _ = self.env.call(node, call, REQUEST_TIMEOUT, &mut self.random).await;
             }
         }
     }
 }
 
-/// Takes all locks of the holders. After healing they come free, because no holder outlives its TTL.
-pub(crate) async fn probe_by_name(outside: Outside, mut random: Random) {
+/// Acquires all locks that named holders use. After healing they must become free, because every
+/// holder expires.
+pub(crate) async fn probe_by_name(env: ClientEnv, mut random: Random) {
     let locks = [LOCKS[0], LOCKS[1], POOL[0], POOL[1], JOB_LOCK, BRIEF_LOCK, "state"];
     let with = request("probe", kept(false), &locks, Mode::Exclusive, 20_000, &mut random);
-    let node = *random.pick(&outside.nodes);
-    let call = Call::Propose(Command::AcquireWith(Box::new(with)));
-    let answer = outside.call(node, call, PATIENT, &mut random).await;
+    let node = *random.pick(&env.nodes);
+    let call = RpcRequest::Propose(Command::AcquireExtended(Box::new(with)));
+    let answer = env.call(node, call, REQUEST_TIMEOUT, &mut random).await;
     if !matches!(answer.as_ref().map(outcome), Ok(Some(Outcome::GrantedMany(_)))) {
         let why = format!("progress: the locks of holders could not be taken: {answer:?}");
-        lock(&outside.witness).complain(why);
+        lock(&env.oracle).report_violation(why);
     }
 }
 
@@ -158,7 +165,7 @@ fn kept(is_background: bool) -> LeaseKind {
 }
 
 /// A request for one or both of [`LOCKS`], sometimes with a lock-delay, a build or a take-over.
-fn deployment(name: &str, kind: LeaseKind, now_ms: u64, random: &mut Random) -> AcquireWith {
+fn deployment(name: &str, kind: LeaseKind, now_ms: u64, random: &mut Random) -> AcquireExtended {
     let locks = if random.per_mille(200) { LOCKS.to_vec() } else { vec![*random.pick(&LOCKS)] };
     let mode = if random.per_mille(400) { Mode::Shared } else { Mode::Exclusive };
     let wait_ms = if random.per_mille(700) { random.within(100, 3_000) } else { 0 };
@@ -182,8 +189,8 @@ fn deployment(name: &str, kind: LeaseKind, now_ms: u64, random: &mut Random) -> 
     with
 }
 
-/// Stores a fact about a request where the invariants find it.
-pub(super) fn note(with: &mut AcquireWith, key: &str, fact: impl std::fmt::Display) {
+/// Stores a property of the request in its metadata, for the invariants to read.
+pub(super) fn note(with: &mut AcquireExtended, key: &str, fact: impl std::fmt::Display) {
     let metadata = &mut with.asked.request.metadata;
     *metadata = metadata.with(key, &fact.to_string()).expect("metadata");
 }
@@ -195,16 +202,16 @@ pub(super) fn request(
     mode: Mode,
     wait_ms: u64,
     random: &mut Random,
-) -> AcquireWith {
+) -> AcquireExtended {
     let claims = locks.iter().map(|lock| Claim {
         lease_id: LeaseId(random.next_u128()),
         name: lock_name(lock),
         mode,
         lock_delay: LockDelay::NONE,
     });
-    let ttl = LeaseTerm::Ttl(Ttl::new(1_500).expect("a TTL"));
+    let ttl = LeaseLifetime::Ttl(Ttl::new(1_500).expect("a TTL"));
     let (term, kind_name) = match kind {
-        LeaseKind::Kept { .. } => (LeaseTerm::Forever, "kept"),
+        LeaseKind::Kept { .. } => (LeaseLifetime::Forever, "kept"),
         LeaseKind::Inside => (ttl, "inside"),
         LeaseKind::Inherited { .. } => (ttl, "inherited"),
     };
@@ -217,8 +224,8 @@ pub(super) fn request(
         request_id: Some(RequestId(random.next_u128())),
         metadata: Metadata::default().with(HOLDER_KEY, name).expect("metadata"),
     };
-    let mut with = AcquireWith {
-        asked: AcquireAs { request, terms: Terms::default() },
+    let mut with = AcquireExtended {
+        asked: AcquireWithOptions { request, terms: AcquireOptions::default() },
         holder: Some(AsHolder { id: holder_id(name), kind, only_if_held: false }),
         take_over: None,
         any_count: None,
@@ -234,18 +241,19 @@ fn bind(holder: HolderId, random: &mut Random) -> Command {
         payload: Payload::new(b"a lock document").expect("a payload"),
         ttl: NewTtl::Never,
     };
-    let step = Step { name: lock_name("state"), expect: Expect::Free, change: Change::Put(put) };
-    let transact = Transact { steps: vec![step], messages: Vec::new() };
+    let step =
+        TxnOp { name: lock_name("state"), expect: Precondition::Free, change: Mutation::Put(put) };
+    let transact = Txn { steps: vec![step], messages: Vec::new() };
     Command::TransactAs(Box::new(TransactAs { transact, holder }))
 }
 
-fn conclude(name: &str, reply: &Reply) -> Told {
+fn conclude(name: &str, reply: &RpcResponse) -> Observation {
     let what = match outcome(reply) {
         Some(Outcome::Granted(grant)) => ByName::Granted(vec![*grant.clone()]),
         Some(Outcome::GrantedMany(grants)) => ByName::Granted(grants.clone()),
         Some(Outcome::HolderRenewed(view)) => {
             let kept = view.leases.iter().filter(|lease| {
-                matches!(lease.role, Role::Kept { .. })
+                matches!(lease.role, HolderRole::Kept { .. })
                     && lease.grant.deadline == view.deadline
                     && lease.grant.name != lock_name(BRIEF_LOCK)
             });
@@ -257,7 +265,7 @@ fn conclude(name: &str, reply: &Reply) -> Told {
         Some(Outcome::HolderReleased { .. } | Outcome::Rejected(Rejection::HolderUnknown)) => {
             ByName::Has { all: Vec::new(), kept: Vec::new() }
         }
-        other => return Told::Refused(format!("{other:?}")),
+        other => return Observation::Refused(format!("{other:?}")),
     };
-    Told::ByName { holder: name.to_owned(), what }
+    Observation::ByName { holder: name.to_owned(), what }
 }

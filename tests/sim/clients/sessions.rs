@@ -1,40 +1,42 @@
-//! Sessions: opened, renewed, closed, or forgotten until they expire.
+//! Session actions: open, renew, close, or abandon until expiry.
 
 use oarlock_core::command::{Command, OpenSession};
 use oarlock_core::ids::{Metadata, Owner, RequestId, SessionId};
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::time::Ttl;
-use oarlock_service::call::{Call, Reply};
+use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 
-use super::conclude::outcome;
-use super::work::{Client, PATIENT};
-use crate::invariants::Told;
+use super::outcome::outcome;
+use super::work::{Client, REQUEST_TIMEOUT};
+use crate::invariants::Observation;
 
 impl Client {
     pub(super) async fn renew_session(&mut self) {
         let Some((session_id, ttl_ms)) = self.session else { return };
-        let _in_flight = self.outside.evidence.renewing();
-        let call = Call::Propose(Command::RenewSession { session_id });
-        let conclude = |reply: &Reply| match outcome(reply) {
-            Some(Outcome::SessionRenewed(_)) => Told::Session { session_id, ttl_ms },
-            other => Told::Refused(format!("{other:?}")),
+        let _in_flight = self.env.coverage.renewing();
+        let call = RpcRequest::Propose(Command::RenewSession { session_id });
+        let conclude = |reply: &RpcResponse| match outcome(reply) {
+            Some(Outcome::SessionRenewed(_)) => Observation::Session { session_id, ttl_ms },
+            other => Observation::Refused(format!("{other:?}")),
         };
-        self.ask(call, PATIENT, conclude).await;
+        self.send_request(call, REQUEST_TIMEOUT, conclude).await;
     }
 
-    /// Opens a session, or renews, closes or forgets the one it has.
+    /// Opens a session, or renews, closes or abandons the current one.
     pub(super) async fn change_session(&mut self) {
         let Some((session_id, _)) = self.session else { return self.open_session().await };
         match self.random.within(0, 10) {
             0..6 => self.renew_session().await,
             6..8 => {
                 self.session = None;
-                let call = Call::Propose(Command::CloseSession { session_id });
-                let conclude = |reply: &Reply| match outcome(reply) {
-                    Some(Outcome::SessionClosed { .. }) => Told::SessionClosed { session_id },
-                    other => Told::Refused(format!("{other:?}")),
+                let call = RpcRequest::Propose(Command::CloseSession { session_id });
+                let conclude = |reply: &RpcResponse| match outcome(reply) {
+                    Some(Outcome::SessionClosed { .. }) => {
+                        Observation::SessionClosed { session_id }
+                    }
+                    other => Observation::Refused(format!("{other:?}")),
                 };
-                self.ask(call, PATIENT, conclude).await;
+                self.send_request(call, REQUEST_TIMEOUT, conclude).await;
             }
             _ => self.session = None,
         }
@@ -52,16 +54,17 @@ impl Client {
             request_id: Some(RequestId(self.random.next_u128())),
             metadata: Metadata::default(),
         });
-        let conclude = |reply: &Reply| match outcome(reply) {
-            Some(Outcome::SessionOpened(_)) => Told::Session { session_id, ttl_ms },
+        let conclude = |reply: &RpcResponse| match outcome(reply) {
+            Some(Outcome::SessionOpened(_)) => Observation::Session { session_id, ttl_ms },
             // An earlier attempt opened the session, and it has ended since.
             Some(Outcome::Rejected(Rejection::SessionGone { .. })) => {
-                Told::SessionClosed { session_id }
+                Observation::SessionClosed { session_id }
             }
-            other => Told::Refused(format!("{other:?}")),
+            other => Observation::Refused(format!("{other:?}")),
         };
-        let told = self.ask(Call::Propose(command), PATIENT, conclude).await;
-        if matches!(told, Told::Session { .. }) {
+        let observed =
+            self.send_request(RpcRequest::Propose(command), REQUEST_TIMEOUT, conclude).await;
+        if matches!(observed, Observation::Session { .. }) {
             self.session = Some((session_id, ttl_ms));
         }
     }

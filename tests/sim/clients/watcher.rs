@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::Service;
-use oarlock_service::called::recent_events::FoundEvents;
-use oarlock_service::caller::Caller;
+use oarlock_service::access::caller::Caller;
+use oarlock_service::gateway::recent_events::FoundEvents;
 use tokio::task::JoinHandle;
 
-use super::Outside;
+use super::ClientEnv;
 use crate::invariants::Seen;
 use crate::random::Random;
 use crate::trace::lock;
@@ -17,7 +17,7 @@ use crate::trace::lock;
 /// Batches that a watcher reads in one millisecond.
 const BATCHES_MAX: usize = 64;
 
-/// An open stream, and the task that ends when the node ends the stream.
+/// An open stream, and a task that finishes when the node closes it.
 struct Open {
     node: u64,
     service: Arc<Service<RaftReplicator>>,
@@ -26,30 +26,30 @@ struct Open {
 
 pub(crate) struct Watcher {
     id: u64,
-    outside: Outside,
+    env: ClientEnv,
     random: Random,
     from: u64,
     open: Option<Open>,
 }
 
 impl Watcher {
-    pub(crate) fn new(id: u64, outside: Outside, random: Random) -> Self {
-        Self { id, outside, random, from: 1, open: None }
+    pub(crate) fn new(id: u64, env: ClientEnv, random: Random) -> Self {
+        Self { id, env, random, from: 1, open: None }
     }
 
     /// Reads new events. Connects first if there is no stream.
     pub(crate) fn tick(&mut self) {
-        let alive = |open: &Open| self.outside.doors.is_open(open.node, &open.service);
+        let alive = |open: &Open| self.env.listeners.is_open(open.node, &open.service);
         if self.open.as_ref().is_some_and(|open| open.ends.is_finished() || !alive(open)) {
             self.leave();
         }
-        // Now and then the watcher changes the node.
+        // Occasionally switch to another node.
         if self.open.is_some() && self.random.per_mille(1) {
             self.leave();
         }
         if self.open.is_none() {
-            let node = *self.random.pick(&self.outside.nodes);
-            self.open = self.outside.doors.service(node).map(|(handle, service)| {
+            let node = *self.random.pick(&self.env.nodes);
+            self.open = self.env.listeners.service(node).map(|(handle, service)| {
                 let ends = Arc::clone(&service);
                 let ends = handle.spawn(async move {
                     ends.streams_end(&Caller::default()).await;
@@ -68,19 +68,19 @@ impl Watcher {
 
     fn read(&mut self) {
         let Some(open) = &self.open else { return };
-        let mut witness = lock(&self.outside.witness);
+        let mut oracle = lock(&self.env.oracle);
         for _ in 0..BATCHES_MAX {
             match open.service.recent().read(self.from) {
                 FoundEvents::Events(batch) => {
                     let new = batch.iter().filter(|event| event.revision.0 >= self.from);
                     for event in new {
-                        witness.watched(self.id, &Seen::Event(event));
+                        oracle.watched(self.id, &Seen::Event(event));
                     }
                     let last = batch.last().map_or(self.from, |event| event.revision.0);
                     self.from = last + 1;
                 }
                 FoundEvents::Gap { oldest } => {
-                    witness.watched(self.id, &Seen::Gap(oldest));
+                    oracle.watched(self.id, &Seen::Gap(oldest));
                     self.from = oldest;
                 }
                 FoundEvents::Nothing => return,
@@ -88,13 +88,13 @@ impl Watcher {
         }
     }
 
-    /// Whether the watcher is past this revision: it saw each event, or a gap was reported.
+    /// Whether the watcher has received every event up to this revision, or a gap notice for it.
     pub(crate) fn has_seen(&self, newest: u64) -> bool {
         self.from > newest
     }
 
     /// Reports the end of the run with the newest revision.
     pub(crate) fn rest(&self, newest: u64) {
-        lock(&self.outside.witness).watched(self.id, &Seen::End(newest));
+        lock(&self.env.oracle).watched(self.id, &Seen::End(newest));
     }
 }

@@ -1,33 +1,33 @@
-//! The main loop of a client. It takes one lock or several, with a TTL or in a session, waiting or
-//! not, through one node or two at once. It repeats requests whose outcome is unknown, and then
-//! uses what it holds.
+//! The main loop of a client. It acquires one or more locks, with a TTL or in a session, with or
+//! without a wait, through one node or two concurrently. It retries requests whose outcome is
+//! unknown, and then uses its grants.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use oarlock_core::command::{Acquire, AcquireMany, Claim, Command, LeaseTerm, Mode};
+use oarlock_core::command::{Acquire, AcquireMany, Claim, Command, LeaseLifetime, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Permits, RequestId, SessionId};
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
-use oarlock_service::call::{Call, Reply};
+use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use tokio::time::sleep;
 
-use super::Outside;
-use super::conclude::conclude_claim;
-use crate::invariants::{About, DELAY_KEY, LABEL_KEY, Told};
+use super::ClientEnv;
+use super::outcome::conclude_claim;
+use crate::invariants::{DELAY_KEY, Effect, LABEL_KEY, Observation};
 use crate::random::Random;
 
-/// The limit that every request for permits names.
+/// The limit in every request for permits.
 const PERMITS_LIMIT: u64 = 3;
 
-/// Longer than any call may take.
-pub(super) const PATIENT: Duration = Duration::from_mins(2);
+/// Longer than any request may take.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// One simulated client.
 pub(crate) struct Client {
     pub(crate) id: u64,
-    pub(crate) outside: Outside,
+    pub(crate) env: ClientEnv,
     pub(crate) random: Random,
     pub(crate) locks: u64,
     pub(crate) stop: Arc<AtomicBool>,
@@ -35,17 +35,17 @@ pub(crate) struct Client {
     pub(crate) session: Option<(SessionId, u64)>,
 }
 
-/// One request, which may be sent several times.
+/// One logical request, which may be sent multiple times.
 #[expect(clippy::struct_field_names, reason = "the product calls it so")]
 pub(super) struct Request {
     pub(super) label: String,
     pub(super) names: Vec<LockName>,
     pub(super) modes: Vec<Mode>,
-    pub(super) term: LeaseTerm,
+    pub(super) term: LeaseLifetime,
     pub(super) wait_ms: u64,
     pub(super) delay_ms: u64,
     pub(super) request_id: Option<RequestId>,
-    pub(super) first_asked_at: u64,
+    pub(super) first_sent_at: u64,
     pub(super) repeats: bool,
 }
 
@@ -69,25 +69,25 @@ impl Client {
     }
 
     fn node(&mut self) -> u64 {
-        *self.random.pick(&self.outside.nodes)
+        *self.random.pick(&self.env.nodes)
     }
 
-    /// Calls a node once, and reports what the client may conclude.
-    pub(super) async fn ask(
+    /// Sends a request to a random node once, and reports the observation.
+    pub(super) async fn send_request(
         &mut self,
-        call: Call,
-        patience: Duration,
-        conclude: impl FnOnce(&Reply) -> Told,
-    ) -> Told {
+        call: RpcRequest,
+        time_limit: Duration,
+        conclude: impl FnOnce(&RpcResponse) -> Observation,
+    ) -> Observation {
         let node = self.node();
-        let (asked_at, about) = (self.outside.now.ms(), About::of(&call));
-        let answer = self.outside.call(node, call, patience, &mut self.random).await;
-        let told = match answer {
+        let (sent_at, about) = (self.env.now.ms(), Effect::of(&call));
+        let answer = self.env.call(node, call, time_limit, &mut self.random).await;
+        let observed = match answer {
             Ok(reply) => conclude(&reply),
-            Err(told) => told,
+            Err(observed) => observed,
         };
-        self.outside.tell_about(self.id, asked_at, about, told.clone());
-        told
+        self.env.report_effect(self.id, sent_at, about, observed.clone());
+        observed
     }
 
     fn mode(&mut self) -> Mode {
@@ -112,18 +112,18 @@ impl Client {
         names.truncate(3);
         let modes = names.iter().map(|_| self.mode()).collect();
         let term = match self.session {
-            Some((id, _)) if self.random.per_mille(500) => LeaseTerm::Session(id),
+            Some((id, _)) if self.random.per_mille(500) => LeaseLifetime::Session(id),
             Some(_) | None => {
-                LeaseTerm::Ttl(Ttl::new(self.random.within(600, 4_000)).expect("a TTL"))
+                LeaseLifetime::Ttl(Ttl::new(self.random.within(600, 4_000)).expect("a TTL"))
             }
         };
         let waits = self.random.per_mille(650);
         let wait_ms = if waits { self.random.within(100, 6_000) } else { 0 };
         let id = RequestId(self.random.next_u128());
-        // Leases of one session can share a grant, which has one delay. So all of them ask for the
-        // same.
+        // Leases of one session can share a grant, which has a single lock-delay, so they all
+        // request the same one.
         let delay_ms = match term {
-            LeaseTerm::Session(_) => 250,
+            LeaseLifetime::Session(_) => 250,
             _ if self.random.per_mille(500) => self.random.within(50, 1_200),
             _ => 0,
         };
@@ -135,7 +135,7 @@ impl Client {
             wait_ms,
             delay_ms,
             request_id: self.random.per_mille(700).then_some(id),
-            first_asked_at: self.outside.now.ms(),
+            first_sent_at: self.env.now.ms(),
             repeats: false,
         }
     }
@@ -171,54 +171,56 @@ impl Client {
         Command::AcquireMany(AcquireMany { claims, owner, term, wait, grace, request_id, metadata })
     }
 
-    /// Sends the request to two nodes at once. The first connection may end early.
-    async fn ask_twice(&mut self, request: &Request, patience: Duration) -> Told {
-        let calls = [self.command(request), self.command(request)].map(Call::Propose);
+    /// Sends the request to two nodes concurrently. The first connection may close early.
+    async fn send_to_two_nodes(&mut self, request: &Request, time_limit: Duration) -> Observation {
+        let calls = [self.command(request), self.command(request)].map(RpcRequest::Propose);
         let nodes = [self.node(), self.node()];
-        let asked_at = self.outside.now.ms();
-        let (outside, mut one, mut other) =
-            (self.outside.clone(), self.random.fork(), self.random.fork());
+        let sent_at = self.env.now.ms();
+        let (env, mut one, mut other) = (self.env.clone(), self.random.fork(), self.random.fork());
         let [first, second] = calls;
         let (first, second) = tokio::join!(
             biased;
-            outside.call(nodes[0], first, patience, &mut one),
-            outside.call(nodes[1], second, PATIENT, &mut other),
+            env.call(nodes[0], first, time_limit, &mut one),
+            env.call(nodes[1], second, REQUEST_TIMEOUT, &mut other),
         );
-        let conclude = |answer: Result<Reply, Told>| {
-            let told = answer.map_or_else(|told| told, |reply| conclude_claim(request, &reply));
-            let about = Some(About::Claim(request.label.clone()));
-            outside.tell_about(self.id, asked_at, about, told.clone());
-            told
+        let conclude = |answer: Result<RpcResponse, Observation>| {
+            let observed =
+                answer.map_or_else(|observed| observed, |reply| conclude_claim(request, &reply));
+            let about = Some(Effect::Claim(request.label.clone()));
+            env.report_effect(self.id, sent_at, about, observed.clone());
+            observed
         };
-        let told = [conclude(first), conclude(second)];
-        outside.evidence.reach("a request over two nodes at once");
-        let is_granted = |told: &Told| matches!(told, Told::Granted { .. });
-        let is_unknown = |told: &Told| matches!(told, Told::Unknown(_));
-        let [first, second] = told;
+        let observed = [conclude(first), conclude(second)];
+        env.coverage.reach("a request over two nodes at once");
+        let is_granted = |observed: &Observation| matches!(observed, Observation::Granted { .. });
+        let is_unknown = |observed: &Observation| matches!(observed, Observation::Unknown(_));
+        let [first, second] = observed;
         let takes_first = is_granted(&first) || (is_unknown(&first) && !is_granted(&second));
         if takes_first { first } else { second }
     }
 
-    /// Takes what the request asks for. Repeats a request with an id, at most three times, while
-    /// its outcome is unknown.
+    /// Acquires locks and uses them. A request with an id is retried up to three times while its
+    /// outcome is unknown.
     async fn take(&mut self, several: bool) {
         let mut request = self.request(several);
         for _ in 0..4 {
-            let call = Call::Propose(self.command(&request));
+            let call = RpcRequest::Propose(self.command(&request));
             let hangs_up = self.random.per_mille(100);
-            let patience = if hangs_up { self.random.within(1, 1_500) } else { 120_000 };
-            let patience = Duration::from_millis(patience);
+            let time_limit = if hangs_up { self.random.within(1, 1_500) } else { 120_000 };
+            let time_limit = Duration::from_millis(time_limit);
             let twice = request.request_id.is_some() && self.random.per_mille(120);
-            let told = if twice {
-                self.ask_twice(&request, patience).await
+            let observed = if twice {
+                self.send_to_two_nodes(&request, time_limit).await
             } else {
-                self.ask(call, patience, |reply| conclude_claim(&request, reply)).await
+                self.send_request(call, time_limit, |reply| conclude_claim(&request, reply)).await
             };
-            match told {
-                Told::Granted { grants, .. } => return self.hold(&request, grants).await,
-                Told::Unknown(_) if request.request_id.is_some() && self.random.per_mille(800) => {
+            match observed {
+                Observation::Granted { grants, .. } => return self.hold(&request, grants).await,
+                Observation::Unknown(_)
+                    if request.request_id.is_some() && self.random.per_mille(800) =>
+                {
                     request.repeats = true;
-                    self.outside.evidence.reach("a request repeated by its client");
+                    self.env.coverage.reach("a request repeated by its client");
                     sleep(Duration::from_millis(self.random.within(1, 800))).await;
                 }
                 _ => return,
@@ -239,7 +241,7 @@ impl Request {
     }
 }
 
-/// Stores the label and the lock-delay where the invariants find them.
+/// Builds metadata with the label and the lock-delay, for the invariants to read.
 pub(super) fn metadata(label: &str, delay_ms: u64) -> Metadata {
     let entries = [(LABEL_KEY, label.to_owned()), (DELAY_KEY, delay_ms.to_string())];
     let entries = entries.into_iter().map(|(key, text)| (key.to_owned(), text));

@@ -1,10 +1,10 @@
-//! Copies of a node's data, and disks that go back to an earlier state.
+//! Cluster operations that clone a node's data or roll its disk back.
 
 use super::{Cluster, Node};
 use crate::disk::Survival;
-use crate::evidence::HEALING;
+use crate::fault_coverage::HEALING;
 use crate::node::{Common, Machine, Process};
-use crate::witness::Witness;
+use crate::oracle::Oracle;
 
 /// The configuration and the oracle of a cluster of clones.
 #[derive(Clone)]
@@ -14,12 +14,12 @@ pub(super) struct Drill {
 }
 
 impl Cluster {
-    /// Copies the data of a node.
+    /// Returns a copy of a node's disks.
     pub(crate) fn image(&self, node: u64) -> Machine {
         self.nodes[&node].hardware.copied(node)
     }
 
-    /// Starts a machine with the data of a member, at an address of its own.
+    /// Starts a clone of member `of` at the address `place`.
     pub(crate) fn start_copy(&mut self, of: u64, place: u64, image: &Machine) {
         let mut node = Node::new(image.copied(place), Some(self.now.ms() + 1));
         node.image_of = Some(of);
@@ -33,17 +33,17 @@ impl Cluster {
         let members = self.common.members.iter();
         let listed = members.map(|id| (*id, format!("node-{}:1", place(*id)))).collect();
         // Clones commit their own entries, which the oracle of production must not see.
-        let witness =
-            Witness::new(self.now.clone(), self.common.trace.clone(), &self.common.evidence);
-        let drill = Drill { listed, common: Common { witness, ..self.common.clone() } };
+        let oracle =
+            Oracle::new(self.now.clone(), self.common.trace.clone(), &self.common.coverage);
+        let drill = Drill { listed, common: Common { oracle, ..self.common.clone() } };
         for (member, place, image) in clones {
             self.start_copy(*member, *place, image);
             self.nodes.entry(*place).and_modify(|node| node.drill = Some(drill.clone()));
         }
     }
 
-    /// Puts an earlier state of its disks into a node, which starts with it.
-    pub(crate) fn go_back(&mut self, id: u64, image: &Machine) {
+    /// Restarts a node from an earlier image of its disks.
+    pub(crate) fn roll_back_disk(&mut self, id: u64, image: &Machine) {
         self.crash(id, Survival::Everything, HEALING);
         let mut node = Node::new(image.copied(id), Some(self.now.ms() + 1));
         node.image_of = Some(id);
@@ -54,8 +54,9 @@ impl Cluster {
         self.nodes.values().any(|node| node.image_of.is_some())
     }
 
-    /// Ends the processes that learned that they must not go on, as a node does. Returns them.
-    pub(crate) fn end_refused(&mut self) -> Vec<u64> {
+    /// Stops the processes that a peer has permanently rejected, as a real node would exit. Returns
+    /// their ids.
+    pub(crate) fn stop_rejected(&mut self) -> Vec<u64> {
         let is_refused = |process: &Process| process.refusal().is_some();
         let refused =
             self.nodes.iter().filter(|(_, it)| it.process.as_ref().is_some_and(is_refused));

@@ -1,28 +1,28 @@
-//! Machines that join a running cluster, and members that are removed. The simulation repeats each
-//! request, at any node, until the membership has changed: the node that received the request may
-//! have crashed. It reads the result from the cluster itself.
+//! Membership changes in a running cluster. The node that receives a request may crash, so the
+//! simulation retries each change at random nodes until the leader's state shows that it took
+//! effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oarlock_service::call::{Call, MembersCall};
 use oarlock_service::members::{REMOVED, removed_id};
 use oarlock_service::replicator::{MemberChange, MemberStatus, Replicator};
+use oarlock_service::rpc::messages::{MembershipRequest, RpcRequest};
 use oarlock_service::{REQUEST_DEADLINE, Service};
 
 use super::Cluster;
 use crate::disk::Survival;
-use crate::evidence::{FaultId, HEALING};
+use crate::fault_coverage::{FaultId, HEALING};
 use crate::faults::Step;
 use crate::node::{Process, known_member};
 use crate::trace::lock;
 
-/// Pause between two attempts at the same change.
+/// Backoff between attempts of a change.
 const AGAIN_MS: u64 = 400;
 
 /// With fewer voters, the loss of one stops the cluster.
 const VOTERS_MIN: usize = 3;
 
-/// Which machines are members, join or leave.
+/// Tracks which hosts are spares, joining, leaving or removed.
 #[derive(Default)]
 pub(super) struct Roster {
     /// Machines that may still join.
@@ -33,7 +33,7 @@ pub(super) struct Roster {
     /// then apply to the second.
     gone: BTreeMap<u64, Option<u64>>,
     joined: Vec<u64>,
-    /// Removed members that were informed of it and ended their process.
+    /// Removed members that were notified and have exited.
     ended: BTreeSet<u64>,
     again_at: u64,
     healed: bool,
@@ -45,17 +45,17 @@ impl Roster {
         Self { spares, ..Self::default() }
     }
 
-    /// Whether no change of the members is under way.
+    /// Whether no membership change is in progress.
     pub(super) fn is_quiet(&self) -> bool {
         self.joining.is_empty() && self.leaving.is_empty()
     }
 
-    /// Whether the members never changed.
+    /// Whether the cluster still has its initial members.
     pub(super) fn is_original(&self) -> bool {
         !self.began
     }
 
-    /// Whether the node is no member, so that it does not count for a majority.
+    /// Whether the node is a spare or was removed, and so does not count towards a quorum.
     pub(super) fn is_out(&self, node: u64) -> bool {
         self.spares.contains(&node) || self.gone.contains_key(&node)
     }
@@ -69,8 +69,8 @@ impl Roster {
         self.is_quiet() && self.gone.keys().all(|node| self.ended.contains(node))
     }
 
-    /// The step with removed members replaced by their successors. `None` if it concerns no removed
-    /// member.
+    /// Maps a fault step from removed members to their replacements. `None` if it involves no
+    /// replaced member.
     pub(super) fn echo(&self, step: &Step) -> Option<Step> {
         let other = |node: u64| self.gone.get(&node).copied().flatten();
         let links = |links: &[(u64, u64)]| -> Option<Vec<(u64, u64)>> {
@@ -82,7 +82,7 @@ impl Roster {
         };
         let mut step = step.clone();
         match &mut step {
-            Step::Cut(cut) | Step::Mend(cut) => *cut = links(cut)?,
+            Step::Cut(cut) | Step::Heal(cut) => *cut = links(cut)?,
             Step::Crash { node, .. }
             | Step::Start { node }
             | Step::Mtu { node, .. }
@@ -91,11 +91,11 @@ impl Roster {
             | Step::DiskPace { node, .. }
             | Step::DiskRoom { node, .. }
             | Step::ClockRate { node, .. } => *node = other(*node)?,
-            Step::Transfer { to } | Step::SayAgain { to } => *to = other(*to)?,
-            Step::Weather(_)
+            Step::Transfer { to } | Step::Replay { to } => *to = other(*to)?,
+            Step::LinkQuality(_)
             | Step::WhenSnapshot(_)
             | Step::CrashLeader { .. }
-            | Step::Ambush { .. }
+            | Step::CrashNextVoter { .. }
             | Step::Join
             | Step::Leave { .. } => return None,
         }
@@ -104,7 +104,7 @@ impl Roster {
 }
 
 impl Cluster {
-    /// Starts the next spare machine with an empty disk and asks the cluster to add it.
+    /// Starts the next spare host with an empty disk, and schedules its addition.
     pub(super) fn join(&mut self, fault: FaultId, now: u64) {
         if self.roster.spares.is_empty() {
             return;
@@ -115,7 +115,7 @@ impl Cluster {
         self.start_at(spare, now);
     }
 
-    /// Asks the cluster to remove this member, or the leader if none is given.
+    /// Schedules the removal of this member, or of the leader for `None`.
     pub(super) fn leave(&mut self, fault: FaultId, node: Option<u64>) {
         self.roster.began = true;
         let Some(node) = node.or_else(|| self.serving()) else { return };
@@ -130,13 +130,13 @@ impl Cluster {
     }
 
     pub(super) fn move_members(&mut self, now: u64) {
-        self.complain_of_refusals();
+        self.check_rejections();
         self.end_removed();
         if !self.roster.began {
             return;
         }
         if !self.roster.is_quiet() {
-            self.calm_since = now;
+            self.stable_since = now;
         }
         let Some(leader) = self.serving() else { return };
         let Some(process) = self.nodes.get(&leader).and_then(|node| node.process.as_ref()) else {
@@ -158,14 +158,14 @@ impl Cluster {
         let joining: Vec<u64> = self.roster.joining.keys().copied().collect();
         for node in joining {
             if members.iter().any(|member| member.id == node) {
-                self.ask(MembersCall::Promote(node));
+                self.send_request(MembershipRequest::Promote(node));
             } else {
                 self.add(leader, node);
             }
         }
         let leaving: Vec<u64> = self.roster.leaving.keys().copied().collect();
         for node_id in leaving {
-            self.ask(MembersCall::Remove { node_id, force: false });
+            self.send_request(MembershipRequest::Remove { node_id, force: false });
         }
     }
 
@@ -175,17 +175,17 @@ impl Cluster {
         let ready: Vec<u64> = self.roster.joining.keys().copied().filter(came).collect();
         for node in ready {
             if let Some(fault) = self.roster.joining.remove(&node) {
-                self.common.evidence.bite(fault);
+                self.common.coverage.mark_triggered(fault);
                 self.common.trace.note("joined", &[node], 0);
                 self.roster.joined.push(node);
             }
         }
         for node in removed {
-            // The simulation may have given up a removal that was already under way.
+            // The simulation may have abandoned a removal that was already in progress.
             let fault = self.roster.leaving.remove(node);
             if !self.roster.gone.contains_key(node) {
-                self.common.evidence.bite(fault.unwrap_or(HEALING));
-                self.common.evidence.reach("a member removed");
+                self.common.coverage.mark_triggered(fault.unwrap_or(HEALING));
+                self.common.coverage.reach("a member removed");
                 self.common.trace.note("removed", &[*node], 0);
                 let taken: Vec<u64> = self.roster.gone.values().copied().flatten().collect();
                 let free = self.roster.joined.iter().find(|it| !taken.contains(it)).copied();
@@ -202,8 +202,8 @@ impl Cluster {
         process.handle().spawn(async move { replicator.change_members(change).await.is_ok() });
     }
 
-    /// Sends the call to a random running member.
-    fn ask(&mut self, call: MembersCall) {
+    /// Sends the request to a random running member.
+    fn send_request(&mut self, call: MembershipRequest) {
         let running: Vec<u64> = self
             .nodes
             .iter()
@@ -214,51 +214,55 @@ impl Cluster {
             return;
         }
         let node = *self.random.pick(&running);
-        if let Some((handle, service)) = self.doors.service(node) {
-            let call = Call::Members(call);
+        if let Some((handle, service)) = self.listeners.service(node) {
+            let call = RpcRequest::Members(call);
             handle.spawn(
                 async move { Service::call(&service, call, REQUEST_DEADLINE).await.is_ok() },
             );
         }
     }
 
-    /// Peers refuse a node whose disk lost data that it had. No disk does so here, so any such
-    /// refusal is a defect.
-    fn complain_of_refusals(&self) {
+    /// Peers reject a node whose disk has lost durable data. Unless the test uses disk images, no
+    /// disk does that, so any rejection is a bug.
+    fn check_rejections(&self) {
         if self.has_images() {
             return;
         }
         let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
         for process in processes.filter(|process| !process.was_removed()) {
             if let Some(why) = process.refusal() {
-                lock(&self.common.witness).complain(format!("marks: a node was refused: {why}"));
+                lock(&self.common.oracle)
+                    .report_violation(format!("marks: a node was refused: {why}"));
             }
             if let [peer, ..] = process.conflicting_peers()[..] {
-                lock(&self.common.witness).complain(format!("marks: node {peer} counts as a copy"));
+                lock(&self.common.oracle)
+                    .report_violation(format!("marks: node {peer} counts as a copy"));
             }
         }
     }
 
-    /// Ends the processes of nodes that learned of their removal. They do not start again.
+    /// Permanently stops the nodes that were notified of their removal.
     fn end_removed(&mut self) {
-        let told = |process: &Process| process.was_removed();
-        let told: Vec<u64> = self
+        let observed = |process: &Process| process.was_removed();
+        let observed: Vec<u64> = self
             .nodes
             .iter()
-            .filter(|(_, node)| node.paused_at.is_none() && node.process.as_ref().is_some_and(told))
+            .filter(|(_, node)| {
+                node.paused_at.is_none() && node.process.as_ref().is_some_and(observed)
+            })
             .map(|(id, _)| *id)
             .collect();
-        for node in told {
+        for node in observed {
             if !self.roster.gone.contains_key(&node) && !self.roster.leaving.contains_key(&node) {
                 let why = format!("members: node {node} was told to stop and is a member");
-                lock(&self.common.witness).complain(why);
+                lock(&self.common.oracle).report_violation(why);
             }
             self.roster.ended.insert(node);
             self.crash(node, Survival::Everything, HEALING);
         }
     }
 
-    /// The sets of voters of which a majority may decide, as the running members know them.
+    /// The voter sets in the configurations of all running members.
     pub(super) fn voters_known(&self) -> BTreeSet<BTreeSet<u64>> {
         let counts = self.nodes.iter().filter(|(id, _)| !self.roster.is_out(**id));
         let processes = counts.filter_map(|(_, node)| node.process.as_ref());
@@ -276,11 +280,11 @@ impl Cluster {
     }
 
     /// Checks that at the end enough voters are left to survive the loss of one.
-    pub(crate) fn judge_members(&self) {
+    pub(crate) fn check_members(&self) {
         for voters in self.voters_known() {
             if voters.len() < VOTERS_MIN {
                 let why = format!("members: {voters:?} alone are left at the end");
-                lock(&self.common.witness).complain(why);
+                lock(&self.common.oracle).report_violation(why);
             }
         }
     }

@@ -1,25 +1,25 @@
-//! All nodes of a cluster, moved by one thread in steps of a millisecond: first the network
-//! delivers, then each node runs in turn with its disk.
+//! The simulated cluster. One thread advances it in steps of one millisecond: the network delivers
+//! first, and then each node and its disk run in turn.
 
-mod calm;
 mod copied_disks;
 mod members;
 mod progress;
+mod stable_periods;
 mod steps;
 
 use std::collections::BTreeMap;
 
 use oarlock_storage::state_machine::MachineHandle;
 
-use crate::clients::Doors;
+use crate::clients::Listeners;
 use crate::disk::Survival;
-use crate::evidence::{FaultId, HEALING};
-use crate::faults::{CALM_SYNC_MS, Step};
-use crate::node::{Common, Home, Machine, Process};
+use crate::fault_coverage::{FaultId, HEALING};
+use crate::faults::{HEALTHY_SYNC_MS, Step};
+use crate::node::{Common, Machine, Process, StartConfig};
 use crate::random::Random;
 use crate::trace::{Now, lock};
 
-/// How long a supervisor waits before it restarts a process that ended by itself.
+/// Range of the delay before the supervisor restarts a process that exited.
 const SUPERVISOR_MS: (u64, u64) = (200, 2_000);
 
 /// A shorter pause does not count as a fault.
@@ -33,16 +33,16 @@ struct Node {
     pause_of: FaultId,
     ppm: i64,
     clock_of: FaultId,
-    /// Millionths of a millisecond that its clock lags behind.
+    /// Accumulated clock drift that has not yet been applied, in millionths of a millisecond.
     debt: i64,
     sync_ms: (u64, u64),
     pace_of: FaultId,
-    /// When the write that is under way becomes durable.
+    /// When the write in progress becomes durable.
     written_at: Option<u64>,
     kept_at: Option<u64>,
     /// Log index of the newest snapshot that was compared with the log.
     snapshot_at: u64,
-    /// The member whose data it has, if these are a copy or an old image.
+    /// The member whose data this node has, if it runs from a clone or an old image.
     image_of: Option<u64>,
     /// Set for the nodes of a cluster of clones, which has its own history and configuration.
     drill: Option<copied_disks::Drill>,
@@ -59,7 +59,7 @@ impl Node {
             ppm: 0,
             clock_of: HEALING,
             debt: 0,
-            sync_ms: CALM_SYNC_MS,
+            sync_ms: HEALTHY_SYNC_MS,
             pace_of: HEALING,
             written_at: None,
             kept_at: None,
@@ -74,18 +74,19 @@ impl Node {
 pub(crate) struct Cluster {
     pub(crate) common: Common,
     pub(crate) now: Now,
-    pub(crate) doors: Doors,
+    pub(crate) listeners: Listeners,
     random: Random,
     nodes: BTreeMap<u64, Node>,
     outage_since: Option<u64>,
-    calm_since: u64,
-    calm: calm::Calm,
+    stable_since: u64,
+    stable: stable_periods::StablePeriod,
     progress: progress::Progress,
     roster: members::Roster,
     /// The last requested transfer of leadership: its fault, the target, and when it began.
     transfer: Option<(FaultId, u64, u64)>,
-    /// The next node that grants a vote loses its power: the fault, and for how many milliseconds.
-    ambush: Option<(FaultId, u64)>,
+    /// A pending power cut for the next node that grants a vote: the fault, and the downtime in
+    /// milliseconds.
+    voter_crash: Option<(FaultId, u64)>,
     /// Steps that wait for a snapshot.
     later: Vec<(FaultId, Step)>,
     pub(crate) crashes: u64,
@@ -104,16 +105,16 @@ impl Cluster {
         Self {
             common,
             now,
-            doors: Doors::default(),
+            listeners: Listeners::default(),
             random: random.fork(),
             nodes,
             outage_since: None,
-            calm_since: 0,
-            calm: calm::Calm::default(),
+            stable_since: 0,
+            stable: stable_periods::StablePeriod::default(),
             progress: progress::Progress::default(),
             roster: members::Roster::new(spares.to_vec()),
             transfer: None,
-            ambush: None,
+            voter_crash: None,
             later: Vec::new(),
             crashes: 0,
             leaders: 0,
@@ -122,20 +123,20 @@ impl Cluster {
         }
     }
 
-    /// Moves the cluster on by one millisecond.
+    /// Advances the cluster by one millisecond.
     pub(crate) fn tick(&mut self) {
         let now = self.now.tick();
         self.common.net.advance();
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.start_if_due(id, now);
             self.move_node(id, now);
-            self.heed_votes(now);
+            self.process_votes(now);
         }
         self.move_members(now);
         self.note_outage(now);
         self.look(now);
-        self.count_calm(now);
-        self.note_business(now);
+        self.count_stable_time(now);
+        self.record_activity(now);
     }
 
     fn start_if_due(&mut self, id: u64, now: u64) {
@@ -145,8 +146,10 @@ impl Cluster {
         }
         node.starts_at = None;
         let mut home = match node.image_of {
-            Some(member) => Home { place: id, begins: false, ..Home::of(member, &self.common) },
-            None => Home::of(id, &self.common),
+            Some(member) => {
+                StartConfig { place: id, begins: false, ..StartConfig::of(member, &self.common) }
+            }
+            None => StartConfig::of(id, &self.common),
         };
         let mut common = &self.common;
         if let Some(drill) = &node.drill {
@@ -154,16 +157,16 @@ impl Cluster {
         }
         match Process::start_at(home, common, &node.hardware, self.random.fork()) {
             Ok(process) => {
-                self.doors.open(id, process.handle(), process.service.clone());
+                self.listeners.open(id, process.handle(), process.service.clone());
                 self.common.trace.note("start", &[id], 0);
                 let index = process.applied_index();
-                let mut witness = lock(&common.witness);
+                let mut oracle = lock(&common.oracle);
                 if node.image_of.is_none() {
-                    witness.restarted(id, process.vote_at_start);
+                    oracle.restarted(id, process.vote_at_start);
                 }
-                witness.look_at_all(id, index, &process.machine);
+                oracle.check_full_state(id, index, &process.machine);
                 if index > 0 {
-                    self.common.evidence.reach("a restart compared with the log");
+                    self.common.coverage.reach("a restart compared with the log");
                 }
                 node.process = Some(process);
             }
@@ -177,7 +180,7 @@ impl Cluster {
                     && node.image_of.is_some() => {}
             Err(error) => {
                 let why = format!("start: node {id} refuses its own disk: {error}");
-                lock(&self.common.witness).complain(why);
+                lock(&self.common.oracle).report_violation(why);
             }
         }
     }
@@ -185,10 +188,10 @@ impl Cluster {
     fn move_node(&mut self, id: u64, now: u64) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let Some(process) = &mut node.process else { return };
-        let evidence = self.common.evidence.clone();
+        let coverage = self.common.coverage.clone();
         if let Some(at) = node.paused_at {
             if now - at >= PAUSE_MS_MIN {
-                evidence.bite(node.pause_of);
+                coverage.mark_triggered(node.pause_of);
             }
             return;
         }
@@ -196,7 +199,7 @@ impl Cluster {
         let ms = u64::try_from(node.debt / 1_000_000).unwrap_or(0);
         node.debt %= 1_000_000;
         if ms != 1 {
-            evidence.bite(node.clock_of);
+            coverage.mark_triggered(node.clock_of);
         }
         if ms > 0 {
             process.tick(ms);
@@ -216,23 +219,24 @@ impl Cluster {
         }
         if node.written_at.is_none() && process.writer.begin() {
             let took = self.random.within(node.sync_ms.0, node.sync_ms.1 + 1);
-            if took > CALM_SYNC_MS.1 {
-                self.common.evidence.bite(node.pace_of);
+            if took > HEALTHY_SYNC_MS.1 {
+                self.common.coverage.mark_triggered(node.pace_of);
             }
             node.written_at = Some(now + took);
         }
-        // The writer makes snapshots below. Any other one came from the leader.
+        // Local snapshots are created below, so a new one at this point was installed by the
+        // leader.
         let common = node.drill.as_ref().map_or(&self.common, |drill| &drill.common);
         let installed = process.compare_snapshot(id, node.snapshot_at, common);
         if installed > node.snapshot_at {
-            self.common.evidence.reach("a snapshot installed");
+            self.common.coverage.reach("a snapshot installed");
             node.snapshot_at = installed;
         }
         if node.kept_at.is_some_and(|at| at <= now) {
-            process.keeper.work();
+            process.flusher.work();
             node.kept_at = None;
             node.snapshot_at = process.compare_snapshot(id, node.snapshot_at, common);
-        } else if node.kept_at.is_none() && process.keeper.has_work() {
+        } else if node.kept_at.is_none() && process.flusher.has_work() {
             node.kept_at = Some(now + self.random.within(1, 30));
         }
     }
@@ -244,28 +248,28 @@ impl Cluster {
         let full = why.contains("no storage space") || why.contains("the power is gone");
         if !full {
             let why = format!("fatal: node {id} ended itself: {why}");
-            lock(&self.common.witness).complain(why);
+            lock(&self.common.oracle).report_violation(why);
         }
         self.crash(id, Survival::Everything, HEALING);
         let again = now + self.random.within(SUPERVISOR_MS.0, SUPERVISOR_MS.1);
         self.nodes.entry(id).and_modify(|node| node.starts_at = Some(again));
     }
 
-    /// Ends a process, by a fault or by itself.
+    /// Stops a process because of a fault or its own exit.
     fn crash(&mut self, id: u64, survival: Survival, fault: FaultId) {
         let now = self.now.ms();
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let Some(mut process) = node.process.take() else { return };
         self.crashes += 1;
-        self.calm_since = now;
+        self.stable_since = now;
         self.progress.ended(id, now, process.serves());
         self.common.trace.note("crash", &[id], 0);
-        self.doors.close(id);
+        self.listeners.close(id);
         let power = survival != Survival::Everything;
         self.common.net.stop(id, power);
         let mut lost = node.written_at.is_some();
         if node.written_at.take().is_some() {
-            // The crash comes before, within or after the write that is under way.
+            // The crash happens before, during or after the write in progress.
             node.hardware.log.fail_after(self.random.within(0, 3));
             let handle = process.handle();
             let _inside = handle.enter();
@@ -279,9 +283,10 @@ impl Cluster {
         lost |= node.hardware.snapshots.crash(survival);
         lost |= node.hardware.views.crash(survival);
         (node.paused_at, node.kept_at) = (None, None);
-        // A power cut that lost no unsynced data is no more than a kill.
+        // A power cut that lost no unsynced data is equivalent to a kill, and does not count as
+        // triggered.
         if lost || !power {
-            self.common.evidence.bite(fault);
+            self.common.coverage.mark_triggered(fault);
         }
     }
 
@@ -297,7 +302,7 @@ impl Cluster {
             && applied.iter().all(|index| *index == applied[0])
     }
 
-    /// Has the serving leader write an entry.
+    /// Makes the serving leader append an entry.
     pub(crate) fn propose(&self) {
         let serving = self.serving().and_then(|id| self.nodes.get(&id)?.process.as_ref());
         if let Some(process) = serving {
@@ -305,12 +310,12 @@ impl Cluster {
         }
     }
 
-    /// Has the serving leader write an entry that is larger than a packet.
+    /// Makes the serving leader append an entry that is larger than a packet.
     pub(crate) fn propose_large(&self) {
         self.process(self.serving().expect("a leader")).propose_large();
     }
 
-    /// Returns what `/readyz` of a running node would say.
+    /// Returns the `/readyz` result of a running node.
     pub(crate) fn readiness(&self, id: u64) -> Result<(), &'static str> {
         let process = self.process(id);
         let handle = process.handle();
@@ -334,24 +339,24 @@ impl Cluster {
         running.map(Process::applied_index).max().unwrap_or(0)
     }
 
-    /// Revision of the last event that any node knows.
+    /// The latest revision on any running node.
     pub(crate) fn newest_revision(&self) -> u64 {
         let running = self.nodes.values().filter_map(|node| node.process.as_ref());
         let revisions = running.map(|process| process.machine.with(|it| it.revision().0));
         revisions.max().unwrap_or(0)
     }
 
-    /// Number of snapshots that were made or received.
+    /// Number of snapshots that were created or installed.
     pub(crate) fn snapshots(&self) -> u64 {
         self.nodes.values().map(|node| node.hardware.snapshots.renamed()).sum()
     }
 
-    /// Compares the current state of each node with the log.
+    /// Checks the current state of each node against the oracle's hash for its index.
     pub(crate) fn compare(&self) {
         for (id, node) in &self.nodes {
             if let Some(process) = &node.process {
                 let index = process.applied_index();
-                lock(&self.common.witness).look_at_all(*id, index, &process.machine);
+                lock(&self.common.oracle).check_full_state(*id, index, &process.machine);
             }
         }
     }

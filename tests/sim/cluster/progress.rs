@@ -1,5 +1,5 @@
-//! Checks progress: leases that are due end in calm times, and a lost leader is replaced in time.
-//! Also records the times in which no majority could work.
+//! Liveness checks: expired leases are removed promptly in a stable cluster, and a lost leader is
+//! replaced in time. Also records the outages, in which no quorum was available.
 
 use oarlock_core::machine::Machine as LockMachine;
 
@@ -7,27 +7,27 @@ use super::{Cluster, Node};
 use crate::node::ELECTION_MAX_MS;
 use crate::trace::lock;
 
-/// In calm times, what is due ends within this time (P4).
+/// Maximum delay between a deadline and its processing in a stable cluster (P4).
 const LATE_MS_MAX: u64 = 250;
 
-/// Calm begins this long after the last fault, which leaves time for an election and for queues to
-/// drain. It is shorter than a quiet window of the plan, in which clients go on working.
-const CALM_AFTER_MS: u64 = 4_000;
+/// The cluster counts as stable this long after the last fault, which allows for an election and
+/// for queues to drain. It is shorter than the fault plan's quiet periods, so the check does run.
+const STABLE_AFTER_MS: u64 = 4_000;
 
 /// With all else healthy, a new leader serves within this time after the old one was lost.
 const RECOVERY_MS_MAX: u64 = 3 * ELECTION_MAX_MS;
 
-/// The cluster must have been healthy for this long before the loss: then the followers know the
-/// leader and have its log.
+/// The recovery check applies only if the cluster was healthy for this long before the loss, so
+/// that the followers have the leader's log.
 const HEALTHY_MS_MIN: u64 = 1_000;
 
 /// A transfer that took longer did not cause the change of the leader.
 const TRANSFER_MS_MAX: u64 = 3_000;
 
-/// Something that is due within this time counts as pending.
+/// A deadline within this time counts as a pending expiry.
 const PENDING_MS: u64 = 200;
 
-/// State of [`Cluster::judge_recovery`].
+/// State of [`Cluster::check_recovery`].
 #[derive(Default)]
 pub(super) struct Progress {
     healthy_since: Option<u64>,
@@ -45,12 +45,12 @@ impl Progress {
 }
 
 impl Cluster {
-    /// Whether enough running nodes reach each other to form a majority.
+    /// Whether enough running nodes are connected to form a quorum.
     fn has_majority(&self) -> bool {
         let runs = |node: &Node| node.process.is_some() && node.paused_at.is_none();
         let up = || self.nodes.iter().filter(|(_, node)| runs(node)).map(|(id, _)| *id);
-        // While the members change, nodes may know different sets of voters, and a node that is cut
-        // off may know an old one for long. So a majority of any known set counts.
+        // During a membership change, nodes may have different voter sets, and a partitioned node
+        // may keep an old one for long. A majority of any of these sets therefore counts.
         let voters = self.voters_known();
         up().any(|one| {
             let reached = |other: u64| other == one || self.common.net.linked(one, other);
@@ -66,19 +66,19 @@ impl Cluster {
             (false, None) => self.outage_since = Some(now),
             (false, Some(since)) => {
                 if now - since > ELECTION_MAX_MS {
-                    lock(&self.common.witness).outage(since, now);
+                    lock(&self.common.oracle).outage(since, now);
                 }
             }
             (true, _) => self.outage_since = None,
         }
     }
 
-    /// Checks P4: in calm times nothing that is due remains.
+    /// Checks P4: a stable cluster has no overdue deadline.
     pub(super) fn look(&mut self, now: u64) {
-        self.judge_recovery(now);
+        self.check_recovery(now);
         let counted = || self.nodes.iter().filter(|(id, _)| !self.roster.is_out(**id));
-        if !self.common.net.is_calm() || !counted().all(|(_, node)| node.is_well()) {
-            self.calm_since = now;
+        if !self.common.net.is_healthy() || !counted().all(|(_, node)| node.is_healthy()) {
+            self.stable_since = now;
         }
         let mut running =
             self.nodes.iter().filter_map(|(id, node)| Some((id, node.process.as_ref()?)));
@@ -88,32 +88,32 @@ impl Cluster {
         if self.leader != Some(*id) {
             self.leader = Some(*id);
             self.leaders += 1;
-            self.calm_since = self.calm_since.max(now);
+            self.stable_since = self.stable_since.max(now);
             if let Some((fault, to, at)) = self.transfer.take()
                 && to == *id
                 && now < at + TRANSFER_MS_MAX
             {
-                self.common.evidence.bite(fault);
+                self.common.coverage.mark_triggered(fault);
             }
         }
-        if now < self.calm_since + CALM_AFTER_MS {
+        if now < self.stable_since + STABLE_AFTER_MS {
             return;
         }
         let Some(due) = leader.machine.with(LockMachine::next_due) else { return };
         let late_ms = leader.lease_now_us().saturating_sub(due.0) / 1_000;
         if late_ms > LATE_MS_MAX {
             let why = format!("progress: something is due for {late_ms} ms on node {id}");
-            lock(&self.common.witness).complain(why);
+            lock(&self.common.oracle).report_violation(why);
         }
     }
 
     /// Checks that a new leader serves in time after the old one was lost with all else healthy.
-    fn judge_recovery(&mut self, now: u64) {
+    fn check_recovery(&mut self, now: u64) {
         let lost = self.progress.lost;
         let well =
-            |id: u64, node: &Node| lost.is_some_and(|(lost, _)| lost == id) || node.is_well();
+            |id: u64, node: &Node| lost.is_some_and(|(lost, _)| lost == id) || node.is_healthy();
         let counted = || self.nodes.iter().filter(|(id, _)| !self.roster.is_out(**id));
-        let healthy = self.common.net.is_calm()
+        let healthy = self.common.net.is_healthy()
             && self.roster.is_quiet()
             && counted().all(|(id, node)| well(*id, node));
         let Some((_, since)) = lost else {
@@ -125,27 +125,28 @@ impl Cluster {
             return;
         }
         if healthy && self.serving().is_some() {
-            self.common.evidence.reach("a leader replaced with all else healthy");
+            self.common.coverage.reach("a leader replaced with all else healthy");
             self.slowest_recovery_ms = self.slowest_recovery_ms.max(now - since);
         } else if healthy {
             let why = format!("recovery: nobody serves {} ms after the leader", now - since);
-            lock(&self.common.witness).complain(why);
+            lock(&self.common.oracle).report_violation(why);
         }
         (self.progress.lost, self.progress.healthy_since) = (None, None);
     }
 
-    /// Tells the evidence what a fault would meet now, and runs the steps that wait for a snapshot.
-    pub(super) fn note_business(&mut self, now: u64) {
+    /// Records the current activity for fault coverage, and runs the steps that wait for a
+    /// snapshot.
+    pub(super) fn record_activity(&mut self, now: u64) {
         let keeps = |node: &Node| {
             node.kept_at.is_some()
-                || node.process.as_ref().is_some_and(|process| process.keeper.has_work())
+                || node.process.as_ref().is_some_and(|process| process.flusher.has_work())
         };
         let snapshot = self.common.net.carries_snapshot() || self.nodes.values().any(keeps);
         let (waiter, expiry) = {
-            let witness = lock(&self.common.witness);
-            (witness.waiters > 0, witness.due_at_ms.is_some_and(|due| due <= now + PENDING_MS))
+            let oracle = lock(&self.common.oracle);
+            (oracle.waiters > 0, oracle.due_at_ms.is_some_and(|due| due <= now + PENDING_MS))
         };
-        self.common.evidence.set_busy(waiter, expiry, snapshot);
+        self.common.coverage.set_busy(waiter, expiry, snapshot);
         if snapshot {
             for (fault, step) in std::mem::take(&mut self.later) {
                 self.step(fault, &step);

@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering;
 
 use super::{Cluster, Node};
 use crate::disk::Survival;
-use crate::evidence::{FaultId, HEALING};
-use crate::faults::{CALM_SYNC_MS, Step};
-use crate::net::CALM;
+use crate::fault_coverage::{FaultId, HEALING};
+use crate::faults::{HEALTHY_SYNC_MS, Step};
+use crate::net::HEALTHY_LINKS;
 use crate::node::Process;
 use crate::trace::lock;
 
@@ -21,12 +21,14 @@ impl Cluster {
 
     fn step_one(&mut self, fault: FaultId, step: &Step) {
         let now = self.now.ms();
-        self.calm_since = now;
+        self.stable_since = now;
         self.common.trace.note_text("fault", &format!("{step:?}"));
         match step {
             Step::Cut(links) => self.common.net.block(links, fault),
-            Step::Mend(links) => self.common.net.unblock(links),
-            Step::Weather(weather) => self.common.net.set_weather(*weather, fault),
+            Step::Heal(links) => self.common.net.unblock(links),
+            Step::LinkQuality(link_quality) => {
+                self.common.net.set_link_quality(*link_quality, fault)
+            }
             Step::Mtu { node, bytes } => self.common.net.set_mtu(*node, *bytes, fault),
             Step::Crash { node, survival, away_ms } => {
                 self.crash(*node, *survival, fault);
@@ -40,8 +42,8 @@ impl Cluster {
                     self.start_at(leader, now + away_ms);
                 }
             }
-            Step::Ambush { away_ms } => self.ambush = Some((fault, *away_ms)),
-            Step::SayAgain { to } => self.common.net.say_again(*to, fault),
+            Step::CrashNextVoter { away_ms } => self.voter_crash = Some((fault, *away_ms)),
+            Step::Replay { to } => self.common.net.replay(*to, fault),
             Step::Pause { node } => {
                 let pause = |node: &mut Node| {
                     if node.process.is_some() && node.paused_at.is_none() {
@@ -75,7 +77,7 @@ impl Cluster {
                 let process = leader.and_then(|id| self.nodes.get(&id)?.process.as_ref());
                 if let Some(process) = process {
                     process.hand_over(*to);
-                    self.calm.ends();
+                    self.stable.ends();
                     self.transfer = Some((fault, *to, now));
                 }
             }
@@ -92,9 +94,9 @@ impl Cluster {
     pub(crate) fn heal(&mut self) {
         let members: Vec<u64> = self.nodes.keys().copied().collect();
         let all = members.iter().flat_map(|a| members.iter().map(move |b| (*a, *b)));
-        let mut steps = vec![Step::Mend(all.collect()), Step::Weather(CALM)];
+        let mut steps = vec![Step::Heal(all.collect()), Step::LinkQuality(HEALTHY_LINKS)];
         for node in members {
-            steps.push(Step::DiskPace { node, sync_ms: CALM_SYNC_MS });
+            steps.push(Step::DiskPace { node, sync_ms: HEALTHY_SYNC_MS });
             steps.push(Step::DiskRoom { node, low: false, full: false });
             steps.push(Step::Mtu { node, bytes: None });
             steps.push(Step::Resume { node });
@@ -103,12 +105,12 @@ impl Cluster {
         for step in &steps {
             self.step(HEALING, step);
         }
-        self.ambush = None;
+        self.voter_crash = None;
         self.later.clear();
         self.settle_members();
     }
 
-    /// Schedules a start. Of several requested moments the earliest counts.
+    /// Schedules a start. If one is already scheduled, the earlier time wins.
     pub(super) fn start_at(&mut self, node: u64, at: u64) {
         let may = self.roster.may_start(node);
         let start = |node: &mut Node| {
@@ -127,14 +129,14 @@ impl Cluster {
         self.nodes.iter().find(|(_, node)| serves(node)).map(|(id, _)| *id)
     }
 
-    /// Reports granted votes, and cuts the power of the voter if an ambush waits for one.
-    pub(super) fn heed_votes(&mut self, now: u64) {
+    /// Reports granted votes to the oracle, and cuts the voter's power if that fault is pending.
+    pub(super) fn process_votes(&mut self, now: u64) {
         for (node, vote) in self.common.net.take_granted() {
-            lock(&self.common.witness).granted(node, vote);
-            if let Some((fault, away_ms)) = self.ambush.take() {
+            lock(&self.common.oracle).granted(node, vote);
+            if let Some((fault, away_ms)) = self.voter_crash.take() {
                 let survival = Survival::Synced;
                 self.crash(node, survival, fault);
-                self.common.evidence.bite(fault);
+                self.common.coverage.mark_triggered(fault);
                 self.start_at(node, now + away_ms);
             }
         }

@@ -1,13 +1,13 @@
-//! Processes that end and start again: killed on a living machine, or by a power cut that loses or
-//! tears unsynced data. If a write is under way, the crash may hit it.
+//! Crashes and restarts: a process kill, or a power cut that loses or tears unsynced data. A crash
+//! can interrupt a write in progress.
 
-use super::{Step, Timed, pick_minority};
+use super::{Step, TimedStep, pick_minority};
 use crate::disk::Survival;
 use crate::random::Random;
 
-fn crash(random: &mut Random, nodes: &[u64], at: u64, power: bool) -> Vec<Timed> {
+fn crash(random: &mut Random, nodes: &[u64], at: u64, power: bool) -> Vec<TimedStep> {
     let mut steps = Vec::new();
-    // Some crashes wait until a snapshot is being made or sent, which random timing seldom meets.
+    // Some crashes wait for a snapshot to be created or sent, which random timing rarely hits.
     let waits = random.per_mille(250);
     for node in nodes {
         let survival = match random.within(0, 3) {
@@ -15,7 +15,7 @@ fn crash(random: &mut Random, nodes: &[u64], at: u64, power: bool) -> Vec<Timed>
             0 => Survival::Synced,
             _ => Survival::Sectors(random.next()),
         };
-        // Some nodes stay away until the others have purged the log entries that they need.
+        // Some nodes stay down until their peers have purged the log entries that they need.
         let away_ms_max = if random.per_mille(150) { 15_000 } else { 6_000 };
         let away_ms = random.within(50, away_ms_max);
         let crash = Step::Crash { node: *node, survival, away_ms };
@@ -24,16 +24,16 @@ fn crash(random: &mut Random, nodes: &[u64], at: u64, power: bool) -> Vec<Timed>
     steps
 }
 
-pub(super) fn kill(random: &mut Random, nodes: &[u64], at: u64) -> Vec<Timed> {
+pub(super) fn kill(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
     let some = pick_minority(random, nodes);
     crash(random, &some, at, false)
 }
 
-pub(super) fn power(random: &mut Random, nodes: &[u64], at: u64) -> Vec<Timed> {
+pub(super) fn power(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
     let some = pick_minority(random, nodes);
     crash(random, &some, at, true)
 }
 
-pub(super) fn power_of_all(random: &mut Random, nodes: &[u64], at: u64) -> Vec<Timed> {
+pub(super) fn power_of_all(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
     crash(random, nodes, at, true)
 }

@@ -1,10 +1,10 @@
-//! Full disks: first a node has room for its reserve only and refuses grants, then some have no
-//! room at all, which ends the process.
+//! Full disks. First only the reserve is left, so the node rejects grants. In half of the cases the
+//! disk then fills completely, which stops the process.
 
-use super::{Step, Timed, pick_minority};
+use super::{Step, TimedStep, pick_minority};
 use crate::random::Random;
 
-pub(super) fn plan(random: &mut Random, nodes: &[u64], at: u64) -> Vec<Timed> {
+pub(super) fn plan(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
     let some = pick_minority(random, nodes);
     let full_at = at + random.within(500, 3_000);
     let until = full_at + random.within(500, 4_000);

@@ -1,11 +1,11 @@
-//! The leader ends, by a kill or a power cut. If all else is healthy, the rest must elect a new
+//! Kills the leader or cuts its power. If the cluster is otherwise healthy, it must elect a new
 //! leader in time.
 
-use super::{Step, Timed};
+use super::{Step, TimedStep};
 use crate::disk::Survival;
 use crate::random::Random;
 
-pub(super) fn plan(random: &mut Random, _: &[u64], at: u64) -> Vec<Timed> {
+pub(super) fn plan(random: &mut Random, _: &[u64], at: u64) -> Vec<TimedStep> {
     let survival =
         if random.per_mille(500) { Survival::Everything } else { Survival::Sectors(random.next()) };
     let crash = Step::CrashLeader { survival, away_ms: random.within(50, 8_000) };

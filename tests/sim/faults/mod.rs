@@ -1,6 +1,8 @@
-//! The plan of faults, with one file for each kind. A seed uses a random half of the kinds, so that
-//! some seeds test long combinations of a few. The start and end of every fault are drawn in
-//! advance. A fault counts as bitten when there is evidence of its effect.
+//! The fault plan, with one file per kind of fault.
+//!
+//! Each seed enables a random half of the kinds, so that some seeds test a few kinds intensively.
+//! The start and end of every fault are drawn in advance. Whether a fault had an effect is recorded
+//! in `fault_coverage.rs`.
 
 mod clocks;
 mod crashes;
@@ -8,6 +10,7 @@ mod disks;
 mod full_disks;
 mod leaders;
 mod links;
+mod lossy_network;
 mod members;
 mod mtu;
 mod partitions;
@@ -15,13 +18,12 @@ mod pauses;
 mod replays;
 mod transfers;
 mod votes;
-mod weather;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::disk::Survival;
-use crate::evidence::{Evidence, FaultId};
-use crate::net::Weather;
+use crate::fault_coverage::{FaultCoverage, FaultId};
+use crate::net::LinkQuality;
 use crate::random::Random;
 
 /// One change that the simulation makes to nodes or network.
@@ -29,36 +31,36 @@ use crate::random::Random;
 pub(crate) enum Step {
     /// Cuts these links, each in one direction.
     Cut(Vec<(u64, u64)>),
-    Mend(Vec<(u64, u64)>),
-    Weather(Weather),
+    Heal(Vec<(u64, u64)>),
+    LinkQuality(LinkQuality),
     /// Drops what this node sends in writes above this size. `None` ends the fault.
     Mtu {
         node: u64,
         bytes: Option<usize>,
     },
-    /// Ends the process and keeps what survives on its disk. If a write is under way, the crash may
-    /// hit it.
+    /// Crashes the node for `away_ms`. `survival` selects which unsynced data is kept. The crash
+    /// can interrupt a write in progress.
     Crash {
         node: u64,
         survival: Survival,
         away_ms: u64,
     },
-    /// Waits with this step until a snapshot is being made or sent.
+    /// Defers the step until a snapshot is being created or sent.
     WhenSnapshot(Box<Step>),
     Start {
         node: u64,
     },
-    /// Ends the leader's process for this long.
+    /// Crashes the leader for `away_ms`.
     CrashLeader {
         survival: Survival,
         away_ms: u64,
     },
     /// Cuts the power of the next node that grants a vote, for this long.
-    Ambush {
+    CrashNextVoter {
         away_ms: u64,
     },
     /// Replays an old connection to this node.
-    SayAgain {
+    Replay {
         to: u64,
     },
     Pause {
@@ -72,7 +74,7 @@ pub(crate) enum Step {
         node: u64,
         sync_ms: (u64, u64),
     },
-    /// `low` leaves room for the reserve only, `full` leaves none.
+    /// `low` leaves only the reserve free; `full` leaves no space.
     DiskRoom {
         node: u64,
         low: bool,
@@ -96,16 +98,16 @@ pub(crate) enum Step {
 }
 
 /// Duration of an fsync on a healthy disk, in milliseconds.
-pub(crate) const CALM_SYNC_MS: (u64, u64) = (0, 3);
+pub(crate) const HEALTHY_SYNC_MS: (u64, u64) = (0, 3);
 
 /// A step and the millisecond at which it is due.
-pub(crate) type Timed = (u64, Step);
+pub(crate) type TimedStep = (u64, Step);
 
-/// Draws the steps of one fault that begins at the given moment.
-type Kind = fn(&mut Random, &[u64], u64) -> Vec<Timed>;
+/// Draws the steps of one fault that starts at the given time.
+type Kind = fn(&mut Random, &[u64], u64) -> Vec<TimedStep>;
 
 const KINDS: &[(&str, Kind)] = &[
-    ("weather", weather::plan),
+    ("weather", lossy_network::plan),
     ("partition", partitions::minority),
     ("one-way", partitions::one_way),
     ("ring", partitions::ring),
@@ -132,17 +134,18 @@ pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
 /// All faults of a run.
 #[derive(Default)]
 pub(crate) struct Plan {
-    /// The steps by their moment, each with its fault.
+    /// The steps by time, each with its fault.
     pub(crate) steps: BTreeMap<u64, Vec<(FaultId, Step)>>,
-    /// When quiet times begin: all faults end, no new one begins, and the clients work on.
+    /// Start times of the quiet periods, in which all faults are healed and the clients keep
+    /// working.
     pub(crate) quiet_from: BTreeSet<u64>,
     /// When the run ends.
     pub(crate) upto_ms: u64,
 }
 
 impl Plan {
-    /// Adds a time without faults and ends those that were under way. Only in such a time a lease
-    /// that ends late is surely a defect.
+    /// Adds a period without faults, and drops the later steps of earlier faults. Only in such a
+    /// period is a late expiry certainly a bug.
     fn add_quiet(&mut self, from: u64, until: u64) {
         self.steps.split_off(&from);
         self.quiet_from.insert(from);
@@ -150,13 +153,18 @@ impl Plan {
     }
 }
 
-/// How many of a thousand possible fault starts begin a quiet time instead, and how long that
-/// lasts.
+/// Probability, per mille, that a quiet period starts instead of a fault, and the range of its
+/// length.
 const QUIET_PER_MILLE: u64 = 60;
 const QUIET_MS: (u64, u64) = (9_000, 12_000);
 
 /// Draws the faults of a run that lasts this long, or until its last quiet time is over.
-pub(crate) fn plan(random: &mut Random, nodes: &[u64], upto_ms: u64, evidence: &Evidence) -> Plan {
+pub(crate) fn plan(
+    random: &mut Random,
+    nodes: &[u64],
+    upto_ms: u64,
+    coverage: &FaultCoverage,
+) -> Plan {
     let all: Vec<usize> = (0..KINDS.len()).collect();
     let switched_on = random.some_of(&all);
     let mut plan = Plan { upto_ms, ..Plan::default() };
@@ -170,7 +178,7 @@ pub(crate) fn plan(random: &mut Random, nodes: &[u64], upto_ms: u64, evidence: &
             continue;
         }
         let (name, kind) = KINDS[*random.pick(&switched_on)];
-        let fault = evidence.plan(name);
+        let fault = coverage.plan(name);
         for (at, step) in kind(random, nodes, at) {
             plan.steps.entry(at).or_default().push((fault, step));
         }

@@ -1,16 +1,16 @@
 //! Partitions: a minority is cut off, one node is cut in one direction, or only a ring of links
 //! remains.
 
-use super::{Step, Timed, pick_minority};
+use super::{Step, TimedStep, pick_minority};
 use crate::random::Random;
 
-fn cut(random: &mut Random, at: u64, links: Vec<(u64, u64)>) -> Vec<Timed> {
+fn cut(random: &mut Random, at: u64, links: Vec<(u64, u64)>) -> Vec<TimedStep> {
     let until = at + random.within(300, 8_000);
-    vec![(at, Step::Cut(links.clone())), (until, Step::Mend(links))]
+    vec![(at, Step::Cut(links.clone())), (until, Step::Heal(links))]
 }
 
 /// Cuts a minority off from the rest, in both directions.
-pub(super) fn minority(random: &mut Random, nodes: &[u64], at: u64) -> Vec<Timed> {
+pub(super) fn minority(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
     let some = pick_minority(random, nodes);
     let others = nodes.iter().filter(|node| !some.contains(node));
     let pairs = others.flat_map(|other| some.iter().map(move |one| (*one, *other)));
@@ -19,7 +19,7 @@ pub(super) fn minority(random: &mut Random, nodes: &[u64], at: u64) -> Vec<Timed
 }
 
 /// One node can no longer send, or no longer receive.
-pub(super) fn one_way(random: &mut Random, nodes: &[u64], at: u64) -> Vec<Timed> {
+pub(super) fn one_way(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
     let one = *random.pick(nodes);
     let mute = random.per_mille(500);
     let others = nodes.iter().filter(|node| **node != one);
@@ -28,7 +28,7 @@ pub(super) fn one_way(random: &mut Random, nodes: &[u64], at: u64) -> Vec<Timed>
 }
 
 /// Leaves each node only the links to its two neighbours. Of three nodes, it cuts one link.
-pub(super) fn ring(random: &mut Random, nodes: &[u64], at: u64) -> Vec<Timed> {
+pub(super) fn ring(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
     let count = nodes.len();
     let mut links = Vec::new();
     for (a, b) in (0..count).flat_map(|a| (0..count).map(move |b| (a, b))) {

@@ -1,9 +1,9 @@
 //! Processes that pause while their clocks go on, some for longer than an election.
 
-use super::{Step, Timed, pick_minority};
+use super::{Step, TimedStep, pick_minority};
 use crate::random::Random;
 
-pub(super) fn plan(random: &mut Random, nodes: &[u64], at: u64) -> Vec<Timed> {
+pub(super) fn plan(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
     let some = if random.per_mille(150) { nodes.to_vec() } else { pick_minority(random, nodes) };
     let mut steps = Vec::new();
     for node in some {

@@ -1,15 +1,15 @@
-//! Keys that clients count up with compare-and-set: no update is lost, and a read is at least as new as
-//! anything that was acknowledged before it was sent (P6).
+//! Compare-and-set counters: no update is lost, and a read reflects every write that was
+//! acknowledged before it was sent (P6).
 
 use std::collections::BTreeMap;
 
 use oarlock_core::ids::{LockName, Token};
 use oarlock_core::outcome::EndReason;
 
-use super::{Answer, Entry, Invariant, Told};
-use crate::evidence::Evidence;
+use super::{ClientResponse, Entry, Invariant, Observation};
+use crate::fault_coverage::FaultCoverage;
 
-/// Names of keys begin with this. Nothing but counting happens to them.
+/// Prefix of the counter keys, which are used for nothing else.
 pub(crate) const KEYS: &str = "key/";
 
 pub(super) fn is_key(name: &LockName) -> bool {
@@ -17,18 +17,18 @@ pub(super) fn is_key(name: &LockName) -> bool {
 }
 
 pub(super) struct Counts {
-    evidence: Evidence,
-    /// The puts on each key since it was free.
+    coverage: FaultCoverage,
+    /// Number of puts on each key since it was last free.
     puts: BTreeMap<LockName, u64>,
-    /// The same, at each put.
+    /// The expected counter value at each put's token.
     at: BTreeMap<Token, u64>,
-    /// The newest token of each key in the replies up to each moment.
-    told: BTreeMap<LockName, BTreeMap<u64, Token>>,
+    /// The latest token of each key in any response, by time.
+    observed: BTreeMap<LockName, BTreeMap<u64, Token>>,
 }
 
 impl Counts {
-    pub(super) fn new(evidence: Evidence) -> Self {
-        Self { evidence, puts: BTreeMap::new(), at: BTreeMap::new(), told: BTreeMap::new() }
+    pub(super) fn new(coverage: FaultCoverage) -> Self {
+        Self { coverage, puts: BTreeMap::new(), at: BTreeMap::new(), observed: BTreeMap::new() }
     }
 }
 
@@ -49,20 +49,20 @@ impl Invariant for Counts {
         Ok(())
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<(), String> {
-        let Told::Count { name, token, count } = &answer.what else { return Ok(()) };
-        self.evidence.reach("a key counted up");
+    fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
+        let Observation::Count { name, token, count } = &response.what else { return Ok(()) };
+        self.coverage.reach("a key counted up");
         let known = self.at.get(token);
         if known != Some(count) {
             return Err(format!("{name} counts to {count} at {token:?}, the log has {known:?}"));
         }
-        let told = self.told.entry(name.clone()).or_default();
-        let before = told.range(..answer.asked_at).next_back().map(|(_, token)| *token);
+        let observed = self.observed.entry(name.clone()).or_default();
+        let before = observed.range(..response.sent_at).next_back().map(|(_, token)| *token);
         if before.is_some_and(|before| *token < before) {
             return Err(format!("{name} shows {token:?} after {before:?}"));
         }
-        let newest = told.last_key_value().map_or(*token, |(_, newest)| *token.max(newest));
-        told.insert(answer.answered_at, newest);
+        let newest = observed.last_key_value().map_or(*token, |(_, newest)| *token.max(newest));
+        observed.insert(response.responded_at, newest);
         Ok(())
     }
 }

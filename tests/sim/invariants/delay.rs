@@ -1,28 +1,29 @@
-//! Lock-delay: after a holder was lost or forced out, the lock is granted to no request for the
-//! delay that was asked for, in lease time, unless an operator reopens it. An event that reports
-//! the reopening counts only in an entry with a force release. (`progress` checks that the lock
-//! reopens in time.)
+//! Lock-delay: after a holder expired or was force-released, the lock is not granted for the
+//! requested delay, in lease time, unless an operator clears it. A `Reopened` event therefore
+//! counts only in an entry with a force-release. The `progress` check verifies that the delay ends
+//! in time.
 
 use std::collections::BTreeMap;
 
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::{LockName, Token};
-use oarlock_core::outcome::{EndReason, Ended, Outcome};
+use oarlock_core::outcome::{EndReason, LeaseEnd, Outcome};
 use oarlock_core::time::LeaseTime;
 
 use super::{DELAY_KEY, Entry, FORCED_FOR_MS, FORCED_GENTLY, Invariant, noted};
-use crate::evidence::Evidence;
+use crate::fault_coverage::FaultCoverage;
 
 /// The lock-delay of a holder, and its deadline without renewals.
 struct Held {
     delay_ms: u64,
     deadline: Option<LeaseTime>,
-    /// Whether its client surely knows of it. A grant that was never claimed closes nothing.
+    /// Whether the client is known to have received the grant. An unacknowledged grant causes no
+    /// lock-delay.
     is_claimed: bool,
 }
 
 pub(super) struct Delay {
-    evidence: Evidence,
+    coverage: FaultCoverage,
     held: BTreeMap<Token, Held>,
     closed: BTreeMap<LockName, LeaseTime>,
     /// The lock that this entry hands over: that grant need not wait for the delay.
@@ -30,11 +31,11 @@ pub(super) struct Delay {
 }
 
 impl Delay {
-    pub(super) fn new(evidence: Evidence) -> Self {
-        Self { evidence, held: BTreeMap::new(), closed: BTreeMap::new(), handed_over: None }
+    pub(super) fn new(coverage: FaultCoverage) -> Self {
+        Self { coverage, held: BTreeMap::new(), closed: BTreeMap::new(), handed_over: None }
     }
 
-    fn ended(&mut self, ended: &Ended, reason: Option<&str>) {
+    fn ended(&mut self, ended: &LeaseEnd, reason: Option<&str>) {
         let Some(held) = ended.token.and_then(|token| self.held.remove(&token)) else { return };
         let until = match (ended.how, reason) {
             (EndReason::Expired | EndReason::SessionExpired, _) => (held.delay_ms > 0
@@ -48,7 +49,7 @@ impl Delay {
             _ => None,
         };
         let Some(until) = until.filter(|until| *until > ended.ended_at) else { return };
-        self.evidence.reach("a lock closed after its holder was lost");
+        self.coverage.reach("a lock closed after its holder was lost");
         let closed = self.closed.entry(ended.name.clone()).or_insert(until);
         *closed = until.max(*closed);
     }
@@ -76,7 +77,7 @@ impl Invariant for Delay {
                     }
                     let delay = noted(grant, DELAY_KEY).and_then(|text| text.parse().ok());
                     let (delay_ms, deadline) = (delay.unwrap_or(0), grant.deadline);
-                    // A waiter for several locks claims them by an attach.
+                    // A multi-lock waiter acknowledges its grants with a later attach.
                     let is_claimed = *attached && !(*queued && *in_group);
                     let held = Held { delay_ms, deadline, is_claimed };
                     self.held.entry(grant.token).or_insert(held);

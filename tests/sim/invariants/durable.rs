@@ -1,11 +1,11 @@
-//! P5: what the service acknowledged is in the agreed log and stays there. (The witness checks that
-//! all nodes apply the same entries.)
+//! P5: every acknowledged change is in the committed log and stays there. The oracle separately
+//! checks that all nodes apply the same entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use oarlock_core::ids::{LeaseId, Token};
 
-use super::{Answer, Entry, Invariant, Told};
+use super::{ClientResponse, Entry, Invariant, Observation};
 
 #[derive(Default)]
 pub(super) struct Durable {
@@ -28,9 +28,9 @@ impl Invariant for Durable {
         Ok(())
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<(), String> {
-        match &answer.what {
-            Told::Granted { grants, label, .. } => {
+    fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
+        match &response.what {
+            Observation::Granted { grants, label, .. } => {
                 for grant in grants {
                     let known = match grant.session_id {
                         Some(_) => self.tokens.contains(&grant.token),
@@ -45,10 +45,10 @@ impl Invariant for Durable {
                 }
                 Ok(())
             }
-            Told::Renewed { lease_id, .. } if !self.granted.contains_key(lease_id) => {
+            Observation::Renewed { lease_id, .. } if !self.granted.contains_key(lease_id) => {
                 Err(format!("{lease_id:?} was renewed and never granted"))
             }
-            Told::Released { lease_id }
+            Observation::Released { lease_id }
                 if !self.ended.contains(lease_id) && !self.in_session.contains(lease_id) =>
             {
                 Err(format!("the release of {lease_id:?} is not in the log"))

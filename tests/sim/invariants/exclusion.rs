@@ -14,7 +14,7 @@ impl Invariant for Exclusion {
         "exclusion"
     }
 
-    fn judges_holders(&self) -> bool {
+    fn checks_named_holders(&self) -> bool {
         true
     }
 

@@ -1,29 +1,31 @@
-//! P3: a lease never ends before its TTL, less one percent, has passed since its client sent the
-//! last acknowledged request. Of an outage, at most one leader lease counts. Nor may a client learn
-//! earlier that its lease is gone, unless the lease ended otherwise: the service may report an
-//! expiry before the log has it. (`late` checks that leases end in time.)
+//! P3: a lease never expires before 99 % of its TTL has passed since its client sent the last
+//! acknowledged request. At most one leader lease of an outage counts towards the TTL.
+//!
+//! The service may report an expiry before it is in the log, so the same bound applies to a
+//! `lease-gone` response, unless the lease ended for another reason. `expiry_latency.rs` checks the
+//! upper bound.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use oarlock_core::ids::{LeaseId, SessionId};
 
-use super::{Answer, Entry, Invariant, Told};
+use super::{ClientResponse, Entry, Invariant, Observation};
 use crate::node::ELECTION_MAX_MS;
 
-/// Rounding error: the simulation moves by whole milliseconds.
+/// Tolerance for the simulation's resolution of one millisecond.
 const SLACK_MS: u64 = 3;
 
 /// A TTL, and the moment from which it counts.
 #[derive(Clone, Copy)]
-struct Promise {
+struct TtlGuarantee {
     from_ms: u64,
     ttl_ms: u64,
 }
 
 #[derive(Default)]
 pub(super) struct Expiry {
-    leases: BTreeMap<LeaseId, Promise>,
-    sessions: BTreeMap<SessionId, Promise>,
+    leases: BTreeMap<LeaseId, TtlGuarantee>,
+    sessions: BTreeMap<SessionId, TtlGuarantee>,
     of_session: BTreeMap<LeaseId, SessionId>,
     outages: Vec<(u64, u64)>,
     /// Leases whose end is in the log.
@@ -31,7 +33,7 @@ pub(super) struct Expiry {
 }
 
 impl Expiry {
-    /// The most simulated time that the lease clock may have counted.
+    /// Upper bound of the simulated time that the lease clock may have counted in this interval.
     fn counted(&self, from: u64, upto: u64) -> u64 {
         let lost = self.outages.iter().map(|(begin, end)| {
             // At the start of an outage the last leader lease may still count, but nothing after
@@ -42,7 +44,7 @@ impl Expiry {
         (upto - from).saturating_sub(lost.sum())
     }
 
-    fn judge(&self, what: &str, promise: Promise, at_ms: u64) -> Result<(), String> {
+    fn check(&self, what: &str, promise: TtlGuarantee, at_ms: u64) -> Result<(), String> {
         let counted = self.counted(promise.from_ms, at_ms);
         if counted + SLACK_MS < promise.ttl_ms * 99 / 100 {
             return Err(format!(
@@ -65,43 +67,43 @@ impl Invariant for Expiry {
             let session = self.of_session.get(&ended.lease_id);
             let promise = session.and_then(|id| self.sessions.get(id));
             if let Some(promise) = promise.or_else(|| self.leases.get(&ended.lease_id)) {
-                self.judge(&format!("{:?}", ended.lease_id), *promise, entry.at_ms)?;
+                self.check(&format!("{:?}", ended.lease_id), *promise, entry.at_ms)?;
             }
         }
         Ok(())
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<(), String> {
-        let from_ms = answer.asked_at;
-        match &answer.what {
-            Told::Granted { grants, first_asked_at, .. } => {
+    fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
+        let from_ms = response.sent_at;
+        match &response.what {
+            Observation::Granted { grants, first_sent_at, .. } => {
                 for grant in grants {
                     if let Some(session) = grant.session_id {
                         self.of_session.insert(grant.lease_id, session);
                     } else if let Some(ttl_ms) = grant.ttl_ms {
-                        // The wait is lease time, and its clock may run fast.
-                        let from_ms = first_asked_at + grant.waited_ms * 99 / 100;
-                        let promise = Promise { from_ms, ttl_ms };
+                        // The wait is measured in lease time, whose clock may run fast.
+                        let from_ms = first_sent_at + grant.waited_ms * 99 / 100;
+                        let promise = TtlGuarantee { from_ms, ttl_ms };
                         self.leases.entry(grant.lease_id).or_insert(promise);
                     }
                 }
             }
             // No event reports the end of a lease that shares the grant of its session.
-            Told::Gone { lease_id }
+            Observation::Gone { lease_id }
                 if !self.ended.contains(lease_id) && !self.of_session.contains_key(lease_id) =>
             {
                 if let Some(promise) = self.leases.get(lease_id) {
                     let what = format!("{lease_id:?}, which its client was told,");
-                    return self.judge(&what, *promise, answer.answered_at);
+                    return self.check(&what, *promise, response.responded_at);
                 }
             }
-            Told::Renewed { lease_id, ttl_ms } => {
-                let renewed = Promise { from_ms, ttl_ms: *ttl_ms };
+            Observation::Renewed { lease_id, ttl_ms } => {
+                let renewed = TtlGuarantee { from_ms, ttl_ms: *ttl_ms };
                 let promise = self.leases.entry(*lease_id).or_insert(renewed);
                 promise.from_ms = promise.from_ms.max(from_ms);
             }
-            Told::Session { session_id, ttl_ms } => {
-                let kept = Promise { from_ms, ttl_ms: *ttl_ms };
+            Observation::Session { session_id, ttl_ms } => {
+                let kept = TtlGuarantee { from_ms, ttl_ms: *ttl_ms };
                 let promise = self.sessions.entry(*session_id).or_insert(kept);
                 promise.from_ms = promise.from_ms.max(from_ms);
             }

@@ -1,5 +1,5 @@
-//! P8: waiters are served in the order of their requests, and no request overtakes the queue,
-//! except a grant by hand-over. Both pass over waiters that a freeze keeps out of one of their locks.
+//! P8: waiters are served in FIFO order, and no request bypasses the queue except a hand-over.
+//! Waiters for which a freeze blocks one of their locks are skipped.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -20,13 +20,13 @@ pub(super) struct Fifo {
 
 impl Fifo {
     /// Whether a freeze covers a lock for which this client waits.
-    fn is_kept_out(&self, owner: &String) -> bool {
+    fn is_frozen_out(&self, owner: &String) -> bool {
         self.queues.iter().any(|(name, queue)| queue.contains(owner) && self.freezes.cover(name))
     }
 
-    /// The first waiter whose turn it may be.
+    /// The first waiter that no freeze blocks.
     fn next(&self, name: &LockName) -> Option<&String> {
-        self.queues.get(name)?.iter().find(|owner| !self.is_kept_out(owner))
+        self.queues.get(name)?.iter().find(|owner| !self.is_frozen_out(owner))
     }
 }
 

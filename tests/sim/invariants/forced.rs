@@ -1,4 +1,4 @@
-//! An acknowledged force release has ended the grants that it names, and no later request of their
+//! An acknowledged force-release has ended the grants that it lists, and no later request of their
 //! holders revives them.
 
 use std::collections::BTreeMap;
@@ -6,18 +6,18 @@ use std::collections::BTreeMap;
 use oarlock_core::ids::{LeaseId, LockName, Token};
 use oarlock_core::outcome::EndReason;
 
-use super::{Answer, Entry, Invariant, Told};
-use crate::evidence::Evidence;
+use super::{ClientResponse, Entry, Invariant, Observation};
+use crate::fault_coverage::FaultCoverage;
 
 pub(super) struct Forced {
-    evidence: Evidence,
+    coverage: FaultCoverage,
     leases: BTreeMap<LeaseId, u64>,
     tokens: BTreeMap<(LockName, Token), u64>,
 }
 
 impl Forced {
-    pub(super) fn new(evidence: Evidence) -> Self {
-        Self { evidence, leases: BTreeMap::new(), tokens: BTreeMap::new() }
+    pub(super) fn new(coverage: FaultCoverage) -> Self {
+        Self { coverage, leases: BTreeMap::new(), tokens: BTreeMap::new() }
     }
 }
 
@@ -28,7 +28,7 @@ impl Invariant for Forced {
 
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
         for ended in entry.ends().filter(|ended| ended.how == EndReason::Forced) {
-            self.evidence.reach("a lock forced");
+            self.coverage.reach("a lock forced");
             self.leases.insert(ended.lease_id, entry.at_ms);
             if let Some(token) = ended.token {
                 self.tokens.insert((ended.name.clone(), token), entry.at_ms);
@@ -37,11 +37,11 @@ impl Invariant for Forced {
         Ok(())
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<(), String> {
-        // Whether the grant was forced before the client sent its request.
-        let before = |at: Option<&u64>| at.is_some_and(|at| *at < answer.asked_at);
-        match &answer.what {
-            Told::Forced { ended } => {
+    fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
+        // Whether the force-release happened before the client sent its request.
+        let before = |at: Option<&u64>| at.is_some_and(|at| *at < response.sent_at);
+        match &response.what {
+            Observation::Forced { ended } => {
                 let known = |token: Token, name: &LockName| {
                     self.tokens.contains_key(&(name.clone(), token))
                 };
@@ -50,15 +50,15 @@ impl Invariant for Forced {
                     .find(|ended| ended.token.is_some_and(|token| !known(token, &ended.name)));
                 missing.map_or(Ok(()), |ended| Err(format!("{ended:?} is not in the log")))
             }
-            Told::Renewed { lease_id, .. } if before(self.leases.get(lease_id)) => {
+            Observation::Renewed { lease_id, .. } if before(self.leases.get(lease_id)) => {
                 Err(format!("{lease_id:?} was renewed after it was forced"))
             }
-            Told::Fence { name, token, held: true }
+            Observation::Fence { name, token, held: true }
                 if before(self.tokens.get(&(name.clone(), *token))) =>
             {
                 Err(format!("{name} let {} through after it was forced", token.0))
             }
-            Told::Written { name, value }
+            Observation::Written { name, value }
                 if before(self.tokens.get(&(name.clone(), value.token))) =>
             {
                 Err(format!("{name} took a value of {} after it was forced", value.token.0))

@@ -1,4 +1,4 @@
-//! The freezes in force, as the events tell.
+//! Tracks the active freezes from events, for use by other invariants.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use oarlock_core::ids::{LockName, Token};
 pub(super) struct Freezes(BTreeMap<Token, String>);
 
 impl Freezes {
-    /// Notes a freeze that begins or ends. Returns whether one begins.
+    /// Records the start or end of a freeze. Returns true for a start.
     pub(super) fn note(&mut self, event: &EventKind) -> bool {
         match event {
             EventKind::Granted { grant, .. } => {

@@ -1,5 +1,5 @@
-//! While a freeze is in force, no lock that it covers is granted to a new client. The simulated clients pass none, so
-//! only a lock that changes hands without a gap goes on.
+//! While a freeze is active, no lock that it covers is granted to a new client. The simulated
+//! clients never bypass a freeze, so the only exceptions are a hand-over and an overwrite.
 
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::LockName;
@@ -7,16 +7,16 @@ use oarlock_core::outcome::EndReason;
 
 use super::freezes::Freezes;
 use super::{Entry, Invariant};
-use crate::evidence::Evidence;
+use crate::fault_coverage::FaultCoverage;
 
 pub(super) struct Frozen {
-    evidence: Evidence,
+    coverage: FaultCoverage,
     freezes: Freezes,
 }
 
 impl Frozen {
-    pub(super) fn new(evidence: Evidence) -> Self {
-        Self { evidence, freezes: Freezes::default() }
+    pub(super) fn new(coverage: FaultCoverage) -> Self {
+        Self { coverage, freezes: Freezes::default() }
     }
 }
 
@@ -25,7 +25,7 @@ impl Invariant for Frozen {
         "frozen"
     }
 
-    fn judges_holders(&self) -> bool {
+    fn checks_named_holders(&self) -> bool {
         true
     }
 
@@ -34,7 +34,7 @@ impl Invariant for Frozen {
         for event in entry.events {
             let before = goes_on.take();
             if self.freezes.note(&event.kind) {
-                self.evidence.reach("a freeze");
+                self.coverage.reach("a freeze");
                 continue;
             }
             match &event.kind {

@@ -9,16 +9,16 @@ use oarlock_core::ids::{LockName, Token};
 use oarlock_core::outcome::EndReason;
 
 use super::{Entry, Invariant};
-use crate::evidence::Evidence;
+use crate::fault_coverage::FaultCoverage;
 
 pub(super) struct HandOver {
-    evidence: Evidence,
+    coverage: FaultCoverage,
     held: BTreeMap<Token, Mode>,
 }
 
 impl HandOver {
-    pub(super) fn new(evidence: Evidence) -> Self {
-        Self { evidence, held: BTreeMap::new() }
+    pub(super) fn new(coverage: FaultCoverage) -> Self {
+        Self { coverage, held: BTreeMap::new() }
     }
 }
 
@@ -36,7 +36,7 @@ impl Invariant for HandOver {
                     if grant.name != *name || *queued || grant.token <= token || !same {
                         return Err(format!("{name} with {} went to {grant:?}", token.0));
                     }
-                    self.evidence.reach("a lock handed over");
+                    self.coverage.reach("a lock handed over");
                 }
                 (_, Some((name, token))) => {
                     return Err(format!("{name} with {} was given to nobody", token.0));

@@ -14,9 +14,9 @@ use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::outcome::{EndReason, Grant, Outcome};
 
 use super::{DELAY_KEY, Entry, Invariant, NAMED, is_of_holders, noted};
-use crate::evidence::Evidence;
+use crate::fault_coverage::FaultCoverage;
 
-/// A lock that no holder keeps, and that only commands with an inherited name ask for.
+/// A lock that is never held persistently, and that only commands with an inherited name request.
 pub(crate) const JOB_LOCK: &str = "job";
 /// Locks that are only requested as a pool.
 pub(crate) const POOL: [&str; 2] = ["phone-1", "phone-2"];
@@ -43,7 +43,7 @@ struct Admission {
 
 #[derive(Default)]
 pub(super) struct Joins {
-    evidence: Evidence,
+    coverage: FaultCoverage,
     admissions: BTreeMap<LeaseId, Admission>,
     /// The leases that have had a second event, which for a command is its end.
     ended: BTreeSet<LeaseId>,
@@ -54,8 +54,8 @@ pub(super) struct Joins {
 }
 
 impl Joins {
-    pub(super) fn new(evidence: Evidence) -> Self {
-        Self { evidence, ..Self::default() }
+    pub(super) fn new(coverage: FaultCoverage) -> Self {
+        Self { coverage, ..Self::default() }
     }
 
     fn admit(&mut self, lease_id: LeaseId, name: &LockName, is_join: bool) {
@@ -70,7 +70,7 @@ impl Joins {
             && has_expired
             && number(&grant, DELAY_KEY).is_some()
         {
-            self.evidence.reach("a command of a holder lost with a lock-delay");
+            self.coverage.reach("a command of a holder lost with a lock-delay");
             self.in_lock_delay.insert(grant.name);
         }
     }
@@ -95,7 +95,7 @@ impl Joins {
         }
         let lock = grant.name.as_str().trim_start_matches(NAMED);
         if lock == JOB_LOCK && admission.is_join {
-            self.evidence.reach("a nested command that joined the enclosing one");
+            self.coverage.reach("a nested command that joined the enclosing one");
             if number(grant, ENCLOSING_KEY) != Some(grant.token.0) {
                 return Err(format!("a command joined a parallel one: {grant:?}"));
             }
@@ -117,14 +117,14 @@ impl Invariant for Joins {
         "joins"
     }
 
-    fn judges_holders(&self) -> bool {
+    fn checks_named_holders(&self) -> bool {
         true
     }
 
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
         for event in entry.events.iter().filter(|event| is_of_holders(event)) {
             match &event.kind {
-                // A take-over with `now` is granted first, and then opens the lock.
+                // A take-over with `now` is granted first, and clears the lock-delay afterwards.
                 EventKind::Granted { grant, queued: false, .. } if entry.reopens(&grant.name) => {
                     self.in_lock_delay.remove(&grant.name);
                     self.admit(grant.lease_id, &grant.name, false);

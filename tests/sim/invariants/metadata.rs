@@ -1,13 +1,14 @@
-//! Every grant carries the metadata of its client's request, in events, replies and reads. A key has none.
+//! Every grant carries the metadata of its request, in events, responses and reads. Counter keys
+//! have no metadata.
 
 use oarlock_core::outcome::Grant;
 
 use super::counts::is_key;
-use super::{Answer, Entry, Invariant, LABEL_KEY, Told, noted};
+use super::{ClientResponse, Entry, Invariant, LABEL_KEY, Observation, noted};
 
 pub(super) struct Metadata;
 
-fn judge(grant: &Grant, label: &str) -> Result<(), String> {
+fn check(grant: &Grant, label: &str) -> Result<(), String> {
     if is_key(&grant.name) {
         return Ok(());
     }
@@ -23,15 +24,15 @@ impl Invariant for Metadata {
     }
 
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
-        entry.grants().try_for_each(|grant| judge(grant, grant.owner.as_str()))
+        entry.grants().try_for_each(|grant| check(grant, grant.owner.as_str()))
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<(), String> {
-        match &answer.what {
-            Told::Granted { label, grants, .. } => {
-                grants.iter().try_for_each(|grant| judge(grant, label))
+    fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
+        match &response.what {
+            Observation::Granted { label, grants, .. } => {
+                grants.iter().try_for_each(|grant| check(grant, label))
             }
-            Told::Look(view) => {
+            Observation::Look(view) => {
                 let label = |holder: &oarlock_core::outcome::Holder| {
                     let mut entries = holder.metadata.entries();
                     entries.any(|(key, text)| key == LABEL_KEY && text == holder.owner.as_str())

@@ -1,24 +1,27 @@
-//! The invariants, one file each. They are independent of the code that they judge: they see only
-//! the events that nodes applied, in log order, and what clients may conclude from replies.
+//! The invariants, one per file. They are independent of the code under test: they see only the
+//! applied events in log order, and the observations of the clients.
+//!
+//! An invariant returns an error to report a violation. The oracle prefixes it with
+//! [`Invariant::name`], which the `Says:` patterns in `tests/bugs` match.
 
-mod belief;
 mod counts;
+mod dedup;
 mod delay;
 mod durable;
 mod exclusion;
 mod expiry;
+mod expiry_latency;
 mod fifo;
 mod forced;
 mod freezes;
 mod frozen;
 mod handover;
 pub(crate) mod joins;
-mod late;
+mod lease_validity;
 mod metadata;
 mod named;
-mod once;
 mod reads;
-mod refusals;
+mod rejections;
 mod sessions;
 pub(crate) mod ticks;
 mod tokens;
@@ -33,19 +36,19 @@ pub(crate) use named::{ByName, HOLDER_TTL_MS, NAMED, is_of_holders};
 use oarlock_core::command::{Command, Mode};
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::ids::{LeaseId, LockName, SessionId, Token};
-use oarlock_core::outcome::{EndReason, Ended, Grant, Outcome, ValueInfo};
+use oarlock_core::outcome::{EndReason, Grant, LeaseEnd, Outcome, ValueInfo};
 use oarlock_core::query::LockView;
-use oarlock_service::call::Call;
+use oarlock_service::rpc::messages::RpcRequest;
 use oarlock_storage::types::Vote;
 
-use crate::evidence::Evidence;
+use crate::fault_coverage::FaultCoverage;
 
 /// An applied entry. The invariants see it once, when the first node applies it.
 pub(crate) struct Entry<'a> {
     pub(crate) index: u64,
     pub(crate) at_ms: u64,
-    /// The calm time before the entry, as [`Invariant::passes`] counts it.
-    pub(crate) calm_ms: u64,
+    /// The stable time before the entry; see [`Invariant::stable_time_elapsed`].
+    pub(crate) stable_ms: u64,
     pub(crate) events: &'a [Event],
     pub(crate) outcomes: &'a [Outcome],
 }
@@ -58,7 +61,7 @@ impl<'a> Entry<'a> {
         })
     }
 
-    pub(crate) fn ends(&self) -> impl Iterator<Item = &'a Ended> {
+    pub(crate) fn ends(&self) -> impl Iterator<Item = &'a LeaseEnd> {
         self.events.iter().filter_map(|event| match &event.kind {
             EventKind::Ended { ended, .. } => Some(ended),
             _ => None,
@@ -71,39 +74,41 @@ impl<'a> Entry<'a> {
         kinds.any(|kind| matches!(kind, EventKind::Reopened { name } if name == lock))
     }
 
-    pub(crate) fn expiries(&self) -> impl Iterator<Item = &'a Ended> {
+    pub(crate) fn expiries(&self) -> impl Iterator<Item = &'a LeaseEnd> {
         let expired = |how| matches!(how, EndReason::Expired | EndReason::SessionExpired);
         self.ends().filter(move |ended| ended.token.is_some() && expired(ended.how))
     }
 }
 
-/// A reply to a client, with the simulated times of request and reply.
+/// A client's observation, with the simulated times of request and response.
 #[derive(Debug, Clone)]
-pub(crate) struct Answer {
+pub(crate) struct ClientResponse {
     pub(crate) client: u64,
-    pub(crate) asked_at: u64,
-    pub(crate) answered_at: u64,
-    /// The requested effect, if a rejection promises that it never happens.
-    pub(crate) about: Option<About>,
-    pub(crate) what: Told,
+    pub(crate) sent_at: u64,
+    pub(crate) responded_at: u64,
+    /// The requested effect, if a rejection guarantees that it never happens.
+    pub(crate) about: Option<Effect>,
+    pub(crate) what: Observation,
 }
 
 /// An effect that happens at most once.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum About {
-    /// The claim with this label.
+pub(crate) enum Effect {
+    /// The acquire with this label.
     Claim(String),
     Release(LeaseId),
     Open(SessionId),
 }
 
-impl About {
-    pub(crate) fn of(call: &Call) -> Option<Self> {
-        let Call::Propose(command) = call else { return None };
+impl Effect {
+    pub(crate) fn of(call: &RpcRequest) -> Option<Self> {
+        let RpcRequest::Propose(command) = call else { return None };
         match command {
             Command::Acquire(it) => Some(Self::Claim(it.owner.as_str().to_owned())),
             Command::AcquireMany(it) => Some(Self::Claim(it.owner.as_str().to_owned())),
-            Command::AcquireAs(it) => Some(Self::Claim(it.request.owner.as_str().to_owned())),
+            Command::AcquireWithOptions(it) => {
+                Some(Self::Claim(it.request.owner.as_str().to_owned()))
+            }
             Command::HandOver(it) => Some(Self::Claim(it.owner.as_str().to_owned())),
             Command::Release { lease_id } => Some(Self::Release(*lease_id)),
             Command::OpenSession(it) => Some(Self::Open(it.session_id)),
@@ -116,14 +121,14 @@ impl About {
     }
 }
 
-/// What a client may conclude from a reply, or reports about itself.
+/// A fact that a client derives from a response, or reports about its own actions.
 #[derive(Debug, Clone)]
-pub(crate) enum Told {
-    /// The claim with this label is granted. The label is the owner text and belongs to one
-    /// request. `first_asked_at` is when the client first sent it.
+pub(crate) enum Observation {
+    /// The acquire with this label was granted. The label is the owner string, and is unique per
+    /// request. `first_sent_at` is the time of the first attempt.
     Granted {
         label: String,
-        first_asked_at: u64,
+        first_sent_at: u64,
         repeats: bool,
         grants: Vec<Grant>,
     },
@@ -148,13 +153,13 @@ pub(crate) enum Told {
         name: LockName,
         value: Box<ValueInfo>,
     },
-    /// A key counts this far since the put with this token.
+    /// The counter has this value as of the put with this token.
     Count {
         name: LockName,
         token: Token,
         count: u64,
     },
-    /// A call in the name of a holder succeeded.
+    /// A request of a named holder succeeded.
     ByName {
         holder: String,
         what: ByName,
@@ -166,10 +171,10 @@ pub(crate) enum Told {
     },
     /// A force release ended these grants.
     Forced {
-        ended: Vec<Ended>,
+        ended: Vec<LeaseEnd>,
     },
-    /// Reported by the client when it asks to end a lease: from now on it no longer trusts it.
-    GivesUp {
+    /// The client is about to release the lease, and no longer relies on it.
+    Releasing {
         lease_id: LeaseId,
     },
     Released {
@@ -185,11 +190,11 @@ pub(crate) enum Told {
     },
     Look(Box<LockView>),
     Refused(String),
-    /// The call may or may not have had an effect.
+    /// The request may or may not have been applied.
     Unknown(String),
 }
 
-/// What a stream showed to a watcher.
+/// An item that a watcher received.
 pub(crate) enum Seen<'a> {
     Event(&'a Event),
     /// The stream reported that events before this revision are missing.
@@ -198,8 +203,8 @@ pub(crate) enum Seen<'a> {
     End(u64),
 }
 
-/// Reasons of force releases: the first keeps the lock closed for the rest of the lease, the second
-/// for the given number of milliseconds.
+/// Force-release reasons that encode the lock-delay for the invariants: the rest of the lease, or
+/// the number of milliseconds that follows.
 pub(crate) const FORCED_GENTLY: &str = "for what remains";
 pub(crate) const FORCED_FOR_MS: &str = "for ms ";
 
@@ -216,8 +221,9 @@ pub(crate) fn noted<'a>(grant: &'a Grant, key: &str) -> Option<&'a str> {
 pub(crate) trait Invariant: Send {
     fn name(&self) -> &'static str;
 
-    /// Whether it sees the events of the locks of named holders. Most invariants take each request for one grant.
-    fn judges_holders(&self) -> bool {
+    /// Whether the invariant also receives events for the locks of named holders. Most invariants
+    /// assume one grant per request, which is not true for those.
+    fn checks_named_holders(&self) -> bool {
         false
     }
 
@@ -225,7 +231,7 @@ pub(crate) trait Invariant: Send {
         Ok(())
     }
 
-    fn answered(&mut self, _answer: &Answer) -> Result<(), String> {
+    fn on_response(&mut self, _answer: &ClientResponse) -> Result<(), String> {
         Ok(())
     }
 
@@ -243,9 +249,8 @@ pub(crate) trait Invariant: Send {
 
     fn outage(&mut self, _from_ms: u64, _upto_ms: u64) {}
 
-    /// Called with the calm time so far: time in which a leader served and nothing kept a majority
-    /// from working.
-    fn passes(&mut self, _calm_ms: u64) -> Result<(), String> {
+    /// Called with the total stable time so far, in which a leader served with a healthy quorum.
+    fn stable_time_elapsed(&mut self, _calm_ms: u64) -> Result<(), String> {
         Ok(())
     }
 
@@ -254,31 +259,31 @@ pub(crate) trait Invariant: Send {
     }
 }
 
-pub(crate) fn all(evidence: &Evidence) -> Vec<Box<dyn Invariant>> {
+pub(crate) fn all(coverage: &FaultCoverage) -> Vec<Box<dyn Invariant>> {
     vec![
         Box::new(exclusion::Exclusion::default()),
         Box::new(tokens::Tokens::default()),
         Box::new(fifo::Fifo::default()),
-        Box::new(once::Once::default()),
+        Box::new(dedup::Dedup::default()),
         Box::new(expiry::Expiry::default()),
-        Box::new(late::Late::new(evidence.clone())),
+        Box::new(expiry_latency::ExpiryLatency::new(coverage.clone())),
         Box::new(durable::Durable::default()),
-        Box::new(belief::Belief::default()),
+        Box::new(lease_validity::LeaseValidity::default()),
         Box::new(reads::Reads::default()),
-        Box::new(refusals::Refusals::default()),
+        Box::new(rejections::Rejections::default()),
         Box::new(metadata::Metadata),
         Box::new(votes::Votes::default()),
-        Box::new(delay::Delay::new(evidence.clone())),
-        Box::new(forced::Forced::new(evidence.clone())),
-        Box::new(frozen::Frozen::new(evidence.clone())),
-        Box::new(handover::HandOver::new(evidence.clone())),
-        Box::new(sessions::Sessions::new(evidence.clone())),
-        Box::new(values::Values::new(evidence.clone())),
-        Box::new(counts::Counts::new(evidence.clone())),
-        Box::new(named::Named::new(evidence.clone())),
-        Box::new(joins::Joins::new(evidence.clone())),
-        Box::new(ticks::Ticks::new(evidence.clone())),
-        Box::new(watch::Watch::new(evidence.clone())),
+        Box::new(delay::Delay::new(coverage.clone())),
+        Box::new(forced::Forced::new(coverage.clone())),
+        Box::new(frozen::Frozen::new(coverage.clone())),
+        Box::new(handover::HandOver::new(coverage.clone())),
+        Box::new(sessions::Sessions::new(coverage.clone())),
+        Box::new(values::Values::new(coverage.clone())),
+        Box::new(counts::Counts::new(coverage.clone())),
+        Box::new(named::Named::new(coverage.clone())),
+        Box::new(joins::Joins::new(coverage.clone())),
+        Box::new(ticks::Ticks::new(coverage.clone())),
+        Box::new(watch::Watch::new(coverage.clone())),
     ]
 }
 

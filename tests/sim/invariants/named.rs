@@ -1,6 +1,6 @@
-//! Named holders. Apart from commands with an inherited name, a holder has one grant of a lock, and
-//! all its clients get that one. The name finds all its grants, whatever nodes have restarted. A
-//! renewed holder lives for its whole TTL (P3), also if a job keeps another lock for a shorter one.
+//! Named holders. Apart from commands with an inherited name, a holder has one grant per lock,
+//! which all its clients share. A lookup by name finds all its grants, even after node restarts. A
+//! renewed holder lasts for its full TTL (P3), even if another of its locks has a shorter one.
 
 use std::collections::BTreeMap;
 
@@ -10,23 +10,24 @@ use oarlock_core::named::HOLDER_KEY;
 use oarlock_core::outcome::{EndReason, Grant};
 
 use super::joins::is_inherited;
-use super::{Answer, Entry, Invariant, Told, noted};
-use crate::evidence::Evidence;
+use super::{ClientResponse, Entry, Invariant, Observation, noted};
+use crate::fault_coverage::FaultCoverage;
 
-/// Names of the locks of holders begin with this.
+/// Prefix of the locks that named holders use.
 pub(crate) const NAMED: &str = "named/";
 
 /// The TTL of every holder.
 pub(crate) const HOLDER_TTL_MS: u64 = 2_000;
 
-/// How long a client trusts a renewal. The clock of a node may run faster than its own.
+/// How long a client relies on a renewal, allowing for a faster clock at the node.
 const TRUSTED_MS: u64 = HOLDER_TTL_MS * 98 / 100;
 
-/// What a client learned about its holder.
+/// A client's observation about its holder.
 #[derive(Debug, Clone)]
 pub(crate) enum ByName {
     Granted(Vec<Grant>),
-    /// At some moment of the call the holder had these grants and no others. The call renewed the kept ones.
+    /// At some point during the request, the holder had exactly the grants `all`. The request
+    /// renewed the persistent ones, `kept`.
     Has {
         all: Vec<Token>,
         kept: Vec<Token>,
@@ -58,15 +59,15 @@ struct Held {
 }
 
 pub(super) struct Named {
-    evidence: Evidence,
+    coverage: FaultCoverage,
     held: BTreeMap<Token, Held>,
     /// The holder and the first lease of every grant so far.
     grants: BTreeMap<Token, Grant>,
 }
 
 impl Named {
-    pub(super) fn new(evidence: Evidence) -> Self {
-        Self { evidence, held: BTreeMap::new(), grants: BTreeMap::new() }
+    pub(super) fn new(coverage: FaultCoverage) -> Self {
+        Self { coverage, held: BTreeMap::new(), grants: BTreeMap::new() }
     }
 
     fn granted(&mut self, grant: &Grant, at_ms: u64) -> Result<(), String> {
@@ -106,7 +107,7 @@ impl Invariant for Named {
         "named"
     }
 
-    fn judges_holders(&self) -> bool {
+    fn checks_named_holders(&self) -> bool {
         true
     }
 
@@ -120,7 +121,7 @@ impl Invariant for Named {
                 && ended.how == EndReason::Expired
                 && held.trusted_until_ms > 0
             {
-                self.evidence.reach("a holder that expired after a renewal");
+                self.coverage.reach("a holder that expired after a renewal");
                 if entry.at_ms < held.trusted_until_ms {
                     return Err(format!("{ended:?} is trusted until {} ms", held.trusted_until_ms));
                 }
@@ -129,26 +130,26 @@ impl Invariant for Named {
         Ok(())
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<(), String> {
-        let Told::ByName { holder, what } = &answer.what else { return Ok(()) };
+    fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
+        let Observation::ByName { holder, what } = &response.what else { return Ok(()) };
         match what {
             ByName::Granted(grants) => {
                 for grant in grants {
                     self.is_of(holder, grant.token)?;
                     if self.grants[&grant.token].lease_id != grant.lease_id {
-                        self.evidence.reach("a lease that joined the grant of its holder");
+                        self.coverage.reach("a lease that joined the grant of its holder");
                     }
                 }
             }
             ByName::Has { all, kept } => {
                 all.iter().try_for_each(|token| self.is_of(holder, *token))?;
                 for (token, held) in self.held.iter_mut().filter(|(_, it)| it.holder == *holder) {
-                    if held.since_ms < answer.asked_at && !all.contains(token) {
+                    if held.since_ms < response.sent_at && !all.contains(token) {
                         return Err(format!("{holder} has {token:?}, and its name finds {all:?}"));
                     }
                     if kept.contains(token) {
                         held.trusted_until_ms =
-                            held.trusted_until_ms.max(answer.asked_at + TRUSTED_MS);
+                            held.trusted_until_ms.max(response.sent_at + TRUSTED_MS);
                     }
                 }
             }

@@ -1,25 +1,25 @@
-//! P6: a read shows everything that a client knew when it was sent. After an acknowledged release,
-//! reads no longer show the holder and fences reject its token. A fence accepts the token of every
-//! holder that may still trust its lease.
+//! P6: a read reflects everything that was acknowledged before it was sent. After an acknowledged
+//! release, reads no longer show the holder, and fencing checks reject its token. A fencing check
+//! accepts the token of every holder within its local deadline.
 
 use std::collections::BTreeMap;
 
 use oarlock_core::ids::{LeaseId, LockName, Token};
 use oarlock_core::outcome::EndReason;
 
-use super::belief::trusted_ms;
-use super::{Answer, Entry, Invariant, Told};
+use super::lease_validity::local_validity_ms;
+use super::{ClientResponse, Entry, Invariant, Observation};
 
 #[derive(Default)]
-struct Known {
+struct KnownLease {
     name: Option<LockName>,
     token: Token,
     told_at: u64,
     /// Its grant may have other leases of the session.
     in_session: bool,
-    /// How long the client may trust the lease.
+    /// The client's local deadline.
     until: u64,
-    /// When its client began to end it, or an operator forced it.
+    /// When the client began to release the lease, or an operator force-released it.
     given_up_at: Option<u64>,
     /// When its end was acknowledged.
     ended_at: Option<u64>,
@@ -27,28 +27,32 @@ struct Known {
 
 #[derive(Default)]
 pub(super) struct Reads {
-    known: BTreeMap<LeaseId, Known>,
-    /// Highest token in the replies up to each moment.
-    told: BTreeMap<u64, Token>,
+    known: BTreeMap<LeaseId, KnownLease>,
+    /// The highest token in any response, by time.
+    observed: BTreeMap<u64, Token>,
 }
 
 impl Reads {
     /// Whether the end of this token was acknowledged before the read was sent.
-    fn had_ended(&self, name: &LockName, token: Token, answer: &Answer) -> bool {
+    fn had_ended(&self, name: &LockName, token: Token, response: &ClientResponse) -> bool {
         self.known.values().any(|known| {
             known.token == token
                 && known.name.as_ref() == Some(name)
                 && !known.in_session
-                && known.ended_at.is_some_and(|at| at < answer.asked_at)
+                && known.ended_at.is_some_and(|at| at < response.sent_at)
         })
     }
 
-    fn live(&self, name: &LockName, answer: &Answer) -> impl Iterator<Item = &Known> {
-        let (asked, answered) = (answer.asked_at, answer.answered_at);
-        let of_lock = move |known: &&Known| known.name.as_ref() == Some(name);
+    fn live(
+        &self,
+        name: &LockName,
+        response: &ClientResponse,
+    ) -> impl Iterator<Item = &KnownLease> {
+        let (asked, responded) = (response.sent_at, response.responded_at);
+        let of_lock = move |known: &&KnownLease| known.name.as_ref() == Some(name);
         self.known.values().filter(of_lock).filter(move |known| {
-            let given_up = known.given_up_at.is_some_and(|at| at <= answered);
-            known.told_at < asked && known.until > answered && !given_up
+            let given_up = known.given_up_at.is_some_and(|at| at <= responded);
+            known.told_at < asked && known.until > responded && !given_up
         })
     }
 }
@@ -66,52 +70,54 @@ impl Invariant for Reads {
         Ok(())
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<(), String> {
-        match &answer.what {
-            Told::Granted { grants, first_asked_at, .. } => {
+    fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
+        match &response.what {
+            Observation::Granted { grants, first_sent_at, .. } => {
                 for grant in grants {
                     let until = match (grant.session_id, grant.ttl_ms) {
-                        (None, Some(ttl)) => first_asked_at + grant.waited_ms + trusted_ms(ttl),
+                        (None, Some(ttl)) => {
+                            first_sent_at + grant.waited_ms + local_validity_ms(ttl)
+                        }
                         (Some(_), _) | (None, None) => 0,
                     };
                     let known = self.known.entry(grant.lease_id).or_default();
                     known.name = Some(grant.name.clone());
                     known.token = grant.token;
                     known.in_session = grant.session_id.is_some();
-                    known.told_at = answer.answered_at;
+                    known.told_at = response.responded_at;
                     known.until = until;
-                    let highest = self.told.last_key_value().map_or(Token(0), |(_, it)| *it);
-                    self.told.insert(answer.answered_at, highest.max(grant.token));
+                    let highest = self.observed.last_key_value().map_or(Token(0), |(_, it)| *it);
+                    self.observed.insert(response.responded_at, highest.max(grant.token));
                 }
             }
-            Told::GivesUp { lease_id } => {
+            Observation::Releasing { lease_id } => {
                 let known = self.known.entry(*lease_id).or_default();
-                known.given_up_at.get_or_insert(answer.asked_at);
+                known.given_up_at.get_or_insert(response.sent_at);
             }
-            Told::Released { lease_id } | Told::Gone { lease_id } => {
+            Observation::Released { lease_id } | Observation::Gone { lease_id } => {
                 let known = self.known.entry(*lease_id).or_default();
-                known.given_up_at.get_or_insert(answer.asked_at);
-                known.ended_at.get_or_insert(answer.answered_at);
+                known.given_up_at.get_or_insert(response.sent_at);
+                known.ended_at.get_or_insert(response.responded_at);
             }
-            Told::Look(view) => {
-                let known = self.told.range(..answer.asked_at).next_back();
+            Observation::Look(view) => {
+                let known = self.observed.range(..response.sent_at).next_back();
                 if known.is_some_and(|(_, token)| *token > view.token_ceiling) {
                     return Err(format!("{} showed less than {known:?}", view.name));
                 }
                 let mut tokens = view.holders.iter().map(|holder| holder.token);
-                if let Some(token) = tokens.find(|it| self.had_ended(&view.name, *it, answer)) {
+                if let Some(token) = tokens.find(|it| self.had_ended(&view.name, *it, response)) {
                     return Err(format!("{} showed {} after its end", view.name, token.0));
                 }
                 let shown = |token| view.holders.iter().any(|holder| holder.token == token);
-                if let Some(missed) = self.live(&view.name, answer).find(|it| !shown(it.token)) {
+                if let Some(missed) = self.live(&view.name, response).find(|it| !shown(it.token)) {
                     return Err(format!("{} did not show {}", view.name, missed.token.0));
                 }
             }
-            Told::Fence { name, token, held } => {
-                if *held && self.had_ended(name, *token, answer) {
+            Observation::Fence { name, token, held } => {
+                if *held && self.had_ended(name, *token, response) {
                     return Err(format!("{name} let {} through after its end", token.0));
                 }
-                if !held && self.live(name, answer).any(|known| known.token == *token) {
+                if !held && self.live(name, response).any(|known| known.token == *token) {
                     return Err(format!("{name} kept {} out before its end", token.0));
                 }
             }

@@ -6,18 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::{SessionId, Token};
 
-use super::{Answer, Entry, Invariant, Told};
-use crate::evidence::Evidence;
+use super::{ClientResponse, Entry, Invariant, Observation};
+use crate::fault_coverage::FaultCoverage;
 
 pub(super) struct Sessions {
-    evidence: Evidence,
+    coverage: FaultCoverage,
     held: BTreeMap<Token, SessionId>,
     ended: BTreeSet<SessionId>,
 }
 
 impl Sessions {
-    pub(super) fn new(evidence: Evidence) -> Self {
-        Self { evidence, held: BTreeMap::new(), ended: BTreeSet::new() }
+    pub(super) fn new(coverage: FaultCoverage) -> Self {
+        Self { coverage, held: BTreeMap::new(), ended: BTreeSet::new() }
     }
 }
 
@@ -56,10 +56,10 @@ impl Invariant for Sessions {
         Ok(())
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<(), String> {
-        match &answer.what {
-            Told::SessionClosed { session_id } => {
-                self.evidence.reach("a session closed");
+    fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
+        match &response.what {
+            Observation::SessionClosed { session_id } => {
+                self.coverage.reach("a session closed");
                 let known = self.ended.contains(session_id);
                 if known { Ok(()) } else { Err("a close is not in the log".to_owned()) }
             }

@@ -1,13 +1,13 @@
-//! Ticks: two starts of one tick never both run while the lock remembers the first, and a start is
-//! skipped only for a run of its own tick or of a later one.
+//! Ticks: two starts of one tick never both run while the first is still retained, and a start is
+//! skipped only because of a run of the same or a later tick.
 
 use std::collections::BTreeMap;
 
 use oarlock_core::ids::Token;
 use oarlock_core::time::LeaseTime;
 
-use super::{Answer, Entry, Invariant, Told, noted};
-use crate::evidence::Evidence;
+use super::{ClientResponse, Entry, Invariant, Observation, noted};
+use crate::fault_coverage::FaultCoverage;
 
 /// The period of the simulated schedule.
 pub(crate) const PERIOD_MS: u64 = 2_000;
@@ -15,14 +15,14 @@ pub(crate) const PERIOD_MS: u64 = 2_000;
 pub(crate) const TICK_KEY: &str = "tick";
 
 pub(super) struct Ticks {
-    evidence: Evidence,
+    coverage: FaultCoverage,
     /// The tick of each run, and the time of its grant.
     runs: BTreeMap<Token, (u64, LeaseTime)>,
 }
 
 impl Ticks {
-    pub(super) fn new(evidence: Evidence) -> Self {
-        Self { evidence, runs: BTreeMap::new() }
+    pub(super) fn new(coverage: FaultCoverage) -> Self {
+        Self { coverage, runs: BTreeMap::new() }
     }
 }
 
@@ -31,7 +31,7 @@ impl Invariant for Ticks {
         "ticks"
     }
 
-    fn judges_holders(&self) -> bool {
+    fn checks_named_holders(&self) -> bool {
         true
     }
 
@@ -51,9 +51,9 @@ impl Invariant for Ticks {
         Ok(())
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<(), String> {
-        let Told::TickTaken { tick, token } = &answer.what else { return Ok(()) };
-        self.evidence.reach("a start skipped because its tick had run");
+    fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
+        let Observation::TickTaken { tick, token } = &response.what else { return Ok(()) };
+        self.coverage.reach("a start skipped because its tick had run");
         match self.runs.get(token) {
             Some((ran, _)) if ran >= tick => Ok(()),
             run => Err(format!("tick {tick} was skipped for {run:?}")),

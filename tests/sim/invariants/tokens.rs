@@ -1,19 +1,19 @@
-//! P2: tokens only grow, in log order and as clients see them. A request that is sent after another
-//! was answered gets a higher token.
+//! P2: fencing tokens increase, in log order and as clients observe them. A request that is sent
+//! after another one's response gets a higher token.
 
 use std::collections::BTreeMap;
 
 use oarlock_core::ids::{LeaseId, Token};
 
-use super::{Answer, Entry, Invariant, Told};
+use super::{ClientResponse, Entry, Invariant, Observation};
 
 #[derive(Default)]
 pub(super) struct Tokens {
     newest: Token,
     owners: BTreeMap<Token, String>,
     leases: BTreeMap<LeaseId, Token>,
-    /// Highest token in the replies up to each moment.
-    told: BTreeMap<u64, Token>,
+    /// The highest token in any response, by time.
+    observed: BTreeMap<u64, Token>,
 }
 
 impl Invariant for Tokens {
@@ -21,7 +21,7 @@ impl Invariant for Tokens {
         "tokens"
     }
 
-    fn judges_holders(&self) -> bool {
+    fn checks_named_holders(&self) -> bool {
         true
     }
 
@@ -29,7 +29,7 @@ impl Invariant for Tokens {
         for grant in entry.grants() {
             self.leases.insert(grant.lease_id, grant.token);
             if grant.token <= self.newest {
-                // A session that takes a lock again shares the grant.
+                // A session that acquires a lock again shares the existing grant.
                 if grant.session_id.is_some() && self.owners.contains_key(&grant.token) {
                     continue;
                 }
@@ -41,15 +41,15 @@ impl Invariant for Tokens {
         Ok(())
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<(), String> {
-        let Told::Granted { label, first_asked_at, grants, .. } = &answer.what else {
+    fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
+        let Observation::Granted { label, first_sent_at, grants, .. } = &response.what else {
             return Ok(());
         };
-        let before = self.told.range(..*first_asked_at).next_back().map(|(_, token)| *token);
+        let before = self.observed.range(..*first_sent_at).next_back().map(|(_, token)| *token);
         for grant in grants {
             let known = self.leases.get(&grant.lease_id);
-            // A session that takes a lock again gets one more lease on its grant. No event reports
-            // that lease.
+            // A session that acquires a lock again gets another lease on its grant. No event
+            // reports that lease.
             let shares = grant.session_id.is_some() && self.owners.contains_key(&grant.token);
             let again = known.is_none() && shares;
             if known != Some(&grant.token) && !again {
@@ -58,8 +58,8 @@ impl Invariant for Tokens {
             if before.is_some_and(|before| grant.token <= before) && !again {
                 return Err(format!("{label} got {} though {before:?} was told", grant.token.0));
             }
-            let highest = self.told.last_key_value().map_or(Token(0), |(_, token)| *token);
-            self.told.insert(answer.answered_at, highest.max(grant.token));
+            let highest = self.observed.last_key_value().map_or(Token(0), |(_, token)| *token);
+            self.observed.insert(response.responded_at, highest.max(grant.token));
         }
         Ok(())
     }

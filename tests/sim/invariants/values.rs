@@ -7,37 +7,37 @@ use oarlock_core::event::EventKind;
 use oarlock_core::ids::{LockName, Revision, Token};
 use oarlock_core::outcome::ValueInfo;
 
-use super::{Answer, Entry, Invariant, Told};
-use crate::evidence::Evidence;
+use super::{ClientResponse, Entry, Invariant, Observation};
+use crate::fault_coverage::FaultCoverage;
 
 /// Writes to one lock in log order: the token that wrote at each revision, or `None` for a
 /// deletion.
 type Writes = BTreeMap<Revision, Option<Token>>;
 
 pub(super) struct Values {
-    evidence: Evidence,
+    coverage: FaultCoverage,
     held: BTreeSet<(LockName, Token)>,
     writes: BTreeMap<LockName, Writes>,
     /// The text that replies showed for each revision.
     texts: BTreeMap<Revision, String>,
-    /// The newest revision of each lock in the replies up to each moment.
-    told: BTreeMap<LockName, BTreeMap<u64, Revision>>,
+    /// The latest revision of each lock's value in any response, by time.
+    observed: BTreeMap<LockName, BTreeMap<u64, Revision>>,
     asked: BTreeSet<(LockName, String)>,
 }
 
 impl Values {
-    pub(super) fn new(evidence: Evidence) -> Self {
+    pub(super) fn new(coverage: FaultCoverage) -> Self {
         Self {
-            evidence,
+            coverage,
             held: BTreeSet::new(),
             writes: BTreeMap::new(),
             texts: BTreeMap::new(),
-            told: BTreeMap::new(),
+            observed: BTreeMap::new(),
             asked: BTreeSet::new(),
         }
     }
 
-    fn judge(&mut self, name: &LockName, value: &ValueInfo) -> Result<(), String> {
+    fn check(&mut self, name: &LockName, value: &ValueInfo) -> Result<(), String> {
         let text = value.value.as_str().to_owned();
         if !self.asked.contains(&(name.clone(), text.clone())) {
             return Err(format!("{name} carries {text}, which nobody wrote there"));
@@ -53,10 +53,10 @@ impl Values {
         Ok(())
     }
 
-    fn tell(&mut self, name: &LockName, revision: Revision, at_ms: u64) {
-        let told = self.told.entry(name.clone()).or_default();
-        let newest = told.last_key_value().map_or(revision, |(_, it)| revision.max(*it));
-        told.insert(at_ms, newest);
+    fn report(&mut self, name: &LockName, revision: Revision, at_ms: u64) {
+        let observed = self.observed.entry(name.clone()).or_default();
+        let newest = observed.last_key_value().map_or(revision, |(_, it)| revision.max(*it));
+        observed.insert(at_ms, newest);
     }
 }
 
@@ -94,24 +94,25 @@ impl Invariant for Values {
         Ok(())
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<(), String> {
-        match &answer.what {
-            Told::Writes { name, text } => {
+    fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
+        match &response.what {
+            Observation::Writes { name, text } => {
                 self.asked.insert((name.clone(), text.clone()));
             }
-            Told::Written { name, value } => {
-                self.evidence.reach("a value written");
-                self.judge(name, value)?;
-                self.tell(name, value.revision, answer.answered_at);
+            Observation::Written { name, value } => {
+                self.coverage.reach("a value written");
+                self.check(name, value)?;
+                self.report(name, value.revision, response.responded_at);
             }
-            Told::Look(view) => {
-                let told = self.told.get(&view.name);
-                let known = told.and_then(|told| told.range(..answer.asked_at).next_back());
+            Observation::Look(view) => {
+                let observed = self.observed.get(&view.name);
+                let known =
+                    observed.and_then(|observed| observed.range(..response.sent_at).next_back());
                 let known = known.map(|(_, revision)| *revision);
                 // A read without a value is as new as the last deletion in the log.
                 let shown = match &view.value {
                     Some(value) => {
-                        self.evidence.reach("a value read");
+                        self.coverage.reach("a value read");
                         Some(value.revision)
                     }
                     None => self.writes.get(&view.name).and_then(|writes| {
@@ -122,8 +123,8 @@ impl Invariant for Values {
                     return Err(format!("{} shows {shown:?} after {known:?}", view.name));
                 }
                 if let Some(value) = &view.value {
-                    self.judge(&view.name, value)?;
-                    self.tell(&view.name, value.revision, answer.answered_at);
+                    self.check(&view.name, value)?;
+                    self.report(&view.name, value.revision, response.responded_at);
                 }
             }
             _ => {}

@@ -18,7 +18,7 @@ impl Invariant for Votes {
     }
 
     fn voted(&mut self, node: u64, vote: Vote) -> Result<(), String> {
-        // Replies may leave in another order than that in which the node voted.
+        // Responses may be sent in a different order than the votes were cast.
         let given = self.given.entry(node).or_insert(vote);
         if *given < vote {
             *given = vote;

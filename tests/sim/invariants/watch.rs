@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use oarlock_storage::codec;
 
 use super::{Entry, Invariant, Seen};
-use crate::evidence::Evidence;
+use crate::fault_coverage::FaultCoverage;
 use crate::trace::hash;
 
 pub(super) struct Watch {
-    evidence: Evidence,
+    coverage: FaultCoverage,
     /// Hash of the event at each revision.
     log: BTreeMap<u64, u64>,
     /// The revision that each watcher must see next.
@@ -18,8 +18,8 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    pub(super) fn new(evidence: Evidence) -> Self {
-        Self { evidence, log: BTreeMap::new(), next: BTreeMap::new() }
+    pub(super) fn new(coverage: FaultCoverage) -> Self {
+        Self { coverage, log: BTreeMap::new(), next: BTreeMap::new() }
     }
 }
 
@@ -28,7 +28,7 @@ impl Invariant for Watch {
         "watch"
     }
 
-    fn judges_holders(&self) -> bool {
+    fn checks_named_holders(&self) -> bool {
         true
     }
 
@@ -53,7 +53,7 @@ impl Invariant for Watch {
                 *next += 1;
             }
             Seen::Gap(oldest) => {
-                self.evidence.reach("a watcher told of a gap");
+                self.coverage.reach("a watcher told of a gap");
                 if *oldest <= *next {
                     return Err(format!("watcher {watcher} was told of no gap: {oldest}"));
                 }

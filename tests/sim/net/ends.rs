@@ -10,7 +10,7 @@ use oarlock_raft::transport::stream::{Acceptor, Connector, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 
-use super::{Greeting, Net};
+use super::{Net, PendingConnect};
 use crate::trace::{hash, lock};
 
 /// Bytes that one direction of a stream holds before its writer has to wait.
@@ -27,8 +27,9 @@ impl Connector for SimConnector {
         let to = address.trim_start_matches("node-").trim_end_matches(":1").parse();
         let mut state = lock(&self.net.state);
         let (from, delay) = (self.node, state.random.within(1, 5));
-        let greeting = Greeting { from, to: to.unwrap_or(0), at: self.net.now.ms() + delay, reply };
-        state.greetings.push(greeting);
+        let pending =
+            PendingConnect { from, to: to.unwrap_or(0), at: self.net.now.ms() + delay, reply };
+        state.pending_connects.push(pending);
         async move { heard.await.unwrap_or_else(|_| Err(io::ErrorKind::ConnectionReset.into())) }
             .boxed()
     }
@@ -44,9 +45,9 @@ impl Acceptor for SimAcceptor {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>> {
         std::future::poll_fn(|context| {
             let mut state = lock(&self.net.state);
-            let door = state.doors.entry(self.node).or_default();
-            let Some(accepted) = door.backlog.pop_front() else {
-                door.acceptor = Some(context.waker().clone());
+            let listener = state.listeners.entry(self.node).or_default();
+            let Some(accepted) = listener.backlog.pop_front() else {
+                listener.acceptor = Some(context.waker().clone());
                 return Poll::Pending;
             };
             Poll::Ready(Ok(accepted))

@@ -1,16 +1,17 @@
-//! The network between the nodes: byte streams with delay, under the real transport.
+//! The simulated peer network: byte streams with latency, underneath the real transport.
 //!
-//! It behaves as TCP does: what is written arrives in order or not at all.
-//! - A lost piece is sent again and delays what is behind it.
-//! - A cut link holds everything until it is mended or an end gives up.
-//! - With a wrong MTU, a large piece is lost on every attempt and blocks what is behind it.
-//! - A dead process closes its streams. A machine without power sends nothing, and resets them when
-//!   it is back.
-//! - Streams are independent, so messages on different streams can overtake each other: a late
-//!   piece of an old connection may arrive after the first message on a new one.
+//! As with TCP, data arrives in order or not at all. Each write is one packet.
 //!
-//! Beyond what TCP does, the network can replay an old connection, frame by frame, to a listener
-//! that takes it for a new one from the same peer. The replies are dropped.
+//! - A lost packet is retransmitted, and delays the packets behind it.
+//! - A cut link holds all packets until it is healed or one end gives up.
+//! - With a wrong MTU, a large packet is lost on every attempt and blocks the stream.
+//! - A killed process closes its streams. A host without power sends nothing, and resets its
+//!   streams when it returns.
+//! - Streams are independent, so a late packet of an old connection may arrive after the first
+//!   message on a new one.
+//!
+//! Unlike TCP, the network can also replay an old connection frame by frame. The listener treats it
+//! as a new connection from the same peer, and its responses are dropped.
 
 mod ends;
 mod pipes;
@@ -28,31 +29,31 @@ use oarlock_storage::types::Vote;
 use pipes::Pipe;
 use tokio::sync::oneshot;
 
-use crate::evidence::{Evidence, FaultId, HEALING};
+use crate::fault_coverage::{FaultCoverage, FaultId, HEALING};
 use crate::random::Random;
 use crate::trace::{Now, Trace, lock};
 
-/// Time between two attempts to send a piece or to connect, in milliseconds.
+/// Range of the retransmission and reconnect interval, in milliseconds.
 const RETRY_MS: (u64, u64) = (40, 400);
 
-/// Condition of all links.
+/// Latency and failure rates, which apply to all links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Weather {
+pub(crate) struct LinkQuality {
     /// Delay in one direction, in milliseconds.
     pub(crate) delay_ms: (u64, u64),
-    /// How many of a thousand pieces are lost.
+    /// Packet loss rate, per mille.
     pub(crate) lost_per_mille: u64,
-    /// How many of a thousand pieces break their stream.
+    /// Probability, per mille, that a packet resets its connection.
     pub(crate) broken_per_mille: u64,
 }
 
-pub(crate) const CALM: Weather =
-    Weather { delay_ms: (1, 3), lost_per_mille: 0, broken_per_mille: 0 };
+pub(crate) const HEALTHY_LINKS: LinkQuality =
+    LinkQuality { delay_ms: (1, 3), lost_per_mille: 0, broken_per_mille: 0 };
 
 /// A finished attempt to connect: where to send the result, and the result.
 type Connected = (oneshot::Sender<io::Result<Stream>>, io::Result<Stream>);
 
-struct Greeting {
+struct PendingConnect {
     from: u64,
     to: u64,
     at: u64,
@@ -60,7 +61,7 @@ struct Greeting {
 }
 
 #[derive(Default)]
-struct Door {
+struct Listener {
     powered: bool,
     listening: bool,
     backlog: VecDeque<(Stream, String)>,
@@ -68,7 +69,7 @@ struct Door {
 }
 
 /// The frames of an old connection, kept for a replay.
-struct Said {
+struct RecordedStream {
     from: u64,
     to: u64,
     frames: Vec<Vec<u8>>,
@@ -76,21 +77,21 @@ struct Said {
 
 struct State {
     random: Random,
-    evidence: Evidence,
-    weather: Weather,
-    weather_of: FaultId,
+    coverage: FaultCoverage,
+    link_quality: LinkQuality,
+    link_quality_fault: FaultId,
     /// Links that are cut in one direction, each with its fault.
     blocked: BTreeMap<(u64, u64), FaultId>,
-    /// The largest piece that a node can send, and the fault that limits it.
+    /// The largest packet that a node can send, and the fault that limits it.
     mtus: BTreeMap<u64, (usize, FaultId)>,
-    doors: BTreeMap<u64, Door>,
-    greetings: Vec<Greeting>,
+    listeners: BTreeMap<u64, Listener>,
+    pending_connects: Vec<PendingConnect>,
     pipes: BTreeMap<u64, Pipe>,
     next_pipe: u64,
     held_up: u64,
-    /// The newest stream of each kind on which a piece arrived.
+    /// The latest stream, per link and purpose, on which a packet arrived.
     newest: BTreeMap<(u64, u64, u8), u64>,
-    said: VecDeque<Said>,
+    recorded: VecDeque<RecordedStream>,
     /// Votes that nodes granted since the last [`Net::take_granted`].
     granted: Vec<(u64, Vote)>,
 }
@@ -104,35 +105,35 @@ pub(crate) struct Net {
 }
 
 impl Net {
-    pub(crate) fn new(now: Now, trace: Trace, random: Random, evidence: Evidence) -> Self {
+    pub(crate) fn new(now: Now, trace: Trace, random: Random, coverage: FaultCoverage) -> Self {
         let state = State {
             random,
-            evidence,
-            weather: CALM,
-            weather_of: HEALING,
+            coverage,
+            link_quality: HEALTHY_LINKS,
+            link_quality_fault: HEALING,
             blocked: BTreeMap::new(),
             mtus: BTreeMap::new(),
-            doors: BTreeMap::new(),
-            greetings: Vec::new(),
+            listeners: BTreeMap::new(),
+            pending_connects: Vec::new(),
             pipes: BTreeMap::new(),
             next_pipe: 1,
             held_up: 0,
             newest: BTreeMap::new(),
-            said: VecDeque::new(),
+            recorded: VecDeque::new(),
             granted: Vec::new(),
         };
         Self { now, trace, state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Starts to listen for a node's process, and breaks the streams of its last one.
+    /// Starts listening for a node's new process, and resets the streams of its previous one.
     pub(crate) fn listen(&self, node: u64) -> SimAcceptor {
         let mut state = lock(&self.state);
         let ids = state.pipes_of(node);
         for id in ids {
             state.break_pipe(id);
         }
-        let door = Door { powered: true, listening: true, ..Door::default() };
-        state.doors.insert(node, door);
+        let listener = Listener { powered: true, listening: true, ..Listener::default() };
+        state.listeners.insert(node, listener);
         SimAcceptor { net: self.clone(), node }
     }
 
@@ -140,7 +141,8 @@ impl Net {
         Arc::new(SimConnector { net: self.clone(), node })
     }
 
-    /// Ends the streams of a node whose process ends. After a power cut its peers are not informed.
+    /// Closes the streams of a node whose process stops. After a power cut its peers are not
+    /// notified.
     pub(crate) fn stop(&self, node: u64, power: bool) {
         let backlog = {
             let mut state = lock(&self.state);
@@ -149,22 +151,22 @@ impl Net {
             for id in state.pipes_of(node) {
                 state.leave_pipe(id, node, power, self.now.ms());
             }
-            let door = state.doors.entry(node).or_default();
-            door.powered = !power;
-            door.listening = false;
-            std::mem::take(&mut door.backlog)
+            let listener = state.listeners.entry(node).or_default();
+            listener.powered = !power;
+            listener.listening = false;
+            std::mem::take(&mut listener.backlog)
         };
         drop(backlog);
     }
 
-    /// Sets the condition of all links. [`CALM`] ends the fault.
-    pub(crate) fn set_weather(&self, weather: Weather, fault: FaultId) {
+    /// Sets the condition of all links. [`HEALTHY_LINKS`] ends the fault.
+    pub(crate) fn set_link_quality(&self, link_quality: LinkQuality, fault: FaultId) {
         let mut state = lock(&self.state);
-        let fault = if weather == CALM { HEALING } else { fault };
-        (state.weather, state.weather_of) = (weather, fault);
+        let fault = if link_quality == HEALTHY_LINKS { HEALING } else { fault };
+        (state.link_quality, state.link_quality_fault) = (link_quality, fault);
     }
 
-    /// Limits the size of the pieces that a node can send, or lifts the limit.
+    /// Limits the size of the packets that a node can send, or removes the limit.
     pub(crate) fn set_mtu(&self, node: u64, bytes: Option<usize>, fault: FaultId) {
         let mut state = lock(&self.state);
         state.mtus.remove(&node);
@@ -193,17 +195,17 @@ impl Net {
         lock(&self.state).blocked.is_empty()
     }
 
-    /// Whether the links are calm and no old connection is replayed: a replayed heartbeat can pass
-    /// for one of a living leader.
+    /// Whether link quality is normal and no replay is in progress. A replayed heartbeat can be
+    /// mistaken for that of a live leader.
     pub(crate) fn is_fine(&self) -> bool {
         let state = lock(&self.state);
-        state.weather_of == HEALING
+        state.link_quality_fault == HEALING
             && state.mtus.is_empty()
-            && !state.pipes.values().any(Pipe::says_again)
+            && !state.pipes.values().any(Pipe::is_replaying)
     }
 
     /// Whether no link is cut and [`Net::is_fine`] holds.
-    pub(crate) fn is_calm(&self) -> bool {
+    pub(crate) fn is_healthy(&self) -> bool {
         self.is_whole() && self.is_fine()
     }
 
@@ -218,32 +220,34 @@ impl Net {
     }
 
     /// Replays an old connection to this node over a new one that seems to come from the same peer.
-    pub(crate) fn say_again(&self, to: u64, fault: FaultId) {
+    pub(crate) fn replay(&self, to: u64, fault: FaultId) {
         let accepted = {
             let mut state = lock(&self.state);
             let some: Vec<usize> =
-                (0..state.said.len()).filter(|at| state.said[*at].to == to).collect();
-            if some.is_empty() || !state.doors.get(&to).is_some_and(|door| door.listening) {
+                (0..state.recorded.len()).filter(|at| state.recorded[*at].to == to).collect();
+            if some.is_empty()
+                || !state.listeners.get(&to).is_some_and(|listener| listener.listening)
+            {
                 return;
             }
             let at = *state.random.pick(&some);
-            let (from, frames) = (state.said[at].from, state.said[at].frames.clone());
+            let (from, frames) = (state.recorded[at].from, state.recorded[at].frames.clone());
             let (there, back) = state.open(from, to);
-            state.haunt((there, back), fault);
+            state.mark_as_replay((there, back), fault);
             let mut moment = self.now.ms();
             for frame in frames {
                 moment += state.random.within(0, 20);
                 state.send(there, moment, frame);
             }
             state.send(there, moment + 1_000, Vec::new());
-            let door = state.doors.entry(to).or_default();
-            door.backlog.push_back((self.stream(there, back), format!("node-{from}:0")));
-            door.acceptor.take()
+            let listener = state.listeners.entry(to).or_default();
+            listener.backlog.push_back((self.stream(there, back), format!("node-{from}:0")));
+            listener.acceptor.take()
         };
         accepted.into_iter().for_each(Waker::wake);
     }
 
-    /// Number of pieces and attempts to connect that were delayed.
+    /// Number of packets and connection attempts that were delayed.
     pub(crate) fn held_up(&self) -> u64 {
         lock(&self.state).held_up
     }
@@ -255,7 +259,7 @@ impl Net {
         let mut connected = Vec::new();
         {
             let mut state = lock(&self.state);
-            self.greet(&mut state, now, &mut woken, &mut connected);
+            self.complete_connects(&mut state, now, &mut woken, &mut connected);
             let due = |pipe: &Pipe| pipe.flying.front().is_some_and(|(at, _)| *at <= now);
             let ids: Vec<u64> =
                 state.pipes.iter().filter(|(_, pipe)| due(pipe)).map(|(id, _)| *id).collect();
@@ -272,7 +276,7 @@ impl Net {
         }
     }
 
-    fn greet(
+    fn complete_connects(
         &self,
         state: &mut State,
         now: u64,
@@ -280,37 +284,37 @@ impl Net {
         connected: &mut Vec<Connected>,
     ) {
         let mut later = Vec::new();
-        for mut greeting in std::mem::take(&mut state.greetings) {
-            let (from, to) = (greeting.from, greeting.to);
-            if greeting.reply.is_closed() {
+        for mut pending in std::mem::take(&mut state.pending_connects) {
+            let (from, to) = (pending.from, pending.to);
+            if pending.reply.is_closed() {
                 continue;
             }
-            if greeting.at > now {
-                later.push(greeting);
+            if pending.at > now {
+                later.push(pending);
                 continue;
             }
             let ways = [(from, to), (to, from)];
             let cut = ways.iter().find_map(|way| state.blocked.get(way)).copied();
-            let door = state.doors.get(&to);
-            if cut.is_some() || !door.is_some_and(|door| door.powered) {
+            let listener = state.listeners.get(&to);
+            if cut.is_some() || !listener.is_some_and(|listener| listener.powered) {
                 state.held_up += 1;
-                state.evidence.bite(cut.unwrap_or(HEALING));
-                greeting.at = now + state.random.within(RETRY_MS.0, RETRY_MS.1);
-                later.push(greeting);
+                state.coverage.mark_triggered(cut.unwrap_or(HEALING));
+                pending.at = now + state.random.within(RETRY_MS.0, RETRY_MS.1);
+                later.push(pending);
                 continue;
             }
-            if !door.is_some_and(|door| door.listening) {
-                connected.push((greeting.reply, Err(io::ErrorKind::ConnectionRefused.into())));
+            if !listener.is_some_and(|listener| listener.listening) {
+                connected.push((pending.reply, Err(io::ErrorKind::ConnectionRefused.into())));
                 continue;
             }
             let (near, far) = self.pair(state, from, to);
-            if let Some(door) = state.doors.get_mut(&to) {
-                door.backlog.push_back((far, format!("node-{from}:0")));
-                woken.extend(door.acceptor.take());
+            if let Some(listener) = state.listeners.get_mut(&to) {
+                listener.backlog.push_back((far, format!("node-{from}:0")));
+                woken.extend(listener.acceptor.take());
             }
-            connected.push((greeting.reply, Ok(near)));
+            connected.push((pending.reply, Ok(near)));
         }
-        state.greetings = later;
+        state.pending_connects = later;
     }
 
     fn pair(&self, state: &mut State, from: u64, to: u64) -> (Stream, Stream) {

@@ -1,5 +1,4 @@
-//! The directions of the streams: what is in flight in each, and how it arrives, is delayed or
-//! breaks.
+//! A pipe is one direction of a stream. This module delivers, delays and drops its packets.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -7,12 +6,12 @@ use std::task::Waker;
 use oarlock_raft::transport::wire::Purpose;
 
 use super::tap::Tap;
-use super::{CALM, RETRY_MS, Said, State};
-use crate::evidence::{FaultId, HEALING};
+use super::{HEALTHY_LINKS, RETRY_MS, RecordedStream, State};
+use crate::fault_coverage::{FaultId, HEALING};
 use crate::trace::{Trace, hash};
 
 /// How many old connections are kept for a replay.
-const SAID_MAX: usize = 48;
+const RECORDED_MAX: usize = 48;
 
 #[expect(clippy::struct_excessive_bools, reason = "each is one thing that an end may have done")]
 pub(super) struct Pipe {
@@ -20,7 +19,7 @@ pub(super) struct Pipe {
     pub(super) to: u64,
     /// The stream's opposite direction.
     pub(super) other: u64,
-    /// Pieces in order, each with the moment of its arrival. An empty piece ends the stream.
+    /// Packets in flight, in order, each with its arrival time. An empty packet closes the stream.
     pub(super) flying: VecDeque<(u64, Vec<u8>)>,
     pub(super) flying_bytes: usize,
     pub(super) arrived: VecDeque<u8>,
@@ -34,9 +33,9 @@ pub(super) struct Pipe {
     pub(super) reader: Option<Waker>,
     pub(super) writer: Option<Waker>,
     /// The fault for which this direction replays an old connection.
-    haunts: Option<FaultId>,
+    replay_fault: Option<FaultId>,
     /// Carries the replies to a replay, which are dropped.
-    unheard: bool,
+    discards: bool,
     pub(super) tap: Tap,
 }
 
@@ -56,14 +55,14 @@ impl Pipe {
             silent: false,
             reader: None,
             writer: None,
-            haunts: None,
-            unheard: false,
+            replay_fault: None,
+            discards: false,
             tap: Tap::default(),
         }
     }
 
-    pub(super) fn says_again(&self) -> bool {
-        self.haunts.is_some() && !self.flying.is_empty()
+    pub(super) fn is_replaying(&self) -> bool {
+        self.replay_fault.is_some() && !self.flying.is_empty()
     }
 
     pub(super) fn carries_snapshot(&self) -> bool {
@@ -103,9 +102,10 @@ impl State {
             return;
         }
         pipe.left = bytes.is_empty();
-        let delay = self.random.within(self.weather.delay_ms.0, self.weather.delay_ms.1 + 1);
-        if delay > CALM.delay_ms.1 {
-            self.evidence.bite(self.weather_of);
+        let delay =
+            self.random.within(self.link_quality.delay_ms.0, self.link_quality.delay_ms.1 + 1);
+        if delay > HEALTHY_LINKS.delay_ms.1 {
+            self.coverage.mark_triggered(self.link_quality_fault);
         }
         let after = pipe.flying.back().map_or(0, |(at, _)| *at);
         pipe.flying_bytes += bytes.len();
@@ -122,12 +122,12 @@ impl State {
         for answer in pipe.tap.hear(bytes) {
             let Some(asked) = self.pipes.get_mut(&other) else { return };
             let is_vote = asked.tap.asks.remove(&answer.number);
-            if let Some(fault) = asked.haunts {
-                self.evidence.reach("an old request answered again");
-                self.evidence.bite(fault);
+            if let Some(fault) = asked.replay_fault {
+                self.coverage.reach("an old request answered again");
+                self.coverage.mark_triggered(fault);
             }
             if let Some(vote) = answer.vote.filter(|_| is_vote) {
-                self.evidence.reach("a vote granted");
+                self.coverage.reach("a vote granted");
                 self.granted.push((node, vote));
             }
         }
@@ -143,46 +143,48 @@ impl State {
     }
 
     /// Marks a stream as a replay, so that its replies are dropped.
-    pub(super) fn haunt(&mut self, (there, back): (u64, u64), fault: FaultId) {
+    pub(super) fn mark_as_replay(&mut self, (there, back): (u64, u64), fault: FaultId) {
         if let Some(pipe) = self.pipes.get_mut(&there) {
-            pipe.haunts = Some(fault);
+            pipe.replay_fault = Some(fault);
         }
         if let Some(pipe) = self.pipes.get_mut(&back) {
-            pipe.unheard = true;
+            pipe.discards = true;
         }
     }
 
     /// Removes finished streams, and keeps the frames of some for a replay.
     pub(super) fn forget_ended(&mut self) {
-        let over = |pipe: &Pipe| (pipe.reader_gone || pipe.unheard) && (pipe.ended || pipe.broken);
+        let over = |pipe: &Pipe| (pipe.reader_gone || pipe.discards) && (pipe.ended || pipe.broken);
         let ids: Vec<u64> =
             self.pipes.iter().filter(|(_, pipe)| over(pipe)).map(|(id, _)| *id).collect();
         for id in ids {
             let Some(mut pipe) = self.pipes.remove(&id) else { continue };
-            if pipe.haunts.is_none()
+            if pipe.replay_fault.is_none()
                 && let Some(frames) = pipe.tap.take_kept()
             {
-                self.said.push_back(Said { from: pipe.from, to: pipe.to, frames });
-                if self.said.len() > SAID_MAX {
-                    self.said.pop_front();
+                self.recorded.push_back(RecordedStream { from: pipe.from, to: pipe.to, frames });
+                if self.recorded.len() > RECORDED_MAX {
+                    self.recorded.pop_front();
                 }
             }
         }
     }
 
-    /// Records when a piece of an old connection arrives after the first piece of a newer one.
+    /// Records when a packet of an old connection arrives after the first packet of a newer one.
     fn note_lateness(&mut self, id: u64) {
         let Some(pipe) = self.pipes.get(&id) else { return };
-        let Some(purpose) = pipe.tap.purpose.filter(|_| pipe.haunts.is_none()) else { return };
+        let Some(purpose) = pipe.tap.purpose.filter(|_| pipe.replay_fault.is_none()) else {
+            return;
+        };
         let newest = self.newest.entry((pipe.from, pipe.to, purpose as u8)).or_insert(id);
         if *newest > id && !pipe.reader_gone {
-            self.evidence.reach("a late piece of an old connection");
+            self.coverage.reach("a late piece of an old connection");
         }
         *newest = id.max(*newest);
     }
 
     pub(super) fn deliver(&mut self, id: u64, now: u64, trace: &Trace, woken: &mut Vec<Waker>) {
-        let weather = self.weather;
+        let link_quality = self.link_quality;
         while let Some(pipe) = self.pipes.get_mut(&id)
             && pipe.flying.front().is_some_and(|(at, _)| *at <= now)
         {
@@ -191,18 +193,22 @@ impl State {
             let too_large = self.mtus.get(&from).filter(|(mtu, _)| size > *mtu).map(|(_, it)| it);
             let cut = self.blocked.get(&(from, to)).or(too_large).copied();
             let held = cut.is_some() || pipe.silent;
-            if held || self.random.per_mille(weather.lost_per_mille) {
+            if held || self.random.per_mille(link_quality.lost_per_mille) {
                 self.held_up += 1;
-                self.evidence.bite(if held { cut.unwrap_or(HEALING) } else { self.weather_of });
+                self.coverage.mark_triggered(if held {
+                    cut.unwrap_or(HEALING)
+                } else {
+                    self.link_quality_fault
+                });
                 let again = now + self.random.within(RETRY_MS.0, RETRY_MS.1);
                 if let Some(front) = pipe.flying.front_mut() {
                     front.0 = again;
                 }
                 return;
             }
-            if self.random.per_mille(weather.broken_per_mille) {
+            if self.random.per_mille(link_quality.broken_per_mille) {
                 trace.note("break", &[id, from, to], 0);
-                self.evidence.bite(self.weather_of);
+                self.coverage.mark_triggered(self.link_quality_fault);
                 self.break_pipe(id);
                 self.break_pipe(other);
                 return;
@@ -211,7 +217,7 @@ impl State {
             trace.note("arrive", &[id, from, to], hash(&bytes));
             pipe.flying_bytes -= bytes.len();
             pipe.ended |= bytes.is_empty();
-            if pipe.unheard {
+            if pipe.discards {
                 continue;
             }
             if pipe.reader_gone && !bytes.is_empty() {

@@ -1,5 +1,5 @@
-//! Reads the frames that are written to a stream: the purpose of the stream, the votes granted on
-//! it, and the frames that a later connection may replay.
+//! Decodes the frames written to a stream, to find its purpose, the votes granted on it, and the
+//! frames for a later replay.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use oarlock_storage::types::Vote;
 const KEPT_BYTES_MAX: usize = 64 * 1024;
 
 /// The reply to the request with this number, and the vote that it grants.
-pub(super) struct Answer {
+pub(super) struct TappedResponse {
     pub(super) number: u64,
     pub(super) vote: Option<Vote>,
 }
@@ -31,7 +31,7 @@ pub(super) struct Tap {
 
 impl Tap {
     /// Adds written bytes and returns the replies that they complete.
-    pub(super) fn hear(&mut self, bytes: &[u8]) -> Vec<Answer> {
+    pub(super) fn hear(&mut self, bytes: &[u8]) -> Vec<TappedResponse> {
         self.rest.extend_from_slice(bytes);
         let mut answers = Vec::new();
         while let Ok(frame) = codec::parse(&self.rest, 0) {
@@ -45,16 +45,16 @@ impl Tap {
                     self.keep(whole);
                 }
                 KIND_REQUEST => self.request(number, message, whole),
-                KIND_RESPONSE => answers.push(Answer { number, vote: granted(message) }),
+                KIND_RESPONSE => answers.push(TappedResponse { number, vote: granted(message) }),
                 _ => {}
             }
         }
         answers
     }
 
-    /// Keeps a request for a replay. Raft's own requests may arrive again at any time. Forwarded
-    /// calls are not kept: TCP never repeats data, and a call without a request id would take
-    /// effect twice.
+    /// Records a request for replay. Raft must tolerate duplicates of its own RPCs at any time.
+    /// Forwarded client requests are excluded: TCP never duplicates data, and a request without an
+    /// id would take effect twice.
     fn request(&mut self, number: u64, message: &[u8], whole: Vec<u8>) {
         if self.purpose != Some(Purpose::Control) {
             return self.keep(whole);

@@ -1,7 +1,9 @@
-//! How long a client may trust its lease by its own clock: from when it sent the request, for the
-//! wait plus the TTL, less one percent and 50 ms. Two clients that trust only this never hold
-//! conflicting grants of a lock. This also holds when a lock is forced, unless the operator does
-//! not wait for the rest of the lease, or opens the closed lock before it ends.
+//! Lease validity (reported as `belief`): two clients never hold conflicting grants within their
+//! local deadlines.
+//!
+//! A client computes its deadline from when it sent the request: the wait plus the TTL, minus 1 %
+//! and 50 ms. The invariant also holds across a force-release, unless the operator skips the rest
+//! of the lease or clears the resulting lock-delay early.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +12,9 @@ use oarlock_core::event::EventKind;
 use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::outcome::Outcome;
 
-use super::{Answer, Entry, FORCED_GENTLY, Invariant, Told, compatible};
+use super::{ClientResponse, Entry, FORCED_GENTLY, Invariant, Observation, compatible};
 
-/// What a client subtracts for clocks and delays.
+/// The client's safety margin.
 const MARGIN_MS: u64 = 50;
 
 struct Trust {
@@ -20,24 +22,24 @@ struct Trust {
     name: LockName,
     mode: Mode,
     from: u64,
-    /// When the trusted time ends, or the client began to release the lease.
+    /// The local deadline, or the time at which the client began to release the lease.
     until: u64,
 }
 
 #[derive(Default)]
-pub(super) struct Belief {
+pub(super) struct LeaseValidity {
     trusted: BTreeMap<LeaseId, Trust>,
-    /// When an operator took the lease without waiting for its end.
+    /// The time of each force-release that did not wait for the lease to expire.
     taken: BTreeMap<LeaseId, u64>,
-    /// Leases that were forced, whose locks stay closed for the rest of them.
+    /// Force-released leases whose locks stay unavailable until the lease would have expired.
     closing: BTreeMap<LeaseId, LockName>,
 }
 
-pub(crate) fn trusted_ms(ttl_ms: u64) -> u64 {
+pub(crate) fn local_validity_ms(ttl_ms: u64) -> u64 {
     (ttl_ms * 99 / 100).saturating_sub(MARGIN_MS)
 }
 
-impl Belief {
+impl LeaseValidity {
     fn take(&mut self, lease_id: LeaseId, at_ms: u64) {
         self.taken.insert(lease_id, at_ms);
         if let Some(trust) = self.trusted.get_mut(&lease_id) {
@@ -64,7 +66,7 @@ impl Belief {
     }
 }
 
-impl Invariant for Belief {
+impl Invariant for LeaseValidity {
     fn name(&self) -> &'static str {
         "belief"
     }
@@ -94,41 +96,41 @@ impl Invariant for Belief {
         Ok(())
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<(), String> {
-        match &answer.what {
-            Told::Granted { label, first_asked_at, repeats, grants } => {
+    fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
+        match &response.what {
+            Observation::Granted { label, first_sent_at, repeats, grants } => {
                 for grant in grants.iter().filter(|grant| grant.session_id.is_none()) {
                     let Some(ttl_ms) = grant.ttl_ms else { continue };
-                    let until = first_asked_at + grant.waited_ms + trusted_ms(ttl_ms);
+                    let until = first_sent_at + grant.waited_ms + local_validity_ms(ttl_ms);
                     let taken = self.taken.contains_key(&grant.lease_id);
-                    if *repeats || taken || answer.answered_at >= until {
+                    if *repeats || taken || response.responded_at >= until {
                         continue;
                     }
                     let trust = Trust {
                         label: label.clone(),
                         name: grant.name.clone(),
                         mode: grant.mode,
-                        from: answer.answered_at,
+                        from: response.responded_at,
                         until,
                     };
                     self.trusted.insert(grant.lease_id, trust);
                     self.overlaps(grant.lease_id)?;
                 }
-                let horizon = answer.answered_at.saturating_sub(60_000);
+                let horizon = response.responded_at.saturating_sub(60_000);
                 self.trusted.retain(|_, trust| trust.until > horizon);
                 Ok(())
             }
-            Told::Renewed { lease_id, ttl_ms } => {
+            Observation::Renewed { lease_id, ttl_ms } => {
                 if let Some(trust) = self.trusted.get_mut(lease_id)
-                    && trust.until > answer.answered_at
+                    && trust.until > response.responded_at
                 {
-                    trust.until = trust.until.max(answer.asked_at + trusted_ms(*ttl_ms));
+                    trust.until = trust.until.max(response.sent_at + local_validity_ms(*ttl_ms));
                 }
                 self.overlaps(*lease_id)
             }
-            Told::GivesUp { lease_id } | Told::Gone { lease_id } => {
+            Observation::Releasing { lease_id } | Observation::Gone { lease_id } => {
                 if let Some(trust) = self.trusted.get_mut(lease_id) {
-                    trust.until = trust.until.min(answer.asked_at);
+                    trust.until = trust.until.min(response.sent_at);
                 }
                 Ok(())
             }

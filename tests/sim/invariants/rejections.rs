@@ -1,22 +1,22 @@
-//! P9: an effect that the service rejected on every attempt never happens, neither before nor after
-//! the rejection. (`expiry` checks that clients do not learn too early that a lease is gone.)
+//! P9 (reported as `refusals`): an effect that was rejected on every attempt never happens, before
+//! or after the rejection. `expiry.rs` checks that `lease-gone` is not reported too early.
 
 use std::collections::BTreeMap;
 
 use oarlock_core::event::EventKind;
 use oarlock_core::outcome::EndReason;
 
-use super::{About, Answer, Entry, Invariant, Told};
+use super::{ClientResponse, Effect, Entry, Invariant, Observation};
 
 #[derive(Default)]
-pub(super) struct Refusals {
+pub(super) struct Rejections {
     /// Reason of the last rejection; `None` once an attempt had another result or an unknown one.
-    refused: BTreeMap<About, Option<String>>,
+    refused: BTreeMap<Effect, Option<String>>,
     /// When each effect happened.
-    happened: BTreeMap<About, u64>,
+    happened: BTreeMap<Effect, u64>,
 }
 
-impl Invariant for Refusals {
+impl Invariant for Rejections {
     fn name(&self) -> &'static str {
         "refusals"
     }
@@ -24,12 +24,12 @@ impl Invariant for Refusals {
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
         for event in entry.events {
             let about = match &event.kind {
-                EventKind::Queued { owner, .. } => About::Claim(owner.as_str().to_owned()),
-                EventKind::Granted { grant, .. } => About::Claim(grant.owner.as_str().to_owned()),
+                EventKind::Queued { owner, .. } => Effect::Claim(owner.as_str().to_owned()),
+                EventKind::Granted { grant, .. } => Effect::Claim(grant.owner.as_str().to_owned()),
                 EventKind::Ended { ended, .. } if ended.how == EndReason::Released => {
-                    About::Release(ended.lease_id)
+                    Effect::Release(ended.lease_id)
                 }
-                EventKind::SessionOpened { session_id } => About::Open(*session_id),
+                EventKind::SessionOpened { session_id } => Effect::Open(*session_id),
                 EventKind::Ended { .. }
                 | EventKind::SessionEnded { .. }
                 | EventKind::Reopened { .. }
@@ -42,10 +42,12 @@ impl Invariant for Refusals {
         Ok(())
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<(), String> {
-        if let Some(about) = &answer.about {
-            let why = match &answer.what {
-                Told::Refused(why) => Some(format!("{why}, at {} ms", answer.answered_at)),
+    fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
+        if let Some(about) = &response.about {
+            let why = match &response.what {
+                Observation::Refused(why) => {
+                    Some(format!("{why}, at {} ms", response.responded_at))
+                }
                 _ => None,
             };
             let known = self.refused.entry(about.clone()).or_insert_with(|| why.clone());

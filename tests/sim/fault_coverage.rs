@@ -1,20 +1,22 @@
-//! Records which faults had an effect. A planned fault has "bitten" when there is evidence: a
-//! delayed or lost piece, an ended process, a slow sync, a lost unsynced write. What the cluster
-//! was busy with at that moment is recorded too, so that a range of seeds shows which faults met
-//! which work.
+//! Fault coverage: records which planned faults had an effect.
+//!
+//! A run proves little if its faults hit nothing. A fault counts as triggered ("bit" in the report)
+//! only with evidence, such as a delayed or lost packet, a killed process, a slow fsync or a lost
+//! unsynced write. The cluster's activity at that moment is recorded too, so that a range of seeds
+//! shows which faults coincided with which activities.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use crate::trace::lock;
 
-/// Number of a planned fault in a run. [`HEALING`] is none of them.
+/// Identifies a planned fault within a run. Ids start at 1; see [`HEALING`].
 pub(crate) type FaultId = usize;
 
-/// Stands for changes that no fault caused, such as the end of all faults.
+/// Pseudo fault for changes that no planned fault caused, such as healing.
 pub(crate) const HEALING: FaultId = 0;
 
-/// Work of the cluster that a fault may meet.
+/// Cluster activities with which a fault can coincide.
 pub(crate) const BUSY: [&str; 4] =
     ["a waiter queued", "an expiry pending", "a renewal in flight", "a snapshot in flight"];
 
@@ -49,26 +51,27 @@ pub(crate) const REACHED: [&str; 27] = [
     "a lease or session that ran out in calm time",
 ];
 
-/// Rare in short seeds: a node has to be away until the others have purged the entries that it
-/// lacks, and a client has to watch there.
+/// Rare in short runs: a node must be down until its peers have purged the entries that it needs,
+/// and a client must then watch at that node.
 const RARE: &str = "a watcher told of a gap";
 
 #[derive(Default)]
 struct State {
-    /// The kind of each planned fault, from 1.
+    /// The kind of each planned fault, at index `id - 1`.
     kinds: Vec<&'static str>,
-    bitten: BTreeSet<FaultId>,
+    triggered: BTreeSet<FaultId>,
     met: BTreeSet<(FaultId, usize)>,
     busy: [bool; BUSY.len()],
     renewals: u64,
     reached: BTreeMap<&'static str, u64>,
 }
 
-/// The evidence of one run. Clones share it.
+/// The fault coverage of one run. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct Evidence(Arc<Mutex<State>>);
+pub(crate) struct FaultCoverage(Arc<Mutex<State>>);
 
-/// Planned and bitten faults of each kind, and what they met.
+/// Coverage totals: planned and triggered faults by kind, coinciding activities, and reached
+/// events.
 #[derive(Default, Clone)]
 pub(crate) struct Tally {
     pub(crate) kinds: BTreeMap<&'static str, (u64, u64)>,
@@ -77,15 +80,15 @@ pub(crate) struct Tally {
 }
 
 /// A renewal is in flight while this value exists.
-pub(crate) struct Renewing(Evidence);
+pub(crate) struct RenewalGuard(FaultCoverage);
 
-impl Drop for Renewing {
+impl Drop for RenewalGuard {
     fn drop(&mut self) {
         lock(&self.0.0).renewals -= 1;
     }
 }
 
-impl Evidence {
+impl FaultCoverage {
     pub(crate) fn plan(&self, kind: &'static str) -> FaultId {
         let mut state = lock(&self.0);
         state.kinds.push(kind);
@@ -93,12 +96,12 @@ impl Evidence {
     }
 
     /// Records that the fault had an effect now.
-    pub(crate) fn bite(&self, fault: FaultId) {
+    pub(crate) fn mark_triggered(&self, fault: FaultId) {
         if fault == HEALING {
             return;
         }
         let mut state = lock(&self.0);
-        state.bitten.insert(fault);
+        state.triggered.insert(fault);
         let busy = [state.busy[0], state.busy[1], state.renewals > 0, state.busy[3]];
         let meets = (0..BUSY.len()).filter(|at| busy[*at]).map(|at| (fault, at));
         state.met.extend(meets);
@@ -110,12 +113,12 @@ impl Evidence {
         *lock(&self.0).reached.entry(what).or_default() += 1;
     }
 
-    pub(crate) fn renewing(&self) -> Renewing {
+    pub(crate) fn renewing(&self) -> RenewalGuard {
         lock(&self.0).renewals += 1;
-        Renewing(self.clone())
+        RenewalGuard(self.clone())
     }
 
-    /// Sets what the cluster is busy with, apart from renewals, which are counted.
+    /// Sets the current activities. Renewals are tracked separately, by guards.
     pub(crate) fn set_busy(&self, waiter: bool, expiry: bool, snapshot: bool) {
         lock(&self.0).busy = [waiter, expiry, false, snapshot];
     }
@@ -124,9 +127,9 @@ impl Evidence {
         let state = lock(&self.0);
         let mut tally = Tally { reached: state.reached.clone(), ..Tally::default() };
         for (at, kind) in state.kinds.iter().enumerate() {
-            let (planned, bitten) = tally.kinds.entry(*kind).or_default();
+            let (planned, triggered) = tally.kinds.entry(*kind).or_default();
             *planned += 1;
-            *bitten += u64::from(state.bitten.contains(&(at + 1)));
+            *triggered += u64::from(state.triggered.contains(&(at + 1)));
         }
         for (fault, busy) in &state.met {
             *tally.met.entry((state.kinds[fault - 1], *busy)).or_default() += 1;
@@ -137,9 +140,9 @@ impl Evidence {
 
 impl Tally {
     pub(crate) fn add(&mut self, other: &Self) {
-        for (kind, (planned, bitten)) in &other.kinds {
+        for (kind, (planned, triggered)) in &other.kinds {
             let sum = self.kinds.entry(*kind).or_default();
-            *sum = (sum.0 + planned, sum.1 + bitten);
+            *sum = (sum.0 + planned, sum.1 + triggered);
         }
         for (pair, count) in &other.met {
             *self.met.entry(*pair).or_default() += count;
@@ -149,14 +152,14 @@ impl Tally {
         }
     }
 
-    /// A table with a row for each kind of fault and what it met, and the counts of [`REACHED`].
+    /// Formats a table with one row per fault kind, followed by the counts of [`REACHED`].
     pub(crate) fn table(&self) -> String {
         let head = BUSY.map(|busy| format!("{busy:>22}")).concat();
         let mut lines = vec![format!("{:<14}{:>9}{:>9}{head}", "fault", "planned", "bit")];
-        for (kind, (planned, bitten)) in &self.kinds {
+        for (kind, (planned, triggered)) in &self.kinds {
             let met = |at| self.met.get(&(*kind, at)).copied().unwrap_or(0);
             let met = [0, 1, 2, 3].map(|at| format!("{:>22}", met(at))).concat();
-            lines.push(format!("{kind:<14}{planned:>9}{bitten:>9}{met}"));
+            lines.push(format!("{kind:<14}{planned:>9}{triggered:>9}{met}"));
         }
         for what in REACHED {
             let count = self.reached.get(what).copied().unwrap_or(0);
@@ -165,13 +168,13 @@ impl Tally {
         lines.join("\n")
     }
 
-    /// Kinds of fault that never bit, and events that never happened.
+    /// Lists the fault kinds that were never triggered, and the events that never occurred.
     pub(crate) fn never(
         &self,
         kinds: impl Iterator<Item = &'static str>,
         are_long: bool,
     ) -> Vec<String> {
-        let bit = |kind: &str| self.kinds.get(kind).is_some_and(|(_, bitten)| *bitten > 0);
+        let bit = |kind: &str| self.kinds.get(kind).is_some_and(|(_, triggered)| *triggered > 0);
         let idle = kinds.filter(|kind| !bit(kind)).map(|kind| format!("{kind} never bit"));
         let reached = |what: &&&str| !self.reached.contains_key(**what);
         let expected = REACHED.iter().filter(|what| are_long || **what != RARE);
@@ -179,7 +182,7 @@ impl Tally {
         idle.chain(missed).collect()
     }
 
-    /// Pairs of a kind of fault and work that it never met.
+    /// Lists the pairs of fault kind and activity that never coincided.
     pub(crate) fn never_met(&self, kinds: impl Iterator<Item = &'static str>) -> Vec<String> {
         let pairs = kinds.flat_map(|kind| (0..BUSY.len()).map(move |at| (kind, at)));
         let missed = pairs.filter(|pair| !self.met.contains_key(pair));

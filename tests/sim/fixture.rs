@@ -5,52 +5,51 @@ use std::time::Duration;
 
 use oarlock_core::command::Command;
 use oarlock_core::outcome::Outcome;
-use oarlock_service::call::{Call, Reply, ReplyBody};
+use oarlock_service::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
 
 use crate::cluster::Cluster;
-use crate::evidence::Evidence;
+use crate::fault_coverage::FaultCoverage;
 use crate::net::Net;
 use crate::node::Common;
+use crate::oracle::Oracle;
 use crate::random::Random;
 use crate::trace::{Now, Trace, lock};
-use crate::witness::Witness;
 
-/// Longer than anything in these tests takes.
-pub(crate) const PATIENCE_MS: u64 = 60_000;
+/// Generous time limit for any step of these tests.
+pub(crate) const TIMEOUT_MS: u64 = 60_000;
 
-pub(crate) struct World {
+pub(crate) struct Fixture {
     pub(crate) cluster: Cluster,
-    witness: Arc<Mutex<Witness>>,
+    oracle: Arc<Mutex<Oracle>>,
 }
 
-impl World {
-    /// Starts three nodes. `builds` names the nodes of other builds, each with the level that it
-    /// announces.
+impl Fixture {
+    /// Starts three nodes. `builds` overrides the feature level that individual nodes advertise.
     pub(crate) fn new(builds: &[(u64, u16)]) -> Self {
         Self::seeded(1, builds)
     }
 
     pub(crate) fn seeded(seed: u64, builds: &[(u64, u16)]) -> Self {
-        let (now, evidence) = (Now::default(), Evidence::default());
+        let (now, coverage) = (Now::default(), FaultCoverage::default());
         let trace = Trace::new(now.clone(), false);
-        let witness = Witness::new(now.clone(), trace.clone(), &evidence);
+        let oracle = Oracle::new(now.clone(), trace.clone(), &coverage);
         let mut random = Random::new(seed);
         let common = Common {
             members: vec![1, 2, 3],
-            net: Net::new(now.clone(), trace.clone(), random.fork(), evidence.clone()),
+            net: Net::new(now.clone(), trace.clone(), random.fork(), coverage.clone()),
             trace,
-            witness: Arc::clone(&witness),
-            evidence,
+            oracle: Arc::clone(&oracle),
+            coverage,
             forwarded: Arc::default(),
             snapshot_log_entries: 100,
             segment_bytes: 16 * 1024,
             builds: Arc::new(Mutex::new(builds.iter().copied().collect())),
         };
-        Self { cluster: Cluster::new(common, &[], now, random), witness }
+        Self { cluster: Cluster::new(common, &[], now, random), oracle }
     }
 
-    /// Lets time pass while the leader writes, until the condition holds. Returns whether it did in
-    /// time.
+    /// Runs, with the leader proposing continuously, until the condition holds. Returns false after
+    /// `ms`.
     pub(crate) fn runs_until(&mut self, ms: u64, condition: impl Fn(&Self) -> bool) -> bool {
         for _ in 0..ms {
             self.cluster.tick();
@@ -65,22 +64,22 @@ impl World {
     /// Sends a command to node 1 and returns its outcome.
     pub(crate) fn run(&mut self, command: &Command) -> Outcome {
         let answer = Arc::new(Mutex::new(None));
-        let (handle, service) = self.cluster.doors.service(1).expect("node 1 runs");
-        let (call, answered) = (Call::Propose(command.clone()), Arc::clone(&answer));
+        let (handle, service) = self.cluster.listeners.service(1).expect("node 1 runs");
+        let (call, answered) = (RpcRequest::Propose(command.clone()), Arc::clone(&answer));
         handle.spawn(async move {
-            let reply = service.call(call, Duration::from_millis(PATIENCE_MS)).await;
+            let reply = service.call(call, Duration::from_millis(TIMEOUT_MS)).await;
             *lock(&answered) = Some(reply.expect("an answer"));
         });
         let is_answered = |_: &Self| lock(&answer).is_some();
-        assert!(self.runs_until(PATIENCE_MS, is_answered), "no answer to {command:?}");
-        let reply: Option<Reply> = lock(&answer).take();
+        assert!(self.runs_until(TIMEOUT_MS, is_answered), "no answer to {command:?}");
+        let reply: Option<RpcResponse> = lock(&answer).take();
         match reply.map(|reply| reply.body) {
-            Some(ReplyBody::Outcome(outcome)) => outcome,
+            Some(ResponseBody::Outcome(outcome)) => outcome,
             other => panic!("{command:?} was answered with {other:?}"),
         }
     }
 
-    pub(crate) fn complaint(&self) -> Option<String> {
-        lock(&self.witness).complaint()
+    pub(crate) fn violation(&self) -> Option<String> {
+        lock(&self.oracle).violation()
     }
 }

@@ -1,8 +1,9 @@
-//! Clusters that form by themselves, grow, are replaced member by member, move and lose disks. Each
-//! run comes from one seed. The nodes run the real code, from the first probe on.
+//! Simulates the life cycle of a cluster: bootstrap, growth, member replacement, address changes
+//! and disk loss. Each run is determined by one seed, and the nodes run the real code from their
+//! first discovery probe on. Two properties are checked:
 //!
-//! - The machines of one configuration never serve two clusters at once.
-//! - A cluster of whose voters a majority kept its disks serves again once all machines run.
+//! - The hosts of one configuration never serve two different clusters at the same time.
+//! - If a majority of the voters kept their disks, the cluster serves again once all hosts are up.
 
 mod host;
 
@@ -10,43 +11,43 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use oarlock_service::call::{Call, KnownMember, MembersCall};
 use oarlock_service::replicator::{MemberChange, Replicator};
+use oarlock_service::rpc::messages::{KnownMember, MembershipRequest, RpcRequest};
 use oarlock_storage::identity::Identity;
 use oarlock_storage::types::Member;
 
-use self::host::{Host, Listed, member};
-use crate::evidence::Evidence;
+use self::host::{Host, PeerList, member};
+use crate::fault_coverage::FaultCoverage;
 use crate::net::Net;
 use crate::node::{Common, Process};
+use crate::oracle::Oracle;
 use crate::panics;
 use crate::random::Random;
 use crate::trace::{Now, Trace};
-use crate::witness::Witness;
 
-/// Seeds of a run without variables. In the last one, the leader needs a member that moved for its majority.
+/// Default seeds. In the last one, the leader's quorum depends on a member whose address changed.
 const SHORT: [u64; 2] = [1, 4];
 
 /// Changes in each run.
 const STEPS: u64 = 5;
 
-/// A supervisor starts a process again after this time.
+/// Delay before the supervisor restarts a process.
 const AGAIN_MS: u64 = 3_000;
 
-/// Everything that has to happen does within this time.
-const PATIENCE_MS: u64 = 90_000;
+/// Time limit for every expected event.
+const TIMEOUT_MS: u64 = 90_000;
 
-/// Pause between two tries of the same change.
+/// Backoff between attempts of a membership change.
 const RETRY_MS: u64 = 500;
 
-/// The machines of one configuration, and what they served.
+/// The hosts of one configuration, and the history of the clusters that they served.
 struct World {
     seed: u64,
     now: Now,
     common: Common,
     random: Random,
     hosts: BTreeMap<u64, Host>,
-    /// When each machine that is down starts.
+    /// The scheduled start time of each host that is down.
     starts: BTreeMap<u64, u64>,
     /// The applied index of each serving process.
     served: BTreeMap<u64, u64>,
@@ -62,26 +63,26 @@ struct World {
 impl World {
     fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
-        let (now, evidence) = (Now::default(), Evidence::default());
+        let (now, coverage) = (Now::default(), FaultCoverage::default());
         let trace = Trace::new(now.clone(), false);
         let common = Common {
             members: Vec::new(),
-            net: Net::new(now.clone(), trace.clone(), random.fork(), evidence.clone()),
-            witness: Witness::new(now.clone(), trace.clone(), &evidence),
+            net: Net::new(now.clone(), trace.clone(), random.fork(), coverage.clone()),
+            oracle: Oracle::new(now.clone(), trace.clone(), &coverage),
             trace,
-            evidence,
+            coverage,
             forwarded: Arc::default(),
             snapshot_log_entries: 200,
             segment_bytes: 64 * 1024,
             builds: Arc::default(),
         };
         let first = if random.per_mille(200) { 1 } else { 3 };
-        let listed: Listed = (1..=first).map(|id| (id, id)).collect();
+        let listed: PeerList = (1..=first).map(|id| (id, id)).collect();
         let mut hosts = BTreeMap::new();
         let mut starts = BTreeMap::new();
         for id in 1..=first {
             let mut host = Host::new(id, &listed, &common);
-            // Longer than an offer waits for its answer, in half of the cases.
+            // In about half of the cases, this exceeds the timeout of a bootstrap offer.
             host.save_ms = random.within(1, 4_000);
             hosts.insert(id, host);
             starts.insert(id, random.within(1, 3_000));
@@ -101,31 +102,32 @@ impl World {
         }
     }
 
-    /// Moves everything on by a millisecond.
+    /// Advances the simulation by one millisecond.
     fn tick(&mut self) {
         let now = self.now.tick();
         self.common.net.advance();
         for (id, host) in &mut self.hosts {
             if !host.is_up() && self.starts.get(id).is_some_and(|at| *at <= now) {
                 self.starts.remove(id);
-                // Entries of two clusters have nothing in common.
-                let (trace, evidence) = (self.common.trace.clone(), &self.common.evidence);
-                let witness = Witness::new(self.now.clone(), trace, evidence);
-                host.start(&Common { witness, ..self.common.clone() }, &mut self.random);
+                // Each process gets a new oracle, because log entries of different clusters are
+                // unrelated.
+                let (trace, coverage) = (self.common.trace.clone(), &self.common.coverage);
+                let oracle = Oracle::new(self.now.clone(), trace, coverage);
+                host.start(&Common { oracle, ..self.common.clone() }, &mut self.random);
             }
             if host.tick(now, 1) {
-                // A node that was just born goes on at once.
+                // A node that has just bootstrapped continues immediately.
                 let again_ms = if host.ended.is_some() { AGAIN_MS } else { 0 };
                 host.stop(&self.common);
                 self.starts.insert(*id, now + again_ms);
             }
         }
-        self.judge(now);
+        self.check(now);
         assert_eq!(panics::first(), None, "seed {}", self.seed);
     }
 
-    /// Fails if two clusters serve within a tenth of a second.
-    fn judge(&mut self, now: u64) {
+    /// Fails if two clusters serve within 100 ms of each other.
+    fn check(&mut self, now: u64) {
         for (id, host) in &self.hosts {
             let Some(process) = host.process().filter(|process| process.serves()) else {
                 self.served.remove(id);
@@ -157,9 +159,9 @@ impl World {
         (0..ms).for_each(|_| self.tick());
     }
 
-    /// Lets time pass until the condition holds. Returns whether it did in time.
+    /// Runs until the condition holds. Returns false on timeout.
     fn runs_until(&mut self, condition: impl Fn(&Self) -> bool) -> bool {
-        (0..PATIENCE_MS).any(|_| {
+        (0..TIMEOUT_MS).any(|_| {
             self.tick();
             condition(self)
         })
@@ -170,23 +172,24 @@ impl World {
         running.into_iter().find(|(_, process)| process.serves())
     }
 
-    /// The members as the leader knows them, each with whether it votes.
+    /// The leader's member list: node id and whether it is a voter.
     fn members(&self) -> BTreeMap<u64, bool> {
         let status = self.leader().map(|(_, process)| process.replicator.status());
         let members = status.into_iter().flat_map(|status| status.members);
         members.map(|member| (member.id, member.voter)).collect()
     }
 
-    /// Sends the call to the leader until the members are as wanted, or no leader is there for long.
-    fn change(&mut self, call: &MembersCall, is_done: impl Fn(&BTreeMap<u64, bool>) -> bool) {
-        for _ in 0..PATIENCE_MS / RETRY_MS {
+    /// Retries the request at the leader until `is_done` accepts the membership, or until the
+    /// timeout.
+    fn change(&mut self, call: &MembershipRequest, is_done: impl Fn(&BTreeMap<u64, bool>) -> bool) {
+        for _ in 0..TIMEOUT_MS / RETRY_MS {
             if is_done(&self.members()) {
                 return;
             }
             if let Some((_, process)) = self.leader() {
                 let (service, call) = (Arc::clone(&process.service), call.clone());
                 process.handle().spawn(async move {
-                    service.call(Call::Members(call), Duration::from_secs(5)).await.is_ok()
+                    service.call(RpcRequest::Members(call), Duration::from_secs(5)).await.is_ok()
                 });
             }
             self.run(RETRY_MS);
@@ -219,7 +222,7 @@ impl World {
         self.starts.insert(id, 0);
         let Member { peer_address, api_address, instance_id } = own;
         let added = KnownMember { node_id: id, peer_address, api_address, instance_id };
-        for _ in 0..PATIENCE_MS / RETRY_MS {
+        for _ in 0..TIMEOUT_MS / RETRY_MS {
             if self.members().contains_key(&id) {
                 break;
             }
@@ -232,20 +235,21 @@ impl World {
             }
             self.run(RETRY_MS);
         }
-        self.change(&MembersCall::Promote(id), |members| members.get(&id) == Some(&true));
+        self.change(&MembershipRequest::Promote(id), |members| members.get(&id) == Some(&true));
         Some(id)
     }
 
-    /// Replaces the voter with the lowest id by a new machine. Returns its id.
+    /// Replaces the voter with the lowest id by a new host. Returns the removed id.
     fn replace(&mut self) -> Option<u64> {
         let old = self.members().keys().next().copied()?;
         self.grow()?;
-        let remove = MembersCall::Remove { node_id: old, force: true };
+        let remove = MembershipRequest::Remove { node_id: old, force: true };
         self.change(&remove, |members| !members.is_empty() && !members.contains_key(&old));
         Some(old)
     }
 
-    /// Stops machines, empties their disks if asked to, and starts each of them some time later.
+    /// Stops the hosts, optionally wipes their disks, and restarts each at a random time within
+    /// `within_ms`.
     fn restart(&mut self, ids: &[u64], empties: bool, within_ms: u64) {
         let now = self.now.ms();
         for id in ids {
@@ -260,7 +264,8 @@ impl World {
         }
     }
 
-    /// Gives machines other addresses. If one moves, only its own configuration may say so.
+    /// Moves hosts to new addresses. If only one moves, sometimes only its own configuration is
+    /// updated.
     fn relocate(&mut self, ids: &[u64]) {
         let all_know = ids.len() > 1 || self.random.per_mille(500);
         self.restart(ids, false, 2_000);
@@ -275,7 +280,7 @@ impl World {
             self.hosts.get_mut(id).expect("a machine").place = place;
         }
         if all_know {
-            // The others read their configuration at a start.
+            // The other hosts read the new configuration only when they restart.
             let others: Vec<u64> =
                 self.hosts.keys().copied().filter(|id| !ids.contains(id)).collect();
             for id in others {
@@ -298,7 +303,7 @@ impl World {
                 }
             }
             3 => self.restart(&some, true, 8_000),
-            // The power fails, some disks are lost, and machines are back at any time.
+            // A power failure: some disks are lost, and the hosts return in any order.
             4 => {
                 self.restart(&all, false, 30_000);
                 self.restart(&some, true, 10_000);
@@ -310,7 +315,7 @@ impl World {
         self.run(pause_ms);
     }
 
-    /// Prints what each machine does.
+    /// Prints the state of each host.
     fn describe(&self) {
         eprintln!("{:?}, emptied {:?}", self.first, self.emptied);
         for (id, host) in &self.hosts {
@@ -341,7 +346,8 @@ fn run(seed: u64) {
     for _ in 0..STEPS {
         world.step();
         if !world.is_to_serve() {
-            // People have to decide now.
+            // The quorum is lost and needs an operator. Keep checking that no second cluster
+            // serves.
             return world.run(20_000);
         }
         let from = world.now.ms();
@@ -352,9 +358,9 @@ fn run(seed: u64) {
     }
 }
 
-/// Runs the seeds of `OARLOCK_BIRTHS=1..100`, else the short form.
+/// Runs the seeds in `OARLOCK_BIRTHS=1..100`, or the default seeds.
 #[test]
-fn births() {
+fn random_bootstrap_runs() {
     let seeds = std::env::var("OARLOCK_BIRTHS").map_or(SHORT.to_vec(), |text| {
         let (from, upto) = text.split_once("..").expect("OARLOCK_BIRTHS is FROM..UPTO");
         (crate::number(from)..crate::number(upto)).collect()
@@ -365,7 +371,7 @@ fn births() {
 }
 
 #[test]
-fn a_member_that_moved_while_all_others_were_replaced_comes_back() {
+fn moved_member_rejoins_after_all_peers_were_replaced() {
     panics::watch();
     let mut world = World::new(SHORT[0]);
     assert!(world.runs_until(|world| world.members().into_values().eq([true; 3])), "three voters");
@@ -376,7 +382,7 @@ fn a_member_that_moved_while_all_others_were_replaced_comes_back() {
     }
     let before = world.leader().expect("a leader").1.applied_index();
     let host = world.hosts.get_mut(&3).expect("a machine");
-    (host.place, host.listed) = (103, Listed::from([(3, 103), (4, 4), (5, 5)]));
+    (host.place, host.listed) = (103, PeerList::from([(3, 103), (4, 4), (5, 5)]));
     world.starts.insert(3, 0);
     let is_back = |world: &World| {
         world.hosts[&3].process().is_some_and(|process| process.applied_index() > before)
@@ -388,7 +394,7 @@ fn a_member_that_moved_while_all_others_were_replaced_comes_back() {
 }
 
 #[test]
-fn a_first_member_takes_part_whenever_it_is_killed_at_the_birth() {
+fn initial_member_recovers_from_kill_during_bootstrap() {
     panics::watch();
     for after_ms in 0..12 {
         let mut world = World::new(SHORT[0]);

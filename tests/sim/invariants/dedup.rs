@@ -1,19 +1,19 @@
-//! P7: a request id has one effect. Each label belongs to one request, so a label is granted each
-//! lock once, and every reply to it names the same grants.
+//! P7 (reported as `once`): a request id takes effect once. Each label belongs to one request, so a
+//! label is granted each lock at most once, and all responses for it contain the same grants.
 
 use std::collections::BTreeMap;
 
 use oarlock_core::ids::{LeaseId, LockName, Token};
 
-use super::{Answer, Entry, Invariant, Told};
+use super::{ClientResponse, Entry, Invariant, Observation};
 
 #[derive(Default)]
-pub(super) struct Once {
+pub(super) struct Dedup {
     granted: BTreeMap<(String, LockName), Token>,
-    told: BTreeMap<String, Vec<(LeaseId, Token)>>,
+    observed: BTreeMap<String, Vec<(LeaseId, Token)>>,
 }
 
-impl Invariant for Once {
+impl Invariant for Dedup {
     fn name(&self) -> &'static str {
         "once"
     }
@@ -28,10 +28,10 @@ impl Invariant for Once {
         Ok(())
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<(), String> {
-        let Told::Granted { label, grants, .. } = &answer.what else { return Ok(()) };
+    fn on_response(&mut self, response: &ClientResponse) -> Result<(), String> {
+        let Observation::Granted { label, grants, .. } = &response.what else { return Ok(()) };
         let now: Vec<_> = grants.iter().map(|grant| (grant.lease_id, grant.token)).collect();
-        match self.told.insert(label.clone(), now.clone()) {
+        match self.observed.insert(label.clone(), now.clone()) {
             Some(first) if first != now => Err(format!("{label} was told {first:?}, then {now:?}")),
             Some(_) | None => Ok(()),
         }

@@ -1,5 +1,5 @@
-//! A machine that goes through its own birth: first an empty node that looks for others, then a
-//! process of the cluster. Its configuration, its disks and its place in the network can change while
+//! A simulated host that performs its own bootstrap: it starts as an empty node that looks for
+//! peers, and then runs as a cluster member. Its configuration, disks and address can change while
 //! it is down.
 
 use std::collections::BTreeMap;
@@ -7,23 +7,24 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use oarlock_raft::birth::{Expecting, await_birth};
-use oarlock_raft::join::remember_joining;
-use oarlock_raft::presence;
+use oarlock_raft::startup::bootstrap::{BootstrapParams, bootstrap_cluster};
+use oarlock_raft::startup::join::save_joined_when_durable;
+use oarlock_raft::startup::peer_check;
 use oarlock_raft::transport::Peers;
-use oarlock_raft::transport::inbound::{self, Handlers};
-use oarlock_raft::transport::local::Local;
+use oarlock_raft::transport::local_node::LocalNode;
+use oarlock_raft::transport::server::{self, Handlers};
 use oarlock_service::replicator::BoxFuture;
 use oarlock_storage::identity::Identity;
+use oarlock_storage::rejection;
 use oarlock_storage::types::Member;
 use tokio::runtime::Runtime;
 
-use crate::node::{Common, ELECTION_MAX_MS, Home, Machine, Process, runtime};
+use crate::node::{Common, ELECTION_MAX_MS, Machine, Process, StartConfig, runtime};
 use crate::random::Random;
 use crate::trace::lock;
 
-/// The nodes that a configuration lists, each with its place.
-pub(super) type Listed = BTreeMap<u64, u64>;
+/// The configured peers: node id and the number in its address.
+pub(super) type PeerList = BTreeMap<u64, u64>;
 
 pub(super) fn address(place: u64) -> String {
     format!("node-{place}:1")
@@ -33,11 +34,11 @@ pub(super) fn member(place: u64) -> Member {
     Member { peer_address: address(place), api_address: format!("node-{place}:2"), instance_id: 0 }
 }
 
-/// What runs on a machine.
-enum Running {
+/// The process that is running on a host.
+enum HostState {
     Nothing,
-    /// An empty node. Its runtime, and what became of its birth.
-    Unborn(Runtime, Arc<Mutex<Option<io::Result<Identity>>>>),
+    /// An empty node: its runtime, and a slot for the result of the bootstrap.
+    Bootstrapping(Runtime, Arc<Mutex<Option<io::Result<Identity>>>>),
     Node(Box<Process>),
 }
 
@@ -45,20 +46,20 @@ enum Running {
 pub(super) struct Host {
     pub(super) id: u64,
     pub(super) place: u64,
-    pub(super) listed: Listed,
+    pub(super) listed: PeerList,
     hardware: Machine,
     /// The identity file.
     pub(super) identity: Arc<Mutex<Option<Identity>>>,
-    /// How long its disk takes to save the identity.
+    /// Time that the disk takes to persist the identity.
     pub(super) save_ms: u64,
-    running: Running,
-    /// Why the last process ended itself.
+    running: HostState,
+    /// The reason why the last process exited.
     pub(super) ended: Option<String>,
     written_at: Option<u64>,
 }
 
 impl Host {
-    pub(super) fn new(id: u64, listed: &Listed, common: &Common) -> Self {
+    pub(super) fn new(id: u64, listed: &PeerList, common: &Common) -> Self {
         Self {
             id,
             place: id,
@@ -66,7 +67,7 @@ impl Host {
             hardware: Machine::new(id, common),
             identity: Arc::default(),
             save_ms: 1,
-            running: Running::Nothing,
+            running: HostState::Nothing,
             ended: None,
             written_at: None,
         }
@@ -74,29 +75,32 @@ impl Host {
 
     pub(super) fn process(&self) -> Option<&Process> {
         match &self.running {
-            Running::Node(process) => Some(process),
-            Running::Nothing | Running::Unborn(..) => None,
+            HostState::Node(process) => Some(process),
+            HostState::Nothing | HostState::Bootstrapping(..) => None,
         }
     }
 
     pub(super) fn is_up(&self) -> bool {
-        !matches!(self.running, Running::Nothing)
+        !matches!(self.running, HostState::Nothing)
     }
 
-    /// Starts the node from what is on its disks.
+    /// Starts the node from the state on its disks.
     pub(super) fn start(&mut self, common: &Common, random: &mut Random) {
-        self.ended = None;
+        self.ended = rejection::load(&self.hardware.log).expect("its own disk is readable");
+        if self.ended.is_some() {
+            return;
+        }
         let known = lock(&self.identity).clone();
         self.running = match known {
             Some(identity) => self.node(identity, common, random),
-            None => self.unborn(common, random),
+            None => self.bootstrapping(common, random),
         };
     }
 
-    fn node(&self, identity: Identity, common: &Common, random: &mut Random) -> Running {
+    fn node(&self, identity: Identity, common: &Common, random: &mut Random) -> HostState {
         let lowest = identity.members.iter().map(|(id, _)| *id).min() == Some(self.id);
         let has_joined = identity.joined;
-        let home = Home {
+        let home = StartConfig {
             begins: lowest && !identity.joined && !identity.invited,
             place: self.place,
             listed: self.listed.iter().map(|(id, place)| (*id, address(*place))).collect(),
@@ -112,10 +116,12 @@ impl Host {
             Box::pin(async move { peers.join_through_any(join).await })
         };
         process.handle().spawn(async move {
-            service.announce_addresses(own.peer_address, own.api_address, through_members).await;
+            service.advertise_addresses(own.peer_address, own.api_address, through_members).await;
         });
         let (local, replicator) = (Arc::clone(&process.local), Arc::clone(&process.replicator));
-        process.handle().spawn(presence::give_way(local, move || replicator.cluster_age()));
+        process.handle().spawn(peer_check::stop_if_older_cluster_returns(local, move || {
+            replicator.cluster_age()
+        }));
         let (local, file) = (Arc::clone(&process.local), Arc::clone(&self.identity));
         let save = move || {
             let identity = Identity { joined: true, ..local.identity().unwrap_or_default() };
@@ -124,19 +130,19 @@ impl Host {
             Ok(())
         };
         let (raft, synced) = (process.replicator.raft().clone(), Arc::clone(&process.synced));
-        let remembers = remember_joining(Arc::clone(&process.local), raft, synced, save);
+        let remembers = save_joined_when_durable(Arc::clone(&process.local), raft, synced, save);
         process.handle().spawn(remembers);
-        Running::Node(Box::new(process))
+        HostState::Node(Box::new(process))
     }
 
-    fn unborn(&self, common: &Common, random: &mut Random) -> Running {
+    fn bootstrapping(&self, common: &Common, random: &mut Random) -> HostState {
         let runtime = runtime(random);
         let listed = self.listed.iter().map(|(id, place)| (*id, address(*place))).collect();
-        let local = Local::new(self.id, listed, None);
+        let local = LocalNode::new(self.id, listed, None);
         let handlers = Arc::new(Handlers::default());
         let peers = Peers::new(Arc::clone(&local), common.net.connector(self.place));
         let listener = common.net.listen(self.place);
-        runtime.spawn(inbound::listen(listener, local, Arc::clone(&handlers)));
+        runtime.spawn(server::listen(listener, local, Arc::clone(&handlers)));
         let (file, save_ms) = (Arc::clone(&self.identity), self.save_ms);
         let save = move |identity: Identity| -> BoxFuture<io::Result<()>> {
             let file = Arc::clone(&file);
@@ -149,27 +155,27 @@ impl Host {
         let first: BTreeMap<u64, Member> =
             self.listed.iter().map(|(id, place)| (*id, member(*place))).collect();
         let (born, ids) = (Arc::default(), Mutex::new(random.fork()));
-        let told = Arc::clone(&born);
+        let observed = Arc::clone(&born);
         runtime.spawn(async move {
-            let expecting = Expecting {
+            let expecting = BootstrapParams {
                 first_members: &first,
-                is_asked_for: false,
+                is_forced: false,
                 leader_lease: Duration::from_millis(ELECTION_MAX_MS),
                 save: &save,
                 random: &|| lock(&ids).next_u128(),
             };
-            let outcome = await_birth(&expecting, &peers, &handlers).await;
-            *lock(&told) = Some(outcome);
+            let outcome = bootstrap_cluster(&expecting, &peers, &handlers).await;
+            *lock(&observed) = Some(outcome);
         });
-        Running::Unborn(runtime, born)
+        HostState::Bootstrapping(runtime, born)
     }
 
-    /// Ends the process. The disks keep what is on them.
+    /// Kills the process. The disks keep their contents.
     pub(super) fn stop(&mut self, common: &Common) {
         if self.is_up() {
             common.net.stop(self.place, false);
         }
-        self.running = Running::Nothing;
+        self.running = HostState::Nothing;
         self.written_at = None;
     }
 
@@ -179,12 +185,12 @@ impl Host {
         self.identity = Arc::default();
     }
 
-    /// Moves the node on by a millisecond. Returns true if it has an identity from now on, or must
-    /// end.
+    /// Advances the node by one millisecond. Returns true if the process must be restarted, because
+    /// it has finished its bootstrap or has failed.
     pub(super) fn tick(&mut self, now: u64, sync_ms: u64) -> bool {
         match &mut self.running {
-            Running::Nothing => false,
-            Running::Unborn(runtime, born) => {
+            HostState::Nothing => false,
+            HostState::Bootstrapping(runtime, born) => {
                 runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
                 match lock(born).take() {
                     Some(Err(why)) => {
@@ -195,7 +201,7 @@ impl Host {
                     None => false,
                 }
             }
-            Running::Node(process) => {
+            HostState::Node(process) => {
                 process.tick(1);
                 let handle = process.handle();
                 let _inside = handle.enter();
@@ -206,7 +212,7 @@ impl Host {
                 if self.written_at.is_none() && process.writer.begin() {
                     self.written_at = Some(now + sync_ms);
                 }
-                process.keeper.work();
+                process.flusher.work();
                 self.ended = process.refusal().or_else(|| lock(&process.fatal).clone());
                 self.ended.is_some()
             }

@@ -1,22 +1,24 @@
-//! Sees every entry that a node applies and every reply to a client, and shows them to the
-//! invariants. It keeps a hash of the whole state after each entry, and compares every replay,
-//! snapshot and restart with it. It also keeps the first complaint.
+//! The oracle, which checks a run. It passes every applied entry and every client response to the
+//! invariants, and keeps the first violation.
+//!
+//! It also records a hash of the whole state after each entry. Every other replica, replay,
+//! snapshot and restart must produce the same hash at that index.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use oarlock_core::event::Event;
-use oarlock_core::image::{Row, RowKey};
 use oarlock_core::outcome::Outcome;
+use oarlock_core::snapshot::{Row, RowKey};
 use oarlock_storage::codec;
 use oarlock_storage::state_machine::MachineHandle;
 use oarlock_storage::types::Vote;
 
-use crate::evidence::Evidence;
-use crate::invariants::{self, Answer, Entry, Invariant, Seen, Told};
+use crate::fault_coverage::FaultCoverage;
+use crate::invariants::{self, ClientResponse, Entry, Invariant, Observation, Seen};
 use crate::trace::{Now, Trace, hash};
 
-/// How many entries lie between two checks of the core's own invariants.
+/// Interval, in entries, between checks of the state machine's internal invariants.
 const CHECKED_EVERY: u64 = 16;
 
 /// Counts for the report.
@@ -28,12 +30,12 @@ pub(crate) struct Counts {
     pub(crate) grants: u64,
     pub(crate) answers: u64,
     pub(crate) unknown: u64,
-    /// Requests that were repeated and granted.
+    /// Requests that were granted on a retry.
     pub(crate) repeats: u64,
 }
 
-/// Judges one run.
-pub(crate) struct Witness {
+/// Checks one run.
+pub(crate) struct Oracle {
     now: Now,
     trace: Trace,
     invariants: Vec<Box<dyn Invariant>>,
@@ -42,27 +44,28 @@ pub(crate) struct Witness {
     /// Hash of the whole state after each entry that carried commands.
     states: BTreeMap<u64, u64>,
     newest: u64,
-    complaint: Option<String>,
-    /// The calm time so far, which [`Invariant::passes`] receives.
-    calm_ms: u64,
+    violation: Option<String>,
+    /// The stable time so far; see [`Invariant::stable_time_elapsed`].
+    stable_ms: u64,
     /// Number of waiters after the newest entry.
     pub(crate) waiters: u64,
-    /// When the next lease, wait or delay ends if the lease clock goes on.
+    /// The simulated time of the next lease, wait or lock-delay deadline, if the lease clock keeps
+    /// running.
     pub(crate) due_at_ms: Option<u64>,
     pub(crate) counts: Counts,
 }
 
-impl Witness {
-    pub(crate) fn new(now: Now, trace: Trace, evidence: &Evidence) -> Arc<Mutex<Self>> {
+impl Oracle {
+    pub(crate) fn new(now: Now, trace: Trace, coverage: &FaultCoverage) -> Arc<Mutex<Self>> {
         Arc::new(Mutex::new(Self {
             now,
             trace,
-            invariants: invariants::all(evidence),
+            invariants: invariants::all(coverage),
             effects: BTreeMap::new(),
             states: BTreeMap::new(),
             newest: 0,
-            complaint: None,
-            calm_ms: 0,
+            violation: None,
+            stable_ms: 0,
             waiters: 0,
             due_at_ms: None,
             counts: Counts::default(),
@@ -70,24 +73,24 @@ impl Witness {
     }
 
     #[expect(clippy::needless_pass_by_value, reason = "callers make the text for this")]
-    pub(crate) fn complain(&mut self, why: String) {
+    pub(crate) fn report_violation(&mut self, why: String) {
         let at = self.now.ms();
-        self.complaint.get_or_insert_with(|| format!("at {at} ms: {why}"));
+        self.violation.get_or_insert_with(|| format!("at {at} ms: {why}"));
     }
 
-    pub(crate) fn complaint(&self) -> Option<String> {
-        self.complaint.clone()
+    pub(crate) fn violation(&self) -> Option<String> {
+        self.violation.clone()
     }
 
-    fn ask(&mut self, ask: impl Fn(&mut dyn Invariant) -> Result<(), String>) {
-        let mut complaints = Vec::new();
+    fn check_all(&mut self, check_all: impl Fn(&mut dyn Invariant) -> Result<(), String>) {
+        let mut violations = Vec::new();
         for invariant in &mut self.invariants {
-            if let Err(why) = ask(invariant.as_mut()) {
-                complaints.push(format!("{}: {why}", invariant.name()));
+            if let Err(why) = check_all(invariant.as_mut()) {
+                violations.push(format!("{}: {why}", invariant.name()));
             }
         }
-        for why in complaints {
-            self.complain(why);
+        for why in violations {
+            self.report_violation(why);
         }
     }
 
@@ -105,7 +108,9 @@ impl Witness {
         self.trace.note_as("apply", &[node, index], effect, shown);
         // Replicas agree: an entry has the same effect on every node and in every replay.
         if *self.effects.entry(index).or_insert(effect) != effect {
-            self.complain(format!("replicas: entry {index} did something else on node {node}"));
+            self.report_violation(format!(
+                "replicas: entry {index} did something else on node {node}"
+            ));
         }
         let sum = machine.with(|it| sum_of(it.rows()));
         if index > self.newest {
@@ -118,43 +123,47 @@ impl Witness {
         }
         if index > self.newest {
             self.newest = index;
-            self.note_business(machine);
+            self.record_activity(machine);
             self.counts.entries += 1;
             self.counts.events += events.len() as u64;
-            let (at_ms, calm_ms) = (self.now.ms(), self.calm_ms);
-            let entry = Entry { index, at_ms, calm_ms, events, outcomes };
+            let (at_ms, stable_ms) = (self.now.ms(), self.stable_ms);
+            let entry = Entry { index, at_ms, stable_ms, events, outcomes };
             self.counts.grants += entry.grants().count() as u64;
             self.counts.expiries += entry.expiries().count() as u64;
             let others: Vec<Event> =
                 events.iter().filter(|it| !invariants::is_of_holders(it)).cloned().collect();
             let without_holders = Entry { events: &others, ..entry };
-            self.ask(|it| it.applied(if it.judges_holders() { &entry } else { &without_holders }));
+            self.check_all(|it| {
+                it.applied(if it.checks_named_holders() { &entry } else { &without_holders })
+            });
         }
     }
 
-    fn note_business(&mut self, machine: &MachineHandle) {
+    fn record_activity(&mut self, machine: &MachineHandle) {
         self.waiters = machine.with(|it| it.totals().leases_waiting);
         let due_in_ms = machine.with(|it| it.next_due().map(|due| due.ms_since(it.now())));
         self.due_at_ms = due_in_ms.map(|ms| self.now.ms() + ms);
     }
 
-    /// Compares the hash of a state, from any source, with the state that the log gives.
+    /// Compares a state hash from any source with the hash recorded for that index.
     pub(crate) fn compare(&mut self, node: u64, index: u64, sum: u64, what: &str) {
         // Entries without commands change nothing.
         let known = self.states.range(..=index).next_back().map(|(_, sum)| *sum);
         if known.is_some_and(|known| known != sum) {
-            self.complain(format!("replicas: another {what} at entry {index} on node {node}"));
+            self.report_violation(format!(
+                "replicas: another {what} at entry {index} on node {node}"
+            ));
         }
     }
 
     fn check_core(&mut self, node: u64, index: u64, machine: &MachineHandle) {
         if let Err(why) = machine.with(oarlock_core::machine::Machine::check) {
-            self.complain(format!("core: {why} at entry {index} on node {node}"));
+            self.report_violation(format!("core: {why} at entry {index} on node {node}"));
         }
     }
 
     /// Compares the whole state of a node, and checks the core's own invariants.
-    pub(crate) fn look_at_all(&mut self, node: u64, index: u64, machine: &MachineHandle) {
+    pub(crate) fn check_full_state(&mut self, node: u64, index: u64, machine: &MachineHandle) {
         let sum = machine.with(|it| sum_of(it.rows()));
         self.compare(node, index, sum, "state");
         self.check_core(node, index, machine);
@@ -163,54 +172,55 @@ impl Witness {
     /// Called when a node has granted a vote.
     pub(crate) fn granted(&mut self, node: u64, vote: Vote) {
         self.trace.note("vote", &[node], hash(format!("{vote}").as_bytes()));
-        self.ask(|invariant| invariant.voted(node, vote));
+        self.check_all(|invariant| invariant.voted(node, vote));
     }
 
     /// Called when a node has restarted, with the vote on its disk.
     pub(crate) fn restarted(&mut self, node: u64, vote: Option<Vote>) {
-        self.ask(|invariant| invariant.restarted(node, vote));
+        self.check_all(|invariant| invariant.restarted(node, vote));
     }
 
     /// Called with each event or gap that a stream showed to a watcher.
     pub(crate) fn watched(&mut self, watcher: u64, seen: &Seen<'_>) {
-        self.ask(|invariant| invariant.watched(watcher, seen));
+        self.check_all(|invariant| invariant.watched(watcher, seen));
     }
 
     /// Called with each reply to a client.
-    pub(crate) fn answered(&mut self, answer: &Answer) {
-        let carried = match &answer.what {
-            Told::Refused(why) | Told::Unknown(why) => hash(why.as_bytes()),
-            told => hash(format!("{told:?}").as_bytes()),
+    pub(crate) fn on_response(&mut self, response: &ClientResponse) {
+        let carried = match &response.what {
+            Observation::Refused(why) | Observation::Unknown(why) => hash(why.as_bytes()),
+            observed => hash(format!("{observed:?}").as_bytes()),
         };
-        let shown = || format!("{answer:?}");
-        self.trace.note_as("answer", &[answer.client, answer.asked_at], carried, shown);
+        let shown = || format!("{response:?}");
+        self.trace.note_as("answer", &[response.client, response.sent_at], carried, shown);
         self.counts.answers += 1;
-        match &answer.what {
-            Told::Unknown(_) => self.counts.unknown += 1,
-            Told::Granted { repeats: true, .. } => self.counts.repeats += 1,
+        match &response.what {
+            Observation::Unknown(_) => self.counts.unknown += 1,
+            Observation::Granted { repeats: true, .. } => self.counts.repeats += 1,
             _ => {}
         }
-        self.ask(|invariant| invariant.answered(answer));
+        self.check_all(|invariant| invariant.on_response(response));
     }
 
-    /// Called when no majority could work between these times. The lease clock counts little of it.
+    /// Called when no quorum was available in this interval. The lease clock counts little of that
+    /// time.
     pub(crate) fn outage(&mut self, from_ms: u64, upto_ms: u64) {
-        self.ask(|invariant| {
+        self.check_all(|invariant| {
             invariant.outage(from_ms, upto_ms);
             Ok(())
         });
     }
 
-    /// Called for each calm millisecond.
-    pub(crate) fn passes_calmly(&mut self) {
-        self.calm_ms += 1;
-        let calm_ms = self.calm_ms;
-        self.ask(|invariant| invariant.passes(calm_ms));
+    /// Called for each stable millisecond.
+    pub(crate) fn tick_stable(&mut self) {
+        self.stable_ms += 1;
+        let stable_ms = self.stable_ms;
+        self.check_all(|invariant| invariant.stable_time_elapsed(stable_ms));
     }
 
-    /// Called when the run is over and the cluster is at rest.
+    /// Called at the end of the run, when the cluster is quiescent.
     pub(crate) fn rest(&mut self) {
-        self.ask(|invariant| invariant.rest());
+        self.check_all(|invariant| invariant.rest());
     }
 }
 

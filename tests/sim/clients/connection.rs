@@ -1,0 +1,142 @@
+//! Simulated client connections. A connection adds latency, and breaks when the node's process
+//! exits. A client that disconnects cancels its request.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use oarlock_raft::replicator::RaftReplicator;
+use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
+use oarlock_service::{Service, deadline_of};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::fault_coverage::FaultCoverage;
+use crate::invariants::{ClientResponse, Effect, Observation};
+use crate::oracle::Oracle;
+use crate::random::Random;
+use crate::trace::{Now, lock};
+
+pub(crate) type Open = (Handle, Arc<Service<RaftReplicator>>);
+
+/// A node's open connections in creation order, which is also the order in which they break when
+/// the process exits.
+struct Listener {
+    open: Open,
+    connections: BTreeMap<u64, oneshot::Sender<()>>,
+    made: u64,
+}
+
+/// The nodes that currently accept requests.
+#[derive(Clone, Default)]
+pub(crate) struct Listeners(Arc<Mutex<BTreeMap<u64, Listener>>>);
+
+impl Listeners {
+    pub(crate) fn open(&self, node: u64, handle: Handle, service: Arc<Service<RaftReplicator>>) {
+        let listener = Listener { open: (handle, service), connections: BTreeMap::new(), made: 0 };
+        lock(&self.0).insert(node, listener);
+    }
+
+    pub(crate) fn close(&self, node: u64) {
+        let closed = lock(&self.0).remove(&node);
+        drop(closed);
+    }
+
+    /// Returns the node's service if its process is running.
+    pub(crate) fn service(&self, node: u64) -> Option<Open> {
+        lock(&self.0).get(&node).map(|listener| listener.open.clone())
+    }
+
+    pub(crate) fn is_open(&self, node: u64, service: &Arc<Service<RaftReplicator>>) -> bool {
+        lock(&self.0).get(&node).is_some_and(|listener| Arc::ptr_eq(&listener.open.1, service))
+    }
+
+    /// Connects to a node. The receiver resolves when the connection breaks.
+    fn connect(&self, node: u64) -> Option<(Open, oneshot::Receiver<()>)> {
+        let mut listeners = lock(&self.0);
+        let listener = listeners.get_mut(&node)?;
+        let (alive, broke) = oneshot::channel();
+        listener.connections.retain(|_, connection| !connection.is_closed());
+        listener.made += 1;
+        listener.connections.insert(listener.made, alive);
+        Some((listener.open.clone(), broke))
+    }
+}
+
+/// Cancels the request when its client disconnects.
+struct AbortOnDrop(AbortHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// The environment of a client: the clock, the nodes and the oracle.
+#[derive(Clone)]
+pub(crate) struct ClientEnv {
+    pub(crate) now: Now,
+    pub(crate) listeners: Listeners,
+    pub(crate) oracle: Arc<Mutex<Oracle>>,
+    pub(crate) coverage: FaultCoverage,
+    pub(crate) nodes: Vec<u64>,
+}
+
+impl ClientEnv {
+    /// Sends a request and waits up to `time_limit` for the response. The error is `Refused` if the
+    /// request was definitely not applied, and `Unknown` otherwise.
+    pub(crate) async fn call(
+        &self,
+        node: u64,
+        call: RpcRequest,
+        time_limit: Duration,
+        random: &mut Random,
+    ) -> Result<RpcResponse, Observation> {
+        sleep(Duration::from_millis(random.within(0, 3))).await;
+        let Some(((handle, service), broke)) = self.listeners.connect(node) else {
+            return Err(Observation::Refused("no connection".to_owned()));
+        };
+        let (reply, answered) = oneshot::channel();
+        let deadline = deadline_of(&call);
+        let task = handle.spawn(async move {
+            let _gone = reply.send(service.call(call, deadline).await);
+        });
+        let _hangup = AbortOnDrop(task.abort_handle());
+        let answered = async {
+            tokio::select! {
+                biased;
+                _ = broke => None,
+                answer = answered => answer.ok(),
+            }
+        };
+        let answer = timeout(time_limit, answered).await;
+        let answer = answer.map_err(|_| Observation::Unknown("the client hung up".to_owned()))?;
+        let answer =
+            answer.ok_or_else(|| Observation::Unknown("the connection broke".to_owned()))?;
+        sleep(Duration::from_millis(random.within(0, 3))).await;
+        answer.map_err(|error| {
+            let why = error.to_string();
+            if error.is_not_done() { Observation::Refused(why) } else { Observation::Unknown(why) }
+        })
+    }
+
+    /// Reports an observation to the oracle.
+    pub(crate) fn report(&self, client: u64, sent_at: u64, what: Observation) {
+        self.report_effect(client, sent_at, None, what);
+    }
+
+    /// Like `report`, with the requested effect, so that the `rejections` invariant can check that
+    /// a rejected effect never happens.
+    pub(crate) fn report_effect(
+        &self,
+        client: u64,
+        sent_at: u64,
+        about: Option<Effect>,
+        what: Observation,
+    ) {
+        let answer = ClientResponse { client, sent_at, responded_at: self.now.ms(), about, what };
+        lock(&self.oracle).on_response(&answer);
+    }
+}

@@ -1,0 +1,134 @@
+//! Rolling upgrades and feature levels.
+//!
+//! In some tests a node advertises an older level, whose rules must apply until the last node is
+//! upgraded. In the others, nodes advertise a level that this binary does not support. An increase
+//! is then easy to detect, because the node that applies it halts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use oarlock_core::command::{Account, Acquire, Command, ForceTarget, LEVEL, LeaseLifetime, Mode};
+use oarlock_core::ids::{AccountId, LeaseId, LockName, Metadata, Owner, Reason};
+use oarlock_core::machine::Machine;
+use oarlock_core::outcome::{Outcome, Rejection};
+use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
+
+use crate::disk::Survival;
+use crate::fault_coverage::HEALING;
+use crate::faults::Step;
+use crate::fixture::{Fixture, TIMEOUT_MS};
+use crate::invariants::LABEL_KEY;
+use crate::trace::lock;
+
+/// Restarts a node so that it advertises this feature level.
+fn upgrade(fixture: &mut Fixture, node: u64, level: u16) {
+    lock(&fixture.cluster.common.builds).insert(node, level);
+    let (survival, away_ms) = (Survival::Everything, 10);
+    fixture.cluster.step(HEALING, &Step::Crash { node, survival, away_ms });
+}
+
+#[test]
+fn feature_level_rises_after_last_upgrade_and_halts_unsupported_node() {
+    let mut fixture = Fixture::new(&[(1, LEVEL + 1), (2, LEVEL + 1)]);
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "nobody serves");
+    let settled = fixture.runs_until(3_000, |fixture| fixture.violation().is_some());
+    assert!(!settled, "with one member of the older build: {:?}", fixture.violation());
+    upgrade(&mut fixture, 3, LEVEL + 1);
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.violation().is_some()), "it stays");
+    let why = fixture.violation().unwrap_or_default();
+    assert!(why.contains(&format!("has level {}, this build knows", LEVEL + 1)), "{why}");
+}
+
+#[test]
+fn unreachable_member_blocks_feature_level_increase() {
+    let mut fixture = Fixture::new(&[1, 2, 3].map(|node| (node, LEVEL + 1)));
+    // The partition starts before the other nodes have received the level of node 3.
+    fixture.cluster.step(HEALING, &Step::Cut(vec![(1, 3), (3, 1), (2, 3), (3, 2)]));
+    let risen = fixture.runs_until(10_000, |fixture| fixture.violation().is_some());
+    assert!(!risen, "{:?}", fixture.violation());
+    assert!(fixture.cluster.newest_index() > 100, "two of three write all the time");
+    fixture.cluster.step(HEALING, &Step::Heal(vec![(1, 3), (3, 1), (2, 3), (3, 2)]));
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.violation().is_some()), "it stays");
+}
+
+fn lock_name() -> LockName {
+    LockName::new("db").expect("a name")
+}
+
+fn acquire(lease_id: u128) -> Command {
+    let owner = format!("runner-{lease_id}");
+    let label = BTreeMap::from([(LABEL_KEY.to_owned(), owner.clone())]);
+    Command::Acquire(Acquire {
+        lease_id: LeaseId(lease_id),
+        name: lock_name(),
+        owner: Owner::new(&owner).expect("an owner"),
+        mode: Mode::Exclusive,
+        term: LeaseLifetime::Ttl(Ttl::new(86_400_000).expect("a TTL")),
+        wait: Wait::NONE,
+        grace: Grace::new(500).expect("a grace"),
+        request_id: None,
+        metadata: Metadata::try_from(label).expect("metadata"),
+        lock_delay: LockDelay::NONE,
+    })
+}
+
+fn force_all(lock_delay: Option<LockDelay>) -> Command {
+    let reason = Reason::new("runner died").expect("a reason");
+    Command::ForceRelease { name: lock_name(), target: ForceTarget::All, reason, lock_delay }
+}
+
+/// The feature level of the log, if all running nodes agree on it.
+fn level_of_all(fixture: &Fixture) -> Option<u16> {
+    let levels = fixture.cluster.machines().map(|machine| machine.with(Machine::level));
+    let levels: BTreeSet<u16> = levels.collect();
+    levels.first().copied().filter(|_| levels.len() == 1)
+}
+
+#[test]
+fn lock_delay_can_be_cleared_after_upgrade_from_level_1() {
+    let mut fixture = Fixture::new(&[(3, 1)]);
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
+    assert!(matches!(fixture.run(&acquire(1)), Outcome::Granted(_)));
+    let Outcome::ForceReleased(taken) = fixture.run(&force_all(None)) else { panic!("refused") };
+    assert_eq!(taken.len(), 1);
+
+    let open = force_all(Some(LockDelay::NONE));
+    let is_closed = |outcome: &Outcome| match outcome {
+        Outcome::Rejected(Rejection::LockHeld(why)) => why.closed_until.is_some(),
+        _ => false,
+    };
+    assert_eq!(fixture.run(&open), Outcome::ForceReleased(vec![]));
+    assert!(is_closed(&fixture.run(&acquire(2))), "by the rules of level 1 it stays closed");
+    let begins = fixture.runs_until(TIMEOUT_MS, |fixture| level_of_all(fixture) == Some(1));
+    assert!(begins, "the log has another level");
+
+    upgrade(&mut fixture, 3, 2);
+    let risen = fixture.runs_until(TIMEOUT_MS, |fixture| level_of_all(fixture) == Some(2));
+    assert!(risen, "the log stays at level 1");
+    assert!(is_closed(&fixture.run(&acquire(3))), "the rise of the level opens nothing");
+    assert_eq!(fixture.run(&open), Outcome::ForceReleased(vec![]));
+    assert!(matches!(fixture.run(&acquire(4)), Outcome::Granted(_)), "the operator opened it");
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "they differ");
+    assert_eq!(fixture.violation(), None);
+}
+
+#[test]
+fn quota_applies_after_upgrade_from_level_3() {
+    let mut fixture = Fixture::new(&[(3, 3)]);
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
+    assert!(matches!(fixture.run(&acquire(1)), Outcome::Granted(_)));
+    let begins = fixture.runs_until(TIMEOUT_MS, |fixture| level_of_all(fixture) == Some(3));
+    assert!(begins, "the log has another level");
+    upgrade(&mut fixture, 3, 4);
+    let risen = fixture.runs_until(TIMEOUT_MS, |fixture| level_of_all(fixture) == Some(4));
+    assert!(risen, "the log stays at level 3");
+
+    let account = Account { id: AccountId(7), leases_max: Some(1), sessions_max: None };
+    let open = force_all(Some(LockDelay::NONE));
+    assert!(matches!(fixture.run(&open), Outcome::ForceReleased(_)));
+    let charged = |lease_id| acquire(lease_id).charged_to(account);
+    assert!(matches!(fixture.run(&charged(2)), Outcome::Granted(_)));
+    let refused = Outcome::Rejected(Rejection::OverQuota { limit: 1 });
+    assert_eq!(fixture.run(&charged(3)), refused);
+    assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "they differ");
+    assert_eq!(fixture.violation(), None);
+}
