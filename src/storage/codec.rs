@@ -188,7 +188,7 @@ mod tests {
     /// format version instead of updating the expected value.
     #[test]
     fn log_entry_encoding_is_stable() {
-        use oarlock_core::command::{Acquire, Command, Entry, LeaseTerm, Mode};
+        use oarlock_core::command::{Acquire, Command, Entry, LeaseLifetime, Mode};
         use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
         use oarlock_core::time::{Grace, LeaseTime, LockDelay, Ttl, Wait};
 
@@ -197,7 +197,7 @@ mod tests {
             name: LockName::new("a/b").expect("a name"),
             owner: Owner::new("me").expect("an owner"),
             mode: Mode::Shared,
-            term: LeaseTerm::Ttl(Ttl::new(1000).expect("a TTL")),
+            term: LeaseLifetime::Ttl(Ttl::new(1000).expect("a TTL")),
             wait: Wait::new(0).expect("a wait"),
             grace: Grace::new(5000).expect("a grace"),
             request_id: Some(RequestId(7)),

@@ -67,19 +67,13 @@ impl Machine {
             // Within one session the new lease replaces the old one and needs no extra capacity.
             let more = usize::from(lease.session_id() != Some(session_id));
             self.check_session_lease_capacity(session_id, more)?;
-            self.check_no_deadlock_after_hand_over(
-                hand_over.lease_id,
-                WaitForNode::Session(session_id),
-                &hand_over.owner,
-            )?;
+            let node = WaitForNode::Session(session_id);
+            self.check_no_deadlock_after_hand_over(hand_over.lease_id, node, &hand_over.owner)?;
         }
         if let Some(id) = holder {
             self.may_inherit(id, hand_over.lease_id, lease)?;
-            self.check_no_deadlock_after_hand_over(
-                hand_over.lease_id,
-                WaitForNode::Holder(id),
-                &hand_over.owner,
-            )?;
+            let node = WaitForNode::Holder(id);
+            self.check_no_deadlock_after_hand_over(hand_over.lease_id, node, &hand_over.owner)?;
         }
         let token = self.next_token().ok_or(Rejection::TokensExhausted)?;
         self.end_lease(hand_over.lease_id, EndReason::HandedOver, None, ctx);

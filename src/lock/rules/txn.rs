@@ -100,7 +100,7 @@ impl command::TxnOp {
 }
 
 impl Message {
-    /// Bytes of the channel and the text.
+    /// Returns the total size of the channel and the body.
     pub fn bytes(&self) -> usize {
         self.channel.as_bytes().len() + self.text.as_bytes().len()
     }

@@ -309,7 +309,7 @@ impl Machine {
         lease_id: LeaseId,
         mut lease: Lease,
     ) -> Result<(), InvalidSnapshotError> {
-        // Every lease shares the text of its lock's name.
+        // All leases of a lock share one allocation for its name.
         if self.table.locks.find(&lease.name).is_none() {
             return Err(InvalidSnapshotError(format!(
                 "the lease {lease_id:?} has no lock {}",

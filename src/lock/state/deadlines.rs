@@ -53,7 +53,7 @@ fn by_id(leases: &Leases) -> impl Fn(SlotId, SlotId) -> bool {
 }
 
 impl Deadlines {
-    /// Updates the entry from the present deadline of the lease. A lease without a deadline has no
+    /// Updates the entry to the current deadline of the lease. A lease without a deadline has no
     /// entry.
     pub(crate) fn follow(&mut self, leases: &Leases, slot_id: SlotId) {
         let deadline = leases.at(slot_id).and_then(|lease| lease.deadline());

@@ -200,7 +200,7 @@ impl Lease {
         self.role().is_some_and(HolderRole::is_kept)
     }
 
-    /// When the maximum hold time of a held lease is over.
+    /// Returns when a held lease reaches its maximum hold time.
     pub(crate) fn latest_end(&self) -> Option<LeaseTime> {
         self.terms()?.latest_end(self.held()?.granted_at)
     }
@@ -260,7 +260,7 @@ impl Lease {
         self.terms().is_some_and(|terms| terms.is_any)
     }
 
-    /// All leases of its request, if it is the first of several.
+    /// Returns all leases of its group, if it is the first of them.
     pub(crate) fn members(&self) -> Option<&Vec<LeaseId>> {
         let (LeaseExtras::First(all) | LeaseExtras::FirstOfAny { all, .. }) = self.membership()?
         else {

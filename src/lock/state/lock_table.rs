@@ -190,7 +190,7 @@ impl Lock {
 
 /// The result of looking up or inserting a lock by name.
 pub(crate) struct LockLookup {
-    /// The name, sharing its text with all leases of the lock.
+    /// The name, sharing its allocation with all leases of the lock.
     pub(crate) name: LockName,
     pub(crate) lock: SlotId,
     /// Whether the lookup inserted the lock.

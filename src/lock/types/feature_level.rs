@@ -148,6 +148,6 @@ pub(crate) const LEVEL_OF_INDEPENDENT_COMMANDS: u16 = 7;
 /// closed for as long as the work under it may run.
 pub const LEVEL_OF_STORED_DELAYS: u16 = 7;
 
-/// From this level on, a waiting request for multiple locks needs room in all their queues. Below
-/// it, it may exceed the limit of a queue whose waiters a freeze blocks.
+/// From this level on, a waiting multi-lock request needs capacity in all its queues. Below it, it
+/// may exceed the limit of a queue whose waiters a freeze blocks.
 pub(crate) const LEVEL_OF_BOUNDED_QUEUES: u16 = 7;

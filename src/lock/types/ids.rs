@@ -157,7 +157,7 @@ macro_rules! shared_text {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// The text itself.
+            /// Returns the string.
             pub fn as_str(&self) -> &str {
                 &self.0
             }

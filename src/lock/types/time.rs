@@ -149,7 +149,7 @@ impl Grace {
 }
 
 impl LockDelay {
-    /// The lock can be granted again at once, however its holder ends.
+    /// No lock-delay: the lock can be granted again immediately, however its lease ends.
     pub const NONE: Self = Self(0);
 }
 

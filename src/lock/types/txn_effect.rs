@@ -12,16 +12,16 @@ use crate::types::time::PayloadTtl;
 pub enum TxnEffect<'a> {
     /// The lock stays as it is.
     Nothing,
-    /// A new grant begins, and replaces the present one if there is one.
+    /// A new grant starts, replacing the current one if there is one.
     Grant(&'a Put),
-    /// The present grant continues.
+    /// The current grant continues.
     Write {
-        /// `None` keeps the present payload.
+        /// `None` keeps the current payload.
         payload: Option<&'a Payload>,
         /// The new time to live of the grant.
         ttl: NewTtl,
     },
-    /// The present grant ends.
+    /// The current grant ends.
     Release,
 }
 

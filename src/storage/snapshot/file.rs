@@ -13,8 +13,8 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use oarlock_core::image::{self, Row, RowKey};
 use oarlock_core::machine::Machine;
+use oarlock_core::snapshot::{self, Row, RowKey};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError, FRAME_BYTES, invalid};
@@ -313,7 +313,7 @@ impl SnapshotFile {
             return Ok(machine);
         }
         let rows = self.rows()?.collect::<io::Result<Vec<_>>>()?;
-        if image::is_newer(&rows) {
+        if snapshot::is_newer(&rows) {
             return Err(unsupported_format("its rows are not known"));
         }
         Machine::from_rows(rows).map_err(|why| corrupt(format!("its rows are no state: {}", why.0)))

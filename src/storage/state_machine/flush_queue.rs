@@ -13,8 +13,8 @@
 use std::collections::VecDeque;
 use std::io;
 
-use oarlock_core::image::{Row, RowKey};
 use oarlock_core::machine::Machine;
+use oarlock_core::snapshot::{Row, RowKey};
 use tokio::sync::oneshot;
 
 use crate::snapshot::SnapshotFile;

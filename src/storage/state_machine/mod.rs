@@ -46,9 +46,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::{Stream, StreamExt};
 use oarlock_core::event::Event;
-use oarlock_core::image::ROW_VERSION;
-use oarlock_core::machine::{Applied, Machine};
+use oarlock_core::machine::{ApplyResult, Machine};
 use oarlock_core::outcome::Outcome;
+use oarlock_core::snapshot::ROW_VERSION;
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{oneshot, watch};
@@ -76,7 +76,7 @@ pub type EventSink = Box<dyn Fn(Vec<Event>, &[Outcome]) + Send + Sync>;
 
 /// A callback that receives every applied entry and its results. It is called in log order on every
 /// node and must not block.
-pub type EntrySink = Box<dyn Fn(&LogEntry, &Applied) + Send + Sync>;
+pub type EntrySink = Box<dyn Fn(&LogEntry, &ApplyResult) + Send + Sync>;
 
 /// The state shared by openraft's [`StateMachine`], the [`MachineHandle`]s and the flusher.
 pub(crate) struct SharedMachine {
@@ -161,7 +161,7 @@ impl SharedMachine {
         io::Error::other(why.to_owned())
     }
 
-    fn apply(&self, entry: &LogEntry) -> io::Result<Applied> {
+    fn apply(&self, entry: &LogEntry) -> io::Result<ApplyResult> {
         let mut state = self.lock();
         match apply_to(&mut state, entry) {
             Ok(applied) => {
@@ -245,7 +245,7 @@ impl SharedMachine {
 
 /// Applies one entry to the state. On failure, returns a message for the operator; the state may
 /// then be partly modified and must not be used.
-pub(crate) fn apply_to(state: &mut MachineState, entry: &LogEntry) -> Result<Applied, String> {
+pub(crate) fn apply_to(state: &mut MachineState, entry: &LogEntry) -> Result<ApplyResult, String> {
     let log_id = entry.log_id;
     if state.is_failed() {
         return Err("an earlier entry could not be applied".to_owned());
@@ -254,7 +254,7 @@ pub(crate) fn apply_to(state: &mut MachineState, entry: &LogEntry) -> Result<App
     if last.is_some_and(|last| log_id.index <= last.index) {
         return Err(format!("entry {log_id} came after {last:?} was applied; please report this"));
     }
-    let mut applied = Applied { outcomes: Vec::new(), events: Vec::new() };
+    let mut applied = ApplyResult { outcomes: Vec::new(), events: Vec::new() };
     match &entry.payload {
         EntryPayload::Blank => {}
         EntryPayload::Membership(membership) => {

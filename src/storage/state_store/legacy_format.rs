@@ -3,7 +3,7 @@
 
 use std::io;
 
-use oarlock_core::image::ROW_VERSION;
+use oarlock_core::snapshot::ROW_VERSION;
 
 use crate::codec::{self, invalid};
 use crate::snapshot::EncodedRow;

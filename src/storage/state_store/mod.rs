@@ -41,8 +41,8 @@ pub(crate) mod watchdog;
 use std::io;
 use std::time::Instant;
 
-use oarlock_core::image::ROW_VERSION;
 use oarlock_core::machine::Machine;
+use oarlock_core::snapshot::ROW_VERSION;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, invalid};

@@ -18,7 +18,7 @@ impl Machine {
         waiters.find(|lease_id| role(lease_id).is_some_and(HolderRole::is_kept))
     }
 
-    /// When the wait of a lease times out; `None` unless it waits.
+    /// Returns when the wait of a lease times out; `None` unless it is waiting.
     pub fn waits_until(&self, lease_id: LeaseId) -> Option<LeaseTime> {
         let LeaseState::Waiting(waiting) = &self.table.leases.get(&lease_id)?.state else {
             return None;

@@ -60,7 +60,7 @@ pub struct PastGrant {
     pub waited_ms: u64,
     /// From the grant to its end or to now, in lease time.
     pub held_ms: u64,
-    /// How it ended; `None` while it is held.
+    /// The end of the grant; `None` while it is held.
     pub end: Option<PastEnd>,
 }
 

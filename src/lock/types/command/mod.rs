@@ -81,7 +81,7 @@ pub enum Command {
     },
     /// Opens a session.
     OpenSession(OpenSession),
-    /// Renews all leases of a session at once.
+    /// Renews a session, and thereby all its leases.
     RenewSession {
         /// The session to renew.
         session_id: SessionId,
@@ -249,7 +249,7 @@ pub enum Chargeable {
         name: LockName,
         /// The lease that holds it.
         lease_id: LeaseId,
-        /// What the lock carries from then on.
+        /// The new value.
         value: Value,
     },
     /// Acquires or freezes locks with options, since level 5.
@@ -299,8 +299,8 @@ pub enum Precondition {
     Is(Payload),
     /// Free, or held with another payload.
     IsNot(Payload),
-    /// Held under this token, with the payload as it was at this version. Version 0 stands for a
-    /// grant without a payload.
+    /// Held under this token, with the payload at this version. Version 0 means a grant without a
+    /// payload.
     Seen {
         /// The token of the grant.
         token: Token,
@@ -319,14 +319,14 @@ pub enum Mutation {
     Nothing,
     /// Holds the lock with this payload.
     Put(Put),
-    /// Changes payload or TTL of the present grant. Has no effect on a free lock.
+    /// Changes the payload or TTL of the current grant. Has no effect on a free lock.
     Write {
-        /// `None` keeps the present payload.
+        /// `None` keeps the current payload.
         payload: Option<Payload>,
         /// The new time to live of the grant.
         ttl: NewTtl,
     },
-    /// Ends the present grant. Has no effect on a free lock.
+    /// Ends the current grant. Has no effect on a free lock.
     Release,
 }
 
@@ -347,12 +347,12 @@ pub struct Put {
 /// The TTL that a transaction sets on a lock that is held with a payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NewTtl {
-    /// Keeps the deadline of the present grant, also if that is overwritten. On a free lock:
-    /// without expiry.
+    /// Keeps the deadline of the current grant, even if that grant is overwritten. On a free lock,
+    /// the new grant does not expire.
     Keep,
     /// Without expiry.
     Never,
-    /// This long from now, even if that is earlier than the present deadline.
+    /// Expires after this duration from now, even if that is before the current deadline.
     Ms(PayloadTtl),
 }
 
@@ -361,7 +361,7 @@ pub enum NewTtl {
 pub struct Message {
     /// The channel that watchers subscribe to.
     pub channel: Payload,
-    /// The text of the message.
+    /// The message body.
     pub text: Payload,
 }
 
@@ -383,7 +383,7 @@ pub struct AcquireMany {
     pub claims: Vec<Claim>,
     /// A human-readable name of the client.
     pub owner: Owner,
-    /// How the leases stay alive.
+    /// The lifetime of the leases.
     pub term: LeaseLifetime,
     /// The maximum time in the queues. Zero means that the request never queues.
     pub wait: Wait,
@@ -421,7 +421,7 @@ pub struct AcquireOnce {
     pub start: JobStart,
 }
 
-/// When a scheduler started a job.
+/// The schedule and the wall-clock start time of one run of a scheduled job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobStart {
     /// The time between two ticks.
@@ -452,7 +452,7 @@ pub struct HandOver {
     pub new_lease_id: LeaseId,
     /// The owner of the new lease.
     pub owner: Owner,
-    /// How the new lease stays alive.
+    /// The lifetime of the new lease.
     pub term: LeaseLifetime,
     /// The idempotency key: a retry with the same id has no second effect (P7).
     pub request_id: Option<RequestId>,
@@ -471,7 +471,7 @@ pub struct Acquire {
     pub owner: Owner,
     /// Exclusive, shared or with permits.
     pub mode: Mode,
-    /// How the lease stays alive.
+    /// The lifetime of the lease.
     pub term: LeaseLifetime,
     /// The maximum time in the queue. Zero means that the request never queues.
     pub wait: Wait,

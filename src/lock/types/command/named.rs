@@ -63,7 +63,7 @@ pub enum NewHolderTtl {
     Keep,
     /// Without expiry.
     Never,
-    /// This long from now, even if that is earlier than the present deadline.
+    /// Expires after this duration from now, even if that is before the current deadline.
     Ms(HolderTtl),
     /// The client specifies no TTL. A duplicate changes neither the TTL nor the maximum hold time,
     /// and new leases get the holder's TTL or the default. Since level 7.
@@ -104,8 +104,8 @@ pub struct AcquireExtended {
     pub holder: Option<AsHolder>,
     /// Set to revoke the current holders of the lock.
     pub take_over: Option<TakeOver>,
-    /// How many locks a request for [any](crate::types::acquire_options::AcquireOptions::is_any) of
-    /// several needs, if more than one.
+    /// The number of locks that an [any-of](crate::acquire_options::AcquireOptions::is_any) request
+    /// needs, if more than one.
     pub any_count: Option<u8>,
 }
 

@@ -92,7 +92,7 @@ pub enum TxnOpResult {
 /// The value of a lock, and its writer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ValueInfo {
-    /// The text.
+    /// The value.
     pub value: Value,
     /// The token of the grant under which it was written.
     pub token: Token,
@@ -125,7 +125,7 @@ pub struct Grant {
     pub granted_at: LeaseTime,
     /// The time from the acquire to the grant, in milliseconds of lease time.
     pub waited_ms: u64,
-    /// When the lease ends unless renewed; `None` for a lease without expiry.
+    /// The expiry time unless the lease is renewed; `None` if it never expires.
     pub deadline: Option<LeaseTime>,
     /// The metadata of the acquire.
     pub metadata: Metadata,
@@ -189,7 +189,7 @@ pub struct SessionInfo {
     pub owner: Owner,
     /// How long it lives without a renewal, in milliseconds.
     pub ttl_ms: u64,
-    /// When it ends unless renewed.
+    /// The expiry time unless the session is renewed.
     pub deadline: LeaseTime,
     /// The number of leases, held or waiting.
     pub lease_count: u64,
@@ -355,7 +355,7 @@ pub struct TickRun {
     pub granted_at: LeaseTime,
     /// The end of the record's retention.
     pub kept_until: LeaseTime,
-    /// How the grant ended; `None` while it is held.
+    /// The cause of the grant's end; `None` while it is held.
     pub how: Option<EndReason>,
 }
 
@@ -435,7 +435,7 @@ pub struct Holder {
     pub since_wall_ms: u64,
     /// Lease time of the last renewal, or of the grant.
     pub renewed_at: LeaseTime,
-    /// When the lease ends unless renewed; `None` for a lease without expiry.
+    /// The expiry time unless the lease is renewed; `None` if it never expires.
     pub deadline: Option<LeaseTime>,
     /// The metadata of the acquire.
     pub metadata: Metadata,
@@ -446,7 +446,7 @@ pub struct Holder {
 /// A freeze, as every client may see it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Freeze {
-    /// The lock, or with a slash at its end the prefix, that is frozen. `/` stands for all locks.
+    /// The frozen lock, or the frozen prefix if it ends in a slash. `/` covers all locks.
     pub covers: LockName,
     /// The owner and the token of the freeze.
     pub holder: Holder,

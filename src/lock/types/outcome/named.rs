@@ -16,7 +16,7 @@ pub struct HolderView {
     pub name: HolderName,
     /// The TTL of the holder; `None` without expiry.
     pub ttl_ms: Option<u64>,
-    /// When it ends at the earliest unless it is renewed.
+    /// The earliest time at which the holder can expire.
     pub deadline: Option<LeaseTime>,
     /// The held leases by the names of their locks, the bound ones last.
     pub leases: Vec<HolderLease>,

@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-use oarlock_core::command::{Account, AcquireMany, Claim, Expected, ForceTarget, OpenSession};
+use oarlock_core::command::{
+    Account, AcquireMany, Claim, ForceTarget, OpenSession, RecordPrecondition,
+};
 use oarlock_core::ids::{AccountId, Permits, Reason, RecordKey, RecordValue, SessionId, Value};
 use openraft::Membership;
 
@@ -28,7 +30,7 @@ fn name(text: &str) -> LockName {
     LockName::new(text).expect("a name")
 }
 
-fn acquire(lease: u128, lock: &str, mode: Mode, term: LeaseTerm) -> Acquire {
+fn acquire(lease: u128, lock: &str, mode: Mode, term: LeaseLifetime) -> Acquire {
     Acquire {
         lease_id: LeaseId(lease),
         name: name(lock),
@@ -57,7 +59,7 @@ fn machine() -> Machine {
     };
     let remembered =
         |acquire| Command::Acquire(Acquire { request_id: Some(RequestId(91)), ..acquire });
-    let own = LeaseTerm::Ttl(ttl);
+    let own = LeaseLifetime::Ttl(ttl);
     let permits = Mode::Permits(Permits::new(2, 3).expect("permits"));
     let claim = |lease, lock| Claim {
         lease_id: LeaseId(lease),
@@ -68,7 +70,7 @@ fn machine() -> Machine {
     let many = AcquireMany {
         claims: vec![claim(6, "m"), claim(7, "n")],
         owner: owner(),
-        term: LeaseTerm::Forever,
+        term: LeaseLifetime::Forever,
         wait: Wait::new(9_000).expect("a wait"),
         grace: Grace::new(500).expect("a grace"),
         request_id: None,
@@ -77,8 +79,8 @@ fn machine() -> Machine {
     let account = Account { id: AccountId(9), leases_max: None, sessions_max: None };
     let commands = [
         Command::OpenSession(session).charged_to(account),
-        Command::Acquire(acquire(1, "s", Mode::Shared, LeaseTerm::Session(session_id))),
-        Command::Acquire(acquire(2, "p", permits, LeaseTerm::Forever)),
+        Command::Acquire(acquire(1, "s", Mode::Shared, LeaseLifetime::Session(session_id))),
+        Command::Acquire(acquire(2, "p", permits, LeaseLifetime::Forever)),
         Command::Acquire(acquire(3, "p", permits, own)),
         Command::Detach { lease_id: LeaseId(3) },
         remembered(acquire(4, "v", Mode::Exclusive, own)),
@@ -99,7 +101,7 @@ fn machine() -> Machine {
         Command::PutRecord {
             key: RecordKey::new("a/1").expect("a key"),
             value: RecordValue::new(&[1, 0xff]).ok(),
-            expected: Expected::Absent,
+            expected: RecordPrecondition::Absent,
         },
         Command::Acquire(acquire(8, "q", Mode::Exclusive, own)).charged_to(account),
     ];
