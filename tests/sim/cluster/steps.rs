@@ -27,7 +27,7 @@ impl Cluster {
             Step::Cut(links) => self.common.net.block(links, fault),
             Step::Heal(links) => self.common.net.unblock(links),
             Step::LinkQuality(link_quality) => {
-                self.common.net.set_link_quality(*link_quality, fault)
+                self.common.net.set_link_quality(*link_quality, fault);
             }
             Step::Mtu { node, bytes } => self.common.net.set_mtu(*node, *bytes, fault),
             Step::Crash { node, survival, away_ms } => {

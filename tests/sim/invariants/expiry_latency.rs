@@ -103,7 +103,7 @@ impl Invariant for ExpiryLatency {
             match &event.kind {
                 EventKind::Granted { grant, .. } => self.granted(grant, stable_ms),
                 EventKind::Ended { ended, .. } => {
-                    self.ended(What::Lease(ended.lease_id), stable_ms)
+                    self.ended(What::Lease(ended.lease_id), stable_ms);
                 }
                 EventKind::SessionEnded { session_id } => {
                     self.ended(What::Session(*session_id), stable_ms);
