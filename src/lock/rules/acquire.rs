@@ -90,6 +90,12 @@ impl Machine {
                 if lookup.is_some_and(|lookup| lookup.is_new) {
                     self.table.locks.remove(&first.name);
                 }
+                // A request with a wait relies on its rejection being final for delayed copies.
+                if request.may_wait()
+                    && self.check_no_recent_tick(request).err().as_ref() == Some(&rejection)
+                {
+                    self.record_without_lease(request, first, EndReason::WaitTimeout);
+                }
                 Err(rejection)
             }
         }

@@ -121,10 +121,10 @@ impl Machine {
 
     /// Clients of earlier releases implement a schedule with a minimum hold time. This rejects them
     /// as if the last run had used that minimum too, so that a job does not run twice while its
-    /// machines are being upgraded.
+    /// machines are being upgraded. They send a wait of 1 ms, only to make a rejection final.
     pub(crate) fn check_no_recent_tick(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
         let Some(min_hold) = request.terms.and_then(|terms| terms.min_hold) else { return Ok(()) };
-        if request.may_wait() || request.link.is_some() {
+        if request.wait.ms() > 1 || request.link.is_some() {
             return Ok(());
         }
         for claim in request.claims() {
