@@ -76,7 +76,7 @@ pub enum RowValue {
     Minimum(LeaseTime),
     /// Of [`RowKey::Archive`].
     Archive(ArchiveRow),
-    /// Of [`RowKey::LockDelay`]: when that delay is over.
+    /// Of [`RowKey::LockDelay`] and [`RowKey::HolderDelay`]: when that delay is over.
     LockDelay(LeaseTime),
     /// Of [`RowKey::Tick`].
     Tick(Box<TickRun>),
@@ -194,6 +194,7 @@ impl Machine {
         let mut deferred: Vec<LockName> =
             self.deadlines.deferred.iter().map(|(_, name)| name.clone()).collect();
         deferred.sort_unstable();
+        let delayed = self.table.named.iter().filter(|(_, holder)| holder.delay_until.is_some());
         sessions
             .chain(chunks(LogKind::Answers))
             .chain(chunks(LogKind::Recent))
@@ -213,6 +214,7 @@ impl Machine {
             .chain(self.names_with(|extras| extras.delay_until.is_some()).map(RowKey::LockDelay))
             .chain(self.names_with(|extras| extras.tick.is_some()).map(RowKey::Tick))
             .chain(accounts.filter(is_of_tick))
+            .chain(delayed.map(|(id, _)| RowKey::HolderDelay(id.clone().into())))
     }
 
     fn names_with(&self, has: fn(&LockExtras) -> bool) -> impl Iterator<Item = LockName> {
@@ -263,6 +265,9 @@ impl Machine {
             RowKey::ValueAccount(name) => account(QuotaItem::Value(name.clone())),
             RowKey::HolderAccount(id) => account(QuotaItem::Holder(id.clone())),
             RowKey::Holder(id) => self.table.named.get(id).map(|it| RowValue::Holder(it.row)),
+            RowKey::HolderDelay(id) => {
+                self.table.named.get(id)?.delay_until.map(RowValue::LockDelay)
+            }
             RowKey::PermitLimit(name) => {
                 self.table.locks.get(name)?.extras().new_limit.map(RowValue::PermitLimit)
             }

@@ -72,6 +72,7 @@ struct RowsByKind {
     builds: BTreeMap<LockName, LatestBuild>,
     thaws: BTreeMap<LockName, PendingThaw>,
     holders: BTreeMap<HolderId, HolderRow>,
+    holder_delays: BTreeMap<HolderId, LeaseTime>,
     permit_limits: BTreeMap<LockName, u32>,
     minimums: BTreeMap<LockName, LeaseTime>,
     lock_delays: BTreeMap<LockName, LeaseTime>,
@@ -117,6 +118,9 @@ impl RowsByKind {
             (RowKey::Build(name), RowValue::Build(row)) => self.builds.insert(name, row).is_some(),
             (RowKey::Thaw(name), RowValue::Thaw(row)) => self.thaws.insert(name, row).is_some(),
             (RowKey::Holder(id), RowValue::Holder(row)) => self.holders.insert(*id, row).is_some(),
+            (RowKey::HolderDelay(id), RowValue::LockDelay(row)) => {
+                self.holder_delays.insert(*id, row).is_some()
+            }
             (RowKey::PermitLimit(name), RowValue::PermitLimit(row)) => {
                 self.permit_limits.insert(name, row).is_some()
             }
@@ -185,6 +189,7 @@ impl RowsByKind {
             machine.restore_session(session_id, session)?;
         }
         machine.restore_leases(self.holders, self.leases)?;
+        machine.restore_holder_delays(self.holder_delays)?;
         for (counted, account) in self.accounts {
             if !machine.exists(&counted) {
                 return Err(InvalidSnapshotError(format!(
@@ -300,6 +305,19 @@ impl Machine {
                 return Err(InvalidSnapshotError(format!("the holder {} has no lease", id.name)));
             }
             self.index_holder(&id);
+        }
+        Ok(())
+    }
+
+    fn restore_holder_delays(
+        &mut self,
+        delays: BTreeMap<HolderId, LeaseTime>,
+    ) -> Result<(), InvalidSnapshotError> {
+        for (id, until) in delays {
+            let Some(holder) = self.table.named.get_mut(&id) else {
+                return Err(InvalidSnapshotError(format!("a delay has no holder {}", id.name)));
+            };
+            holder.delay_until = Some(until);
         }
         Ok(())
     }

@@ -32,10 +32,14 @@ pub(crate) enum LeaseStatus {
     Waits,
 }
 
-/// A named holder and its leases. Everything except `row` is rebuilt from the lease rows.
+/// A named holder and its leases. Everything except `row` and `delay_until` is rebuilt from the
+/// lease rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct NamedHolder {
     pub(crate) row: HolderRow,
+    /// The end of the longest lock-delay that the holder has left behind on any lock. Its work may
+    /// run until then. Persisted in a separate row, from feature level 7 on.
+    pub(crate) delay_until: Option<LeaseTime>,
     /// The entry in the index of deadlines.
     pub(crate) indexed: Option<LeaseTime>,
     /// The kept and inside leases.

@@ -63,6 +63,8 @@ pub enum RowKey {
     Tick(LockName),
     /// The account that the last tick of a lock is charged to.
     TickAccount(LockName),
+    /// A named holder that has left a lock in its lock-delay.
+    HolderDelay(Box<HolderId>),
 }
 
 impl RowKey {

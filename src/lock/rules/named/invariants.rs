@@ -33,6 +33,7 @@ impl Machine {
         )?;
         for ((id, holder), mut rebuilt) in self.table.named.iter().zip(found.into_values()) {
             rebuilt.row = holder.row;
+            rebuilt.delay_until = holder.delay_until;
             rebuilt.indexed = rebuilt.deadline();
             ensure(*holder == rebuilt, format_args!("holder {}: its index is wrong", id.name))?;
             self.check_holder(id, holder)

@@ -74,18 +74,14 @@ impl Machine {
                 self.grant_waiters(&name, ctx);
             }
             self.drop_unused_ttl(&id);
+            self.record_holder_delays();
             let orphans = self.orphans(&id);
-            if !orphans.is_empty() {
-                let vacated = self.vacated.iter().filter(|(other, _)| *other == id);
-                let until = self.latest_delay(vacated.map(|(_, name)| name));
-                self.delay_bound(&orphans, until);
-            }
+            self.delay_bound(&orphans, self.holder_delay_until(&id));
             ended = ended.saturating_add(self.end_all(&orphans, |_| EndReason::Expired, ctx).len());
             if self.table.named.get(&id).is_some_and(|holder| holder.len() == 0) {
                 self.remove_holder(&id);
             }
         }
-        self.vacated.clear();
         ended
     }
 
@@ -102,6 +98,24 @@ impl Machine {
         holder.bound.iter().copied().filter(is_orphan).collect()
     }
 
+    /// Stores with each holder the lock-delays of the locks that it has just left. Its bound leases
+    /// may end in a later command, with another lock, while the lost work is still running.
+    fn record_holder_delays(&mut self) {
+        while let Some((id, name)) = self.vacated.pop_first() {
+            let until = self.lock_delay_until(&name).filter(|until| *until > self.clock);
+            if let Some(holder) = self.table.named.get_mut(&id)
+                && until > holder.delay_until
+            {
+                holder.delay_until = until;
+                self.dirty.changed(RowKey::HolderDelay(id.into()));
+            }
+        }
+    }
+
+    fn holder_delay_until(&self, id: &HolderId) -> Option<LeaseTime> {
+        self.table.named.get(id)?.delay_until
+    }
+
     /// The end of the longest lock-delay of these locks.
     fn latest_delay<'a>(&self, names: impl Iterator<Item = &'a LockName>) -> Option<LeaseTime> {
         names.filter_map(|name| self.lock_delay_until(name)).max()
@@ -110,7 +124,7 @@ impl Machine {
     /// Closes the locks of the bound leases among `leases`, which are about to end. Terraform works
     /// under the holder's other locks, so its state lock has to stay unavailable as long as those.
     fn delay_bound(&mut self, leases: &[LeaseId], until: Option<LeaseTime>) {
-        let Some(until) = until else { return };
+        let Some(until) = until.filter(|until| *until > self.clock) else { return };
         for lease_id in leases {
             if self.table.leases.get(lease_id).is_some_and(|lease| lease.holder().is_none()) {
                 self.close_behind(*lease_id, until);
@@ -119,8 +133,12 @@ impl Machine {
     }
 
     fn remove_holder(&mut self, id: &HolderId) {
-        if let Some(deadline) = self.table.named.remove(id).and_then(|holder| holder.indexed) {
+        let Some(holder) = self.table.named.remove(id) else { return };
+        if let Some(deadline) = holder.indexed {
             self.deadlines.remove(deadline, DeadlineKind::Holder(id.clone().into()));
+        }
+        if holder.delay_until.is_some() {
+            self.dirty.deleted(RowKey::HolderDelay(id.clone().into()));
         }
         self.dirty.deleted(RowKey::Holder(id.clone().into()));
         self.discharge(&QuotaItem::Holder(id.clone().into()));
@@ -201,7 +219,7 @@ impl Machine {
         }
         let held = leases.iter().filter_map(|id| self.table.leases.get(id));
         let until = self.latest_delay(held.filter(|it| it.held().is_some()).map(|it| &it.name));
-        self.delay_bound(&leases, until);
+        self.delay_bound(&leases, until.max(self.holder_delay_until(&release.holder)));
         // The last lease of a grant enters the history, and that should be the kept one.
         leases.sort_by_key(|id| self.table.leases.get(id).map(|lease| lease.is_kept()));
         let ended = self.end_all(&leases, |_| EndReason::Released, ctx);

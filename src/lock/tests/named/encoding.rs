@@ -114,6 +114,18 @@ fn commands_and_rows_of_level_7_have_fixed_bytes() {
 }
 
 #[test]
+fn holder_delay_row_has_fixed_bytes_and_requires_level_7() {
+    let lines = ["0 keep a:1 as=run", "0 inside b:2 as=run", "0 release-holder as=run lock=b"];
+    let delays = |level| -> Vec<String> {
+        let machine = after_level(level, &lines);
+        let rows = machine.rows().filter(|(key, _)| matches!(key, RowKey::HolderDelay(_)));
+        rows.map(|(key, row)| format!("{} {}", hex(&key), hex(&row))).collect()
+    };
+    assert_eq!(delays(7), ["19000372756e 0111fc80969800"]);
+    assert!(delays(6).is_empty());
+}
+
+#[test]
 fn archive_row_has_fixed_bytes() {
     let mut machine = Machine::with_limits(parse::limits("limits history_max=1"));
     let lines = ["0 acquire a id=1", "0 release 1", "0 acquire b id=2", "0 release 2"];

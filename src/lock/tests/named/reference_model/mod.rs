@@ -29,6 +29,8 @@ const PERMITS_LIMIT: u32 = 3;
 struct Holder {
     ttl_ms: Option<u64>,
     used_at: LeaseTime,
+    /// The end of the longest lock-delay of a lock that it has left.
+    delay_until: Option<LeaseTime>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -259,6 +261,12 @@ impl ReferenceModel {
 
     fn grant_waiters(&mut self) {
         loop {
+            for lease in std::mem::take(&mut self.vacated) {
+                if let Some(holder) = lease.holder.and_then(|id| self.holders.get_mut(&id)) {
+                    holder.delay_until =
+                        holder.delay_until.max(self.closed.get(&lease.lock).copied());
+                }
+            }
             let is_next = |it: &Lease| {
                 !it.holds()
                     && (self.can_join(it) || (self.queue(&it.lock)[0] == it.id && self.fits(it)))
@@ -268,15 +276,12 @@ impl ReferenceModel {
             } else if let Some(old) = self.leases.iter().find(|it| self.is_replaced(it)).cloned() {
                 self.end(EndCause::Released, |it| it.id == old.id);
             } else if let Some(bound) = self.leases.iter().find(|it| self.is_orphan(it)).cloned() {
-                let vacated = self.vacated.iter().filter(|it| it.holder == bound.holder);
-                let until = vacated.filter_map(|it| self.closed.get(&it.lock)).max().copied();
-                self.close(&bound.lock, until);
+                self.close(&bound.lock, self.delay_until(&bound));
                 self.leases.retain(|it| it.id != bound.id);
             } else {
                 break;
             }
         }
-        self.vacated.clear();
         self.holders.retain(|id, _| self.leases.iter().any(|it| it.is_of(id)));
         for (id, holder) in &mut self.holders {
             let has = |kind| self.leases.iter().any(|it| it.is_of(id) && it.kind == kind);
@@ -284,6 +289,10 @@ impl ReferenceModel {
                 holder.ttl_ms = None;
             }
         }
+    }
+
+    fn delay_until(&self, lease: &Lease) -> Option<LeaseTime> {
+        self.holders.get(lease.holder.as_ref()?)?.delay_until
     }
 
     fn is_replaced(&self, lease: &Lease) -> bool {
@@ -376,7 +385,7 @@ impl ReferenceModel {
         }
         let until = held.iter().filter_map(|it| self.closed.get(&it.lock)).max().copied();
         for lease in held.iter().filter(|it| it.is_bound()) {
-            self.close(&lease.lock, until);
+            self.close(&lease.lock, until.max(self.delay_until(lease)));
         }
         self.end(EndCause::Released, |it| it.is_named_by(release));
     }
