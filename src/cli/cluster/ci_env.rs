@@ -39,8 +39,10 @@ struct CiSystem {
     branch: Option<&'static str>,
     /// The number of the pull request, where two pull requests can have the same branch name.
     pull_request: Option<&'static str>,
+    /// Optional variables whose values also separate pipelines.
+    qualifiers: &'static [&'static str],
     /// The variable that indicates a tag build, and the prefix of its value in that case.
-    tag: Option<(&'static str, &'static str)>,
+    tag: (&'static str, &'static str),
     title: Title,
     commit: &'static str,
 }
@@ -62,7 +64,8 @@ const SYSTEMS: [CiSystem; 5] = [
         pipeline: &["GITHUB_REPOSITORY", "GITHUB_WORKFLOW"],
         branch: Some("GITHUB_REF_NAME"),
         pull_request: None,
-        tag: Some(("GITHUB_REF", "refs/tags/")),
+        qualifiers: &[],
+        tag: ("GITHUB_REF", "refs/tags/"),
         title: Title::InEvent("GITHUB_EVENT_PATH"),
         commit: "GITHUB_SHA",
     },
@@ -74,7 +77,8 @@ const SYSTEMS: [CiSystem; 5] = [
         pipeline: &["CI_PROJECT_PATH"],
         branch: Some("CI_COMMIT_REF_NAME"),
         pull_request: Some("CI_MERGE_REQUEST_IID"),
-        tag: Some(("CI_COMMIT_TAG", "")),
+        qualifiers: &[],
+        tag: ("CI_COMMIT_TAG", ""),
         title: Title::InVariable("CI_COMMIT_TITLE"),
         commit: "CI_COMMIT_SHA",
     },
@@ -86,7 +90,8 @@ const SYSTEMS: [CiSystem; 5] = [
         pipeline: &["BUILDKITE_ORGANIZATION_SLUG", "BUILDKITE_PIPELINE_SLUG"],
         branch: Some("BUILDKITE_BRANCH"),
         pull_request: Some("BUILDKITE_PULL_REQUEST"),
-        tag: Some(("BUILDKITE_TAG", "")),
+        qualifiers: &[],
+        tag: ("BUILDKITE_TAG", ""),
         title: Title::InVariable("BUILDKITE_MESSAGE"),
         commit: "BUILDKITE_COMMIT",
     },
@@ -98,11 +103,12 @@ const SYSTEMS: [CiSystem; 5] = [
         pipeline: &["SYSTEM_TEAMPROJECT", "BUILD_DEFINITIONNAME"],
         branch: Some("BUILD_SOURCEBRANCH"),
         pull_request: None,
-        tag: Some(("BUILD_SOURCEBRANCH", "refs/tags/")),
+        qualifiers: &[],
+        tag: ("BUILD_SOURCEBRANCH", "refs/tags/"),
         title: Title::InVariable("BUILD_SOURCEVERSIONMESSAGE"),
         commit: "BUILD_SOURCEVERSION",
     },
-    // Each branch and each tag is a separate job with its own numbering.
+    // One job can build many branches and pull requests, and each plugin has its own variables.
     CiSystem {
         name: "Jenkins",
         number: "BUILD_NUMBER",
@@ -112,7 +118,21 @@ const SYSTEMS: [CiSystem; 5] = [
         pipeline: &["JOB_NAME"],
         branch: None,
         pull_request: None,
-        tag: None,
+        qualifiers: &[
+            "BRANCH_NAME",
+            "GIT_BRANCH",
+            "CHANGE_ID",
+            "ghprbPullId",
+            "GITHUB_PR_NUMBER",
+            "GITHUB_BRANCH_NAME",
+            "gitlabMergeRequestIid",
+            "gitlabBranch",
+            "BITBUCKET_PULL_REQUEST_ID",
+            "BITBUCKET_SOURCE_BRANCH",
+            "GERRIT_CHANGE_NUMBER",
+            "GERRIT_REFNAME",
+        ],
+        tag: ("TAG_NAME", ""),
         title: Title::InVariable("CHANGE_TITLE"),
         commit: "GIT_COMMIT",
     },
@@ -196,6 +216,11 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
                 |trigger| format!("runs triggered by {trigger} are not numbered in commit order"),
             ));
         }
+        let (tag, prefix) = system.tag;
+        if self.get(tag).is_some_and(|value| value.starts_with(prefix)) {
+            // `worker-v1` does not replace `web-v2`, nor does a later `v1.9.1` replace `v2.0.0`.
+            return Err("a later tag need not replace an earlier one".to_owned());
+        }
         let mut parts =
             system.pipeline.iter().map(|name| required(name)).collect::<Result<Vec<_>, _>>()?;
         // Each workflow file is numbered separately. Two files may declare the same name, and a
@@ -203,18 +228,12 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
         parts.extend(self.get("GITHUB_WORKFLOW_REF").and_then(|reference| {
             Some(reference.split('@').next()?.rsplit('/').next()?.to_owned())
         }));
-        let is_tag = system.tag.is_some_and(|(name, prefix)| {
-            self.get(name).is_some_and(|value| value.starts_with(prefix))
-        });
-        if is_tag {
-            // Every release has a different tag, and follows the previous release.
-            parts.push("(tags)".to_owned());
-        } else {
-            parts.extend(system.branch.map(required).transpose()?);
-        }
+        parts.extend(system.branch.map(required).transpose()?);
         // Buildkite sets the variable to `false` outside of pull requests.
         let pull_request = system.pull_request.and_then(|name| self.get(name)?.parse::<u64>().ok());
         parts.extend(pull_request.map(|number| format!("#{number}")));
+        let qualifier = |name: &&str| Some(format!("{name}={}", self.get(name)?));
+        parts.extend(system.qualifiers.iter().filter_map(qualifier));
         // A truncated name could be that of another branch.
         let name = parts.join(" ");
         first_line(&name, usize::MAX)
@@ -322,7 +341,10 @@ mod tests {
         ];
         assert_eq!(build(&github), "41|acme/shop deploy main|Fix the cart");
         let tag = [&github[..7], &[("GITHUB_REF", "refs/tags/v1")]].concat();
-        assert_eq!(build(&tag), "41|acme/shop deploy (tags)|commit 01234567");
+        assert_eq!(
+            build(&tag),
+            "41|unordered: a later tag need not replace an earlier one|commit 01234567"
+        );
         let file = ("GITHUB_WORKFLOW_REF", "acme/shop/.github/workflows/web.yml@refs/heads/main");
         let of_file = [&github[..], &[file]].concat();
         assert_eq!(build(&of_file), "41|acme/shop deploy web.yml main|Fix the cart");
@@ -356,6 +378,17 @@ mod tests {
         ];
         assert_eq!(build(&azure), "9|acme shop refs/heads/main|");
         assert_eq!(build(&[("BUILD_NUMBER", "10"), ("JOB_NAME", "shop/main")]), "10|shop/main|");
+    }
+
+    #[test]
+    fn jenkins_branches_and_pull_requests_are_separate_pipelines() {
+        let jenkins = |variable| build(&[("BUILD_NUMBER", "9"), ("JOB_NAME", "deploy"), variable]);
+        for name in
+            ["ghprbPullId", "CHANGE_ID", "GIT_BRANCH", "BRANCH_NAME", "gitlabMergeRequestIid"]
+        {
+            assert_eq!(jenkins((name, "12")), format!("9|deploy {name}=12|"));
+        }
+        assert!(jenkins(("TAG_NAME", "v1")).starts_with("9|unordered"));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::cli::flags::time::{self, ms};
 pub(crate) struct DeployArgs {
     /// Deploy from a CI job: read build number, link and reason from its environment, and wait up
     /// to 1h. Supports GitHub, GitLab, Jenkins, Buildkite, Azure Pipelines, Forgejo and Gitea.
-    /// Other options take precedence. Builds are ordered only for pushes, tags and pull requests,
+    /// Other options take precedence. Builds are ordered only for branch pushes and pull requests,
     /// within one pipeline and branch; for that, the access token needs the right `inspect`
     #[arg(long)]
     pub(crate) ci: bool,
