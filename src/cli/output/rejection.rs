@@ -27,6 +27,14 @@ pub(crate) const TLS_REQUIRED: &str = "tls-required";
 pub(crate) const TLS_ADVICE: &str =
     "this node speaks TLS: name the authority of its certificate with --ca";
 
+const QUEUE_ADVICE: &str = "; add --wait 5m to stand in the queue";
+const FREEZE_WAIT_ADVICE: &str = "--wait 5m to wait, or ";
+
+/// Removes the advice to wait from the message of a rejection. `--once-per` excludes `--wait`.
+pub(crate) fn without_wait_advice(message: &str) -> String {
+    message.replace(QUEUE_ADVICE, "").replace(FREEZE_WAIT_ADVICE, "")
+}
+
 /// Returns the exit code for a rejection. Apart from the types listed here, it is derived from the
 /// HTTP status.
 pub(crate) fn exit_code(problem: &Problem) -> u8 {
@@ -114,15 +122,15 @@ fn message_from_fields(problem: &Problem, extensions: &ProblemExtensions) -> Opt
             describe_obstacles(problem, extensions)?,
             span_ms(extensions.take_over_in_ms?)
         ),
-        "tick-failed" => format!("{}; to rerun it, leave out --once-per", problem.detail),
+        "tick-failed" => describe_failed_tick(lock?, extensions)?,
         "lock-held" => {
             let why = describe_obstacles(problem, extensions)?;
             let advice =
-                kept(problem).unwrap_or_else(|| "add --wait 5m to stand in the queue".to_owned());
-            format!("{}: {why}; {advice}", lock?)
+                kept(problem).map_or_else(|| QUEUE_ADVICE.to_owned(), |it| format!("; {it}"));
+            format!("{}: {why}{advice}", lock?)
         }
         "frozen" if !extensions.freezes.is_empty() => format!(
-            "{} is {}; add --wait 5m to wait, or --override REASON if you may",
+            "{} is {}; add {FREEZE_WAIT_ADVICE}--override REASON if you may",
             lock?,
             describe_obstacles(problem, extensions)?
         ),
@@ -169,6 +177,17 @@ fn message_from_fields(problem: &Problem, extensions: &ProblemExtensions) -> Opt
         ),
         _ => return None,
     })
+}
+
+fn describe_failed_tick(lock: &str, extensions: &ProblemExtensions) -> Option<String> {
+    let tick = extensions.tick.as_deref()?;
+    Some(escape_line(&format!(
+        "{} started this tick of {lock} at {} and did not release the lock ({}); to rerun it, \
+         leave out --once-per",
+        tick.owner,
+        Clock::local().moment_of(&tick.started),
+        tick.how.as_deref()?
+    )))
 }
 
 /// Describes what blocks a grant: freezes, the lock-delay and the holders. Without freezes, this is

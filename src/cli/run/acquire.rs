@@ -22,7 +22,7 @@ use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
 use crate::cli::cluster::{ci_build, legacy};
 use crate::cli::flags::holder::needed_by;
 use crate::cli::flags::time::ms;
-use crate::cli::output::rejection::{RETRY_LATER, is_kept};
+use crate::cli::output::rejection::{RETRY_LATER, is_kept, without_wait_advice};
 use crate::cli::output::time_format::span;
 use crate::cli::run::finish::release;
 use crate::cli::run::probe::Probe;
@@ -174,13 +174,14 @@ impl RunArgs {
         failure: CliError,
         is_legacy: bool,
     ) -> CliError {
-        let Some(problem) = failure.problem.as_deref() else { return failure };
-        let is_taken = self.once_per.is_some()
-            && !is_kept(problem)
+        let (Some(problem), Some(_)) = (failure.problem.as_deref(), self.once_per) else {
+            return failure;
+        };
+        let is_taken = !is_kept(problem)
             && (is_tick_taken(problem, &failure.extensions, is_legacy)
                 || is_legacy && skip::is_in_minimum_hold(client, problem).await);
         if !is_taken {
-            return failure;
+            return CliError { text: without_wait_advice(&failure.text), ..failure };
         }
         skip::skipped(&match &failure.extensions.tick {
             Some(tick) => skip::tick_of(problem, tick),
@@ -281,6 +282,7 @@ impl RunArgs {
             );
             let failed = match acquiring.await {
                 WaitEnd::Granted(leases, trust) => {
+                    let stop_before = self.fit_stop_before(stop_before, &leases);
                     return Ok(client.keep(leases, trust, Some(stop_before)).await?);
                 }
                 WaitEnd::Failed(failed) => failed,

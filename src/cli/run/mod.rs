@@ -198,8 +198,8 @@ pub(super) struct RunArgs {
     /// What to do with the command if the lock is lost
     #[arg(long, value_enum, default_value_t = OnLost::End, help_heading = COMMAND)]
     on_lost: OnLost,
-    /// Time between SIGTERM and the end of the lock, if it is lost; a third of --ttl, or of a shorter --max-hold, if
-    /// not given
+    /// Time between SIGTERM and the end of the lock, if it is lost; if not given, a third of --ttl, or of the time
+    /// that is left of a shorter maximum hold time
     #[arg(long, value_name = "TIME", value_parser = time::parse, help_heading = COMMAND)]
     stop_before: Option<Duration>,
     #[command(flatten)]
@@ -262,6 +262,15 @@ impl RunArgs {
         }
         Ok(stop_before)
     }
+
+    /// Shortens the result of [`Self::stop_before`] to fit the granted leases. A join ends with the
+    /// maximum hold time of its holder, which can be much shorter than `--ttl`.
+    fn fit_stop_before(&self, requested: Duration, leases: &[Lease]) -> Duration {
+        let granted_ms = leases.iter().filter_map(|lease| lease.remaining_ms).min();
+        let divisor = if self.stop_before.is_some() { 2 } else { 3 };
+        granted_ms
+            .map_or(requested, |left_ms| requested.min(Duration::from_millis(left_ms) / divisor))
+    }
 }
 
 /// Runs the command under the locks. The command's exit status, even 0, is returned as an error
@@ -293,6 +302,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut run: RunArgs) -> Result<(), Cl
         Err(failure) => return Err(run.exit_without_lock(&client, failure).await),
     };
     let taken_at = since_boot();
+    let stop_before = run.fit_stop_before(stop_before, lock.leases());
     let freezing = Box::pin(run.freeze.begin(&run, &lock, &caller, &mut context));
     let freezing = children.reap_during(freezing).await;
     let freeze = match freezing {

@@ -461,7 +461,7 @@ fn deadlines(trust: Trust, stop_before: Duration) -> Option<Deadlines> {
 /// Describes the loss of a lock in terms of command-line flags.
 fn why(loss: &Loss) -> String {
     match loss {
-        Loss::MaxHoldOver => "--max-hold is over".to_owned(),
+        Loss::MaxHoldOver => "the maximum hold time set by --for or --max-hold is over".to_owned(),
         loss => loss.to_string(),
     }
 }

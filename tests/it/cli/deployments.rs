@@ -182,6 +182,15 @@ fn drain_is_blocked_by_lock_delay_of_expired_holder() {
 }
 
 #[test]
+fn join_with_ttl_longer_than_max_hold_of_holder_runs_command() {
+    let team = Team { cluster: Cluster::start() };
+    team.run_expecting(0, &["lock", "web", "--for", "15m", "--as", "anna"]);
+    let join = ["run", "web", "--as", "anna", "--ttl", "1h", "--"];
+    let job = ["sh", "-c", "sleep 1; echo deployed"];
+    assert_eq!(team.run_expecting(0, &[&join[..], &job].concat()), "deployed\n");
+}
+
+#[test]
 fn max_hold_terminates_only_long_command() {
     let team = Team { cluster: Cluster::start() };
     let held = ["run", "web", "--max-hold", "6s", "--"];

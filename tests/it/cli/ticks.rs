@@ -54,12 +54,16 @@ fn tick_that_nobody_runs_is_an_error() {
         shell.run_expecting(code, &format!("oarlock run {lock} {DAILY} -- true"))
     };
     shell.run_expecting(0, "oarlock lock ticks/reserved --until-unlocked --as ticks-anna");
-    assert_contains(&job(75, "ticks/reserved"), "ticks-anna");
+    let reserved = job(75, "ticks/reserved");
+    assert!(reserved.contains("ticks-anna") && !reserved.contains("--wait"), "{reserved}");
     shell.run_expecting(0, "oarlock freeze ticks/frozen --for 1h");
-    assert_contains(&job(75, "ticks/frozen"), "frozen");
+    let frozen = job(75, "ticks/frozen");
+    assert!(frozen.contains("add --override") && !frozen.contains("--wait"), "{frozen}");
     let force = "oarlock force-release ticks/forced --all --reason test --lock-delay 0s";
     shell.run_expecting(79, &format!("oarlock run ticks/forced {DAILY} -- {force}"));
-    assert_contains(&job(75, "ticks/forced"), "leave out --once-per");
+    let failed = job(75, "ticks/forced");
+    assert_contains(&failed, "leave out --once-per");
+    assert_eq!(failed.matches("to rerun").count(), 1, "{failed}");
     for lock in ["ticks/reserved", "ticks/frozen", "ticks/forced"] {
         assert!(blocking::wait(client(&shell).once(lock, 24 * HOUR)).is_err(), "{lock}");
     }
