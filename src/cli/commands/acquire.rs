@@ -41,9 +41,10 @@ const RENEW_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// With --as, a holder with that name keeps the lock: later commands with the name work under it (`oarlock run`), renew
 /// it and release it. A repeat returns the same lease. Each use of the name renews all its locks for --ttl.
 ///
-/// With a name from `OARLOCK_AS`, --ttl and --forever do not shorten the holder's other locks or remove their TTL. Parallel
-/// calls with one name share the lock, so clear the variable for a script that relies on exclusion. Below an `oarlock run`,
-/// such a name only joins the locks that the holder has, with a separate lease; other locks are acquired without the name.
+/// With a name from `OARLOCK_AS`, --ttl and --forever do not shorten the holder's other locks or remove their TTL. A call
+/// shares the lock with any parallel `oarlock acquire` or `oarlock run` of that name, so clear the variable for a script that
+/// relies on exclusion. Below an `oarlock run`, such a name only joins the locks that the holder has, with a separate lease;
+/// other locks are acquired without the name.
 ///
 /// Example: oarlock acquire deploy/prod --ttl 30s --wait 5m
 ///

@@ -12,7 +12,7 @@ pub(crate) const VARIABLE: &str = "OARLOCK_AS";
 #[derive(Debug, Clone, Args)]
 pub(crate) struct HolderArgs {
     /// Act as the holder with this name, such as "run 17". Commands with the same name and access token are one holder,
-    /// and parallel `oarlock acquire` calls of one holder share the lock [env: `OARLOCK_AS`]
+    /// and `oarlock acquire` shares the lock with parallel commands of its holder [env: `OARLOCK_AS`]
     #[arg(long = "as", id = "as", value_name = "HOLDER", value_parser = holder_name)]
     pub(crate) given: Option<String>,
 }
