@@ -45,7 +45,9 @@ pub fn carry_over(machine: &mut Machine, choice: AccessChoice, age_ms: u64) -> R
         if let Some(at) = &mut credential.expires_at {
             *at = LeaseTime(at.0.saturating_sub(age_ms.saturating_mul(1_000)));
             // Cannot exceed the size limit: the expiry only got smaller.
-            if let Ok(text) = RecordValue::new(credential.encode().as_bytes()) {
+            if choice == AccessChoice::Keep
+                && let Ok(text) = RecordValue::new(credential.encode().as_bytes())
+            {
                 machine.amend_record(&key, Some(&text));
             }
         }
