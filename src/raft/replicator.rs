@@ -19,14 +19,14 @@
 //!   (the *beacon*).
 //! - `hash_check` compares the state hashes of the members.
 //! - `incarnations` records the data with which peers detect a reverted or cloned disk.
-//! - `tick` does per-heartbeat housekeeping, and `leader_log` logs leader changes.
+//! - `tick` does per-heartbeat housekeeping, and `leader_change_logging` logs leader changes.
 
 mod commit_stall;
 mod elections;
 mod hash_check;
 mod incarnations;
+mod leader_change_logging;
 mod leader_init;
-mod leader_log;
 mod membership;
 mod slow_votes;
 mod staleness;

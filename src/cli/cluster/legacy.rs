@@ -9,7 +9,7 @@ use oarlock_client::{ClientError, HolderClient};
 use oarlock_core::limits::HOLDER_TTL_MS_DEFAULT;
 
 use crate::cli::CliError;
-use crate::cli::cluster::holder::OtherLeases;
+use crate::cli::cluster::named_holder::OtherLeases;
 
 /// Whether a request with an inherited name has joined the grant of a parallel command. It must
 /// then release its leases and queue without the name. Of two commands that share a grant, at

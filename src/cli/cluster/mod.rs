@@ -5,7 +5,7 @@
 //! | `global_args` | endpoints, credentials and output format |
 //! | `caller` | the default owner of a request |
 //! | `ci_env`, `ci_build` | the build number and link of a CI job, for `--ci` |
-//! | `holder`, `legacy` | named holders, and their fallback below feature level 7 |
+//! | `named_holder`, `legacy` | named holders, and their fallback below feature level 7 |
 //! | `waiting` | waiting in a lock's queue: progress display and cancellation |
 //! | `diagnosis`, `probe` | finding out why no node responds |
 //! | `feature_level` | reporting a pinned feature level |
@@ -16,7 +16,7 @@ mod ci_env;
 pub(super) mod diagnosis;
 pub(super) mod feature_level;
 pub(super) mod global_args;
-pub(super) mod holder;
 pub(super) mod legacy;
+pub(super) mod named_holder;
 pub(super) mod probe;
 pub(super) mod waiting;

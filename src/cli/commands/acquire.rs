@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use crate::cli::CliError;
 use crate::cli::cluster::caller::{Caller, default_owner, resolve_owner};
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::cluster::holder::{OtherLeases, enclosing_leases, mark_inherited};
+use crate::cli::cluster::named_holder::{OtherLeases, enclosing_leases, mark_inherited};
 use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
 use crate::cli::cluster::{ci_build, legacy};
 use crate::cli::commands::persistent;

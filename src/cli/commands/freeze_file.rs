@@ -63,12 +63,13 @@ struct RawFile {
     holder: Option<String>,
     zone: Option<String>,
     #[serde(default)]
-    freeze: BTreeMap<String, RawEntry>,
+    freeze: BTreeMap<String, FreezeTable>,
 }
 
+/// One `[freeze.NAME]` table of a freeze file, as parsed from TOML and not validated yet.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RawEntry {
+struct FreezeTable {
     name: String,
     reason: Option<String>,
     #[serde(default)]
@@ -115,7 +116,7 @@ fn describe_syntax_error(text: &str, error: &toml::de::Error) -> String {
     format!("line {}: {}", before.split('\n').count(), error.message().trim_end())
 }
 
-impl RawEntry {
+impl FreezeTable {
     fn checked(self, holder: String, now: Timestamp) -> Result<FileEntry, String> {
         if holder_name(&holder)? != holder {
             return Err("the name of an entry is not empty, and ends with no space".to_owned());

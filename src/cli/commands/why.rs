@@ -12,7 +12,7 @@ use crate::cli::CliError;
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::ci_build;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::cluster::holder::mark_inherited;
+use crate::cli::cluster::named_holder::mark_inherited;
 use crate::cli::flags::checks::lock_name;
 use crate::cli::flags::holder::HolderArgs;
 use crate::cli::flags::mode::ModeArgs;

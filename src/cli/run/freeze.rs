@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::cli::CliError;
 use crate::cli::cluster::caller::Caller;
-use crate::cli::cluster::holder::enclosing_leases;
+use crate::cli::cluster::named_holder::enclosing_leases;
 use crate::cli::flags::checks;
 use crate::cli::flags::time::ms;
 use crate::cli::run::acquire::AcquireContext;

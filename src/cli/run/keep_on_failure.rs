@@ -9,7 +9,7 @@ use oarlock_client::wire::{
 use oarlock_client::{Client, ClientError, LockGuard, request_id};
 use tokio::time::timeout;
 
-use crate::cli::cluster::holder::OtherLeases;
+use crate::cli::cluster::named_holder::OtherLeases;
 use crate::cli::output::rejection::KEPT;
 use crate::cli::run::finish::{LockLoss, as_lease_end, release};
 use crate::cli::run::log_line;

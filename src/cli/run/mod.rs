@@ -61,7 +61,7 @@ use oarlock_core::limits::{LOCK_DELAY_MS_MAX, MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN, 
 
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::cluster::{diagnosis, holder};
+use crate::cli::cluster::{diagnosis, named_holder};
 use crate::cli::commands::acquire::key_value;
 use crate::cli::commands::freeze_schedule;
 use crate::cli::flags::checks;
@@ -423,8 +423,8 @@ fn variables(leases: &[Lease], caller: &Caller) -> Vec<(OsString, OsString)> {
     // The command inherits the holder name even if this process acquired its locks without it.
     if caller.holder.is_some() || std::env::var_os(named::VARIABLE).is_some_and(|it| !it.is_empty())
     {
-        let enclosing = [holder::enclosing_leases(), lines(|lease| lease.lease_id.clone())];
-        pairs.push((holder::ENCLOSING, enclosing.concat().join("\n")));
+        let enclosing = [named_holder::enclosing_leases(), lines(|lease| lease.lease_id.clone())];
+        pairs.push((named_holder::ENCLOSING, enclosing.concat().join("\n")));
     }
     pairs.into_iter().map(|(name, value)| (name.into(), value.into())).collect()
 }

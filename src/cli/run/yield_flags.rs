@@ -6,7 +6,7 @@ use oarlock_client::wire::{Wanted, who};
 use oarlock_client::{Client, ClientError, LockGuard};
 
 use crate::cli::CliError;
-use crate::cli::cluster::holder::OtherLeases;
+use crate::cli::cluster::named_holder::OtherLeases;
 use crate::cli::output::escape::escape_line;
 use crate::cli::run::log_line;
 

@@ -7,7 +7,7 @@ use oarlock_core::machine::Machine;
 use oarlock_core::outcome::{Outcome, Rejection};
 
 use super::LeaderService;
-use super::scheduler::PLANS_MAX;
+use super::freeze_scheduler::PLANS_MAX;
 use crate::access::required_permissions::scope_of;
 use crate::auth::route_actions;
 use crate::replicator::Replicator;

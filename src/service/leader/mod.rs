@@ -12,10 +12,10 @@
 //! A command passes through `quota` and `freeze_reserve` to `execute`, which proposes it. If its
 //! lease is queued, the request registers in `waiters` until `wake_waiters` delivers the grant.
 //! `force_release` and `latched_txn` handle the commands that need more than a single proposal.
-//! `members`, `tokens` and `scheduler` serve administrative requests, and store their state through
+//! `members`, `tokens` and `freeze_scheduler` serve administrative requests, and store their state through
 //! `system_records`.
 //!
-//! The background tasks are `expiry`, `record_gc`, `scheduler` and the completion of member
+//! The background tasks are `expiry`, `record_gc`, `freeze_scheduler` and the completion of member
 //! removals. They start with each term of leadership and are dropped when it ends. Everything that
 //! the next leader needs is in the replicated state, so waiters, latches and timers can be lost at
 //! any time without affecting safety.
@@ -25,12 +25,12 @@ mod expiry;
 mod expiry_timer;
 mod force_release;
 mod freeze_reserve;
+mod freeze_scheduler;
 mod latched_txn;
 mod latches;
 mod members;
 mod quota;
 mod record_gc;
-mod scheduler;
 mod system_records;
 mod tokens;
 mod waiters;

@@ -341,7 +341,7 @@ async fn peers(config: &Config) -> Finding {
 /// Fails if the cluster has rejected this node permanently, so that it cannot start.
 fn rejection(config: &Config) -> Option<Finding> {
     let file = config.data_dir.join(oarlock_node::REJECTION_FILE);
-    let reason = std::fs::read(&file).ok()?;
+    let reason = fs::read(&file).ok()?;
     Some(fail(
         format!("{} exists: {}", file.display(), String::from_utf8_lossy(&reason).trim()),
         "the node does not start; `oarlock serve` prints the next step, and `Copied and reverted disks` in \
