@@ -27,13 +27,13 @@
 //! and nothing more. The same handshake tells a stale clone, which did dial, that it has to exit.
 //!
 //! Two sources record what a member acknowledged. Each peer keeps the latest vote and committed
-//! entry in [`memory`], which is lost when that peer restarts. The replicated state keeps the
-//! latest incarnation of each member ([`oarlock_storage::starts`]), which survives restarts but
-//! only detects copies that are older than the member's last restart.
+//! entry in memory (the `memory` module), so a restart of that peer loses them. The replicated state
+//! keeps the latest incarnation of each member ([`oarlock_storage::incarnation`]), which survives
+//! restarts but only detects copies that are older than the member's last restart.
 //!
-//! [`rule`] has the decisions as pure functions, and `model_tests` checks them exhaustively. The fault
-//! model, including what cannot be detected, is in `docs/design.md` under "Copied and reverted
-//! disks".
+//! The `rule` module has the decisions as pure functions, and `model_tests` checks them
+//! exhaustively. The fault model, including what cannot be detected, is in `docs/design.md` under
+//! "Copied and reverted disks".
 
 mod conflicts;
 mod memory;
