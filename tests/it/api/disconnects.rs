@@ -6,7 +6,7 @@
 //! no lock. In any other case the outcome is ambiguous, and if the lock was granted, a node log
 //! identifies the lock or the client.
 
-use std::io::{ErrorKind, Read, Write};
+use std::io::{ErrorKind, Write};
 use std::net::TcpStream;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use crate::protocols::compatibility::{ALL_PROTOCOLS, TIMEOUT};
 use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually, free_ports};
-use crate::support::http::send_request;
+use crate::support::http::{read_some, send_request};
 use crate::support::stop_guard::StopGuard;
 
 /// The timeouts of redsync, redis-rb and Jedis, in milliseconds.
@@ -118,7 +118,7 @@ fn try_acquire(
     stream.set_read_timeout(Some(timeout)).ok()?;
     let sent_at = Instant::now();
     stream.write_all(request.as_bytes()).ok()?;
-    match stream.read(&mut [0; 1024]) {
+    match read_some(&mut stream, &mut [0; 1024]) {
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
         // The node responded, or it was killed.
         Ok(_) | Err(_) => return None,

@@ -13,7 +13,7 @@ use std::time::Instant;
 use oarlock_jepsen::machine;
 
 use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually};
-use crate::support::http::send_request;
+use crate::support::http::{read_some, send_request};
 use crate::support::requires::{BASH, CURL, JQ, SCRIPT, SIGNALS, is_missing};
 use crate::support::shared_cluster::SharedCluster;
 
@@ -262,7 +262,7 @@ fn command_reads_terminal_and_receives_ctrl_c() {
 fn request(stream: &mut TcpStream) -> String {
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout");
     let (mut text, mut byte) = (String::new(), [0]);
-    while !text.ends_with("\r\n\r\n") && stream.read(&mut byte).expect("a byte") == 1 {
+    while !text.ends_with("\r\n\r\n") && read_some(stream, &mut byte).expect("a byte") == 1 {
         text.push(char::from(byte[0]));
     }
     let length = text.lines().find_map(|line| line.strip_prefix("Content-Length: "));

@@ -82,6 +82,20 @@ pub(crate) fn send_and_half_close(
     read_response(stream, deadline)
 }
 
+/// Like [`Read::read`], but retries when a signal interrupts the call.
+///
+/// Linux does not restart a read on a socket with a timeout, even if the signal has no handler.
+/// Tests run as threads of one process, so a signal that has nothing to do with a test, such as
+/// SIGCHLD for another test's child, could otherwise fail it.
+pub(crate) fn read_some(stream: &mut TcpStream, buffer: &mut [u8]) -> std::io::Result<usize> {
+    loop {
+        match stream.read(buffer) {
+            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+}
+
 /// Reads until the connection ends.
 fn read_to_end(mut stream: TcpStream, deadline: Duration) -> std::io::Result<String> {
     let until = Instant::now() + deadline;
@@ -90,7 +104,7 @@ fn read_to_end(mut stream: TcpStream, deadline: Duration) -> std::io::Result<Str
     loop {
         let left = until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
         stream.set_read_timeout(Some(left))?;
-        match stream.read(&mut part)? {
+        match read_some(&mut stream, &mut part)? {
             0 => break,
             count => bytes.extend_from_slice(&part[..count]),
         }
