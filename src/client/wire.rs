@@ -133,6 +133,8 @@ fn metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Metadat
     deserializer.deserialize_any(Pairs)
 }
 
+/// A request to acquire one lock.
+///
 /// Body of `POST /v1/locks/{name}`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -243,6 +245,8 @@ pub struct Aged<T> {
     pub staleness_ms: Option<Staleness>,
 }
 
+/// Confirms the release of a lease.
+///
 /// Response of `DELETE /v1/leases/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -311,6 +315,8 @@ pub struct Waiter {
     pub metadata: Metadata,
 }
 
+/// The current state of a lock, with its holders and waiters.
+///
 /// Response of `GET /v1/locks/{name}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -377,6 +383,8 @@ pub struct Why {
     pub estimate_ms: Option<u64>,
 }
 
+/// One page of a list of locks.
+///
 /// Response of `GET /v1/locks`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -444,6 +452,8 @@ pub struct Taken {
     pub token: Option<u64>,
 }
 
+/// A request to check that a fencing token belongs to a current holder.
+///
 /// Body of `POST /v1/fence`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The leader, the members and the log position, as one node sees them.
+///
 /// Response of `GET /v1/cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -44,6 +46,8 @@ pub struct Member {
     pub lag_entries: Option<u64>,
 }
 
+/// The cluster's feature level, the version of the replicated rules, and the members that pin it.
+///
 /// Response of `GET /v1/cluster/level`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -98,6 +102,8 @@ pub struct Leader {
     pub leader_id: u64,
 }
 
+/// The active alarms, such as a full disk, that keep the cluster from granting locks.
+///
 /// Response of `GET /v1/cluster/stoppages`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -55,6 +55,8 @@ impl Queued {
     }
 }
 
+/// A request to renew a named holder, which keeps its locks alive.
+///
 /// Body of `POST /v1/holders/renew`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -83,6 +85,8 @@ impl RenewHolderRequest {
     }
 }
 
+/// A holder that is identified by a name instead of a lease id.
+///
 /// Response of `POST /v1/holders/renew` and `GET /v1/holders`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -173,6 +177,8 @@ impl ReleaseHolderRequest {
     }
 }
 
+/// Describes what a release by name has ended.
+///
 /// Response of `POST /v1/holders/release`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -237,6 +243,8 @@ pub struct EditFreezeRequest {
     pub reason: Option<String>,
 }
 
+/// The caller's identity and permissions.
+///
 /// Response of `GET /v1/whoami`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Lease, Metadata, Mode, TtlMs, metadata};
 
+/// A request to acquire several locks together.
+///
 /// Body of `POST /v1/locks`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -63,6 +65,8 @@ pub struct Leases {
     pub leases: Vec<Lease>,
 }
 
+/// A request to transfer a held lock to a new lease, bypassing the queue.
+///
 /// Body of `POST /v1/leases/{id}/hand-over`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

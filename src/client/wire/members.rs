@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Member;
 
+/// The nodes that belong to the cluster.
+///
 /// Response of `GET /v1/members`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -14,6 +16,8 @@ pub struct Members {
     pub members: Vec<Member>,
 }
 
+/// A request for a join token, which permits one new node to join the cluster.
+///
 /// Body of `POST /v1/members`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -45,6 +49,8 @@ impl std::fmt::Debug for Invitation {
     }
 }
 
+/// A request to replace a voter with another member.
+///
 /// Body of `POST /v1/members/{id}/replace`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

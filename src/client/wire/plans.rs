@@ -76,6 +76,8 @@ pub struct PlannedWindow {
     pub until: String,
 }
 
+/// Confirms the removal of a freeze schedule.
+///
 /// Response of `DELETE /v1/freezes/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

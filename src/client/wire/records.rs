@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Metadata, Mode};
 
+/// A request to write the value that is stored with a lock.
+///
 /// Body of `PUT /v1/values/{name}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -38,6 +40,8 @@ pub struct Value {
     pub current: bool,
 }
 
+/// Confirms the deletion of a lock's value.
+///
 /// Response of `PUT` with `null` and of `DELETE /v1/values/{name}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -98,6 +102,8 @@ pub struct History {
     pub note: String,
 }
 
+/// The most recent grants.
+///
 /// Response of `GET /v1/history` with a `prefix` or a `lock`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Metadata, metadata};
 
+/// A request to open a session, which keeps many leases alive with one renewal.
+///
 /// Body of `POST /v1/sessions`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -40,6 +42,8 @@ pub struct Session {
     pub metadata: Metadata,
 }
 
+/// Confirms that a session has ended, together with its leases.
+///
 /// Response of `DELETE /v1/sessions/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -190,6 +190,8 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Others<'_, A> {
     }
 }
 
+/// A request to block new grants of a lock, or of all locks under a prefix.
+///
 /// Body of `POST /v1/freezes`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -262,6 +264,8 @@ pub struct Freeze {
     pub metadata: Metadata,
 }
 
+/// The list of freezes.
+///
 /// Response of `GET /v1/freezes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -280,6 +284,8 @@ pub struct Freezes {
     pub staleness_ms: Option<Staleness>,
 }
 
+/// Confirms a freeze, which blocks new grants, and lists the locks that are still held.
+///
 /// Response of `POST /v1/freezes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -399,6 +405,8 @@ impl ListedLocks {
     }
 }
 
+/// A request to end a freeze, so that locks are granted again.
+///
 /// Body of `POST /v1/freezes/lift`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -410,6 +418,8 @@ pub struct LiftRequest {
     pub reason: String,
 }
 
+/// Confirms that freezes have ended.
+///
 /// Response of `POST /v1/freezes/lift`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

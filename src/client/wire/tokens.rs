@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+/// A request to create an access token.
+///
 /// Body of `POST /v1/tokens`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -36,6 +38,8 @@ pub struct AccessTokenRequest {
     pub sessions: Option<u32>,
 }
 
+/// A request to create the first access token, which has all permissions.
+///
 /// Body of `POST /v1/tokens/init`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -65,6 +69,8 @@ impl std::fmt::Debug for AccessToken {
     }
 }
 
+/// The list of access tokens, without their secrets.
+///
 /// Response of `GET /v1/tokens`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -104,6 +110,8 @@ pub struct AccessTokenInfo {
     pub sessions: Option<u32>,
 }
 
+/// Confirms the revocation of an access token.
+///
 /// Response of `DELETE /v1/tokens/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

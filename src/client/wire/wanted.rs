@@ -31,6 +31,8 @@ impl Wanted {
     }
 }
 
+/// Whether an acquire would succeed now, and what blocks it.
+///
 /// Response of `POST /v1/locks/{name}?dry_run=true`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

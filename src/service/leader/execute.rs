@@ -347,7 +347,11 @@ impl<R: Replicator> LeaderService<R> {
     }
 }
 
-/// The current status of a grant whose original deadline has passed.
+/// Whether a grant is still held, although the lease deadline in its outcome has passed.
+///
+/// A response can be built long after the grant, for example for a deduplicated retry. The lease
+/// has then either been renewed or ended, and the client must not be told that it holds a lock
+/// that it has lost.
 enum GrantStatus<T> {
     Held(T),
     Ended(LeaseEnd),
