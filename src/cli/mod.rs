@@ -60,7 +60,7 @@ use crate::cli::cluster::diagnosis;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::{
     acquire, audit, backup, bench, completions, dev, doctor, fence, force_release, freezes,
-    history, inspect, list, lock_unlock, members, notify, offboard, pki, prove, ready,
+    history, inspect, issuers, list, lock_unlock, members, notify, offboard, pki, prove, ready,
     renew_release, restore, serve, session, status, tokens, transfer, usage, value, watch, whoami,
     why,
 };
@@ -150,6 +150,9 @@ enum CliCommand {
     /// Manage access tokens, and the permissions and quotas of identities
     #[command(subcommand)]
     Tokens(tokens::TokensCommand),
+    /// Manage the issuers of JWTs, with which CI jobs and pods authenticate
+    #[command(subcommand)]
+    Issuers(issuers::IssuersCommand),
     Usage(usage::UsageArgs),
     Offboard(offboard::OffboardArgs),
     /// Create a CA, and certificates for nodes and clients
@@ -333,6 +336,7 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         }
         CliCommand::Transfer(args) => as_client(1, globals, transfer::transfer(globals, args)),
         CliCommand::Members(args) => as_client(1, globals, members::run(globals, args)),
+        CliCommand::Issuers(args) => as_client(1, globals, issuers::run(globals, args)),
         CliCommand::Tokens(args) => as_client(1, globals, tokens::run(globals, args)),
         CliCommand::Usage(args) => as_client(1, globals, usage::usage(globals, args)),
         CliCommand::Offboard(args) => as_client(1, globals, offboard::offboard(globals, args)),

@@ -23,6 +23,7 @@ mod hedge;
 mod held;
 mod holder;
 mod identity;
+mod issuers;
 mod keeper;
 mod leader_routing;
 mod leases;

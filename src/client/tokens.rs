@@ -8,13 +8,19 @@ use crate::client::{Client, QUERY};
 use crate::error::ClientError;
 use crate::retry::{RetryPolicy, encode};
 use crate::wire::{
-    AccessToken, AccessTokenRequest, AccessTokenRevoked, AccessTokens, FirstTokenRequest,
-    Identities, IdentitiesChanged, IdentitiesRequest, IssuedToken, Usage,
+    AccessToken, AccessTokenRequest, AccessTokenRevoked, AccessTokens, CredentialList,
+    CredentialRequest, FirstTokenRequest, Identities, IdentitiesChanged, IdentitiesRequest,
+    IssuedToken, Usage,
 };
 
 impl Client {
     /// Lists the tokens, without their secrets, as seen by the responding node.
     pub async fn tokens(&self) -> Result<AccessTokens, ClientError> {
+        self.get("/v1/tokens").await
+    }
+
+    /// Like [`Client::tokens`], but also returns the conditions of the credentials that JWTs prove.
+    pub async fn list_credentials(&self) -> Result<CredentialList, ClientError> {
         self.get("/v1/tokens").await
     }
 
@@ -31,6 +37,14 @@ impl Client {
     pub async fn issue_token(
         &self,
         request: &AccessTokenRequest,
+    ) -> Result<IssuedToken, ClientError> {
+        self.send(Method::POST, "/v1/tokens", encode(request)?, RetryPolicy::Never).await
+    }
+
+    /// Like [`Client::issue_token`], but can also grant permissions to the JWTs of a workload.
+    pub async fn create_credential(
+        &self,
+        request: &CredentialRequest,
     ) -> Result<IssuedToken, ClientError> {
         self.send(Method::POST, "/v1/tokens", encode(request)?, RetryPolicy::Never).await
     }

@@ -6,6 +6,7 @@
 mod cluster;
 mod holders;
 mod identities;
+mod issuers;
 mod many;
 mod members;
 mod mode;
@@ -38,6 +39,10 @@ pub use holders::{
 };
 pub use identities::{
     Identities, IdentitiesChanged, IdentitiesRequest, IdentityChange, IdentitySettings, IssuedToken,
+};
+pub use issuers::{
+    CredentialInfo, CredentialList, CredentialRequest, Issuer, IssuerChanged, IssuerRequest,
+    Issuers, JwtConditions, RUN_KEY, SUBJECT_KEY, Workload,
 };
 pub use many::{AcquireManyRequest, ClaimRequest, HandOverRequest, Leases};
 pub use members::{Invitation, InvitationRequest, Members, MembersChanged, ReplaceRequest};

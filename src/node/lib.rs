@@ -20,6 +20,7 @@ mod certificates;
 pub mod config;
 mod disk;
 mod error;
+pub mod https;
 mod listeners;
 mod local_peers;
 mod protocols;

@@ -34,7 +34,7 @@ mod tests {
     use oarlock_protocols::net::slow_reader::WriteTimeoutMode;
     use oarlock_service::auth::credential::Quotas;
     use oarlock_service::auth::permission::Permission;
-    use oarlock_service::gateway::tokens::NewCredential;
+    use oarlock_service::gateway::tokens::{CredentialKind, NewCredential};
     use oarlock_service::request::RequestContext;
     use oarlock_service::single_node::{self, SingleNode};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
@@ -54,7 +54,7 @@ mod tests {
             let service = single_node::service();
             let wanted = NewCredential {
                 name: "team".to_owned(),
-                certificate: false,
+                kind: CredentialKind::Token,
                 rights: Permission::all(),
                 ttl_ms: None,
                 quotas: Quotas { requests_per_second: Some(QUOTA), ..Quotas::default() },

@@ -54,6 +54,7 @@ use crate::break_glass;
 use crate::config::Config;
 use crate::disk;
 use crate::error::{NodeError, context};
+use crate::https;
 use crate::listeners::{Backend, Listeners, TlsConfig, serve_clients};
 use crate::restore::install_restored_state;
 use crate::startup::{self, FirstStart, own_addresses};
@@ -186,6 +187,9 @@ fn spawn_service_tasks(
             counts.write_counts_periodically(|| meters.meter_readings(), clock::wall_ms).await;
         });
     }
+    service.fetch_keys_with(Box::new(|document| Box::pin(https::get_document(document))));
+    let clocks = Arc::clone(service);
+    tasks.spawn(async move { clocks.watch_clocks().await });
     let expires = Arc::clone(service);
     let credentials = Arc::clone(service);
     let ends = Arc::clone(service);

@@ -1,11 +1,13 @@
 //! Metrics that warn before the cluster stops serving: alarms (`oarlock_stoppage`), utilization of
-//! shared limits, and the remaining lifetime of access tokens and certificates.
+//! shared limits, the remaining lifetime of access tokens and certificates, and the freshness of the
+//! keys of JWT issuers.
 //!
 //! A series exists only while its subject does, and the number of series is bounded.
 
 use std::sync::{Mutex, PoisonError};
 
 use oarlock_service::auth::credential::is_name;
+use oarlock_service::gateway::issuers::KeyFreshness;
 use oarlock_service::gateway::status::NodeState;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -14,7 +16,7 @@ use prometheus_client::registry::Registry;
 use crate::identities::IdentityMetrics;
 use crate::register::{Label, U64Gauge, zero};
 
-/// Gauges of remaining seconds, labelled by identity name. Valid names need no escaping.
+/// Gauges that are labelled by the name of an identity or an issuer. Valid names need no escaping.
 type ByName = Family<[(&'static str, String); 1], Gauge>;
 
 /// The gauges for alarms, shared limits and credential expiry.
@@ -26,6 +28,8 @@ pub(crate) struct LimitMetrics {
     tokens: ByName,
     short_lived: U64Gauge,
     clients: ByName,
+    issuer_keys_age: ByName,
+    issuer_fetch_failing: ByName,
     pub(crate) certificates_left: Family<Label, Gauge>,
     pub(crate) certificates_life: Family<Label, Gauge>,
     /// Remaining lifetime of each client certificate, for the next scrape. The mutex also
@@ -58,6 +62,16 @@ impl LimitMetrics {
                 r,
                 "client_certificate_left_seconds",
                 "Seconds until the latest certificate that a client presented to this node expires",
+            ),
+            issuer_keys_age: zero(
+                r,
+                "issuer_keys_age_seconds",
+                "Seconds since the keys of a JWT issuer were last fetched",
+            ),
+            issuer_fetch_failing: zero(
+                r,
+                "issuer_fetch_failing",
+                "1 if the latest fetch of the keys of a JWT issuer failed",
             ),
             certificates_left: zero(
                 r,
@@ -93,15 +107,20 @@ impl LimitMetrics {
         self.short_lived.set(state.credentials.short_lived as u64);
         replace(&self.tokens, &state.credentials.left_s);
         replace(&self.clients, &clients);
+        let by_issuer = |value: fn(&KeyFreshness) -> i64| -> Vec<(String, i64)> {
+            state.issuers.iter().map(|it| (it.issuer.clone(), value(it))).collect()
+        };
+        replace(&self.issuer_keys_age, &by_issuer(|it| it.age_s.cast_signed()));
+        replace(&self.issuer_fetch_failing, &by_issuer(|it| it.is_failing.into()));
         encode()
     }
 }
 
-fn replace(family: &ByName, left_s: &[(String, i64)]) {
+fn replace(family: &ByName, values: &[(String, i64)]) {
     family.clear();
     // An external CA can put any string into a certificate. Skip invalid identity names: they could
     // break the exposition format, and cannot have permissions anyway.
-    for (name, left_s) in left_s.iter().filter(|(name, _)| is_name(name)) {
-        family.get_or_create(&[("name", name.clone())]).set(*left_s);
+    for (name, value) in values.iter().filter(|(name, _)| is_name(name)) {
+        family.get_or_create(&[("name", name.clone())]).set(*value);
     }
 }

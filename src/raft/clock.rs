@@ -11,7 +11,7 @@
 //! partition, would retroactively count time in which the leader was unreachable. A process pause
 //! adds at most one step.
 //!
-//! The wall clock is used only for display and for the windows of scheduled freezes. No other
+//! The wall clock is used only for display, the windows of scheduled freezes and JWTs. No other
 //! module of the server reads a clock to make a decision.
 
 use std::time::Duration;

@@ -49,6 +49,7 @@ use crate::gateway::pause_detector::ProcessPauseDetector;
 use crate::gateway::queue_positions::QueuePositions;
 use crate::gateway::recent_events::RecentEvents;
 use crate::gateway::work_pool::WorkPool;
+use crate::gateway::workloads::NextKeyFetches;
 use crate::leader::LeaderService;
 use crate::replicator::{Leadership, Replicator};
 use crate::rpc::messages::NodeId;
@@ -71,6 +72,7 @@ pub mod single_node;
 pub mod telemetry;
 pub mod usage;
 pub mod wait_estimate;
+pub mod workload;
 
 #[cfg(test)]
 mod tests;
@@ -124,6 +126,7 @@ pub struct Service<R: Replicator> {
     access: Arc<Access<R>>,
     catch_ups: CatchUpRounds,
     invalid_tokens: InvalidTokenIds,
+    next_key_fetches: NextKeyFetches,
     long_lived: Mutex<LongLivedCredentials>,
     recent_events: RecentEvents,
     free_streams: Arc<Semaphore>,
@@ -174,6 +177,7 @@ impl<R: Replicator> Service<R> {
             access,
             catch_ups: CatchUpRounds::default(),
             invalid_tokens: InvalidTokenIds::default(),
+            next_key_fetches: NextKeyFetches::default(),
             long_lived: Mutex::default(),
             recent_events: RecentEvents::new(revision, options.events_kept_max),
             free_streams: Arc::new(Semaphore::new(options.streams_max)),
@@ -219,8 +223,8 @@ impl<R: Replicator> Service<R> {
     }
 
     /// Runs the leader's background tasks whenever this node is the leader: lease expiry,
-    /// unfinished member removals, record garbage collection and scheduled freezes. Returns only
-    /// when replication stops.
+    /// unfinished member removals, record garbage collection, scheduled freezes and the refresh of
+    /// issuers' keys. Returns only when replication stops.
     pub async fn expire(&self) {
         self.leader.expire().await;
     }

@@ -12,6 +12,7 @@ mod permissions;
 mod queued_failures;
 mod quotas;
 mod record_gc;
+mod workloads;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -447,6 +447,8 @@ fn lease_of(call: &RpcRequest) -> Option<LeaseId> {
         | RpcRequest::Position
         | RpcRequest::Alarms
         | RpcRequest::MeterReadings(_)
+        | RpcRequest::WallClock
+        | RpcRequest::FetchKeys(_)
         | RpcRequest::LatchedTxn { .. }
         | RpcRequest::TransferLeader(_)
         | RpcRequest::Members(_)

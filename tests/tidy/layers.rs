@@ -35,6 +35,7 @@ const TIMERS: &[&str] = &[
     "src/service/single_node.rs",
     "src/service/accounts/",
     "src/service/gateway/",
+    "src/service/workload/cluster_clock.rs",
     "src/protocols/net/",
     "src/protocols/redis/connection.rs",
     "src/storage/",

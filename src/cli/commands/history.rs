@@ -12,6 +12,7 @@ use crate::cli::commands::{tables, timeline};
 use crate::cli::flags::checks::covered;
 use crate::cli::flags::time;
 use crate::cli::output::escape::escape_line;
+use crate::cli::output::names;
 use crate::cli::output::screen::Screen;
 use crate::cli::output::time_format::compact;
 
@@ -79,7 +80,7 @@ pub(crate) async fn history(globals: &GlobalArgs, args: HistoryArgs) -> Result<(
 }
 
 /// Formats the plain text table that scripts parse. It keeps the columns of the first release;
-/// build and reason appear only on a terminal.
+/// build and reason appear only on a terminal. The verified subject of a workload ends its line.
 fn grants(grants: &[&PastGrant]) -> String {
     let row = |[token, owner, since, held, ended]: [&str; 5]| {
         let line = format!("{token:>10}  {owner:<24} {since:<26} {held:<14} {ended}");
@@ -89,12 +90,14 @@ fn grants(grants: &[&PastGrant]) -> String {
     for grant in grants {
         let how = grant.how.as_deref().unwrap_or("still held");
         let reason = grant.reason.as_ref().map_or(String::new(), |why| format!(": {why}"));
+        let workload = names::workload(&grant.metadata);
+        let origin = if workload.is_empty() { workload } else { format!("  ({workload})") };
         text += &row([
             &grant.token.to_string(),
             &who(&grant.owner, &grant.metadata),
             &grant.since,
             &compact(grant.held_ms),
-            &format!("{how}{reason}"),
+            &format!("{how}{reason}{origin}"),
         ]);
     }
     text

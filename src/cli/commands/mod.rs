@@ -20,6 +20,7 @@ pub(super) mod freezes;
 pub(super) mod graph;
 pub(super) mod history;
 pub(super) mod inspect;
+pub(super) mod issuers;
 pub(super) mod list;
 pub(super) mod lock_unlock;
 mod log_filter;

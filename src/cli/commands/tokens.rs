@@ -6,6 +6,7 @@ mod apply;
 pub(super) mod batches;
 mod changes;
 mod edit;
+mod jwt_args;
 mod list;
 mod quota;
 mod revoke;
@@ -14,7 +15,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use oarlock_client::wire::{AccessToken, AccessTokenRequest};
+use oarlock_client::wire::{AccessToken, AccessTokenRequest, CredentialRequest, JwtConditions};
 use oarlock_service::auth::access_token;
 use oarlock_service::auth::credential::hex;
 use oarlock_service::auth::permission::{Action, Permission};
@@ -54,7 +55,13 @@ pub(crate) enum TokensCommand {
     /// Example: oarlock tokens create ci --right acquire:deploy/ --ttl 90d
     ///
     /// Example: oarlock tokens create shop > shop.token
-    Create(CreateTokenArgs),
+    ///
+    /// With --issuer, there is no secret. CI jobs or pods authenticate with a JWT from that issuer.
+    ///
+    /// Example: oarlock tokens create shop --right acquire:shop/ --issuer github --audience
+    /// oarlock:shop --claim repository_id=456789
+    #[expect(clippy::doc_markdown, reason = "this is the text of --help")]
+    Create(Box<CreateTokenArgs>),
     Edit(edit::EditArgs),
     Apply(apply::ApplyArgs),
     /// Generate an emergency access token, in case all admin tokens are lost
@@ -94,6 +101,8 @@ pub(crate) struct CreateTokenArgs {
     /// token
     #[arg(long)]
     certificate: bool,
+    #[command(flatten)]
+    jwt: jwt_args::JwtArgs,
     /// Quota of requests per second, per node
     #[arg(long, value_name = "N")]
     requests_per_second: Option<u32>,
@@ -116,34 +125,38 @@ pub(crate) async fn run(globals: &GlobalArgs, args: TokensCommand) -> Result<(),
     match args {
         TokensCommand::BreakGlass => break_glass()?,
         TokensCommand::Init { name, config: _ } => {
-            show_made(globals, &client.first_token(&name).await?);
+            show_made(globals, &client.first_token(&name).await?, None);
         }
-        TokensCommand::Create(new) => {
-            let request = AccessTokenRequest {
-                name: new.name,
-                rights: new.rights,
-                certificate: new.certificate.then_some(true),
-                ttl_ms: new.ttl.map(ms),
-                requests_per_second: new.requests_per_second,
-                waiting: new.waiting,
-                streams: new.streams,
-                locks: new.locks,
-                sessions: new.sessions,
-            };
-            let issued = client.issue_token(&request).await?;
-            show_made(globals, &issued.token);
-            // An older node does not return the permissions.
-            let rights = if issued.rights.is_empty() { &request.rights } else { &issued.rights };
-            let described: Vec<String> = rights.iter().map(|it| describe_permission(it)).collect();
-            note(&format!("Permissions: {}", described.join(", ")));
-            for warning in issued.warnings.iter().chain(&partial_segment_warnings(rights)) {
-                warn(warning);
-            }
-        }
+        TokensCommand::Create(new) => create(globals, *new).await?,
         TokensCommand::Edit(args) => edit::edit(globals, args).await?,
         TokensCommand::Apply(args) => apply::apply(globals, args).await?,
         TokensCommand::List => list::list(globals).await?,
         TokensCommand::Revoke { id } => revoke::revoke(globals, &id).await?,
+    }
+    Ok(())
+}
+
+async fn create(globals: &GlobalArgs, new: CreateTokenArgs) -> Result<(), CliError> {
+    let settings = AccessTokenRequest {
+        name: new.name,
+        rights: new.rights,
+        certificate: new.certificate.then_some(true),
+        ttl_ms: new.ttl.map(ms),
+        requests_per_second: new.requests_per_second,
+        waiting: new.waiting,
+        streams: new.streams,
+        locks: new.locks,
+        sessions: new.sessions,
+    };
+    let request = CredentialRequest::new(settings, new.jwt.conditions()?);
+    let issued = globals.client().create_credential(&request).await?;
+    show_made(globals, &issued.token, request.jwt.as_ref());
+    // An older node does not return the permissions.
+    let rights = if issued.rights.is_empty() { &request.settings.rights } else { &issued.rights };
+    let described: Vec<String> = rights.iter().map(|it| describe_permission(it)).collect();
+    note(&format!("Permissions: {}", described.join(", ")));
+    for warning in issued.warnings.iter().chain(&partial_segment_warnings(rights)) {
+        warn(warning);
     }
     Ok(())
 }
@@ -178,8 +191,8 @@ fn partial_segment_warnings(rights: &[String]) -> Vec<String> {
 
 /// Prints a new token. Only the secret goes to stdout, so that redirected output works as a
 /// `--token-file`.
-fn show_made(globals: &GlobalArgs, token: &AccessToken) {
-    globals.show(token, made);
+fn show_made(globals: &GlobalArgs, token: &AccessToken, jwt: Option<&JwtConditions>) {
+    globals.show(token, |token| made(token, jwt));
     if token.access_token.is_some() {
         note(&format!(
             "This access token for `{}` is shown only once. Store it securely, and pass the file \
@@ -215,14 +228,12 @@ pub(crate) fn break_glass() -> Result<(), CliError> {
     Ok(())
 }
 
-fn made(token: &AccessToken) -> String {
-    match &token.access_token {
-        Some(secret) => format!("{secret}\n"),
-        None => {
-            format!(
-                "granted these permissions to client certificates for `{}`; ID {}\n",
-                token.name, token.token_id
-            )
-        }
-    }
+fn made(token: &AccessToken, jwt: Option<&JwtConditions>) -> String {
+    let AccessToken { token_id, name, access_token, .. } = token;
+    let clients = match (access_token, jwt) {
+        (Some(secret), _) => return format!("{secret}\n"),
+        (None, Some(conditions)) => format!("JWTs with {}", jwt_args::describe(conditions)),
+        (None, None) => format!("client certificates for `{name}`"),
+    };
+    format!("granted these permissions to {clients}; ID {token_id}\n")
 }

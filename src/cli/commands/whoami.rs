@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use oarlock_client::wire::WhoAmI;
+use oarlock_client::wire::{WhoAmI, Workload};
 use oarlock_service::auth::permission::{Action, Permission};
 use serde::Serialize;
 
@@ -12,6 +12,7 @@ use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::{lock_unlock, usage};
 use crate::cli::flags::holder::HolderArgs;
 use crate::cli::output::escape::escape_line;
+use crate::cli::output::time_format::span_ms;
 
 /// The output of `oarlock whoami`: the caller's identity and permissions as the cluster reports
 /// them, and the caller's default holder name.
@@ -42,6 +43,12 @@ fn text(WhoAmIReport { credential, holder }: &WhoAmIReport) -> String {
     let rights: Vec<Permission> =
         credential.rights.iter().filter_map(|it| it.parse().ok()).collect();
     let mut text = format!("You are authenticated as {}. {locks}\n", escape_line(name));
+    if let Some(Workload { issuer, subject, run, expires_in_ms, .. }) = &credential.workload {
+        let origin: Vec<&str> = subject.iter().chain(run).map(String::as_str).collect();
+        let left = span_ms(*expires_in_ms);
+        let origin_text = escape_line(&origin.join(", "));
+        let _ = writeln!(text, "Your JWT from {issuer} expires in {left}: {origin_text}");
+    }
     if rights.is_empty() {
         return text;
     }

@@ -1,7 +1,7 @@
 //! Abbreviates owners for tables. The default owner of a CI job is its URL, which would take up
 //! half of a line.
 
-use oarlock_client::wire::{HOLDER_KEY, Metadata};
+use oarlock_client::wire::{HOLDER_KEY, Metadata, RUN_KEY, SUBJECT_KEY};
 use percent_encoding::percent_decode_str;
 
 /// The metadata key under which `--ci` stores the build number.
@@ -16,6 +16,12 @@ pub(crate) fn short(owner: &str, metadata: &Metadata) -> String {
     let Some((project, number)) = job(owner) else { return without_process(owner).to_owned() };
     let number = metadata.get(BUILD_KEY).map_or(number, String::as_str);
     format!("{} #{number}", percent_decode_str(&project).decode_utf8_lossy())
+}
+
+/// Returns the subject and run that nodes have verified for a workload, or an empty string.
+pub(crate) fn workload(metadata: &Metadata) -> String {
+    let values = [SUBJECT_KEY, RUN_KEY].into_iter().filter_map(|key| metadata.get(key));
+    values.map(String::as_str).collect::<Vec<_>>().join(", ")
 }
 
 /// Strips the process id from a default owner of the form `user@host:pid`.

@@ -40,6 +40,7 @@ pub(crate) fn exit_code(problem: &Problem) -> u8 {
             RETRY_LATER
         }
         "held-in-other-mode"
+        | "issuer-in-use"
         | "last-admin"
         | "lease-of-another-lock"
         | "member-id-used"
@@ -347,6 +348,8 @@ mod tests {
         "forbidden",
         "head-too-large",
         "held-in-other-mode",
+        "issuer-in-use",
+        "issuer-unknown",
         "last-admin",
         "lease-of-another-lock",
         "member-id-used",
@@ -367,6 +370,7 @@ mod tests {
     /// Problem types after which the command can be retried immediately.
     const NOT_DONE_TYPES: &[&str] = &[
         "body-timeout",
+        "fetching-keys",
         "head-timeout",
         "no-leader",
         "not-ready",

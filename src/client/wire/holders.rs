@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::issuers::Workload;
 use super::usage::ResourceUsage;
 use super::{Lease, Metadata, TtlMs};
 
@@ -255,7 +256,7 @@ pub struct EditFreezeRequest {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct WhoAmI {
-    /// The name of the caller's access token or certificate; `None` without access control.
+    /// The name of the caller's credential; `None` without access control.
     pub name: Option<String>,
     /// The caller's permissions, such as `acquire:ci/`. Empty without access control, and from
     /// older nodes.
@@ -265,4 +266,7 @@ pub struct WhoAmI {
     /// and rates of only the responding node. Empty without access control, and from older nodes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub usage: BTreeMap<String, ResourceUsage>,
+    /// Present if the caller has authenticated with a JWT.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workload: Option<Workload>,
 }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
+use super::issuers::JwtConditions;
 use super::tokens::AccessToken;
 
 /// The permissions and quotas of one identity.
@@ -22,6 +23,17 @@ pub struct IdentitySettings {
     /// omitted quota is unchanged.
     #[serde(default)]
     pub quotas: BTreeMap<String, Option<u32>>,
+    /// The JWTs that authenticate as the identity. `null` revokes the credential that an earlier
+    /// request has defined with this field. Unchanged if omitted.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+    pub jwt: Option<Option<JwtConditions>>,
+}
+
+/// Distinguishes a field that is `null` from one that is omitted.
+fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    field: D,
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(field).map(Some)
 }
 
 /// The identities whose permissions or quotas have been set.
@@ -57,6 +69,10 @@ pub struct IdentitiesRequest {
     /// Runs all checks and reports the changes, but changes nothing.
     #[serde(default)]
     pub dry_run: bool,
+    /// The names of issuers that a dry run treats as existing, because the caller adds them before
+    /// the real run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub planned_issuers: Vec<String>,
 }
 
 /// The changes that a request made to identities, or would make.

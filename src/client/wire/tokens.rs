@@ -60,7 +60,8 @@ pub struct AccessToken {
     pub token_id: String,
     /// The name of the identity.
     pub name: String,
-    /// The secret for `Authorization: Bearer`, returned only once. `None` for a certificate.
+    /// The secret for `Authorization: Bearer`, returned only once. `None` for a certificate or a
+    /// workload.
     pub access_token: Option<String>,
     /// `None` for an access token that does not expire.
     pub expires_in_ms: Option<u64>,

@@ -14,6 +14,7 @@ use oarlock_service::rpc::messages::{
 };
 use oarlock_service::telemetry::labels;
 use oarlock_service::telemetry::observer::{AppliedEntry, AuditedCall, CallEnd};
+use oarlock_service::workload::jwt::{RUN_KEY, SUBJECT_KEY};
 use serde::Serialize;
 
 /// The content of one audit line, without the hash chain fields. Fields that do not apply are
@@ -30,6 +31,12 @@ pub(super) struct AuditRecord {
     /// Name and id of the caller's credential. Only the gateway node has this information.
     #[serde(skip_serializing_if = "Option::is_none")]
     identity: Option<String>,
+    /// The `sub` claim of the JWT with which a workload sent the request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    subject: Option<String>,
+    /// The workflow run, job or pod of that JWT.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    run: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lock: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -57,10 +64,13 @@ impl AuditRecord {
         Self { actor: Some(actor.as_str().to_owned()), ..self }
     }
 
+    /// Adds what nodes have recorded about the holder in its metadata.
     fn of_holder(self, metadata: Option<&Metadata>) -> Self {
-        let mut entries = metadata.into_iter().flat_map(Metadata::entries);
-        let name = entries.find(|(key, _)| *key == HOLDER_KEY).map(|(_, name)| name.to_owned());
-        Self { holder: name, ..self }
+        let value = |wanted: &str| {
+            let mut entries = metadata.into_iter().flat_map(Metadata::entries);
+            entries.find(|(key, _)| *key == wanted).map(|(_, value)| value.to_owned())
+        };
+        Self { holder: value(HOLDER_KEY), subject: value(SUBJECT_KEY), run: value(RUN_KEY), ..self }
     }
 
     /// Sets the `lock` field to the space-separated lock names.
@@ -139,7 +149,9 @@ impl AuditRecord {
         };
         let locks = if called.locks.is_empty() { locks } else { called.locks.iter().collect() };
         let record = Self::new(action).on(locks).with_detail(format!("{}: {end}", called.action));
-        Self { identity: Some(called.identity.clone()), token, ..record }
+        let subject = called.jwt.and_then(|jwt| jwt.subject.clone());
+        let run = called.jwt.and_then(|jwt| jwt.run.clone());
+        Self { identity: Some(called.identity.clone()), subject, run, token, ..record }
     }
 
     /// A quota or share has rejected requests of an identity, or evicted what it held.
@@ -190,6 +202,7 @@ fn failed(error: &ServiceError) -> &'static str {
         ServiceError::NoLeader | ServiceError::NotLeader(_) | ServiceError::Unverified => {
             "no-leader"
         }
+        ServiceError::FetchingKeys => "fetching-keys",
         ServiceError::Overloaded(_) => "overloaded",
         ServiceError::ShuttingDown | ServiceError::Leaving => "shutting-down",
         ServiceError::Unknown(_) => "unknown",

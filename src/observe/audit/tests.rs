@@ -372,7 +372,10 @@ fn foreign_file_is_rejected_as_audit_file() {
 fn call(audit: &Audit, identity: &str, budget: AuditBudget, error: &ServiceError, wall_ms: u64) {
     let end = CallEnd::Failed(error);
     let identity = identity.to_owned();
-    audit.called(&AuditedCall { identity, budget, action: "acquire", locks: &[], end }, wall_ms);
+    audit.called(
+        &AuditedCall { identity, jwt: None, budget, action: "acquire", locks: &[], end },
+        wall_ms,
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -63,7 +63,9 @@ impl CommandBatch {
             // The leader runs additional checks on commands for named holders, which it does not
             // run on a batch.
             let uses_named_holders = call.required_feature_level() >= Some(LEVEL_OF_NAMED_HOLDERS);
-            if is_other_caller || !is_idempotent || uses_named_holders {
+            // A batch has the caller of its first command, whose JWT may be a newer one.
+            let has_lapsed = request.caller.has_lapsed();
+            if is_other_caller || has_lapsed || !is_idempotent || uses_named_holders {
                 return None;
             }
             pending.push(BatchedCommand {

@@ -3,6 +3,7 @@
 //! Their requests bypass the router, so this module applies the same cross-site check,
 //! authentication, metrics and tracing that `routes` applies to the native API.
 
+use oarlock_service::auth::route_actions;
 use std::sync::Arc;
 
 use axum::http::request::Parts;
@@ -85,8 +86,13 @@ async fn authorize<R: Replicator>(
         admitted?;
         caller.count_request()?;
     }
-    // Reject a caller without any permission on locks before the body is read.
-    let actions = [Action::Acquire, Action::Inspect, Action::Force];
-    app.service.permit_one_of(&caller, &actions, format_args!("{operation}"))?;
+    // Reject a caller without any permission on locks before the body is read. An expired JWT
+    // passes only the check for `acquire`, and only to continue under a lock.
+    let actions = if is_upkeep && caller.has_lapsed() {
+        route_actions::HOLD
+    } else {
+        &[Action::Acquire, Action::Inspect, Action::Force]
+    };
+    app.service.permit_one_of(&caller, actions, format_args!("{operation}"))?;
     Ok(caller)
 }

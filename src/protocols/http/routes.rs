@@ -24,8 +24,8 @@ use super::app::App;
 use super::auth;
 use super::handlers::fast_dispatch::{FastPathOp, dispatch_routed};
 use super::handlers::{
-    backup, edits, freezes, hold, holders, identities, leases, locks, members, multi_lock, node,
-    overview, scheduled_freezes, sessions, tokens, values_history, watch,
+    backup, edits, freezes, hold, holders, identities, issuers, leases, locks, members, multi_lock,
+    node, overview, scheduled_freezes, sessions, tokens, values_history, watch,
 };
 use super::mounts::{self, MountedProtocols};
 use super::request::{ApiRequest, AuthorizedContext};
@@ -50,6 +50,7 @@ pub(super) fn routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
     let mut routes = lock_routes::<R>();
     routes.extend(data_routes::<R>());
     routes.extend(administration_routes::<R>());
+    routes.extend(access_routes::<R>());
     routes.extend(node_routes::<R>());
     routes
 }
@@ -189,7 +190,7 @@ fn data_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
     ]
 }
 
-/// The cluster, its members, access tokens and backups.
+/// The cluster, its members and backups.
 #[rustfmt::skip]
 fn administration_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
     vec![
@@ -234,6 +235,18 @@ fn administration_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries
             &[("POST", "Replace a member with a learner in one change")],
         ),
         (
+            Route::new("/v1/backup", route_actions::BACK_UP).for_administration(),
+            get(sync_handler(backup::progress::<R>)).post(backup::download::<R>),
+            &[("GET", "Get the progress of a backup on this node"), ("POST", "Download a consistent backup")],
+        ),
+    ]
+}
+
+/// Credentials, identities and issuers.
+#[rustfmt::skip]
+fn access_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries)> {
+    vec![
+        (
             Route::new("/v1/tokens", route_actions::ADMINISTER),
             get(sync_handler(tokens::list::<R>)).post(tokens::create::<R>),
             &[("GET", "List access tokens, without their secrets"), ("POST", "Create an access token")],
@@ -256,9 +269,14 @@ fn administration_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries
             &[("GET", "List the stored permissions and quotas of identities"), ("POST", "Change or remove identities, with all their tokens")],
         ),
         (
-            Route::new("/v1/backup", route_actions::BACK_UP).for_administration(),
-            get(sync_handler(backup::progress::<R>)).post(backup::download::<R>),
-            &[("GET", "Get the progress of a backup on this node"), ("POST", "Download a consistent backup")],
+            Route::new("/v1/issuers", route_actions::ADMINISTER),
+            get(sync_handler(issuers::list::<R>)).post(issuers::put::<R>),
+            &[("GET", "List the issuers of JWTs, and the state of their keys"), ("POST", "Add or change an issuer of JWTs")],
+        ),
+        (
+            Route::new("/v1/issuers/{id}", route_actions::ADMINISTER),
+            delete(issuers::remove::<R>),
+            &[("DELETE", "Remove an issuer of JWTs")],
         ),
     ]
 }

@@ -4,10 +4,11 @@
 //! therefore returned only when the lease is known to be gone or invalid. Any other failure, such
 //! as a missing leader, has a different message, after which clients continue.
 
+use oarlock_service::workload::jwt::VerifiedJwt;
 use std::time::Duration;
 
 use oarlock_core::command::{Acquire, Command, LeaseLifetime, Mode};
-use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Token};
+use oarlock_core::ids::{LeaseId, LockName, Owner, Token};
 use oarlock_core::outcome::Rejection;
 use oarlock_core::query::LeaseView;
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
@@ -78,7 +79,7 @@ impl<R: Replicator> LockgateLocks<'_, R> {
             wait: Wait::NONE,
             grace: Grace::NONE,
             request_id: None,
-            metadata: Metadata::default(),
+            metadata: self.request.caller.jwt().map(VerifiedJwt::origin).unwrap_or_default(),
             lock_delay: LockDelay::NONE,
         };
         let should_wait = || LockgateError::Message(SHOULD_WAIT.to_owned());

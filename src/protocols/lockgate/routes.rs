@@ -68,9 +68,9 @@ impl<R: Replicator> Lockgate<R> {
         // Deny lock operations before reading the body. The other endpoints need no credentials.
         let request = match request {
             // Clients give up on any other message, so a transient failure is reported as contention.
-            Err(ServiceError::Unverified | ServiceError::Overloaded(_))
-                if matches!(route, LockgateRoute::Lock(LockAction::Acquire, _)) =>
-            {
+            Err(
+                ServiceError::Unverified | ServiceError::FetchingKeys | ServiceError::Overloaded(_),
+            ) if matches!(route, LockgateRoute::Lock(LockAction::Acquire, _)) => {
                 let err = SHOULD_WAIT.to_owned();
                 return json(&AcquireResponse { lock_handle: LockHandle::default(), err });
             }

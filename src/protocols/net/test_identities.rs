@@ -7,9 +7,9 @@ use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
 use oarlock_service::accounts::Resource;
 use oarlock_service::auth::credential::Quotas;
-use oarlock_service::auth::identity::IdentityEdit;
+use oarlock_service::auth::identity::{IdentityEdit, JwtEdit};
 use oarlock_service::auth::permission::Permission;
-use oarlock_service::gateway::tokens::{IdentitiesResponse, NewCredential};
+use oarlock_service::gateway::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::messages::IdentitiesRequest;
 use oarlock_service::single_node::SingleNode;
@@ -36,9 +36,13 @@ impl Identities {
         quotas: &[(Resource, u32)],
     ) -> (String, Caller) {
         let quotas = quotas.iter().map(|(resource, quota)| (*resource, Some(*quota))).collect();
-        let edits =
-            vec![IdentityEdit { name: name.to_owned(), rights: Some(rights.to_vec()), quotas }];
-        let change = IdentitiesRequest { edits, remove: Vec::new(), prune: false, dry_run: false };
+        let edits = vec![IdentityEdit {
+            name: name.to_owned(),
+            rights: Some(rights.to_vec()),
+            quotas,
+            jwt: JwtEdit::Keep,
+        }];
+        let change = IdentitiesRequest { edits, ..IdentitiesRequest::default() };
         let changed = self.service.change_identities(&self.admin, change).await;
         assert!(matches!(changed, Ok(IdentitiesResponse::Accepted(_))), "{changed:?}");
         self.token(name, Vec::new()).await
@@ -47,7 +51,8 @@ impl Identities {
     async fn token(&self, name: &str, rights: Vec<Permission>) -> (String, Caller) {
         let name = name.to_owned();
         let quotas = Quotas::default();
-        let wanted = NewCredential { name, certificate: false, rights, ttl_ms: None, quotas };
+        let wanted =
+            NewCredential { name, kind: CredentialKind::Token, rights, ttl_ms: None, quotas };
         let is_first = !self.service.requires_credentials();
         let created = self.service.create_credential(&self.admin, wanted, is_first).await;
         let token = created.expect("a response").expect("created").1.expect("a token").to_text();

@@ -28,7 +28,7 @@ use super::reply::{Reply, RespVersion};
 use super::script::Script;
 use crate::net::connections::BusyGuard;
 use crate::net::disconnect::Client;
-use crate::net::owner::owner;
+use crate::net::owner::{owner, with_subject};
 use crate::net::protocol::Peer;
 
 /// Deadline of a request to the leader.
@@ -248,6 +248,8 @@ impl<R: Replicator> Session<R> {
     ) -> Result<(), ServiceError> {
         let action = format!("AUTH from {}", self.peer.address);
         let caller = self.shared.service.authenticate(credential, &action).await?;
+        // Redis commands carry no lease id, so none of them could prove that it continues running work.
+        caller.require_current()?;
         let admitted = self.peer.slot.admit(&caller);
         if !self.peer.slot.is_over_limit() {
             // The connection stays open and charged to an identity that authenticated earlier.
@@ -335,7 +337,8 @@ impl<R: Replicator> Session<R> {
         } else {
             chosen.map(|name| String::from_utf8_lossy(name).into_owned())
         };
-        self.owner = owner(name.as_deref().unwrap_or("redis client"), Some(self.peer.address));
+        let plain = owner(name.as_deref().unwrap_or("redis client"), Some(self.peer.address));
+        self.owner = with_subject(plain, &self.request.caller);
     }
 }
 

@@ -9,6 +9,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::future::BoxFuture;
 use oarlock_core::ids::{HolderName, LockName, Owner, ValidationError};
+use oarlock_core::query::KeyView;
 use oarlock_service::Service;
 use oarlock_service::accounts::Resource;
 use oarlock_service::replicator::Replicator;
@@ -84,12 +85,13 @@ impl<R: Replicator> Terraform<R> {
             StateAction::Unlock => unlock(&backend, body).await?,
             StateAction::Read => return read(&backend).await,
             StateAction::Write => {
-                if let Some(id) = lock_id(&parts.uri) {
-                    backend.count_upkeep(&id).await?;
-                }
+                let admitted = match lock_id(&parts.uri) {
+                    Some(id) => backend.admit_upkeep(&id).await?.ok_or(&KeyView::Free)?,
+                    None => request.clone(),
+                };
                 let address = parts.extensions.get::<Peer>().map(|peer| peer.address);
                 let writer = default_owner(&request.caller, "terraform client", address);
-                write(&backend, &parts.uri, &writer, body).await?;
+                write(&backend.with_request(&admitted), &parts.uri, &writer, body).await?;
             }
             StateAction::Delete => backend.delete().await?,
         }
@@ -161,8 +163,8 @@ async fn unlock<R: Replicator>(backend: &Backend<'_, R>, body: Body) -> Result<(
         return backend.unlock(None).await;
     }
     let id = LockInfo::read(&body)?.id;
-    backend.count_upkeep(&id).await?;
-    backend.unlock(Some(&id)).await
+    let Some(admitted) = backend.admit_upkeep(&id).await? else { return Ok(()) };
+    backend.with_request(&admitted).unlock(Some(&id)).await
 }
 
 async fn read<R: Replicator>(backend: &Backend<'_, R>) -> Result<Response, TerraformError> {

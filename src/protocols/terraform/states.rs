@@ -21,7 +21,7 @@ use oarlock_service::request::RequestContext;
 use super::chunks::{self, ChunkedState};
 use super::error::TerraformError;
 use super::lock_info::{LockInfo, foreign_holder_info, with_credential, without_credential};
-use crate::net::owner::owner;
+use crate::net::owner::{owner, with_subject};
 
 /// TTL of an uploaded chunk until its state is committed.
 const CHUNK_TTL_MS: u64 = 10 * 60 * 1_000;
@@ -50,7 +50,8 @@ impl<R: Replicator> Backend<'_, R> {
         let credential = request.caller.id();
         let payload = Payload::new(&with_credential(body, credential.as_deref()))?;
         let info = LockInfo::read(payload.as_bytes())?;
-        let put = || service.put_payload(owner(&info.who, None), payload.clone());
+        let who = with_subject(owner(&info.who, None), &request.caller);
+        let put = || service.put_payload(who.clone(), payload.clone());
         let result = service.change_as(request, holder, [lock.clone()], |keys, changes| {
             match view(keys, lock) {
                 KeyView::Free => {
@@ -64,11 +65,30 @@ impl<R: Replicator> Backend<'_, R> {
         result.await
     }
 
-    /// Applies the rate quota to an unlock or a state write under the lock with this id.
-    pub(super) async fn count_upkeep(&self, id: &str) -> Result<(), TerraformError> {
+    /// Admits an unlock or a state write under the lock with this id, and returns its context.
+    ///
+    /// Terraform never refreshes its password, so a JWT has usually expired when an apply ends. The
+    /// id then proves that the request continues that apply. Returns `None` if the JWT has expired
+    /// and the lock is free.
+    pub(super) async fn admit_upkeep(
+        &self,
+        id: &str,
+    ) -> Result<Option<RequestContext>, TerraformError> {
+        let Self { service, request, lock, .. } = self;
         let is_own = |payload: &Payload| self.owned_info(payload, id).is_some();
-        let target = UpkeepTarget::Key(&self.lock, &is_own);
-        Ok(self.service.count_upkeep(&self.request.caller, target).await?)
+        service.count_upkeep(&request.caller, UpkeepTarget::Key(lock, &is_own)).await?;
+        let caller = service.continue_under(&request.caller, lock, is_own).await?;
+        Ok(caller.map(|caller| RequestContext::new(caller).within(request.deadline())))
+    }
+
+    /// Returns the same state and lock for another context.
+    pub(super) fn with_request<'b>(&'b self, request: &'b RequestContext) -> Backend<'b, R> {
+        Backend {
+            service: self.service,
+            request,
+            lock: self.lock.clone(),
+            state: self.state.clone(),
+        }
     }
 
     /// Returns the stored lock info if it has this id and does not belong to another credential.
@@ -182,8 +202,10 @@ impl<R: Replicator> Backend<'_, R> {
     ) -> Result<Owner, TerraformError> {
         let writer = match (view(keys, &self.lock), id) {
             (KeyView::Free, None) => anonymous.clone(),
-            (held @ KeyView::Held { payload, .. }, Some(id)) => {
-                owner(&self.owned_info(payload, id).ok_or(held)?.who, None)
+            (KeyView::Held { payload, owner, .. }, Some(id))
+                if self.owned_info(payload, id).is_some() =>
+            {
+                owner.clone()
             }
             (held, _) => return Err(held.into()),
         };

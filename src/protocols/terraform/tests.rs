@@ -12,7 +12,7 @@ use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
 use oarlock_service::auth::credential::Quotas;
 use oarlock_service::auth::permission::Permission;
-use oarlock_service::gateway::tokens::NewCredential;
+use oarlock_service::gateway::tokens::{CredentialKind, NewCredential};
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::typed;
 use oarlock_service::single_node::{self, SingleNode};
@@ -136,7 +136,7 @@ async fn caller(node: &Node, by: &Caller, rights: Vec<Permission>) -> Caller {
     let service = &node.0.0;
     let is_first = !service.requires_credentials();
     let (name, quotas) = ("one name".to_owned(), Quotas::default());
-    let wanted = NewCredential { name, certificate: false, rights, ttl_ms: None, quotas };
+    let wanted = NewCredential { name, kind: CredentialKind::Token, rights, ttl_ms: None, quotas };
     let made = service.create_credential(&RequestContext::new(by.clone()), wanted, is_first).await;
     let (_, key) = made.expect("a response").expect("made");
     let word = key.expect("a key").to_text();

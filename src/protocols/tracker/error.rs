@@ -81,6 +81,7 @@ impl From<ServiceError> for TrackerError {
             ServiceError::NoLeader
             | ServiceError::NotLeader(_)
             | ServiceError::Unverified
+            | ServiceError::FetchingKeys
             | ServiceError::Overloaded(_)
             | ServiceError::ShuttingDown
             | ServiceError::NotUpgraded => Code::UNAVAILABLE,

@@ -14,6 +14,7 @@ use crate::auth::credential::{Credential, Quotas};
 use crate::auth::permission::{Action, Permission, Scope};
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::RpcResponse;
+use crate::workload::jwt::{Lapse, VerifiedJwt};
 
 /// A credential, and the account to which its usage is charged.
 #[derive(Debug)]
@@ -93,11 +94,46 @@ impl Identity {
 #[derive(Debug, Clone, Default)]
 pub struct Caller {
     pub(crate) identity: Option<Arc<Identity>>,
+    /// The JWT with which a workload has proven the identity.
+    jwt: Option<Arc<VerifiedJwt>>,
+    /// Set if that JWT could only continue running work when the caller authenticated.
+    lapse: Option<Lapse>,
 }
 
 impl Caller {
     pub(crate) fn new(identity: Option<Arc<Identity>>) -> Self {
-        Self { identity }
+        Self { identity, jwt: None, lapse: None }
+    }
+
+    pub(crate) fn of_workload(
+        identity: Arc<Identity>,
+        jwt: Arc<VerifiedJwt>,
+        lapse: Option<Lapse>,
+    ) -> Self {
+        Self { identity: Some(identity), jwt: Some(jwt), lapse }
+    }
+
+    /// The verified JWT, if the caller is a workload.
+    pub fn jwt(&self) -> Option<&VerifiedJwt> {
+        self.jwt.as_deref()
+    }
+
+    /// Whether the caller's JWT can only continue running work, typically because it has expired.
+    pub fn has_lapsed(&self) -> bool {
+        self.lapse.is_some()
+    }
+
+    /// Fails if the caller's JWT can only continue running work.
+    pub fn require_current(&self) -> Result<(), ServiceError> {
+        self.lapse.map_or(Ok(()), |lapse| Err(lapse.into()))
+    }
+
+    pub(crate) fn lapse(&self) -> Option<Lapse> {
+        self.lapse
+    }
+
+    pub(crate) fn without_lapse(&self) -> Self {
+        Self { lapse: None, ..self.clone() }
     }
 
     /// Whether both callers are anonymous, or share the same cached credential.
@@ -119,7 +155,7 @@ impl Caller {
         self.credential_name().unwrap_or("-")
     }
 
-    /// The name of the access token or certificate; `None` for an anonymous caller.
+    /// The name of the credential; `None` for an anonymous caller.
     pub fn credential_name(&self) -> Option<&str> {
         self.identity.as_ref().map(|identity| identity.credential.name.as_str())
     }

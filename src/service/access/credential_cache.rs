@@ -1,4 +1,4 @@
-//! This node's parsed copy of the cluster's credentials.
+//! This node's parsed copy of the cluster's credentials and issuers.
 //!
 //! Credentials are JSON records in the replicated state, and parsing them for each request would be
 //! too slow. The cache parses a record again only after it has changed. A request therefore costs a
@@ -13,13 +13,17 @@ use oarlock_core::ids::{RecordKey, RecordValue, Revision};
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LeaseTime;
+use oarlock_crypto::sha256;
 use tokio::sync::{Notify, watch};
 
 use crate::access::caller::Identity;
+use crate::access::verified_jwts::{ProvenIdentity, VerifiedJwts};
 use crate::accounts::Account;
 use crate::auth::credential::{Credential, RECORDS};
 use crate::auth::index::CredentialIndex;
 use crate::replicator::Replicator;
+use crate::workload::issuer::{self, Issuer};
+use crate::workload::jwt::{JwtError, UnverifiedJwt};
 
 /// An immutable snapshot of all credentials of the cluster, against which this node authenticates
 /// requests until a credential changes.
@@ -31,6 +35,8 @@ pub(crate) struct Credentials {
     pub(crate) accounts: BTreeMap<String, Arc<Account>>,
     /// Credential ids, ordered by expiry time.
     pub(crate) expiries: BTreeSet<(LeaseTime, String)>,
+    pub(crate) issuers: Arc<BTreeMap<String, Issuer>>,
+    verified_jwts: VerifiedJwts,
     /// The record revision of this snapshot, or `None` before the first load.
     revision: Option<Revision>,
 }
@@ -42,6 +48,8 @@ struct StaleRecords {
     /// Whether this is a full reload, because the state machine no longer tracks which records
     /// changed.
     are_all: bool,
+    /// All records of issuers, if one of them may have changed.
+    issuers: Option<Vec<(RecordKey, RecordValue)>>,
     revision: Revision,
 }
 
@@ -56,17 +64,48 @@ impl StaleRecords {
         };
         let value = |key| machine.cluster_record(key).map(|record| record.value.clone());
         let records = keys.into_iter().map(|key| (key.clone(), value(key))).collect();
-        Self { records, are_all, revision: machine.record_revision() }
+        let changed = seen.and_then(|seen| machine.records_changed_since(seen));
+        let has_issuer = changed
+            .is_none_or(|mut keys| keys.any(|key| key.as_str().starts_with(issuer::RECORDS)));
+        let issuers = has_issuer.then(|| {
+            let records = machine.cluster_records(issuer::RECORDS);
+            records.map(|(key, record)| (key.clone(), record.value.clone())).collect()
+        });
+        Self { records, are_all, issuers, revision: machine.record_revision() }
     }
 }
 
 impl Credentials {
+    /// Returns the identity that a JWT proves, regardless of the time.
+    pub(crate) fn verify_jwt(&self, text: &str) -> Result<ProvenIdentity, JwtError> {
+        let hash = sha256(text);
+        if let Some(proven) = self.verified_jwts.get(&hash) {
+            return Ok(proven);
+        }
+        let unverified = UnverifiedJwt::parse(text)?;
+        let selected = unverified.audiences().find_map(|audience| {
+            let credential = self.index.find_by_audience(audience)?;
+            let conditions = credential.jwt_conditions()?;
+            let issuer = self.issuers.get(&conditions.issuer)?;
+            Some((self.identities.get(&credential.id)?, issuer, conditions))
+        });
+        let (identity, issuer, conditions) = selected.ok_or(JwtError::Audience)?;
+        let proven = (Arc::clone(identity), Arc::new(unverified.verify(issuer, conditions)?));
+        self.verified_jwts.insert(hash, proven.clone());
+        Ok(proven)
+    }
+
     fn read(&mut self, stale: &StaleRecords) {
         let mut former = BTreeMap::new();
         if stale.are_all {
             let Self { identities, accounts, .. } = std::mem::take(self);
             (former, self.accounts) = (identities, accounts);
         }
+        if let Some(records) = &stale.issuers {
+            let records = records.iter().map(|(key, value)| (key.as_str(), value.as_bytes()));
+            self.issuers = Arc::new(issuer::read_all(records));
+        }
+        self.verified_jwts = VerifiedJwts::default();
         for (key, value) in &stale.records {
             let id = key.as_str().strip_prefix(RECORDS).unwrap_or_default();
             let before = self.identities.remove(id).or_else(|| former.get(id).cloned());

@@ -20,11 +20,13 @@
 //! - [`break_glass`]: the emergency token from the configuration file.
 //! - `credential_cache`: this node's parsed copy of the replicated credentials.
 //! - `required_permissions`: the permission that each request needs, and response redaction.
+//! - `verified_jwts`: the cache of JWTs whose signature has been checked.
 
 pub mod break_glass;
 pub mod caller;
 pub(crate) mod credential_cache;
 pub(crate) mod required_permissions;
+pub(crate) mod verified_jwts;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,17 +47,18 @@ use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::RpcRequest;
 use crate::schedule::scheduled_freeze::ScheduledFreeze;
+use crate::workload::continuation::continues_work;
 
 /// Maximum time between two expiry checks of a stream's credential. The expiry cannot be awaited
 /// with a single timer, because the lease clock stops while there is no leader.
 const EXPIRY_CHECK_MAX: Duration = Duration::from_secs(1);
 
-/// The access token or client certificate, if any, that a client presented with a request. It is
-/// the input of authentication.
+/// The access token, JWT or client certificate, if any, that a client presented with a request. It
+/// is the input of authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PresentedCredential<'a> {
     Nothing,
-    /// An access token that has not been verified yet.
+    /// An access token or JWT that has not been verified yet.
     Token(&'a str),
     /// The name in a client certificate that the TLS handshake has verified.
     Certificate(&'a str),
@@ -115,6 +118,11 @@ impl<R: Replicator> Access<R> {
         actions: &[Action],
         scope: Scope<'_>,
     ) -> Result<(), ServiceError> {
+        // An expired JWT passes only a check for `acquire`. That check guards no data, but precedes a
+        // request, for which `authorize` decides whether it continues running work.
+        if actions != route_actions::HOLD {
+            caller.require_current()?;
+        }
         match self.valid_credential(caller)? {
             Some(credential) => required_permissions::require(&credential, actions, scope),
             None => Ok(()),
@@ -228,6 +236,11 @@ impl<R: Replicator> Access<R> {
         }
         if required_permissions::is_first_credential(call) {
             return self.permit_first_credential();
+        }
+        if let (Some(lapse), Some(jwt)) = (caller.lapse(), caller.jwt())
+            && !self.replicator.with_machine(|machine| continues_work(call, jwt, machine))
+        {
+            return Err(lapse.into());
         }
         match self.valid_credential(caller)? {
             Some(credential) => required_permissions::check(&credential, call),

@@ -22,7 +22,7 @@ const REDIS: &str = "redis/";
 
 /// Whether a request needs no credential. A join request is authenticated by its join token. State
 /// hashes and usage counts reveal nothing about locks, and the gateway has already authorized the
-/// client command that caused a count.
+/// client command that caused a count. Clocks and keys are needed to authenticate a client.
 pub(crate) fn needs_no_credential(call: &RpcRequest) -> bool {
     matches!(
         call,
@@ -30,6 +30,8 @@ pub(crate) fn needs_no_credential(call: &RpcRequest) -> bool {
             | RpcRequest::StateHashes
             | RpcRequest::ClientQuery(_)
             | RpcRequest::MeterReadings(_)
+            | RpcRequest::WallClock
+            | RpcRequest::FetchKeys(_)
     )
 }
 
@@ -52,6 +54,8 @@ pub(crate) fn check(credential: &Credential, call: &RpcRequest) -> Result<(), Se
         RpcRequest::Members(MembershipRequest::Join(_))
         | RpcRequest::StateHashes
         | RpcRequest::MeterReadings(_)
+        | RpcRequest::WallClock
+        | RpcRequest::FetchKeys(_)
         | RpcRequest::ClientQuery(_) => Ok(()),
         RpcRequest::Alarms => require(credential, route_actions::LIST, Scope::Any),
         RpcRequest::Position => require(credential, route_actions::BACK_UP, Scope::Any),
@@ -213,6 +217,8 @@ pub(crate) fn redact(credential: &Credential, reply: &mut RpcResponse) {
         | ResponseBody::Position(_)
         | ResponseBody::Alarms(_)
         | ResponseBody::MeterReadings(_)
+        | ResponseBody::WallClock(_)
+        | ResponseBody::KeyFetch(_)
         | ResponseBody::StateHashes(_)
         | ResponseBody::ClientQuery(_)
         | ResponseBody::Conflict { .. }

@@ -9,19 +9,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::accounts::Resource;
 use crate::auth::access_token::{Hash, ID_DIGITS};
+use crate::auth::jwt_conditions::JwtConditions;
 use crate::auth::permission::{Action, Permission, Scope, allow};
 
 /// Key prefix of credential records. Persisted.
 pub const RECORDS: &str = oarlock_core::limits::CREDENTIAL_RECORDS;
 /// Id prefix of certificate credentials. Token ids are hexadecimal, so the two cannot collide.
 pub const CERTIFICATE: &str = "cert-";
+/// Id prefix of the credentials that JWTs prove.
+pub const WORKLOAD: &str = "oidc-";
 /// Maximum length of an identity's name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 /// Maximum number of permissions per credential. Each costs a comparison per request.
 pub const RIGHTS_MAX: usize = 32;
 /// Format version of a credential record that all releases can read.
 const VERSION: u32 = 1;
-/// Format version of a record with one of the quotas that feature level 7 has added.
+/// Format version of a record with JWT conditions, or with one of the quotas that feature level 7
+/// has added.
 const VERSION_AT_LEVEL_7: u32 = 2;
 
 /// The way in which a client authenticates as an identity.
@@ -31,6 +35,8 @@ pub enum AuthMethod {
     Token(Hash),
     /// A client certificate for the identity's name, issued by the configured CA.
     Certificate,
+    /// A JWT that meets these conditions.
+    Jwt(Box<JwtConditions>),
 }
 
 /// Resource limits of one identity. They apply per node unless stated otherwise. Persisted as JSON.
@@ -109,8 +115,8 @@ impl Quotas {
     }
 }
 
-/// A client identity with its authentication method (access token or certificate), permissions and
-/// quotas. It is replicated, so that all nodes authorize requests alike.
+/// A client identity with its authentication method (access token, certificate or JWT),
+/// permissions and quotas. It is replicated, so that all nodes authorize requests alike.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credential {
     /// The id of the record; not a secret.
@@ -133,6 +139,8 @@ struct CredentialRecord {
     name: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     hash: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    jwt: Option<JwtConditions>,
     rights: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     expires_at_us: Option<u64>,
@@ -150,16 +158,36 @@ pub fn is_name(text: &str) -> bool {
 /// mistake, and must not be logged.
 pub fn is_id(text: &str) -> bool {
     let digit = |it: u8| matches!(it, b'0'..=b'9' | b'a'..=b'f');
-    match text.strip_prefix(CERTIFICATE) {
+    match text.strip_prefix(CERTIFICATE).or_else(|| text.strip_prefix(WORKLOAD)) {
         Some(name) => is_name(name),
         None => text.len() == ID_DIGITS && text.bytes().all(digit),
     }
 }
 
 impl Credential {
+    /// Creates the JWT credential of an identity, without permissions. An identity has at most one.
+    pub(crate) fn for_workload(name: &str, conditions: JwtConditions) -> Self {
+        Self {
+            id: format!("{WORKLOAD}{name}"),
+            name: name.to_owned(),
+            proof: AuthMethod::Jwt(Box::new(conditions)),
+            rights: Vec::new(),
+            expires_at: None,
+            quotas: Quotas::default(),
+        }
+    }
+
     /// Returns the key of the credential's record.
     pub fn record(&self) -> String {
         format!("{RECORDS}{}", self.id)
+    }
+
+    /// Returns the conditions for a JWT, if the credential is a workload's.
+    pub fn jwt_conditions(&self) -> Option<&JwtConditions> {
+        match &self.proof {
+            AuthMethod::Jwt(conditions) => Some(conditions),
+            AuthMethod::Token(_) | AuthMethod::Certificate => None,
+        }
     }
 
     /// Whether the credential has expired at `now`.
@@ -177,7 +205,12 @@ impl Credential {
     /// were authorized with that permission.
     pub(crate) fn continues(&self, earlier: &Self) -> bool {
         let is_kept = |it: &Permission| self.may(it.verb, Scope::Prefix(&it.prefix));
-        (&self.proof, self.expires_at) == (&earlier.proof, earlier.expires_at)
+        let accepts_same_proof = match (self.jwt_conditions(), earlier.jwt_conditions()) {
+            (Some(conditions), Some(former)) => conditions.cover(former),
+            _ => self.proof == earlier.proof,
+        };
+        accepts_same_proof
+            && self.expires_at == earlier.expires_at
             && earlier.rights.iter().all(is_kept)
     }
 
@@ -185,12 +218,15 @@ impl Credential {
     pub fn encode(&self) -> String {
         let hash = match &self.proof {
             AuthMethod::Token(hash) => Some(hex(hash)),
-            AuthMethod::Certificate => None,
+            AuthMethod::Certificate | AuthMethod::Jwt(_) => None,
         };
+        let jwt = self.jwt_conditions().cloned();
+        let needs_level_7 = jwt.is_some() || self.quotas.need_level_7();
         let record = CredentialRecord {
-            version: if self.quotas.need_level_7() { VERSION_AT_LEVEL_7 } else { VERSION },
+            version: if needs_level_7 { VERSION_AT_LEVEL_7 } else { VERSION },
             name: self.name.clone(),
             hash,
+            jwt,
             rights: self.rights.iter().map(ToString::to_string).collect(),
             expires_at_us: self.expires_at.map(|at| at.0),
             quotas: self.quotas,
@@ -203,9 +239,10 @@ impl Credential {
         let id = key.strip_prefix(RECORDS)?;
         let record: CredentialRecord = serde_json::from_slice(text).ok()?;
         let rights = record.rights.iter().map(|text| text.parse().ok()).collect::<Option<_>>()?;
-        let proof = match &record.hash {
-            Some(digits) => AuthMethod::Token(hash_of(digits)?),
-            None => AuthMethod::Certificate,
+        let proof = match (&record.hash, record.jwt) {
+            (Some(digits), _) => AuthMethod::Token(hash_of(digits)?),
+            (None, Some(conditions)) => AuthMethod::Jwt(Box::new(conditions)),
+            (None, None) => AuthMethod::Certificate,
         };
         matches!(record.version, VERSION | VERSION_AT_LEVEL_7).then(|| Self {
             id: id.to_owned(),
@@ -281,6 +318,14 @@ pub(crate) mod tests {
             "{text}"
         );
         assert_eq!(Credential::decode(&kept.record(), text.as_bytes()), Some(kept));
+    }
+
+    #[test]
+    fn record_with_jwt_conditions_has_fixed_format() {
+        let text = r#"{"version":2,"name":"ci","jwt":{"issuer":"github","audience":"a","claims":{"sub":"b*"}},"rights":["inspect"],"quotas":{}}"#;
+        let credential = Credential::decode("auth/oidc-ci", text.as_bytes()).expect("a record");
+        assert_eq!(credential.jwt_conditions().map(|it| it.issuer.as_str()), Some("github"));
+        assert_eq!(credential.encode(), text);
     }
 
     #[test]

@@ -7,7 +7,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::accounts::Resource;
-use crate::auth::credential::{Credential, Quotas};
+use crate::auth::credential::{AuthMethod, Credential, Quotas};
+use crate::auth::jwt_conditions::JwtConditions;
 use crate::auth::permission::Permission;
 
 /// Key prefix of identity records. Like all records under `keep/`, they survive a restore.
@@ -22,6 +23,9 @@ pub struct IdentitySettings {
     pub rights: Option<Vec<String>>,
     #[serde(default)]
     pub quotas: Quotas,
+    /// The conditions of the identity's JWT credential, if a change of the identity has set them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub jwt: Option<JwtConditions>,
 }
 
 /// A change to one identity. Sent between nodes.
@@ -32,16 +36,39 @@ pub struct IdentityEdit {
     pub rights: Option<Vec<String>>,
     /// The quotas to set or, with `None`, to remove. All others are unchanged.
     pub quotas: Vec<(Resource, Option<u32>)>,
+    pub jwt: JwtEdit,
+}
+
+/// A change to the credential that lets JWTs authenticate as an identity. Sent between nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JwtEdit {
+    #[default]
+    Keep,
+    /// Creates the credential, or replaces its conditions.
+    Set(JwtConditions),
+    /// Revokes the credential if an earlier `Set` has defined it. A credential that was only created
+    /// on its own stays, like an access token.
+    Unset,
 }
 
 impl IdentityEdit {
     pub(crate) fn apply_to_settings(&self, settings: &IdentitySettings) -> IdentitySettings {
         let rights = self.rights.clone().or_else(|| settings.rights.clone());
-        IdentitySettings { rights, quotas: self.apply_to_quotas(settings.quotas) }
+        let jwt = match &self.jwt {
+            JwtEdit::Keep => settings.jwt.clone(),
+            JwtEdit::Set(conditions) => Some(conditions.clone()),
+            JwtEdit::Unset => None,
+        };
+        IdentitySettings { rights, quotas: self.apply_to_quotas(settings.quotas), jwt }
     }
 
     pub(crate) fn apply_to_credential(&self, credential: &Credential) -> Credential {
+        let proof = match (&credential.proof, &self.jwt) {
+            (AuthMethod::Jwt(_), JwtEdit::Set(it)) => AuthMethod::Jwt(Box::new(it.clone())),
+            (proof, _) => proof.clone(),
+        };
         Credential {
+            proof,
             rights: self.rights.as_deref().map_or_else(|| credential.rights.clone(), parse),
             quotas: self.apply_to_quotas(credential.quotas),
             ..credential.clone()

@@ -1,4 +1,4 @@
-//! Looks up credentials by access token or certificate name.
+//! Looks up credentials by access token, certificate name or audience.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,11 +9,13 @@ use crate::auth::access_token::{AccessToken, same};
 use crate::auth::credential::{AuthMethod, CERTIFICATE, Credential, RECORDS};
 use crate::auth::permission::{Action, Scope};
 
-/// All credentials of the cluster, indexed by ID. Authentication uses it to look up an access token
-/// or a certificate name.
+/// All credentials of the cluster, indexed by ID. Authentication uses it to look up an access token,
+/// a certificate name or the audience of a JWT.
 #[derive(Debug, Clone, Default)]
 pub struct CredentialIndex {
     by_id: BTreeMap<String, Arc<Credential>>,
+    /// Pairs of audience and id. An audience is unique, except while it moves between credentials.
+    audiences: BTreeSet<(String, String)>,
     /// Ids of records that this binary cannot decode. They authenticate nobody, but still count as
     /// credentials, so that a record from a newer release cannot disable authentication.
     unreadable: BTreeSet<String>,
@@ -32,12 +34,18 @@ impl CredentialIndex {
     /// Inserts, replaces or (with `None`) deletes one record. Returns the decoded credential.
     pub(crate) fn set(&mut self, key: &str, text: Option<&[u8]>) -> Option<Arc<Credential>> {
         let id = key.strip_prefix(RECORDS)?;
-        self.by_id.remove(id);
+        let audience_of = |credential: &Credential| {
+            credential.jwt_conditions().map(|it| (it.audience.clone(), id.to_owned()))
+        };
+        if let Some(former) = self.by_id.remove(id).as_deref().and_then(audience_of) {
+            self.audiences.remove(&former);
+        }
         self.unreadable.remove(id);
         let Some(credential) = Credential::decode(key, text?).map(Arc::new) else {
             self.unreadable.insert(id.to_owned());
             return None;
         };
+        self.audiences.extend(audience_of(&credential));
         self.by_id.insert(id.to_owned(), Arc::clone(&credential));
         Some(credential)
     }
@@ -63,7 +71,7 @@ impl CredentialIndex {
         let found = self.by_id.get(&key.id);
         let kept = match found.map(|it| &it.proof) {
             Some(AuthMethod::Token(hash)) => *hash,
-            Some(AuthMethod::Certificate) | None => [0; 32],
+            Some(AuthMethod::Certificate | AuthMethod::Jwt(_)) | None => [0; 32],
         };
         let proves = same(&kept, &key.hash());
         found.filter(|it| proves && matches!(it.proof, AuthMethod::Token(_)))
@@ -73,6 +81,12 @@ impl CredentialIndex {
     pub fn find_by_certificate(&self, name: &str) -> Option<&Arc<Credential>> {
         let found = self.by_id.get(&format!("{CERTIFICATE}{name}"));
         found.filter(|it| it.proof == AuthMethod::Certificate)
+    }
+
+    /// The credential that accepts JWTs with this audience.
+    pub fn find_by_audience(&self, audience: &str) -> Option<&Arc<Credential>> {
+        let (found, id) = self.audiences.range((audience.to_owned(), String::new())..).next()?;
+        if found == audience { self.by_id.get(id) } else { None }
     }
 
     /// Whether an unexpired credential other than `besides` has the `admin` permission.

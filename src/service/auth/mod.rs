@@ -8,6 +8,7 @@
 //!  access token -> hash of its secret --+
 //!                                       +-> Credential -> system record -> CredentialIndex
 //!  client certificate -> its name ------+
+//!  JWT of a workload -> its audience ---+
 //! ```
 //!
 //! Everything here is a pure function of its arguments, without requests, connections or clocks.
@@ -15,7 +16,8 @@
 //!
 //! - [`access_token`]: the token format and its hash.
 //! - [`credential`]: credentials and their stored JSON form.
-//! - [`index`]: credential lookup by token or certificate.
+//! - [`index`]: credential lookup by token, certificate or audience.
+//! - [`jwt_conditions`]: the issuer, audience and claims that a JWT needs.
 //! - [`permission`]: actions, prefixes and scopes.
 //! - [`route_actions`]: the actions that each kind of request accepts.
 //! - [`expiry_warnings`]: the expiry times that metrics report.
@@ -25,5 +27,6 @@ pub mod credential;
 pub mod expiry_warnings;
 pub mod identity;
 pub mod index;
+pub mod jwt_conditions;
 pub mod permission;
 pub mod route_actions;

@@ -22,7 +22,7 @@ use crate::access::PresentedCredential;
 use crate::access::caller::Caller;
 use crate::accounts::MeterReading;
 use crate::accounts::Resource;
-use crate::auth::credential::is_id;
+use crate::auth::credential::{WORKLOAD, is_id};
 use crate::auth::permission::{Action, Scope};
 use crate::read::queries::record;
 use crate::replicator::Replicator;
@@ -35,6 +35,7 @@ use crate::rpc::messages::{
 use crate::schedule::{key_of, read};
 use crate::telemetry::observer::{AuditBudget, AuditedCall, CallEnd, CallListener};
 use crate::usage::report::readings;
+use crate::workload::jwt::is_jwt;
 
 const ANONYMOUS: &str = "anonymous";
 /// Number of rejected or denied requests per second for which an identity gets separate lines.
@@ -78,7 +79,8 @@ impl<R: Replicator> AuditGuard<'_, R> {
             let Subject { action, locks, .. } = &self.subject;
             let identity = identity(self.caller);
             let budget = charge(self.caller, end);
-            (self.listener)(&AuditedCall { identity, budget, action, locks, end });
+            let jwt = self.caller.jwt();
+            (self.listener)(&AuditedCall { identity, jwt, budget, action, locks, end });
         }
     }
 }
@@ -184,6 +186,7 @@ impl<R: Replicator> Service<R> {
     ) {
         let identity = match presented {
             PresentedCredential::Nothing => ANONYMOUS.to_owned(),
+            PresentedCredential::Token(text) if is_jwt(text) => "an invalid JWT".to_owned(),
             PresentedCredential::Token(_) => "an unknown token".to_owned(),
             PresentedCredential::Certificate(name) => format!("a certificate of {name}"),
         };
@@ -191,7 +194,7 @@ impl<R: Replicator> Service<R> {
             let action = &request.to_string();
             let budget = AuditBudget::Unauthenticated;
             let end = CallEnd::Failed(error);
-            listener(&AuditedCall { identity, budget, action, locks: &[], end });
+            listener(&AuditedCall { identity, jwt: None, budget, action, locks: &[], end });
         }
     }
 
@@ -217,7 +220,8 @@ impl<R: Replicator> Service<R> {
             let action = &request.to_string();
             let end = CallEnd::Failed(error);
             let budget = charge(caller, end);
-            listener(&AuditedCall { identity: identity(caller), budget, action, locks, end });
+            let jwt = caller.jwt();
+            listener(&AuditedCall { identity: identity(caller), jwt, budget, action, locks, end });
         }
     }
 }
@@ -291,9 +295,10 @@ fn subject(call: &RpcRequest) -> Subject {
         RpcRequest::ClientQuery(_) => {
             Subject { action: "ask-of-clients".into(), ..Subject::default() }
         }
-        RpcRequest::Alarms | RpcRequest::MeterReadings(_) => {
-            Subject { action: "read".into(), ..Subject::default() }
-        }
+        RpcRequest::Alarms
+        | RpcRequest::MeterReadings(_)
+        | RpcRequest::WallClock
+        | RpcRequest::FetchKeys(_) => Subject { action: "read".into(), ..Subject::default() },
         RpcRequest::StateHashes => Subject { action: "compare".into(), ..Subject::default() },
         // Every backup starts with this request, and exposes the whole state.
         RpcRequest::Position => audited("backup".into()),
@@ -318,6 +323,12 @@ fn subject(call: &RpcRequest) -> Subject {
             CredentialRequest::Revoke { .. } => "revoke-token".into(),
             CredentialRequest::ChangeIdentities(it) if it.dry_run => "check-identities".into(),
             CredentialRequest::ChangeIdentities(_) => "change-identities".into(),
+            CredentialRequest::CreateForWorkload(it) => {
+                format!("create-token {WORKLOAD}{}", it.name).into()
+            }
+            CredentialRequest::PutIssuer(it) if it.dry_run => "check-issuer".into(),
+            CredentialRequest::PutIssuer(it) => format!("put-issuer {}", it.name).into(),
+            CredentialRequest::RemoveIssuer(name) => format!("remove-issuer {name}").into(),
         }),
     }
 }

@@ -12,6 +12,7 @@ use crate::access::{EXPIRED, PresentedCredential, UNKNOWN_TOKEN};
 use crate::auth::access_token::{AccessToken, Hash};
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
+use crate::workload::jwt::is_jwt;
 
 /// How often a node checks whether a snapshot has changed the credentials.
 const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -51,7 +52,16 @@ impl<R: Replicator> Service<R> {
         request: &(impl fmt::Display + Sync),
     ) -> Result<Caller, ServiceError> {
         if let Some(identity) = self.find_identity(presented) {
-            return self.unless_expired(identity, format_args!("{request}"));
+            return self.unless_expired(Caller::new(Some(identity)), format_args!("{request}"));
+        }
+        if let PresentedCredential::Token(text) = presented
+            && is_jwt(text)
+            && self.requires_credentials()
+        {
+            let caller = self.authenticate_jwt(text.trim()).await.inspect_err(|error| {
+                self.audit_unauthenticated(presented, format_args!("{request}"), error);
+            })?;
+            return self.unless_expired(caller, format_args!("{request}"));
         }
         if presented != PresentedCredential::Nothing
             && !Box::pin(self.catch_up_for(presented)).await
@@ -93,7 +103,8 @@ impl<R: Replicator> Service<R> {
         true
     }
 
-    /// Like [`Service::authenticate`], but decides by this node's state, which may be stale.
+    /// Like [`Service::authenticate`], but decides by this node's state, which may be stale, and does
+    /// not accept a JWT.
     pub fn identify(
         &self,
         presented: PresentedCredential<'_>,
@@ -103,7 +114,7 @@ impl<R: Replicator> Service<R> {
             return Ok(Caller::default());
         }
         if let Some(identity) = self.find_identity(presented) {
-            return self.unless_expired(identity, request);
+            return self.unless_expired(Caller::new(Some(identity)), request);
         }
         if let PresentedCredential::Token(text) = presented
             && let Some(key) = AccessToken::parse(text)
@@ -142,12 +153,11 @@ impl<R: Replicator> Service<R> {
 
     fn unless_expired(
         &self,
-        identity: Arc<Identity>,
+        caller: Caller,
         request: fmt::Arguments<'_>,
     ) -> Result<Caller, ServiceError> {
-        let is_expired = identity.credential.is_expired(self.replicator.lease_now());
-        let caller = Caller::new(Some(identity));
-        if is_expired {
+        let now = self.replicator.lease_now();
+        if caller.identity.as_ref().is_some_and(|it| it.credential.is_expired(now)) {
             let error = ServiceError::Unauthenticated(EXPIRED.into());
             self.audit_denied(&caller, request, &[], &error);
             return Err(error);
@@ -157,7 +167,7 @@ impl<R: Replicator> Service<R> {
 
     /// Whether the caller's credential has neither expired nor been revoked.
     pub fn is_valid(&self, caller: &Caller) -> bool {
-        self.access.valid_credential(caller).is_ok()
+        self.access.valid_credential(caller).is_ok() && !self.has_jwt_ended(caller)
     }
 
     /// Whether authentication is enabled.

@@ -133,6 +133,8 @@ pub(super) fn stops_at_cancel(call: &RpcRequest) -> bool {
         | RpcRequest::Position
         | RpcRequest::Alarms
         | RpcRequest::MeterReadings(_)
+        | RpcRequest::WallClock
+        | RpcRequest::FetchKeys(_)
         | RpcRequest::StateHashes
         | RpcRequest::ClientQuery(_)
         | RpcRequest::TransferLeader(_)

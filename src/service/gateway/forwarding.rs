@@ -83,7 +83,9 @@ fn retry_policy(call: &RpcRequest) -> RetryPolicy {
         RpcRequest::TransferLeader(_)
         | RpcRequest::ProposeAll(_)
         | RpcRequest::Members(MembershipRequest::Invite { .. })
-        | RpcRequest::Tokens(CredentialRequest::Create { .. })
+        | RpcRequest::Tokens(
+            CredentialRequest::Create { .. } | CredentialRequest::CreateForWorkload(_),
+        )
         | RpcRequest::Schedules(
             ScheduleRequest::Create { .. } | ScheduleRequest::CreateNamed { .. },
         ) => RetryPolicy::Never,
@@ -91,6 +93,8 @@ fn retry_policy(call: &RpcRequest) -> RetryPolicy {
         | RpcRequest::Position
         | RpcRequest::Alarms
         | RpcRequest::MeterReadings(_)
+        | RpcRequest::WallClock
+        | RpcRequest::FetchKeys(_)
         | RpcRequest::Members(_)
         | RpcRequest::Tokens(_)
         | RpcRequest::StateHashes
@@ -322,6 +326,7 @@ impl<R: Replicator> Service<R> {
         deadline: Duration,
     ) -> Result<RpcResponse, ServiceError> {
         let caller = &request.caller;
+        self.check_jwt(caller, &call).await?;
         self.access.authorize(caller, &call)?;
         if self.is_draining() {
             return Err(ServiceError::ShuttingDown);

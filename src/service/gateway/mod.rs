@@ -7,13 +7,13 @@
 //!
 //! Requests that go to the leader:
 //!
-//! - `authenticate`, `audit`: identify the caller and record its requests.
+//! - `authenticate`, `workloads`, `audit`: identify the caller and record its requests.
 //! - [`upkeep`]: exempts renewals and releases from the rate quota.
 //! - `catch_up`: waits for the leader's state before an unknown token or lease is rejected.
 //! - `forwarding`: deadlines, leader discovery, retries and ambiguous failures. Start here.
 //! - `cancellation`: prevents grants to clients that have disconnected.
 //! - [`kv`]: read-modify-write transactions for Redis, Terraform and Tracker.
-//! - [`tokens`], `schedules`, `advertise`, [`backups`]: administrative requests.
+//! - [`tokens`], [`issuers`], `schedules`, `advertise`, [`backups`]: administrative requests.
 //!
 //! Requests served from the local state, which may be stale:
 //!
@@ -37,6 +37,7 @@ pub(super) mod catch_up;
 mod client_queries;
 pub mod duplicates;
 pub(super) mod forwarding;
+pub mod issuers;
 pub mod kv;
 pub(super) mod loss_reasons;
 mod node_keys;
@@ -52,3 +53,4 @@ pub mod tokens;
 pub mod upkeep;
 mod usage;
 pub mod work_pool;
+pub(super) mod workloads;

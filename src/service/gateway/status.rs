@@ -11,12 +11,14 @@ use oarlock_core::time::LeaseTime;
 use crate::Service;
 use crate::auth::expiry_warnings::ExpiryReport;
 use crate::auth::identity;
-use crate::leader::{CREDENTIALS_MAX, IDENTITIES_MAX};
+use crate::gateway::issuers::KeyFreshness;
+use crate::leader::{CREDENTIALS_MAX, IDENTITIES_MAX, ISSUER_RECORDS_MAX};
 use crate::replicator::{ClusterStatus, Leadership, Replicator};
 use crate::rpc::alarm::Alarm;
 use crate::schedule::{key_of, missing};
 use crate::usage::limits;
 use crate::usage::report::UsageReport;
+use crate::workload::issuer;
 
 /// A node whose state may be older than this is not ready. It spans multiple heartbeats, so that
 /// one lost heartbeat has no effect.
@@ -42,6 +44,7 @@ pub struct NodeState {
     /// The utilization of each cluster-wide limit, by label.
     pub fills: Vec<(&'static str, LimitUsage)>,
     pub credentials: ExpiryReport,
+    pub issuers: Vec<KeyFreshness>,
     /// The usage by identity. Only [`Service::metrics_state`] fills this in.
     pub usage: UsageReport,
 }
@@ -89,8 +92,10 @@ impl<R: Replicator> Service<R> {
                     limits::schedules(replicator, record_count(&key_of("")), false),
                 ),
                 ("identities", LimitUsage::of(record_count(identity::RECORDS), IDENTITIES_MAX)),
+                ("issuer-keys", LimitUsage::of(record_count(issuer::RECORDS), ISSUER_RECORDS_MAX)),
             ],
             credentials,
+            issuers: self.key_freshness(),
             usage: UsageReport::default(),
         }
     }

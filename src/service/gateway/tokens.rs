@@ -1,4 +1,5 @@
-//! Creates and revokes credentials: access tokens, and permissions for client certificates.
+//! Creates and revokes credentials: access tokens, and permissions for client certificates and
+//! for the JWTs of workloads.
 //!
 //! The gateway generates the token and returns it to the client. Only its hash is sent to the
 //! leader and written to the log.
@@ -9,14 +10,17 @@ use std::sync::Arc;
 use crate::Service;
 use crate::accounts::Resource;
 use crate::auth::access_token::{AccessToken, Hash};
-use crate::auth::credential::{CERTIFICATE, Credential, Quotas};
+use crate::auth::credential::{CERTIFICATE, Credential, Quotas, WORKLOAD};
 use crate::auth::identity::{IdentityEdit, IdentitySettings, key_of};
+use crate::auth::jwt_conditions::JwtConditions;
 use crate::auth::permission::Permission;
 use crate::read::queries::{all_identities, record, wait_until_applied};
 use crate::replicator::Replicator;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
-use crate::rpc::messages::{CredentialError, CredentialRequest, IdentitiesRequest, IdentityChange};
+use crate::rpc::messages::{
+    CredentialError, CredentialRequest, IdentitiesRequest, IdentityChange, WorkloadRequest,
+};
 use crate::rpc::typed;
 
 /// Maximum TTL of a credential, about ten years.
@@ -32,18 +36,27 @@ pub enum IdentitiesResponse {
     Rejected(CredentialError),
 }
 
-/// The parameters with which an administrator creates an access token, or grants permissions to a
-/// client certificate.
+/// The parameters with which an administrator creates a credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewCredential {
     pub name: String,
-    /// Whether clients authenticate with a certificate for `name` instead of an access token.
-    pub certificate: bool,
+    pub kind: CredentialKind,
     /// Empty to inherit the stored permissions of the identity.
     pub rights: Vec<Permission>,
     pub ttl_ms: Option<u64>,
     /// The quotas that level 7 has added are ignored here. They are settings of the identity.
     pub quotas: Quotas,
+}
+
+/// The proof that clients present for a new credential.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CredentialKind {
+    /// An access token, which the cluster generates.
+    Token,
+    /// A client certificate for the name of the identity.
+    Certificate,
+    /// A JWT that meets these conditions.
+    Jwt(JwtConditions),
 }
 
 impl<R: Replicator> Service<R> {
@@ -108,16 +121,21 @@ impl<R: Replicator> Service<R> {
         limited.into_iter().filter(|it| credential.quotas.of(*it).is_none()).collect()
     }
 
-    /// Creates a credential. Returns its id and, unless it is for a certificate, its access token.
+    /// Creates a credential. Returns its id and, if it has one, its access token.
     pub async fn create_credential(
         &self,
         request: &RequestContext,
         params: NewCredential,
         first: bool,
     ) -> Result<Result<(String, Option<AccessToken>), CredentialError>, ServiceError> {
-        let key = (!params.certificate).then(|| AccessToken::new((self.ids)(), (self.ids)()));
-        let certificate = || format!("{CERTIFICATE}{}", params.name);
-        let id = key.as_ref().map_or_else(certificate, |key| key.id.clone());
+        let (id, key) = match params.kind {
+            CredentialKind::Token => {
+                let key = AccessToken::new((self.ids)(), (self.ids)());
+                (key.id.clone(), Some(key))
+            }
+            CredentialKind::Certificate => (format!("{CERTIFICATE}{}", params.name), None),
+            CredentialKind::Jwt(_) => (format!("{WORKLOAD}{}", params.name), None),
+        };
         let call = create_request(id.clone(), key.as_ref().map(AccessToken::hash), params, first);
         let created = self.send(request, typed::tokens(call)).await?.body;
         if created.is_ok() {
@@ -157,13 +175,19 @@ fn create_request(
     params: NewCredential,
     first: bool,
 ) -> CredentialRequest {
-    let NewCredential { name, rights, ttl_ms, quotas, certificate: _ } = params;
+    let NewCredential { name, rights, ttl_ms, quotas, kind } = params;
+    let texts = rights.iter().map(ToString::to_string).collect();
+    if let CredentialKind::Jwt(conditions) = kind {
+        let quotas = quotas.set().collect();
+        let request = WorkloadRequest { name, conditions, rights: texts, ttl_ms, quotas };
+        return CredentialRequest::CreateForWorkload(Box::new(request));
+    }
     let Quotas { requests_per_second, waiting, streams, locks, sessions, .. } = quotas;
     CredentialRequest::Create {
         id,
         name,
         hash,
-        rights: rights.iter().map(ToString::to_string).collect(),
+        rights: texts,
         ttl_ms,
         waiting,
         streams,

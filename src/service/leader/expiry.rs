@@ -53,6 +53,7 @@ impl<R: Replicator> LeaderService<R> {
                 () = self.finish_removals() => {}
                 () = self.collect_expired_records() => {}
                 () = self.run_scheduler() => {}
+                () = self.refresh_keys() => {}
             }
         }
     }

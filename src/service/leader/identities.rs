@@ -12,9 +12,11 @@ use oarlock_core::limits::RECORD_BYTES_MAX;
 
 use crate::accounts::Resource;
 use crate::auth::credential::Credential;
-use crate::auth::identity::{IdentityEdit, IdentitySettings, key_of};
+use crate::auth::identity::{IdentityEdit, IdentitySettings, JwtEdit, key_of};
+use crate::auth::jwt_conditions::JwtConditions;
 use crate::auth::permission::{Action, Scope};
 use crate::leader::LeaderService;
+use crate::leader::workload_rules::check_workloads;
 use crate::read::queries::all_identities;
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
@@ -41,7 +43,7 @@ struct Plan {
 }
 
 impl<R: Replicator> LeaderService<R> {
-    /// The caller holds `credential_mutex`.
+    /// Must run [`exclusively`](Self::exclusively).
     pub(super) async fn change_identities(
         &self,
         request: &IdentitiesRequest,
@@ -89,6 +91,8 @@ impl<R: Replicator> LeaderService<R> {
         {
             return Err(CredentialError::LastAdmin);
         }
+        check_workloads(&credentials, &plan.rewritten, &plan.revoked, request.assumed_issuers())
+            .map_err(CredentialError::Invalid)?;
         let added = request.edits.iter().filter(|it| !stored.contains_key(&it.name)).count();
         if added > 0 && stored.len() + added > IDENTITIES_MAX {
             return Err(CredentialError::Invalid(format!(
@@ -140,13 +144,25 @@ impl Plan {
         let mut details = differences(&before, &after);
         let common = details.clone();
         let rewritten_before = self.rewritten.len();
-        for credential in credentials {
+        let workload = credentials.iter().find(|it| it.jwt_conditions().is_some());
+        let revoked = if before.jwt.is_some() && after.jwt.is_none() { workload } else { None };
+        if let Some(credential) = revoked {
+            details.push(format!("token {}: revoked", credential.id));
+            self.revoked.push(credential.id.clone());
+        }
+        if let (JwtEdit::Set(conditions), None) = (&edit.jwt, workload) {
+            let credential = new_workload(name, conditions, &after)?;
+            details.push(format!("token {}: created", credential.id));
+            sizes.push(credential.encode().len());
+            self.rewritten.push(credential);
+        }
+        for credential in credentials.iter().filter(|it| Some(*it) != revoked) {
             let edited = edit.apply_to_credential(credential);
             let own = differences(&settings_of(credential), &settings_of(&edited));
             if own.is_empty() {
                 continue;
             }
-            if own != common {
+            if own.iter().any(|line| !common.contains(line)) {
                 details.push(format!("token {}: {}", credential.id, own.join(", ")));
             }
             sizes.push(edited.encode().len());
@@ -154,7 +170,8 @@ impl Plan {
         }
         if sizes.into_iter().any(|size| size > RECORD_BYTES_MAX) {
             return Err(CredentialError::Invalid(format!(
-                "the permissions of `{name}` are too long; they must total at most about 3,500 bytes"
+                "the permissions and claims of `{name}` are too long; they must total at most about \
+                 3,500 bytes"
             )));
         }
         if after != before {
@@ -185,15 +202,35 @@ impl Plan {
 
 fn settings_of(credential: &Credential) -> IdentitySettings {
     let rights = credential.rights.iter().map(ToString::to_string).collect();
-    IdentitySettings { rights: Some(rights), quotas: credential.quotas }
+    let jwt = credential.jwt_conditions().cloned();
+    IdentitySettings { rights: Some(rights), quotas: credential.quotas, jwt }
 }
 
-/// Describes a change of permissions and quotas, such as `+ inspect:shop/` and `locks: 5 -> 10`.
+/// Builds the JWT credential of an identity from its settings.
+fn new_workload(
+    name: &str,
+    conditions: &JwtConditions,
+    settings: &IdentitySettings,
+) -> Result<Credential, CredentialError> {
+    let mut credential = Credential::for_workload(name, conditions.clone());
+    if settings.inherit(&mut credential).is_err() || credential.rights.is_empty() {
+        return Err(CredentialError::Invalid(format!(
+            "the identity `{name}` has no stored permissions; set them together with its issuer"
+        )));
+    }
+    Ok(credential)
+}
+
+/// Describes a change of settings, such as `+ inspect:shop/` and `locks: 5 -> 10`.
 fn differences(old: &IdentitySettings, new: &IdentitySettings) -> Vec<String> {
-    let old_rights = old.rights.as_deref().unwrap_or_default();
-    let new_rights = new.rights.as_deref().unwrap_or_default();
-    let removed = old_rights.iter().filter(|it| !new_rights.contains(it));
-    let added = new_rights.iter().filter(|it| !old_rights.contains(it));
+    let lines = |settings: &IdentitySettings| -> Vec<String> {
+        let conditions = settings.jwt.iter().flat_map(JwtConditions::lines);
+        settings.rights.iter().flatten().cloned().chain(conditions).collect()
+    };
+    let old_lines = lines(old);
+    let new_lines = lines(new);
+    let removed = old_lines.iter().filter(|it| !new_lines.contains(it));
+    let added = new_lines.iter().filter(|it| !old_lines.contains(it));
     let shown = |quota: Option<u32>| quota.map_or_else(|| "none".to_owned(), |it| it.to_string());
     let quotas = Resource::WITH_QUOTA.into_iter().filter_map(|resource| {
         let before = old.quotas.of(resource);
@@ -201,6 +238,6 @@ fn differences(old: &IdentitySettings, new: &IdentitySettings) -> Vec<String> {
         (before != after)
             .then(|| format!("{}: {} -> {}", resource.label(), shown(before), shown(after)))
     });
-    let rights = removed.map(|it| format!("- {it}")).chain(added.map(|it| format!("+ {it}")));
-    rights.chain(quotas).collect()
+    let changed = removed.map(|it| format!("- {it}")).chain(added.map(|it| format!("+ {it}")));
+    changed.chain(quotas).collect()
 }

@@ -12,13 +12,13 @@
 //! A command passes through `quota` and `freeze_reserve` to `execute`, which proposes it. If its
 //! lease is queued, the request registers in `waiters` until `wake_waiters` delivers the grant.
 //! `force_release` and `latched_txn` handle the commands that need more than a single proposal.
-//! `members`, `tokens`, `identities` and `freeze_scheduler` serve administrative requests, and store
-//! their state through `system_records`.
+//! `members`, `tokens`, `identities`, `issuers` and `freeze_scheduler` serve administrative
+//! requests, and store their state through `system_records`.
 //!
-//! The background tasks are `expiry`, `record_gc`, `freeze_scheduler` and the completion of member
-//! removals. They start with each term of leadership and are dropped when it ends. Everything that
-//! the next leader needs is in the replicated state, so waiters, latches and timers can be lost at
-//! any time without affecting safety.
+//! The background tasks are `expiry`, `record_gc`, `freeze_scheduler`, `key_refresh` and the
+//! completion of member removals. They start with each term of leadership and are dropped when it
+//! ends. Everything that the next leader needs is in the replicated state, so waiters, latches and
+//! timers can be lost at any time without affecting safety.
 
 mod chunked_writes;
 mod execute;
@@ -28,6 +28,8 @@ mod force_release;
 mod freeze_reserve;
 mod freeze_scheduler;
 mod identities;
+mod issuers;
+mod key_refresh;
 mod latched_txn;
 mod latches;
 mod members;
@@ -37,6 +39,7 @@ mod system_records;
 mod tokens;
 mod waiters;
 mod wake_waiters;
+mod workload_rules;
 
 use std::sync::{Arc, OnceLock};
 
@@ -46,10 +49,12 @@ use oarlock_core::query::utilization::LimitUsage;
 use tokio::sync::{Mutex, Notify, watch};
 
 pub(crate) use self::identities::IDENTITIES_MAX;
+pub(crate) use self::issuers::ISSUER_RECORDS_MAX;
 pub(crate) use self::tokens::CREDENTIALS_MAX;
 use crate::SharedIds;
 use crate::access::Access;
 use crate::leader::expiry_timer::ExpiryTimer;
+use crate::leader::key_refresh::KeyRefresh;
 use crate::leader::latches::LatchManager;
 use crate::leader::waiters::Waiters;
 use crate::read::queries::query_local;
@@ -64,9 +69,10 @@ use crate::telemetry::span_attributes;
 use crate::telemetry::traces::{SpanAttribute, TraceStep};
 use crate::usage::report::readings;
 use crate::wait_estimate::HoldTimes;
+use crate::workload::cluster_clock::ClusterClock;
 
 /// Executes requests on the leader. Every node has one; on a follower it serves only the requests
-/// about the node itself, which are state hashes, client queries and meter readings.
+/// about the node itself, which are state hashes, client queries, meter readings and its clock.
 pub(super) struct LeaderService<R: Replicator> {
     replicator: Arc<R>,
     observer: Arc<dyn Observer>,
@@ -85,13 +91,15 @@ pub(super) struct LeaderService<R: Replicator> {
     advance_mutex: Mutex<()>,
     /// Serializes membership changes.
     membership_mutex: Mutex<()>,
-    /// Serializes credential changes.
+    /// Serializes changes of credentials and issuers.
     credential_mutex: Mutex<()>,
     /// Serializes changes to scheduled freezes.
     schedule_mutex: Mutex<()>,
     plans_changed: Notify,
     /// Handles queries about this node's clients.
     pub(super) client_query: OnceLock<ClientQueryFn>,
+    pub(super) key_refresh: KeyRefresh,
+    pub(super) cluster_clock: ClusterClock,
 }
 
 impl<R: Replicator> LeaderService<R> {
@@ -122,6 +130,8 @@ impl<R: Replicator> LeaderService<R> {
             schedule_mutex: Mutex::default(),
             plans_changed: Notify::new(),
             client_query: OnceLock::new(),
+            key_refresh: KeyRefresh::default(),
+            cluster_clock: ClusterClock::default(),
         }
     }
 
@@ -155,19 +165,7 @@ impl<R: Replicator> LeaderService<R> {
         if *self.draining.borrow() {
             return Err(ServiceError::ShuttingDown);
         }
-        let about_this_node = match call {
-            RpcRequest::StateHashes => {
-                Some(ResponseBody::StateHashes(self.replicator.state_sums()))
-            }
-            RpcRequest::ClientQuery(query) => {
-                Some(ResponseBody::ClientQuery(self.query_local_clients(query)))
-            }
-            RpcRequest::MeterReadings(only) => {
-                Some(ResponseBody::MeterReadings(readings(&self.access, only.as_deref())))
-            }
-            _ => None,
-        };
-        if let Some(body) = about_this_node {
+        if let Some(body) = self.about_this_node(call) {
             return Ok(RpcResponse { now: self.replicator.lease_now(), body });
         }
         let leadership = *self.leadership.borrow();
@@ -196,7 +194,12 @@ impl<R: Replicator> LeaderService<R> {
             RpcRequest::Position
             | RpcRequest::StateHashes
             | RpcRequest::ClientQuery(_)
-            | RpcRequest::MeterReadings(_) => Box::pin(self.position()).await,
+            | RpcRequest::MeterReadings(_)
+            | RpcRequest::WallClock => Box::pin(self.position()).await,
+            RpcRequest::FetchKeys(issuer) => {
+                let body = ResponseBody::KeyFetch(Box::pin(self.demand_keys(issuer)).await);
+                Ok(RpcResponse { now: self.replicator.lease_now(), body })
+            }
             RpcRequest::Alarms => {
                 let body = ResponseBody::Alarms(self.alarms());
                 Ok(RpcResponse { now: self.replicator.lease_now(), body })
@@ -207,6 +210,24 @@ impl<R: Replicator> LeaderService<R> {
             RpcRequest::Schedules(call) => {
                 Box::pin(self.handle_schedule_request(credential_id, call)).await
             }
+        }
+    }
+
+    /// Serves a request about this node, which need not be the leader. Returns `None` for any other
+    /// request.
+    fn about_this_node(&self, call: &RpcRequest) -> Option<ResponseBody> {
+        match call {
+            RpcRequest::StateHashes => {
+                Some(ResponseBody::StateHashes(self.replicator.state_sums()))
+            }
+            RpcRequest::ClientQuery(query) => {
+                Some(ResponseBody::ClientQuery(self.query_local_clients(query)))
+            }
+            RpcRequest::MeterReadings(only) => {
+                Some(ResponseBody::MeterReadings(readings(&self.access, only.as_deref())))
+            }
+            RpcRequest::WallClock => Some(ResponseBody::WallClock(self.replicator.wall_ms())),
+            _ => None,
         }
     }
 

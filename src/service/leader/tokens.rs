@@ -11,6 +11,7 @@ use crate::auth::identity::{IdentitySettings, key_of};
 use crate::auth::permission::{Action, Permission};
 use crate::leader::LeaderService;
 use crate::leader::record_gc::{ExpiredRecord, Retention};
+use crate::leader::workload_rules::check_workloads;
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
@@ -32,19 +33,32 @@ impl<R: Replicator> LeaderService<R> {
         &self,
         call: CredentialRequest,
     ) -> Result<RpcResponse, ServiceError> {
-        // Changes run one at a time. Otherwise two concurrent revocations could remove the last two
-        // administrators.
-        let _guard = self.credential_mutex.lock().await;
-        // The decision must be based on every acknowledged write.
-        self.replicator.read_barrier().await?;
         let reply = match call {
-            CredentialRequest::Revoke { id } => self.revoke(&id).await?,
-            create @ CredentialRequest::Create { .. } => self.create(create).await?,
+            CredentialRequest::Revoke { id } => self.exclusively(self.revoke(&id)).await?,
+            CredentialRequest::Create { .. } | CredentialRequest::CreateForWorkload(_) => {
+                self.exclusively(self.create(call)).await?
+            }
             CredentialRequest::ChangeIdentities(request) => {
-                self.change_identities(&request).await?
+                self.exclusively(self.change_identities(&request)).await?
+            }
+            CredentialRequest::PutIssuer(request) => self.put_issuer(&request).await?,
+            CredentialRequest::RemoveIssuer(name) => {
+                self.exclusively(self.remove_issuer(&name)).await?
             }
         };
         Ok(RpcResponse { now: self.replicator.lease_now(), body: ResponseBody::Tokens(reply) })
+    }
+
+    /// Runs one change of credentials or issuers at a time, on a state that includes every
+    /// acknowledged write. Otherwise two concurrent revocations could remove the last two
+    /// administrators.
+    pub(super) async fn exclusively<T>(
+        &self,
+        change: impl Future<Output = Result<T, ServiceError>>,
+    ) -> Result<T, ServiceError> {
+        let _guard = self.credential_mutex.lock().await;
+        self.replicator.read_barrier().await?;
+        change.await
     }
 
     async fn create(&self, call: CredentialRequest) -> Result<CredentialResponse, ServiceError> {
@@ -62,6 +76,10 @@ impl<R: Replicator> LeaderService<R> {
         if !is_first && let Err(why) = self.inherit_settings(&mut credential) {
             return Ok(CredentialResponse::Rejected(CredentialError::Invalid(why)));
         }
+        let written = std::slice::from_ref(&credential);
+        if let Err(why) = check_workloads(&self.access.credentials.latest(), written, &[], &[]) {
+            return Ok(CredentialResponse::Rejected(CredentialError::Invalid(why)));
+        }
         let is_newer = credential.rights.iter().any(|right| right.verb == Action::Backup);
         if is_newer && !self.replicator.writes_level(LEVEL_OF_BACKUPS) {
             return Ok(CredentialResponse::Rejected(CredentialError::NotUpgraded));
@@ -76,8 +94,8 @@ impl<R: Replicator> LeaderService<R> {
         if text.len() > oarlock_core::limits::RECORD_BYTES_MAX {
             return Ok(CredentialResponse::Rejected(CredentialError::TooLarge));
         }
-        // A certificate's id is derived from its name, so a new credential overwrites an expired
-        // one.
+        // The id of a certificate's or workload's credential is derived from its name, so a new
+        // credential overwrites an expired one.
         let former = self.access.credentials.credential(&credential.id);
         let replaces = former.is_some_and(|former| former.is_expired(now));
         let expected =
@@ -158,6 +176,18 @@ impl<R: Replicator> LeaderService<R> {
 /// Builds the credential for a create request. Returns `None` if this binary cannot parse one of
 /// its permissions.
 fn read(call: CredentialRequest, now: LeaseTime) -> Option<Credential> {
+    let parse = |rights: &[String]| -> Option<Vec<Permission>> {
+        rights.iter().map(|text| text.parse().ok()).collect()
+    };
+    if let CredentialRequest::CreateForWorkload(it) = call {
+        let mut credential = Credential::for_workload(&it.name, it.conditions);
+        credential.rights = parse(&it.rights)?;
+        credential.expires_at = it.ttl_ms.map(|ms| now.plus_ms(ms));
+        for (resource, quota) in it.quotas {
+            *credential.quotas.field(resource)? = Some(quota);
+        }
+        return Some(credential);
+    }
     let CredentialRequest::Create {
         id,
         name,
@@ -176,9 +206,7 @@ fn read(call: CredentialRequest, now: LeaseTime) -> Option<Credential> {
     };
     let quotas =
         Quotas { requests_per_second, waiting, streams, locks, sessions, ..Quotas::default() };
-    let rights =
-        rights.iter().map(|text| text.parse().ok()).collect::<Option<Vec<Permission>>>()?;
     let proof = hash.map_or(AuthMethod::Certificate, AuthMethod::Token);
     let expires_at = ttl_ms.map(|ms| now.plus_ms(ms));
-    Some(Credential { id, name, proof, rights, expires_at, quotas })
+    Some(Credential { id, name, proof, rights: parse(&rights)?, expires_at, quotas })
 }

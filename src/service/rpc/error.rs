@@ -38,6 +38,9 @@ pub enum ServiceError {
     /// Not applied: this node does not know the credential, and cannot reach the leader to find out
     /// whether it is new. Never sent to a peer.
     Unverified,
+    /// Not applied: the JWT has an unknown key id, and the leader is still fetching the keys of the
+    /// issuer. Never sent to a peer.
+    FetchingKeys,
 }
 
 impl ServiceError {
@@ -57,7 +60,8 @@ impl ServiceError {
             | Self::Forbidden(_)
             | Self::OverQuota { .. }
             | Self::NotUpgraded
-            | Self::Unverified => true,
+            | Self::Unverified
+            | Self::FetchingKeys => true,
             Self::Unknown(_) | Self::Leaving | Self::Revoked => false,
         }
     }
@@ -96,6 +100,10 @@ impl fmt::Display for ServiceError {
                 "this node does not know the access token or certificate, and cannot reach a \
                  leader with a quorum to check whether it is new; check the credential, or try \
                  another node",
+            ),
+            Self::FetchingKeys => f.write_str(
+                "the JWT is signed with an unknown key, and the keys of its issuer are being \
+                 fetched; retry",
             ),
             Self::Leaving => f.write_str(
                 "this node is shutting down while the request is waiting; to keep the queue \

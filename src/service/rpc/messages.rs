@@ -19,9 +19,10 @@ use oarlock_core::query::{KeyPage, KeyView, LeaseView, LockPage, LockView, Sessi
 use oarlock_core::time::LeaseTime;
 use serde::{Deserialize, Serialize};
 
-use crate::accounts::MeterReading;
+use crate::accounts::{MeterReading, Resource};
 use crate::auth::access_token::Hash;
 use crate::auth::identity::IdentityEdit;
+use crate::auth::jwt_conditions::JwtConditions;
 use crate::rpc::alarm::Alarm;
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
@@ -29,6 +30,9 @@ use crate::rpc::error::ServiceError;
 /// Default time limit of a request, excluding any wait in a lock's queue. Long enough to cover a
 /// leader election.
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
+
+/// The feature level from which nodes can decode issuers and the credentials of workloads.
+const LEVEL_OF_WORKLOADS: u16 = 7;
 
 /// Identifies a node. It is set in the node's configuration and never reused.
 pub type NodeId = u64;
@@ -63,6 +67,10 @@ pub enum RpcRequest {
     Alarms,
     /// Requests what a member has counted for one identity, or for all. Any member responds.
     MeterReadings(Option<String>),
+    /// Requests a member's wall-clock time. Any member responds.
+    WallClock,
+    /// Requests a fetch of this issuer's keys, because a JWT has an unknown key id.
+    FetchKeys(String),
 }
 
 impl RpcRequest {
@@ -76,6 +84,13 @@ impl RpcRequest {
             Self::MeterReadings(_) | Self::Tokens(CredentialRequest::ChangeIdentities(_)) => {
                 LEVEL_OF_ACCOUNTS
             }
+            Self::WallClock
+            | Self::FetchKeys(_)
+            | Self::Tokens(
+                CredentialRequest::CreateForWorkload(_)
+                | CredentialRequest::PutIssuer(_)
+                | CredentialRequest::RemoveIssuer(_),
+            ) => LEVEL_OF_WORKLOADS,
             // The credential inherits its permissions from its identity.
             Self::Tokens(CredentialRequest::Create { rights, .. }) if rights.is_empty() => {
                 LEVEL_OF_ACCOUNTS
@@ -190,6 +205,19 @@ pub enum ResponseBody {
     /// A lock, and one id for each waiter that the view lists.
     LockWithWaiterIds(Box<LockView>, Vec<WaiterId>),
     MeterReadings(Vec<MeterReading>),
+    /// Unix milliseconds.
+    WallClock(u64),
+    KeyFetch(KeyFetch),
+}
+
+/// The state of the fetch that a JWT with an unknown key id has caused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeyFetch {
+    Running,
+    /// The fetch has succeeded or failed. No further one starts for this long.
+    Finished {
+        next_in_ms: u64,
+    },
 }
 
 /// A read-only query of the replicated state, such as inspecting or listing locks, in the form in
@@ -471,10 +499,54 @@ pub enum CredentialRequest {
         id: String,
     },
     ChangeIdentities(IdentitiesRequest),
+    CreateForWorkload(Box<WorkloadRequest>),
+    PutIssuer(Box<IssuerRequest>),
+    RemoveIssuer(String),
+}
+
+/// A request to create the credential that lets JWTs authenticate as an identity.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkloadRequest {
+    pub name: String,
+    pub conditions: JwtConditions,
+    /// Permissions in text form. Empty to inherit those of the identity.
+    pub rights: Vec<String>,
+    pub ttl_ms: Option<u64>,
+    pub quotas: Vec<(Resource, u32)>,
+}
+
+/// A request to add an issuer of JWTs, or to replace its settings and keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IssuerRequest {
+    pub name: String,
+    pub url: String,
+    pub keys: KeySource,
+    pub dry_run: bool,
+}
+
+/// The origin of an issuer's public keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeySource {
+    /// The leader fetches them. `authorities` are the CAs to trust in DER format; if there are none,
+    /// those of its host apply.
+    Discovery { authorities: Vec<Vec<u8>> },
+    /// A JSON Web Key Set.
+    Given(String),
+}
+
+/// The change of an issuer, for the administrator who requested it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IssuerChange {
+    /// `None` if the issuer is unchanged.
+    pub kind: Option<ChangeKind>,
+    /// One line of text for each difference.
+    pub details: Vec<String>,
+    /// The reason why the keys of an unchanged issuer could not be fetched.
+    pub fetch_error: Option<String>,
 }
 
 /// A request to change or remove identities, together with all their credentials.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdentitiesRequest {
     pub edits: Vec<IdentityEdit>,
     /// The names of the identities to remove.
@@ -482,6 +554,15 @@ pub struct IdentitiesRequest {
     /// Also removes each identity with stored permissions that `edits` does not list.
     pub prune: bool,
     pub dry_run: bool,
+    /// Issuers that a dry run treats as existing, because they are added before the real run.
+    pub planned_issuers: Vec<String>,
+}
+
+impl IdentitiesRequest {
+    /// Returns the issuers that count as existing although they are not stored.
+    pub(crate) fn assumed_issuers(&self) -> &[String] {
+        if self.dry_run { &self.planned_issuers } else { &[] }
+    }
 }
 
 /// The change of one identity, for the administrator who requested it.
@@ -508,6 +589,7 @@ pub enum CredentialResponse {
     Revoked { existed: bool },
     Rejected(CredentialError),
     IdentitiesChanged(Vec<IdentityChange>),
+    IssuerChanged(IssuerChange),
 }
 
 /// The reason why the leader rejected a request to create or revoke a credential, such as an access
@@ -527,4 +609,6 @@ pub enum CredentialError {
     NotUpgraded,
     /// The request conflicts with the stored identities, as the message explains.
     Invalid(String),
+    /// The credentials with these ids, and possibly more, still use the issuer.
+    IssuerInUse(Vec<String>),
 }

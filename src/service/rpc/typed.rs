@@ -19,8 +19,9 @@ use crate::rpc::alarm::Alarm;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
     CredentialError, CredentialRequest, CredentialResponse, IdentitiesRequest, IdentityChange,
-    JoinToken, MembershipError, MembershipRequest, MembershipResponse, NodeId, Query, ResponseBody,
-    RpcRequest, RpcResponse, ScheduleRequest, ScheduleResponse, TransferResult,
+    IssuerChange, IssuerRequest, JoinToken, MembershipError, MembershipRequest, MembershipResponse,
+    NodeId, Query, ResponseBody, RpcRequest, RpcResponse, ScheduleRequest, ScheduleResponse,
+    TransferResult,
 };
 
 /// A request to the lock service, paired with a decoder for its response, so that the protocol
@@ -330,6 +331,17 @@ pub(crate) fn tokens(change: CredentialRequest) -> TypedRequest<Result<bool, Cre
         ResponseBody::Tokens(CredentialResponse::Rejected(error)) => Err(error),
     );
     TypedRequest { call: RpcRequest::Tokens(change), decoder }
+}
+
+pub(crate) fn put_issuer(
+    request: IssuerRequest,
+) -> TypedRequest<Result<IssuerChange, CredentialError>> {
+    let decoder = decoder!(
+        ResponseBody::Tokens(CredentialResponse::IssuerChanged(change)) => Ok(change),
+        ResponseBody::Tokens(CredentialResponse::Rejected(error)) => Err(error),
+    );
+    let call = RpcRequest::Tokens(CredentialRequest::PutIssuer(Box::new(request)));
+    TypedRequest { call, decoder }
 }
 
 pub(crate) fn identities(

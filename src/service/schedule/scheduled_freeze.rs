@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::rpc::messages::Secret;
 use crate::schedule::calendar::{Recurrence, Window};
+use crate::workload::jwt::is_origin_key;
 
 /// Retention of a one-time schedule whose window passed without a freeze.
 const MISSED_KEPT_MS: u64 = 30 * 24 * 60 * 60 * 1000;
@@ -231,10 +232,16 @@ impl ScheduledFreeze {
             && self.covers == other.covers
     }
 
-    /// Whether both schedules would create the same freezes.
+    /// Whether both schedules would create the same freezes. It makes no difference which run of a
+    /// pipeline has sent them.
     pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
+        let is_given = |(key, _): &(&str, &str)| !is_origin_key(key);
         self.is_same_request(other)
-            && self.metadata == other.metadata
+            && self
+                .metadata
+                .entries()
+                .filter(is_given)
+                .eq(other.metadata.entries().filter(is_given))
             && self.except == other.except
     }
 

@@ -11,6 +11,7 @@ use oarlock_core::outcome::Outcome;
 
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{NodeId, RpcResponse};
+use crate::workload::jwt::VerifiedJwt;
 
 /// Receives events for metrics. Methods run while entries are applied, so they must not block.
 pub trait Observer: Send + Sync + 'static {
@@ -54,6 +55,8 @@ pub enum AppliedEntry<'a> {
 pub struct AuditedCall<'a> {
     /// The name and id of the credential, or a description of what the client presented instead.
     pub identity: String,
+    /// The subject and run of a workload.
+    pub jwt: Option<&'a VerifiedJwt>,
     pub budget: AuditBudget,
     pub action: &'a str,
     /// The locks that the request refers to.

@@ -6,7 +6,7 @@ use crate::access::caller::Caller;
 use crate::accounts::Resource;
 use crate::auth::credential::Quotas;
 use crate::auth::permission::{Action, Permission, Scope};
-use crate::gateway::tokens::NewCredential;
+use crate::gateway::tokens::{CredentialKind, NewCredential};
 use crate::telemetry::observer::{AuditBudget, CallEnd};
 
 type AuditLines = Arc<Mutex<Vec<String>>>;
@@ -38,7 +38,13 @@ fn taken(lines_seen: &AuditLines) -> Vec<String> {
 
 fn new_credential(name: &str, rights: Vec<Permission>) -> NewCredential {
     let quotas = Quotas::default();
-    NewCredential { name: name.to_owned(), certificate: false, rights, ttl_ms: None, quotas }
+    NewCredential {
+        name: name.to_owned(),
+        kind: CredentialKind::Token,
+        rights,
+        ttl_ms: None,
+        quotas,
+    }
 }
 
 /// Creates the administrator. Returns its id and its access token.

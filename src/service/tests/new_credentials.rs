@@ -13,7 +13,7 @@ use crate::access::PresentedCredential;
 use crate::access::caller::Caller;
 use crate::auth::access_token::AccessToken;
 use crate::auth::credential::RECORDS;
-use crate::gateway::tokens::NewCredential;
+use crate::gateway::tokens::{CredentialKind, NewCredential};
 use crate::replicator::Replicator as _;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
@@ -65,10 +65,10 @@ fn unknown_token(number: u128) -> String {
 #[tokio::test(start_paused = true)]
 async fn follower_waits_for_new_token_and_certificate() {
     let (pair, admin, _) = follower_with_auth().await;
-    for (name, certificate) in [("job", false), ("host", true)] {
+    for (name, kind) in [("job", CredentialKind::Token), ("host", CredentialKind::Certificate)] {
         let name = name.to_owned();
         let wanted =
-            NewCredential { name: name.clone(), certificate, ..new_credential(&["inspect"], None) };
+            NewCredential { name: name.clone(), kind, ..new_credential(&["inspect"], None) };
         let created = pair.leader.create_credential(&admin, wanted, false).await;
         let token = created.expect("a response").expect("created").1.map(|key| key.to_text());
         let by_name = PresentedCredential::Certificate(&name);

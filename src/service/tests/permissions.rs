@@ -15,7 +15,7 @@ use crate::access::caller::Caller;
 use crate::auth::access_token::AccessToken;
 use crate::auth::credential::{Quotas, RECORDS};
 use crate::auth::permission::{Action, Permission, Scope};
-use crate::gateway::tokens::NewCredential;
+use crate::gateway::tokens::{CredentialKind, NewCredential};
 use crate::rpc::messages::{CredentialError, ScheduleError};
 use crate::schedule::scheduled_freeze::Schedule;
 use crate::schedule::{all_plans, key_of};
@@ -23,7 +23,7 @@ use crate::schedule::{all_plans, key_of};
 pub(super) fn new_credential(rights: &[&str], ttl_ms: Option<u64>) -> NewCredential {
     NewCredential {
         name: "one".to_owned(),
-        certificate: false,
+        kind: CredentialKind::Token,
         rights: rights.iter().map(|text| text.parse().expect("a right")).collect(),
         ttl_ms,
         quotas: Quotas::default(),

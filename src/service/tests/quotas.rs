@@ -13,15 +13,21 @@ use super::*;
 use crate::access::PresentedCredential;
 use crate::accounts::Resource;
 use crate::auth::credential::Quotas;
-use crate::auth::identity::IdentityEdit;
+use crate::auth::identity::{IdentityEdit, JwtEdit};
 use crate::auth::permission::Permission;
-use crate::gateway::tokens::NewCredential;
+use crate::gateway::tokens::{CredentialKind, NewCredential};
 use crate::rpc::messages::{CredentialRequest, IdentitiesRequest};
 
 fn bounded(locks: Option<u32>, sessions: Option<u32>) -> NewCredential {
     let quotas = Quotas { locks, sessions, ..Quotas::default() };
     let rights = vec!["acquire".parse().expect("a right")];
-    NewCredential { name: "one".to_owned(), certificate: false, rights, ttl_ms: None, quotas }
+    NewCredential {
+        name: "one".to_owned(),
+        kind: CredentialKind::Token,
+        rights,
+        ttl_ms: None,
+        quotas,
+    }
 }
 
 /// Creates a credential with these quotas, after an administrator. Returns its id.
@@ -256,8 +262,9 @@ async fn payload_quota_counts_net_growth_and_commands_in_flight() {
     let (_solo, service) = leader();
     let one = credential(&service, bounded(None, None)).await;
     let quotas = vec![(Resource::PayloadBytes, Some(100))];
-    let edits = vec![IdentityEdit { name: "one".to_owned(), rights: None, quotas }];
-    let change = IdentitiesRequest { edits, remove: Vec::new(), prune: false, dry_run: false };
+    let edits =
+        vec![IdentityEdit { name: "one".to_owned(), rights: None, quotas, jwt: JwtEdit::Keep }];
+    let change = IdentitiesRequest { edits, ..IdentitiesRequest::default() };
     let admin = service.credentials().into_iter().find(|(it, _)| it.name == "admin");
     let admin = admin.map(|(it, _)| it.id.clone());
     let change = RpcRequest::Tokens(CredentialRequest::ChangeIdentities(change));

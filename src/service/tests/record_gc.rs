@@ -10,7 +10,7 @@ use crate::access::credential_cache::CredentialCache;
 use crate::auth::access_token::AccessToken;
 use crate::auth::credential::tests::credential;
 use crate::auth::credential::{Credential, RECORDS};
-use crate::gateway::tokens::NewCredential;
+use crate::gateway::tokens::{CredentialKind, NewCredential};
 use crate::rpc::messages::{CredentialError, MembershipRequest, MembershipResponse};
 
 const DAY: Duration = Duration::from_hours(24);
@@ -84,8 +84,10 @@ async fn last_expired_token_is_retained_to_keep_auth_enabled() {
 async fn expired_certificate_credential_can_be_recreated() {
     let (_solo, service) = leader();
     let admin = RequestContext::new(enable_auth(&service, &["inspect"]).await.0);
-    let rights =
-        || NewCredential { certificate: true, ..new_credential(&["acquire"], Some(1_000)) };
+    let rights = || NewCredential {
+        kind: CredentialKind::Certificate,
+        ..new_credential(&["acquire"], Some(1_000))
+    };
     let create = || service.create_credential(&admin, rights(), false);
     assert!(matches!(create().await, Ok(Ok(_))));
     assert_eq!(create().await, Ok(Err(CredentialError::Exists)));

@@ -24,7 +24,7 @@ const CURSOR: &str = "oarlock-cursor";
 /// The ids of the arguments that take a lock name or prefix.
 const ARGUMENTS: [&str; 6] = ["name", "names", "prefix", "word", "covers", "except"];
 /// The commands whose `name` argument is not a lock name.
-const OTHER_NAMES: [&str; 2] = ["tokens", "pki"];
+const OTHER_NAMES: [&str; 3] = ["tokens", "issuers", "pki"];
 
 // Arguments of `oarlock complete-names`, which the shell completion scripts run to complete a lock
 // name when the user presses Tab.

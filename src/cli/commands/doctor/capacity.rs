@@ -40,6 +40,10 @@ fn advice_for(limit: &str) -> &'static str {
             "at the limit, no access tokens can be created; revoke unused ones (`oarlock tokens \
              list`), and create those for jobs with a --ttl"
         }
+        "issuer-keys" => {
+            "at the limit, issuers cannot be added or rotate their keys; remove unused ones with \
+             `oarlock issuers remove`"
+        }
         "join-tokens" => {
             "at the limit, no join tokens can be created; look for a script that keeps running \
              `oarlock members add`"

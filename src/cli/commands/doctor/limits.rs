@@ -30,12 +30,13 @@ pub(super) fn examine(pages: &[NodePage<'_>], usage: &Usage) -> Vec<Check> {
         .into_iter()
         .chain(rejections(usage).map(|it| it.named("quotas")))
         .chain([tokens(pages).named("tokens")])
+        .chain(issuers(pages).map(|it| it.named("issuers")))
         .chain(of_nodes)
         .chain(clients(pages).map(|it| it.named("client certs")))
         .collect()
 }
 
-/// Collects a metric of remaining seconds by label, merging the values of different nodes with
+/// Collects a metric by label, merging the values of different nodes with
 /// `choose`.
 fn by_name(
     pages: &[NodePage<'_>],
@@ -82,6 +83,28 @@ fn tokens(pages: &[NodePage<'_>]) -> Finding {
         );
     }
     finding
+}
+
+/// Reports the JWT issuers whose keys cannot be refreshed. Returns `None` if no keys are fetched.
+fn issuers(pages: &[NodePage<'_>]) -> Option<Finding> {
+    let ages = by_name(pages, "oarlock_issuer_keys_age_seconds", i64::min);
+    let states = by_name(pages, "oarlock_issuer_fetch_failing", i64::max);
+    let failing: Vec<String> = ages
+        .iter()
+        .filter(|(_, name)| states.iter().any(|(state, other)| other == name && *state > 0))
+        .take(NAMED_MAX)
+        .map(|(age_s, name)| {
+            format!("the keys of {name} cannot be refreshed, and are {} old", span(*age_s))
+        })
+        .collect();
+    if failing.is_empty() {
+        return (!ages.is_empty()).then(|| pass("the keys of all JWT issuers are up to date"));
+    }
+    Some(warn(
+        failing.join("; "),
+        "`oarlock issuers list` shows the error. The stored keys stay in use, but JWTs are rejected \
+         once the issuer signs with a new key",
+    ))
 }
 
 fn clients(pages: &[NodePage<'_>]) -> Option<Finding> {

@@ -4,22 +4,14 @@
 //! underlying error that could quote them.
 
 use std::cell::Cell;
-use std::error::Error;
-use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER, USER_AGENT};
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
-use hyper_rustls::HttpsConnectorBuilder;
-use hyper_util::client::legacy::connect::proxy::Tunnel;
-use hyper_util::client::legacy::connect::{Connect, HttpConnector};
-use hyper_util::client::legacy::{Client, ResponseFuture};
-use hyper_util::client::proxy::matcher::Matcher;
-use hyper_util::rt::TokioExecutor;
-use oarlock_crypto::{provider, sha256};
+use oarlock_crypto::sha256;
+use oarlock_node::https::{self, Sender};
 use oarlock_text::text;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -39,9 +31,6 @@ const BACKOFF_MAX: Duration = Duration::from_mins(1);
 const BACKOFF_AFTER_REJECTION: Duration = Duration::from_mins(5);
 /// Maximum `Retry-After` that is honoured.
 const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
-
-/// Sends one request over a new connection.
-type Sender = Box<dyn Fn(Request<Full<Bytes>>) -> ResponseFuture>;
 
 /// The HTTP client with which `oarlock notify` posts messages to a webhook, such as a Slack
 /// channel. The URL is a secret and must not appear in any output.
@@ -67,7 +56,9 @@ impl Webhook {
     /// Reads the URL from `file` or, without one, from the environment.
     pub(super) fn open(file: Option<&Path>, form: PayloadFormat) -> Result<Self, CliError> {
         let url = url(file)?;
-        let sender = sender(&url)?;
+        let sender = https::sender(&url, Vec::new()).map_err(|error| {
+            CliError::usage(format!("cannot read the system's CA certificates: {error}"))
+        })?;
         Ok(Self { url, form, sender, next_post_at: Cell::new(Instant::now()) })
     }
 
@@ -131,7 +122,7 @@ impl Webhook {
             .method(Method::POST)
             .uri(request_url(&self.url, self.form))
             .header(CONTENT_TYPE, "application/json")
-            .header(USER_AGENT, concat!("oarlock/", env!("CARGO_PKG_VERSION")))
+            .header(USER_AGENT, https::AGENT)
             .body(Full::from(body))
             .map_err(|_| WebhookError::transient("request cannot be built".to_owned()))?;
         // Redirects are not followed, because they could leak the secret URL or a notification to
@@ -141,7 +132,7 @@ impl Webhook {
                 "did not respond within {}",
                 span(ATTEMPT_MAX)
             ))),
-            Ok(Err(error)) => Err(WebhookError::transient(cause(&error).to_owned())),
+            Ok(Err(error)) => Err(WebhookError::transient(https::cause(&error).to_owned())),
             Ok(Ok(response)) => classify_response(response.status(), response.headers()),
         }
     }
@@ -206,33 +197,6 @@ fn retry_after(value: &HeaderValue) -> Option<Duration> {
     seconds.or_else(until).map(|backoff| backoff.clamp(BACKOFF_MIN, RETRY_AFTER_MAX))
 }
 
-/// Describes a connection error without revealing host names or addresses.
-fn cause(error: &(dyn Error + 'static)) -> &'static str {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        match error.downcast_ref() {
-            Some(rustls::Error::InvalidCertificate(_)) => {
-                return "presented a certificate that this system does not trust for its host name; \
-                     set `SSL_CERT_FILE` to use other CAs";
-            }
-            Some(_) => return "failed the TLS handshake",
-            None => {}
-        }
-        let socket = error.downcast_ref::<io::Error>();
-        match socket.map(io::Error::kind) {
-            Some(io::ErrorKind::ConnectionRefused) => return "refused the connection",
-            Some(io::ErrorKind::ConnectionReset) => return "closed the connection",
-            _ => {}
-        }
-        // TLS errors are wrapped in `io::Error`, whose `source` skips the wrapped error.
-        next = match socket.and_then(io::Error::get_ref) {
-            Some(inner) => Some(inner),
-            None => error.source(),
-        };
-    }
-    "is unreachable, or sent no valid HTTP response"
-}
-
 /// Reads the URL. Errors never quote any part of it.
 fn url(file: Option<&Path>) -> Result<Uri, CliError> {
     let (source, bytes) = match file {
@@ -275,37 +239,6 @@ fn read(bytes: &[u8]) -> Result<Uri, &'static str> {
     url.ok_or("does not contain a valid URL that starts with https:// or http://")
 }
 
-/// Builds the HTTP client. For HTTPS it uses the system's CAs and the proxy in `HTTPS_PROXY`.
-fn sender(url: &Uri) -> Result<Sender, CliError> {
-    let mut plain = HttpConnector::new();
-    plain.enforce_http(false);
-    if url.scheme_str() == Some("http") {
-        return Ok(through(plain));
-    }
-    let tls = HttpsConnectorBuilder::new()
-        .with_provider_and_native_roots(provider())
-        .map_err(|error| {
-            CliError::usage(format!("cannot read the system's CA certificates: {error}"))
-        })?
-        .https_only()
-        .enable_http1();
-    let Some(proxy) = Matcher::from_env().intercept(url) else {
-        return Ok(through(tls.wrap_connector(plain)));
-    };
-    let mut tunnel = Tunnel::new(proxy.uri().clone(), plain);
-    if let Some(credentials) = proxy.basic_auth() {
-        tunnel = tunnel.with_auth(credentials.clone());
-    }
-    Ok(through(tls.wrap_connector(tunnel)))
-}
-
-fn through<C: Connect + Clone + Send + Sync + 'static>(connector: C) -> Sender {
-    // Pooling is disabled: an idle connection may be dead, and it would then be unknown whether the
-    // message arrived.
-    let client = Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(connector);
-    Box::new(move |request| client.request(request))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -331,17 +264,6 @@ mod tests {
             assert_eq!(url(given, PayloadFormat::Discord), expected);
             assert_eq!(url(given, PayloadFormat::Slack), given);
         }
-    }
-
-    #[test]
-    fn nested_certificate_error_is_detected() {
-        let error = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
-        let error = io::Error::other(io::Error::new(io::ErrorKind::InvalidData, error));
-        assert!(cause(&error).contains("certificate"));
-        assert_eq!(
-            cause(&io::Error::from(io::ErrorKind::ConnectionRefused)),
-            "refused the connection"
-        );
     }
 
     #[test]

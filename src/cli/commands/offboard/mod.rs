@@ -72,7 +72,7 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
     let mut inventory = Inventory::read(&client, &scope).await?;
 
     let removals = own.iter().cloned().map(IdentityUpdate::Remove).collect();
-    batches::send(&client, removals, !args.yes).await?;
+    batches::send(&client, Vec::new(), removals, !args.yes).await?;
     let mut report = OffboardReport {
         dry_run: !args.yes,
         prefixes: scope.prefixes().to_vec(),

@@ -7,21 +7,29 @@
 //! [identity.shop]
 //! permissions = ["acquire:shop/", "inspect:shop/"]
 //! payload_bytes = "8MiB"
+//! issuer = "github"
+//! audience = "oarlock:shop"
+//! claims = { repository_id = "456789" }
+//!
+//! [issuer.github]
+//! url = "https://token.actions.githubusercontent.com"
 //! ```
 //!
 //! The file is the complete definition of its identities, so each entry sets all quotas. One that
-//! neither the entry nor `[defaults]` has is removed.
+//! neither the entry nor `[defaults]` has is removed. So are the conditions for JWTs.
 
 use std::collections::BTreeMap;
 
-use oarlock_client::wire::IdentitySettings;
+use oarlock_client::wire::{IdentitySettings, JwtConditions};
 use oarlock_service::accounts::Resource;
 use oarlock_service::auth::credential::{NAME_BYTES_MAX, is_name};
 use oarlock_service::auth::permission::Permission;
+use oarlock_service::workload::issuer::validate_url;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::quota;
+use crate::cli::commands::issuers::IssuerArgs;
 use crate::cli::commands::toml_file::{self, at_line, describe_syntax_error};
 
 /// Maximum number of errors in one message.
@@ -29,16 +37,26 @@ const ERRORS_MAX: usize = 10;
 
 type Quotas = BTreeMap<String, Option<u32>>;
 
-/// Returns the identities of the file, ordered by name. The error lists the invalid lines.
-pub(super) fn read(bytes: &[u8]) -> Result<Vec<IdentitySettings>, String> {
+/// The keys of an identity that define its JWTs.
+const JWT_KEYS: [&str; 3] = ["issuer", "audience", "claims"];
+
+/// The content of an access file, ordered by name.
+#[derive(Debug)]
+pub(super) struct AccessFile {
+    pub(super) issuers: Vec<IssuerArgs>,
+    pub(super) identities: Vec<IdentitySettings>,
+}
+
+/// Parses an access file. The error lists the invalid lines.
+pub(super) fn read(bytes: &[u8]) -> Result<AccessFile, String> {
     toml_file::read(bytes, |text| {
         let root = DeTable::parse(text).map_err(|error| describe_syntax_error(text, &error))?;
         let mut parser = Parser { text, errors: BTreeMap::new() };
-        let identities = parser.file(root.get_ref());
+        let file = parser.file(root.get_ref());
         let more = parser.errors.len().saturating_sub(ERRORS_MAX);
         let mut errors: Vec<String> = parser.errors.into_values().take(ERRORS_MAX).collect();
         errors.extend((more > 0).then(|| format!("and {more} more errors")));
-        if errors.is_empty() { Ok(identities) } else { Err(errors.join("; ")) }
+        if errors.is_empty() { Ok(file) } else { Err(errors.join("; ")) }
     })
 }
 
@@ -55,10 +73,11 @@ impl Parser<'_> {
         self.errors.entry(span.start).or_insert_with(|| at_line(self.text, &span, why));
     }
 
-    fn file(&mut self, root: &DeTable<'_>) -> Vec<IdentitySettings> {
+    fn file(&mut self, root: &DeTable<'_>) -> AccessFile {
         let mut defaults: Quotas =
             Resource::WITH_QUOTA.iter().map(|it| (it.label().to_owned(), None)).collect();
         let mut entries = Vec::new();
+        let mut issuers = Vec::new();
         for (key, value) in root {
             match (key.get_ref().as_ref(), value.get_ref().as_table()) {
                 ("defaults", Some(table)) => {
@@ -67,13 +86,101 @@ impl Parser<'_> {
                     }
                 }
                 ("identity", Some(table)) => entries.extend(table),
+                ("issuer", Some(table)) => {
+                    issuers.extend(table.iter().map(|(name, entry)| self.issuer(name, entry)));
+                }
                 (other, _) => self.reject(
                     key,
-                    &format!("expected a table [identity.NAME] or [defaults], found `{other}`"),
+                    &format!("expected a table [identity.NAME], [issuer.NAME] or [defaults], found `{other}`"),
                 ),
             }
         }
-        entries.into_iter().map(|(name, entry)| self.identity(name, entry, &defaults)).collect()
+        let identities = entries.into_iter().map(|(name, it)| self.identity(name, it, &defaults));
+        AccessFile { issuers, identities: identities.collect() }
+    }
+
+    fn name(&mut self, key: &Spanned<impl AsRef<str>>) -> String {
+        let name = key.get_ref().as_ref();
+        if !is_name(name) {
+            let allowed = "letters, digits, dots, hyphens and underscores";
+            self.reject(key, &format!("the name {name:?} must be 1 to {NAME_BYTES_MAX} {allowed}"));
+        }
+        name.to_owned()
+    }
+
+    fn string(&mut self, key: &str, value: &Spanned<DeValue<'_>>) -> String {
+        let text = value.get_ref().as_str();
+        if text.is_none() {
+            self.reject(value, &format!("`{key}` must be a string in quotes"));
+        }
+        text.unwrap_or_default().to_owned()
+    }
+
+    fn issuer(
+        &mut self,
+        key: &Spanned<impl AsRef<str>>,
+        entry: &Spanned<DeValue<'_>>,
+    ) -> IssuerArgs {
+        let mut issuer = IssuerArgs { name: self.name(key), ..IssuerArgs::default() };
+        for (field, value) in entry.get_ref().as_table().into_iter().flatten() {
+            match field.get_ref().as_ref() {
+                "url" => issuer.url = self.string("url", value),
+                "keys" => issuer.keys = Some(self.string("keys", value).into()),
+                "ca" => issuer.ca = Some(self.string("ca", value).into()),
+                other => {
+                    self.reject(field, &format!("unknown key `{other}`, expected url, keys or ca"))
+                }
+            }
+        }
+        if let Err(why) = validate_url(&issuer.url, issuer.keys.is_none()) {
+            self.reject(key, &format!("[issuer.{}]: {why}", issuer.name));
+        }
+        issuer
+    }
+
+    /// Returns the conditions for the JWTs of an identity, or `None` if its table has none.
+    fn jwt<K>(&mut self, key: &Spanned<K>, table: &DeTable<'_>) -> Option<JwtConditions> {
+        let values = JWT_KEYS.map(|name| table.get(name));
+        let [Some(issuer), Some(audience), Some(claims)] = values else {
+            if values.iter().any(Option::is_some) {
+                self.reject(
+                    key,
+                    "an identity needs all or none of `issuer`, `audience` and `claims`",
+                );
+            }
+            return None;
+        };
+        let issuer_name = self.string("issuer", issuer);
+        Some(JwtConditions::new(
+            issuer_name,
+            self.string("audience", audience),
+            self.claims(claims),
+        ))
+    }
+
+    fn claims(&mut self, claims: &Spanned<DeValue<'_>>) -> BTreeMap<String, String> {
+        let entries = claims.get_ref().as_table().into_iter().flatten();
+        let mut patterns = BTreeMap::new();
+        for (name, value) in entries {
+            let pattern = match value.get_ref() {
+                DeValue::String(text) => text.to_string(),
+                DeValue::Integer(number) if number.radix() == 10 => number.as_str().to_owned(),
+                DeValue::Boolean(truth) => truth.to_string(),
+                _ => {
+                    let example = "\"/kubernetes.io/namespace\" = \"shop\"";
+                    self.reject(value, &format!("a claim has one value, as in {example}"));
+                    String::new()
+                }
+            };
+            patterns.insert(name.get_ref().to_string(), pattern);
+        }
+        if patterns.is_empty() {
+            self.reject(
+                claims,
+                "`claims` must have at least one entry, as in { project_id = \"42\" }",
+            );
+        }
+        patterns
     }
 
     fn identity(
@@ -84,17 +191,16 @@ impl Parser<'_> {
     ) -> IdentitySettings {
         let name = key.get_ref().as_ref();
         let mut identity = IdentitySettings::default();
-        name.clone_into(&mut identity.name);
+        identity.name = self.name(key);
         identity.quotas = defaults.clone();
-        if !is_name(name) {
-            let allowed = "letters, digits, dots, hyphens and underscores";
-            self.reject(key, &format!("the name {name:?} must be 1 to {NAME_BYTES_MAX} {allowed}"));
-        }
         let Some(table) = entry.get_ref().as_table() else {
             self.reject(key, &format!("expected a table [identity.NAME], found `{name}`"));
             return identity;
         };
-        for (field, value) in table {
+        identity.jwt = Some(self.jwt(key, table));
+        let others =
+            table.iter().filter(|(field, _)| !JWT_KEYS.contains(&field.get_ref().as_ref()));
+        for (field, value) in others {
             let field_name = field.get_ref().as_ref();
             if field_name == "permissions" {
                 identity.rights = Some(self.permissions(value));
@@ -108,7 +214,12 @@ impl Parser<'_> {
                     ),
                 );
             } else {
-                self.quota(field, value, &mut identity.quotas, "permissions, ");
+                self.quota(
+                    field,
+                    value,
+                    &mut identity.quotas,
+                    "permissions, issuer, audience, claims, ",
+                );
             }
         }
         if identity.rights.is_none() {
@@ -192,10 +303,24 @@ mod tests {
             "\u{feff}{SHOP}locks = 'none'\r\npayload_bytes = '8MiB'\r\n\
              [defaults]\nlocks = 5\nsessions = 1_000\n"
         );
-        let shop = read(text.as_bytes()).expect("a valid file").remove(0);
+        let shop = read(text.as_bytes()).expect("a valid file").identities.remove(0);
         assert_eq!(shop.rights, Some(vec!["acquire:shop/".to_owned()]));
         let quotas = ["locks", "payload_bytes", "sessions", "streams"].map(|it| shop.quotas[it]);
         assert_eq!(quotas, [None, Some(8 << 20), Some(1_000), None]);
+    }
+
+    #[test]
+    fn claims_accept_numbers_and_booleans() {
+        let text = format!(
+            "{SHOP}issuer = 'gitlab'\naudience = 'shop'\n\
+             [identity.shop.claims]\nproject_id = 1_234\nref_protected = true\n\
+             [issuer.gitlab]\nurl = 'https://gitlab.example'\nca = 'ca.pem'\n"
+        );
+        let file = read(text.as_bytes()).expect("a valid file");
+        let conditions = file.identities[0].jwt.clone().flatten().expect("conditions");
+        assert_eq!(conditions.claims.values().collect::<Vec<_>>(), ["1234", "true"]);
+        assert_eq!(file.issuers[0].ca, Some("ca.pem".into()));
+        assert_eq!(read(SHOP.as_bytes()).expect("a valid file").identities[0].jwt, Some(None));
     }
 
     #[test]
@@ -206,6 +331,11 @@ mod tests {
             ("locks = 1.5", "line 3: `locks`: expected a whole number"),
             ("payload_bytes = '8M'", "line 3: `payload_bytes`"),
             ("locks\u{a0}= 5", "a no-break space"),
+            ("issuer = 'a'\naudience = 'b'", "line 1: an identity needs all or none"),
+            ("issuer = 'a'\naudience = 'b'\nclaims = {}", "line 5: `claims` must have"),
+            ("issuer = 'a'\naudience = 'b'\nclaims.ref = ['a']", "line 5: a claim has one value"),
+            ("[issuer.a]\nurl = 'http://a'", "line 3: [issuer.a]: `url` must start with https"),
+            ("[issuer.a]\nurl = 'https://a'\nkey = 'b'", "line 5: unknown key `key`"),
             ("[identity.shop]", "line 3: duplicate key"),
             ("[identities.a]", "line 3: expected a table [identity.NAME]"),
             ("[defaults]\npermissions = ['inspect']", "line 4: unknown key `permissions`"),

@@ -1,12 +1,14 @@
-//! `oarlock tokens apply`: reconciles the permissions and quotas of identities with a file.
+//! `oarlock tokens apply`: reconciles the permissions and quotas of identities, and the issuers of
+//! their JWTs, with a file.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 
+use super::access_file::{self, AccessFile};
 use super::batches::{self, IdentityUpdate};
-use super::{access_file, changes, partial_segment_warnings};
+use super::{changes, partial_segment_warnings};
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::warning::warn;
 use crate::cli::output::escape::escape_line;
@@ -23,6 +25,14 @@ The file is TOML, with one table for each identity:
   permissions = [\"acquire:shop/\", \"inspect:shop/\"]
   payload_bytes = \"8MiB\"
   locks = \"none\"            # overrides the default
+  issuer = \"github\"         # optional: the JWTs that authenticate as shop
+  audience = \"oarlock:shop\"
+  claims = { repository_id = \"456789\", environment = \"production\" }
+
+  [issuer.github]           # also `keys` or `ca`, as for `oarlock issuers add`
+  url = \"https://token.actions.githubusercontent.com\"
+
+Paths are relative to the file. An issuer that the file omits is not removed.
 
 The quotas are requests_per_second, cpu_ms_per_second, connections, streams, waiting, locks,
 sessions, payload_bytes and freezes. `oarlock tokens edit --help` describes them.";
@@ -57,14 +67,17 @@ pub(super) async fn apply(globals: &GlobalArgs, args: ApplyArgs) -> Result<(), C
     let ApplyArgs { file, dry_run, prune } = args;
     let wrong = |why: String| CliError::usage(escape_line(&format!("{}: {why}", file.display())));
     let bytes = std::fs::read(&file).map_err(|error| wrong(error.to_string()))?;
-    let identities = access_file::read(&bytes).map_err(wrong)?;
+    let AccessFile { issuers, identities } = access_file::read(&bytes).map_err(wrong)?;
+    let directory = file.parent().unwrap_or(Path::new(""));
+    let issuer_requests =
+        issuers.iter().map(|it| it.request(directory)).collect::<Result<_, _>>()?;
     if prune && identities.is_empty() {
         return Err(wrong(
             "the file lists no identity, so --prune would remove all of them; nothing was changed"
                 .to_owned(),
         ));
     }
-    if identities.is_empty() {
+    if identities.is_empty() && issuers.is_empty() {
         warn(&format!("{} lists no identity", file.display()));
     }
     let client = globals.client();
@@ -81,9 +94,9 @@ pub(super) async fn apply(globals: &GlobalArgs, args: ApplyArgs) -> Result<(), C
     if prune {
         updates.extend(unlisted.iter().cloned().map(IdentityUpdate::Remove));
     }
-    let mut changed = batches::send(&client, updates, dry_run).await?;
-    changed.warnings.extend(hints);
-    changes::show(globals, &changed, dry_run);
+    let mut changes = batches::send(&client, issuer_requests, updates, dry_run).await?;
+    changes.identities.warnings.extend(hints);
+    changes::show(globals, &changes, dry_run);
     if !prune && !unlisted.is_empty() {
         note(&format!(
             "These identities are not in the file, and stay as they are: {}. To remove them and \

@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 
 use oarlock_client::Client;
-use oarlock_client::wire::{IdentitiesChanged, IdentitiesRequest, IdentitySettings};
+use oarlock_client::wire::{
+    IdentitiesChanged, IdentitiesRequest, IdentitySettings, IssuerChanged, IssuerRequest,
+};
 
 use crate::cli::CliError;
 
@@ -41,20 +43,28 @@ fn has_admin(rights: &[String]) -> bool {
     rights.iter().any(|right| right == "admin")
 }
 
-/// Applies the updates, or only checks them. Returns the changes, ordered by name.
+/// The changes that the cluster has made or would make, ordered by name.
+#[derive(Default)]
+pub(in crate::cli::commands) struct AccessChanges {
+    pub(super) issuers: Vec<IssuerChanged>,
+    pub(super) identities: IdentitiesChanged,
+}
+
+/// Applies the issuers and then the updates, or only checks them.
 pub(in crate::cli::commands) async fn send(
     client: &Client,
+    mut issuers: Vec<IssuerRequest>,
     updates: Vec<IdentityUpdate>,
     dry_run: bool,
-) -> Result<IdentitiesChanged, CliError> {
+) -> Result<AccessChanges, CliError> {
     let tokens = client.tokens().await?.tokens.into_iter();
     let admins = tokens.filter(|it| has_admin(&it.rights)).map(|it| it.name).collect();
     let mut requests = split(updates, &admins);
-    let checked = send_all(client, &mut requests, true).await?;
+    let checked = send_all(client, &mut issuers, &mut requests, true).await?;
     if dry_run {
         return Ok(checked);
     }
-    send_all(client, &mut requests, false).await.map_err(|failure| {
+    send_all(client, &mut issuers, &mut requests, false).await.map_err(|failure| {
         let advice = "some identities may have been changed, so run the command again";
         let text = format!("{}; {advice}", failure.text);
         failure.with_message(text)
@@ -63,17 +73,25 @@ pub(in crate::cli::commands) async fn send(
 
 async fn send_all(
     client: &Client,
+    issuers: &mut [IssuerRequest],
     requests: &mut [IdentitiesRequest],
     dry_run: bool,
-) -> Result<IdentitiesChanged, CliError> {
-    let mut all = IdentitiesChanged::default();
+) -> Result<AccessChanges, CliError> {
+    let mut all = AccessChanges::default();
+    for issuer in &mut *issuers {
+        issuer.dry_run = dry_run;
+        let mut changed = client.put_issuer(issuer).await?;
+        all.identities.warnings.append(&mut changed.warnings);
+        all.issuers.extend((changed.action != "none").then_some(changed));
+    }
     for request in requests {
         request.dry_run = dry_run;
+        request.planned_issuers = all.issuers.iter().map(|it| it.name.clone()).collect();
         let changed = client.change_identities(request).await?;
-        all.changes.extend(changed.changes);
-        all.warnings.extend(changed.warnings);
+        all.identities.changes.extend(changed.changes);
+        all.identities.warnings.extend(changed.warnings);
     }
-    all.changes.sort_by(|one, other| one.name.cmp(&other.name));
+    all.identities.changes.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(all)
 }
 

@@ -4,6 +4,7 @@ use clap::{ArgGroup, Args};
 use oarlock_client::wire::{IdentitiesRequest, IdentitySettings};
 use oarlock_service::accounts::Resource;
 
+use super::batches::AccessChanges;
 use super::quota::{self, Quota};
 use super::{changes, partial_segment_warnings};
 use crate::cli::CliError;
@@ -89,6 +90,10 @@ pub(super) async fn edit(globals: &GlobalArgs, args: EditArgs) -> Result<(), Cli
     request.dry_run = args.dry_run;
     let mut changed = globals.client().change_identities(&request).await?;
     changed.warnings.extend(hints);
-    changes::show(globals, &changed, args.dry_run);
+    changes::show(
+        globals,
+        &AccessChanges { issuers: Vec::new(), identities: changed },
+        args.dry_run,
+    );
     Ok(())
 }

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use oarlock_client::ClientError;
-use oarlock_client::wire::{AccessTokenInfo, IdentitySettings};
+use oarlock_client::wire::{AccessTokenInfo, CredentialInfo, IdentitySettings, JwtConditions};
 use oarlock_service::accounts::Resource;
 use serde::Serialize;
 
+use super::jwt_args;
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::usage::amount;
@@ -29,10 +30,15 @@ struct ListedToken {
     info: AccessTokenInfo,
     /// All quotas by name. `info` has only those that can be set when a token is created.
     quotas: BTreeMap<&'static str, u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    jwt: Option<JwtConditions>,
 }
 
 impl ListedToken {
-    fn new(info: AccessTokenInfo, identities: &[IdentitySettings]) -> Self {
+    fn new(
+        CredentialInfo { info, jwt, .. }: CredentialInfo,
+        identities: &[IdentitySettings],
+    ) -> Self {
         let identity = identities.iter().find(|it| it.name == info.name);
         let quota = |resource: Resource| match resource {
             Resource::Requests => info.requests_per_second,
@@ -44,7 +50,7 @@ impl ListedToken {
         };
         let quotas =
             Resource::WITH_QUOTA.into_iter().filter_map(|it| Some((it.label(), quota(it)?)));
-        Self { quotas: quotas.collect(), info }
+        Self { quotas: quotas.collect(), info, jwt }
     }
 
     fn quotas_text(&self) -> String {
@@ -54,14 +60,18 @@ impl ListedToken {
     }
 
     fn kind(&self) -> &'static str {
-        if self.info.certificate { "certificate" } else { "token" }
+        match self.jwt {
+            Some(_) => "jwt",
+            None if self.info.certificate => "certificate",
+            None => "token",
+        }
     }
 }
 
 pub(super) async fn list(globals: &GlobalArgs) -> Result<(), CliError> {
     let client = globals.client();
-    let mut tokens = client.tokens().await?.tokens;
-    tokens.sort_by(|one, other| one.name.cmp(&other.name));
+    let mut tokens = client.list_credentials().await?.tokens;
+    tokens.sort_by(|one, other| one.info.name.cmp(&other.info.name));
     let identities = match client.identities().await {
         // An older release stores no identities.
         Err(ClientError::Refused(problem)) if problem.status == 404 => Vec::new(),
@@ -106,10 +116,23 @@ fn table(all: &TokenList, screen: &Screen) -> String {
         |(name, quotas): (&String, String)| [(Style::Strong, name.clone()), (Style::Plain, quotas)];
     let columns = [("NAME", Fit::Name), ("QUOTAS", Fit::Lines(usize::MAX))];
     let gap = if quotas.is_empty() { "" } else { "\n" };
-    table + gap + &Table::new(columns, quotas.into_iter().map(row)).draw(screen)
+    let quotas_table = Table::new(columns, quotas.into_iter().map(row)).draw(screen);
+    table + gap + &quotas_table + &conditions_table(all, screen)
 }
 
-/// Formats the list for a pipe. The quotas follow the permissions, as `NAME=VALUE`.
+/// Draws the conditions of the credentials that JWTs prove, if there are any.
+fn conditions_table(all: &TokenList, screen: &Screen) -> String {
+    let row = |token: &ListedToken| {
+        let conditions = jwt_args::describe(token.jwt.as_ref()?);
+        Some([(Style::Strong, token.info.name.clone()), (Style::Plain, conditions)])
+    };
+    let columns = [("NAME", Fit::Name), ("JWT", Fit::Lines(usize::MAX))];
+    let table = Table::new(columns, all.tokens.iter().filter_map(row)).draw(screen);
+    if table.is_empty() { table } else { format!("\n{table}") }
+}
+
+/// Formats the list for a pipe. The quotas follow the permissions, as `NAME=VALUE`, and then the
+/// conditions for a JWT.
 fn text(all: &TokenList) -> String {
     let mut text =
         format!("{:<22} {:<16} {:<12} {:<14} RIGHTS\n", "ID", "NAME", "KIND", "EXPIRES IN");
@@ -122,7 +145,8 @@ fn text(all: &TokenList) -> String {
         };
         let kind = token.kind();
         let padded = format!("{}  {}", rights.join(" "), token.quotas_text());
-        let settings = padded.trim_end();
+        let conditions = token.jwt.as_ref().map(|it| format!("  ({})", jwt_args::describe(it)));
+        let settings = padded.trim_end().to_owned() + conditions.as_deref().unwrap_or_default();
         let _ = writeln!(text, "{token_id:<22} {name:<16} {kind:<12} {expires:<14} {settings}");
     }
     text

@@ -15,7 +15,9 @@ use oarlock_core::limits;
 use oarlock_core::named::{AcquireExtended, AsHolder, LeaseKind};
 use oarlock_core::query::SessionView;
 use oarlock_core::time::{Grace, LockDelay, MaxHold, MinHold, Ttl, Wait as WaitMs};
+use oarlock_service::access::caller::Caller;
 use oarlock_service::replicator::Replicator;
+use oarlock_service::workload::jwt::is_origin_key;
 
 use super::holder_fields::{self, LeaseFields};
 use super::ticks;
@@ -134,7 +136,7 @@ async fn acquire<R: Replicator>(
         request_id: request_id(request.request_id.as_deref(), key)?,
         wait: wait(app, request.wait_ms)?,
         grace: Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?,
-        metadata: metadata_of(request.metadata)?,
+        metadata: metadata_of(app.caller(), request.metadata)?,
         mode: mode_of(request.mode, request.permits, request.limit)?,
         lock_delay: LockDelay::new(request.lock_delay_ms.unwrap_or(0))?,
         owner: owner(app, request.owner.as_deref(), term).await?,
@@ -169,7 +171,7 @@ async fn acquire_many<R: Replicator>(
         wait: wait(app, request.wait_ms)?,
         grace: Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?,
         request_id: request_id(request.request_id.as_deref(), key)?,
-        metadata: metadata_of(request.metadata)?,
+        metadata: metadata_of(app.caller(), request.metadata)?,
         owner: owner(app, request.owner.as_deref(), term).await?,
     })
 }
@@ -373,11 +375,21 @@ pub(crate) fn request_id(
 
 /// Validates a client's metadata. Keys that are reserved for nodes are dropped, so that a client
 /// cannot forge them.
-pub(crate) fn metadata_of(map: Option<wire::Metadata>) -> Result<Metadata, ApiError> {
+pub(crate) fn metadata_of(
+    caller: &Caller,
+    map: Option<wire::Metadata>,
+) -> Result<Metadata, ApiError> {
     let mut map = map.unwrap_or_default();
     map.retain(|key, _| {
         ![OVERRIDE, HOLDER_KEY, BACKGROUND_KEY, IDENTITY_KEY, BUILD_KEY, MAX_HOLD_KEY, ONCE_KEY]
             .contains(&key.as_str())
+            && !is_origin_key(key)
     });
-    Ok(Metadata::try_from(map)?)
+    let metadata = Metadata::try_from(map)?;
+    let Some(jwt) = caller.jwt() else { return Ok(metadata) };
+    jwt.stamp(&metadata).map_err(|why| {
+        ApiError::bad_request(format!(
+            "`metadata` is too large once the subject of the JWT is added: {why}"
+        ))
+    })
 }

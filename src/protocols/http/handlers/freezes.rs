@@ -102,7 +102,7 @@ pub(crate) async fn freeze<R: Replicator>(
     let (holder, owner) = holder_and_owner(app, &params)?;
     let mut entries = params.metadata.unwrap_or_default();
     entries.extend(params.reason.map(|reason| ("reason".to_owned(), reason)));
-    let mut metadata = command::metadata_of(Some(entries))?;
+    let mut metadata = command::metadata_of(app.caller(), Some(entries))?;
     if let Some(holder) = &holder {
         metadata = holder_fields::with_holder_metadata(metadata, holder)?;
     }

@@ -33,7 +33,7 @@ use oarlock_core::outcome::{Grant, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::auth::permission::{Action, Scope};
 use oarlock_service::replicator::Replicator;
-use oarlock_service::rpc::messages::RpcResponse;
+use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
 use oarlock_service::rpc::typed;
 use oarlock_service::telemetry::labels;
 use serde::de::{self, IntoDeserializer as _};
@@ -135,6 +135,11 @@ pub(crate) async fn open<R: Replicator>(request: ApiRequest<R>) -> Result<Respon
         Action::Acquire,
         Scope::Name(lock.as_str()),
     )?;
+    request
+        .app
+        .service
+        .check_jwt(request.app.caller(), &RpcRequest::Propose(acquire.clone()))
+        .await?;
     let permits = request.app.service.stream_permit(request.app.caller())?;
     let interval = Duration::from_millis(grace_ms / 3).min(sse::PING_INTERVAL);
     let state = HoldState::Waiting(Wait::one(&request.app, acquire), interval);

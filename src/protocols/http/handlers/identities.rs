@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::response::Response;
 use oarlock_client::wire;
 use oarlock_service::accounts::Resource;
-use oarlock_service::auth::identity::IdentityEdit;
+use oarlock_service::auth::identity::{IdentityEdit, JwtEdit};
 use oarlock_service::gateway::tokens::IdentitiesResponse;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::{ChangeKind, IdentitiesRequest, IdentityChange};
 use oarlock_service::usage::report::ResourceUsage;
 
-use super::tokens::{check_name, check_quota, parse_rights};
+use super::tokens::{check_name, check_quota, parse_conditions, parse_rights, wire_conditions};
 use crate::http::request::ApiRequest;
 use crate::http::wire::error::ApiError;
 use crate::net::http::json_response;
@@ -25,6 +25,7 @@ pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, A
         identity.rights = settings.rights;
         let quotas = settings.quotas.set();
         identity.quotas = quotas.map(|(it, quota)| (it.label().to_owned(), Some(quota))).collect();
+        identity.jwt = settings.jwt.map(|conditions| Some(wire_conditions(conditions)));
         response.identities.push(identity);
     }
     Ok(json_response(&response))
@@ -51,8 +52,8 @@ pub(crate) async fn change<R: Replicator>(
         response.warnings.extend(warnings.into_iter().map(in_context));
         edits.push(edit);
     }
-    let wire::IdentitiesRequest { remove, prune, dry_run, .. } = params;
-    let change = IdentitiesRequest { edits, remove, prune, dry_run };
+    let wire::IdentitiesRequest { remove, prune, dry_run, planned_issuers, .. } = params;
+    let change = IdentitiesRequest { edits, remove, prune, dry_run, planned_issuers };
     response.changes =
         match request.app.service.change_identities(&request.app.request, change).await? {
             IdentitiesResponse::Accepted(changes) => changes.into_iter().map(wire_change).collect(),
@@ -72,24 +73,39 @@ fn edit(identity: &wire::IdentitySettings) -> Result<(IdentityEdit, Vec<String>)
         })?;
         check_quota(resource, *quota).map(|()| (resource, *quota))
     });
+    let mut all_warnings = warnings.unwrap_or_default();
+    let jwt = match identity.jwt.clone() {
+        None => JwtEdit::Keep,
+        Some(None) => JwtEdit::Unset,
+        Some(Some(given)) => {
+            let conditions = parse_conditions(given)?;
+            all_warnings.extend(conditions.warnings());
+            JwtEdit::Set(conditions)
+        }
+    };
     let edit = IdentityEdit {
+        jwt,
         name: identity.name.clone(),
         rights: rights.map(|rights| rights.iter().map(ToString::to_string).collect()),
         quotas: quotas.collect::<Result<_, String>>()?,
     };
-    Ok((edit, warnings.unwrap_or_default()))
+    Ok((edit, all_warnings))
 }
 
 fn wire_change(IdentityChange { name, kind, details }: IdentityChange) -> wire::IdentityChange {
     let mut change = wire::IdentityChange::default();
     change.name = name;
     change.details = details;
-    change.action = String::from(match kind {
+    action_of(kind).clone_into(&mut change.action);
+    change
+}
+
+pub(super) fn action_of(kind: ChangeKind) -> &'static str {
+    match kind {
         ChangeKind::Add => "add",
         ChangeKind::Change => "change",
         ChangeKind::Remove => "remove",
-    });
-    change
+    }
 }
 
 pub(crate) async fn usage<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {
@@ -120,6 +136,15 @@ pub(crate) fn whoami<R: Replicator>(request: &ApiRequest<R>) -> Result<Response,
     if let Some(name) = caller.credential_name() {
         let report = request.app.service.local_usage(Some(name));
         response.usage = report.identities.get(name).map(wire_usage).unwrap_or_default();
+    }
+    if let Some(jwt) = caller.jwt() {
+        let mut workload = wire::Workload::default();
+        workload.issuer.clone_from(&jwt.issuer);
+        workload.subject.clone_from(&jwt.subject);
+        workload.run.clone_from(&jwt.run);
+        workload.expires_in_ms =
+            jwt.expires_at_ms.saturating_sub(request.app.service.cluster_wall_ms());
+        response.workload = Some(workload);
     }
     Ok(json_response(&response))
 }

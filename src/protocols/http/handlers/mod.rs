@@ -18,6 +18,7 @@ pub(super) mod hold;
 pub(super) mod holder_fields;
 pub(super) mod holders;
 pub(super) mod identities;
+pub(super) mod issuers;
 pub(super) mod leases;
 pub(super) mod locks;
 pub(super) mod members;

@@ -81,7 +81,7 @@ pub(crate) async fn hand_over<R: Replicator>(
         new_lease_id: app.service.mint_lease_id(),
         term,
         request_id: command::request_id(params.request_id.as_deref(), request.idempotency_key()?)?,
-        metadata: command::metadata_of(params.metadata)?,
+        metadata: command::metadata_of(request.app.caller(), params.metadata)?,
         owner: command::owner(app, params.owner.as_deref(), term).await?,
     };
     let command = match holder {

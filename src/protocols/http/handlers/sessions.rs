@@ -26,7 +26,7 @@ pub(crate) async fn open<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
         owner: command::parse_owner(&request.app, &params.owner)?,
         ttl: Ttl::new(params.ttl_ms)?,
         request_id: command::request_id(params.request_id.as_deref(), key)?,
-        metadata: command::metadata_of(params.metadata)?,
+        metadata: command::metadata_of(request.app.caller(), params.metadata)?,
     };
     let RpcResponse { now, body: info } = request.app.propose(typed::open_session(open)).await?;
     Ok(json_response(&translate::session(&info, now)))

@@ -1,15 +1,16 @@
 //! Creates, lists and revokes credentials: access tokens, and the permissions of client
-//! certificates.
+//! certificates and of the JWTs of workloads.
 
 use axum::response::Response;
 use oarlock_client::wire::{
-    AccessToken, AccessTokenInfo, AccessTokenRequest, AccessTokenRevoked, AccessTokens,
-    FirstTokenRequest, IssuedToken,
+    self, AccessToken, AccessTokenInfo, AccessTokenRevoked, CredentialInfo, CredentialList,
+    CredentialRequest, FirstTokenRequest, IssuedToken,
 };
 use oarlock_service::accounts::Resource;
 use oarlock_service::auth::credential::{self, AuthMethod, Credential, Quotas, RIGHTS_MAX};
+use oarlock_service::auth::jwt_conditions::JwtConditions;
 use oarlock_service::auth::permission::Permission;
-use oarlock_service::gateway::tokens::{NewCredential, TTL_MS_MAX, TTL_MS_MIN};
+use oarlock_service::gateway::tokens::{CredentialKind, NewCredential, TTL_MS_MAX, TTL_MS_MIN};
 use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::CredentialError;
 
@@ -23,9 +24,42 @@ use crate::net::protocol::Peer;
 
 pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
     request.query(&[])?;
-    let credentials = request.app.service.credentials();
-    let tokens = credentials.iter().map(|(it, left_ms)| info(it, *left_ms)).collect();
-    Ok(json_response(&AccessTokens { tokens }))
+    let mut response = CredentialList::default();
+    for (credential, left_ms) in request.app.service.credentials() {
+        let jwt = credential.jwt_conditions().cloned().map(wire_conditions);
+        response.tokens.push(CredentialInfo::new(info(&credential, left_ms), jwt));
+    }
+    Ok(json_response(&response))
+}
+
+pub(super) fn wire_conditions(conditions: JwtConditions) -> wire::JwtConditions {
+    wire::JwtConditions::new(conditions.issuer, conditions.audience, conditions.claims)
+}
+
+/// Validates the conditions for the JWTs of a workload.
+pub(super) fn parse_conditions(given: wire::JwtConditions) -> Result<JwtConditions, String> {
+    let wire::JwtConditions { issuer, audience, claims, .. } = given;
+    if !credential::is_name(&issuer) {
+        return Err(
+            "`issuer` must be the name of an issuer, as `oarlock issuers list` shows it, and \
+                    not its URL"
+                .to_owned(),
+        );
+    }
+    let conditions = JwtConditions { issuer, audience, claims };
+    conditions.validate().map(|()| conditions)
+}
+
+fn kind_of(
+    is_certificate: bool,
+    jwt: Option<wire::JwtConditions>,
+) -> Result<CredentialKind, String> {
+    match (is_certificate, jwt) {
+        (true, Some(_)) => Err("`certificate` and `jwt` cannot be combined".to_owned()),
+        (true, None) => Ok(CredentialKind::Certificate),
+        (false, Some(conditions)) => parse_conditions(conditions).map(CredentialKind::Jwt),
+        (false, None) => Ok(CredentialKind::Token),
+    }
 }
 
 fn info(credential: &Credential, expires_in_ms: Option<u64>) -> AccessTokenInfo {
@@ -47,7 +81,8 @@ fn info(credential: &Credential, expires_in_ms: Option<u64>) -> AccessTokenInfo 
 pub(crate) async fn create<R: Replicator>(
     mut request: ApiRequest<R>,
 ) -> Result<Response, ApiError> {
-    let params: AccessTokenRequest = request.json().await?;
+    let CredentialRequest { settings: params, jwt, .. } = request.json().await?;
+    let kind = kind_of(params.certificate == Some(true), jwt).map_err(ApiError::bad_request)?;
     let (rights, mut warnings) = if params.rights.is_empty() {
         Default::default()
     } else {
@@ -61,6 +96,9 @@ pub(crate) async fn create<R: Replicator>(
             params.name
         ));
     }
+    if let CredentialKind::Jwt(conditions) = &kind {
+        warnings.extend(conditions.warnings());
+    }
     let quotas = Quotas {
         requests_per_second: params.requests_per_second,
         waiting: params.waiting,
@@ -70,13 +108,7 @@ pub(crate) async fn create<R: Replicator>(
         ..Quotas::default()
     };
     check_quota(Resource::Requests, quotas.requests_per_second).map_err(ApiError::bad_request)?;
-    let params = NewCredential {
-        name: params.name,
-        certificate: params.certificate.unwrap_or(false),
-        rights,
-        ttl_ms: params.ttl_ms,
-        quotas,
-    };
+    let params = NewCredential { name: params.name, kind, rights, ttl_ms: params.ttl_ms, quotas };
     create_credential(&request.app, params, false, warnings).await
 }
 
@@ -146,7 +178,7 @@ pub(crate) async fn init<R: Replicator>(mut request: ApiRequest<R>) -> Result<Re
     let quotas = Quotas::default();
     create_credential(
         &request.app,
-        NewCredential { name, certificate: false, rights, ttl_ms: None, quotas },
+        NewCredential { name, kind: CredentialKind::Token, rights, ttl_ms: None, quotas },
         true,
         Vec::new(),
     )
@@ -225,8 +257,12 @@ impl From<CredentialError> for ApiError {
                  `behaviour_level_max`",
             ),
             CredentialError::Invalid(why) => Self::bad_request(why),
+            CredentialError::IssuerInUse(ids) => problems::ISSUER_IN_USE.error(format!(
+                "credentials still use this issuer; revoke them first: {}",
+                ids.join(", ")
+            )),
             CredentialError::TooLarge => Self::bad_request(
-                "the list of permissions is too long; it must total at most about 3,500 bytes",
+                "the permissions and claims are too long; they must total at most about 3,500 bytes",
             ),
         }
     }

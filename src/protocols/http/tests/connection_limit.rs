@@ -8,8 +8,8 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use oarlock_service::access::PresentedCredential;
 use oarlock_service::accounts::Resource;
 use oarlock_service::auth::credential::Quotas;
-use oarlock_service::auth::identity::IdentityEdit;
-use oarlock_service::gateway::tokens::{IdentitiesResponse, NewCredential};
+use oarlock_service::auth::identity::{IdentityEdit, JwtEdit};
+use oarlock_service::gateway::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::messages::IdentitiesRequest;
 use serde_json::{Value, json};
@@ -72,7 +72,8 @@ impl Node {
         let request = self.request_of(admin);
         let rights = ["acquire", "inspect"].map(|it| it.parse().expect("a right")).into();
         let name = name.to_owned();
-        let wanted = NewCredential { name, certificate: false, rights, ttl_ms: None, quotas };
+        let wanted =
+            NewCredential { name, kind: CredentialKind::Token, rights, ttl_ms: None, quotas };
         let created = self.service.create_credential(&request, wanted, false).await;
         let (id, key) = created.expect("a response").expect("a credential");
         (key.expect("a token").to_text(), id)
@@ -80,8 +81,9 @@ impl Node {
 
     async fn set_connection_quota(&self, admin: &str, name: &str, quota: u32) {
         let quotas = vec![(Resource::Connections, Some(quota))];
-        let edits = vec![IdentityEdit { name: name.to_owned(), rights: None, quotas }];
-        let change = IdentitiesRequest { edits, remove: Vec::new(), prune: false, dry_run: false };
+        let edits =
+            vec![IdentityEdit { name: name.to_owned(), rights: None, quotas, jwt: JwtEdit::Keep }];
+        let change = IdentitiesRequest { edits, ..IdentitiesRequest::default() };
         let changed = self.service.change_identities(&self.request_of(admin), change).await;
         assert!(matches!(changed, Ok(IdentitiesResponse::Accepted(_))), "{changed:?}");
     }

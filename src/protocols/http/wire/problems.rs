@@ -36,6 +36,7 @@ kinds! {
     BODY_TIMEOUT: "body-timeout", 408, "Timed out reading the request body";
     BODY_TOO_LARGE: "body-too-large", 413, "The request body is too large";
     DEADLOCK: "deadlock", 409, "Waiting would deadlock";
+    FETCHING_KEYS: "fetching-keys", 503, "The keys of the issuer are being fetched";
     FORBIDDEN: "forbidden", 403, "Permission denied";
     FREEZE_UNKNOWN: "freeze-unknown", 404, "Freeze not found";
     FREEZES_FULL: "freezes-full", 429, "Too many freezes";
@@ -46,6 +47,8 @@ kinds! {
     HELD_IN_OTHER_MODE: "held-in-other-mode", 409, "The lock is held in another mode";
     HOLDER_UNKNOWN: "holder-unknown", 404, "Named holder not found";
     HOLDERS_FULL: "holders-full", 429, "Too many holders";
+    ISSUER_IN_USE: "issuer-in-use", 409, "Credentials still use the issuer";
+    ISSUER_UNKNOWN: "issuer-unknown", 404, "Issuer not found";
     LEASE_GONE: "lease-gone", 410, "The lease has ended";
     LEASE_OF_ANOTHER_LOCK: "lease-of-another-lock", 409, "The lease belongs to another lock";
     LEASE_UNKNOWN: "lease-unknown", 404, "Lease not found";

@@ -121,7 +121,7 @@ pub(crate) fn echo(request: &[Bytes], wall_ms: u64) -> Option<Reply> {
     })
 }
 
-/// Authenticates the connection with an access token.
+/// Authenticates the connection with an access token or a JWT.
 async fn authenticate<R: Replicator>(session: &mut Session<R>, token: &Bytes) -> Result<(), Reply> {
     let word = std::str::from_utf8(token).unwrap_or_default().trim();
     let identified = session.identify(PresentedCredential::Token(word)).await;

@@ -9,9 +9,9 @@ use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
 use oarlock_service::accounts::Resource;
 use oarlock_service::auth::credential::Quotas;
-use oarlock_service::auth::identity::IdentityEdit;
+use oarlock_service::auth::identity::{IdentityEdit, JwtEdit};
 use oarlock_service::auth::permission::Permission;
-use oarlock_service::gateway::tokens::{IdentitiesResponse, NewCredential};
+use oarlock_service::gateway::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
 use oarlock_service::request::RequestContext;
 use oarlock_service::rpc::messages::IdentitiesRequest;
 use oarlock_service::single_node::{self, SingleNode};
@@ -59,7 +59,7 @@ async fn listen(service: &Arc<Service<SingleNode>>, connections_max: usize) -> S
 async fn token(service: &Service<SingleNode>, creator: Caller, name: &str) -> (String, Caller) {
     let (name, rights) = (name.to_owned(), Permission::all());
     let quotas = Quotas::default();
-    let wanted = NewCredential { name, certificate: false, rights, ttl_ms: None, quotas };
+    let wanted = NewCredential { name, kind: CredentialKind::Token, rights, ttl_ms: None, quotas };
     let (request, is_first) = (RequestContext::new(creator), !service.requires_credentials());
     let created = service.create_credential(&request, wanted, is_first).await;
     let text = created.expect("a response").expect("created").1.expect("a token").to_text();
@@ -89,8 +89,9 @@ async fn client_beyond_connection_quota_can_renew_but_not_subscribe() {
     let (_, admin) = token(&service, Caller::default(), "admin").await;
     let (team, _) = token(&service, admin.clone(), "team").await;
     let quotas = vec![(Resource::Connections, Some(1))];
-    let edits = vec![IdentityEdit { name: "team".to_owned(), rights: None, quotas }];
-    let change = IdentitiesRequest { edits, remove: Vec::new(), prune: false, dry_run: false };
+    let edits =
+        vec![IdentityEdit { name: "team".to_owned(), rights: None, quotas, jwt: JwtEdit::Keep }];
+    let change = IdentitiesRequest { edits, ..IdentitiesRequest::default() };
     let changed = service.change_identities(&RequestContext::new(admin), change).await;
     assert!(matches!(changed, Ok(IdentitiesResponse::Accepted(_))), "{changed:?}");
     let address = listen(&service, 100).await;

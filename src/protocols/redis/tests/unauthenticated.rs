@@ -5,7 +5,7 @@ use std::sync::Arc;
 use oarlock_service::Options;
 use oarlock_service::auth::credential::Quotas;
 use oarlock_service::auth::permission::Permission;
-use oarlock_service::gateway::tokens::NewCredential;
+use oarlock_service::gateway::tokens::{CredentialKind, NewCredential};
 use oarlock_service::request::RequestContext;
 use oarlock_service::single_node::{self, SingleNode};
 
@@ -20,7 +20,7 @@ async fn unauthenticated_client_has_small_input_limit() {
     let node = Node { solo, service, redis };
     let admin = NewCredential {
         name: "admin".to_owned(),
-        certificate: false,
+        kind: CredentialKind::Token,
         rights: Permission::all(),
         ttl_ms: None,
         quotas: Quotas::default(),

@@ -18,14 +18,16 @@ use oarlock_core::query::{KeyPage, KeyView, LeaseView, LockPage, LockView, Sessi
 use oarlock_core::time::LeaseTime;
 use oarlock_service::accounts::MeterReading;
 use oarlock_service::accounts::Resource;
-use oarlock_service::auth::identity::IdentityEdit;
+use oarlock_service::auth::identity::{IdentityEdit, JwtEdit};
+use oarlock_service::auth::jwt_conditions::JwtConditions;
 use oarlock_service::rpc::alarm::Alarm;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::{
     ChangeKind, CredentialError, CredentialRequest, CredentialResponse, IdentitiesRequest,
-    IdentityChange, JoinRequest, JoinToken, JoinTokenError, KnownMember, MembershipError,
-    MembershipRequest, MembershipResponse, Query, ResponseBody, RpcRequest, RpcResponse,
-    ScheduleRequest, ScheduleResponse, Secret, TransferResult,
+    IdentityChange, IssuerChange, IssuerRequest, JoinRequest, JoinToken, JoinTokenError, KeyFetch,
+    KeySource, KnownMember, MembershipError, MembershipRequest, MembershipResponse, Query,
+    ResponseBody, RpcRequest, RpcResponse, ScheduleRequest, ScheduleResponse, Secret,
+    TransferResult, WorkloadRequest,
 };
 use oarlock_storage::codec;
 use oarlock_storage::incarnation::Incarnation;
@@ -279,6 +281,8 @@ fn forwarded_requests_match_golden_bytes() {
         (RpcRequest::ClientQuery(vec![b"ab".to_vec()]), "0a01026162"),
         (RpcRequest::Alarms, "0b"),
         (RpcRequest::MeterReadings(Some("n".to_owned())), "0c01016e"),
+        (RpcRequest::WallClock, "0d"),
+        (RpcRequest::FetchKeys("n".to_owned()), "0e016e"),
     ]);
     assert_golden(&[
         (Query::Lock { name: name(), waiters_max: 300 }, "0003612f62fb2c01"),
@@ -317,6 +321,7 @@ fn forwarded_requests_match_golden_bytes() {
         (ServiceError::OverQuota { what: "w".to_owned(), limit: 300 }, "090177fb2c01"),
         (ServiceError::NotUpgraded, "0a"),
         (ServiceError::Unverified, "0b"),
+        (ServiceError::FetchingKeys, "0c"),
     ]);
 }
 
@@ -431,12 +436,14 @@ fn credential_messages_match_golden_bytes() {
         name: "n".to_owned(),
         rights: None,
         quotas: vec![(Resource::Locks, Some(9))],
+        jwt: JwtEdit::Unset,
     };
     let request = IdentitiesRequest {
         edits: vec![edit],
         remove: vec!["m".to_owned()],
         prune: true,
         dry_run: false,
+        planned_issuers: Vec::new(),
     };
     let change = IdentityChange {
         name: "n".to_owned(),
@@ -450,7 +457,7 @@ fn credential_messages_match_golden_bytes() {
              6d696e01fb2c010000010701090001",
         ),
         (CredentialRequest::Revoke { id: "ab".to_owned() }, "01026162"),
-        (CredentialRequest::ChangeIdentities(request), "0201016e000106010901016d0100"),
+        (CredentialRequest::ChangeIdentities(request), "0201016e00010601090201016d010000"),
     ]);
     assert_golden(&[
         (CredentialResponse::Created, "00"),
@@ -507,5 +514,40 @@ fn membership_messages_match_golden_bytes() {
         (JoinTokenError::Expired, "02"),
         (JoinTokenError::Used, "03"),
         (JoinTokenError::Removed, "04"),
+    ]);
+}
+
+#[test]
+fn workload_identity_messages_match_golden_bytes() {
+    let claims = [("c".to_owned(), "v".to_owned())].into();
+    let conditions = JwtConditions { issuer: "i".to_owned(), audience: "a".to_owned(), claims };
+    let create = CredentialRequest::CreateForWorkload(Box::new(WorkloadRequest {
+        name: "n".to_owned(),
+        conditions: conditions.clone(),
+        rights: vec!["r".to_owned()],
+        ttl_ms: None,
+        quotas: vec![(Resource::Locks, 9)],
+    }));
+    let put = |keys| {
+        let request = IssuerRequest { name: "n".into(), url: "u".into(), keys, dry_run: true };
+        CredentialRequest::PutIssuer(Box::new(request))
+    };
+    assert_golden(&[
+        (create, "03016e01690161010163017601017200010609"),
+        (put(KeySource::Discovery { authorities: vec![vec![7]] }), "04016e01750001010701"),
+        (put(KeySource::Given("k".to_owned())), "04016e017501016b01"),
+        (CredentialRequest::RemoveIssuer("n".to_owned()), "05016e"),
+    ]);
+    assert_golden(&[(JwtEdit::Set(conditions), "01016901610101630176")]);
+    let change = IssuerChange { kind: None, details: Vec::new(), fetch_error: Some("e".into()) };
+    let in_use = CredentialError::IssuerInUse(vec!["n".to_owned()]);
+    assert_golden(&[
+        (CredentialResponse::IssuerChanged(change), "040000010165"),
+        (CredentialResponse::Rejected(in_use), "020601016e"),
+    ]);
+    assert_golden(&[
+        (ResponseBody::WallClock(5), "1905"),
+        (ResponseBody::KeyFetch(KeyFetch::Running), "1a00"),
+        (ResponseBody::KeyFetch(KeyFetch::Finished { next_in_ms: 5 }), "1a0105"),
     ]);
 }

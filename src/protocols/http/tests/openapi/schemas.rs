@@ -40,7 +40,8 @@ pub(super) fn schemas() -> Map<String, Value> {
     requests.subschema_for::<wire::LeaderRequest>();
     requests.subschema_for::<wire::InvitationRequest>();
     requests.subschema_for::<wire::ReplaceRequest>();
-    requests.subschema_for::<wire::AccessTokenRequest>();
+    requests.subschema_for::<wire::CredentialRequest>();
+    requests.subschema_for::<wire::IssuerRequest>();
     requests.subschema_for::<wire::FirstTokenRequest>();
     requests.subschema_for::<wire::IdentitiesRequest>();
     requests.subschema_for::<wire::Nothing>();
@@ -138,7 +139,9 @@ fn add_responses(responses: &mut SchemaGenerator) {
     responses.subschema_for::<wire::Identities>();
     responses.subschema_for::<wire::IdentitiesChanged>();
     responses.subschema_for::<wire::Usage>();
-    responses.subschema_for::<wire::AccessTokens>();
+    responses.subschema_for::<wire::CredentialList>();
+    responses.subschema_for::<wire::Issuers>();
+    responses.subschema_for::<wire::IssuerChanged>();
     responses.subschema_for::<wire::AccessTokenRevoked>();
     responses.subschema_for::<error::ProblemBody>();
     responses.subschema_for::<wire::Staleness>();
@@ -238,6 +241,7 @@ fn bounds() -> Vec<(&'static str, &'static str, Value)> {
             json!({ "minimum": INVITATION_MS_MIN, "maximum": INVITATION_MS_MAX }),
         ),
         ("AccessTokenRequest", "name", access_name()),
+        ("IssuerRequest", "name", access_name()),
         ("FirstTokenRequest", "name", access_name()),
         ("AccessTokenRequest", "rights", json!({ "maxItems": RIGHTS_MAX })),
         ("AccessTokenRequest", "ttl_ms", json!({ "minimum": TTL_MS_MIN, "maximum": TTL_MS_MAX })),

@@ -1,0 +1,201 @@
+//! `oarlock issuers`: manages the services whose JWTs the cluster accepts.
+
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use oarlock_client::wire::{Issuer, IssuerChanged, IssuerRequest, Issuers};
+use oarlock_service::workload::keys::{PublicKey, parse_key_set};
+use oarlock_text::{pem, text};
+use serde_json::{Map, Value};
+
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::flags::warning::warn;
+use crate::cli::output::escape::escape_line;
+use crate::cli::output::screen::{Screen, Style};
+use crate::cli::output::table::{Fit, Table};
+use crate::cli::output::time_format::span_ms;
+
+/// Subcommands of `oarlock issuers`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum IssuersCommand {
+    /// Add an issuer, or replace its settings and keys
+    ///
+    /// The leader fetches the public keys of the issuer over HTTPS, now and every hour. An issuer
+    /// alone grants nothing: `oarlock tokens create --issuer` gives permissions to some of its JWTs.
+    ///
+    /// Example: oarlock issuers add github --url https://token.actions.githubusercontent.com
+    ///
+    /// Example: oarlock issuers add k8s --url https://kubernetes.default.svc.cluster.local --keys
+    /// jwks.json
+    #[expect(clippy::doc_markdown, rustdoc::bare_urls, reason = "this is the text of --help")]
+    Add(IssuerArgs),
+    /// List the issuers, and the state of their keys
+    List,
+    /// Remove an issuer that no credential uses
+    Remove {
+        /// Name of the issuer
+        name: String,
+    },
+}
+
+// The settings of an issuer, from `oarlock issuers add` or from an access file.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+pub(crate) struct IssuerArgs {
+    /// Name by which credentials refer to the issuer
+    pub(super) name: String,
+    /// URL of the issuer, exactly as in the `iss` claim of its JWTs
+    #[arg(long)]
+    pub(super) url: String,
+    /// File with the public keys as a JSON Web Key Set, if the nodes cannot fetch them. Run the
+    /// command again when the keys change
+    #[arg(long, value_name = "FILE", conflicts_with = "ca")]
+    pub(super) keys: Option<PathBuf>,
+    /// File with the CA certificate of the issuer's HTTPS server [default: the CAs of the leader's
+    /// host]
+    #[arg(long, value_name = "FILE")]
+    pub(super) ca: Option<PathBuf>,
+}
+
+impl IssuerArgs {
+    /// Reads the files, whose paths are relative to `directory`, and builds the request.
+    pub(super) fn request(&self, directory: &Path) -> Result<IssuerRequest, CliError> {
+        let mut request = IssuerRequest::default();
+        request.name.clone_from(&self.name);
+        request.url.clone_from(&self.url);
+        request.keys =
+            self.keys.as_ref().map(|it| read(&directory.join(it), key_set)).transpose()?;
+        request.ca =
+            self.ca.as_ref().map(|it| read(&directory.join(it), certificates)).transpose()?;
+        Ok(request)
+    }
+}
+
+fn read<T>(path: &Path, parse: fn(&[u8]) -> Result<T, String>) -> Result<T, CliError> {
+    let name = path.to_string_lossy();
+    if text::is_secret(&name) {
+        return Err(CliError::usage("expected the path of a file, but got its content"));
+    }
+    let parsed = std::fs::read(path).map_err(|error| error.to_string()).and_then(|it| parse(&it));
+    parsed.map_err(|why| CliError::usage(escape_line(&format!("{name}: {why}"))))
+}
+
+/// Parses a key set, which may be in UTF-16 if PowerShell has saved it. Only the usable public keys
+/// leave this host.
+fn key_set(bytes: &[u8]) -> Result<Map<String, Value>, String> {
+    let decoded = text::of_token_file(bytes);
+    let keys = parse_key_set(decoded.trim_start_matches('\u{feff}').as_bytes())?;
+    Ok(Map::from_iter([("keys".to_owned(), keys.iter().map(PublicKey::to_entry).collect())]))
+}
+
+/// Extracts the certificates from a PEM file, which may also contain a private key.
+fn certificates(bytes: &[u8]) -> Result<String, String> {
+    let cleaned = pem::clean(bytes).map_err(|error| error.to_string())?;
+    let text = String::from_utf8_lossy(&cleaned);
+    let lines: Vec<&str> = text.lines().collect();
+    let sections = lines.chunks(3).filter(|section| section[0] == "-----BEGIN CERTIFICATE-----");
+    let kept: Vec<&str> = sections.flatten().copied().collect();
+    if kept.is_empty() {
+        return Err("the file contains no certificate (BEGIN CERTIFICATE)".to_owned());
+    }
+    Ok(kept.join("\n") + "\n")
+}
+
+pub(crate) async fn run(globals: &GlobalArgs, command: IssuersCommand) -> Result<(), CliError> {
+    let client = globals.client();
+    let changed = match command {
+        IssuersCommand::Add(args) => client.put_issuer(&args.request(Path::new(""))?).await?,
+        IssuersCommand::Remove { name } => client.remove_issuer(&name).await?,
+        IssuersCommand::List => {
+            globals.draw(&client.issuers().await?, table, lines);
+            return Ok(());
+        }
+    };
+    globals.show(&changed, |changed| match changed.action.as_str() {
+        "none" => "no changes\n".to_owned(),
+        _ => describe_change(changed),
+    });
+    for warning in &changed.warnings {
+        warn(&escape_line(warning));
+    }
+    Ok(())
+}
+
+/// Formats a change like those of `oarlock tokens apply`.
+pub(super) fn describe_change(changed: &IssuerChanged) -> String {
+    let mut text = format!("{:<7} issuer {}\n", changed.action, changed.name);
+    for detail in &changed.details {
+        let _ = writeln!(text, "          {}", escape_line(detail));
+    }
+    text
+}
+
+fn key_state(issuer: &Issuer) -> (Style, String) {
+    match (issuer.fetched_ms_ago.map(span_ms), &issuer.fetch_error) {
+        (None, _) => (Style::Plain, "from a file".to_owned()),
+        (Some(age), None) => (Style::Good, format!("fetched {age} ago")),
+        (Some(age), Some(why)) => {
+            (Style::Alarm, format!("fetched {age} ago; the latest fetch failed: {why}"))
+        }
+    }
+}
+
+fn table(all: &Issuers, screen: &Screen) -> String {
+    if all.issuers.is_empty() {
+        return "no issuers\n".to_owned();
+    }
+    let row = |issuer: &Issuer| {
+        [
+            (Style::Strong, issuer.name.clone()),
+            (Style::Plain, issuer.url.clone()),
+            (Style::Faint, issuer.key_ids.join(" ")),
+            key_state(issuer),
+        ]
+    };
+    let wrapped = Fit::Lines(usize::MAX);
+    let columns = [("NAME", Fit::Name), ("URL", wrapped), ("KEYS", wrapped), ("STATE", wrapped)];
+    Table::new(columns, all.issuers.iter().map(row)).draw(screen)
+}
+
+/// Formats the list for a pipe.
+fn lines(all: &Issuers) -> String {
+    let mut text = format!("{:<16} {:<48} {:<24} STATE\n", "NAME", "URL", "KEYS");
+    for issuer @ Issuer { name, url, key_ids, .. } in &all.issuers {
+        let line =
+            format!("{name:<16} {url:<48} {:<24} {}", key_ids.join(","), key_state(issuer).1);
+        let _ = writeln!(text, "{}", escape_line(&line));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn private_key_in_ca_file_is_not_sent() {
+        let certificate = "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n";
+        let key = "-----BEGIN PRIVATE KEY-----\r\nBAUG\r\n-----END PRIVATE KEY-----\r\n";
+        assert_eq!(
+            certificates(format!("{key}{certificate}").as_bytes()).as_deref(),
+            Ok(certificate)
+        );
+        assert!(certificates(key.as_bytes()).is_err());
+    }
+
+    #[test]
+    fn key_set_may_have_byte_order_mark_or_be_utf16() {
+        let zero = "A".repeat(43);
+        let json =
+            format!(r#"{{"keys":[{{"kty":"EC","crv":"P-256","x":"{zero}","y":"{zero}"}}]}}"#);
+        let expected = key_set(json.as_bytes()).expect("a key set");
+        let marked = format!("\u{feff}{json}\r\n");
+        let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in
+            [marked.as_bytes(), &utf16, Value::from(expected.clone()).to_string().as_bytes()]
+        {
+            assert_eq!(key_set(bytes).as_ref(), Ok(&expected));
+        }
+    }
+}

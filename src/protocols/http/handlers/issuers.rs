@@ -1,0 +1,93 @@
+//! Adds, lists and removes the issuers of JWTs.
+
+use std::path::Path;
+
+use axum::response::Response;
+use oarlock_client::wire;
+use oarlock_service::replicator::Replicator;
+use oarlock_service::rpc::messages::{IssuerRequest, KeySource};
+use oarlock_service::workload::issuer::validate_url;
+
+use super::identities::action_of;
+use super::tokens::check_name;
+use crate::http::request::ApiRequest;
+use crate::http::wire::error::ApiError;
+use crate::http::wire::problems;
+use crate::net::http::json_response;
+
+/// Maximum number of CA certificates per issuer.
+const AUTHORITIES_MAX: usize = 16;
+
+pub(crate) fn list<R: Replicator>(request: &ApiRequest<R>) -> Result<Response, ApiError> {
+    request.query(&[])?;
+    let now_ms = request.app.service.cluster_wall_ms();
+    let mut response = wire::Issuers::default();
+    for (name, stored) in request.app.service.issuers().iter() {
+        let mut issuer = wire::Issuer::default();
+        issuer.name.clone_from(name);
+        issuer.url.clone_from(&stored.url);
+        issuer.key_ids =
+            stored.published_keys().map(|key| key.kid.clone().unwrap_or_default()).collect();
+        if let Some(discovery) = &stored.discovery {
+            issuer.fetched_ms_ago = Some(now_ms.saturating_sub(discovery.fetched_at_ms));
+            issuer.fetch_error.clone_from(&discovery.error);
+        }
+        response.issuers.push(issuer);
+    }
+    Ok(json_response(&response))
+}
+
+pub(crate) async fn put<R: Replicator>(mut request: ApiRequest<R>) -> Result<Response, ApiError> {
+    request.query(&[])?;
+    let wire::IssuerRequest { name, url, keys, ca, dry_run, .. } = request.json().await?;
+    check_name(&name)?;
+    validate_url(&url, keys.is_none()).map_err(ApiError::bad_request)?;
+    let keys = match (keys, ca) {
+        (Some(_), Some(_)) => {
+            return Err(ApiError::bad_request(
+                "`keys` and `ca` cannot be combined; a CA is needed only to fetch the keys",
+            ));
+        }
+        (Some(set), None) => KeySource::Given(serde_json::Value::Object(set).to_string()),
+        (None, Some(pem)) => KeySource::Discovery { authorities: authorities_in(&pem)? },
+        (None, None) => KeySource::Discovery { authorities: Vec::new() },
+    };
+    let issuer = IssuerRequest { name: name.clone(), url, keys, dry_run };
+    let change = request.app.service.put_issuer(&request.app.request, issuer).await??;
+    let mut response = wire::IssuerChanged::default();
+    change.kind.map_or("none", action_of).clone_into(&mut response.action);
+    response.details = change.details;
+    response.warnings.extend(change.fetch_error.map(|why| {
+        format!("cannot refresh the keys of `{name}`, so the stored keys stay in use: {why}")
+    }));
+    response.name = name;
+    Ok(json_response(&response))
+}
+
+/// Returns the certificates of a PEM text in DER format.
+fn authorities_in(pem: &str) -> Result<Vec<Vec<u8>>, ApiError> {
+    let certificates = oarlock_tls::pem::certificates(Path::new("`ca`"), pem.as_bytes())
+        .map_err(|error| ApiError::bad_request(error.to_string()))?;
+    if certificates.len() > AUTHORITIES_MAX {
+        return Err(ApiError::bad_request(format!(
+            "`ca` has more than {AUTHORITIES_MAX} certificates; list only the CA of this issuer"
+        )));
+    }
+    Ok(certificates.iter().map(|certificate| certificate.to_vec()).collect())
+}
+
+pub(crate) async fn remove<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, ApiError> {
+    let name = request.argument().to_owned();
+    check_name(&name)?;
+    request.expect_empty().await?;
+    if !request.app.service.remove_issuer(&request.app.request, &name).await?? {
+        return Err(problems::ISSUER_UNKNOWN
+            .error(format!("there is no issuer `{name}`; `oarlock issuers list` shows them")));
+    }
+    let mut response = wire::IssuerChanged::default();
+    response.name = name;
+    "remove".clone_into(&mut response.action);
+    Ok(json_response(&response))
+}

@@ -1,0 +1,214 @@
+//! The conditions that a JWT must meet to prove a credential.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// Maximum length of an audience, in bytes.
+pub const AUDIENCE_BYTES_MAX: usize = 256;
+/// Maximum number of claim conditions per credential.
+pub const CLAIMS_MAX: usize = 16;
+/// Claims that say nothing about the workload, because any user of the issuer gets the same value
+/// or can choose it.
+const UNRESTRICTIVE_CLAIMS: [&str; 6] = ["iss", "aud", "exp", "nbf", "iat", "jti"];
+
+/// The issuer, audience and claims that a JWT needs to prove a credential. Persisted as JSON, and
+/// sent between nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JwtConditions {
+    /// The name of a stored issuer.
+    pub issuer: String,
+    /// Unique in the cluster.
+    pub audience: String,
+    /// Patterns by claim, all of which must match. A key is the name of a top-level claim, or a JSON
+    /// pointer such as `/kubernetes.io/namespace`. A pattern that ends in `*` matches by prefix.
+    pub claims: BTreeMap<String, String>,
+}
+
+/// A claim of a JWT that does not meet its condition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ClaimMismatch<'a> {
+    pub(crate) claim: &'a str,
+    /// `None` if the JWT does not have the claim.
+    pub(crate) value: Option<&'a Value>,
+}
+
+impl JwtConditions {
+    /// Rejects conditions that no JWT could meet, or that any user of the issuer could meet.
+    pub fn validate(&self) -> Result<(), String> {
+        let has_blank = self.audience.contains(|it: char| it.is_whitespace() || it.is_control());
+        if has_blank || !(1..=AUDIENCE_BYTES_MAX).contains(&self.audience.len()) {
+            return Err(format!(
+                "`audience` must be 1 to {AUDIENCE_BYTES_MAX} bytes without spaces, such as \
+                 `oarlock:locks/shop`"
+            ));
+        }
+        if self.claims.len() > CLAIMS_MAX {
+            return Err(format!("a credential can have at most {CLAIMS_MAX} claim conditions"));
+        }
+        for (claim, pattern) in &self.claims {
+            validate_claim(claim, pattern).map_err(|why| format!("claim {claim:?}: {why}"))?;
+        }
+        if self.claims.is_empty() {
+            return Err("at least one claim condition is required, such as `repository_id` or \
+                        `sub`, because any user of an issuer can request any audience"
+                .to_owned());
+        }
+        Ok(())
+    }
+
+    /// Returns a warning for each prefix that ends within a word, and so also matches longer names.
+    pub fn warnings(&self) -> Vec<String> {
+        let warning = |(claim, pattern): (&String, &String)| {
+            let prefix = pattern.strip_suffix('*')?;
+            prefix.ends_with(char::is_alphanumeric).then(|| {
+                format!(
+                    "the claim {claim:?} also accepts `{prefix}2`; if other users of the issuer can \
+                     get such a value, end the prefix with a separator such as `/` or `:`"
+                )
+            })
+        };
+        self.claims.iter().filter_map(warning).collect()
+    }
+
+    /// Returns the first condition that the payload of a JWT does not meet.
+    pub(crate) fn mismatch<'a>(&'a self, payload: &'a Value) -> Option<ClaimMismatch<'a>> {
+        self.claims.iter().find_map(|(claim, pattern)| {
+            let value = claim_of(payload, claim);
+            let is_met = value.is_some_and(|value| value_matches(pattern, value));
+            (!is_met).then_some(ClaimMismatch { claim, value })
+        })
+    }
+
+    /// Whether every JWT that meets the `earlier` conditions also meets these.
+    pub(crate) fn cover(&self, earlier: &Self) -> bool {
+        let is_implied = |(claim, pattern): (&String, &String)| {
+            earlier.claims.get(claim).is_some_and(|former| match pattern.strip_suffix('*') {
+                Some(prefix) => former.trim_end_matches('*').starts_with(prefix),
+                None => former == pattern,
+            })
+        };
+        self.issuer == earlier.issuer
+            && self.audience == earlier.audience
+            && self.claims.iter().all(is_implied)
+    }
+
+    /// Returns one line for each setting, such as `claim environment=production`.
+    pub(crate) fn lines(&self) -> Vec<String> {
+        let claims = self.claims.iter().map(|(claim, pattern)| format!("claim {claim}={pattern}"));
+        let origin = [format!("issuer {}", self.issuer), format!("audience {}", self.audience)];
+        origin.into_iter().chain(claims).collect()
+    }
+}
+
+fn validate_claim(claim: &str, pattern: &str) -> Result<(), &'static str> {
+    let fixed_part = pattern.strip_suffix('*').unwrap_or(pattern);
+    if claim.is_empty() || claim.contains(|it: char| it.is_whitespace() || it.is_control()) {
+        Err("the name must not be empty or contain spaces")
+    } else if UNRESTRICTIVE_CLAIMS.contains(&claim.trim_start_matches('/')) {
+        Err("it does not identify a workload; use a claim such as `repository_id` or `sub`")
+    } else if fixed_part.is_empty() {
+        // An empty value typically comes from a variable that is not set.
+        Err("the value must not be empty or only `*`")
+    } else if fixed_part.contains('*') {
+        Err("`*` is allowed only at the end of the value, where it matches any rest")
+    } else if pattern.trim() != pattern || pattern.contains(char::is_control) {
+        Err("the value must not contain control characters, or start or end with a space")
+    } else {
+        Ok(())
+    }
+}
+
+/// Looks a claim up by its name or by a JSON pointer. A claim that is `null` counts as missing.
+pub(crate) fn claim_of<'a>(payload: &'a Value, claim: &str) -> Option<&'a Value> {
+    let value = if claim.starts_with('/') { payload.pointer(claim) } else { payload.get(claim) };
+    value.filter(|value| !value.is_null())
+}
+
+/// Returns the text of a string, number or boolean. Issuers are not consistent in their types:
+/// GitLab's `project_id` is a string, and its `runner_id` a number.
+pub(crate) fn text_of(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
+        Value::Null | Value::Array(_) | Value::Object(_) => None,
+    }
+}
+
+/// Whether a value matches a pattern. A list, such as `groups`, matches if one of its items does.
+fn value_matches(pattern: &str, value: &Value) -> bool {
+    let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+    items.iter().filter_map(text_of).any(|text| match pattern.strip_suffix('*') {
+        Some(prefix) => text.starts_with(prefix),
+        None => text == pattern,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::workload::test_issuer::conditions;
+
+    #[test]
+    fn claim_matches_exactly_or_by_prefix_whatever_its_type() {
+        let payload = json!({
+            "ref": "refs/heads/main", "runner_id": 7, "protected": true, "groups": ["a", "b"],
+            "kubernetes.io": {"namespace": "shop"}, "environment": null,
+        });
+        for (claim, pattern, is_met) in [
+            ("ref", "refs/heads/main", true),
+            ("ref", "refs/heads/*", true),
+            ("ref", "refs/heads/", false),
+            ("ref", "refs/heads/MAIN", false),
+            ("runner_id", "7", true),
+            ("protected", "true", true),
+            ("groups", "b", true),
+            ("groups", "c", false),
+            ("/kubernetes.io/namespace", "shop", true),
+            ("kubernetes.io", "{*", false),
+            ("environment", "null", false),
+            ("missing", "a*", false),
+        ] {
+            let conditions = conditions(&[(claim, pattern)]);
+            assert_eq!(conditions.mismatch(&payload).is_none(), is_met, "{claim}={pattern}");
+        }
+        let both = conditions(&[("ref", "refs/*"), ("runner_id", "8")]);
+        assert_eq!(both.mismatch(&payload).map(|it| it.claim), Some("runner_id"));
+    }
+
+    #[test]
+    fn conditions_that_restrict_nothing_are_rejected() {
+        assert_eq!(conditions(&[("sub", "repo:acme/*")]).validate(), Ok(()));
+        let invalid: [&[(&str, &str)]; 8] = [
+            &[],
+            &[("sub", "*")],
+            &[("sub", "")],
+            &[("sub", "repo:*/shop")],
+            &[("sub", "a\n")],
+            &[("", "a")],
+            &[("aud", "oarlock:shop")],
+            &[("/iss", "https://*")],
+        ];
+        for claims in invalid {
+            assert!(conditions(claims).validate().is_err(), "{claims:?}");
+        }
+    }
+
+    #[test]
+    fn prefix_within_a_word_causes_warning() {
+        assert_eq!(conditions(&[("sub", "repo:acme*")]).warnings().len(), 1);
+        assert!(conditions(&[("sub", "repo:acme/*"), ("ref", "main")]).warnings().is_empty());
+    }
+
+    #[test]
+    fn only_wider_conditions_cover_earlier_ones() {
+        let earlier = conditions(&[("ref", "heads/*"), ("id", "12")]);
+        let covers = |claims: &[(&str, &str)]| conditions(claims).cover(&earlier);
+        assert!(covers(&[("id", "12")]) && covers(&[("ref", "he*"), ("id", "1*")]));
+        assert!(!covers(&[("ref", "heads/main")]) && !covers(&[("ref", "heads/m*")]));
+        assert!(!covers(&[("id", "12"), ("other", "x")]));
+    }
+}

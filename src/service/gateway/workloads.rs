@@ -1,0 +1,181 @@
+//! Authenticates workloads by their JWT, and limits an expired JWT to the work that it has started.
+//! [`workload`](crate::workload) explains the design.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use oarlock_core::ids::{LockName, Payload};
+use oarlock_core::query::KeyView;
+use tokio::time::{Instant, sleep};
+
+use crate::Service;
+use crate::access::caller::Caller;
+use crate::access::verified_jwts::ProvenIdentity;
+use crate::replicator::Replicator;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{KeyFetch, ResponseBody, RpcRequest};
+use crate::workload::jwt::{JwtError, Lapse};
+
+/// Time limit of the request for a key fetch, to which the leader responds within 1.5 s.
+const KEY_REQUEST_DEADLINE: Duration = Duration::from_secs(2);
+/// Interval at which a node checks whether the members' clocks must be polled.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which a stream checks whether its JWT can still continue.
+const STREAM_CHECK_INTERVAL: Duration = Duration::from_mins(1);
+
+/// For each issuer, the time before which the leader starts no further fetch for an unknown key.
+/// Until then, a flood of unknown key ids is not forwarded.
+#[derive(Debug, Default)]
+pub(crate) struct NextKeyFetches(Mutex<BTreeMap<String, Instant>>);
+
+impl NextKeyFetches {
+    fn pending(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
+        let mut times = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        times.retain(|_, at| *at > Instant::now());
+        times
+    }
+}
+
+impl<R: Replicator> Service<R> {
+    /// Returns the wall-clock time by which JWTs expire, in Unix milliseconds.
+    pub fn cluster_wall_ms(&self) -> u64 {
+        self.leader.cluster_clock.now_ms(self.replicator.as_ref())
+    }
+
+    /// Keeps [`Service::cluster_wall_ms`] up to date while the cluster has issuers. Never returns.
+    pub async fn watch_clocks(&self) {
+        loop {
+            if !self.access.credentials.current().issuers.is_empty() {
+                self.leader.cluster_clock.update(self.replicator.as_ref()).await;
+            }
+            sleep(CLOCK_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Returns the caller that a JWT proves. An expired JWT yields a caller that can only continue
+    /// running work.
+    pub(super) async fn authenticate_jwt(&self, text: &str) -> Result<Caller, ServiceError> {
+        let (identity, jwt) = match self.access.credentials.current().verify_jwt(text) {
+            Ok(proven) => proven,
+            Err(error) => Box::pin(self.verify_with_latest_state(text, error)).await?,
+        };
+        let now_ms = self.cluster_wall_ms();
+        match jwt.lapse_at(now_ms) {
+            Some(lapse) if now_ms >= jwt.continues_until_ms() => Err(lapse.into()),
+            lapse => Ok(Caller::of_workload(identity, jwt, lapse)),
+        }
+    }
+
+    /// Verifies a rejected JWT again, if the credential or the key may be too new for this node.
+    /// Clients treat a failed authentication as final.
+    async fn verify_with_latest_state(
+        &self,
+        text: &str,
+        mut error: JwtError,
+    ) -> Result<ProvenIdentity, ServiceError> {
+        let verify = || self.access.credentials.current().verify_jwt(text);
+        if matches!(error, JwtError::Audience | JwtError::UnknownKey(_) | JwtError::Claim { .. }) {
+            self.require_catch_up().await?;
+            match verify() {
+                Ok(proven) => return Ok(proven),
+                Err(latest) => error = latest,
+            }
+        }
+        if let JwtError::UnknownKey(issuer) = &error
+            && self.request_key_fetch(issuer).await?
+        {
+            self.require_catch_up().await?;
+            return Ok(verify()?);
+        }
+        Err(error.into())
+    }
+
+    async fn require_catch_up(&self) -> Result<(), ServiceError> {
+        if self.has_lost_quorum() || !self.catch_up().await {
+            return Err(ServiceError::Unverified);
+        }
+        Ok(())
+    }
+
+    /// Requests that the leader fetches the keys of an issuer. Returns false if no fetch can have
+    /// changed them.
+    async fn request_key_fetch(&self, issuer: &str) -> Result<bool, ServiceError> {
+        let request = RpcRequest::FetchKeys(issuer.to_owned());
+        let credentials = self.access.credentials.current();
+        let uses_discovery =
+            credentials.issuers.get(issuer).is_some_and(|it| it.discovery.is_some());
+        if !uses_discovery || !self.replicator.writes_level(request.level()) {
+            return Ok(false);
+        }
+        // The fetch that set this time may have finished after the caller's catch-up.
+        if self.next_key_fetches.pending().contains_key(issuer) {
+            return Ok(true);
+        }
+        match self.call(request, KEY_REQUEST_DEADLINE).await.map(|reply| reply.body) {
+            Ok(ResponseBody::KeyFetch(KeyFetch::Finished { next_in_ms })) => {
+                let next_at = Instant::now() + Duration::from_millis(next_in_ms);
+                self.next_key_fetches.pending().insert(issuer.to_owned(), next_at);
+                Ok(true)
+            }
+            Ok(_) => Err(ServiceError::FetchingKeys),
+            Err(_) => Err(ServiceError::Unverified),
+        }
+    }
+
+    /// Rejects a request that the caller's JWT is too old for, or that it lacks a permission for.
+    /// The service checks every request in this way. A protocol needs to call this only if it must
+    /// know the result before it sends the request.
+    pub async fn check_jwt(&self, caller: &Caller, call: &RpcRequest) -> Result<(), ServiceError> {
+        if self.has_jwt_ended(caller) {
+            return Err(Lapse::Expired.into());
+        }
+        if caller.has_lapsed() && self.access.authorize(caller, call).is_err() {
+            // The work that the request continues may be too new for this node.
+            if !Box::pin(self.catch_up()).await {
+                return Err(ServiceError::NoLeader);
+            }
+            return self.access.authorize(caller, call);
+        }
+        Ok(())
+    }
+
+    /// Lets an expired JWT continue under a lock whose payload contains a secret id, as Terraform's
+    /// does. Returns an unrestricted caller for one request if `is_own` accepts the payload, and
+    /// `None` if the lock is free. A caller without an expired JWT is returned unchanged.
+    pub async fn continue_under(
+        &self,
+        caller: &Caller,
+        lock: &LockName,
+        is_own: impl Fn(&Payload) -> bool,
+    ) -> Result<Option<Caller>, ServiceError> {
+        let Some(lapse) = caller.lapse() else { return Ok(Some(caller.clone())) };
+        if !self.catch_up().await {
+            return Err(ServiceError::NoLeader);
+        }
+        let now = self.replicator.lease_now();
+        match self.replicator.with_machine(|it| it.keys(std::iter::once(lock), now).pop()) {
+            Some(KeyView::Held { payload, .. }) if is_own(&payload) => {
+                Ok(Some(caller.without_lapse()))
+            }
+            Some(KeyView::Free) => Ok(None),
+            _ => Err(lapse.into()),
+        }
+    }
+
+    /// Whether the caller authenticated with a JWT that can no longer continue anything. That
+    /// concerns streams and Redis connections, which authenticate only once.
+    pub(super) fn has_jwt_ended(&self, caller: &Caller) -> bool {
+        caller.jwt().is_some_and(|jwt| self.cluster_wall_ms() >= jwt.continues_until_ms())
+    }
+
+    /// Waits until [`Self::has_jwt_ended`]. Never returns for a caller without a JWT.
+    pub(super) async fn jwt_ended(&self, caller: &Caller) {
+        if caller.jwt().is_none() {
+            return std::future::pending().await;
+        }
+        while !self.has_jwt_ended(caller) {
+            sleep(STREAM_CHECK_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Keeps the keys of issuers up to date, so that a rotation needs no operator.
+//!
+//! The leader fetches the keys of an issuer every hour, and every minute after a failure. It also
+//! fetches them on demand when a JWT has an unknown key id. Anyone can send such a JWT, so that
+//! happens at most once in [`DEMAND_INTERVAL_MS`] per issuer. A failed fetch keeps the stored keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use oarlock_core::time::LeaseTime;
+use tokio::sync::watch;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use crate::leader::LeaderService;
+use crate::leader::issuers::{PublishedKeys, has_same_source};
+use crate::replicator::Replicator;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::KeyFetch;
+use crate::workload::discovery::{HttpsGet, fetch_keys};
+use crate::workload::issuer::Issuer;
+
+const REFRESH_INTERVAL_MS: u64 = 60 * 60 * 1_000;
+/// Interval of the scan for issuers that are due, and thus of retries.
+const SCAN_INTERVAL: Duration = Duration::from_mins(1);
+/// Minimum time between two fetches for unknown key ids of one issuer.
+const DEMAND_INTERVAL_MS: u64 = 30_000;
+/// How long a request waits for the fetch. Common Redis clients time out after 2 s.
+const DEMAND_WAIT: Duration = Duration::from_millis(1_500);
+
+/// The leader's means of fetching keys, and the recent demands for a fetch by issuer.
+#[derive(Default)]
+pub(crate) struct KeyRefresh {
+    pub(crate) get: OnceLock<HttpsGet>,
+    demands: watch::Sender<BTreeMap<String, FetchDemand>>,
+}
+
+/// A fetch that an unknown key id has caused.
+#[derive(Debug, Clone, Copy)]
+struct FetchDemand {
+    next_allowed_at: LeaseTime,
+    is_finished: bool,
+}
+
+impl<R: Replicator> LeaderService<R> {
+    pub(super) async fn fetch_keys(&self, issuer: &Issuer) -> PublishedKeys {
+        let get = self.key_refresh.get.get().ok_or("this node cannot fetch keys")?;
+        fetch_keys(get, issuer).await
+    }
+
+    /// Starts a fetch for an unknown key id unless there was a recent one, and waits briefly for it.
+    /// The background task fetches, so a client that disconnects does not cancel the fetch.
+    pub(super) async fn demand_keys(&self, name: &str) -> KeyFetch {
+        let now = self.replicator.lease_now();
+        let demands = &self.key_refresh.demands;
+        demands.send_if_modified(|demands| {
+            demands.retain(|_, it| !it.is_finished || it.next_allowed_at > now);
+            let is_new = !demands.contains_key(name);
+            let next_allowed_at = now.plus_ms(DEMAND_INTERVAL_MS);
+            let demand = FetchDemand { next_allowed_at, is_finished: false };
+            demands.entry(name.to_owned()).or_insert(demand);
+            is_new
+        });
+        let mut changes = demands.subscribe();
+        let finished = changes.wait_for(|it| it.get(name).is_none_or(|it| it.is_finished));
+        let Ok(Ok(demands)) = timeout(DEMAND_WAIT, finished).await else {
+            return KeyFetch::Running;
+        };
+        let next_allowed_at = demands.get(name).map_or(now, |it| it.next_allowed_at);
+        KeyFetch::Finished { next_in_ms: next_allowed_at.ms_since(self.replicator.lease_now()) }
+    }
+
+    /// Fetches the keys that are due or demanded, while this node is the leader. Issuers are fetched
+    /// concurrently, so that a hanging one delays no other. Never returns.
+    pub(super) async fn refresh_keys(&self) {
+        let mut demands = self.key_refresh.demands.subscribe();
+        let mut scans = interval(SCAN_INTERVAL);
+        scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut running = BTreeSet::new();
+        let mut fetches = FuturesUnordered::new();
+        loop {
+            let mut names = tokio::select! {
+                biased;
+                Some(name) = fetches.next() => {
+                    running.remove(&name);
+                    Vec::new()
+                }
+                // Cannot fail: the sender lives as long as the service.
+                _ = demands.changed() => Vec::new(),
+                _ = scans.tick() => self.issuers_due(),
+            };
+            let demanded = demands.borrow_and_update();
+            names.extend(demanded.iter().filter(|(_, it)| !it.is_finished).map(|it| it.0.clone()));
+            for name in names {
+                if running.insert(name.clone()) {
+                    fetches.push(self.refresh_issuer(name));
+                }
+            }
+        }
+    }
+
+    fn issuers_due(&self) -> Vec<String> {
+        let now_ms = self.cluster_clock.now_ms(self.replicator.as_ref());
+        let is_due = |issuer: &Issuer| {
+            issuer.discovery.as_ref().is_some_and(|it| {
+                it.error.is_some() || now_ms.abs_diff(it.fetched_at_ms) >= REFRESH_INTERVAL_MS
+            })
+        };
+        let credentials = self.access.credentials.latest();
+        let due = credentials.issuers.iter().filter(|(_, issuer)| is_due(issuer));
+        due.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Fetches and stores the keys of one issuer, finishes its demand, and returns its name.
+    async fn refresh_issuer(&self, name: String) -> String {
+        if let Some(issuer) = self.issuer(&name).filter(|it| it.discovery.is_some()) {
+            let published = self.fetch_keys(&issuer).await;
+            if let Err(error) = self.exclusively(self.store_keys(&name, &issuer, published)).await {
+                tracing::warn!(issuer = name, %error, "cannot store the keys of an issuer");
+            }
+        }
+        self.key_refresh.demands.send_modify(|demands| {
+            demands.entry(name.clone()).and_modify(|it| it.is_finished = true);
+        });
+        name
+    }
+
+    async fn store_keys(
+        &self,
+        name: &str,
+        fetched_from: &Issuer,
+        published: PublishedKeys,
+    ) -> Result<(), ServiceError> {
+        // An administrator may have changed or removed the issuer during the fetch.
+        let Some(former) = self.issuer(name).filter(|it| has_same_source(it, fetched_from)) else {
+            return Ok(());
+        };
+        let mut issuer = former.clone();
+        self.record_fetch(&mut issuer, published);
+        if let Err(why) = self.check_issuer_limits(name, &issuer) {
+            issuer.clone_from(&former);
+            self.record_fetch(&mut issuer, Err(why));
+        }
+        self.write_issuer(name, &issuer.records(name)).await?;
+        log_change(name, &former, &issuer);
+        Ok(())
+    }
+}
+
+fn log_change(name: &str, former: &Issuer, issuer: &Issuer) {
+    let error_of = |issuer: &Issuer| issuer.discovery.as_ref().and_then(|it| it.error.clone());
+    match (error_of(former), error_of(issuer)) {
+        (None, Some(error)) => tracing::warn!(
+            issuer = name,
+            error,
+            "cannot refresh the keys of an issuer; the stored keys stay in use"
+        ),
+        (Some(_), None) => tracing::info!(issuer = name, "the keys of an issuer refresh again"),
+        _ => {}
+    }
+    if former.published_keys().ne(issuer.published_keys()) {
+        tracing::info!(audit = true, issuer = name, "an issuer has rotated its keys");
+    }
+}

@@ -1,0 +1,262 @@
+//! Authentication of workloads: issuers, their keys, and expired JWTs.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use oarlock_core::command::Command;
+use oarlock_core::outcome::Outcome;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::permissions::{enable_auth, new_credential};
+use super::{acquire, leader};
+use crate::Service;
+use crate::access::PresentedCredential;
+use crate::access::caller::Caller;
+use crate::auth::identity::{IdentityEdit, JwtEdit};
+use crate::auth::jwt_conditions::JwtConditions;
+use crate::auth::permission::{Action, Scope};
+use crate::gateway::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
+use crate::request::RequestContext;
+use crate::rpc::error::ServiceError;
+use crate::rpc::messages::{
+    CredentialError, IdentitiesRequest, IssuerChange, IssuerRequest, KeySource, ResponseBody,
+    RpcRequest,
+};
+use crate::single_node::SingleNode;
+use crate::workload::CONTINUATION_MS;
+use crate::workload::test_issuer::{TestKey, URL, claims, conditions, key_set};
+
+/// The behaviour of the issuer's server.
+#[derive(Default)]
+struct FakeIssuer {
+    /// `None` while the server is down.
+    key_set: Option<String>,
+    delay: Duration,
+    fetches: usize,
+}
+
+/// A node with the issuer `ci`, and the credential `shop` for its JWTs.
+struct Fixture {
+    service: Arc<Service<SingleNode>>,
+    admin: RequestContext,
+    issuer: Arc<Mutex<FakeIssuer>>,
+    key: TestKey,
+}
+
+fn production() -> JwtConditions {
+    conditions(&[("environment", "production")])
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let (_, service) = leader();
+        let (admin, _, _) = enable_auth(&service, &["inspect"]).await;
+        let issuer = Arc::<Mutex<FakeIssuer>>::default();
+        let served = Arc::clone(&issuer);
+        service.fetch_keys_with(Box::new(move |request| {
+            let mut issuer = served.lock().expect("not poisoned");
+            let is_first = request.url.ends_with("/.well-known/openid-configuration");
+            issuer.fetches += usize::from(is_first);
+            let document = json!({"issuer": URL, "jwks_uri": format!("{URL}/keys")}).to_string();
+            let body = issuer.key_set.clone().map(|keys| if is_first { document } else { keys });
+            let delay = issuer.delay;
+            Box::pin(async move {
+                sleep(delay).await;
+                body.map(String::into_bytes).ok_or_else(|| "is down".to_owned())
+            })
+        }));
+        let fixture =
+            Self { service, admin: RequestContext::new(admin), issuer, key: TestKey::ec("first") };
+        fixture.publish(Some(&fixture.key));
+        fixture.put_issuer().await.expect("added");
+        fixture.create("shop", &["acquire", "inspect"], production()).await.expect("created");
+        fixture
+    }
+
+    fn publish(&self, key: Option<&TestKey>) {
+        self.issuer.lock().expect("not poisoned").key_set = key.map(|key| key_set(&[key]));
+    }
+
+    fn fetches(&self) -> usize {
+        self.issuer.lock().expect("not poisoned").fetches
+    }
+
+    async fn put_issuer(&self) -> Result<IssuerChange, CredentialError> {
+        let keys = KeySource::Discovery { authorities: Vec::new() };
+        let request = IssuerRequest { name: "ci".into(), url: URL.into(), keys, dry_run: false };
+        self.service.put_issuer(&self.admin, request).await.expect("a response")
+    }
+
+    async fn create(
+        &self,
+        name: &str,
+        rights: &[&str],
+        conditions: JwtConditions,
+    ) -> Result<(), CredentialError> {
+        let kind = CredentialKind::Jwt(conditions);
+        let wanted = NewCredential { name: name.into(), kind, ..new_credential(rights, None) };
+        let created = self.service.create_credential(&self.admin, wanted, false).await;
+        created.expect("a response").map(drop)
+    }
+
+    async fn edit(&self, name: &str, right: &str, jwt: JwtEdit) -> IdentitiesResponse {
+        let rights = Some(vec![right.to_owned()]);
+        let edits = vec![IdentityEdit { name: name.into(), rights, quotas: Vec::new(), jwt }];
+        let request = IdentitiesRequest { edits, ..IdentitiesRequest::default() };
+        self.service.change_identities(&self.admin, request).await.expect("a response")
+    }
+
+    /// Returns a JWT that expires `left_s` seconds from now.
+    fn jwt(&self, key: &TestKey, left_s: i64) -> String {
+        key.sign(&claims((self.service.wall_ms() / 1_000).saturating_add_signed(left_s)))
+    }
+
+    async fn caller(&self, jwt: &str) -> Result<Caller, ServiceError> {
+        self.service.authenticate(PresentedCredential::Token(jwt), &"a test").await
+    }
+
+    async fn propose(&self, jwt: &str, call: RpcRequest) -> Result<Outcome, ServiceError> {
+        let request = RequestContext::new(self.caller(jwt).await?);
+        let reply = self.service.call_as(&request, call).await?;
+        let ResponseBody::Outcome(outcome) = reply.body else { panic!("{reply:?}") };
+        Ok(outcome)
+    }
+}
+
+fn is_denied<T>(result: Result<T, ServiceError>, reason: &str) -> bool {
+    matches!(result, Err(ServiceError::Unauthenticated(why)) if why.contains(reason))
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_jwt_continues_its_lease_but_starts_nothing() {
+    let fixture = Fixture::new().await;
+    let fresh = fixture.jwt(&fixture.key, 10);
+    let expired = fixture.jwt(&fixture.key, -3_600);
+    let Ok(Outcome::Granted(grant)) = fixture.propose(&fresh, acquire(1, 0, Some(1))).await else {
+        panic!("a grant")
+    };
+    let renew = RpcRequest::Propose(Command::Renew { lease_id: grant.lease_id });
+    assert!(matches!(fixture.propose(&expired, renew.clone()).await, Ok(Outcome::Renewed(_))));
+    let retry = fixture.propose(&expired, acquire(2, 0, Some(1))).await;
+    assert!(matches!(retry, Ok(Outcome::Granted(same)) if same.token == grant.token));
+    assert!(is_denied(fixture.propose(&expired, acquire(3, 0, Some(2))).await, "expired"));
+    let caller = fixture.caller(&expired).await.expect("a restricted caller");
+    assert!(is_denied(fixture.service.permit(&caller, Action::Inspect, Scope::Any), "expired"));
+    let ancient = fixture.jwt(&fixture.key, -(CONTINUATION_MS / 1_000).cast_signed() - 1);
+    assert!(is_denied(fixture.propose(&ancient, renew.clone()).await, "expired"));
+
+    let revoked = fixture.service.revoke_credential(&fixture.admin, "oidc-shop").await;
+    assert_eq!(revoked, Ok(Ok(true)));
+    for jwt in [fresh, expired] {
+        assert!(is_denied(fixture.propose(&jwt, renew.clone()).await, "audience"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_ends_a_day_after_its_jwt() {
+    let fixture = Fixture::new().await;
+    let caller = fixture.caller(&fixture.jwt(&fixture.key, 10)).await.expect("valid");
+    sleep(Duration::from_millis(CONTINUATION_MS)).await;
+    assert!(fixture.service.is_valid(&caller));
+    assert!(fixture.service.streams_end(&caller).await.contains("JWT"));
+    let request = RequestContext::new(caller);
+    assert!(is_denied(fixture.service.call_as(&request, acquire(1, 0, None)).await, "expired"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unknown_key_causes_one_fetch_in_thirty_seconds() {
+    let fixture = Fixture::new().await;
+    let before = fixture.fetches();
+    let unknown: Vec<String> =
+        (0..20).map(|at| fixture.jwt(&TestKey::ec(&at.to_string()), 600)).collect();
+    for _ in 0..29 {
+        for result in join_all(unknown.iter().map(|jwt| fixture.caller(jwt))).await {
+            assert!(is_denied(result, "unknown key"));
+        }
+        sleep(Duration::from_millis(900)).await;
+    }
+    assert_eq!(fixture.fetches(), before + 1);
+
+    sleep(Duration::from_secs(5)).await;
+    let second = TestKey::ec("second");
+    fixture.publish(Some(&second));
+    assert!(!fixture.caller(&fixture.jwt(&second, 600)).await.expect("rotated").has_lapsed());
+    let retired = fixture.caller(&fixture.jwt(&fixture.key, 600)).await.expect("it continues");
+    assert!(is_denied(retired.require_current(), "retired"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_fetch_is_retryable_and_survives_its_request() {
+    let fixture = Fixture::new().await;
+    let second = TestKey::ec("second");
+    fixture.publish(Some(&second));
+    fixture.issuer.lock().expect("not poisoned").delay = Duration::from_secs(2);
+    let jwt = fixture.jwt(&second, 600);
+    assert_eq!(fixture.caller(&jwt).await.err(), Some(ServiceError::FetchingKeys));
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(fixture.caller(&jwt).await.expect("fetched").name(), "shop");
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_keeps_keys_and_is_reported_until_it_ends() {
+    let fixture = Fixture::new().await;
+    let is_failing = || fixture.service.node_state().issuers[0].is_failing;
+    fixture.publish(None);
+    sleep(Duration::from_mins(62)).await;
+    assert!(is_failing());
+    assert!(!fixture.caller(&fixture.jwt(&fixture.key, 60)).await.expect("valid").has_lapsed());
+    let unchanged = fixture.put_issuer().await.expect("an unchanged issuer is accepted");
+    assert!(unchanged.kind.is_none() && unchanged.fetch_error.is_some());
+
+    fixture.publish(Some(&TestKey::ec("second")));
+    sleep(Duration::from_secs(61)).await;
+    let issuers = fixture.service.issuers();
+    let published = issuers["ci"].published_keys().map(|key| key.kid.as_deref());
+    assert_eq!((published.collect::<Vec<_>>(), is_failing()), (vec![Some("second")], false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn credential_needs_issuer_and_own_audience_and_cannot_be_admin() {
+    let fixture = Fixture::new().await;
+    let other = JwtConditions { audience: "other".into(), ..production() };
+    for (right, conditions, expected) in [
+        ("inspect", production(), "would both have the audience"),
+        ("inspect", JwtConditions { issuer: "cd".into(), ..other.clone() }, "unknown issuer"),
+        ("admin", other, "cannot have the `admin` permission"),
+    ] {
+        let Err(CredentialError::Invalid(why)) =
+            fixture.create("mail", &[right], conditions.clone()).await
+        else {
+            panic!("{expected}")
+        };
+        assert!(why.contains(expected), "{why}");
+        let edited = fixture.edit("mail", right, JwtEdit::Set(conditions)).await;
+        assert_eq!(edited, IdentitiesResponse::Rejected(CredentialError::Invalid(why)));
+    }
+    let promoted = fixture.edit("shop", "admin", JwtEdit::Keep).await;
+    assert!(matches!(promoted, IdentitiesResponse::Rejected(CredentialError::Invalid(_))));
+    let removed = fixture.service.remove_issuer(&fixture.admin, "ci").await;
+    assert_eq!(removed, Ok(Err(CredentialError::IssuerInUse(vec!["oidc-shop".into()]))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn edit_of_conditions_applies_to_cached_jwts() {
+    let fixture = Fixture::new().await;
+    let jwt = fixture.jwt(&fixture.key, 600);
+    // The credential was created on its own, so an access file without it leaves it alone.
+    fixture.edit("shop", "acquire", JwtEdit::Unset).await;
+    let running = fixture.caller(&jwt).await.expect("still valid");
+
+    fixture.edit("shop", "acquire", JwtEdit::Set(conditions(&[("environment", "prod*")]))).await;
+    assert!(fixture.service.is_valid(&running), "wider conditions end no stream");
+    fixture.edit("shop", "acquire", JwtEdit::Set(conditions(&[("environment", "test")]))).await;
+    assert!(!fixture.service.is_valid(&running));
+    assert!(is_denied(fixture.caller(&jwt).await, "`environment`"));
+
+    fixture.edit("shop", "acquire", JwtEdit::Unset).await;
+    assert_eq!(fixture.service.credential("oidc-shop"), None);
+    assert_eq!(fixture.service.remove_issuer(&fixture.admin, "ci").await, Ok(Ok(true)));
+    assert!(fixture.service.issuers().is_empty());
+}

@@ -1,0 +1,103 @@
+//! The wall-clock time by which JWTs expire: the median of the members' clocks.
+//!
+//! A node whose own clock is a day ahead would reject every JWT, and end running deployments. A
+//! node whose clock is behind would accept expired JWTs. Each node therefore polls the members'
+//! clocks, and advances their median with its monotonic clock until the next poll. A minority of
+//! wrong clocks has no effect.
+
+use std::sync::{PoisonError, RwLock};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout};
+
+use crate::replicator::Replicator;
+use crate::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
+
+const POLL_INTERVAL_MS: u64 = 10_000;
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// A step of this node's clock that causes an immediate poll, because the others may have been
+/// stepped too.
+const STEP_MS: u64 = 1_000;
+
+/// This node's estimate of the median of the members' wall clocks.
+#[derive(Debug, Default)]
+pub(crate) struct ClusterClock(RwLock<Option<ClockPoll>>);
+
+/// The result of a poll that reached a majority of the members.
+#[derive(Debug, Clone, Copy)]
+struct ClockPoll {
+    at: Instant,
+    median_ms: u64,
+    own_ms: u64,
+}
+
+impl ClockPoll {
+    fn age_ms(self) -> u64 {
+        u64::try_from((Instant::now() - self.at).as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn is_recent(self, own_ms: u64) -> bool {
+        let expected_ms = self.own_ms.saturating_add(self.age_ms());
+        self.age_ms() < POLL_INTERVAL_MS && own_ms.abs_diff(expected_ms) <= STEP_MS
+    }
+}
+
+impl ClusterClock {
+    /// Returns the time in Unix milliseconds. Before the first poll, that is this node's own time.
+    pub(crate) fn now_ms(&self, replicator: &impl Replicator) -> u64 {
+        let advanced = |poll: ClockPoll| poll.median_ms.saturating_add(poll.age_ms());
+        self.latest().map_or_else(|| replicator.wall_ms(), advanced)
+    }
+
+    /// Polls the members, unless the latest poll is recent.
+    pub(crate) async fn update(&self, replicator: &impl Replicator) {
+        let at = Instant::now();
+        let own_ms = replicator.wall_ms();
+        if self.latest().is_some_and(|poll| poll.is_recent(own_ms)) {
+            return;
+        }
+        let former_ms = self.now_ms(replicator);
+        let status = replicator.status();
+        let others = status.members.iter().map(|member| member.id);
+        let responses = others.filter(|id| *id != status.node_id).map(|id| async move {
+            match timeout(POLL_TIMEOUT, replicator.forward(id, None, RpcRequest::WallClock)).await {
+                Ok(Ok(RpcResponse { body: ResponseBody::WallClock(ms), .. })) => Some(ms),
+                _ => None,
+            }
+        });
+        let mut clocks: Vec<u64> = join_all(responses).await.into_iter().flatten().collect();
+        clocks.push(own_ms);
+        if 2 * clocks.len() > status.members.len() {
+            let poll = ClockPoll { at, median_ms: median(clocks, former_ms), own_ms };
+            *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(poll);
+        }
+    }
+
+    fn latest(&self) -> Option<ClockPoll> {
+        *self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the median. For an even number of clocks, as while one of three nodes is down, the
+/// former result breaks the tie.
+fn median(mut clocks: Vec<u64>, former_ms: u64) -> u64 {
+    if clocks.len().is_multiple_of(2) {
+        clocks.push(former_ms);
+    }
+    clocks.sort_unstable();
+    clocks[clocks.len() / 2]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_wrong_clock_does_not_move_the_median() {
+        assert_eq!(median(vec![9_000, 100, 101], 9_000), 101);
+        assert_eq!(median(vec![0, 100, 101], 0), 100);
+        assert_eq!(median(vec![9_000, 100], 101), 101);
+        assert_eq!(median(vec![9_000, 9_001], 101), 9_000);
+    }
+}

@@ -1,0 +1,90 @@
+//! Fetches the keys of an issuer through `OpenID` Connect discovery. The node supplies the HTTPS
+//! client.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use serde_json::Value;
+use tokio::time::timeout;
+
+use crate::workload::issuer::{Issuer, URL_BYTES_MAX, is_https};
+use crate::workload::keys::{PublicKey, parse_key_set};
+
+/// Time limit for both documents together.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of each document.
+const DOCUMENT_BYTES_MAX: usize = 256 * 1024;
+
+/// A request for a document of an issuer.
+#[derive(Debug, Clone)]
+pub struct DocumentRequest {
+    /// Always an `https` URL.
+    pub url: String,
+    /// The CAs to trust in DER format; if empty, those of the host.
+    pub authorities: Vec<Vec<u8>>,
+    pub bytes_max: usize,
+}
+
+/// Returns the body of a document, without following redirects. The error is a phrase that can follow
+/// the URL, such as "returned HTTP 404".
+pub type HttpsGet =
+    Box<dyn Fn(DocumentRequest) -> BoxFuture<'static, Result<Vec<u8>, String>> + Send + Sync>;
+
+/// Returns the keys that an issuer publishes. The error is meant for an administrator.
+pub(crate) async fn fetch_keys(
+    get: &HttpsGet,
+    issuer: &Issuer,
+) -> Result<BTreeSet<PublicKey>, String> {
+    let download = |url: String| async move {
+        let authorities = issuer.authorities.iter().cloned().collect();
+        let request =
+            DocumentRequest { url: url.clone(), authorities, bytes_max: DOCUMENT_BYTES_MAX };
+        get(request).await.map_err(|why| format!("{url} {why}"))
+    };
+    let both = async {
+        let base = issuer.url.trim_end_matches('/');
+        let configuration = download(format!("{base}/.well-known/openid-configuration")).await?;
+        parse_key_set(&download(key_set_url(&configuration, &issuer.url)?).await?)
+    };
+    timeout(FETCH_TIMEOUT, both).await.unwrap_or_else(|_| {
+        Err(format!("{} did not respond within {} s", issuer.url, FETCH_TIMEOUT.as_secs()))
+    })
+}
+
+/// Returns `jwks_uri` from the discovery document of the issuer with this URL.
+fn key_set_url(configuration: &[u8], issuer_url: &str) -> Result<String, String> {
+    let document: Value = serde_json::from_slice(configuration).unwrap_or_default();
+    let url_in = |field| document[field].as_str().filter(|url| url.len() <= URL_BYTES_MAX);
+    match (url_in("issuer"), url_in("jwks_uri")) {
+        (Some(other), _) if other != issuer_url => Err(format!(
+            "the discovery document is for the issuer {:?}; the URL must be exactly the same",
+            &other[..other.floor_char_boundary(256)]
+        )),
+        (Some(_), Some(url)) if is_https(url) => Ok(url.to_owned()),
+        (Some(_), Some(_)) => Err("`jwks_uri` of the discovery document is not HTTPS".to_owned()),
+        _ => Err("the discovery document is not JSON with `issuer` and `jwks_uri`".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn document_must_name_the_issuer_and_an_https_key_set() {
+        let url_of = |document: Value| key_set_url(document.to_string().as_bytes(), "https://a");
+        let valid = json!({"issuer": "https://a", "jwks_uri": "https://b/keys?v=1"});
+        assert_eq!(url_of(valid).as_deref(), Ok("https://b/keys?v=1"));
+        for (document, expected) in [
+            (json!({"issuer": "https://a/", "jwks_uri": "https://b"}), "exactly the same"),
+            (json!({"issuer": "https://a", "jwks_uri": "http://b"}), "not HTTPS"),
+            (json!({"issuer": "https://a"}), "`jwks_uri`"),
+            (json!("<html>"), "not JSON"),
+        ] {
+            assert!(url_of(document).is_err_and(|why| why.contains(expected)), "{expected}");
+        }
+    }
+}

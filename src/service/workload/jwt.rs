@@ -1,0 +1,406 @@
+//! Verifies the JWT of a workload. `jsonwebtoken` parses it and checks its signature.
+//!
+//! An error names the check that failed, so that a user can fix a pipeline. It never contains the
+//! expected value, and quotes a claim only after the signature has proven that the issuer wrote it.
+
+use std::fmt;
+
+use jsonwebtoken::{Algorithm, Header, Validation, dangerous};
+use oarlock_core::ids::{Metadata, ValidationError};
+use serde_json::Value;
+
+use crate::auth::jwt_conditions::{ClaimMismatch, JwtConditions, claim_of, text_of};
+use crate::rpc::error::ServiceError;
+use crate::workload::CONTINUATION_MS;
+use crate::workload::issuer::Issuer;
+
+/// Maximum length of a JWT, in bytes.
+pub const JWT_BYTES_MAX: usize = 8 * 1024;
+/// The metadata key for the `sub` claim of the JWT that acquired a lease. Only nodes set it.
+pub const SUBJECT_KEY: &str = "oarlock.subject";
+/// The metadata key for the workflow run, job or pod that acquired a lease. Only nodes set it.
+pub const RUN_KEY: &str = "oarlock.run";
+/// Tolerated difference between the clocks of an issuer and of the cluster.
+const CLOCK_SKEW_MS: u64 = 60_000;
+/// Maximum length of a claim in an error, in the history and in the audit log, in bytes.
+const CLAIM_BYTES_MAX: usize = 256;
+
+/// Whether a bearer token is meant as a JWT. An access token contains no dots.
+pub(crate) fn is_jwt(token: &str) -> bool {
+    token.contains('.')
+}
+
+/// The reason why a JWT proves no credential.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum JwtError {
+    TooLong,
+    Malformed,
+    Algorithm,
+    /// No credential has one of the JWT's audiences.
+    Audience,
+    /// The issuer with this name has no key with the JWT's key id.
+    UnknownKey(String),
+    Signature,
+    /// A claim is missing, or has a value that the credential does not accept.
+    Claim {
+        claim: String,
+        value: Option<String>,
+    },
+}
+
+impl fmt::Display for JwtError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TooLong => write!(f, "the JWT is too large; the limit is {JWT_BYTES_MAX} bytes"),
+            Self::Malformed => f.write_str("the token is neither an access token nor a valid JWT"),
+            Self::Algorithm => f.write_str(
+                "the JWT has an unsupported algorithm or header; `alg` must be RS256 or ES256, \
+                 without `crit`",
+            ),
+            Self::Audience => f.write_str(
+                "no credential accepts the audience (`aud`) of the JWT; check the audience that the \
+                 workload requests, and that the credential was not revoked",
+            ),
+            Self::UnknownKey(_) => f.write_str(
+                "the signature of the JWT is from an unknown key (`kid`); check that the issuer of \
+                 the credential made the JWT, and that `oarlock issuers list` shows its current keys",
+            ),
+            Self::Signature => f.write_str("the signature of the JWT is invalid"),
+            Self::Claim { claim, value: None } => {
+                write!(f, "the claim `{claim}` is missing from the JWT")
+            }
+            Self::Claim { claim, value: Some(value) } => write!(
+                f,
+                "the claim `{claim}` of the JWT is {value}, which the credential for its audience \
+                 does not accept"
+            ),
+        }
+    }
+}
+
+impl From<JwtError> for ServiceError {
+    fn from(error: JwtError) -> Self {
+        Self::Unauthenticated(error.to_string())
+    }
+}
+
+impl From<ClaimMismatch<'_>> for JwtError {
+    fn from(ClaimMismatch { claim, value }: ClaimMismatch<'_>) -> Self {
+        Self::Claim { claim: claim.to_owned(), value: value.map(|it| one_line(&it.to_string())) }
+    }
+}
+
+/// A JWT that is parsed but not verified. Only its audience may be used, to select the credential.
+pub(crate) struct UnverifiedJwt<'a> {
+    text: &'a str,
+    header: Header,
+    payload: Value,
+}
+
+impl<'a> UnverifiedJwt<'a> {
+    pub(crate) fn parse(text: &'a str) -> Result<Self, JwtError> {
+        if text.len() > JWT_BYTES_MAX {
+            return Err(JwtError::TooLong);
+        }
+        let payload = dangerous::insecure_decode_claims(text).map_err(|_| JwtError::Malformed)?;
+        // The header may also name or contain a key (`jku`, `x5u`, `jwk`). That is ignored.
+        let header = jsonwebtoken::decode_header(text).map_err(|_| JwtError::Algorithm)?;
+        if !matches!(header.alg, Algorithm::RS256 | Algorithm::ES256) || header.crit.is_some() {
+            return Err(JwtError::Algorithm);
+        }
+        Ok(Self { text, header, payload })
+    }
+
+    /// Iterates over `aud`, which is a string or a list of strings.
+    pub(crate) fn audiences(&self) -> impl Iterator<Item = &str> {
+        let audience = &self.payload["aud"];
+        let all = audience.as_array().map_or(std::slice::from_ref(audience), Vec::as_slice);
+        all.iter().filter_map(Value::as_str)
+    }
+
+    /// Checks the signature and the claims, but not the time, so that the result can be cached.
+    pub(crate) fn verify(
+        &self,
+        issuer: &Issuer,
+        conditions: &JwtConditions,
+    ) -> Result<VerifiedJwt, JwtError> {
+        let key_retired_at_ms = self.check_signature(issuer, &conditions.issuer)?;
+        let payload = &self.payload;
+        let invalid = |claim| ClaimMismatch { claim, value: claim_of(payload, claim) };
+        if payload["iss"] != issuer.url.as_str() {
+            return Err(invalid("iss").into());
+        }
+        let expires_at_ms = time_ms(&payload["exp"]).ok_or_else(|| invalid("exp"))?;
+        let not_before_ms = match claim_of(payload, "nbf") {
+            Some(value) => time_ms(value).ok_or_else(|| invalid("nbf"))?,
+            None => 0,
+        };
+        if let Some(mismatch) = conditions.mismatch(payload) {
+            return Err(mismatch.into());
+        }
+        let subject = text_of(&payload["sub"]).map(|it| one_line(&it));
+        let run = run_of(payload).map(|it| one_line(&it));
+        let mut jwt = VerifiedJwt {
+            issuer: conditions.issuer.clone(),
+            subject,
+            run,
+            not_before_ms,
+            expires_at_ms,
+            key_retired_at_ms,
+            origin: Metadata::default(),
+        };
+        jwt.origin = jwt.merged_with(&Metadata::default()).unwrap_or_default();
+        Ok(jwt)
+    }
+
+    /// Returns the time at which the key that made the signature was retired, if it was.
+    fn check_signature(&self, issuer: &Issuer, name: &str) -> Result<Option<u64>, JwtError> {
+        let mut validation = Validation::new(self.header.alg);
+        validation.required_spec_claims.clear();
+        validation.validate_exp = false;
+        validation.validate_aud = false;
+        let mut error = JwtError::UnknownKey(name.to_owned());
+        for (key, retired_at_ms) in &issuer.keys {
+            // Key ids are optional on both sides. Without one, every key is a candidate.
+            match (&key.kid, &self.header.kid) {
+                (Some(own), Some(wanted)) if own != wanted => continue,
+                (Some(_), Some(_)) => error = JwtError::Signature,
+                _ => {}
+            }
+            let verifies =
+                |key| jsonwebtoken::decode::<Value>(self.text, &key, &validation).is_ok();
+            if key.algorithm() == self.header.alg && key.decoding_key().is_some_and(verifies) {
+                return Ok(*retired_at_ms);
+            }
+        }
+        Err(error)
+    }
+}
+
+/// The facts that a JWT with a valid signature and acceptable claims states about its workload. It
+/// does not contain the JWT, and is safe to log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VerifiedJwt {
+    /// The name of the issuer.
+    pub issuer: String,
+    /// The `sub` claim.
+    pub subject: Option<String>,
+    /// The workflow run, job or pod, such as `job 4711`. All JWTs of a run have the same value.
+    pub run: Option<String>,
+    not_before_ms: u64,
+    /// The `exp` claim, in Unix milliseconds.
+    pub expires_at_ms: u64,
+    key_retired_at_ms: Option<u64>,
+    /// The subject and the run as metadata, which most leases share.
+    origin: Metadata,
+}
+
+/// The reason why a verified JWT can start nothing new at a certain time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lapse {
+    Expired,
+    NotYetValid,
+    KeyRetired,
+}
+
+impl fmt::Display for Lapse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Expired => "the JWT has expired (`exp`); request a new one from its issuer",
+            Self::NotYetValid => {
+                "the JWT is not valid yet (`nbf`); check the clocks of the issuer and the nodes"
+            }
+            Self::KeyRetired => {
+                "the issuer has retired the key that signed the JWT; request a new JWT"
+            }
+        })
+    }
+}
+
+impl From<Lapse> for ServiceError {
+    fn from(lapse: Lapse) -> Self {
+        Self::Unauthenticated(lapse.to_string())
+    }
+}
+
+impl VerifiedJwt {
+    /// Returns `None` if the JWT is fully valid at this wall-clock time.
+    pub(crate) fn lapse_at(&self, now_ms: u64) -> Option<Lapse> {
+        if now_ms >= self.expires_at_ms.saturating_add(CLOCK_SKEW_MS) {
+            Some(Lapse::Expired)
+        } else if now_ms.saturating_add(CLOCK_SKEW_MS) < self.not_before_ms {
+            Some(Lapse::NotYetValid)
+        } else {
+            self.key_retired_at_ms.map(|_| Lapse::KeyRetired)
+        }
+    }
+
+    /// Returns the wall-clock time from which the JWT cannot even continue running work.
+    pub(crate) fn continues_until_ms(&self) -> u64 {
+        let valid_until_ms = self.expires_at_ms.min(self.key_retired_at_ms.unwrap_or(u64::MAX));
+        valid_until_ms.saturating_add(CONTINUATION_MS)
+    }
+
+    /// Returns the subject and the run as metadata.
+    pub fn origin(&self) -> Metadata {
+        self.origin.clone()
+    }
+
+    /// Adds the subject and the run to the metadata of a new lease or session.
+    pub fn stamp(&self, metadata: &Metadata) -> Result<Metadata, ValidationError> {
+        if metadata.entries().next().is_none() {
+            return Ok(self.origin());
+        }
+        self.merged_with(metadata)
+    }
+
+    /// Whether this metadata was stamped by a JWT with the same subject and run.
+    pub(crate) fn has_stamped(&self, metadata: &Metadata) -> bool {
+        metadata.entries().filter(|(key, _)| is_origin_key(key)).eq(self.origin.entries())
+            && self.subject.is_some()
+    }
+
+    fn merged_with(&self, metadata: &Metadata) -> Result<Metadata, ValidationError> {
+        let mut entries = std::collections::BTreeMap::from(metadata.clone());
+        entries.extend(self.subject.clone().map(|it| (SUBJECT_KEY.to_owned(), it)));
+        entries.extend(self.run.clone().map(|it| (RUN_KEY.to_owned(), it)));
+        entries.try_into()
+    }
+}
+
+/// Whether a metadata key is one of those that describe a workload.
+pub fn is_origin_key(key: &str) -> bool {
+    key == SUBJECT_KEY || key == RUN_KEY
+}
+
+/// Describes the run from the claims of GitHub Actions, GitLab CI or Kubernetes.
+fn run_of(payload: &Value) -> Option<String> {
+    let text = |claim| claim_of(payload, claim).and_then(text_of);
+    let workflow_run = text("run_id").map(|id| match text("run_attempt") {
+        Some(attempt) => format!("run {id} attempt {attempt}"),
+        None => format!("run {id}"),
+    });
+    workflow_run
+        .or_else(|| text("job_id").map(|id| format!("job {id}")))
+        .or_else(|| text("/kubernetes.io/pod/name").map(|name| format!("pod {name}")))
+}
+
+/// Converts a time in Unix seconds, which may have a fraction, to milliseconds.
+fn time_ms(seconds: &Value) -> Option<u64> {
+    let duration = std::time::Duration::try_from_secs_f64(seconds.as_f64()?).ok()?;
+    u64::try_from(duration.as_millis()).ok()
+}
+
+/// Removes control characters from a claim, and truncates it.
+fn one_line(text: &str) -> String {
+    let mut line: String = text.chars().filter(|it| !it.is_control()).collect();
+    line.truncate(line.floor_char_boundary(CLAIM_BYTES_MAX));
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use jsonwebtoken::EncodingKey;
+    use serde_json::json;
+
+    use super::*;
+    use crate::workload::test_issuer::{TestKey, URL, claims, conditions, encode, public_keys};
+
+    fn verify(text: &str, keys: &[&TestKey]) -> Result<VerifiedJwt, JwtError> {
+        let mut issuer = Issuer { url: URL.to_owned(), ..Issuer::default() };
+        issuer.publish(public_keys(keys), 0);
+        UnverifiedJwt::parse(text)?.verify(&issuer, &conditions(&[("environment", "production")]))
+    }
+
+    #[test]
+    fn both_algorithms_verify_with_and_without_key_id() {
+        let keys = [&TestKey::rsa("rsa"), &TestKey::ec("ec")];
+        for key in keys {
+            let jwt = verify(&key.sign(&claims(100)), &keys).expect("valid");
+            assert_eq!(jwt.subject.as_deref(), Some("repo:acme/shop"));
+            assert_eq!(jwt.run.as_deref(), Some("run 7 attempt 1"));
+            let anonymous = key.sign_with(&json!({"alg": key.algorithm()}), &claims(100));
+            assert_eq!(verify(&anonymous, &keys), Ok(jwt));
+        }
+    }
+
+    #[test]
+    fn forged_jwt_is_rejected() {
+        let key = TestKey::rsa("a");
+        let payload = claims(100);
+        let secret = EncodingKey::from_secret(key.entry().to_string().as_bytes());
+        let header = Header { kid: Some("a".into()), ..Header::new(Algorithm::HS256) };
+        let hmac = jsonwebtoken::encode(&header, &payload, &secret.expect("a secret"));
+        let valid = key.sign(&payload);
+        let parts: Vec<&str> = valid.split('.').collect();
+        let other = TestKey::ec("b");
+        let embedded = json!({"alg": "ES256", "jwk": other.entry(), "jku": "https://a.invalid"});
+        let critical = json!({"alg": "RS256", "kid": "a", "b64": true, "crit": ["b64"]});
+        let unknown_key = JwtError::UnknownKey("ci".to_owned());
+        for (text, error) in [
+            (format!("{}.{}.", encode(&json!({"alg": "none"})), parts[1]), JwtError::Algorithm),
+            (hmac.expect("signed"), JwtError::Algorithm),
+            (key.sign_with(&critical, &payload), JwtError::Algorithm),
+            (format!("{}.{}.", parts[0], parts[1]), JwtError::Signature),
+            (format!("{}.{}.{}", parts[0], encode(&claims(200)), parts[2]), JwtError::Signature),
+            (TestKey::ec("a").sign(&payload), JwtError::Signature),
+            (other.sign(&payload), unknown_key.clone()),
+            (other.sign_with(&embedded, &payload), unknown_key),
+            (format!("{valid}.a"), JwtError::Malformed),
+            (format!("{valid}{}", "A".repeat(JWT_BYTES_MAX)), JwtError::TooLong),
+        ] {
+            assert_eq!(verify(&text, &[&key]), Err(error), "{text}");
+        }
+    }
+
+    #[test]
+    fn error_names_claim_but_not_expected_value() {
+        let key = TestKey::ec("a");
+        for (claim, value, expected) in [
+            ("environment", json!("staging\n"), r#"`environment` of the JWT is "staging\n""#),
+            ("environment", Value::Null, "`environment` is missing"),
+            ("iss", json!("https://other.invalid"), "`iss` of the JWT is"),
+            ("exp", Value::Null, "`exp` is missing"),
+            ("exp", json!("soon"), "`exp` of the JWT is"),
+            ("exp", json!(-1), "`exp` of the JWT is"),
+            ("nbf", json!([]), "`nbf` of the JWT is"),
+        ] {
+            let mut payload = claims(100);
+            payload[claim] = value;
+            let error = verify(&key.sign(&payload), &[&key]).expect_err(claim).to_string();
+            assert!(error.contains(expected), "{error}");
+            assert!(!error.contains("production") && !error.contains(URL), "{error}");
+        }
+    }
+
+    #[test]
+    fn validity_allows_a_minute_of_clock_skew() {
+        let key = TestKey::ec("a");
+        let mut payload = claims(1_000);
+        payload["nbf"] = json!(700.5);
+        let jwt = verify(&key.sign(&payload), &[&key]).expect("valid");
+        let lapses = [640_499, 640_500, 1_059_999, 1_060_000].map(|now_ms| jwt.lapse_at(now_ms));
+        assert_eq!(lapses, [Some(Lapse::NotYetValid), None, None, Some(Lapse::Expired)]);
+        assert_eq!(jwt.continues_until_ms(), 1_000_000 + CONTINUATION_MS);
+    }
+
+    #[test]
+    fn run_is_read_from_claims_of_each_platform() {
+        assert_eq!(run_of(&json!({"job_id": "12", "pipeline_id": "3"})).as_deref(), Some("job 12"));
+        let pod = json!({"kubernetes.io": {"pod": {"name": "web-0"}}});
+        assert_eq!(run_of(&pod).as_deref(), Some("pod web-0"));
+        assert_eq!(run_of(&json!({"jti": "changes with each JWT"})), None);
+    }
+
+    #[test]
+    fn no_changed_character_leaves_jwt_valid() {
+        let key = TestKey::ec("a");
+        let valid = key.sign(&claims(100));
+        for at in 0..valid.len() {
+            for replacement in ["", "A", "."] {
+                let text = format!("{}{replacement}{}", &valid[..at], &valid[at + 1..]);
+                assert!(text == valid || verify(&text, &[&key]).is_err(), "{text}");
+            }
+        }
+    }
+}
