@@ -114,6 +114,17 @@ noisy-neighbour *arguments:
     cargo build --profile dist --locked --bin oarlock
     python3 -B tests/noisy_neighbour/main.py target/dist/oarlock {{arguments}}
 
+# Needs root, and the tools of `.ci/run tools`.
+# Test authentication with JWTs, from a stand-in for GitHub and from a Kubernetes API server.
+workloads *arguments:
+    cargo build --locked --bin oarlock
+    OARLOCK_BIN=target/debug/oarlock tests/workloads/run {{arguments}}
+
+# Compare the throughput with a JWT and with an access token.
+bench-jwt:
+    cargo build --profile dist --locked --bin oarlock
+    OARLOCK_BIN=target/dist/oarlock python3 -B tests/workloads/throughput.py
+
 # Do a rolling upgrade from an earlier release under load, including the rollback of one node.
 upgrade from="4e98346" clients="32":
     test -d target/released/{{from}} || git worktree add --detach target/released/{{from}} {{from}}

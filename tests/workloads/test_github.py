@@ -1,0 +1,269 @@
+"""Workload identity with a stand-in for GitHub."""
+
+import concurrent.futures
+import hmac
+import json
+import os
+import socket
+import subprocess
+import time
+import unittest
+import uuid
+
+import github
+import lab
+from github import AUDIENCE, SUBJECT, encode
+from lab import until
+
+LEASE = {"owner": "job", "ttl_ms": 600_000}
+RUN = "run 17 attempt 1"
+
+
+class Case(unittest.TestCase):
+    def start(self, *credential_flags):
+        self.github = self.enterContext(github.serving())
+        self.cluster = self.enterContext(lab.running())
+        self.github.register(self.cluster, *credential_flags)
+        self.request = self.cluster.request
+
+    def status(self, jwt, method="GET", path="/v1/whoami", body=None, node=0):
+        return self.request(jwt, method, path, body, node)[0]
+
+    def lock(self, name):
+        return self.request(self.cluster.admin, "GET", f"/v1/locks/{name}")[1]
+
+
+class Verification(Case):
+    def test_invalid_jwt_gets_failed_check_but_no_expected_value(self):
+        self.start()
+        issuer = self.github
+        payload = encode(issuer.claims())
+        message = f"{encode({'alg': 'HS256', 'kid': issuer.key.kid})}.{payload}"
+        stranger = github.Key(issuer.directory)
+        invalid = {
+            f"{encode({'alg': 'none'})}.{payload}.": "`alg`",
+            f"{message}.{encode(hmac.digest(issuer.key.public_pem, message.encode(), 'sha256'))}": "`alg`",
+            stranger.sign(issuer.claims()): "unknown key",
+            stranger.sign(issuer.claims(), kid=issuer.key.kid): "signature",
+            issuer.jwt(aud=AUDIENCE + "-2"): "audience",
+            issuer.jwt(iss="https://other.invalid"): "`iss`",
+            issuer.jwt(environment=None): "`environment` is missing",
+            issuer.jwt(environment="staging"): '"staging"',
+            issuer.jwt(exp=None): "`exp` is missing",
+            issuer.jwt(-1): "expired",
+            issuer.jwt(nbf=time.time() + 3_600): "not valid yet",
+            issuer.jwt(padding="x" * 8_192): "too large",
+        }
+        for jwt, expected in invalid.items():
+            for node in self.cluster.api:
+                status, problem = self.request(jwt, "POST", "/v1/locks/a", LEASE, node)
+                self.assertEqual(status, 401, problem)
+                self.assertIn(expected, problem["detail"])
+                self.assertNotRegex(problem["detail"], f"production|456789|{AUDIENCE}|{issuer.url}|eyJ")
+
+        valid = issuer.jwt(aud=["another service", AUDIENCE])
+        self.assertRegex(self.cluster.cli("whoami", token=valid).stdout, f"(?s)as shop.*{SUBJECT}, {RUN}")
+        forged = {**LEASE, "metadata": {"oarlock.subject": "somebody", "a": "b"}}
+        self.assertEqual(self.status(valid, "POST", "/v1/locks/a", forged), 200)
+        self.assertIn(f"{SUBJECT}, {RUN}", self.cluster.cli("history", "a").stdout)
+        lease = self.request(self.cluster.admin, "POST", "/v1/locks/b", forged)[1]
+        self.assertEqual(lease["metadata"], {"a": "b"})
+        for action in ["called", "granted"]:
+            fields = (f'"action":"{action}"', f'"subject":"{SUBJECT}","run":"{RUN}"')
+            until(
+                f"the audit log has {action}",
+                lambda fields=fields: any(
+                    all(field in line for field in fields) for line in self.cluster.output().splitlines()
+                ),
+            )
+        self.assertNotIn("eyJ", self.cluster.output())
+
+    def test_fetch_needs_administrator_and_well_behaved_https_server(self):
+        self.start()
+        url, trusted = self.github.url, ["--ca", self.github.ca]
+        for arguments, expected in [
+            ([url], "unknown CA"),
+            ([url.replace("https", "http")], "https://"),
+            ([f"{url}/moved", *trusted], "redirects are not followed"),
+            ([f"{url}/huge", *trusted], "larger than 256 KiB"),
+            ([f"{url}/other", *trusted], "exactly the same"),
+        ]:
+            self.assertIn(expected, self.cluster.cli("issuers", "add", "b", "--url", *arguments, check=False).stdout)
+        self.assertEqual(self.status(self.github.jwt(), "POST", "/v1/issuers", {"name": "b", "url": url}), 403)
+        unbound = ["tokens", "create", "b", "--issuer", "github", "--audience", "b", "--right", "inspect"]
+        self.assertIn("at least one claim", self.cluster.cli(*unbound, check=False).stdout)
+
+    def test_flood_of_unknown_keys_causes_one_fetch_whose_failure_is_reported(self):
+        self.start()
+        self.github.is_down = True
+        flood = [self.github.key.sign(self.github.claims(), kid=f"key-{number}") for number in range(10)] * 30
+        before, started = self.github.discoveries, time.monotonic()
+        with concurrent.futures.ThreadPoolExecutor(10) as pool:
+            statuses = pool.map(lambda at: self.status(flood[at], node=at % 3 + 1), range(len(flood)))
+            self.assertLessEqual(set(statuses), {401, 503})
+        # The leader also retries a failed fetch once a minute, which may fall into any interval.
+        self.assertLessEqual(self.github.discoveries - before, 2 + (time.monotonic() - started) // 20)
+        until("a metric reports it", lambda: 'oarlock_issuer_fetch_failing{name="github"} 1' in self.cluster.output())
+        self.assertRegex(self.cluster.cli("doctor", check=False).stdout, "warn +issuers .*`github`")
+        self.assertIn("HTTP 503", self.cluster.cli("issuers", "list").stdout)
+        self.assertEqual(self.status(self.github.jwt()), 200)
+
+    def test_access_file_defines_issuer_and_credential(self):
+        self.start()
+        identity = '[identity.mail]\npermissions = ["acquire:mail/"]\nlocks = 1\n'
+        conditions = 'issuer = "ci"\naudience = "mail"\nclaims = { repository_id = 456789 }\n'
+        issuer = f'[issuer.ci]\nurl = "{self.github.url}"\nca = "ca.pem"\n'
+        file = self.github.directory / "access.toml"
+        jwt = self.github.jwt(aud="mail")
+
+        file.write_text(identity + conditions + issuer)
+        planned = self.cluster.cli("tokens", "apply", file, "--dry-run").stdout
+        self.assertEqual(self.status(jwt), 401)
+        self.assertIn(self.cluster.cli("tokens", "apply", file).stdout, planned)
+        acquired = [self.status(jwt, "POST", f"/v1/locks/{name}", LEASE) for name in ["mail/a", "mail/b", "shop/a"]]
+        self.assertEqual(acquired, [200, 429, 403])
+        self.github.is_down = True
+        self.assertIn("no changes", self.cluster.cli("tokens", "apply", file).stdout)
+        file.write_text(identity + issuer)
+        self.assertIn("token oidc-mail: revoked", self.cluster.cli("tokens", "apply", file).stdout)
+        self.assertEqual(self.status(jwt), 401)
+
+
+class Expiry(Case):
+    def job(self, owner):
+        """Starts a deployment that runs until its standard input is closed."""
+        command = [lab.PROGRAM, "run", "deploy", "--owner", owner, "--ttl", "10s", "--wait", "10m", "--", "cat"]
+        environment = self.cluster.environment(**self.github.job_variables())
+        job = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL)
+        self.addCleanup(lab.stop, job)
+        return job
+
+    def test_deployment_and_waiters_outlast_issuer_outage_and_failover(self):
+        self.start()
+        self.github.validity_s = 5 if os.environ["QUICK"] else 10
+        end = time.monotonic() + (10 if os.environ["QUICK"] else 60)
+        jobs = []
+
+        def queue():
+            lock = self.lock("deploy")
+            return [it["owner"] for it in lock.get("holders", []) + lock.get("waiters", [])]
+
+        for owner in ["first", "second", "third"]:
+            jobs.append(self.job(owner))
+            until(f"{owner} has requested the lock", lambda owner=owner: owner in queue())
+        token = self.lock("deploy")["holders"][0]["token"]
+        self.github.is_down = True
+        until("the JWTs have expired", lambda: self.status(self.github.issued) == 401)
+        # All clients use the first endpoint, so they must reconnect as well.
+        for node in [self.cluster.leader(), 1]:
+            self.cluster.kill(node)
+            self.cluster.start(node)
+            self.cluster.wait_ready()
+        until("the deployment has run for long enough", lambda: time.monotonic() > end)
+
+        until("all waiters have reconnected", lambda: all(it["attached"] for it in self.lock("deploy")["waiters"]))
+        self.assertEqual((queue(), self.lock("deploy")["holders"][0]["token"]), (["first", "second", "third"], token))
+        for job in jobs:
+            job.stdin.close()
+            self.assertEqual(job.wait(lab.TIMEOUT_S), 0)
+        grants = self.request(self.cluster.admin, "GET", "/v1/history/deploy")[1]["grants"]
+        expected = [(owner, "released") for owner in ["third", "second", "first"]]
+        self.assertEqual([(it["owner"], it["how"]) for it in grants], expected)
+
+    def test_expired_jwt_needs_second_proof(self):
+        self.start()
+        fresh, expired = self.github.jwt(), self.github.jwt(-3_600)
+        other_run = self.github.jwt(-3_600, run_id="18")
+        retried = {**LEASE, "request_id": str(uuid.uuid4())}
+        lease = "/v1/leases/" + self.request(fresh, "POST", "/v1/locks/a", retried)[1]["lease_id"]
+        self.assertEqual(self.status(fresh, "POST", "/v1/locks/b", {"as": "pipeline", "ttl_ms": 600_000}), 200)
+        self.assertEqual(self.status(fresh, "LOCK", "/terraform/c", {"ID": "secret", "Who": "ci"}), 200)
+        self.assertIn(f"ci via {RUN}, {SUBJECT}", self.cluster.cli("inspect", "terraform/c").stdout)
+        follower = self.cluster.follower()
+        for jwt, method, path, body, expected in [
+            (expired, "POST", f"{lease}/renew", None, 200),
+            (self.github.jwt(-90_000), "POST", f"{lease}/renew", None, 401),
+            (expired, "POST", "/v1/locks/a", retried, 200),
+            (expired, "POST", "/v1/locks/new", {**LEASE, "request_id": str(uuid.uuid4())}, 401),
+            (expired, "POST", "/v1/locks/a?dry_run=true", LEASE, 401),
+            (expired, "POST", "/v1/sessions", LEASE, 401),
+            (expired, "POST", "/v1/freezes", {"name": "a", "owner": "job", "for_ms": 60_000}, 401),
+            (expired, "GET", f"/v1/hold/new?owner=job&request_id={uuid.uuid4()}", None, 401),
+            *[(expired, "GET", path, None, 401) for path in ["/v1/locks/a", "/v1/locks", "/v1/watch", "/metrics"]],
+            (expired, "DELETE", lease, None, 200),
+            (other_run, "GET", "/v1/holders?as=pipeline", None, 401),
+            (other_run, "POST", "/v1/holders/release", {"as": "pipeline"}, 401),
+            (expired, "POST", "/v1/locks/new", {"as": "pipeline"}, 401),
+            (expired, "POST", "/v1/holders/renew", {"as": "pipeline"}, 200),
+            (self.github.jwt(run_id="18"), "POST", "/v1/holders/release", {"as": "pipeline"}, 200),
+            (expired, "GET", "/terraform/c", None, 401),
+            (expired, "LOCK", "/terraform/d", {"ID": "secret"}, 401),
+            (expired, "POST", "/terraform/c?ID=guess", {"serial": 1}, 401),
+            (expired, "UNLOCK", "/terraform/c", {"ID": "guess"}, 401),
+            (expired, "POST", "/terraform/c?ID=secret", {"serial": 1}, 200),
+            (expired, "UNLOCK", "/terraform/c", {"ID": "secret"}, 200),
+            (expired, "UNLOCK", "/terraform/c", {"ID": "secret"}, 200),
+            (expired, "POST", "/terraform/c?ID=secret", {"serial": 2}, 409),
+        ]:
+            status, response = self.request(jwt, method, path, body, follower)
+            self.assertEqual(status, expected, (method, path, response))
+        self.assertEqual(self.request(fresh, "GET", "/terraform/c")[1], {"serial": 1})
+        self.assertEqual([self.lock(name)["holders"] for name in ["a", "b", "new", "terraform/c"]], [[]] * 4)
+
+    def test_redis_connection_outlasts_its_jwt_but_not_revocation(self):
+        self.start()
+        connection = self.enterContext(socket.create_connection(("127.0.0.1", self.cluster.redis[2]), lab.TIMEOUT_S))
+        replies = self.enterContext(connection.makefile())
+
+        def send(command):
+            connection.sendall(f"{command}\r\n".encode())
+            return replies.readline().strip()
+
+        self.assertRegex(send(f"AUTH {self.github.jwt(-1)}"), "^-WRONGPASS .*expired")
+        jwt = until("a JWT is accepted in time", lambda: send(f"AUTH {(it := self.github.jwt(2))}") == "+OK" and it)
+        self.assertEqual(send("SET job mine NX PX 600000"), "+OK")
+        until("the JWT has expired", lambda: self.status(jwt) == 401)
+        self.assertEqual(send("PEXPIRE job 600000"), ":1")
+        self.assertIn(SUBJECT, self.lock("redis/0/job")["holders"][0]["owner"])
+        self.cluster.cli("tokens", "revoke", "shop")
+        self.assertNotEqual(send("PEXPIRE job 600000"), ":1")
+
+
+class ClusterEvents(Case):
+    def test_node_with_wrong_clock_decides_like_the_others(self):
+        self.start()
+        for offset in ["+3d", "-3d"]:
+            self.cluster.kill(3)
+            self.cluster.start(3, clock_offset=offset)
+            self.cluster.wait_ready()
+            self.assertRegex(self.cluster.cli("doctor", check=False).stdout, "warn +clocks")
+            self.assertEqual([self.status(self.github.jwt(left_s), node=3) for left_s in [300, -300]], [200, 401])
+
+    def test_restored_cluster_accepts_jwts_while_issuer_is_down(self):
+        self.start("--locks", "1")
+        backup = self.cluster.directory / "backup"
+        self.cluster.cli("backup", backup)
+        self.github.is_down = True
+        restored = self.enterContext(lab.unstarted())
+        restored.cli("restore", backup, "--config", restored.configure(1), "--drill", "--keep-access")
+        for node in restored.api:
+            restored.start(node, "--new-cluster")
+        restored.wait_ready()
+        jwt = self.github.jwt()
+        self.assertEqual([restored.request(jwt, "POST", f"/v1/locks/{it}", LEASE, 2)[0] for it in "ab"], [200, 429])
+
+    def test_issuers_need_all_members_at_level_7(self):
+        issuer = self.enterContext(github.serving())
+        cluster = self.enterContext(lab.running(behaviour_level_max=6))
+        body = {"name": "github", "url": issuer.url, "keys": {"keys": [issuer.key.entry]}}
+        for node in cluster.api:
+            for gateway in cluster.api:
+                response = cluster.request(cluster.admin, "POST", "/v1/issuers", body, gateway)
+                self.assertEqual(response[0], 503, json.dumps(response[1]))
+            cluster.kill(node)
+            cluster.settings[node] = {}
+            cluster.start(node)
+            cluster.wait_ready()
+        cluster.wait_for_highest_level()
+        issuer.register(cluster)
+        self.assertEqual(cluster.request(issuer.jwt(), "GET", "/v1/whoami")[1]["name"], "shop")
