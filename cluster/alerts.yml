@@ -346,3 +346,14 @@ groups:
             Create a token with the same name (`oarlock tokens create`) and deploy it to its
             clients, or revoke it if it is no longer needed.
           runbook: docs/operations/runbooks.md#oarlocktokenrunsoutsoon
+      - alert: OarlockIssuerKeysStale
+        # The state is replicated, so every node reports it.
+        expr: max by (cluster, namespace, name) (oarlock_issuer_fetch_failing{job="oarlock"}) == 1
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The leader cannot refresh the keys of the JWT issuer {{ $labels.name }}"
+          description: >-
+            Run `oarlock issuers list`, which shows the error. JWTs keep working until the issuer
+            signs with a new key.
+          runbook: docs/operations/runbooks.md#oarlockissuerkeysstale

@@ -235,7 +235,7 @@ fn synthetic_scenarios(now: &Scrape) -> Vec<Scenario> {
     let of_node = &["OarlockCertificateRunsOut", "OarlockCertificateRunsOutSoon"];
     let of_client = &["OarlockClientCertificateRunsOut", "OarlockClientCertificateRunsOutSoon"];
     #[rustfmt::skip]
-    let all: [(_, &'static [&'static str], _, _); 15] = [
+    let all: [(_, &'static [&'static str], _, _); 16] = [
         ("an upgrade is not finished", &["OarlockMixedBuilds"], 25 * 60, upgrade),
         ("a member has another state", &["OarlockStatesDiffer"], 20, different),
         ("a clone connects", &["OarlockCopiedNode"], 20, with(now, "oarlock_peer_conflicts", "", 1.0)),
@@ -245,6 +245,7 @@ fn synthetic_scenarios(now: &Scrape) -> Vec<Scenario> {
         ("a program renews certificates daily", &[], 90, certificate("peers", 0.5, 1.0)),
         ("the certificate of a client runs out", &of_client[..1], 90, client(9.0)),
         ("the certificate of a client runs out soon", of_client, 90, client(2.0)),
+        ("the keys of an issuer cannot be fetched", &["OarlockIssuerKeysStale"], 40, with(now, "oarlock_issuer_fetch_failing", ",name=\"ci\"", 1.0)),
         ("there are many tokens", &[], 20, tokens(3_999.0)),
         ("there are nearly too many tokens", &["OarlockNearLimit"], 20, tokens(4_000.0)),
         ("the cluster is full", &["OarlockGrantsNothing"], 20, full),

@@ -93,12 +93,13 @@ fn dashboard_and_alerts_reference_only_exported_metrics() {
     // Only nodes with certificates export this one.
     // `certificate_expiry_metric_is_labelled_by_listener` tests it.
     series.insert("oarlock_certificate_left_seconds".to_owned(), BTreeSet::from(["of".to_owned()]));
-    // These series exist only once their subject does. The soak test and the TLS tests produce them
-    // on real nodes.
+    // These series exist only once their subject does. The soak test, the TLS tests and
+    // tests/workloads produce them on real nodes.
     for (name, label) in [
         ("oarlock_certificate_life_seconds", "of"),
         ("oarlock_client_certificate_left_seconds", "name"),
         ("oarlock_token_left_seconds", "name"),
+        ("oarlock_issuer_fetch_failing", "name"),
         ("oarlock_stoppage", "reason"),
     ] {
         series.insert(name.to_owned(), BTreeSet::from([label.to_owned()]));
