@@ -61,6 +61,7 @@ bench-core-times:
 # Measure the cost of a million clients in one Raft group, and how names spread over shards.
 scale:
     cargo bench --locked -p oarlock-core --bench core -- --scale
+    cargo bench --locked -p oarlock-core --bench core -- --request-ids
     cargo run --locked -p oarlock-client --example shards
 
 # Fuzz a cluster's API from its OpenAPI document, with `examples` requests per operation.

@@ -10,6 +10,7 @@
 //! | `--save` | writes a new baseline |
 //! | `--scale` | prints the cost of a million sessions (`docs/operations/scaling.md`) |
 //! | `--held` | prints the memory of a held lock |
+//! | `--request-ids [N] [--random]` | prints the cost of N finished requests per second |
 //! | `--steps [N]` | prints the longest single command with N leases (default: ten million) |
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "its figures are for who runs it")]
@@ -26,6 +27,7 @@ mod codec;
 mod cases;
 mod counts;
 mod longest_command;
+mod request_ids;
 mod scale;
 mod workload;
 
@@ -47,9 +49,13 @@ fn main() -> ExitCode {
         scale::report();
         return ExitCode::SUCCESS;
     }
+    let number = arguments.iter().find_map(|argument| argument.parse().ok());
     if has("--steps") {
-        let leases = arguments.iter().find_map(|argument| argument.parse().ok());
-        return ExitCode::from(u8::from(!longest_command::report(leases)));
+        return ExitCode::from(u8::from(!longest_command::report(number)));
+    }
+    if has("--request-ids") {
+        request_ids::report(number.unwrap_or(100_000), has("--random"));
+        return ExitCode::SUCCESS;
     }
     if has("--held") {
         scale::report_held();

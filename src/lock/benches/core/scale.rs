@@ -82,7 +82,7 @@ fn renewals(machine: &mut Machine, clients: u64, command: impl Fn(u64) -> Comman
 }
 
 /// Returns the resident memory of this process, as the kernel reports it.
-fn resident_bytes() -> u64 {
+pub(crate) fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<u64>().ok());

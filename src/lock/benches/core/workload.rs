@@ -12,7 +12,7 @@ pub(crate) const COMMANDS_PER_ENTRY: u64 = 64;
 const TTL_MS: u64 = 60_000;
 
 /// Returns a deterministic id that is distributed like a random one.
-fn spread(number: u64) -> u128 {
+pub(crate) fn spread(number: u64) -> u128 {
     let high = number.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (u128::from(high ^ high >> 31) << 64) | u128::from(number)
 }
