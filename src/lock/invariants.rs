@@ -8,16 +8,18 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use core::{fmt, ptr};
+use core::fmt;
 
 use crate::machine::Machine;
+use crate::state::chunked_log::Chunk;
 use crate::state::deadlines::DeadlineKind;
-use crate::state::dedup::{Tombstone, TombstoneLog};
+use crate::state::dedup::TombstoneLog;
 use crate::state::freeze_index::FreezeIndex;
 use crate::state::lease::{GrantState, Lease, LeaseState};
 use crate::state::lock_table::{Lock, PermitPool};
 use crate::state::session_table::OpenedSession;
 use crate::state::tables::LeaseEntry;
+use crate::state::tombstone::{TombstoneChunk, TombstoneRef};
 use crate::state::tombstone_index::LogKind;
 use crate::types::command::{LeaseLifetime, Mode};
 use crate::types::feature_level::LEVEL_OF_BUILD_EVICTION;
@@ -316,7 +318,7 @@ impl Machine {
         let sessions = self.sessions.open.values();
         let opened = sessions.filter(|opened| opened.session.request_id.is_some()).count();
         let known = live.saturating_add(opened).saturating_add(self.dedup.answers.len);
-        ensure(self.dedup.requests.len() == known, "a request ID refers to no lease or session")?;
+        ensure(self.dedup.request_count() == known, "a request ID refers to no lease or session")?;
         let taken = self.table.leases.len().saturating_add(closed);
         ensure(taken <= self.limits.leases_max, "too many leases and unavailable locks")?;
         ensure(self.session_count() <= self.limits.sessions_max, "too many sessions")?;
@@ -327,7 +329,7 @@ impl Machine {
         let values = locks().filter(|lock| lock.extras().value.is_some()).count();
         ensure(values == self.value_count, "value count is wrong")?;
         ensure(values <= self.limits.values_max, "too many values")?;
-        ensure(self.dedup.requests.len() <= self.limits.answers_max, "too many request IDs")?;
+        ensure(self.dedup.request_count() <= self.limits.answers_max, "too many request IDs")?;
         let most = self.sessions.open.values().map(|opened| opened.leases.len()).max();
         let limit = self.limits.leases_per_session_max;
         ensure(most.unwrap_or(0) <= limit, "too many leases in a session")?;
@@ -378,14 +380,15 @@ impl Machine {
 
     fn check_log(&self, kind: LogKind, log: &TombstoneLog) -> Result<(), String> {
         let full = self.limits.answers_per_chunk.max(1);
-        let sizes = || log.kept.iter().map(Vec::len);
+        let sizes = || log.kept.iter().map(Chunk::len);
         let last = sizes().next_back().unwrap_or(full);
         let filled = sizes().rev().skip(1).all(|size| size == full) && (1..=full).contains(&last);
         ensure(filled, format_args!("{kind:?} has an incomplete chunk"))?;
         ensure(sizes().sum::<usize>() == log.len, format_args!("{kind:?} has a wrong count"))?;
-        let times = log.kept.iter().flatten().map(Tombstone::ended_at);
+        let tombstones = || log.kept.iter().flat_map(TombstoneChunk::iter);
+        let times = tombstones().map(TombstoneRef::ended_at);
         ensure(times.is_sorted(), format_args!("{kind:?} is out of order"))?;
-        for tombstone in log.kept.iter().flatten() {
+        for tombstone in tombstones() {
             self.check_tombstone(kind, tombstone).map_err(|violation| {
                 format!("tombstone of {:?}: {violation}", tombstone.subject())
             })?;
@@ -393,16 +396,16 @@ impl Machine {
         Ok(())
     }
 
-    fn check_tombstone(&self, kind: LogKind, tombstone: &Tombstone) -> Result<(), String> {
+    fn check_tombstone(&self, kind: LogKind, tombstone: TombstoneRef<'_>) -> Result<(), String> {
         let subject = tombstone.subject();
         // Compare addresses, not values: if two tombstones have the same id, the index finds only
         // one of them.
-        let is_found = self.dedup.tombstone(subject).is_some_and(|found| ptr::eq(found, tombstone));
+        let is_found = self.dedup.tombstone(subject).is_some_and(|found| found.is_same(tombstone));
         ensure(is_found, "not indexed, or stored twice")?;
         ensure(!self.exists(&subject.into()), "its lease or session still exists")?;
         ensure(tombstone.ended_at() <= self.clock, "timestamp is ahead of the lease clock")?;
-        let in_place = tombstone.request_id.is_some() == (kind == LogKind::Answers);
+        let in_place = tombstone.request_id().is_some() == (kind == LogKind::Answers);
         ensure(in_place, "stored in the wrong log")?;
-        self.check_request(tombstone.request_id, subject)
+        self.check_request(tombstone.request_id(), subject)
     }
 }

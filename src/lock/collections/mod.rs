@@ -9,6 +9,7 @@
 //! - [`slab`] stores items under small integer slot ids. Leases and locks refer to each other by
 //!   slot id, which saves a lookup by name or id.
 //! - [`id_map`] is a hash map for random ids that adds one bucket at a time.
+//! - [`sorted_index`] is a compact ordered index for keys that are stored elsewhere.
 //!
 //! Slot ids and bucket order depend on the history of the process, so they differ between a node
 //! that applied the whole log and one that loaded a snapshot. They must never influence an outcome,
@@ -20,3 +21,4 @@ pub(crate) mod block_deque;
 pub(crate) mod block_vec;
 pub(crate) mod id_map;
 pub(crate) mod slab;
+pub(crate) mod sorted_index;

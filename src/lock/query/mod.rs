@@ -297,7 +297,7 @@ impl Machine {
         }
         let Some(lease) = self.table.leases.get(&lease_id) else {
             return match self.dedup.lease_end(lease_id) {
-                Some(ended) => LeaseView::Ended(ended.clone()),
+                Some(ended) => LeaseView::Ended(ended),
                 None => LeaseView::Unknown,
             };
         };

@@ -8,7 +8,6 @@ use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
 use crate::rules::admission::Decision;
 use crate::rules::lock_request::{Claims, LockRequest};
-use crate::state::dedup::{Tombstone, TombstoneKind};
 use crate::state::lease::{
     GrantState, Lease, LeaseExtras, LeaseState, WaitState, earlier, own_deadline,
 };
@@ -16,6 +15,7 @@ use crate::state::lock_table::LockLookup;
 use crate::state::named_holder_table::HolderLink;
 use crate::state::queue::{Rank, TICKET_OF_OVERRIDES, may_inherit};
 use crate::state::tables::LeaseEntry;
+use crate::state::tombstone::{Tombstone, TombstoneKind};
 use crate::types::acquire_options::{AcquireOptions, FreezeBypass, Priority};
 use crate::types::command::{Claim, LeaseLifetime};
 use crate::types::event::EventKind;
@@ -279,7 +279,7 @@ impl Machine {
             }
             _ => return Err(Rejection::RequestIdReused),
         };
-        let ended = || self.dedup.tombstone(made).map(|it| (it.request_id, it.fingerprint));
+        let ended = || self.dedup.tombstone(made).map(|it| (it.request_id(), it.fingerprint()));
         let Some((first_id, first)) = origin.or_else(ended) else { return Ok(None) };
         let is_same = first == fingerprint && (request_id.is_none() || request_id == first_id);
         if is_same { Ok(Some(made)) } else { Err(Rejection::RequestIdReused) }
@@ -312,7 +312,6 @@ impl Machine {
         let Claim { lease_id, name, .. } = first.clone();
         let ended = LeaseEnd { lease_id, name, token: None, how, ended_at: self.clock };
         let LockRequest { request_id, fingerprint, .. } = *request;
-        self.dedup.begin(request_id, Subject::Lease(lease_id));
         let tombstone = Tombstone { request_id, fingerprint, end: TombstoneKind::Lease(ended) };
         self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
     }
@@ -523,7 +522,7 @@ impl Machine {
     /// Returns the rejection for a lease that is neither held nor waiting.
     pub(crate) fn lease_gone(&self, lease_id: LeaseId) -> Rejection {
         match self.dedup.lease_end(lease_id) {
-            Some(ended) => Rejection::LeaseGone(ended.clone()),
+            Some(ended) => Rejection::LeaseGone(ended),
             None => Rejection::LeaseUnknown,
         }
     }

@@ -4,11 +4,11 @@
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
-use crate::state::dedup::{Tombstone, TombstoneKind};
 use crate::state::history::{PastEnd, PastGrant};
 use crate::state::lease::{LeaseState, earlier};
 use crate::state::quota_usage::QuotaItem;
 use crate::state::tables::LeaseEntry;
+use crate::state::tombstone::{Tombstone, TombstoneKind};
 use crate::types::command::{ForceTarget, Mode};
 use crate::types::event::EventKind;
 use crate::types::feature_level::{
@@ -70,7 +70,7 @@ impl Machine {
             return Ok(Outcome::Released(ended));
         }
         match self.dedup.lease_end(lease_id) {
-            Some(ended) if ended.how == EndReason::Released => Ok(Outcome::Released(ended.clone())),
+            Some(ended) if ended.how == EndReason::Released => Ok(Outcome::Released(ended)),
             Some(_) | None => Err(self.lease_gone(lease_id)),
         }
     }

@@ -19,11 +19,11 @@ use crate::types::ids::{AccountId, LockName, Revision, Token};
 use crate::types::outcome::{TickRun, ValueInfo};
 use crate::types::time::LeaseTime;
 
-pub use crate::state::dedup::Tombstone;
 pub use crate::state::lease::Lease;
 pub use crate::state::named_holder_table::HolderRow;
 pub use crate::state::row_key::{Meta, RowKey};
 pub use crate::state::session_table::Session;
+pub use crate::state::tombstone::TombstoneChunk;
 
 /// The row format version that this binary writes, and the only one that it reads.
 pub const ROW_VERSION: u8 = 1;
@@ -50,7 +50,7 @@ pub enum RowValue {
     /// Of [`RowKey::Session`].
     Session(Session),
     /// Of [`RowKey::Answers`] and [`RowKey::Recent`].
-    Chunk(Vec<Tombstone>),
+    Chunk(TombstoneChunk),
     /// Of [`RowKey::Value`].
     Value(Box<ValueInfo>),
     /// Of [`RowKey::History`].

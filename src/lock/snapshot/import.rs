@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use crate::machine::{Machine, PendingThaw};
 use crate::snapshot::export::{
     InvalidSnapshotError, Lease, LockRow, Meta, ROW_VERSION, Row, RowKey, RowValue, Session,
-    Tombstone,
+    TombstoneChunk,
 };
 use crate::state::deadlines::DeadlineKind;
 use crate::state::dedup::TombstoneLog;
@@ -60,8 +60,8 @@ struct RowsByKind {
     locks: BTreeMap<LockName, LockRow>,
     leases: BTreeMap<LeaseId, Box<Lease>>,
     sessions: BTreeMap<SessionId, Session>,
-    answers: BTreeMap<u64, Vec<Tombstone>>,
-    recent: BTreeMap<u64, Vec<Tombstone>>,
+    answers: BTreeMap<u64, TombstoneChunk>,
+    recent: BTreeMap<u64, TombstoneChunk>,
     values: BTreeMap<LockName, Box<ValueInfo>>,
     history: BTreeMap<u64, Vec<PastGrant>>,
     archive: BTreeMap<LockName, ArchiveRow>,
@@ -375,8 +375,13 @@ impl Machine {
         request_id: Option<RequestId>,
         subject: Subject,
     ) -> Result<(), InvalidSnapshotError> {
-        let Some(request_id) = request_id else { return Ok(()) };
-        match self.dedup.requests.insert(request_id, subject) {
+        self.check_new_request(request_id)?;
+        self.dedup.begin(request_id, subject);
+        Ok(())
+    }
+
+    fn check_new_request(&self, request_id: Option<RequestId>) -> Result<(), InvalidSnapshotError> {
+        match self.dedup.by_request(request_id) {
             Some(_) => Err(InvalidSnapshotError("duplicate request ID".to_string())),
             None => Ok(()),
         }
@@ -385,7 +390,7 @@ impl Machine {
     fn restore_log(
         &mut self,
         kind: LogKind,
-        chunks: BTreeMap<u64, Vec<Tombstone>>,
+        chunks: BTreeMap<u64, TombstoneChunk>,
     ) -> Result<(), InvalidSnapshotError> {
         let log = TombstoneLog::from_rows(chunks).map_err(|number| {
             InvalidSnapshotError(format!("{kind:?} is corrupt at chunk {number}"))
@@ -393,17 +398,19 @@ impl Machine {
         let chunks = (log.first..).take(log.kept.len());
         *self.dedup.log_mut(kind) = log;
         for chunk in chunks {
-            let answers = self.dedup.log(kind).chunk(chunk).cloned().unwrap_or_default();
-            for (tombstone, offset) in answers.iter().zip(0..) {
-                let subject = tombstone.subject();
-                self.restore_request(tombstone.request_id, subject)?;
-                if self.is_known(subject) {
+            let Some(tombstones) = self.dedup.log(kind).chunk(chunk).cloned() else { break };
+            for (tombstone, offset) in tombstones.iter().zip(0..=u8::MAX) {
+                if tombstone.request_id().is_some() != (kind == LogKind::Answers) {
+                    return Err(other_kind(&kind.row_key(chunk)));
+                }
+                self.check_new_request(tombstone.request_id())?;
+                if self.is_known(tombstone.subject()) {
                     return Err(InvalidSnapshotError(
                         "a tombstone is duplicated, or its lease or session still exists"
                             .to_string(),
                     ));
                 }
-                self.dedup.ended.insert(subject, TombstonePos { kind, chunk, offset });
+                self.dedup.index_tombstone(TombstonePos::new(kind, chunk, offset));
             }
         }
         Ok(())

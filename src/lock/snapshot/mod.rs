@@ -31,5 +31,5 @@ mod restore;
 
 pub use self::export::{
     HolderRow, InvalidSnapshotError, Lease, LockRow, Meta, ROW_VERSION, Row, RowKey, RowValue,
-    Session, Tombstone, is_newer,
+    Session, TombstoneChunk, is_newer,
 };

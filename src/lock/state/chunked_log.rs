@@ -14,36 +14,63 @@ use crate::types::limits::{TOMBSTONES_PER_CHUNK, count};
 /// row.
 const NUMBER_MAX: u64 = u64::MAX >> 1;
 
-/// Keeps every offset within 16 bits. Real chunks are far smaller, so a larger one indicates a
-/// corrupt row.
-const ITEMS_MAX: usize = 1 << 15;
+/// Keeps every offset within 8 bits. Real chunks are smaller, so a larger one indicates a corrupt
+/// row.
+pub(crate) const ITEMS_MAX: usize = 1 << u8::BITS;
 const _: () = assert!(TOMBSTONES_PER_CHUNK <= ITEMS_MAX);
+
+/// The container for the items of one chunk of a [`ChunkedLog`].
+pub(crate) trait Chunk {
+    type Item;
+
+    fn with_capacity(items: usize) -> Self;
+
+    fn len(&self) -> usize;
+
+    fn push(&mut self, item: Self::Item);
+}
+
+impl<T> Chunk for Vec<T> {
+    type Item = T;
+
+    fn with_capacity(items: usize) -> Self {
+        Vec::with_capacity(items)
+    }
+
+    fn len(&self) -> usize {
+        Vec::len(self)
+    }
+
+    fn push(&mut self, item: T) {
+        Vec::push(self, item);
+    }
+}
 
 /// A FIFO log whose items are grouped into consecutively numbered chunks. Numbering restarts at
 /// zero when the log becomes empty, so that it can be derived from the rows.
 #[derive(Debug, Clone)]
-pub(crate) struct ChunkedLog<T> {
+pub(crate) struct ChunkedLog<C> {
     /// The number of the oldest chunk.
     pub(crate) first: u64,
-    pub(crate) kept: VecDeque<Vec<T>>,
+    pub(crate) kept: VecDeque<C>,
     /// The number of items.
     pub(crate) len: usize,
 }
 
-impl<T> Default for ChunkedLog<T> {
+impl<C> Default for ChunkedLog<C> {
     fn default() -> Self {
         Self { first: 0, kept: VecDeque::new(), len: 0 }
     }
 }
 
-impl<T> ChunkedLog<T> {
-    pub(crate) fn chunk(&self, number: u64) -> Option<&Vec<T>> {
+impl<C: Chunk> ChunkedLog<C> {
+    pub(crate) fn chunk(&self, number: u64) -> Option<&C> {
         let offset = number.checked_sub(self.first)?;
         self.kept.get(usize::try_from(offset).ok()?)
     }
 
     /// The chunks with their numbers, the oldest first.
-    pub(crate) fn numbered(&self) -> impl Iterator<Item = (u64, &Vec<T>)> {
+    pub(crate) fn numbered(&self) -> impl Iterator<Item = (u64, &C)> {
         (self.first..).zip(&self.kept)
     }
 
@@ -51,22 +78,22 @@ impl<T> ChunkedLog<T> {
     /// number and the offset of the item.
     pub(crate) fn push(
         &mut self,
-        item: T,
+        item: C::Item,
         size: usize,
         row_key: impl Fn(u64) -> RowKey,
         dirty: &mut DirtyRows,
-    ) -> (u64, u16) {
+    ) -> (u64, u8) {
         let fresh = self.kept.back().is_none_or(|chunk| chunk.len() >= size);
         if fresh {
             if self.kept.is_empty() {
                 self.first = 0;
             }
-            self.kept.push_back(Vec::with_capacity(size));
+            self.kept.push_back(C::with_capacity(size));
         }
         let number = self.first.saturating_add(count(self.kept.len()).saturating_sub(1));
         let mut offset = 0;
         if let Some(chunk) = self.kept.back_mut() {
-            offset = u16::try_from(chunk.len()).unwrap_or(u16::MAX);
+            offset = u8::try_from(chunk.len()).unwrap_or(u8::MAX);
             chunk.push(item);
             self.len = self.len.saturating_add(1);
         }
@@ -83,7 +110,7 @@ impl<T> ChunkedLog<T> {
         &mut self,
         row_key: impl Fn(u64) -> RowKey,
         dirty: &mut DirtyRows,
-    ) -> Option<Vec<T>> {
+    ) -> Option<C> {
         let chunk = self.kept.pop_front()?;
         dirty.deleted(row_key(self.first));
         self.first = self.first.saturating_add(1);
@@ -93,7 +120,7 @@ impl<T> ChunkedLog<T> {
 
     /// Rebuilds the log from its rows. The error is the number of the first chunk that is empty,
     /// too large or out of sequence.
-    pub(crate) fn from_rows(rows: BTreeMap<u64, Vec<T>>) -> Result<Self, u64> {
+    pub(crate) fn from_rows(rows: BTreeMap<u64, C>) -> Result<Self, u64> {
         let first = rows.keys().next().copied().unwrap_or_default();
         let mut log = Self { first, ..Self::default() };
         let mut expected = first;

@@ -12,17 +12,18 @@
 //!   never evicted early. When the table is full, new request ids are rejected.
 //! - Tombstones without a request id (`recent`) only let a late renewal report how its lease ended,
 //!   so the oldest are evicted when that log is full.
+//!
+//! The logs are the only copy of a tombstone's ids. The two indexes, by request id and by lease or
+//! session id, store only positions in the logs.
 
-use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
-use alloc::vec::Vec;
 
-use serde::{Deserialize, Serialize};
-
+use crate::collections::sorted_index::SortedIndex;
 use crate::state::chunked_log::ChunkedLog;
 use crate::state::dirty_rows::DirtyRows;
 use crate::state::lease::earlier;
 use crate::state::row_key::RowKey;
+use crate::state::tombstone::{Tombstone, TombstoneChunk, TombstoneKind, TombstoneRef};
 use crate::state::tombstone_index::{LogKind, TombstoneIndex, TombstonePos};
 use crate::types::acquire_options::FreezeBypass;
 use crate::types::command::named::{AcquireExtended, HolderAction, HolderId, LeaseKind};
@@ -34,58 +35,6 @@ use crate::types::limits::{Limits, count};
 use crate::types::outcome::{EndReason, LeaseEnd};
 use crate::types::time::{LeaseTime, MaxHold, MinHold};
 
-/// The record of an ended lease or session, with the id and fingerprint of the request that created
-/// it. Persisted in chunks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tombstone {
-    pub(crate) request_id: Option<RequestId>,
-    pub(crate) fingerprint: u64,
-    pub(crate) end: TombstoneKind,
-}
-
-/// The object that a tombstone describes, and how it ended. Persisted.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum TombstoneKind {
-    Lease(LeaseEnd),
-    Session {
-        session_id: SessionId,
-        how: EndReason,
-        ended_at: LeaseTime,
-    },
-    /// An operation by name, since level 7.
-    Holder(Box<HolderResult>),
-}
-
-/// The result of a named holder's renewal or release, retained in the deduplication table so that a
-/// retry returns it instead of being applied again. Persisted.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HolderResult {
-    /// The key in the table. No lease has this id.
-    pub(crate) id: LeaseId,
-    pub(crate) applied_at: LeaseTime,
-    /// As in `Outcome::HolderReleased`; empty for a renewal.
-    pub(crate) ended: Vec<LeaseEnd>,
-    pub(crate) running: u64,
-}
-
-impl Tombstone {
-    pub(crate) fn subject(&self) -> Subject {
-        match &self.end {
-            TombstoneKind::Lease(ended) => Subject::Lease(ended.lease_id),
-            TombstoneKind::Session { session_id, .. } => Subject::Session(*session_id),
-            TombstoneKind::Holder(result) => Subject::Lease(result.id),
-        }
-    }
-
-    pub(crate) fn ended_at(&self) -> LeaseTime {
-        match &self.end {
-            TombstoneKind::Lease(ended) => ended.ended_at,
-            TombstoneKind::Session { ended_at, .. } => *ended_at,
-            TombstoneKind::Holder(result) => result.applied_at,
-        }
-    }
-}
-
 impl LogKind {
     pub(crate) fn row_key(self, chunk: u64) -> RowKey {
         match self {
@@ -96,13 +45,22 @@ impl LogKind {
 }
 
 /// Tombstones in the order of their creation.
-pub(crate) type TombstoneLog = ChunkedLog<Tombstone>;
+pub(crate) type TombstoneLog = ChunkedLog<TombstoneChunk>;
 
 impl TombstoneLog {
     /// Returns the end of the retention time of the oldest chunk.
     fn kept_until(&self, kept_ms: u64) -> Option<LeaseTime> {
-        let newest = self.kept.front().and_then(|chunk| chunk.last());
+        let newest = self.kept.front().and_then(|chunk| chunk.iter().next_back());
         newest.map(|tombstone| tombstone.ended_at().plus_ms(kept_ms))
+    }
+
+    fn at(&self, pos: TombstonePos) -> Option<TombstoneRef<'_>> {
+        self.chunk(pos.chunk(self.first))?.get(pos.offset())
+    }
+
+    /// Returns the request id of a tombstone that has one.
+    fn request_id_at(&self, pos: TombstonePos) -> RequestId {
+        self.at(pos).and_then(TombstoneRef::request_id).unwrap_or_default()
     }
 }
 
@@ -112,8 +70,11 @@ impl TombstoneLog {
 pub(crate) struct DedupTable {
     pub(crate) answers: TombstoneLog,
     pub(crate) recent: TombstoneLog,
-    /// The request ids of live leases and sessions and of tombstones.
-    pub(crate) requests: BTreeMap<RequestId, Subject>,
+    /// The request ids of live leases and sessions.
+    live_requests: BTreeMap<RequestId, Subject>,
+    /// The tombstones of `answers` by request id.
+    ended_requests: SortedIndex<RequestId, TombstonePos>,
+    /// The tombstones of both logs by lease or session id.
     pub(crate) ended: TombstoneIndex,
 }
 
@@ -136,42 +97,42 @@ impl DedupTable {
         self.answers.len == 0 && self.recent.len == 0
     }
 
-    /// Whether the table has no capacity for another request id. The ids of live leases and
-    /// sessions count, because each becomes a tombstone later.
+    /// Whether the table has no capacity for another request id.
     pub(crate) fn is_full(&self, limits: &Limits) -> bool {
-        self.requests.len() >= limits.answers_max
+        self.request_count() >= limits.answers_max
     }
 
+    /// Returns the number of request ids. Those of live leases and sessions count, because each
+    /// becomes a tombstone later.
     pub(crate) fn request_count(&self) -> usize {
-        self.requests.len()
+        self.live_requests.len().saturating_add(self.ended_requests.len())
     }
 
     pub(crate) fn by_request(&self, request_id: Option<RequestId>) -> Option<Subject> {
-        self.requests.get(&request_id?).copied()
+        let request_id = request_id?;
+        self.live_requests.get(&request_id).copied().or_else(|| {
+            let pos = self.ended_requests.get(request_id, |pos| self.answers.request_id_at(pos))?;
+            self.answers.at(pos).map(TombstoneRef::subject)
+        })
     }
 
     /// Records the request id of a new lease or session.
     pub(crate) fn begin(&mut self, request_id: Option<RequestId>, subject: Subject) {
         if let Some(request_id) = request_id {
-            self.requests.insert(request_id, subject);
+            self.live_requests.insert(request_id, subject);
         }
     }
 
-    pub(crate) fn tombstone(&self, subject: Subject) -> Option<&Tombstone> {
-        let at = |tombstone_pos: TombstonePos| {
-            self.log(tombstone_pos.kind)
-                .chunk(tombstone_pos.chunk)?
-                .get(usize::from(tombstone_pos.offset))
-        };
+    pub(crate) fn tombstone(&self, subject: Subject) -> Option<TombstoneRef<'_>> {
         self.ended
             .candidates(subject)
-            .filter_map(at)
+            .filter_map(|pos| self.log(pos.kind()).at(pos))
             .find(|tombstone| tombstone.subject() == subject)
     }
 
     /// Returns how the lease ended, if it has a tombstone.
-    pub(crate) fn lease_end(&self, lease_id: LeaseId) -> Option<&LeaseEnd> {
-        let TombstoneKind::Lease(ended) = &self.tombstone(Subject::Lease(lease_id))?.end else {
+    pub(crate) fn lease_end(&self, lease_id: LeaseId) -> Option<LeaseEnd> {
+        let TombstoneKind::Lease(ended) = self.tombstone(Subject::Lease(lease_id))?.end() else {
             return None;
         };
         Some(ended)
@@ -180,7 +141,7 @@ impl DedupTable {
     /// Returns how the session ended, if it has a tombstone.
     pub(crate) fn session_end(&self, session_id: SessionId) -> Option<EndReason> {
         let tombstone = self.tombstone(Subject::Session(session_id))?;
-        let TombstoneKind::Session { how, .. } = tombstone.end else { return None };
+        let TombstoneKind::Session { how, .. } = tombstone.end() else { return None };
         Some(how)
     }
 
@@ -195,11 +156,22 @@ impl DedupTable {
         while kind == LogKind::Recent && self.recent.len >= limits.recent_ends_max.max(1) {
             self.evict_chunk(kind, dirty);
         }
-        let subject = tombstone.subject();
+        if let Some(request_id) = tombstone.request_id {
+            self.live_requests.remove(&request_id);
+        }
         let row_key = |chunk| kind.row_key(chunk);
         let log = self.log_mut(kind);
         let (chunk, offset) = log.push(tombstone, limits.answers_per_chunk, row_key, dirty);
-        self.ended.insert(subject, TombstonePos { kind, chunk, offset });
+        self.index_tombstone(TombstonePos::new(kind, chunk, offset));
+    }
+
+    /// Adds a tombstone that is in its log to the indexes.
+    pub(crate) fn index_tombstone(&mut self, pos: TombstonePos) {
+        let Some(tombstone) = self.log(pos.kind()).at(pos) else { return };
+        self.ended.insert(tombstone.subject(), pos);
+        if pos.kind() == LogKind::Answers {
+            self.ended_requests.insert(pos, |pos| self.answers.request_id_at(pos));
+        }
     }
 
     /// Returns the earliest time at which [`Self::forget`] can evict a chunk.
@@ -231,11 +203,12 @@ impl DedupTable {
 
     fn evict_chunk(&mut self, kind: LogKind, dirty: &mut DirtyRows) {
         let chunk = self.log(kind).first;
-        let answers = self.log_mut(kind).pop(|chunk| kind.row_key(chunk), dirty);
-        for (tombstone, offset) in answers.iter().flatten().zip(0..) {
-            self.ended.remove(tombstone.subject(), TombstonePos { kind, chunk, offset });
-            if let Some(request_id) = tombstone.request_id {
-                self.requests.remove(&request_id);
+        let evicted = self.log_mut(kind).pop(|chunk| kind.row_key(chunk), dirty);
+        for (tombstone, offset) in evicted.iter().flat_map(TombstoneChunk::iter).zip(0..=u8::MAX) {
+            let pos = TombstonePos::new(kind, chunk, offset);
+            self.ended.remove(tombstone.subject(), pos);
+            if let Some(request_id) = tombstone.request_id() {
+                self.ended_requests.remove(request_id, pos);
             }
         }
     }

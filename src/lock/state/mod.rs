@@ -5,8 +5,8 @@
 //!
 //! - [`tables`] owns the locks ([`lock_table`]) and the leases ([`lease`]).
 //! - [`session_table`] and [`named_holder_table`] group leases under a shared lifetime.
-//! - [`dedup`] maps request ids to what they created, and keeps tombstones of ended leases and
-//!   sessions.
+//! - [`dedup`] maps request ids to what they created, and keeps a [`tombstone`] for each ended
+//!   lease and session.
 //! - [`history`] keeps ended grants for display. It and the tombstones are stored in a
 //!   [`chunked_log`].
 //! - [`quota_usage`] records which account each object is charged to.
@@ -47,4 +47,5 @@ pub(crate) mod session_table;
 pub mod system_records;
 pub(crate) mod tables;
 pub(crate) mod thaw_queue;
+pub(crate) mod tombstone;
 pub(crate) mod tombstone_index;

@@ -1,6 +1,6 @@
 //! Finds a tombstone by its lease or session id.
 //!
-//! Every acquire checks that its id is not among up to two million tombstones, and every release
+//! Every acquire checks that its id is not among millions of tombstones, and every release
 //! adds one. A hash table rules out a new id by reading one control byte per entry, which mostly
 //! stays in the CPU cache. Entries store part of the hash rather than the id, so the table can grow
 //! without reading the tombstones, and the caller compares the id.
@@ -28,14 +28,36 @@ pub(crate) enum LogKind {
     Recent,
 }
 
-/// The position of a tombstone: its log, chunk and offset.
+/// The position of a tombstone in 32 bits. From the highest to the lowest, they hold its log, the
+/// low [`CHUNK_BITS`] of its chunk number, and its offset in the chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// Aligned like a u32, so that a slot has 16 bytes.
-#[repr(Rust, packed(4))]
-pub(crate) struct TombstonePos {
-    pub(crate) kind: LogKind,
-    pub(crate) chunk: u64,
-    pub(crate) offset: u16,
+pub(crate) struct TombstonePos(u32);
+
+/// Enough to tell the chunks of one log apart, because a log never has 2^23 chunks at once.
+const CHUNK_BITS: u32 = 23;
+const CHUNK_MASK: u64 = (1 << CHUNK_BITS) - 1;
+
+impl TombstonePos {
+    pub(crate) fn new(kind: LogKind, chunk: u64, offset: u8) -> Self {
+        let log = u32::from(kind == LogKind::Recent);
+        let chunk = u32::try_from(chunk & CHUNK_MASK).unwrap_or_default();
+        Self((log << CHUNK_BITS | chunk) << u8::BITS | u32::from(offset))
+    }
+
+    pub(crate) fn kind(self) -> LogKind {
+        if self.0 >> (CHUNK_BITS + u8::BITS) == 0 { LogKind::Answers } else { LogKind::Recent }
+    }
+
+    /// Returns the chunk number, given that of the oldest chunk in the log.
+    pub(crate) fn chunk(self, first: u64) -> u64 {
+        let distance = u64::from(self.0 >> u8::BITS).wrapping_sub(first) & CHUNK_MASK;
+        first.saturating_add(distance)
+    }
+
+    pub(crate) fn offset(self) -> usize {
+        let [.., offset] = self.0.to_be_bytes();
+        offset.into()
+    }
 }
 
 /// One entry of the hash table that finds the tombstone of an ended lease or session by its ID. To
@@ -81,6 +103,17 @@ fn widened(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
 
+/// Moves the entries to the smallest table that has capacity for 12.5 % more.
+///
+/// Removed entries leave markers that use up the capacity of a `HashTable`. It would then double
+/// unless it is half empty, so under a steady load it would end up twice as large as necessary.
+fn rebuild(table: &mut HashTable<Slot>) {
+    let smallest = HashTable::with_capacity(table.len().saturating_add(table.len() / 8));
+    for slot in core::mem::replace(table, smallest) {
+        table.insert_unique(slot.wide_hash(), slot, Slot::wide_hash);
+    }
+}
+
 impl TombstoneIndex {
     pub(crate) fn len(&self) -> usize {
         self.tables.iter().map(HashTable::len).sum()
@@ -97,6 +130,9 @@ impl TombstoneIndex {
     pub(crate) fn insert(&mut self, subject: Subject, tombstone_pos: TombstonePos) {
         let (table, hash) = locate(subject);
         let Some(table) = self.tables.get_mut(table) else { return };
+        if table.len() == table.capacity() {
+            rebuild(table);
+        }
         table.insert_unique(widened(hash), Slot { hash, tombstone_pos }, Slot::wide_hash);
     }
 
@@ -110,7 +146,7 @@ impl TombstoneIndex {
             found.remove();
         }
         if table.len() < table.capacity() / 8 {
-            table.shrink_to(table.len().saturating_mul(2), Slot::wide_hash);
+            rebuild(table);
         }
     }
 }
@@ -121,7 +157,39 @@ mod tests {
     use crate::types::ids::{LeaseId, SessionId};
 
     fn tombstone_pos(chunk: u64) -> TombstonePos {
-        TombstonePos { kind: LogKind::Answers, chunk, offset: 0 }
+        TombstonePos::new(LogKind::Answers, chunk, 0)
+    }
+
+    fn subject(number: u64) -> Subject {
+        Subject::Lease(LeaseId(number.into()))
+    }
+
+    fn bytes(index: &TombstoneIndex) -> usize {
+        index.tables.iter().map(HashTable::allocation_size).sum()
+    }
+
+    #[test]
+    fn position_survives_wraparound_of_chunk_bits() {
+        let first = (5 << CHUNK_BITS) - 2;
+        for kind in [LogKind::Answers, LogKind::Recent] {
+            for chunk in first..first + 4 {
+                let pos = TombstonePos::new(kind, chunk, u8::MAX);
+                assert_eq!((pos.kind(), pos.chunk(first), pos.offset()), (kind, chunk, 255));
+            }
+        }
+    }
+
+    #[test]
+    fn tombstone_index_does_not_grow_under_steady_load() {
+        const RETAINED: u64 = 190_000;
+        let mut index = TombstoneIndex::default();
+        for number in 0..10 * RETAINED {
+            index.insert(subject(number), tombstone_pos(number));
+            if let Some(oldest) = number.checked_sub(RETAINED) {
+                index.remove(subject(oldest), tombstone_pos(oldest));
+            }
+        }
+        assert!(bytes(&index) < 16 * index.len(), "{}", bytes(&index));
     }
 
     #[test]
@@ -137,13 +205,9 @@ mod tests {
 
     #[test]
     fn tombstone_index_shrinks_after_burst() {
-        let subject = |number: u64| Subject::Lease(LeaseId(number.into()));
-        let bytes = |index: &TombstoneIndex| {
-            index.tables.iter().map(HashTable::allocation_size).sum::<usize>()
-        };
         let mut index = TombstoneIndex::default();
         (0..100_000).for_each(|number| index.insert(subject(number), tombstone_pos(number)));
-        assert!(bytes(&index) < 40 * 100_000, "{}", bytes(&index));
+        assert!(bytes(&index) < 24 * 100_000, "{}", bytes(&index));
         (0..99_000).for_each(|number| index.remove(subject(number), tombstone_pos(number)));
         assert!(bytes(&index) < 300 * 1_000, "{}", bytes(&index));
         assert_eq!(index.len(), 1_000);

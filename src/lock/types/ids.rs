@@ -144,7 +144,9 @@ impl FromStr for WaiterId {
 }
 
 /// The idempotency key of a request: a client-chosen UUID that makes retries safe (P7).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 // Aligned like a u32, as lease ids are.
 #[repr(Rust, packed(4))]
 pub struct RequestId(pub u128);
@@ -298,6 +300,11 @@ impl LockName {
     /// all.
     pub fn covers(&self, lock: &Self) -> bool {
         covers(self.as_str(), lock.as_str())
+    }
+
+    /// Rebuilds a name from the text of an existing one, without validating it again.
+    pub(crate) fn from_valid(text: &str) -> Self {
+        Self(text.into())
     }
 
     fn decoded(text: &str) -> Result<Self, ValidationError> {

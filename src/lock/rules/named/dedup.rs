@@ -9,7 +9,8 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
-use crate::state::dedup::{HolderResult, Tombstone, TombstoneKind, holder_fingerprint};
+use crate::state::dedup::holder_fingerprint;
+use crate::state::tombstone::{HolderResult, Tombstone, TombstoneKind, TombstoneRef};
 use crate::types::command::named::{HolderAction, HolderRequest, NewHolderTtl, RenewHolder};
 use crate::types::ids::{LeaseId, Subject};
 use crate::types::limits::RELEASED_REMEMBERED_MAX;
@@ -43,7 +44,6 @@ impl Machine {
             };
             let result = HolderResult { id, applied_at: self.clock, ended, running };
             let end = TombstoneKind::Holder(Box::new(result));
-            self.dedup.begin(request_id, Subject::Lease(id));
             let tombstone = Tombstone { request_id, fingerprint, end };
             self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
         }
@@ -55,9 +55,9 @@ impl Machine {
             // A later request may have set another TTL, which the retry must not undo.
             return self.renew_holder(&RenewHolder { ttl: NewHolderTtl::Keep, ..renew.clone() });
         }
-        match self.dedup.tombstone(first).map(|tombstone| &tombstone.end) {
+        match self.dedup.tombstone(first).map(TombstoneRef::end) {
             Some(TombstoneKind::Holder(result)) => {
-                Ok(Outcome::HolderReleased { ended: result.ended.clone(), running: result.running })
+                Ok(Outcome::HolderReleased { ended: result.ended, running: result.running })
             }
             Some(_) | None => Err(Rejection::RequestIdReused),
         }

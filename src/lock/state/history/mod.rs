@@ -142,7 +142,7 @@ pub struct HistoryPage {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct EndedGrants {
     /// In the order of their ends.
-    pub(crate) ring: ChunkedLog<PastGrant>,
+    pub(crate) ring: ChunkedLog<Vec<PastGrant>>,
     /// One for each chunk of the ring.
     digests: VecDeque<ChunkFilter>,
     pub(crate) archive: Archive,
