@@ -329,7 +329,7 @@ impl Machine {
         let values = locks().filter(|lock| lock.extras().value.is_some()).count();
         ensure(values == self.value_count, "value count is wrong")?;
         ensure(values <= self.limits.values_max, "too many values")?;
-        ensure(self.dedup.request_count() <= self.limits.answers_max, "too many request IDs")?;
+        ensure(self.dedup.request_count() <= self.request_ids_max(), "too many request IDs")?;
         let most = self.sessions.open.values().map(|opened| opened.leases.len()).max();
         let limit = self.limits.leases_per_session_max;
         ensure(most.unwrap_or(0) <= limit, "too many leases in a session")?;

@@ -30,7 +30,9 @@ use crate::state::thaw_queue::ThawQueue;
 use crate::types::command::named::HolderId;
 use crate::types::command::{Command, Entry};
 use crate::types::event::{Event, EventKind};
-use crate::types::feature_level::{LEVEL, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_SKIPPED_WAITERS};
+use crate::types::feature_level::{
+    LEVEL, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_MORE_REQUEST_IDS, LEVEL_OF_SKIPPED_WAITERS,
+};
 use crate::types::ids::{AccountId, LockName, Revision, Subject, Token};
 use crate::types::limits::{CHUNKS_FORGOTTEN_MAX_AT_LEVEL_5, Limits};
 use crate::types::outcome::{EndReason, Outcome};
@@ -369,9 +371,22 @@ impl Machine {
             (false, _) => chunks,
             (true, true) => chunks.min(CHUNKS_FORGOTTEN_MAX_AT_LEVEL_5),
             // A full table would reject new request ids, so evict one chunk right away.
-            (true, false) => usize::from(self.dedup.is_full(&self.limits)),
+            (true, false) => usize::from(self.is_dedup_full()),
         };
         self.dedup.forget(self.clock, chunks, &self.limits, &mut self.dirty);
+    }
+
+    /// Returns the capacity of the deduplication table at the current feature level.
+    pub(crate) fn request_ids_max(&self) -> usize {
+        if self.level >= LEVEL_OF_MORE_REQUEST_IDS {
+            return self.limits.answers_max;
+        }
+        self.limits.answers_max.min(self.limits.answers_max_below_level_7)
+    }
+
+    /// Whether the deduplication table has no capacity for another request id.
+    pub(crate) fn is_dedup_full(&self) -> bool {
+        self.dedup.request_count() >= self.request_ids_max()
     }
 
     /// Emits an event with the next revision.

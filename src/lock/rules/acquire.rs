@@ -295,8 +295,8 @@ impl Machine {
         &self,
         request_id: Option<RequestId>,
     ) -> Result<(), Rejection> {
-        if request_id.is_some() && self.dedup.is_full(&self.limits) {
-            return Err(Rejection::AnswersFull { limit: count(self.limits.answers_max) });
+        if request_id.is_some() && self.is_dedup_full() {
+            return Err(Rejection::AnswersFull { limit: count(self.request_ids_max()) });
         }
         Ok(())
     }

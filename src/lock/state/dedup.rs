@@ -97,11 +97,6 @@ impl DedupTable {
         self.answers.len == 0 && self.recent.len == 0
     }
 
-    /// Whether the table has no capacity for another request id.
-    pub(crate) fn is_full(&self, limits: &Limits) -> bool {
-        self.request_count() >= limits.answers_max
-    }
-
     /// Returns the number of request ids. Those of live leases and sessions count, because each
     /// becomes a tombstone later.
     pub(crate) fn request_count(&self) -> usize {

@@ -75,6 +75,7 @@ fn small_limits() -> Limits {
         forced_per_command_max: 1,
         detached_per_command_max: 2,
         answers_max: 5,
+        answers_max_below_level_7: 4,
         answer_kept_ms: 1_500,
         recent_ends_max: 6,
         answers_per_chunk: 2,

@@ -45,6 +45,7 @@ fn small_limits() -> Limits {
         forced_per_command_max: 2,
         detached_per_command_max: 2,
         answers_max: 60,
+        answers_max_below_level_7: 50,
         answer_kept_ms: 10_000,
         answers_per_chunk: 4,
         chunks_forgotten_per_advance_max: 2,

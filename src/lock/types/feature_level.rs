@@ -19,7 +19,7 @@
 ///   support it exchange their durable state in the handshake.
 /// - Level 7 lets the state machine decide which grant a named holder's request joins and which TTL
 ///   it gets. It adds ticks, waits of more than an hour, request ids for operations by name, the
-///   removal of a waiter by force, and accounts for all identities.
+///   removal of a waiter by force, accounts for all identities, and a larger deduplication table.
 ///
 /// Each added or changed rule has its own `LEVEL_OF_` constant, even if it shares the number with
 /// others, so that a comparison in the code identifies the rule.
@@ -160,3 +160,7 @@ pub const LEVEL_OF_WAITER_REMOVAL: u16 = 7;
 /// has capacity for more freezes. The leader charges the commands of every identity, with or without
 /// a quota, and stores the settings of identities.
 pub const LEVEL_OF_ACCOUNTS: u16 = 7;
+
+/// From this level on, the deduplication table holds eight million request ids. Below it, two
+/// million.
+pub(crate) const LEVEL_OF_MORE_REQUEST_IDS: u16 = 7;

@@ -167,7 +167,9 @@ pub const DETACHED_PER_COMMAND_MAX: usize = 1_024;
 pub const VALUES_PER_QUOTA_LOCK: usize = 10;
 /// Request ids in the deduplication table, of live objects and of tombstones. Beyond this, new
 /// request ids are rejected.
-pub const REQUEST_IDS_MAX: usize = 2_000_000;
+pub const REQUEST_IDS_MAX: usize = 8_000_000;
+/// Request ids in the deduplication table below level 7.
+pub const REQUEST_IDS_MAX_BELOW_LEVEL_7: usize = 2_000_000;
 /// The minimum retention of a tombstone with a request id, in lease time.
 pub const TOMBSTONE_RETENTION_MS: u64 = 60_000;
 /// Tombstones without a request id. They let a late renewal report how its lease ended.
@@ -222,6 +224,7 @@ pub struct Limits {
     pub forced_per_command_max: usize,
     pub detached_per_command_max: usize,
     pub answers_max: usize,
+    pub answers_max_below_level_7: usize,
     pub answer_kept_ms: u64,
     pub recent_ends_max: usize,
     pub answers_per_chunk: usize,
@@ -257,6 +260,7 @@ impl Default for Limits {
             forced_per_command_max: FORCED_PER_COMMAND_MAX,
             detached_per_command_max: DETACHED_PER_COMMAND_MAX,
             answers_max: REQUEST_IDS_MAX,
+            answers_max_below_level_7: REQUEST_IDS_MAX_BELOW_LEVEL_7,
             answer_kept_ms: TOMBSTONE_RETENTION_MS,
             recent_ends_max: RECENT_ENDS_MAX,
             answers_per_chunk: TOMBSTONES_PER_CHUNK,
@@ -305,7 +309,8 @@ mod tests {
             thawed_per_advance_max: 1_024,
             forced_per_command_max: 256,
             detached_per_command_max: 1_024,
-            answers_max: 2_000_000,
+            answers_max: 8_000_000,
+            answers_max_below_level_7: 2_000_000,
             answer_kept_ms: 60_000,
             recent_ends_max: 131_072,
             answers_per_chunk: 128,

@@ -346,8 +346,8 @@ impl ReferenceModel {
     ) -> Option<Rejection> {
         let limits = &self.limits;
         let size = if takes_one { 1 } else { claims.len() };
-        if claims[0].request_id.is_some() && self.request_count() >= limits.answers_max {
-            return Some(Rejection::AnswersFull { limit: limits.answers_max as u64 });
+        if claims[0].request_id.is_some() && self.request_count() >= self.requests_max() {
+            return Some(Rejection::AnswersFull { limit: self.requests_max() as u64 });
         }
         let session = match claims[0].term {
             LeaseLifetime::Session(id) => Some(id),

@@ -138,6 +138,10 @@ impl ReferenceModel {
         claims + sessions + self.kept_count()
     }
 
+    pub(super) fn requests_max(&self) -> usize {
+        if self.level < 7 { self.limits.answers_max_below_level_7 } else { self.limits.answers_max }
+    }
+
     pub(super) fn end(
         &mut self,
         id: LeaseId,
@@ -256,8 +260,8 @@ impl ReferenceModel {
             }
             None => {}
         }
-        if open.request_id.is_some() && self.request_count() >= self.limits.answers_max {
-            return rejected(Rejection::AnswersFull { limit: self.limits.answers_max as u64 });
+        if open.request_id.is_some() && self.request_count() >= self.requests_max() {
+            return rejected(Rejection::AnswersFull { limit: self.requests_max() as u64 });
         }
         if self.sessions.len() >= self.limits.sessions_max {
             return rejected(Rejection::SessionsFull { limit: self.limits.sessions_max as u64 });

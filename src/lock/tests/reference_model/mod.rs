@@ -291,7 +291,7 @@ impl ReferenceModel {
             self.grant_deferred();
             self.continue_thaws();
         }
-        let is_full = self.request_count() >= self.limits.answers_max;
+        let is_full = self.request_count() >= self.requests_max();
         let all = self.limits.chunks_forgotten_per_advance_max;
         self.evict_tombstones(if (advances && !is_long) || level < 5 {
             all
@@ -553,8 +553,8 @@ impl ReferenceModel {
     fn rejection_for(&self, acquire: &Acquire) -> Option<Rejection> {
         let limits = &self.limits;
         let full = |count: usize, limit: usize| count >= limit;
-        if acquire.request_id.is_some() && full(self.request_count(), limits.answers_max) {
-            return Some(Rejection::AnswersFull { limit: limits.answers_max as u64 });
+        if acquire.request_id.is_some() && full(self.request_count(), self.requests_max()) {
+            return Some(Rejection::AnswersFull { limit: self.requests_max() as u64 });
         }
         let session = match acquire.term {
             LeaseLifetime::Session(id) => Some(id),

@@ -149,8 +149,8 @@ impl ReferenceModel {
 
     fn check_multi_lock(&self, many: &AcquireMany, claims: &[Acquire]) -> Option<Rejection> {
         let limits = &self.limits;
-        if many.request_id.is_some() && self.request_count() >= limits.answers_max {
-            return Some(Rejection::AnswersFull { limit: limits.answers_max as u64 });
+        if many.request_id.is_some() && self.request_count() >= self.requests_max() {
+            return Some(Rejection::AnswersFull { limit: self.requests_max() as u64 });
         }
         let session = match many.term {
             LeaseLifetime::Session(id) => Some(id),
@@ -202,8 +202,8 @@ impl ReferenceModel {
             return rejected(Rejection::GrantShared);
         }
         let limits = &self.limits;
-        if hand_over.request_id.is_some() && self.request_count() >= limits.answers_max {
-            return rejected(Rejection::AnswersFull { limit: limits.answers_max as u64 });
+        if hand_over.request_id.is_some() && self.request_count() >= self.requests_max() {
+            return rejected(Rejection::AnswersFull { limit: self.requests_max() as u64 });
         }
         if let LeaseLifetime::Session(id) = hand_over.term {
             if self.session_info(id).is_none() {

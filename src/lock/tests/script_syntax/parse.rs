@@ -380,6 +380,7 @@ pub(crate) fn limits(line: &str) -> Limits {
     set("archived_locks_max", &mut limits.archived_locks_max);
     set("archived_per_lock_max", &mut limits.archived_per_lock_max);
     set("answers_max", &mut limits.answers_max);
+    set("answers_max_below_level_7", &mut limits.answers_max_below_level_7);
     set("recent_ends_max", &mut limits.recent_ends_max);
     set("answers_per_chunk", &mut limits.answers_per_chunk);
     set("chunks_forgotten_per_advance_max", &mut limits.chunks_forgotten_per_advance_max);
