@@ -262,7 +262,7 @@ impl Machine {
 
     /// Invariant 8.
     fn check_request(&self, id: Option<RequestId>, subject: Subject) -> Result<(), String> {
-        let known = id.is_none() || self.dedup.by_request(id) == Some(subject);
+        let known = id.is_none() || self.by_request(id) == Some(subject);
         ensure(known, "request ID is missing from the deduplication table (P7)")
     }
 
@@ -318,7 +318,7 @@ impl Machine {
         let sessions = self.sessions.open.values();
         let opened = sessions.filter(|opened| opened.session.request_id.is_some()).count();
         let known = live.saturating_add(opened).saturating_add(self.dedup.answers.len);
-        ensure(self.dedup.request_count() == known, "a request ID refers to no lease or session")?;
+        ensure(self.request_count() == known, "a request ID refers to no lease or session")?;
         let taken = self.table.leases.len().saturating_add(closed);
         ensure(taken <= self.limits.leases_max, "too many leases and unavailable locks")?;
         ensure(self.session_count() <= self.limits.sessions_max, "too many sessions")?;
@@ -329,7 +329,7 @@ impl Machine {
         let values = locks().filter(|lock| lock.extras().value.is_some()).count();
         ensure(values == self.value_count, "value count is wrong")?;
         ensure(values <= self.limits.values_max, "too many values")?;
-        ensure(self.dedup.request_count() <= self.request_ids_max(), "too many request IDs")?;
+        ensure(self.request_count() <= self.request_ids_max(), "too many request IDs")?;
         let most = self.sessions.open.values().map(|opened| opened.leases.len()).max();
         let limit = self.limits.leases_per_session_max;
         ensure(most.unwrap_or(0) <= limit, "too many leases in a session")?;

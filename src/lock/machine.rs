@@ -33,7 +33,7 @@ use crate::types::event::{Event, EventKind};
 use crate::types::feature_level::{
     LEVEL, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_MORE_REQUEST_IDS, LEVEL_OF_SKIPPED_WAITERS,
 };
-use crate::types::ids::{AccountId, LockName, Revision, Subject, Token};
+use crate::types::ids::{AccountId, LockName, RequestId, Revision, Subject, Token};
 use crate::types::limits::{CHUNKS_FORGOTTEN_MAX_AT_LEVEL_5, Limits};
 use crate::types::outcome::{EndReason, Outcome};
 use crate::types::time::LeaseTime;
@@ -376,6 +376,19 @@ impl Machine {
         self.dedup.forget(self.clock, chunks, &self.limits, &mut self.dirty);
     }
 
+    /// Returns the live or ended lease or session that a request created (P7).
+    pub(crate) fn by_request(&self, request_id: Option<RequestId>) -> Option<Subject> {
+        let request_id = request_id?;
+        let lease = self.table.lease_of_request(request_id).map(Subject::Lease);
+        lease.or_else(|| self.dedup.by_request(request_id))
+    }
+
+    /// Returns the number of known request ids. Those of live leases and sessions count, because
+    /// each becomes a tombstone later.
+    pub(crate) fn request_count(&self) -> usize {
+        self.table.requests.len().saturating_add(self.dedup.request_count())
+    }
+
     /// Returns the capacity of the deduplication table at the current feature level.
     pub(crate) fn request_ids_max(&self) -> usize {
         if self.level >= LEVEL_OF_MORE_REQUEST_IDS {
@@ -386,7 +399,7 @@ impl Machine {
 
     /// Whether the deduplication table has no capacity for another request id.
     pub(crate) fn is_dedup_full(&self) -> bool {
-        self.dedup.request_count() >= self.request_ids_max()
+        self.request_count() >= self.request_ids_max()
     }
 
     /// Emits an event with the next revision.

@@ -345,7 +345,7 @@ impl Machine {
 
     /// Whether this request id is in the deduplication table.
     pub fn is_duplicate_request(&self, request_id: RequestId) -> bool {
-        self.dedup.by_request(Some(request_id)).is_some()
+        self.by_request(Some(request_id)).is_some()
     }
 
     /// The leases that wait under a request id, with their locks: one lease, or all of a request
@@ -354,7 +354,7 @@ impl Machine {
         if self.table.waiting_count == 0 {
             return Vec::new();
         }
-        let Some(Subject::Lease(first)) = self.dedup.by_request(Some(request_id)) else {
+        let Some(Subject::Lease(first)) = self.by_request(Some(request_id)) else {
             return Vec::new();
         };
         let single = [first];

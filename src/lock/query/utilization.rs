@@ -65,7 +65,7 @@ impl Machine {
             },
             answers: LimitUsage {
                 is_full: self.check_dedup_capacity(Some(RequestId(0))).is_err(),
-                ..LimitUsage::of(self.dedup.request_count(), self.request_ids_max())
+                ..LimitUsage::of(self.request_count(), self.request_ids_max())
             },
             payload_bytes: LimitUsage {
                 is_full: payload_bytes.saturating_add(PAYLOAD_BYTES_MAX)

@@ -269,7 +269,7 @@ impl Machine {
         new: Subject,
         fingerprint: u64,
     ) -> Result<Option<Subject>, Rejection> {
-        let made = self.dedup.by_request(request_id).unwrap_or(new);
+        let made = self.by_request(request_id).unwrap_or(new);
         let origin = match (made, new) {
             (Subject::Lease(lease_id), Subject::Lease(_)) => {
                 self.table.leases.get(&lease_id).map(|it| (it.request_id(), it.fingerprint))
@@ -417,7 +417,6 @@ impl Machine {
         if lookup.is_new {
             self.dirty.locks.created(lookup.lock, &lookup.name);
         }
-        self.dedup.begin(lease.request_id(), Subject::Lease(lease_id));
         if let Some(session_id) = lease.session_id() {
             self.sessions.join(session_id, lease_id);
         }

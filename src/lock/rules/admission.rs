@@ -261,7 +261,7 @@ impl Machine {
     pub fn waiters_ahead(&self, acquire: &Acquire) -> Option<usize> {
         let slot_id = self.table.locks.find(&acquire.name)?;
         let is_known = self.is_known(Subject::Lease(acquire.lease_id))
-            || self.dedup.by_request(acquire.request_id).is_some();
+            || self.by_request(acquire.request_id).is_some();
         if is_known
             || matches!(acquire.term, LeaseLifetime::Session(_))
             || self.decide(&acquire.into(), Some(slot_id)) == Ok(Decision::Grant)

@@ -70,7 +70,7 @@ impl Machine {
     /// Whether the request is a duplicate, by request id or lease id.
     pub fn knows(&self, request: &AcquireMany) -> bool {
         let mut claims = request.claims.iter();
-        self.dedup.by_request(request.request_id).is_some()
+        self.by_request(request.request_id).is_some()
             || claims.any(|claim| self.is_known(Subject::Lease(claim.lease_id)))
     }
 

@@ -334,7 +334,7 @@ impl Machine {
     }
 
     fn is_duplicate(&self, demand: &QuotaRequest<'_>, level: u16) -> bool {
-        self.dedup.by_request(demand.request_id()).is_some()
+        self.by_request(demand.request_id()).is_some()
             || demand.counted(level).first().is_some_and(|first| self.is_known(*first))
             || matches!(demand, QuotaRequest::Locks(_, Some(with)) if self.duplicates_kept_leases(with))
     }

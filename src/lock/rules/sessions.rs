@@ -47,7 +47,7 @@ impl Machine {
             deadline: self.clock.plus_ms(open.ttl.ms()),
         };
         self.deadlines.add(session.deadline, DeadlineKind::Session(open.session_id));
-        self.dedup.begin(open.request_id, new);
+        self.dedup.begin_session(open.request_id, open.session_id);
         let opened = OpenedSession { session, leases: BTreeSet::new() };
         self.sessions.open.insert(open.session_id, opened);
         self.dirty.created(RowKey::Session(open.session_id));

@@ -24,9 +24,7 @@ use crate::state::thaw_queue::ThawQueue;
 use crate::state::tombstone_index::{LogKind, TombstonePos};
 use crate::types::command::named::HolderId;
 use crate::types::feature_level::LEVEL;
-use crate::types::ids::{
-    AccountId, LeaseId, LockName, RecordKey, RequestId, Revision, SessionId, Subject,
-};
+use crate::types::ids::{AccountId, LeaseId, LockName, RecordKey, RequestId, Revision, SessionId};
 use crate::types::limits::Limits;
 use crate::types::outcome::{TickRun, ValueInfo};
 use crate::types::time::LeaseTime;
@@ -284,7 +282,8 @@ impl Machine {
         session_id: SessionId,
         session: Session,
     ) -> Result<(), InvalidSnapshotError> {
-        self.restore_request(session.request_id, Subject::Session(session_id))?;
+        self.check_new_request(session.request_id)?;
+        self.dedup.begin_session(session.request_id, session_id);
         self.deadlines.add(session.deadline, DeadlineKind::Session(session_id));
         let opened = OpenedSession { session, leases: BTreeSet::new() };
         self.sessions.open.insert(session_id, opened);
@@ -346,7 +345,7 @@ impl Machine {
         }
         let lookup = self.table.locks.find_or_insert(&lease.name);
         lease.name = lookup.name;
-        self.restore_request(lease.request_id(), Subject::Lease(lease_id))?;
+        self.check_new_request(lease.request_id())?;
         if let Some(session_id) = lease.session_id()
             && !self.sessions.join(session_id, lease_id)
         {
@@ -370,18 +369,8 @@ impl Machine {
         Ok(())
     }
 
-    fn restore_request(
-        &mut self,
-        request_id: Option<RequestId>,
-        subject: Subject,
-    ) -> Result<(), InvalidSnapshotError> {
-        self.check_new_request(request_id)?;
-        self.dedup.begin(request_id, subject);
-        Ok(())
-    }
-
     fn check_new_request(&self, request_id: Option<RequestId>) -> Result<(), InvalidSnapshotError> {
-        match self.dedup.by_request(request_id) {
+        match self.by_request(request_id) {
             Some(_) => Err(InvalidSnapshotError("duplicate request ID".to_string())),
             None => Ok(()),
         }

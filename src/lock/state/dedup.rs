@@ -14,7 +14,8 @@
 //!   so the oldest are evicted when that log is full.
 //!
 //! The logs are the only copy of a tombstone's ids. The two indexes, by request id and by lease or
-//! session id, store only positions in the logs.
+//! session id, store only positions in the logs. For the same reason, the request ids of live
+//! leases are indexed next to the leases, in `Tables`. `Machine::by_request` searches both.
 
 use alloc::collections::BTreeMap;
 
@@ -70,8 +71,8 @@ impl TombstoneLog {
 pub(crate) struct DedupTable {
     pub(crate) answers: TombstoneLog,
     pub(crate) recent: TombstoneLog,
-    /// The request ids of live leases and sessions.
-    live_requests: BTreeMap<RequestId, Subject>,
+    /// The request ids of open sessions.
+    session_requests: BTreeMap<RequestId, SessionId>,
     /// The tombstones of `answers` by request id.
     ended_requests: SortedIndex<RequestId, TombstonePos>,
     /// The tombstones of both logs by lease or session id.
@@ -97,24 +98,24 @@ impl DedupTable {
         self.answers.len == 0 && self.recent.len == 0
     }
 
-    /// Returns the number of request ids. Those of live leases and sessions count, because each
-    /// becomes a tombstone later.
+    /// Returns the number of request ids of open sessions and tombstones.
     pub(crate) fn request_count(&self) -> usize {
-        self.live_requests.len().saturating_add(self.ended_requests.len())
+        self.session_requests.len().saturating_add(self.ended_requests.len())
     }
 
-    pub(crate) fn by_request(&self, request_id: Option<RequestId>) -> Option<Subject> {
-        let request_id = request_id?;
-        self.live_requests.get(&request_id).copied().or_else(|| {
-            let pos = self.ended_requests.get(request_id, |pos| self.answers.request_id_at(pos))?;
-            self.answers.at(pos).map(TombstoneRef::subject)
-        })
+    /// Returns the open session, or the ended lease or session, that a request created.
+    pub(crate) fn by_request(&self, request_id: RequestId) -> Option<Subject> {
+        if let Some(session_id) = self.session_requests.get(&request_id) {
+            return Some(Subject::Session(*session_id));
+        }
+        let pos = self.ended_requests.get(request_id, |pos| self.answers.request_id_at(pos))?;
+        self.answers.at(pos).map(TombstoneRef::subject)
     }
 
-    /// Records the request id of a new lease or session.
-    pub(crate) fn begin(&mut self, request_id: Option<RequestId>, subject: Subject) {
+    /// Records the request id of a new session.
+    pub(crate) fn begin_session(&mut self, request_id: Option<RequestId>, session_id: SessionId) {
         if let Some(request_id) = request_id {
-            self.live_requests.insert(request_id, subject);
+            self.session_requests.insert(request_id, session_id);
         }
     }
 
@@ -152,7 +153,7 @@ impl DedupTable {
             self.evict_chunk(kind, dirty);
         }
         if let Some(request_id) = tombstone.request_id {
-            self.live_requests.remove(&request_id);
+            self.session_requests.remove(&request_id);
         }
         let row_key = |chunk| kind.row_key(chunk);
         let log = self.log_mut(kind);

@@ -10,12 +10,13 @@ use core::ops::{Deref, DerefMut};
 
 use crate::collections::id_map::IdMap;
 use crate::collections::slab::{NO_SLOT, SlotId};
+use crate::collections::sorted_index::SortedIndex;
 use crate::state::freeze_index::FreezeIndex;
 use crate::state::lease::{Lease, LeaseExtras, LeaseState};
 use crate::state::lock_table::{Lock, LockTable};
 use crate::state::named_holder_table::NamedHolders;
 use crate::types::command::Mode;
-use crate::types::ids::{LeaseId, Token};
+use crate::types::ids::{LeaseId, RequestId, Token};
 
 /// A lease and the slot of its lock, which saves a lookup by name.
 #[derive(Debug, Clone)]
@@ -41,11 +42,18 @@ impl DerefMut for LeaseEntry {
 /// All leases by their ids.
 pub(crate) type Leases = IdMap<LeaseId, LeaseEntry>;
 
+/// Returns the request id of a lease that has one.
+fn request_id_at(leases: &Leases, slot_id: SlotId) -> RequestId {
+    leases.at(slot_id).and_then(|lease| lease.request_id()).unwrap_or_default()
+}
+
 /// All locks, leases and named holders, with the indexes that connect them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tables {
     pub(crate) locks: LockTable,
     pub(crate) leases: Leases,
+    /// The slots of the leases that have a request id, by that id.
+    pub(crate) requests: SortedIndex<RequestId, SlotId>,
     /// Waiters that are presumed connected, so that `DetachAll` can find them.
     pub(crate) attached: BTreeSet<LeaseId>,
     /// The first leases of the waiting requests that need multiple locks atomically.
@@ -104,6 +112,9 @@ impl Tables {
             return false;
         }
         lock.join_pool(lease.mode);
+        if lease.request_id.is_some() {
+            self.requests.insert(slot_id, |slot_id| request_id_at(&self.leases, slot_id));
+        }
         if let Some(link) = lease.link()
             && let Some(holder) = self.named.get_mut(&link.holder)
         {
@@ -140,7 +151,11 @@ impl Tables {
 
     /// Removes a lease, also from its lock. The lock stays even if it is idle then.
     pub(crate) fn remove(&mut self, lease_id: LeaseId) -> Option<LeaseEntry> {
+        let slot_id = self.leases.find(lease_id)?;
         let lease = self.leases.remove(&lease_id)?;
+        if let Some(request_id) = lease.request_id() {
+            self.requests.remove(request_id, slot_id);
+        }
         self.payload_bytes = self.payload_bytes.saturating_sub(lease.payload_bytes());
         if self.locks.freezes > 0
             && let (Some(covered), Some(token)) = (lease.name.frozen(), lease.token())
@@ -191,6 +206,12 @@ impl Tables {
             }
         }
         Some(lease)
+    }
+
+    /// Returns the held or waiting lease that a request created.
+    pub(crate) fn lease_of_request(&self, request_id: RequestId) -> Option<LeaseId> {
+        let slot_id = self.requests.get(request_id, |slot_id| request_id_at(&self.leases, slot_id));
+        self.leases.id_at(slot_id?)
     }
 
     /// Tokens and leases of the lock's holders, in token order.
