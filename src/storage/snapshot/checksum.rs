@@ -15,15 +15,21 @@ use std::hash::BuildHasher;
 /// 100,000 states with ten million locks would have a collision.
 #[derive(Default)]
 pub(crate) struct RowChecksum {
-    rows: HashMap<(u64, u64), LatestVersion>,
+    rows: HashMap<RowId, LatestVersion>,
     pub(crate) sum: u64,
 }
 
+/// 96 bits of the two hashes of a row's key.
+type RowId = [u32; 3];
+
 /// The hash and location of the latest version of a row.
+// Aligned like a u32, so that an entry of the map has 24 bytes. Each held lock has two entries.
+#[repr(Rust, packed(4))]
 struct LatestVersion {
     hash: u64,
-    /// Number of the block that contains this version.
-    block: u64,
+    /// The low bits of the number of the block that contains this version. A store is compacted
+    /// long before it has 2^32 blocks.
+    block: u32,
 }
 
 impl RowChecksum {
@@ -35,24 +41,30 @@ impl RowChecksum {
         } else {
             let hash = row_hash(key, value);
             self.sum = self.sum.wrapping_add(hash);
-            self.rows.insert(id, LatestVersion { hash, block })
+            self.rows.insert(id, LatestVersion { hash, block: low_bits(block) })
         };
         self.sum = self.sum.wrapping_sub(old.map_or(0, |old| old.hash));
     }
 
     /// Returns whether `block` contains the latest version of the row.
     pub(crate) fn is_latest(&self, key: &[u8], block: u64) -> bool {
-        self.rows.get(&self.id(key)).is_some_and(|latest| latest.block == block)
+        self.rows.get(&self.id(key)).is_some_and(|latest| latest.block == low_bits(block))
     }
 
     pub(crate) fn count(&self) -> u64 {
         self.rows.len() as u64
     }
 
-    fn id(&self, key: &[u8]) -> (u64, u64) {
+    fn id(&self, key: &[u8]) -> RowId {
         let hasher = self.rows.hasher();
-        (hasher.hash_one(key), hasher.hash_one((key, "second")))
+        let first = hasher.hash_one(key);
+        [first, first >> 32, hasher.hash_one((key, "second"))].map(low_bits)
     }
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "dropping the high bits is the purpose")]
+fn low_bits(number: u64) -> u32 {
+    number as u32
 }
 
 /// Returns a row's contribution to the checksum of a state store or a snapshot.
