@@ -217,17 +217,6 @@ struct Fingerprint(u64);
 
 const PRIME: u64 = 0x0100_0000_01b3;
 
-/// The factor by which this many zero bytes multiply the hash.
-const PRIME_POWERS: [u64; 9] = {
-    let mut powers = [1_u64; 9];
-    let mut count = 1;
-    while count < powers.len() {
-        powers[count] = powers[count - 1].wrapping_mul(PRIME);
-        count += 1;
-    }
-    powers
-};
-
 impl Fingerprint {
     fn new(kind: u8) -> Self {
         let mut hasher = Self(0xcbf2_9ce4_8422_2325);
@@ -241,17 +230,8 @@ impl Fingerprint {
         }
     }
 
-    /// Hashes the eight bytes of a number. Zero bytes only multiply the hash, so the high zero
-    /// bytes are handled in one multiplication.
     fn number(&mut self, number: u64) {
-        let mut left = number;
-        let mut zeros = 8_usize;
-        while left > 0 {
-            self.0 = (self.0 ^ (left & 0xff)).wrapping_mul(PRIME);
-            left >>= 8;
-            zeros = zeros.saturating_sub(1);
-        }
-        self.0 = self.0.wrapping_mul(PRIME_POWERS.get(zeros).copied().unwrap_or(1));
+        self.bytes(&number.to_le_bytes());
     }
 
     fn text(&mut self, text: &str) {
@@ -405,19 +385,4 @@ pub(crate) fn session_fingerprint(open: &OpenSession) -> u64 {
     hasher.number(open.ttl.ms());
     hasher.metadata(&open.metadata);
     hasher.0
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fingerprint_of_number_equals_that_of_its_bytes() {
-        for number in [0, 1, 0xff, 0x100, 0x0001_0000_0001, u64::MAX, 60_000, 1 << 56] {
-            let (mut short, mut long) = (Fingerprint::new(7), Fingerprint::new(7));
-            short.number(number);
-            long.bytes(&number.to_le_bytes());
-            assert_eq!(short.0, long.0, "{number:x}");
-        }
-    }
 }
