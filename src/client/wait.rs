@@ -156,12 +156,9 @@ impl Client {
         let mut call = HttpCall::new(Method::POST, path, body, RetryPolicy::Hedged);
         if !wait.is_zero() {
             let mut ambiguous = false;
-            // Predict this wait from the last one. An acquire that does not wait is cheapest for
-            // the nodes.
-            let last_wait_ms = self.nodes.last_wait_ms.load(Relaxed);
-            call.waits_briefly = last_wait_ms > 0;
+            call.waits_briefly = true;
             if id_source == IdSource::Call
-                && last_wait_ms < LONG_WAIT_MS
+                && self.nodes.last_wait_ms.load(Relaxed) < LONG_WAIT_MS
                 && let Some(reply) = self.try_fast_path(&call, &mut ambiguous).await
             {
                 return Ok(reply);

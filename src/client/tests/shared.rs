@@ -99,9 +99,8 @@ impl Node {
                 drop(was_asked.wait_for(|it| *it).await);
                 *self.received.lock().expect("no panic").entry(connection).or_default() += 1;
                 let lock = path.rsplit('/').next().expect("a name");
-                let waited_ms = u8::from(lock == "busy");
                 let lease = format!(
-                    r#"{{"lease_id":"0","lock":"{lock}","mode":"exclusive","owner":"me","token":7,"ttl_ms":9000,"remaining_ms":9000,"waited_ms":{waited_ms}}}"#
+                    r#"{{"lease_id":"0","lock":"{lock}","mode":"exclusive","owner":"me","token":7,"ttl_ms":9000,"remaining_ms":9000,"waited_ms":0}}"#
                 );
                 format!("HTTP/1.1 200 x\r\ncontent-length: {}\r\n\r\n{lease}", lease.len())
             };
@@ -207,14 +206,12 @@ async fn acquire_with_wait_uses_multiplexed_connection_for_free_lock() {
 }
 
 #[tokio::test]
-async fn brief_wait_uses_numbered_request_if_supported() {
+async fn first_wait_uses_numbered_request_if_supported() {
     for knows_numbers in [true, false] {
         let (node, client) = Node::start(true).await;
         node.knows_numbers.store(knows_numbers, Relaxed);
         node.shared_by(&client).await;
         let request = AcquireRequest { wait_ms: Some(60_000), ..AcquireRequest::default() };
-        client.acquire("busy", request.clone()).await.expect("granted");
-        assert_eq!(*node.numbered.borrow(), 0, "a free lock needs no number");
         let (waited, ()) = tokio::join!(client.acquire("busy", request), async {
             let mut numbered = node.numbered.subscribe();
             let received = numbered.wait_for(|count| *count == usize::from(knows_numbers));

@@ -256,6 +256,11 @@ impl Machine {
         Ok(self.decide(&request, None)? != Decision::Queue && request.is_valid())
     }
 
+    /// Whether a new plain acquire would get a grant of its own now.
+    pub fn is_grantable(&self, acquire: &Acquire) -> bool {
+        self.decide(&acquire.into(), None) == Ok(Decision::Grant)
+    }
+
     /// Returns the queue length of the lock if the request is new and would not be granted now.
     /// Returns `None` for a request of a session, which may already hold the lock.
     pub fn waiters_ahead(&self, acquire: &Acquire) -> Option<usize> {

@@ -7,16 +7,18 @@
 use std::time::Duration;
 
 use oarlock_client::wire::{self};
-use oarlock_core::command::Command;
+use oarlock_core::command::{Acquire, Command};
 use oarlock_core::ids::LeaseId;
+use oarlock_core::outcome::Outcome;
 use oarlock_core::query::LeaseView;
+use oarlock_core::time::Wait;
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::gateway::duplicates::DedupKey;
 use oarlock_service::gateway::upkeep::UpkeepTarget;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::command_info::CommandInfo;
 use oarlock_service::rpc::error::ServiceError;
-use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
+use oarlock_service::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
 
 use super::wire::error::ApiError;
 use super::wire::translate;
@@ -56,6 +58,10 @@ fn duplicate_key(command: &Command) -> Option<DedupKey> {
     DedupKey::of(command).filter(|key| matches!(key, DedupKey::Request(_)))
 }
 
+fn is_grant(reply: &RpcResponse) -> bool {
+    matches!(reply.body, ResponseBody::Outcome(Outcome::Granted(_)))
+}
+
 impl<R: Replicator> App<R> {
     /// Applies the rate quota to a request on a route that is marked with `Route::upkeep`.
     pub(super) async fn count_upkeep(&self, target: UpkeepTarget<'_>) -> Result<(), ApiError> {
@@ -78,16 +84,15 @@ impl<R: Replicator> App<R> {
     /// The batch may have been applied despite the error. In that case a retry that fails as "not
     /// applied" proves nothing, so the outcome is reported as unknown.
     async fn call(&self, call: RpcRequest) -> Result<RpcResponse, ApiError> {
-        if let Some(waiter) = WaiterKey::of(&call) {
-            // Boxed to keep this future small: most requests do not wait.
-            return Box::pin(self.call_with_wait(call, waiter)).await;
-        }
+        let waiter = WaiterKey::of(&call);
+        let immediate = waiter.as_ref().and_then(|_| self.without_needless_wait(&call));
+        let batchable = if waiter.is_some() { immediate.as_ref() } else { Some(&call) };
         let mut retry = None;
         let mut is_ambiguous = false;
-        if let Some(batch) = &self.batch {
+        if let (Some(batch), Some(batchable)) = (&self.batch, batchable) {
             let stopwatch = Stopwatch::start();
-            match batch.propose(&self.request, &call).await {
-                Some(Ok(reply)) => return Ok(reply),
+            match batch.propose(&self.request, batchable).await {
+                Some(Ok(reply)) if waiter.is_none() || is_grant(&reply) => return Ok(reply),
                 Some(Err(error)) => {
                     let remaining = self.request.deadline().saturating_sub(stopwatch.time());
                     if remaining.is_zero() {
@@ -96,7 +101,8 @@ impl<R: Replicator> App<R> {
                     retry = Some(self.request.clone().within(remaining));
                     is_ambiguous = !error.is_not_done();
                 }
-                None => {}
+                // If another request got the lock first, the acquire now waits after all.
+                Some(Ok(_)) | None => {}
             }
         }
         let request = retry.as_ref().unwrap_or(&self.request);
@@ -104,10 +110,18 @@ impl<R: Replicator> App<R> {
             RpcRequest::Propose(command) if self.is_multiplexed => duplicate_key(command),
             _ => None,
         };
+        let abandoned = async {
+            if let Some(waiter) = waiter {
+                // Boxed to keep this future small: most requests do not wait.
+                return Box::pin(self.stop_waiting(waiter)).await;
+            }
+            self.until_queued(key).await;
+            ApiError::already_queued()
+        };
         let result = tokio::select! {
             biased;
             result = Box::pin(self.service.call_as(request, call)) => result,
-            () = self.until_queued(key) => return Err(ApiError::already_queued()),
+            error = abandoned => return Err(error),
         };
         Ok(result.map_err(|error| {
             if is_ambiguous && error.is_not_done() {
@@ -115,6 +129,20 @@ impl<R: Replicator> App<R> {
             }
             error
         })?)
+    }
+
+    /// Returns a copy of an acquire without its wait, if the connection has a batch and this node's
+    /// state shows that the lock is available.
+    ///
+    /// A batch cannot contain an acquire that may wait, because its response would delay all
+    /// others. Most such acquires find their lock free, and would each cost an RPC. The copy has
+    /// the same request id and lease id, so the original cannot take effect in addition to it.
+    fn without_needless_wait(&self, call: &RpcRequest) -> Option<RpcRequest> {
+        self.batch.as_ref()?;
+        let RpcRequest::Propose(Command::Acquire(acquire)) = call else { return None };
+        let immediate = Acquire { wait: Wait::NONE, ..acquire.clone() };
+        let is_available = self.service.is_grantable(&immediate);
+        is_available.then(|| RpcRequest::Propose(Command::Acquire(immediate)))
     }
 
     /// Whether the command is a duplicate of a queued request, according to this node's state.
@@ -130,18 +158,6 @@ impl<R: Replicator> App<R> {
         let Some(key) = key else { return std::future::pending().await };
         while self.service.queued_leases(&key).is_empty() {
             tokio::time::sleep(QUEUE_POLL_INTERVAL).await;
-        }
-    }
-
-    async fn call_with_wait(
-        &self,
-        call: RpcRequest,
-        waiter: WaiterKey,
-    ) -> Result<RpcResponse, ApiError> {
-        tokio::select! {
-            biased;
-            reply = self.service.call_as(&self.request, call) => Ok(reply?),
-            error = self.stop_waiting(waiter) => Err(error),
         }
     }
 

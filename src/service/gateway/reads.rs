@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use oarlock_core::acquire_options::AcquireOptions;
-use oarlock_core::command::Command;
+use oarlock_core::command::{Acquire, Command};
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{LeaseId, LockName, SessionId, Token};
 use oarlock_core::machine::Machine;
@@ -62,6 +62,11 @@ pub fn matches_any_prefix(name: &LockName, prefixes: &[String]) -> bool {
 }
 
 impl<R: Replicator> Service<R> {
+    /// Whether a new acquire would be granted immediately, according to the local state.
+    pub fn is_grantable(&self, acquire: &Acquire) -> bool {
+        self.replicator.with_machine(|machine| machine.is_grantable(acquire))
+    }
+
     /// Runs a query on the local state. Also returns an upper bound on the age of that state, or
     /// `None` if it is unknown.
     pub async fn read_stale<T>(

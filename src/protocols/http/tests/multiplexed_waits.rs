@@ -1,17 +1,22 @@
 //! Numbered acquires, which wait briefly on a multiplexed connection and get their responses out of
 //! order.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use oarlock_core::ids::LockName;
 use oarlock_service::replicator::Leadership;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::Node;
 use super::connections::{post, read_response};
 use super::half_closed::WAIT;
 use super::multiplexed::{acquire_request, read_responses, upgrade};
+use crate::http::App;
+use crate::http::batch::CommandBatch;
+use crate::http::handlers::locks;
 
 /// A numbered acquire of the lock `a`, with a request id and a wait of 60 s.
 fn numbered(number: usize, fields: &str) -> String {
@@ -43,6 +48,33 @@ async fn numbered_request_waits_without_blocking_others() {
     let (head, body) = read_response(&mut client).await;
     assert!(head.starts_with("http/1.1 200 ok\r\noarlock-call: 7\r\n"), "{head}");
     assert!(body.contains(r#""lock":"a""#), "{body}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_acquire_is_batched_only_for_available_lock() {
+    let node = Node::new();
+    node.acquire("/v1/locks/held").await;
+    let batch = Arc::<CommandBatch>::default();
+    let app = App::new(Arc::clone(&node.service), Arc::new(|_: &_| String::new()));
+    let app = app.multiplexed().batching(&batch);
+    let body = br#"{"owner":"you","ttl_ms":30000,"wait_ms":60000}"#;
+    for (number, lock, batched) in [(1, "free", 1), (2, "held", 0)] {
+        let key = format!("8a4f31b4-5a5c-4a3a-9d50-{number:012x}");
+        let lock = LockName::new(lock).expect("a name");
+        let acquire = locks::acquire(&app, lock, true, Some(&key), body);
+        assert!(timeout(Duration::from_millis(10), acquire).await.is_err(), "no response yet");
+        assert_eq!(batch.take().len(), batched);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn acquire_that_loses_in_its_batch_waits() {
+    let node = Node::new();
+    let mut client = queued(&node, &[numbered(1, ""), numbered(2, "")].concat()).await;
+    let first = expect_response(&mut client, 200).await;
+    let lease = first["lease_id"].as_str().expect("an id");
+    node.delete(&format!("/v1/leases/{lease}")).await.ok();
+    assert!(expect_response(&mut client, 200).await["token"].as_u64() > first["token"].as_u64());
 }
 
 #[tokio::test(start_paused = true)]
