@@ -58,7 +58,7 @@ bench-core-save:
 bench-core-times:
     cargo bench --locked -p oarlock-core --bench core
 
-# Measure the cost of a million clients in one Raft group, and how names spread over shards.
+# Measure the cost of a million clients and of six million request IDs, and how names spread over shards.
 scale:
     cargo bench --locked -p oarlock-core --bench core -- --scale
     cargo bench --locked -p oarlock-core --bench core -- --request-ids
