@@ -58,9 +58,10 @@ bench-core-save:
 bench-core-times:
     cargo bench --locked -p oarlock-core --bench core
 
-# Measure the cost of a million clients in one Raft group, and how names spread over shards.
+# Measure the cost of a million clients and of six million request IDs, and how names spread over shards.
 scale:
     cargo bench --locked -p oarlock-core --bench core -- --scale
+    cargo bench --locked -p oarlock-core --bench core -- --request-ids
     cargo run --locked -p oarlock-client --example shards
 
 # Fuzz a cluster's API from its OpenAPI document, with `examples` requests per operation.

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use crate::machine::{Machine, PendingThaw};
 use crate::snapshot::export::{
     InvalidSnapshotError, Lease, LockRow, Meta, ROW_VERSION, Row, RowKey, RowValue, Session,
-    Tombstone,
+    TombstoneChunk,
 };
 use crate::state::deadlines::DeadlineKind;
 use crate::state::dedup::TombstoneLog;
@@ -24,9 +24,7 @@ use crate::state::thaw_queue::ThawQueue;
 use crate::state::tombstone_index::{LogKind, TombstonePos};
 use crate::types::command::named::HolderId;
 use crate::types::feature_level::LEVEL;
-use crate::types::ids::{
-    AccountId, LeaseId, LockName, RecordKey, RequestId, Revision, SessionId, Subject,
-};
+use crate::types::ids::{AccountId, LeaseId, LockName, RecordKey, RequestId, Revision, SessionId};
 use crate::types::limits::Limits;
 use crate::types::outcome::{TickRun, ValueInfo};
 use crate::types::time::LeaseTime;
@@ -60,8 +58,8 @@ struct RowsByKind {
     locks: BTreeMap<LockName, LockRow>,
     leases: BTreeMap<LeaseId, Box<Lease>>,
     sessions: BTreeMap<SessionId, Session>,
-    answers: BTreeMap<u64, Vec<Tombstone>>,
-    recent: BTreeMap<u64, Vec<Tombstone>>,
+    answers: BTreeMap<u64, TombstoneChunk>,
+    recent: BTreeMap<u64, TombstoneChunk>,
     values: BTreeMap<LockName, Box<ValueInfo>>,
     history: BTreeMap<u64, Vec<PastGrant>>,
     archive: BTreeMap<LockName, ArchiveRow>,
@@ -284,7 +282,8 @@ impl Machine {
         session_id: SessionId,
         session: Session,
     ) -> Result<(), InvalidSnapshotError> {
-        self.restore_request(session.request_id, Subject::Session(session_id))?;
+        self.check_new_request(session.request_id)?;
+        self.dedup.begin_session(session.request_id, session_id);
         self.deadlines.add(session.deadline, DeadlineKind::Session(session_id));
         let opened = OpenedSession { session, leases: BTreeSet::new() };
         self.sessions.open.insert(session_id, opened);
@@ -346,7 +345,7 @@ impl Machine {
         }
         let lookup = self.table.locks.find_or_insert(&lease.name);
         lease.name = lookup.name;
-        self.restore_request(lease.request_id(), Subject::Lease(lease_id))?;
+        self.check_new_request(lease.request_id())?;
         if let Some(session_id) = lease.session_id()
             && !self.sessions.join(session_id, lease_id)
         {
@@ -370,13 +369,8 @@ impl Machine {
         Ok(())
     }
 
-    fn restore_request(
-        &mut self,
-        request_id: Option<RequestId>,
-        subject: Subject,
-    ) -> Result<(), InvalidSnapshotError> {
-        let Some(request_id) = request_id else { return Ok(()) };
-        match self.dedup.requests.insert(request_id, subject) {
+    fn check_new_request(&self, request_id: Option<RequestId>) -> Result<(), InvalidSnapshotError> {
+        match self.by_request(request_id) {
             Some(_) => Err(InvalidSnapshotError("duplicate request ID".to_string())),
             None => Ok(()),
         }
@@ -385,7 +379,7 @@ impl Machine {
     fn restore_log(
         &mut self,
         kind: LogKind,
-        chunks: BTreeMap<u64, Vec<Tombstone>>,
+        chunks: BTreeMap<u64, TombstoneChunk>,
     ) -> Result<(), InvalidSnapshotError> {
         let log = TombstoneLog::from_rows(chunks).map_err(|number| {
             InvalidSnapshotError(format!("{kind:?} is corrupt at chunk {number}"))
@@ -393,17 +387,19 @@ impl Machine {
         let chunks = (log.first..).take(log.kept.len());
         *self.dedup.log_mut(kind) = log;
         for chunk in chunks {
-            let answers = self.dedup.log(kind).chunk(chunk).cloned().unwrap_or_default();
-            for (tombstone, offset) in answers.iter().zip(0..) {
-                let subject = tombstone.subject();
-                self.restore_request(tombstone.request_id, subject)?;
-                if self.is_known(subject) {
+            let Some(tombstones) = self.dedup.log(kind).chunk(chunk).cloned() else { break };
+            for (tombstone, offset) in tombstones.iter().zip(0..=u8::MAX) {
+                if tombstone.request_id().is_some() != (kind == LogKind::Answers) {
+                    return Err(other_kind(&kind.row_key(chunk)));
+                }
+                self.check_new_request(tombstone.request_id())?;
+                if self.is_known(tombstone.subject()) {
                     return Err(InvalidSnapshotError(
                         "a tombstone is duplicated, or its lease or session still exists"
                             .to_string(),
                     ));
                 }
-                self.dedup.ended.insert(subject, TombstonePos { kind, chunk, offset });
+                self.dedup.index_tombstone(TombstonePos::new(kind, chunk, offset));
             }
         }
         Ok(())
