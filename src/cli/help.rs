@@ -20,7 +20,17 @@ pub(super) const GROUPS: [(&str, &[&str]); 4] = [
     ("Deployments", &["freeze", "thaw", "freezes", "force-release", "notify"]),
     (
         "Scripting",
-        &["acquire", "renew", "release", "hand-over", "session", "value", "fence", "watch"],
+        &[
+            "acquire",
+            "renew",
+            "release",
+            "hand-over",
+            "session",
+            "value",
+            "fence",
+            "watch",
+            "id-token",
+        ],
     ),
     ("Operations", &[]),
 ];

@@ -54,13 +54,14 @@ use std::sync::OnceLock;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use oarlock_text::jwt;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::cluster::diagnosis;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::{
     acquire, audit, backup, bench, completions, dev, doctor, fence, force_release, freezes,
-    history, inspect, list, lock_unlock, members, notify, offboard, pki, prove, ready,
+    history, id_token, inspect, list, lock_unlock, members, notify, offboard, pki, prove, ready,
     renew_release, restore, serve, session, status, tokens, transfer, usage, value, watch, whoami,
     why,
 };
@@ -112,6 +113,14 @@ enum CliCommand {
     ///
     /// Example: oarlock whoami
     Whoami,
+    /// Print the JWT of this CI job or pod
+    ///
+    /// In GitHub Actions, this fetches a new ID token for `--audience`. Pass it to programs that
+    /// cannot fetch one themselves, such as Terraform and Redis clients. Elsewhere, it prints the JWT
+    /// from `--token-file` or `OARLOCK_ACCESS_TOKEN`. It needs no cluster. The output is a secret.
+    ///
+    /// Example: oarlock id-token --audience oarlock:locks/shop-prod
+    IdToken,
     Fence(fence::FenceArgs),
     Watch(watch::WatchArgs),
     Notify(notify::NotifyArgs),
@@ -205,7 +214,8 @@ pub fn main() -> ExitCode {
 /// error is also printed as a problem object.
 fn report_usage_error(mut error: clap::Error, wants_json: bool) -> ExitCode {
     help::advise(&mut error);
-    let text = error.to_string();
+    let unmasked = error.to_string();
+    let text = jwt::mask(&unmasked);
     let first = text.split("\n\n").next().unwrap_or_default();
     if error.use_stderr() && wants_json {
         let why = first.trim_start_matches("error: ");
@@ -215,6 +225,8 @@ fn report_usage_error(mut error: clap::Error, wants_json: bool) -> ExitCode {
     let _ = if error.kind() == ErrorKind::ValueValidation {
         // The value parsers describe the expected format, so the usage text would add nothing.
         writeln!(io::stderr(), "{first}")
+    } else if text != unmasked {
+        write!(io::stderr(), "{text}")
     } else {
         error.print()
     };
@@ -242,6 +254,7 @@ impl CliCommand {
             | Self::Audit(_)
             | Self::Restore(_)
             | Self::Completions(_)
+            | Self::IdToken
             | Self::Man
             | Self::CompleteNames(_)
             | Self::Options
@@ -288,6 +301,7 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         CliCommand::Completions(args) => {
             printed(&completions::script(&args, help::complete(&all())))
         }
+        CliCommand::IdToken => id_token::run(globals),
         CliCommand::Man => completions::man(help::complete(&all())),
         CliCommand::CompleteNames(args) => {
             on_runtime(1, completions::names::run(args, help::human_readable(all())))
@@ -397,9 +411,9 @@ fn check_stdout() -> Result<(), CliError> {
 }
 
 /// Prints a line to stderr in a single write, so that it does not interleave with the output of
-/// other processes.
+/// other processes. Messages quote arguments, so JWTs are masked.
 pub(crate) fn note(text: &str) {
-    let _ = stderr::Log.write_all(format!("{}\n", escape_text(text)).as_bytes());
+    let _ = stderr::Log.write_all(format!("{}\n", escape_text(&jwt::mask(text))).as_bytes());
 }
 
 /// Completes on SIGINT or SIGTERM.

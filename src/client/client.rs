@@ -1,11 +1,12 @@
 //! The client and its options. The request methods are implemented in the other modules.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use oarlock_text::jwt;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 use tokio::sync::watch;
 
@@ -34,7 +35,7 @@ pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 /// Configuration with which an application creates a [`Client`]: the cluster's endpoints, the
 /// request deadline and the credentials.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Options {
     /// `host:port` or the URL of some nodes, in the order in which they are tried; see
     /// [`Endpoint`](crate::Endpoint).
@@ -43,6 +44,18 @@ pub struct Options {
     pub deadline: Duration,
     /// Credentials, TLS settings and the proxy, if the cluster requires them.
     pub identity: Identity,
+}
+
+impl fmt::Debug for Options {
+    /// Masks a JWT that was given as an endpoint.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let endpoints: Vec<_> = self.endpoints.iter().map(|it| jwt::mask(it)).collect();
+        f.debug_struct("Options")
+            .field("endpoints", &endpoints)
+            .field("deadline", &self.deadline)
+            .field("identity", &self.identity)
+            .finish()
+    }
 }
 
 impl Default for Options {

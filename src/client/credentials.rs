@@ -47,7 +47,9 @@ impl Drop for RefreshGuard {
 
 impl CurrentIdentity {
     fn identity(&self) -> MutexGuard<'_, Identity> {
-        self.identity.lock().unwrap_or_else(PoisonError::into_inner)
+        let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
+        identity.use_latest_id_token();
+        identity
     }
 }
 
@@ -71,9 +73,9 @@ impl Credentials {
         self.present.identity().number
     }
 
-    /// Whether the identity has a source that can replace it.
+    /// Whether the identity can be reloaded or refreshed.
     pub(crate) fn can_change(&self) -> bool {
-        self.source.is_some()
+        self.source.is_some() || self.present.identity().id_token.is_some()
     }
 
     /// Whether a periodic reload is due.
@@ -84,7 +86,7 @@ impl Credentials {
 
     /// Reloads the identity. Returns whether there is now a generation newer than `known`.
     pub(crate) async fn renewed(&self, known: u64) -> bool {
-        let Some(source) = &self.source else { return false };
+        let Some(source) = &self.source else { return self.number() != known };
         let _turn = self.turn.lock().await;
         if self.number() == known && !self.present.is_asked.swap(true, Relaxed) {
             self.asked_at_ms.store(ms(since_boot()), Relaxed);
@@ -97,8 +99,13 @@ impl Credentials {
                 if new.fingerprint != identity.fingerprint {
                     new.number = identity.number + 1;
                     new.source = None;
-                    // A source that only reloads credentials must not remove the proxy.
+                    // A source that only reloads credentials must not remove the proxy, and one that
+                    // only reloads certificates must not remove the ID token.
                     new.proxy = new.proxy.or_else(|| identity.proxy.clone());
+                    if new.authorization.is_none() && identity.id_token.is_some() {
+                        new.authorization = identity.authorization.take();
+                        new.id_token = identity.id_token.take();
+                    }
                     *identity = new;
                 }
             });

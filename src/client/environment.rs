@@ -16,7 +16,8 @@ impl Options {
     /// | variable | content |
     /// |---|---|
     /// | `OARLOCK_ENDPOINTS` | endpoints, separated by commas |
-    /// | `OARLOCK_TOKEN_FILE`, or else `OARLOCK_ACCESS_TOKEN` | the access token's file, or the access token |
+    /// | `OARLOCK_TOKEN_FILE`, or else `OARLOCK_ACCESS_TOKEN` | the file with an access token or JWT, or the token itself |
+    /// | `OARLOCK_AUDIENCE` | in GitHub Actions, instead of a token: see [`Identity::with_audience`], which blocks |
     /// | `OARLOCK_CA` | the CA certificate, as a path or as PEM text |
     /// | `OARLOCK_CERT`, `OARLOCK_KEY` | the client certificate and its key, as paths or as PEM text |
     /// | `OARLOCK_INSECURE` | `true` allows sending the access token to other hosts without TLS |
@@ -32,10 +33,17 @@ impl Options {
         let has_https = options.endpoints.iter().any(is_https);
         let first = identity(has_https)?;
         let needs_token = first.bearer().is_some();
-        options.identity = first.renewed_by(move || {
-            // A token file can be briefly empty while it is rewritten.
-            identity(has_https).ok().filter(|it| it.bearer().is_some() || !needs_token)
-        });
+        let audience = variable("OARLOCK_AUDIENCE");
+        if audience.is_some() && (needs_token || variable("OARLOCK_TOKEN_FILE").is_some()) {
+            let advice = "OARLOCK_AUDIENCE conflicts with OARLOCK_ACCESS_TOKEN and \
+                          OARLOCK_TOKEN_FILE; set only one of them";
+            return Err(BadIdentity(advice.to_owned()));
+        }
+        options.identity =
+            first.with_audience(&audience.unwrap_or_default())?.renewed_by(move || {
+                // A token file can be briefly empty while it is rewritten.
+                identity(has_https).ok().filter(|it| it.bearer().is_some() || !needs_token)
+            });
         Ok(options)
     }
 }

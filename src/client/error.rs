@@ -3,6 +3,7 @@
 use std::fmt;
 
 use hyper::StatusCode;
+use oarlock_text::jwt;
 
 use crate::wire::{Fate, Problem, ProblemExtensions};
 
@@ -13,6 +14,8 @@ const CERTIFICATE_REFUSED: &str = "certificate-refused";
 pub(crate) const OVERLOADED: &str = "overloaded, retry later: ";
 /// Marks a `not-upgraded` response in the message of [`ClientError::Unreachable`].
 pub(crate) const NOT_UPGRADED: &str = "rejected until all nodes are upgraded: ";
+/// Marks the rejection of an expired ID token in the message of a failed attempt.
+pub(crate) const ID_TOKEN_EXPIRED: &str = "waiting for a new ID token: ";
 /// Marks `EMFILE` and `ENFILE` in the message of a failed attempt.
 pub(crate) const OUT_OF_DESCRIPTORS: &str = "this process is out of file descriptors";
 /// Ends the `detail` of a rejection if a guard of this process holds the lock.
@@ -58,6 +61,13 @@ impl ClientError {
     /// support the feature.
     pub fn is_not_upgraded(&self) -> bool {
         matches!(self, Self::Unreachable(why) if why.contains(NOT_UPGRADED))
+    }
+
+    /// Whether the nodes kept rejecting the request until the deadline because the ID token of
+    /// [`Identity::with_audience`](crate::Identity::with_audience) has expired and GitHub issues no
+    /// new one. Locks that are already held are not affected.
+    pub fn is_id_token_expired(&self) -> bool {
+        matches!(self, Self::Unreachable(why) if why.contains(ID_TOKEN_EXPIRED))
     }
 
     /// Whether the client could not connect because the process has no free file descriptor. The
@@ -140,8 +150,12 @@ fn with_force_reason(mut problem: Problem, body: &[u8]) -> Problem {
     problem
 }
 
-/// Converts an unsuccessful response to an error.
+/// Converts an unsuccessful response to an error. The response may quote the request, so JWTs in it
+/// are masked.
 pub(crate) fn response_error(status: StatusCode, body: &[u8]) -> ClientError {
+    let text = String::from_utf8_lossy(body);
+    let masked = jwt::mask(&text);
+    let body = masked.as_bytes();
     match serde_json::from_slice::<Problem>(body) {
         Ok(problem) if status.is_server_error() && problem.outcome == Fate::Unknown => {
             ClientError::Unknown(problem.detail)
@@ -207,3 +221,40 @@ impl fmt::Display for BadIdentity {
 }
 
 impl std::error::Error for BadIdentity {}
+
+/// The client could not get an ID token from GitHub Actions. The message contains no secret.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IdTokenError {
+    message: String,
+    is_transient: bool,
+}
+
+impl IdTokenError {
+    pub(crate) fn transient(message: impl Into<String>) -> Self {
+        Self { message: message.into(), is_transient: true }
+    }
+
+    pub(crate) fn permanent(message: impl Into<String>) -> Self {
+        Self { message: message.into(), is_transient: false }
+    }
+
+    /// Whether GitHub was unavailable, so that a later attempt may succeed. Otherwise the job's
+    /// configuration is wrong.
+    pub fn is_transient(&self) -> bool {
+        self.is_transient
+    }
+}
+
+impl fmt::Display for IdTokenError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for IdTokenError {}
+
+impl From<IdTokenError> for BadIdentity {
+    fn from(error: IdTokenError) -> Self {
+        Self(error.message)
+    }
+}

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use oarlock_text::jwt;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::connection::{AttemptError, RawResponse, SendState};
@@ -112,7 +113,9 @@ impl AttemptLog {
             [] => "the timeout elapsed before the first attempt".to_owned(),
             reasons => reasons.chunk_by(|a, b| a.1 == b.1).map(each).collect::<Vec<_>>().join("; "),
         };
-        if self.ambiguous { ClientError::Unknown(why) } else { ClientError::Unreachable(why) }
+        // A JWT may have been given as an endpoint.
+        let masked = jwt::mask(&why).into_owned();
+        if self.ambiguous { ClientError::Unknown(masked) } else { ClientError::Unreachable(masked) }
     }
 }
 

@@ -134,7 +134,9 @@ impl HolderClient {
             // The server reads a take-over that waits for exactly one hour as one without a limit.
             let extra_ms = u64::from(left_ms == WAIT_MS_MAX && named.terms.take_over.is_some());
             named.request.wait_ms = Some(left_ms.min(LONG_WAIT_MS_MAX) + extra_ms);
-            let patience = if left_ms > WAIT_MS_MAX { RESEND_AFTER } else { Duration::MAX };
+            // JWTs need feature level 7, and an expired one could not start a new request.
+            let resends = left_ms > WAIT_MS_MAX && !self.client.nodes.credentials.get().has_jwt();
+            let patience = if resends { RESEND_AFTER } else { Duration::MAX };
             let acquiring = self.client.acquire_all(&named, IdSource::Program, &mut on_queued);
             match timeout(patience, acquiring).await {
                 Ok(Err(failed))

@@ -1,16 +1,18 @@
-//! Client credentials: an access token, TLS settings, a client certificate and a proxy.
+//! Client credentials: an access token or a JWT, TLS settings, a client certificate and a proxy.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use hyper::header::HeaderValue;
+use oarlock_text::jwt;
 use oarlock_text::text::{self, DecodeError};
 use rustls::ClientConfig;
 use tokio::io::DuplexStream;
 
 use crate::endpoint::Endpoint;
 use crate::error::BadIdentity;
+use crate::id_token::RefreshedIdToken;
 use crate::proxy::Proxy;
 use crate::tls::{self, Certified};
 
@@ -26,6 +28,8 @@ pub(crate) type Connector = Arc<dyn Fn() -> DuplexStream + Send + Sync>;
 pub struct Identity {
     /// The `Authorization` header of every request.
     pub(crate) authorization: Option<HeaderValue>,
+    /// The source of newer values for `authorization`; see [`Identity::with_audience`].
+    pub(crate) id_token: Option<Arc<RefreshedIdToken>>,
     /// `None` for plaintext, or for the system's trust store if the endpoint has `https://`.
     pub(crate) tls: Option<Arc<ClientConfig>>,
     /// Allows sending the token to remote hosts in plaintext.
@@ -48,6 +52,13 @@ fn fingerprint_of(texts: &[&[u8]]) -> u64 {
     hasher.finish()
 }
 
+/// Builds an `Authorization` header, or returns `None` if a header cannot contain the token.
+pub(crate) fn bearer_header(token: &str) -> Option<HeaderValue> {
+    let mut header = HeaderValue::from_str(&format!("Bearer {token}")).ok()?;
+    header.set_sensitive(true);
+    Some(header)
+}
+
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Identity")
@@ -60,24 +71,24 @@ impl fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Sets the access token, as printed by `oarlock tokens create`. Byte order marks, white space,
-    /// quotes and surrounding lines are ignored. An empty string means no token.
+    /// Sets the access token, as printed by `oarlock tokens create`, or a JWT. Byte order marks,
+    /// white space, quotes and surrounding lines are ignored. An empty string means no token.
     pub fn with_token(mut self, token: &str) -> Result<Self, BadIdentity> {
         if token.contains('\0') {
             return Err(BadIdentity(format!("invalid access token: {}", DecodeError::Utf16)));
         }
         let bad = || {
-            let text = "invalid access token: expected one word that starts with `oarkey1-`";
+            let text =
+                "invalid access token: expected one word that starts with `oarkey1-`, or one JWT";
             BadIdentity(text.to_owned())
         };
         let token = text::access_token(token).ok_or_else(bad)?;
+        self.id_token = None;
         if token.is_empty() {
             self.authorization = None;
             return Ok(self);
         }
-        let mut header = HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| bad())?;
-        header.set_sensitive(true);
-        self.authorization = Some(header);
+        self.authorization = Some(bearer_header(token).ok_or_else(bad)?);
         self.fingerprint ^= fingerprint_of(&[b"token", token.as_bytes()]);
         Ok(self)
     }
@@ -114,7 +125,7 @@ impl Identity {
 
     /// Connects through the HTTP proxy at `http://[user:password@]host:port`. Percent-encode special
     /// characters in the login. An empty string means no proxy. `HTTP_PROXY`, `HTTPS_PROXY` and
-    /// `NO_PROXY` are always ignored.
+    /// `NO_PROXY` never apply to nodes.
     pub fn with_proxy(mut self, url: &str) -> Result<Self, BadIdentity> {
         self.proxy = if text::value(url).is_empty() { None } else { Some(Proxy::parse(url)?) };
         Ok(self)
@@ -143,6 +154,20 @@ impl Identity {
     pub fn insecure(mut self) -> Self {
         self.in_clear = true;
         self
+    }
+
+    /// Whether the token is a JWT.
+    pub(crate) fn has_jwt(&self) -> bool {
+        self.bearer().is_some_and(|bearer| jwt::find_all(bearer).next().is_some())
+    }
+
+    /// Switches to the latest ID token, as a new generation, if it has been refreshed.
+    pub(crate) fn use_latest_id_token(&mut self) {
+        let known = self.authorization.as_ref();
+        if let Some(latest) = self.id_token.as_ref().and_then(|it| it.newer_than(known)) {
+            self.authorization = Some(latest);
+            self.number += 1;
+        }
     }
 
     /// Whether it has an access token or a client certificate.

@@ -56,7 +56,9 @@ enum MultiplexState {
     None,
     /// An upgrade was requested at this time since boot, and has not succeeded.
     Asked(Duration),
-    Open(Arc<SharedConnection>),
+    /// The connection, and the generation of the identity that opened it. The node authenticates
+    /// every request on the connection with that identity.
+    Open(Arc<SharedConnection>, u64),
 }
 
 /// The client's record of one node's recent failures and multiplexed connection, used to choose
@@ -190,7 +192,7 @@ impl Nodes {
         let mut state = self.state();
         let common = &mut state.known[node].common;
         // In-flight requests keep the multiplexed connection alive until they finish.
-        if matches!(common, MultiplexState::Open(_)) {
+        if matches!(common, MultiplexState::Open(..)) {
             *common = MultiplexState::None;
         }
         state.idle.retain(|(it, _)| *it != node);
@@ -207,13 +209,16 @@ impl Nodes {
         since
     }
 
-    /// Returns the node's multiplexed connection, if it is open.
+    /// Returns the node's multiplexed connection, if it is open and has the current identity.
     pub(crate) fn shared(&self, node: usize) -> Option<Arc<SharedConnection>> {
+        let current = self.credentials.number();
         let mut state = self.state();
         let common = &mut state.known[node].common;
         match common {
-            MultiplexState::Open(shared) if shared.is_open() => return Some(Arc::clone(shared)),
-            MultiplexState::Open(_) => *common = MultiplexState::None,
+            MultiplexState::Open(shared, number) if *number == current && shared.is_open() => {
+                return Some(Arc::clone(shared));
+            }
+            MultiplexState::Open(..) => *common = MultiplexState::None,
             MultiplexState::None | MultiplexState::Asked(_) => {}
         }
         None
@@ -232,7 +237,7 @@ impl Nodes {
         let may_ask = match common {
             MultiplexState::None => true,
             MultiplexState::Asked(at) => since_boot().saturating_sub(*at) >= UPGRADE_RETRY_INTERVAL,
-            MultiplexState::Open(_) => false,
+            MultiplexState::Open(..) => false,
         };
         if may_ask {
             *common = MultiplexState::Asked(since_boot());
@@ -244,10 +249,9 @@ impl Nodes {
         let turn = self.state().known[node].failures;
         let identity = self.credentials.get();
         let opened = SharedConnection::open(&self.endpoints[node].endpoint, turn, &identity).await;
-        if let Some(shared) = opened
-            && identity.number == self.credentials.number()
-        {
-            self.state().known[node].common = MultiplexState::Open(Arc::new(shared));
+        if let Some(shared) = opened {
+            self.state().known[node].common =
+                MultiplexState::Open(Arc::new(shared), identity.number);
         }
     }
 
@@ -255,10 +259,11 @@ impl Nodes {
     pub(crate) fn take(&self, node: usize, purpose: Purpose) -> Option<HttpConnection> {
         let number = self.credentials.number();
         let mut state = self.state();
+        // Connections with an earlier token would count against the identity's connection quota.
+        state.idle.retain(|(_, idle)| idle.identity >= number);
         loop {
-            let suits = |(it, idle): &(usize, HttpConnection)| {
-                *it == node && idle.purpose == purpose && idle.identity == number
-            };
+            let suits =
+                |(it, idle): &(usize, HttpConnection)| *it == node && idle.purpose == purpose;
             let at = state.idle.iter().rposition(suits)?;
             let (_, connection) = state.idle.remove(at);
             if connection.is_open() {
@@ -305,7 +310,7 @@ impl Nodes {
     }
 
     /// Reloads the identity, and returns whether it is newer than generation `known`. If so,
-    /// discards the multiplexed connections, which use the old one.
+    /// closes the multiplexed connections, and allows new ones even where an upgrade was rejected.
     pub(crate) async fn has_new_identity(&self, known: u64) -> bool {
         let is_new = self.credentials.renewed(known).await;
         if is_new {

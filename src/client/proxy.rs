@@ -1,4 +1,4 @@
-//! An explicitly configured HTTP proxy.
+//! An HTTP proxy.
 //!
 //! TLS connections are tunneled with `CONNECT`. Plaintext requests use the absolute form
 //! (`GET http://host:port/path`), because many proxies allow `CONNECT` only to port 443.
@@ -45,6 +45,28 @@ impl Proxy {
         Ok(Self { address: endpoint.address().to_owned(), authorization })
     }
 
+    /// Returns the proxy that `HTTPS_PROXY` and `NO_PROXY` select for `host:port`. Only requests to
+    /// GitHub use these variables; the proxy for nodes is always explicit.
+    pub(crate) fn for_https(
+        address: &str,
+        variable: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<Option<Self>, BadIdentity> {
+        let either_case = |name: &str| variable(name).or_else(|| variable(&name.to_uppercase()));
+        let Some(url) = either_case("https_proxy") else { return Ok(None) };
+        let host = format!(".{}", text::host(address)).to_lowercase();
+        let host_and_port = format!(".{address}").to_lowercase();
+        let exempts = |entry: &str| {
+            let suffix = format!(".{}", entry.trim_start_matches(['*', '.'])).to_lowercase();
+            entry == "*" || host.ends_with(&suffix) || host_and_port.ends_with(&suffix)
+        };
+        if text::list(&either_case("no_proxy").unwrap_or_default()).any(exempts) {
+            return Ok(None);
+        }
+        let scheme = if url.contains("://") { "" } else { "http://" };
+        let proxy = Self::parse(&format!("{scheme}{url}"));
+        proxy.map(Some).map_err(|error| BadIdentity(format!("HTTPS_PROXY: {error}")))
+    }
+
     /// Turns a connection to the proxy into a tunnel to `target`, which is `host:port`.
     pub(crate) async fn tunnel(&self, stream: &mut TcpStream, target: &str) -> io::Result<()> {
         let login = self.authorization.as_ref().map(|it| format!("proxy-authorization: {it}\r\n"));
@@ -75,6 +97,24 @@ pub(crate) async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> io::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_proxy_exempts_host_and_subdomains() {
+        let is_proxied = |no_proxy: &str| {
+            let variable = |name: &str| match name {
+                "HTTPS_PROXY" => Some("proxy.example:3128".to_owned()),
+                "no_proxy" => Some(no_proxy.to_owned()),
+                _ => None,
+            };
+            Proxy::for_https("token.ci.example:443", &variable).expect("valid").is_some()
+        };
+        for exempt in ["*", "a, CI.example", ".ci.example", "*.example", "token.ci.example:443"] {
+            assert!(!is_proxied(exempt), "{exempt}");
+        }
+        for other in ["", "i.example", "ci.example:80"] {
+            assert!(is_proxied(other), "{other}");
+        }
+    }
 
     #[test]
     fn invalid_proxy_url_is_not_quoted() {

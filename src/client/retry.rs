@@ -302,9 +302,15 @@ impl Client {
     }
 
     /// Applies [`classify`], but treats `not-upgraded` as final if this client does not wait for
-    /// upgrades.
+    /// upgrades, and retries the rejection of an expired ID token.
     pub(crate) fn classify(&self, reply: RawResponse) -> Result<RawResponse, AttemptError> {
         let (status, body) = &reply;
+        if *status == StatusCode::UNAUTHORIZED
+            && let Some(id_token) = self.nodes.credentials.get().id_token
+            && let Some(retry) = id_token.retry_if_expired(body)
+        {
+            return Err(retry);
+        }
         let is_final = !self.waits_for_upgrade
             && *status == StatusCode::SERVICE_UNAVAILABLE
             && response_error(*status, body).may_be_unsupported();

@@ -118,6 +118,17 @@ pub(crate) fn config(
     Ok(Arc::new(config))
 }
 
+/// Builds the configuration for a server that is not a node, with the system's trust store.
+pub(crate) fn public_config() -> Result<Arc<ClientConfig>, BadIdentity> {
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| bad("TLS settings")(&error))?;
+    let no_roots =
+        |_| bad("trust store")(&"no CA certificates; install them, or set SSL_CERT_FILE");
+    let roots = system_roots().map_err(no_roots)?;
+    Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
+}
+
 /// The handshake with the node at that `host:port`.
 pub(crate) async fn tls_handshake(
     config: &Arc<ClientConfig>,

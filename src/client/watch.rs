@@ -16,7 +16,6 @@ use crate::connection::{AttemptError, HttpConnection, Purpose, read_response, re
 use crate::error::{ClientError, response_error};
 use crate::events::{Events, StreamError, StreamEvent};
 use crate::hedge::{AttemptContext, AttemptLog, after, hedge, jitter};
-use crate::retry::classify;
 use crate::stream::WatchEvent;
 
 /// A node sends a heartbeat at least every 10 s, so a stream that is idle for this long has failed.
@@ -211,7 +210,7 @@ impl Watch<'_> {
             let events = Events::new(response.into_body());
             return Ok(OpenResult::Open(Box::new(Open { node, _connection: connection, events })));
         }
-        let (status, body) = classify(read_response(response).await?)?;
+        let (status, body) = self.client.classify(read_response(response).await?)?;
         let error = response_error(status, &body);
         if status.is_client_error() {
             Ok(OpenResult::Refused(error))

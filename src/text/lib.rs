@@ -12,5 +12,6 @@
 
 pub mod duration;
 pub mod invisible;
+pub mod jwt;
 pub mod pem;
 pub mod text;

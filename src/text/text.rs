@@ -7,6 +7,8 @@
 
 use std::fmt;
 
+use crate::jwt;
+
 /// The byte order mark as Windows tools write it at the start of a UTF-8 file.
 const BOM: char = '\u{feff}';
 
@@ -66,16 +68,18 @@ const ACCESS_TOKEN: &str = "oarkey1-";
 /// The start of a PEM section. It identifies a setting that contains PEM data instead of a path.
 pub const PEM_MARKER: &str = "-----BEGIN ";
 
-/// Extracts an access token from input that may also contain quotes, comments or other lines.
+/// Extracts an access token or a JWT from input that may also contain quotes, comments or other
+/// lines.
 ///
-/// Input without the token prefix is returned if it is a single ASCII word or empty. Returns `None`
-/// for any other input, and if there are multiple different tokens.
+/// Input with neither is returned if it is a single ASCII word or empty. Returns `None` for any
+/// other input, and if there are multiple different tokens.
 pub fn access_token(text: &str) -> Option<&str> {
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    let mut tokens = text.match_indices(ACCESS_TOKEN).map(|(at, _)| {
+    let access_tokens = text.match_indices(ACCESS_TOKEN).map(|(at, _)| {
         let rest = text.get(at..).unwrap_or_default();
         rest.split(|c| !is_part(c)).next().unwrap_or_default()
     });
+    let mut tokens = access_tokens.chain(jwt::find_all(text));
     let Some(token) = tokens.next() else {
         // Leave it to the server to reject a word that is not a valid token.
         return Some(value(text)).filter(|word| word.chars().all(|c| c.is_ascii_graphic()));
@@ -92,10 +96,10 @@ pub fn of_token_file(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&plain).into_owned()
 }
 
-/// Whether a string contains an access token or PEM data. Users sometimes paste a secret where a
-/// path or address belongs, and error messages must not quote it.
+/// Whether a string contains an access token, a JWT or PEM data. Users sometimes paste a secret
+/// where a path or address belongs, and error messages must not quote it.
 pub fn is_secret(text: &str) -> bool {
-    text.contains(ACCESS_TOKEN) || text.contains(PEM_MARKER)
+    text.contains(ACCESS_TOKEN) || text.contains(PEM_MARKER) || jwt::find_all(text).next().is_some()
 }
 
 /// Returns the part of an address that is safe to quote in a message. It omits credentials before
@@ -205,6 +209,17 @@ mod tests {
             assert_eq!(access_token(bad), None, "{bad:?}");
         }
         assert!(is_secret("-----BEGIN PRIVATE KEY-----") && !is_secret("/etc/oarlock/node-1.key"));
+    }
+
+    #[test]
+    fn jwt_is_extracted_from_surrounding_text() {
+        let token = "eyJhbGciOiJSUzI1NiJ9.eyJzdWIiOiJhIn0.c2ln-_bmF0dXJl";
+        for (before, after) in [("\u{feff}", "\r\n"), ("Bearer ", ""), ("# CI\nTOKEN='", "'\n")] {
+            let text = [before, token, after].concat();
+            assert_eq!(access_token(&text), Some(token), "{text:?}");
+            assert_eq!(quotable(&text), "");
+        }
+        assert_eq!(access_token(&format!("{token}\noarkey1-1-1")), None);
     }
 
     #[test]

@@ -39,9 +39,13 @@ pub(crate) struct GlobalArgs {
     /// Time limit of a request, excluding --wait; for `watch`, the time limit for reconnecting
     #[arg(long, default_value = "15s", value_parser = time::parse, global = true, help_heading = HEADING)]
     timeout: Duration,
-    /// File with your access token [env: `OARLOCK_TOKEN_FILE`, or the access token itself in `OARLOCK_ACCESS_TOKEN`]
+    /// File with your access token or JWT [env: `OARLOCK_TOKEN_FILE`, or the token itself in `OARLOCK_ACCESS_TOKEN`]
     #[arg(long, value_name = "FILE", global = true, help_heading = HEADING)]
     token_file: Option<PathBuf>,
+    /// In GitHub Actions, authenticate with the job's ID token for this audience instead of an access token
+    /// [env: `OARLOCK_AUDIENCE`]
+    #[arg(long, value_name = "AUDIENCE", global = true, help_heading = HEADING)]
+    audience: Option<String>,
     /// Use TLS, and verify nodes with the CA certificate in this file [env: `OARLOCK_CA`]
     /// [default for https endpoints: the system's trust store]
     #[arg(long, value_name = "FILE", global = true, help_heading = HEADING)]
@@ -147,7 +151,7 @@ impl GlobalArgs {
                 "a client certificate requires TLS: add --ca FILE, or use https:// endpoints";
             return Err(CliError::usage(text));
         }
-        let identity = files.identity(&self)?;
+        let identity = self.with_id_token(files.identity(&self)?)?;
         let globals = self.clone();
         self.identity = identity.renewed_by(move || {
             // A token file can be briefly empty while it is rewritten.
@@ -155,6 +159,40 @@ impl GlobalArgs {
             globals.files().ok().filter(has_all)?.identity(&globals).ok()
         });
         Ok(self)
+    }
+
+    /// Returns an identity with only the caller's access token or JWT.
+    pub(crate) fn token_identity(&self) -> Result<Identity, CliError> {
+        let identity = Identity::default().with_token(&self.token()?.unwrap_or_default());
+        self.with_id_token(identity.map_err(|error| CliError::usage(error.0))?)
+    }
+
+    /// Fetches an ID token from GitHub Actions if there is an audience.
+    fn with_id_token(&self, identity: Identity) -> Result<Identity, CliError> {
+        identity.with_audience(&self.audience()?.unwrap_or_default()).map_err(|error| {
+            let text = error.to_string();
+            if error.is_transient() { CliError::unreachable(text) } else { CliError::usage(text) }
+        })
+    }
+
+    /// Returns the audience. It is an alternative to a token: a flag for one overrides the variables
+    /// for the other, and `--audience ''` overrides `OARLOCK_AUDIENCE`.
+    fn audience(&self) -> Result<Option<String>, CliError> {
+        let conflict = |audience: &str, token: &str| {
+            Err(CliError::usage(format!("{audience} conflicts with {token}; set only one of them")))
+        };
+        let token_variable = ["OARLOCK_TOKEN_FILE", "OARLOCK_ACCESS_TOKEN"]
+            .into_iter()
+            .find(|it| variable(it).is_some());
+        match (self.audience.as_deref().map(trimmed_value), &self.token_file) {
+            (Some(Some(_)), Some(_)) => conflict("--audience", "--token-file"),
+            (Some(flag), _) => Ok(flag),
+            (None, Some(_)) => Ok(None),
+            (None, None) => match (variable("OARLOCK_AUDIENCE"), token_variable) {
+                (Some(_), Some(token)) => conflict("OARLOCK_AUDIENCE", token),
+                (audience, _) => Ok(audience),
+            },
+        }
     }
 
     /// Reads the CA, the client certificate and the access token.
@@ -172,6 +210,9 @@ impl GlobalArgs {
     }
 
     fn token(&self) -> Result<Option<String>, CliError> {
+        if self.audience()?.is_some() {
+            return Ok(None);
+        }
         let Some(path) = file(self.token_file.as_deref(), "OARLOCK_TOKEN_FILE") else {
             return Ok(variable("OARLOCK_ACCESS_TOKEN"));
         };
@@ -180,7 +221,7 @@ impl GlobalArgs {
             Some(token) => Ok(Some(token.to_owned()).filter(|token| !token.is_empty())),
             None => Err(CliError::usage(format!(
                 "{} does not contain exactly one access token: expected a word that starts with \
-                 `oarkey1-`, as printed by `oarlock tokens create`",
+                 `oarkey1-`, as printed by `oarlock tokens create`, or a JWT",
                 path.display()
             ))),
         }
@@ -299,9 +340,10 @@ impl CredentialFiles {
             .map_err(|error| CliError::usage(format!("{error}; check --ca, --cert and --key")))?;
         if let Some(token) = &self.token {
             identity = identity.with_token(token).map_err(|error| CliError::usage(error.0))?;
-            if globals.insecure || insecure_from_env()? {
-                identity = identity.insecure();
-            }
+        }
+        let has_token = self.token.is_some() || globals.audience()?.is_some();
+        if has_token && (globals.insecure || insecure_from_env()?) {
+            identity = identity.insecure();
         }
         Ok(identity)
     }

@@ -19,6 +19,7 @@ pub(super) mod freeze_scope;
 pub(super) mod freezes;
 pub(super) mod graph;
 pub(super) mod history;
+pub(super) mod id_token;
 pub(super) mod inspect;
 pub(super) mod list;
 pub(super) mod lock_unlock;

@@ -9,6 +9,7 @@ use oarlock_client::wire::{Problem, ProblemExtensions};
 use oarlock_client::{AcquireError, ClientError};
 use oarlock_node::NodeError;
 use oarlock_node::config::ConfigErrors;
+use oarlock_text::jwt;
 use rustix::process::Signal;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -124,7 +125,7 @@ impl CliError {
     /// signal.
     pub(crate) fn report(&self, is_json: bool) -> ExitCode {
         if is_json && !self.has_result {
-            print(&escape_json(&format!("{}\n", self.as_json())));
+            print(&escape_json(&jwt::mask(&format!("{}\n", self.as_json()))));
         }
         if !self.text.is_empty() {
             note(&format!("oarlock: {}", self.text));

@@ -112,7 +112,11 @@ impl Drain<'_> {
         let covers = self.covers;
         let mut reported = BTreeSet::new();
         loop {
-            let busy = self.busy_locks().await?;
+            let busy = match self.busy_locks().await {
+                // An expired ID token renews the locks and the freeze, but cannot read other locks.
+                Err(error) if error.is_id_token_expired() && since_boot() < until => continue,
+                busy => busy?,
+            };
             if busy.is_empty() {
                 return self.confirm_freeze(freeze_lease).await;
             }

@@ -1,0 +1,145 @@
+//! Keeps a current ID token (a JWT) of GitHub Actions.
+//!
+//! GitHub's ID tokens last five minutes, which is less than many deployments. A thread therefore
+//! fetches a new one after half of that time. Requests only read the latest token, so an issuer that
+//! is down or hangs cannot delay a renewal. The cluster accepts an expired token for leases and
+//! waits that already exist.
+//!
+//! The thread has its own runtime, because an identity can be created outside of a runtime, and can
+//! outlive one.
+
+use std::convert::Infallible;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use hyper::header::HeaderValue;
+use tokio::runtime::Builder;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use crate::connection::AttemptError;
+use crate::error::{ID_TOKEN_EXPIRED, IdTokenError};
+use crate::time::{since_boot, sleep_until};
+use crate::wire::{Fate, Problem};
+
+/// Identifies the 401 for an expired JWT by its `detail`.
+const EXPIRED: &str = "JWT has expired";
+/// Backoff after the first failed fetch. It doubles up to [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
+/// Maximum number of attempts to fetch the first token.
+const FIRST_ATTEMPTS_MAX: u32 = 5;
+/// Time after which no further attempt to fetch the first token starts.
+const FIRST_RETRIES_FOR: Duration = Duration::from_secs(12);
+/// Bounds of the time between two refreshes, whatever lifetime a token claims.
+const REFRESH_MIN: Duration = Duration::from_millis(500);
+const REFRESH_MAX: Duration = Duration::from_hours(1);
+
+/// An ID token that the issuer has just returned.
+pub(crate) struct IdToken {
+    /// The `Authorization` header that presents the token.
+    pub(crate) authorization: HeaderValue,
+    pub(crate) lifetime: Duration,
+}
+
+/// The latest ID token, which a background thread refreshes until this value is dropped.
+pub(crate) struct RefreshedIdToken {
+    state: Arc<Mutex<RefreshState>>,
+    _stop_guard: oneshot::Sender<Infallible>,
+}
+
+#[derive(Default)]
+struct RefreshState {
+    authorization: Option<HeaderValue>,
+    /// The error of the last refresh, if it failed.
+    error: Option<IdTokenError>,
+}
+
+fn lock(state: &Mutex<RefreshState>) -> MutexGuard<'_, RefreshState> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl RefreshedIdToken {
+    /// Starts the thread, and blocks until `fetch` has returned the first token.
+    pub(crate) fn start(
+        fetch: impl AsyncFn() -> Result<IdToken, IdTokenError> + Send + 'static,
+    ) -> Result<Self, IdTokenError> {
+        let state = Arc::<Mutex<RefreshState>>::default();
+        let (stop_guard, stopped) = oneshot::channel();
+        let (report, first) = sync_channel(1);
+        let shared = Arc::clone(&state);
+        let run = move || {
+            let Ok(runtime) = Builder::new_current_thread().enable_all().build() else { return };
+            runtime.block_on(async {
+                tokio::select! {
+                    _ = stopped => {}
+                    () = keep_fresh(&fetch, &shared, report) => {}
+                }
+            });
+        };
+        // A failure drops `report`, which is detected below.
+        let _ = std::thread::Builder::new().name("oarlock-id-token".to_owned()).spawn(run);
+        first.recv().map_err(|_| {
+            IdTokenError::transient("cannot start the thread that fetches ID tokens")
+        })??;
+        Ok(Self { state, _stop_guard: stop_guard })
+    }
+
+    /// Returns the header with the latest token, unless that is `known`.
+    pub(crate) fn newer_than(&self, known: Option<&HeaderValue>) -> Option<HeaderValue> {
+        lock(&self.state).authorization.as_ref().filter(|latest| Some(*latest) != known).cloned()
+    }
+
+    /// Returns a retryable error if the body of a 401 response says that the JWT has expired.
+    ///
+    /// A new token may arrive before the request's deadline, so a wait outlasts an outage of the
+    /// issuer even if the cluster does not know its request yet. Any other 401, such as that of a
+    /// revoked credential, is final.
+    pub(crate) fn retry_if_expired(&self, body: &[u8]) -> Option<AttemptError> {
+        let Problem { detail, outcome, .. } = serde_json::from_slice(body).ok()?;
+        if !detail.contains(EXPIRED) {
+            return None;
+        }
+        let cause = lock(&self.state).error.as_ref().map(|error| format!("; {error}"));
+        let why = format!("{ID_TOKEN_EXPIRED}{detail}{}", cause.unwrap_or_default());
+        let is_ambiguous = outcome == Fate::Unknown;
+        Some(if is_ambiguous { AttemptError::Ambiguous(why) } else { AttemptError::NotDone(why) })
+    }
+}
+
+/// Fetches tokens until it is cancelled. Returns if there is no first token.
+async fn keep_fresh(
+    fetch: &impl AsyncFn() -> Result<IdToken, IdTokenError>,
+    state: &Mutex<RefreshState>,
+    report_first: SyncSender<Result<(), IdTokenError>>,
+) {
+    let mut report_first = Some(report_first);
+    let started = since_boot();
+    let mut failures = 0_u32;
+    loop {
+        let error = match fetch().await {
+            Ok(IdToken { authorization, lifetime }) => {
+                *lock(state) = RefreshState { authorization: Some(authorization), error: None };
+                if let Some(report) = report_first.take() {
+                    let _ = report.send(Ok(()));
+                }
+                failures = 0;
+                sleep_until(since_boot() + (lifetime / 2).clamp(REFRESH_MIN, REFRESH_MAX)).await;
+                continue;
+            }
+            Err(error) => error,
+        };
+        let backoff = BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(failures)).min(BACKOFF_MAX);
+        failures = failures.saturating_add(1);
+        let is_final = !error.is_transient()
+            || failures >= FIRST_ATTEMPTS_MAX
+            || since_boot() + backoff > started + FIRST_RETRIES_FOR;
+        if let Some(report) = report_first.take_if(|_| is_final) {
+            let _ = report.send(Err(error));
+            return;
+        }
+        lock(state).error = Some(error);
+        sleep(backoff).await;
+    }
+}
