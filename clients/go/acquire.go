@@ -123,7 +123,7 @@ func (s *lockSpec) waitsUntil() time.Duration {
 }
 
 func (s *lockSpec) cancelled(err error) error {
-	return fmt.Errorf("oarlock: acquire of lock %s was canceled: %w", s.names(), err)
+	return fmt.Errorf("oarlock: acquire of lock %s was canceled: %w", maskJWTs(s.names()), err)
 }
 
 func waitFor(event <-chan struct{}, limit time.Duration) {

@@ -287,6 +287,10 @@ func (t *attempt) readResponse(response *http.Response) (*reply, error) {
 // parse returns the reply of a successful response. The error is a *Refused for a rejection, or an
 // *attemptError if another node may do better.
 func (t *attempt) parse(status int, body []byte) (*reply, error) {
+	if status >= 300 {
+		// The response may quote the request.
+		body = []byte(maskJWTs(string(body)))
+	}
 	var fields map[string]json.RawMessage
 	if json.Unmarshal(body, &fields) == nil {
 		if _, ok := fields[t.request.expects]; ok && status >= 200 && status < 300 {
@@ -297,6 +301,12 @@ func (t *attempt) parse(status int, body []byte) (*reply, error) {
 			if (status == http.StatusRequestTimeout || status >= 500) && !t.request.needsFallback(rejection) {
 				return nil, &attemptError{
 					why: fmt.Sprintf("%s: %s", t.endpoint, rejection.Detail), notApplied: rejection.Outcome == "not_done"}
+			}
+			idToken := t.nodes.credentials.idToken
+			if status == http.StatusUnauthorized && idToken != nil && strings.Contains(rejection.Detail, jwtExpired) {
+				// A new ID token may arrive before the deadline. Any other 401 is final.
+				why := fmt.Sprintf("%s: %s; %s", t.endpoint, rejection.Detail, idToken.status())
+				return nil, &attemptError{why: why, notApplied: rejection.Outcome == "not_done"}
 			}
 			return nil, rejection
 		}

@@ -33,7 +33,8 @@ type Client struct {
 // blocks.
 const linesMax = 100
 
-// New returns a client. It does not connect to the cluster.
+// New returns a client. It does not connect to the cluster. With an audience, it blocks until GitHub
+// has issued the first ID token, for at most 17 s.
 func New(options Options) (*Client, error) { return newWithVariables(options, os.Getenv) }
 
 func newWithVariables(options Options, variable func(string) string) (*Client, error) {
@@ -64,6 +65,11 @@ func newWithVariables(options Options, variable func(string) string) (*Client, e
 	client.nodes.hedgeDelay = minDuration(hedgeDelayFirst, client.timeout/hedgesPerTimeout)
 	if client.log == nil {
 		client.log = log.Default()
+	}
+	if settings.idToken != nil {
+		if client.nodes.credentials.idToken, err = startIDTokenRefresher(settings.idToken, client.log); err != nil {
+			return nil, err
+		}
 	}
 	return client, nil
 }

@@ -30,6 +30,8 @@ type credentials struct {
 	// read loads the identity from the files.
 	read func() (*identity, error)
 	warn func(string, ...any)
+	// idToken supplies the token if there is an audience.
+	idToken *idTokenRefresher
 
 	mutex   sync.Mutex
 	current *identity
@@ -46,6 +48,11 @@ func (c *credentials) get() *identity {
 	defer c.mutex.Unlock()
 	if sinceBoot()-c.readAt > reloadInterval {
 		c.startReload()
+	}
+	if c.idToken != nil {
+		if token := c.idToken.latest(); token != c.current.token {
+			c.current = &identity{token, c.current.tls}
+		}
 	}
 	return c.current
 }
@@ -87,6 +94,9 @@ func (c *credentials) startReload() {
 // adopt applies the result of a reload. An invalid or empty file may be partially written, so the
 // previous identity stays in effect. The caller must hold the mutex.
 func (c *credentials) adopt(found *identity, err error) {
+	if c.idToken != nil && err == nil {
+		found.token = c.current.token
+	}
 	switch {
 	case err != nil:
 		if c.lastError != err.Error() {

@@ -56,7 +56,7 @@ func sprintf(format string, values ...any) string {
 			plain[i] = unprefixed(err)
 		}
 	}
-	return fmt.Sprintf(format, plain...)
+	return maskJWTs(fmt.Sprintf(format, plain...))
 }
 
 func unprefixed(err error) string { return strings.TrimPrefix(err.Error(), errorPrefix) }

@@ -113,16 +113,21 @@ func (h *NamedHolder) send(ctx context.Context, spec *lockSpec) (*reply, error) 
 
 // wait waits in the cluster's queue until a time on the lease clock.
 func (h *NamedHolder) wait(ctx context.Context, spec *lockSpec, until time.Duration) (*reply, error) {
+	waitMax, interval := legacyWaitMax, resendAfter
+	if jwt.MatchString(h.client.nodes.credentials.get().token) {
+		// JWTs need feature level 7, which allows long waits. An expired one could not resend the wait.
+		waitMax, interval = requestWaitMax, requestWaitMax/2
+	}
 	for {
 		left := maxDuration(until-sinceBoot(), time.Millisecond)
-		limit := resendAfter
-		if left <= legacyWaitMax {
+		limit := interval
+		if left <= waitMax {
 			limit = left + h.client.timeout
 		}
 		limited, cancel := context.WithTimeout(ctx, limit)
-		request := spec.request(minDuration(left, legacyWaitMax), newUUID())
+		request := spec.request(minDuration(left, waitMax), newUUID())
 		reply, err := h.client.nodes.wait(limited, request, spec.report)
-		isDue := left > legacyWaitMax && limited.Err() != nil
+		isDue := left > waitMax && limited.Err() != nil
 		cancel()
 		var rejection *Refused
 		isLost := errors.As(err, &rejection) && rejection.isEnded() && rejection.How != "released"

@@ -22,7 +22,7 @@ type Options struct {
 	// https://gateway.example/oarlock. In OARLOCK_ENDPOINTS they are separated by commas or
 	// whitespace. The default is the cluster of `oarlock dev`.
 	Endpoints []string
-	// Token is the access token. It defaults to OARLOCK_ACCESS_TOKEN, or to the file in
+	// Token is the access token or a JWT. It defaults to OARLOCK_ACCESS_TOKEN, or to the file in
 	// OARLOCK_TOKEN_FILE.
 	Token string
 	// CA is the certificate authority of the nodes, and enables TLS. It defaults to OARLOCK_CA.
@@ -42,8 +42,11 @@ type Options struct {
 	// logger.
 	ErrorLog *log.Logger
 	// Proxy is an HTTP proxy for all requests, as http://[user:password@]host:port. It defaults to
-	// OARLOCK_PROXY. HTTP_PROXY, HTTPS_PROXY and NO_PROXY are ignored.
+	// OARLOCK_PROXY. HTTP_PROXY, HTTPS_PROXY and NO_PROXY never apply to nodes.
 	Proxy string
+	// Audience replaces Token in GitHub Actions: the client fetches the job's ID token for this
+	// audience, and refreshes it in the background. It defaults to OARLOCK_AUDIENCE.
+	Audience string
 }
 
 const (
@@ -52,7 +55,8 @@ const (
 	byteOrderMark    = '\ufeff'
 )
 
-var accessToken = regexp.MustCompile(`oarkey1-[0-9A-Za-z-]*`)
+// accessToken matches an access token or a JWT.
+var accessToken = regexp.MustCompile(`oarkey1-[0-9A-Za-z-]*|` + jwtPattern)
 
 // settings is the Go client's resolved connection configuration: the cluster's endpoints, the
 // credentials and the proxy.
@@ -64,7 +68,9 @@ type settings struct {
 	read func() (*identity, error)
 	// tokenPath is the file that contains the access token, if any.
 	tokenPath string
-	insecure  bool
+	// idToken is set instead of a token if there is an audience.
+	idToken  *idTokenRequest
+	insecure bool
 	// proxy is nil for direct connections.
 	proxy *url.URL
 	// isLoopback and lookUp are fields so that tests can replace them.
@@ -118,9 +124,20 @@ func readSettings(options Options, variable func(string) string) (*settings, err
 	if found.proxy, err = parseProxy(chosen(options.Proxy, "OARLOCK_PROXY")); err != nil {
 		return nil, err
 	}
-	tokenText, tokenPath := options.Token, ""
-	if clean(tokenText) == "" {
+	// A token and an audience are alternatives. An option for one overrides the variables of both.
+	tokenText, tokenPath, audience := options.Token, "", clean(options.Audience)
+	if clean(tokenText) == "" && audience == "" {
 		tokenText, tokenPath = variable("OARLOCK_ACCESS_TOKEN"), clean(variable("OARLOCK_TOKEN_FILE"))
+		audience = clean(variable("OARLOCK_AUDIENCE"))
+	}
+	if audience != "" {
+		if clean(tokenText) != "" || tokenPath != "" {
+			return nil, errorf(ErrSettings, "an audience (OARLOCK_AUDIENCE) conflicts with a token "+
+				"(OARLOCK_ACCESS_TOKEN, OARLOCK_TOKEN_FILE); set only one of them")
+		}
+		if found.idToken, err = newIDTokenRequest(audience, variable); err != nil {
+			return nil, err
+		}
 	}
 	found.tokenPath = tokenPath
 	found.read = func() (*identity, error) {
@@ -135,7 +152,7 @@ func readSettings(options Options, variable func(string) string) (*settings, err
 		return nil, err
 	}
 	insecure, isKnown := parseBool(variable("OARLOCK_INSECURE"))
-	if found.token != "" && !options.Insecure && !isKnown {
+	if (found.token != "" || audience != "") && !options.Insecure && !isKnown {
 		return nil, errorf(ErrSettings, "OARLOCK_INSECURE must be true or false; got %q", variable("OARLOCK_INSECURE"))
 	}
 	found.insecure = options.Insecure || insecure
@@ -218,7 +235,7 @@ func readToken(text, path string) (string, error) {
 }
 
 func notOneToken(source string) error {
-	return errorf(ErrSettings, "%s must contain exactly one access token: a single word that starts with `oarkey1-`", source)
+	return errorf(ErrSettings, "%s must contain exactly one access token: a single word that starts with `oarkey1-`, or a JWT", source)
 }
 
 // readText returns the content of a file, or path itself if it is inline PEM. It also decodes ASCII

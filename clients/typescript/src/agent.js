@@ -38,7 +38,7 @@ class TunnelError extends Error {
 }
 
 /**
- * @param {Settings} settings
+ * @param {Pick<Settings, "tls"> & { source: Partial<Settings["source"]> }} settings
  * @param {Endpoint} endpoint
  * @param {boolean} keepAlive Whether connections are reused.
  * @returns {import("node:http").Agent}

@@ -19,6 +19,7 @@ const {
   readEvents,
 } = require("./connection.js");
 const { OarlockError, Refused, rejectionError } = require("./errors.js");
+const { maskJwts } = require("./jwt.js");
 const { recordExhaustion } = require("./limits.js");
 
 /** @typedef {import("node:http").IncomingMessage} IncomingMessage */
@@ -49,6 +50,8 @@ const timeouts = {
 };
 
 const EVENT_STREAM = "text/event-stream";
+/** Identifies the 401 for an expired JWT by its `detail`. */
+const JWT_EXPIRED = "JWT has expired";
 
 /** An attempt failed without a definite response. Another node may succeed. */
 class AttemptError extends Error {
@@ -370,12 +373,14 @@ class Attempt {
    * Returns the reply of a successful response. Throws `Refused` for a rejection, and
    * `AttemptError` if another node may do better.
    * @param {{ statusCode?: number | undefined }} response
-   * @param {string} body
+   * @param {string} text
    * @param {number} sentAt
    * @returns {Reply}
    */
-  #parse({ statusCode: status = 0 }, body, sentAt) {
+  #parse({ statusCode: status = 0 }, text, sentAt) {
     this.isComplete = true;
+    // An error response may quote the request.
+    const body = status >= 300 ? maskJwts(text) : text;
     const data = parsed(body);
     if (data !== undefined) {
       if (status >= 200 && status < 300 && this.#request.expects in data) {
@@ -383,9 +388,16 @@ class Attempt {
       }
       if (status >= 400 && "type" in data && "outcome" in data) {
         const isUnsupported = this.#request.hasFallback && data.type === "not-upgraded";
+        const why = `${this.endpoint.text}: ${data.detail}`;
+        const isDone = data.outcome === "not_done" ? false : undefined;
         if ((status === 408 || status >= 500) && !isUnsupported) {
-          const isDone = data.outcome === "not_done" ? false : undefined;
-          throw new AttemptError(`${this.endpoint.text}: ${data.detail}`, { isDone });
+          throw new AttemptError(why, { isDone });
+        }
+        const { idToken } = this.#connections.credentials;
+        if (status === 401 && idToken !== undefined && why.includes(JWT_EXPIRED)) {
+          // A new ID token may arrive before the deadline. Any other 401 is final.
+          const cause = idToken.error || "waiting for a new ID token";
+          throw new AttemptError(`${why}; ${cause}`, { isDone });
         }
         throw rejectionError(data);
       }

@@ -30,7 +30,17 @@ const { leader, observe, watch } = require("./watch.js");
 /** @typedef {import("./index.js").LockState} LockState */
 /** @typedef {import("./requests.js").AcquireSpec} AcquireSpec */
 
-const OPTIONS = ["endpoints", "token", "ca", "cert", "key", "insecure", "proxy", "timeout"];
+const OPTIONS = [
+  "endpoints",
+  "token",
+  "audience",
+  "ca",
+  "cert",
+  "key",
+  "insecure",
+  "proxy",
+  "timeout",
+];
 const CAMPAIGN_OPTIONS = [
   "ttl",
   "owner",

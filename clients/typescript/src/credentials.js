@@ -7,6 +7,7 @@ const { performance } = require("./builtins.js");
 const { readFile, stat } = require("./builtins.js").fsPromises;
 
 const { sleep } = require("./clock.js");
+const { IdTokenRefresher } = require("./idtoken.js");
 const { settingsOf } = require("./settings.js");
 const { warn } = require("./warn.js");
 
@@ -25,10 +26,22 @@ class CredentialReloader {
   #readAt = performance.now();
   /** The latest reload. Reloads are chained, so they never overlap. */
   #reload = Promise.resolve();
+  #settings;
 
   /** @param {Settings} settings */
   constructor(settings) {
-    this.settings = settings;
+    this.#settings = settings;
+    const request = settings.source.idToken;
+    /** Supplies the token if there is an audience. */
+    this.idToken = request && IdTokenRefresher.of(request);
+  }
+
+  /** The current settings, with the latest ID token if there is an audience. */
+  get settings() {
+    if (this.idToken !== undefined && this.idToken.token !== this.#settings.token) {
+      this.#settings = { ...this.#settings, token: this.idToken.token };
+    }
+    return this.#settings;
   }
 
   /** Starts a reload in the background if the last one is older than the reload interval. */
@@ -54,7 +67,7 @@ class CredentialReloader {
     this.#readAt = performance.now();
     this.#reload = this.#reload.then(async () => {
       try {
-        this.settings = await reloaded(this.settings);
+        this.#settings = await reloaded(this.#settings);
       } catch (error) {
         const { message } = /** @type {Error} */ (error);
         warn(`cannot reload the credentials, so the previous ones stay in use: ${message}`);
@@ -83,7 +96,8 @@ async function reloaded(last) {
   }
   const found = settingsOf(last.source, contents);
   // A file is briefly empty while it is being rewritten.
-  return found.token === undefined && last.token !== undefined ? last : found;
+  const isEmptied = found.token === undefined && last.token !== undefined;
+  return isEmptied && last.source.tokenFile !== undefined ? last : found;
 }
 
 module.exports = { CredentialReloader, reloadTimes };

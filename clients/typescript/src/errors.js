@@ -7,12 +7,21 @@
 "use strict";
 
 const { formatHolder } = require("./identity.js");
+const { maskJwts } = require("./jwt.js");
 
 /** @typedef {import("./index.js").Problem} Problem */
 
 class OarlockError extends Error {
   /** @type {import("./index.js").ErrorCode} */
   code = "oarlock-error";
+
+  /**
+   * @param {string} [message] May quote a JWT that was passed in the wrong place.
+   * @param {ErrorOptions} [options]
+   */
+  constructor(message, options) {
+    super(typeof message === "string" ? maskJwts(message) : message, options);
+  }
 }
 
 class SettingsError extends OarlockError {

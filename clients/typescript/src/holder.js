@@ -8,7 +8,7 @@
 
 const { clearTimeout, performance, setTimeout } = require("./builtins.js");
 const { LEGACY_WAIT_MAX, sendByName } = require("./legacy.js");
-const { mayRequeue, placeOf, withWait } = require("./locking.js");
+const { mayRequeue, placeOf, REQUEST_WAIT_MAX, withWait } = require("./locking.js");
 const { holderRelease, holderRenewal, singleLockSpec, withRequestId } = require("./requests.js");
 const { tryAcquire, waitForGrant } = require("./waiting.js");
 
@@ -79,9 +79,11 @@ class NamedHolder {
    * @param {import("./index.js").HolderLockOptions} options
    */
   async #wait(spec, { signal, onWait }) {
+    // JWTs need feature level 7, which allows long waits. An expired one could not resend the wait.
+    const waitMax = this.#nodes.hasJwt ? REQUEST_WAIT_MAX : LEGACY_WAIT_MAX;
     for (const ends = performance.now() + spec.wait;;) {
       const left = Math.max(ends - performance.now(), 1);
-      const wait = Math.min(left, LEGACY_WAIT_MAX);
+      const wait = Math.min(left, waitMax);
       const stop = new AbortController();
       const giveUp = () => stop.abort(signal?.reason);
       const listener = (/** @type {any} */ event) => {

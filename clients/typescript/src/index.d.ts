@@ -33,8 +33,16 @@ export interface ClientOptions {
    * `OARLOCK_ENDPOINTS`, and then to the cluster of `oarlock dev`.
    */
   endpoints?: string | Iterable<string> | undefined;
-  /** The access token. Defaults to `OARLOCK_ACCESS_TOKEN`, or the file in `OARLOCK_TOKEN_FILE`. */
+  /**
+   * The access token or a JWT. Defaults to `OARLOCK_ACCESS_TOKEN`, or the file in
+   * `OARLOCK_TOKEN_FILE`.
+   */
   token?: string | undefined;
+  /**
+   * Replaces `token` in GitHub Actions: the client fetches the job's ID token for this audience at
+   * its first call, and refreshes it in the background. Defaults to `OARLOCK_AUDIENCE`.
+   */
+  audience?: string | undefined;
   /**
    * The certificate authority of the nodes, as a file path or inline PEM. Enables TLS. Defaults to
    * `OARLOCK_CA`, and for `https://` endpoints then to the system's trust store.

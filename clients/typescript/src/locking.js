@@ -348,4 +348,4 @@ async function cleanUp(work) {
   await Promise.race([finished, sleep(CLEANUP_MAX, { signal: done.signal })]);
 }
 
-module.exports = { acquire, mayRequeue, placeOf, release, withWait };
+module.exports = { acquire, mayRequeue, placeOf, release, REQUEST_WAIT_MAX, withWait };

@@ -21,6 +21,7 @@ const { Connections } = require("./connection.js");
 const { certificateError, Refused, SettingsError, UnknownOutcome, Unreachable } = require(
   "./errors.js",
 );
+const { findJwts } = require("./jwt.js");
 const { KeepAliveScheduler } = require("./keepalive.js");
 const { runPipelined } = require("./pipeline.js");
 const { Limiter } = require("./limiter.js");
@@ -89,6 +90,18 @@ class Nodes {
     this.scheduler = new KeepAliveScheduler((...renewals) => this.sendPipelined(...renewals));
   }
 
+  /** Whether the client authenticates with a JWT. */
+  get hasJwt() {
+    const { source, token = "" } = this.#connections.settings;
+    return source.idToken !== undefined || findJwts(token).length > 0;
+  }
+
+  /** The refresher of the ID token, if there is an audience but no token yet. */
+  get #pendingIdToken() {
+    const { idToken } = this.#connections.credentials;
+    return idToken?.token === undefined ? idToken : undefined;
+  }
+
   /**
    * Sends a request with retries, and returns the reply within `limit` milliseconds.
    * @param {Request} request
@@ -102,6 +115,9 @@ class Nodes {
    */
   async send(request, limit, how = {}) {
     const ends = performance.now() + limit;
+    if (this.#pendingIdToken) {
+      await this.#pendingIdToken.waitForToken(limit);
+    }
     const limiter = this.#limiters[how.purpose ?? "call"];
     // Time spent waiting for a slot does not count towards the hedging delay.
     if (!await limiter.acquire(limit, how.isBackground ?? false)) {
@@ -213,9 +229,12 @@ class Nodes {
    */
   async follow(request, limit, listener, signal) {
     const ends = performance.now() + limit;
+    if (this.#pendingIdToken) {
+      await this.#pendingIdToken.waitForToken(limit, signal);
+    }
     const state = new RetryState(this, request, false, ends);
     let hedgeDelay = timeouts.hedgeDelay;
-    for (let left = limit; left > 0; left = ends - performance.now()) {
+    for (let left; (left = ends - performance.now()) > 0;) {
       const first = Math.min(hedgeDelay, timeouts.streamIdle);
       const attempt = state.next().listen(listener, first, state.sendsUntil);
       const stop = () => attempt.cancel();
@@ -243,6 +262,7 @@ class Nodes {
    * @param {number} limit
    */
   async each(request, limit) {
+    await this.#pendingIdToken?.waitForToken(limit);
     const attempts = this.#endpoints.map((endpoint) => this.attempt(request, endpoint, 0, false));
     const ended = await Promise.all(attempts.map((attempt) => attempt.start(limit).ended));
     const rejected = ended.find(({ error }) =>

@@ -5,6 +5,7 @@
 const { randomUUID } = require("./builtins.js").crypto;
 
 const { identityFields } = require("./identity.js");
+const { maskJwts } = require("./jwt.js");
 
 /** @typedef {import("./index.js").AcquireOptions} AcquireOptions */
 /** @typedef {import("./index.js").Claim} Claim */
@@ -133,7 +134,7 @@ function parseDuration(duration) {
 
 /** @param {unknown} value */
 function shown(value) {
-  return typeof value === "string" ? JSON.stringify(value) : String(value);
+  return maskJwts(typeof value === "string" ? JSON.stringify(value) : String(value));
 }
 
 /**

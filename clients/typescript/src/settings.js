@@ -9,11 +9,14 @@ const { readFileSync } = require("./builtins.js").fs;
 const { BlockList, isIP } = require("./builtins.js").net;
 
 const { SettingsError } = require("./errors.js");
+const { findJwts } = require("./jwt.js");
 const { MARKER, secureContext } = require("./pem.js");
 const { systemCertificates } = require("./trust.js");
 
 const DEFAULT_ENDPOINTS = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420";
 const ACCESS_TOKEN = /oarkey1-[0-9A-Za-z-]*/g;
+const GITHUB_URL = "ACTIONS_ID_TOKEN_REQUEST_URL";
+const GITHUB_TOKEN = "ACTIONS_ID_TOKEN_REQUEST_TOKEN";
 const TRUE = ["true", "1", "yes", "on", "t", "y"];
 const FALSE = ["", "n", "no", "f", "false", "off", "0"];
 
@@ -42,6 +45,14 @@ const TEST_SETUP = Symbol("oarlock test setup");
  * @property {string} text The proxy as messages show it, without its credentials.
  * @property {Record<string, string>} headers The credentials, if any.
  */
+/**
+ * @typedef {object} IdTokenRequest The request with which a GitHub Actions job gets an ID token.
+ * @property {Endpoint} endpoint
+ * @property {string} path With the query, which contains the audience.
+ * @property {string} token The job's request token.
+ * @property {string | undefined} ca The system's trust store in PEM, if the URL has `https://`.
+ * @property {Proxy | undefined} proxy
+ */
 /** @typedef {Readonly<Record<string, string | undefined>>} Variables */
 
 /**
@@ -50,6 +61,7 @@ const TEST_SETUP = Symbol("oarlock test setup");
  * @property {string} token A string that contains the access token. Ignored with `tokenFile`.
  * @property {string} tokenName The option, variable or file that supplied the token.
  * @property {string | undefined} tokenFile
+ * @property {IdTokenRequest | undefined} idToken Set instead of a token if there is an audience.
  * @property {string | undefined} ca A file path, or inline PEM.
  * @property {string | undefined} systemCa The system's trust store in PEM, if it replaces `ca`.
  * @property {string | undefined} cert
@@ -132,9 +144,20 @@ function readSettings(options, variables) {
   if (typeof insecure !== "boolean") {
     throw new TypeError("insecure must be true or false");
   }
+  // A token and an audience are alternatives. An option for one overrides the variables of both.
+  const ambient = options.token === undefined && options.audience === undefined ? variables : {};
+  const tokens = tokenSource(options.token, ambient);
+  const audience = chosen(options.audience, "audience", ambient.OARLOCK_AUDIENCE);
+  if (audience !== undefined && (tokens.token || tokens.tokenFile)) {
+    throw new SettingsError(
+      "an audience (OARLOCK_AUDIENCE) conflicts with a token (OARLOCK_ACCESS_TOKEN, " +
+        "OARLOCK_TOKEN_FILE); set only one of them",
+    );
+  }
   const source = {
     endpoints: [...new Map(texts.map(endpoint).map((one) => [one.text, one])).values()],
-    ...tokenSource(options.token, variables),
+    ...tokens,
+    idToken: audience === undefined ? undefined : idTokenRequest(audience, variables),
     ca,
     systemCa: ca === undefined && isSecure ? systemCertificates(variables) : undefined,
     cert,
@@ -162,7 +185,8 @@ function settingsOf(source, contents) {
     text: plain(contents.get(given) ?? Buffer.from(given)),
   });
   const token = accessToken(tokenFile ? text(tokenFile).text : source.token, source.tokenName);
-  if (token !== undefined && !insecure && ![...TRUE, ...FALSE].includes(source.switch)) {
+  const hasToken = token !== undefined || source.idToken !== undefined;
+  if (hasToken && !insecure && ![...TRUE, ...FALSE].includes(source.switch)) {
     const said = JSON.stringify(source.switch);
     throw new SettingsError(`OARLOCK_INSECURE must be true or false, not ${said}`);
   }
@@ -190,7 +214,8 @@ function chosen(option, name, variable) {
     return clean(variable ?? "") || undefined;
   }
   if (typeof option !== "string") {
-    throw new TypeError(`${name} must be a string: a file path or inline PEM`);
+    const content = name === "audience" ? "" : ": a file path or inline PEM";
+    throw new TypeError(`${name} must be a string${content}`);
   }
   const text = clean(option);
   if (text === "") {
@@ -228,7 +253,7 @@ function endpoint(text) {
   const [, scheme, bracketed, plain, digits, path = ""] = ENDPOINT.exec(text) ?? [];
   const host = bracketed ?? plain;
   const port = Number(digits ?? (scheme && (scheme.toLowerCase() === "https" ? 443 : 80)));
-  if (host === undefined || !(port > 0 && port < 65536)) {
+  if (host === undefined || !(port > 0 && port < 65536) || findJwts(text).length > 0) {
     throw new SettingsError(
       `invalid endpoint \`${visible}\`; use host:port or a URL without a user or query, such as ` +
         "127.0.0.1:7400 or https://gateway.example/oarlock",
@@ -242,9 +267,10 @@ function endpoint(text) {
 /**
  * Parses the URL of a proxy. An empty string means no proxy.
  * @param {unknown} given
+ * @param {string} [setting] The source of the URL, for the error message.
  * @returns {Proxy | undefined}
  */
-function proxyOf(given) {
+function proxyOf(given, setting = "proxy, OARLOCK_PROXY") {
   if (typeof given !== "string") {
     throw new TypeError('proxy must be a string such as "http://proxy.example:3128"');
   }
@@ -268,9 +294,73 @@ function proxyOf(given) {
     // The parser's error contains the URL, and with it the password.
   }
   throw new SettingsError(
-    "invalid proxy URL (proxy, OARLOCK_PROXY); use http://[user:password@]host:port, and " +
+    `invalid proxy URL (${setting}); use http://[user:password@]host:port, and ` +
       "percent-encode special characters in the user and password",
   );
+}
+
+/**
+ * @param {string} audience
+ * @param {Variables} variables
+ * @returns {IdTokenRequest}
+ */
+function idTokenRequest(audience, variables) {
+  if (findTokens(audience).length > 0) {
+    throw new SettingsError(
+      "the audience is a token; expected the name from `oarlock tokens create --audience`",
+    );
+  }
+  const url = clean(variables[GITHUB_URL] ?? "");
+  const token = clean(variables[GITHUB_TOKEN] ?? "");
+  if (url === "" || token === "") {
+    throw new SettingsError(
+      variables.GITHUB_ACTIONS
+        ? `cannot get an ID token from GitHub Actions: ${GITHUB_URL} or ${GITHUB_TOKEN} is not ` +
+          "set; add `permissions: id-token: write` to the job (pull requests from forks never get it)"
+        : "an audience (OARLOCK_AUDIENCE) works only in a GitHub Actions job with `permissions: " +
+          `id-token: write\`, which sets ${GITHUB_URL} and ${GITHUB_TOKEN}; elsewhere, pass the ` +
+          "JWT in OARLOCK_ACCESS_TOKEN or OARLOCK_TOKEN_FILE",
+    );
+  }
+  const [, origin, target] = /^(https?:\/\/[^/?#@]+)\/?([!"$-~]*)$/i.exec(url) ?? [];
+  if (origin === undefined || !/^[ -~]+$/.test(token)) {
+    throw new SettingsError(`${GITHUB_URL} or ${GITHUB_TOKEN} has an invalid value`);
+  }
+  const issuer = endpoint(origin);
+  const isSecure = /^https:/i.test(origin);
+  return {
+    endpoint: issuer,
+    path: `/${target}${url.includes("?") ? "&" : "?"}audience=${encodeURIComponent(audience)}`,
+    token,
+    ca: isSecure ? systemCertificates(variables) : undefined,
+    proxy: isSecure ? httpsProxy(issuer, variables) : undefined,
+  };
+}
+
+/**
+ * Returns the proxy that `HTTPS_PROXY` and `NO_PROXY` select. They never apply to nodes.
+ * @param {Endpoint} endpoint
+ * @param {Variables} variables
+ */
+function httpsProxy({ host, authority }, variables) {
+  const url = clean(variables.https_proxy || variables.HTTPS_PROXY || "");
+  const exempt = clean(variables.no_proxy || variables.NO_PROXY || "").toLowerCase();
+  const isExempt = (exempt.match(/[^,\s]+/g) ?? []).some((entry) => {
+    const suffix = `.${entry.replace(/^[*.]+/, "")}`;
+    return entry === "*" || [host, authority].some((it) => `.${it.toLowerCase()}`.endsWith(suffix));
+  });
+  if (url === "" || isExempt) {
+    return undefined;
+  }
+  return proxyOf(url.includes("://") ? url : `http://${url}`, "HTTPS_PROXY");
+}
+
+/**
+ * Returns the access tokens and JWTs in the text.
+ * @param {string} text
+ */
+function findTokens(text) {
+  return [...text.match(ACCESS_TOKEN) ?? [], ...findJwts(text)];
 }
 
 /**
@@ -305,10 +395,10 @@ function accessToken(text, name) {
     return undefined;
   }
   // A file may contain other lines, and any kind of quotes around the token.
-  const [token, ...others] = new Set(text.match(ACCESS_TOKEN) ?? [clean(text)]);
-  if (token === undefined || others.length > 0 || !/^[!-~]+$/.test(token)) {
+  const [token = clean(text), ...others] = new Set(findTokens(text));
+  if (others.length > 0 || !/^[!-~]+$/.test(token)) {
     throw new SettingsError(
-      `${name} must contain exactly one access token, which is one word: \`oarkey1-…\``,
+      `${name} must contain exactly one access token, which is one word: \`oarkey1-…\` or a JWT`,
     );
   }
   return token;
@@ -316,7 +406,7 @@ function accessToken(text, name) {
 
 /** @param {string} path */
 function read(path) {
-  if (path.search(ACCESS_TOKEN) >= 0) {
+  if (findTokens(path).length > 0) {
     throw new SettingsError(
       "OARLOCK_TOKEN_FILE must be a file path; put the access token itself in OARLOCK_ACCESS_TOKEN",
     );

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Callable, TypeVar
 
-from . import _clock
+from . import _clock, _jwt
 from ._connections import (
     AttemptError,
     CertificateRejectedError,
@@ -46,6 +46,8 @@ ATTEMPT_SECONDS_MAX = 12.0
 #: A node writes to an event stream at least every 10 s. After this many seconds without data, the
 #: node is considered unresponsive.
 STREAM_IDLE_SECONDS = 12.0
+#: Identifies the 401 for an expired JWT by its `detail`.
+JWT_EXPIRED = "JWT has expired"
 
 
 @dataclass(frozen=True)
@@ -295,6 +297,9 @@ class Attempt:
 
         Raises `Refused` for a rejection, and `AttemptError` if another node may do better.
         """
+        if status >= 300:
+            # The response may quote the request.
+            body = _jwt.mask(body.decode("utf-8", "replace")).encode()
         try:
             data = json.loads(body)
         except ValueError:
@@ -304,11 +309,15 @@ class Attempt:
                 return Reply(data, sent_at)
             if status >= 400 and "type" in data and "outcome" in data:
                 is_unsupported = self._request.has_fallback and data["type"] == "not-upgraded"
+                why = f"{self.endpoint}: {data.get('detail')}"
+                ambiguous = data["outcome"] != "not_done"
                 if (status == 408 or status >= 500) and not is_unsupported:
-                    ambiguous = data["outcome"] != "not_done"
-                    raise AttemptError(
-                        f"{self.endpoint}: {data.get('detail')}", ambiguous=ambiguous
-                    )
+                    raise AttemptError(why, ambiguous=ambiguous)
+                credentials = self._connections.credentials
+                if status == 401 and credentials.settings.source.id_token and JWT_EXPIRED in why:
+                    # A new ID token may arrive before the deadline. Any other 401 is final.
+                    cause = credentials.refresh_error or "waiting for a new ID token"
+                    raise AttemptError(f"{why}; {cause}", ambiguous=ambiguous)
                 raise rejection(data)
         if status == 407:
             why = f"{self.endpoint}: {proxy_rejection(status)}"

@@ -18,6 +18,7 @@ from ._attempt import Reply
 from ._durations import Duration, seconds
 from ._engine import Watchdog, Work, engine
 from ._identity import Identity
+from ._jwt import quoted
 from ._locking import QueueListener, lost
 from ._nodes import Nodes
 from ._renewal import HeldLeases
@@ -46,10 +47,13 @@ class BaseClient:
         timeout: Duration = 15.0,
         insecure: bool = False,
         proxy: str | None = None,
+        audience: str | None = None,
     ) -> None:
         variables = self._variables()
         self._timeout = seconds(timeout, "timeout", 0.001, 86_400)
-        self._settings = read_settings(endpoints, token, ca, cert, key, insecure, variables, proxy)
+        self._settings = read_settings(
+            endpoints, token, ca, cert, key, insecure, variables, proxy, audience
+        )
         self._owner = clean(variables.get("OARLOCK_OWNER", "")) or None
         self._holder = clean(variables.get("OARLOCK_AS", "")) or None
         enclosing = variables.get("OARLOCK_ENCLOSING_LEASES", "").split()
@@ -213,14 +217,16 @@ class Feed(Generic[T]):
 def claims_of(names: Iterable[str | Claim]) -> list[Claim]:
     """Converts the argument of `locks`, a mix of names and `Claim` objects, to claims."""
     if isinstance(names, str):
-        raise TypeError(f"locks() takes a list of names; for the single lock {names!r}, use lock()")
+        raise TypeError(
+            f"locks() takes a list of names; for the single lock {quoted(names)}, use lock()"
+        )
     return [one if isinstance(one, Claim) else Claim(one) for one in names]
 
 
 def check_work(work: object) -> None:
     """Raises unless `work` is callable. The check precedes the acquire, which consumes the tick."""
     if not callable(work):
-        raise TypeError(f"work must be a function that takes the lock, not {work!r}")
+        raise TypeError(f"work must be a function that takes the lock, not {quoted(work)}")
 
 
 def check_blocking(function: object, what: str) -> None:

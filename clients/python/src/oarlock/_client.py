@@ -77,9 +77,12 @@ class Client(BaseClient):
     """A client for one cluster. It is thread-safe and cheap to create.
 
     Omitted arguments default to the environment variables that the CLI uses: `OARLOCK_ENDPOINTS`,
-    `OARLOCK_ACCESS_TOKEN`, `OARLOCK_TOKEN_FILE`, `OARLOCK_CA`, `OARLOCK_CERT`, `OARLOCK_KEY`,
-    `OARLOCK_INSECURE`, `OARLOCK_PROXY`, `OARLOCK_OWNER` and `OARLOCK_AS`. `timeout` limits each
-    call including its retries, but excluding the time spent waiting for a lock.
+    `OARLOCK_ACCESS_TOKEN`, `OARLOCK_TOKEN_FILE`, `OARLOCK_AUDIENCE`, `OARLOCK_CA`, `OARLOCK_CERT`,
+    `OARLOCK_KEY`, `OARLOCK_INSECURE`, `OARLOCK_PROXY`, `OARLOCK_OWNER` and `OARLOCK_AS`. `timeout`
+    limits each call including its retries, but excluding the time spent waiting for a lock.
+
+    `token` is an access token or a JWT. In GitHub Actions, `audience` replaces it: the client then
+    fetches the job's ID token at its first call, and refreshes it in the background.
     """
 
     def lock(

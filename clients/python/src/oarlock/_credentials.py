@@ -5,6 +5,7 @@ rotated while a program runs.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from functools import partial
 from typing import cast
 
@@ -26,14 +27,25 @@ class CredentialReloader:
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
+        #: The settings as they were read, without the ID token.
+        self._loaded = settings
+        #: The reason why the last fetch of an ID token failed, if it did.
+        self.refresh_error = ""
         self._read_at = settings.read_at
         self._reading = asyncio.Lock()
         self._reload: asyncio.Future[None] | None = None
 
     def offer(self, settings: Settings) -> None:
         """Adopts settings that a client read from the same source, if they are more recent."""
-        if settings.read_at > self.settings.read_at and settings != self.settings:
-            self.settings = settings
+        if settings.read_at > self._loaded.read_at and settings != self._loaded:
+            self._loaded = settings
+            has_id_token = settings.source.id_token is not None
+            token = self.settings.token if has_id_token else settings.token
+            self.settings = replace(settings, token=token)
+
+    def use_id_token(self, token: str) -> None:
+        """Makes later requests present this ID token."""
+        self.settings, self.refresh_error = replace(self._loaded, token=token), ""
 
     def reload_if_due(self) -> None:
         """Starts a reload in the background if the last one is older than `RELOAD_SECONDS`."""
@@ -54,7 +66,7 @@ class CredentialReloader:
             self._read_at = _clock.monotonic()
             loop = cast(BackgroundLoop, asyncio.get_running_loop())
             try:
-                last = self.settings
+                last = self._loaded
                 self.offer(await loop.in_thread(partial(last.source.read, last)))
             except SettingsError as error:
                 warn("cannot reload the credentials, and keeping the previous ones: %s", error)

@@ -6,6 +6,8 @@ import math
 from datetime import timedelta
 from typing import Union
 
+from ._jwt import quoted
+
 #: Seconds as a number, or a `timedelta`.
 Duration = Union[float, timedelta]
 
@@ -15,7 +17,7 @@ def seconds(value: Duration, what: str, minimum: float, maximum: float) -> float
     if isinstance(value, timedelta):
         value = value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, (int, float)):
-        raise TypeError(f"{what} must be a number of seconds or a timedelta, not {value!r}")
+        raise TypeError(f"{what} must be a number of seconds or a timedelta, not {quoted(value)}")
     if math.isnan(value) or not minimum <= value <= maximum:
         if maximum == math.inf:
             raise ValueError(f"{what} must be at least {minimum:g} seconds, not {value:g}")

@@ -250,6 +250,8 @@ class Engine:
         for source in [it for it in self._nodes if endpoint in map(str, it.endpoints)]:
             nodes = self._nodes.pop(source)
             nodes.connections.close()
+            if nodes.id_token is not None:
+                nodes.id_token.stop()
             for holding in {it for held in self.held.values() for it in held if it.nodes is nodes}:
                 holding.release()
 

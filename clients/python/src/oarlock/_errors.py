@@ -11,10 +11,15 @@ from collections.abc import Mapping
 from typing import Any
 
 from ._identity import shown
+from ._jwt import mask
 
 
 class OarlockError(Exception):
     """Base class of all errors about a cluster or a lock."""
+
+    def __init__(self, *args: object, **kwargs: object) -> None:
+        # A message may quote a JWT that was passed in the wrong place.
+        super().__init__(*(mask(it) if isinstance(it, str) else it for it in args), **kwargs)
 
 
 class SettingsError(OarlockError, ValueError):

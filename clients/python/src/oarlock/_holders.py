@@ -19,6 +19,7 @@ from ._locking import QueueListener, may_requeue
 from ._nodes import Nodes
 from ._requests import (
     LEGACY_WAIT_MAX,
+    REQUEST_WAIT_MAX,
     AcquireSpec,
     Request,
     check_name,
@@ -54,12 +55,15 @@ async def acquire(
 async def _wait(
     nodes: Nodes, spec: AcquireSpec, ends: float, timeout: float, listener: QueueListener
 ) -> Reply:
+    # JWTs need feature level 7, which allows long waits. An expired one could not resend the wait.
+    wait_max = REQUEST_WAIT_MAX if nodes.connections.settings.has_jwt else LEGACY_WAIT_MAX
     while True:
         left = max(ends - _clock.monotonic(), 0.001)
-        wait = min(left, LEGACY_WAIT_MAX)
+        wait = min(left, wait_max)
+        resend_after = _RESEND_AFTER if wait_max == LEGACY_WAIT_MAX else wait_max / 2
         following = nodes.follow(spec.request(wait, new_request_id()), wait + timeout, listener)
         try:
-            return await (following if wait == left else within(_RESEND_AFTER, following))
+            return await (following if wait == left else within(resend_after, following))
         except DeadlineError:
             continue
         except Refused as rejected:

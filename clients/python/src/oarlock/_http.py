@@ -192,14 +192,14 @@ class Response:
                 pass
             self._ended = True
 
-    async def read_all(self) -> bytes:
+    async def read_all(self, size_max: int = RESPONSE_BYTES_MAX) -> bytes:
         """Returns the whole body."""
         parts, size = list[bytes](), 0
         while part := await self.read():
             parts.append(part)
             size += len(part)
-            if size > RESPONSE_BYTES_MAX:
-                raise BadResponseError(f"the response is larger than {RESPONSE_BYTES_MAX} bytes")
+            if size > size_max:
+                raise BadResponseError(f"the response is larger than {size_max} bytes")
         return b"".join(parts)
 
 

@@ -44,6 +44,7 @@ from ._errors import (
     Unreachable,
     certificate_error,
 )
+from ._id_token import IdTokenRefresher
 from ._keepalive import KeepAliveScheduler
 from ._requests import Request
 from ._settings import Endpoint, Settings
@@ -94,6 +95,9 @@ class Nodes:
         self.waits = waits
         self._endpoints = settings.endpoints
         self.connections = Connections(settings)
+        self.id_token: IdTokenRefresher | None = None
+        if request := settings.source.id_token:
+            self.id_token = IdTokenRefresher(request, self.connections.credentials)
         #: Index of the node to try first. It advances when that node fails.
         self._first = 0
         self.scheduler = KeepAliveScheduler(self.send_pipelined)
@@ -177,6 +181,14 @@ class Nodes:
                     f"request; such a grant expires after its TTL ({error})"
                 ) from error
 
+    async def _wait_for_token(self, limit: float) -> float:
+        """Waits for the first ID token if there is an audience. Returns the rest of `limit`."""
+        if self.id_token is None:
+            return limit
+        began = _clock.monotonic()
+        await self.id_token.wait_for_token(limit)
+        return limit - (_clock.monotonic() - began)
+
     async def _send_limited(
         self,
         state: _RetryState,
@@ -186,10 +198,11 @@ class Nodes:
         spare: float = 0,
     ) -> Reply:
         began = _clock.monotonic()
+        left = await self._wait_for_token(limit)
         try:
             # Time spent waiting for a slot does not count towards the hedging delay.
             await within(
-                limit + min(spare, SPARE_SECONDS_MAX), slots.acquire(), lambda _: slots.release()
+                left + min(spare, SPARE_SECONDS_MAX), slots.acquire(), lambda _: slots.release()
             )
         except DeadlineError:
             raise Unreachable(
@@ -244,6 +257,7 @@ class Nodes:
 
         Passes each `queued` event to `listener`.
         """
+        limit = await self._wait_for_token(limit)
         ends, state = _clock.monotonic() + limit, _RetryState(self, request, limit)
         while (left := ends - _clock.monotonic()) > 0:
             attempt = state.next()
@@ -259,6 +273,7 @@ class Nodes:
 
     async def open_stream(self, request: Request, limit: float) -> EventStream:
         """Opens an event stream at the first node that responds within `limit` seconds."""
+        limit = await self._wait_for_token(limit)
         ends, state = _clock.monotonic() + limit, _RetryState(self, request, limit)
         delay = min(HEDGE_DELAY, limit / 2)
         while (left := ends - _clock.monotonic()) > 0:
@@ -278,6 +293,7 @@ class Nodes:
 
     async def each(self, request: Request, limit: float) -> list[Reply]:
         """Sends a request to all nodes concurrently, and returns the replies that arrive."""
+        limit = await self._wait_for_token(limit)
         attempts = [self.attempt(request, endpoint, 0) for endpoint in self._endpoints]
         found = await asyncio.gather(*(one.run(limit) for one in attempts), return_exceptions=True)
         for reply in found:

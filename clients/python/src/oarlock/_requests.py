@@ -12,6 +12,7 @@ from urllib.parse import quote, urlencode
 
 from ._durations import Duration, milliseconds, seconds
 from ._identity import Identity
+from ._jwt import quoted
 from ._terms import MAX_HOLD_MAX, Terms
 from ._ticks import Tick
 
@@ -76,10 +77,10 @@ class Claim:
     def __post_init__(self) -> None:
         check_name(self.name)
         if not isinstance(self.shared, bool):
-            raise TypeError(f"shared must be True or False, not {self.shared!r}")
+            raise TypeError(f"shared must be True or False, not {quoted(self.shared)}")
         for what, count in (("permits", self.permits), ("limit", self.limit)):
             if count is not None and (isinstance(count, bool) or not isinstance(count, int)):
-                raise TypeError(f"{what} must be an integer, not {count!r}")
+                raise TypeError(f"{what} must be an integer, not {quoted(count)}")
             if count is not None and count < 1:
                 raise ValueError(f"{what} must be at least 1, not {count}")
         if self.shared and self.limit is not None:
@@ -173,10 +174,10 @@ def acquire_spec(
         raise ValueError(f"names must list 1 to {LOCKS_MAX} locks, not {len(claims)}")
     _check_identity(identity)
     if terms is not None and not isinstance(terms, Terms):
-        raise TypeError(f"terms must be an oarlock.Terms, not {terms!r}")
+        raise TypeError(f"terms must be an oarlock.Terms, not {quoted(terms)}")
     if metadata is not None:
         if not isinstance(metadata, Mapping):
-            raise TypeError(f"metadata must map strings to strings, not {metadata!r}")
+            raise TypeError(f"metadata must map strings to strings, not {quoted(metadata)}")
         for key, value in metadata.items():
             _text(key, "a metadata key")
             _text(value, f"metadata[{key!r}]")
@@ -223,7 +224,7 @@ def _check_identity(identity: Identity) -> None:
     if identity.holder is not None:
         check_holder(identity.holder)
     if not isinstance(identity.held, bool):
-        raise TypeError(f"held must be True or False, not {identity.held!r}")
+        raise TypeError(f"held must be True or False, not {quoted(identity.held)}")
     if identity.held and identity.holder is None:
         raise ValueError("held requires a holder name; pass holder, or set OARLOCK_AS")
 
@@ -254,11 +255,11 @@ def check_name(name: str) -> None:
 
 def _text(value: str, what: str) -> None:
     if not isinstance(value, str):
-        raise TypeError(f"{what} must be a string, not {value!r}")
+        raise TypeError(f"{what} must be a string, not {quoted(value)}")
     try:
         value.encode()
     except UnicodeEncodeError as error:
-        raise ValueError(f"{what} cannot be encoded as UTF-8: {value!r}") from error
+        raise ValueError(f"{what} cannot be encoded as UTF-8: {quoted(value)}") from error
 
 
 def lock_path(name: str) -> str:
@@ -287,7 +288,9 @@ def page(prefix: str, cursor: str | None) -> Request:
 def watched_prefix(name: str | None, prefix: str | None, from_revision: int | None) -> str:
     """Validates the arguments of `watch`, and returns the prefix to request."""
     if from_revision is not None and (type(from_revision) is not int or from_revision < 0):
-        raise ValueError(f"from_revision must be a non-negative integer, not {from_revision!r}")
+        raise ValueError(
+            f"from_revision must be a non-negative integer, not {quoted(from_revision)}"
+        )
     if name is not None and prefix is None:
         check_name(name)
         return name
@@ -304,7 +307,7 @@ def force_release(
     check_name(name)
     _text(reason, "reason")
     if token is not None and (isinstance(token, bool) or not isinstance(token, int)):
-        raise TypeError(f"token must be a fencing token (an integer), not {token!r}")
+        raise TypeError(f"token must be a fencing token (an integer), not {quoted(token)}")
     if (token is None) != (every is True):
         raise ValueError("pass either token (the fencing token of one holder) or all=True")
     query = {"all": "true"} if token is None else {"token": str(token)}

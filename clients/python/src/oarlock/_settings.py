@@ -16,13 +16,15 @@ import ssl
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Union
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
-from . import _clock, _pem
+from . import _clock, _jwt, _pem
 from ._errors import SettingsError
 
 DEFAULT_ENDPOINTS = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420"
 _ACCESS_TOKEN = re.compile("oarkey1-[0-9A-Za-z-]*")
+_GITHUB_URL = "ACTIONS_ID_TOKEN_REQUEST_URL"
+_GITHUB_TOKEN = "ACTIONS_ID_TOKEN_REQUEST_TOKEN"
 _TRUE = ("true", "1", "yes", "on", "t", "y")
 _FALSE = ("", "n", "no", "f", "false", "off", "0")
 
@@ -68,6 +70,19 @@ class Proxy:
 
 
 @dataclass(frozen=True)
+class IdTokenRequest:
+    """The request with which a GitHub Actions job gets an ID token for one audience."""
+
+    endpoint: Endpoint
+    is_https: bool
+    #: The path and the query.
+    target: str = field(repr=False)
+    #: The job's request token.
+    token: str = field(repr=False)
+    proxy: Proxy | None
+
+
+@dataclass(frozen=True)
 class Source:
     """The inputs from which `Settings` are loaded. The files may change while a program runs."""
 
@@ -77,6 +92,8 @@ class Source:
     #: The argument, variable or file that supplied the token, for error messages.
     token_name: str
     token_file: str | None
+    #: Set instead of a token if there is an audience.
+    id_token: IdTokenRequest | None
     #: File paths, or inline PEM.
     ca: str | None = field(repr=False)
     cert: str | None = field(repr=False)
@@ -100,7 +117,7 @@ class Source:
             # A file is briefly empty while it is being rewritten.
             return last
         if (
-            token is not None
+            (token is not None or self.id_token is not None)
             and not self.insecure
             and self.insecure_variable not in (*_TRUE, *_FALSE)
         ):
@@ -151,6 +168,11 @@ class Settings:
     read_at: float = field(repr=False, compare=False)
 
     @property
+    def has_jwt(self) -> bool:
+        """Whether the client authenticates with a JWT."""
+        return self.source.id_token is not None or bool(_jwt.find_all(self.token or ""))
+
+    @property
     def would_leak(self) -> bool:
         """Whether a connection to another host would expose the access token in plaintext."""
         return self.token is not None and self.tls is None and not self.insecure
@@ -189,6 +211,7 @@ def read_settings(
     insecure: bool,
     variables: Mapping[str, str],
     proxy: str | None = None,
+    audience: str | None = None,
 ) -> Settings:
     """Loads the settings from arguments and environment variables, or raises `SettingsError`."""
 
@@ -219,13 +242,24 @@ def read_settings(
         raise TypeError("token must be a string")
     if token is not None and not clean(token):
         raise SettingsError("token is empty; omit it to use OARLOCK_ACCESS_TOKEN")
-    path = clean(variables.get("OARLOCK_TOKEN_FILE", "")) if token is None else ""
+    # A token and an audience are alternatives. An argument for one overrides the variables of both.
+    uses_variables = token is None and audience is None
+    if token is None or audience is not None:
+        audience = chosen(audience, "audience", "OARLOCK_AUDIENCE")
+    path = clean(variables.get("OARLOCK_TOKEN_FILE", "")) if uses_variables else ""
+    text = clean(variables.get("OARLOCK_ACCESS_TOKEN", "") if uses_variables else token or "")
+    if audience is not None and (text or path):
+        raise SettingsError(
+            "an audience (OARLOCK_AUDIENCE) conflicts with a token (OARLOCK_ACCESS_TOKEN, "
+            "OARLOCK_TOKEN_FILE); set only one of them"
+        )
     name = "OARLOCK_ACCESS_TOKEN" if token is None else "token"
     source = Source(
         endpoints=tuple(dict.fromkeys(map(_endpoint, texts))),
-        token=clean(variables.get("OARLOCK_ACCESS_TOKEN", "") if token is None else token),
+        token=text,
         token_name=f"the file {path}" if path else name,
         token_file=path or None,
+        id_token=None if audience is None else _id_token_request(audience, variables),
         ca=ca,
         cert=cert,
         key=key,
@@ -235,6 +269,48 @@ def read_settings(
         trust_store=trust_store if over_tls and ca is None else None,
     )
     return source.read()
+
+
+def _id_token_request(audience: str, variables: Mapping[str, str]) -> IdTokenRequest:
+    if _find_tokens(audience):
+        raise SettingsError(
+            "the audience is a token; expected the name from `oarlock tokens create --audience`"
+        )
+    url, token = (clean(variables.get(name, "")) for name in (_GITHUB_URL, _GITHUB_TOKEN))
+    if not (url and token) and variables.get("GITHUB_ACTIONS"):
+        raise SettingsError(
+            f"cannot get an ID token from GitHub Actions: {_GITHUB_URL} or {_GITHUB_TOKEN} is not "
+            "set; add `permissions: id-token: write` to the job (pull requests from forks never "
+            "get it)"
+        )
+    if not (url and token):
+        raise SettingsError(
+            "an audience (OARLOCK_AUDIENCE) works only in a GitHub Actions job with `permissions: "
+            f"id-token: write`, which sets {_GITHUB_URL} and {_GITHUB_TOKEN}; elsewhere, pass the "
+            "JWT in OARLOCK_ACCESS_TOKEN or OARLOCK_TOKEN_FILE"
+        )
+    parts = re.fullmatch(r"(https?)://([^/?#]+)/?([!-\"$-~]*)", url, re.IGNORECASE)
+    endpoint = parts and _address(parts[2], _DEFAULT_PORTS[parts[1].lower()])
+    if parts is None or endpoint is None or not re.fullmatch("[ -~]+", token):
+        raise SettingsError(f"{_GITHUB_URL} or {_GITHUB_TOKEN} has an invalid value")
+    is_https = parts[1].lower() == "https"
+    parameter = f"audience={quote(audience, safe='', errors='surrogateescape')}"
+    target = f"/{parts[3]}{'&' if '?' in url else '?'}{parameter}"
+    proxy = _https_proxy(endpoint, variables) if is_https else None
+    return IdTokenRequest(endpoint, is_https, target, token, proxy)
+
+
+def _https_proxy(endpoint: Endpoint, variables: Mapping[str, str]) -> Proxy | None:
+    """Returns the proxy that `HTTPS_PROXY` and `NO_PROXY` select. They never apply to nodes."""
+    url, exempt = (
+        clean(variables.get(name) or variables.get(name.upper(), ""))
+        for name in ("https_proxy", "no_proxy")
+    )
+    names = (f".{endpoint.host}".lower(), f".{endpoint.authority}".lower())
+    for entry in exempt.lower().replace(",", " ").split():
+        if entry == "*" or any(name.endswith(f".{entry.lstrip('*.')}") for name in names):
+            return None
+    return _proxy(url if "://" in url else f"http://{url}", "HTTPS_PROXY") if url else None
 
 
 def _endpoint_texts(endpoints: str | Iterable[str]) -> list[str]:
@@ -256,7 +332,7 @@ def _endpoint(text: str) -> Endpoint:
     # Only a URL has a default port.
     address = _address(authority, _DEFAULT_PORTS.get(scheme.lower()))
     is_known_scheme = not is_url or scheme.lower() in _DEFAULT_PORTS
-    if address is None or not is_known_scheme or not _PATH.fullmatch(path):
+    if address is None or not is_known_scheme or not _PATH.fullmatch(path) or _jwt.find_all(text):
         shown = text.rpartition("@")[2]  # Omit a user name and password.
         raise SettingsError(
             f"invalid endpoint `{shown}`; use host:port, such as 127.0.0.1:7400, or a URL without "
@@ -265,15 +341,13 @@ def _endpoint(text: str) -> Endpoint:
     return Endpoint(address.host, address.port, (slash + path).rstrip("/"))
 
 
-def _proxy(url: str) -> Proxy:
+def _proxy(url: str, setting: str = "proxy, OARLOCK_PROXY") -> Proxy:
     scheme, _, rest = url.partition("://")
     user, at, authority = rest.rpartition("@")
     address = _address(authority.rstrip("/"), _DEFAULT_PORTS["http"])
     if scheme.lower() != "http" or address is None:
         # The URL is not quoted, because any part of a malformed one may be the password.
-        raise SettingsError(
-            "invalid proxy URL (proxy, OARLOCK_PROXY); use http://[user:password@]host:port"
-        )
+        raise SettingsError(f"invalid proxy URL ({setting}); use http://[user:password@]host:port")
     name, _, password = user.partition(":")
     return Proxy(address, f"{unquote(name)}:{unquote(password)}" if at else None)
 
@@ -286,20 +360,25 @@ def _address(authority: str, default_port: int | None) -> Endpoint | None:
     return Endpoint(found[1] or found[2], port) if port and port < 65536 else None
 
 
+def _find_tokens(text: str) -> set[str]:
+    """Returns the access tokens and JWTs in the text."""
+    return {*_ACCESS_TOKEN.findall(text), *_jwt.find_all(text)}
+
+
 def _token(text: str, name: str) -> str | None:
     if not clean(text):
         # An empty file is not an error: the cluster may not have any tokens yet.
         return None
     # A file may contain other lines, and any kind of quotes around the token.
-    tokens = set(_ACCESS_TOKEN.findall(text)) or {clean(text)}
+    tokens = _find_tokens(text) or {clean(text)}
     token: str = tokens.pop()
     if tokens or not all("!" <= character <= "~" for character in token):
-        raise SettingsError(f"{name} must contain exactly one access token (`oarkey1-…`)")
+        raise SettingsError(f"{name} must contain exactly one access token (`oarkey1-…`) or JWT")
     return token
 
 
 def _read(path: str) -> bytes:
-    if _ACCESS_TOKEN.search(path):
+    if _find_tokens(path):
         raise SettingsError(
             "OARLOCK_TOKEN_FILE must be a path; put the access token in OARLOCK_ACCESS_TOKEN"
         )

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ._durations import Duration, milliseconds, seconds
+from ._jwt import quoted
 
 MAX_HOLD_MIN, MAX_HOLD_MAX = 1.0, 366 * 86_400.0
 MIN_HOLD_MAX = MAX_HOLD_MAX
@@ -42,7 +43,7 @@ class Terms:
     def __post_init__(self) -> None:
         for what, number in (("build", self.build), ("priority", self.priority)):
             if number is not None and (isinstance(number, bool) or not isinstance(number, int)):
-                raise TypeError(f"{what} must be an integer, not {number!r}")
+                raise TypeError(f"{what} must be an integer, not {quoted(number)}")
             if number is not None and number < 0:
                 raise ValueError(f"{what} must be at least 0, not {number}")
         if self.priority is not None and self.priority > PRIORITY_MAX:

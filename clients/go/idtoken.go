@@ -1,0 +1,102 @@
+package oarlock
+
+import (
+	"context"
+	"errors"
+	"log"
+	"runtime"
+	"sync"
+	"time"
+)
+
+// GitHub's ID tokens last five minutes, which is less than many deployments. A goroutine therefore
+// fetches a new one after half of that time. Requests only read the latest token, so an issuer that
+// is down or hangs cannot delay a renewal. The cluster accepts an expired token for leases and waits
+// that already exist.
+const (
+	// Bounds of the exponential backoff after a failed fetch.
+	idTokenBackoffMin, idTokenBackoffMax = 250 * time.Millisecond, 10 * time.Second
+	// Limits of the retries for the first token.
+	firstIDTokenAttemptsMax, firstIDTokenRetriesFor = 5, 12 * time.Second
+	// idTokenRefreshMin is the minimum time between two refreshes.
+	idTokenRefreshMin = 500 * time.Millisecond
+	// jwtExpired identifies the 401 for an expired JWT by its detail.
+	jwtExpired = "JWT has expired"
+)
+
+// idTokenRefresher provides the latest ID token. A Client has no Close method, so the goroutine
+// stops when this value is garbage-collected, and must not refer to it.
+type idTokenRefresher struct {
+	*idTokenState
+	stop context.CancelFunc
+}
+
+type idTokenState struct {
+	mutex sync.Mutex
+	token string
+	// err is the error of the last refresh, if it failed.
+	err error
+}
+
+// startIDTokenRefresher blocks until it has the first token.
+func startIDTokenRefresher(request *idTokenRequest, logger *log.Logger) (*idTokenRefresher, error) {
+	first, err := fetchFirstIDToken(request)
+	if err != nil {
+		return nil, err
+	}
+	ctx, stop := context.WithCancel(context.Background())
+	state := &idTokenState{token: first.value}
+	go state.refresh(ctx, request, first.lifetime, logger)
+	refresher := &idTokenRefresher{state, stop}
+	runtime.SetFinalizer(refresher, func(unused *idTokenRefresher) { unused.stop() })
+	return refresher, nil
+}
+
+func fetchFirstIDToken(request *idTokenRequest) (idToken, error) {
+	ends := sinceBoot() + firstIDTokenRetriesFor
+	for attempt, backoff := 1, idTokenBackoffMin; ; attempt, backoff = attempt+1, 2*backoff {
+		token, err := request.send(context.Background())
+		if !errors.Is(err, ErrUnreachable) || attempt == firstIDTokenAttemptsMax || sinceBoot()+backoff > ends {
+			return token, err
+		}
+		sleep(context.Background(), backoff)
+	}
+}
+
+// refresh replaces the token until ctx is done. lifetime is that of the current token.
+func (s *idTokenState) refresh(ctx context.Context, request *idTokenRequest, lifetime time.Duration, logger *log.Logger) {
+	due, backoff := sinceBoot()+maxDuration(lifetime/2, idTokenRefreshMin), idTokenBackoffMin
+	for sleepUntil(ctx, func() time.Duration { return due }) {
+		token, err := request.send(ctx)
+		s.mutex.Lock()
+		if s.err = err; err == nil {
+			s.token = token.value
+		}
+		s.mutex.Unlock()
+		if err == nil {
+			due, backoff = sinceBoot()+maxDuration(token.lifetime/2, idTokenRefreshMin), idTokenBackoffMin
+			continue
+		}
+		if backoff == idTokenBackoffMin && ctx.Err() == nil {
+			// A blocked log must not stop the refreshes.
+			go logger.Printf("%v; continuing with the previous one", err)
+		}
+		due, backoff = sinceBoot()+backoff, minDuration(2*backoff, idTokenBackoffMax)
+	}
+}
+
+func (s *idTokenState) latest() string {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	return s.token
+}
+
+// status describes why there is no newer token.
+func (s *idTokenState) status() string {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	if s.err == nil {
+		return "waiting for a new ID token"
+	}
+	return unprefixed(s.err)
+}
