@@ -188,3 +188,178 @@ fn parse_response(body: &[u8]) -> Option<IdToken> {
         lifetime: lifetime.unwrap_or(DEFAULT_LIFETIME),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+    use serde_json::json;
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::net::TcpListener;
+    use tokio::sync::watch;
+    use tokio::task::spawn_blocking;
+
+    use super::*;
+    use crate::client::{Client, Options};
+    use crate::error::ClientError;
+    use crate::proxy::read_head;
+
+    /// Generous time limit, even for a slow host.
+    const TIMEOUT: Duration = Duration::from_mins(1);
+
+    /// A status and a body, or `None` to hang.
+    type Response = Option<(u16, String)>;
+
+    /// A fake of GitHub's token service or of a node, which records the head of each request.
+    struct Server {
+        address: String,
+        requests: watch::Receiver<Vec<String>>,
+    }
+
+    impl Server {
+        /// `respond` gets the number of earlier requests, and the head of this one.
+        async fn start(respond: impl Fn(usize, &str) -> Response + Send + 'static) -> Self {
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+            let address = listener.local_addr().expect("an address").to_string();
+            let (record, requests) = watch::channel(Vec::new());
+            tokio::spawn(async move {
+                let mut open = Vec::new();
+                while let Ok((mut stream, _)) = listener.accept().await {
+                    let Ok(head) = read_head(&mut stream).await else { continue };
+                    let response = respond(record.borrow().len(), &head);
+                    record.send_modify(|requests| requests.push(head));
+                    if let Some((status, body)) = response {
+                        let headers =
+                            format!("connection: close\r\ncontent-length: {}", body.len());
+                        let text = format!("HTTP/1.1 {status} x\r\n{headers}\r\n\r\n{body}");
+                        let _ = stream.write_all(text.as_bytes()).await;
+                    }
+                    open.push(stream);
+                }
+            });
+            Self { address, requests }
+        }
+
+        async fn wait_for(&mut self, count: usize) {
+            let arrived = self.requests.wait_for(|requests| requests.len() >= count);
+            timeout(TIMEOUT, arrived).await.expect("in time").expect("the server runs");
+        }
+
+        async fn identity(&self) -> Result<Identity, IdTokenError> {
+            let url = format!("http://{}/token?api-version=2.0", self.address);
+            let environment = move |name: &str| match name {
+                URL_VARIABLE => Some(url.clone()),
+                TOKEN_VARIABLE => Some("request-secret".to_owned()),
+                _ => None,
+            };
+            let fetch = || Identity::default().with_audience_in("oarlock:a/b &c", environment);
+            spawn_blocking(fetch).await.expect("no panic")
+        }
+
+        fn client(&self, identity: Identity, deadline: Duration) -> Client {
+            Client::new(Options { endpoints: vec![self.address.clone()], deadline, identity })
+        }
+    }
+
+    /// A JWT that lasts one second, at a time that is unrelated to the local clock.
+    fn jwt(number: usize) -> String {
+        let claims = URL_SAFE_NO_PAD.encode(json!({"iat": 1000, "exp": 1001}).to_string());
+        format!("eyJhbGciOiJSUzI1NiJ9.{claims}.signature-{number}")
+    }
+
+    fn issued(number: usize) -> (u16, String) {
+        (200, json!({"value": jwt(number)}).to_string())
+    }
+
+    fn unauthenticated(detail: &str) -> (u16, String) {
+        let problem = json!({
+            "type": "unauthenticated", "title": "t", "status": 401, "detail": detail,
+            "outcome": "not_done",
+        });
+        (401, problem.to_string())
+    }
+
+    async fn get(client: &Client) -> Result<Value, ClientError> {
+        client.get("/v1/whoami").await
+    }
+
+    #[tokio::test]
+    async fn first_id_token_is_retried() {
+        let respond =
+            |count, _: &str| Some(if count == 0 { (503, String::new()) } else { issued(1) });
+        let github = Server::start(respond).await;
+        let identity = github.identity().await.expect("a token");
+        assert_eq!(identity.bearer(), Some(&*format!("Bearer {}", jwt(1))));
+        let request = github.requests.borrow()[1].clone();
+        assert!(request.starts_with("GET /token?api-version=2.0&audience=oarlock%3Aa%2Fb%20%26c "));
+        assert!(request.contains("authorization: Bearer request-secret\r\n"), "{request}");
+    }
+
+    #[tokio::test]
+    async fn rejected_id_token_request_is_not_retried() {
+        for (status, advice) in [(403, "id-token: write"), (302, "redirects are not followed")] {
+            let github = Server::start(move |_, _| Some((status, "request-secret".into()))).await;
+            let error = github.identity().await.expect_err("no token");
+            assert!(!error.is_transient() && error.to_string().contains(advice), "{error}");
+            assert!(!error.to_string().contains("request-secret"), "{error}");
+            assert_eq!(github.requests.borrow().len(), 1);
+        }
+    }
+
+    #[tokio::test]
+    async fn hung_id_token_refresh_does_not_block_requests() {
+        let mut github = Server::start(|count, _| (count < 2).then(|| issued(count))).await;
+        let node = Server::start(|_, _| Some((200, "{}".into()))).await;
+        let client = node.client(github.identity().await.expect("a token"), TIMEOUT);
+        github.wait_for(3).await;
+        get(&client).await.expect("a response");
+        assert!(node.requests.borrow()[0].contains(&jwt(1)));
+    }
+
+    #[tokio::test]
+    async fn request_with_expired_id_token_outlasts_issuer_outage() {
+        let outage = Arc::new(AtomicBool::new(true));
+        let is_down = Arc::clone(&outage);
+        let respond = move |count, _: &str| {
+            Some(if count > 0 && is_down.load(Relaxed) {
+                (500, String::new())
+            } else {
+                issued(count)
+            })
+        };
+        let mut github = Server::start(respond).await;
+        let expired = unauthenticated("the JWT has expired");
+        let node = Server::start(move |_, head| {
+            Some(if head.contains(&jwt(0)) { expired.clone() } else { (200, "{}".into()) })
+        })
+        .await;
+        let identity = github.identity().await.expect("a token");
+        github.wait_for(3).await;
+        let client = node.client(identity, TIMEOUT);
+        let recover = async {
+            let mut requests = node.requests.clone();
+            requests.wait_for(|requests| requests.len() >= 2).await.expect("the node runs");
+            outage.store(false, Relaxed);
+        };
+        tokio::join!(get(&client), recover).0.expect("a response");
+    }
+
+    #[tokio::test]
+    async fn revoked_id_token_is_rejected_without_retries() {
+        let github = Server::start(|_, _| Some(issued(0))).await;
+        let node =
+            Server::start(|_, _| Some(unauthenticated(&format!("{} is revoked", jwt(0))))).await;
+        let client = node.client(github.identity().await.expect("a token"), TIMEOUT);
+        let error = get(&client).await.expect_err("a rejection");
+        assert_eq!(error.to_string(), "[JWT] is revoked");
+    }
+
+    #[test]
+    fn response_without_jwt_is_not_an_id_token() {
+        let with_newline = json!({"value": format!("{}\r\nx: y", jwt(0))}).to_string();
+        for body in ["", "<html>", "[]", r#"{"value": 1}"#, r#"{"value": "a.b.c"}"#, &with_newline]
+        {
+            assert!(parse_response(body.as_bytes()).is_none(), "{body}");
+        }
+    }
+}

@@ -181,18 +181,21 @@ impl GlobalArgs {
         let conflict = |audience: &str, token: &str| {
             Err(CliError::usage(format!("{audience} conflicts with {token}; set only one of them")))
         };
-        let token_variable = ["OARLOCK_TOKEN_FILE", "OARLOCK_ACCESS_TOKEN"]
-            .into_iter()
-            .find(|it| variable(it).is_some());
         match (self.audience.as_deref().map(trimmed_value), &self.token_file) {
             (Some(Some(_)), Some(_)) => conflict("--audience", "--token-file"),
             (Some(flag), _) => Ok(flag),
             (None, Some(_)) => Ok(None),
-            (None, None) => match (variable("OARLOCK_AUDIENCE"), token_variable) {
+            (None, None) => match (variable("OARLOCK_AUDIENCE"), token_variable()) {
                 (Some(_), Some(token)) => conflict("OARLOCK_AUDIENCE", token),
                 (audience, _) => Ok(audience),
             },
         }
+    }
+
+    /// Returns `--audience` for the environment of a child process, unless the child inherits a
+    /// token.
+    pub(crate) fn audience_for_child(&self) -> Option<&str> {
+        if token_variable().is_none() { self.audience.as_deref() } else { None }
     }
 
     /// Reads the CA, the client certificate and the access token.
@@ -352,6 +355,11 @@ impl CredentialFiles {
 /// Reads an environment variable. An empty value is treated as unset.
 fn variable(name: &str) -> Option<String> {
     trimmed_value(&std::env::var(name).ok()?)
+}
+
+/// Returns the name of the environment variable that supplies a token, if any.
+fn token_variable() -> Option<&'static str> {
+    ["OARLOCK_TOKEN_FILE", "OARLOCK_ACCESS_TOKEN"].into_iter().find(|name| variable(name).is_some())
 }
 
 /// Returns the path from a flag, falling back to the environment variable `name`.

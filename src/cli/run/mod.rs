@@ -336,17 +336,15 @@ pub(super) async fn run(globals: &GlobalArgs, mut run: RunArgs) -> Result<(), Cl
             return Err(run.exit_without_lock(&client, failure).await);
         }
     };
-    let mut job =
-        match Supervisor::start(&run, stop_before, ready, &lock, variables(lock.leases(), &caller))
-            .await
-        {
-            Ok(job) => job,
-            Err(failure) => {
-                release(lock).await;
-                lift(freeze).await;
-                return Err(failure);
-            }
-        };
+    let environment = variables(globals, lock.leases(), &caller);
+    let mut job = match Supervisor::start(&run, stop_before, ready, &lock, environment).await {
+        Ok(job) => job,
+        Err(failure) => {
+            release(lock).await;
+            lift(freeze).await;
+            return Err(failure);
+        }
+    };
     if let Some(name) = run.names.first() {
         drop(tokio::spawn(freeze_schedule::warn_of_next(client.clone(), name.clone())));
     }
@@ -433,7 +431,7 @@ async fn lift(freeze: Option<LockGuard>) -> bool {
 }
 
 /// Returns the environment variables that describe the locks to the command.
-fn variables(leases: &[Lease], caller: &Caller) -> Vec<(OsString, OsString)> {
+fn variables(globals: &GlobalArgs, leases: &[Lease], caller: &Caller) -> Vec<(OsString, OsString)> {
     let lines = |text: fn(&Lease) -> String| leases.iter().map(text).collect::<Vec<_>>();
     let lists = [
         ("OARLOCK_LOCK", "OARLOCK_LOCKS", lines(|lease| lease.lock.clone())),
@@ -445,6 +443,7 @@ fn variables(leases: &[Lease], caller: &Caller) -> Vec<(OsString, OsString)> {
     });
     let mut pairs: Vec<(&str, String)> = of_locks.collect();
     pairs.extend(caller.holder.clone().map(|name| (named::VARIABLE, name)));
+    pairs.extend(globals.audience_for_child().map(|it| ("OARLOCK_AUDIENCE", it.to_owned())));
     // The command inherits the holder name even if this process acquired its locks without it.
     if caller.holder.is_some() || std::env::var_os(named::VARIABLE).is_some_and(|it| !it.is_empty())
     {

@@ -10,6 +10,7 @@ mod dev;
 mod doctor;
 mod force_release;
 mod habits;
+mod id_token;
 mod message_independence;
 mod misread_input;
 mod named_holder_rules;
