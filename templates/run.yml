@@ -1,9 +1,9 @@
 # A GitLab CI component that runs a script under a lock. For an example, see
 # docs/recipes/jobs/component-gitlab.yml.
 #
-# Inputs are visible to everyone who can see the pipeline, so there is no input for the access
-# token. Set OARLOCK_ENDPOINTS in the project settings, and OARLOCK_CA and OARLOCK_TOKEN_FILE as
-# variables of type File.
+# Set OARLOCK_ENDPOINTS in the project settings, and OARLOCK_CA as a variable of type File. With the
+# input `audience`, the job needs no secret. To use a stored access token instead, put it into the
+# File variable OARLOCK_TOKEN_FILE: inputs are visible to everyone who can see the pipeline.
 spec:
   inputs:
     job:
@@ -16,6 +16,9 @@ spec:
       description: Lock name. Multiple locks, one per line, are acquired atomically. GitLab expands variables in it.
     run:
       description: Script to run with bash -eo pipefail, or with sh if bash is missing. OARLOCK_TOKEN contains the fencing token.
+    audience:
+      description: Audience of the oarlock credential. The job then authenticates with its ID token. With `none`, it uses OARLOCK_TOKEN_FILE or OARLOCK_ACCESS_TOKEN.
+      default: none
     ci:
       description: If true, uses `oarlock run --ci`, which waits up to an hour and skips the script if a newer build supersedes it.
       type: boolean
@@ -38,7 +41,12 @@ spec:
 ---
 "$[[ inputs.job ]]":
   stage: $[[ inputs.stage ]]
+  # This replaces `default:id_tokens`. Add other ID tokens in a job with the same name.
+  id_tokens:
+    OARLOCK_STEP_ID_TOKEN:
+      aud: $[[ inputs.audience ]]
   variables:
+    OARLOCK_STEP_AUDIENCE: $[[ inputs.audience ]]
     OARLOCK_STEP_LOCK: $[[ inputs.lock ]]
     # The shell expands the variables of the script, under the lock.
     OARLOCK_STEP_RUN:
@@ -157,9 +165,20 @@ spec:
 
       # If an input is omitted, the job's own environment variable applies.
       if [ -n "${OARLOCK_STEP_ENDPOINTS-}" ]; then export OARLOCK_ENDPOINTS="$OARLOCK_STEP_ENDPOINTS"; fi
+      audience="$(lines "${OARLOCK_STEP_AUDIENCE-}")"
+      if [ "${audience:-none}" != none ]; then
+          [ -z "${OARLOCK_STEP_TOKEN-}" ] || fail "the inputs audience and token conflict: set only one of them"
+          if [ -n "${GITLAB_CI-}" ]; then
+              [ -n "${OARLOCK_STEP_ID_TOKEN-}" ] || fail "the job has no ID token: keep OARLOCK_STEP_ID_TOKEN in its id_tokens"
+              OARLOCK_STEP_TOKEN="$OARLOCK_STEP_ID_TOKEN"
+          else
+              export OARLOCK_AUDIENCE="$audience"
+              unset OARLOCK_ACCESS_TOKEN OARLOCK_TOKEN_FILE
+          fi
+      fi
       if [ -n "${OARLOCK_STEP_TOKEN-}" ]; then
           export OARLOCK_ACCESS_TOKEN="$OARLOCK_STEP_TOKEN"
-          unset OARLOCK_TOKEN_FILE
+          unset OARLOCK_TOKEN_FILE OARLOCK_AUDIENCE
       fi
       if [ -n "${OARLOCK_STEP_CA-}" ]; then
           export OARLOCK_CA="$folder/ca.crt"
@@ -169,7 +188,7 @@ spec:
       # The script may contain secrets. It is passed as a file, because command lines are visible to
       # all users of the host.
       printf '%s\n' "$OARLOCK_STEP_RUN" >"$folder/script"
-      unset OARLOCK_STEP_RUN OARLOCK_STEP_TOKEN
+      unset OARLOCK_STEP_RUN OARLOCK_STEP_TOKEN OARLOCK_STEP_ID_TOKEN
       set -- "$@" --
       # A skipped step succeeds, so later steps need the output `ran`. GitHub uses the last value in the file.
       if [ -n "${GITHUB_OUTPUT-}" ]; then

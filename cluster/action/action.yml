@@ -21,8 +21,12 @@ inputs:
     description: Additional options for `oarlock run`, one per line and without quotes, such as `--at-most 1h`.
   endpoints:
     description: Comma-separated node addresses. The default is OARLOCK_ENDPOINTS.
+  audience:
+    description: >-
+      Audience of the oarlock credential. The job then authenticates with its ID token, and needs
+      `permissions: id-token: write` but no secret. The default is OARLOCK_AUDIENCE.
   token:
-    description: Access token. Pass it from `secrets`, so that GitHub masks it in logs. The default is OARLOCK_ACCESS_TOKEN.
+    description: Access token, instead of an audience. Pass it from `secrets`, so that GitHub masks it in logs. The default is OARLOCK_ACCESS_TOKEN.
   ca:
     description: CA certificate of the cluster, as PEM text. The default is the file in OARLOCK_CA.
   release:
@@ -51,6 +55,7 @@ runs:
         OARLOCK_STEP_REASON: ${{ inputs.reason }}
         OARLOCK_STEP_OPTIONS: ${{ inputs.options }}
         OARLOCK_STEP_ENDPOINTS: ${{ inputs.endpoints }}
+        OARLOCK_STEP_AUDIENCE: ${{ inputs.audience }}
         OARLOCK_STEP_TOKEN: ${{ inputs.token }}
         OARLOCK_STEP_CA: ${{ inputs.ca }}
         OARLOCK_STEP_RELEASE: ${{ inputs.release }}

@@ -292,6 +292,11 @@ class GitHub(Steps, unittest.TestCase):
         self.step(0, run="true", endpoints="", token="", ca="")
         self.step(77, run="true", token=fixture().token[:-4] + "0000")
 
+    def test_audience_replaces_token_of_the_job(self) -> None:
+        self.assertIn("audience and token conflict", self.step(2, run="true", audience="shop"))
+        self.variables["OARLOCK_TOKEN_FILE"] = str(fixture().token_file)
+        self.assertIn("add `permissions: id-token: write`", self.step(2, run="true", audience="shop", token=""))
+
 
 class GitLab(Steps, unittest.TestCase):
     def setUp(self) -> None:
@@ -320,6 +325,14 @@ class GitLab(Steps, unittest.TestCase):
             if variable.get("expand", True):
                 variables[name] = re.sub(r"\$(\w+)", lambda it: self.variables.get(it[1], ""), variables[name])
         return ["bash", "-eo", "pipefail", "-c", "\n".join(self.job["script"])], variables
+
+    def test_id_token_is_used_only_with_audience(self) -> None:
+        (name,) = self.job["id_tokens"]
+        self.variables[name] = "not-accepted"
+        self.step(0, run=f'test -z "${name}"')
+        self.step(77, run="true", audience="shop")
+        self.variables |= {name: fixture().token, "OARLOCK_TOKEN_FILE": "missing"}
+        self.step(0, run="true", audience="shop")
 
     def test_component_script_equals_action_script(self) -> None:
         original = re.sub(r"\A(#.*\n)+", "", (ROOT / "cluster/action/step").read_text())

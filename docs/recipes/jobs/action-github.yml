@@ -3,6 +3,9 @@ name: deploy
 on:
   push:
     branches: [main]
+permissions:
+  contents: read
+  id-token: write
 jobs:
   deploy:
     runs-on: ubuntu-latest
@@ -16,7 +19,9 @@ jobs:
           endpoints: ${{ vars.OARLOCK_ENDPOINTS }}
           # The text of pki/ca.crt.
           ca: ${{ vars.OARLOCK_CA_TEXT }}
-          token: ${{ secrets.OARLOCK_ACCESS_TOKEN }}
+          # The audience of the credential; see docs/guides/workload-identity.md. With a stored access
+          # token, set the input `token` from `secrets` instead.
+          audience: oarlock:locks/shop
           lock: deploy/prod
           options: --at-most 1h
           run: ./deploy.sh

@@ -21,6 +21,8 @@ spec:
           # Otherwise, Kubernetes would derive OARLOCK_* variables from the Service `oarlock`.
           enableServiceLinks: false
           terminationGracePeriodSeconds: 60
+          # kubectl create serviceaccount nightly
+          serviceAccountName: nightly
           containers:
             - name: nightly
               # Your image. Add the static oarlock binary to it with this line in its Dockerfile:
@@ -29,4 +31,19 @@ spec:
               command: [oarlock, run, nightly/report, --once-per, 24h, --at-most, 2h, --, nightly]
               env:
                 - name: OARLOCK_ENDPOINTS
-                  value: oarlock:7400
+                  value: oarlock.locks.svc:7400
+                - name: OARLOCK_CA
+                  value: /var/run/oarlock/ca.crt
+                - name: OARLOCK_TOKEN_FILE
+                  value: /var/run/oarlock/token
+              volumeMounts:
+                - {name: oarlock, mountPath: /var/run/oarlock, readOnly: true}
+          volumes:
+            - name: oarlock
+              projected:
+                sources:
+                  # The audience of the credential; see docs/guides/workload-identity.md. With a stored access
+                  # token, use `secret: {name: oarlock-nightly}` with the key `token` instead.
+                  - serviceAccountToken: {audience: "oarlock:locks/nightly", path: token}
+                  # kubectl create configmap oarlock-ca --from-file pki/ca.crt
+                  - configMap: {name: oarlock-ca}

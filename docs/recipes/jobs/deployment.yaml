@@ -18,6 +18,8 @@ spec:
       # Otherwise, Kubernetes would derive OARLOCK_* variables from the Service `oarlock`.
       enableServiceLinks: false
       terminationGracePeriodSeconds: 60
+      # kubectl create serviceaccount worker
+      serviceAccountName: worker
       containers:
         - name: worker
           # Your image. Add the static oarlock binary to it with this line in its Dockerfile:
@@ -26,7 +28,13 @@ spec:
           command: [oarlock, run, service/worker, --ttl, 15s, --probe, "0.0.0.0:8081", --ready-url, "http://127.0.0.1:8080/healthz", --, worker]
           env:
             - name: OARLOCK_ENDPOINTS
-              value: oarlock:7400
+              value: oarlock.locks.svc:7400
+            - name: OARLOCK_CA
+              value: /var/run/oarlock/ca.crt
+            - name: OARLOCK_TOKEN_FILE
+              value: /var/run/oarlock/token
+          volumeMounts:
+            - {name: oarlock, mountPath: /var/run/oarlock, readOnly: true}
           readinessProbe:
             httpGet: {path: /ready, port: 8081}
             periodSeconds: 2
@@ -34,3 +42,12 @@ spec:
           livenessProbe:
             httpGet: {path: /live, port: 8081}
             timeoutSeconds: 3
+      volumes:
+        - name: oarlock
+          projected:
+            sources:
+              # The audience of the credential; see docs/guides/workload-identity.md. With a stored access
+              # token, use `secret: {name: oarlock-worker}` with the key `token` instead.
+              - serviceAccountToken: {audience: "oarlock:locks/worker", path: token}
+              # kubectl create configmap oarlock-ca --from-file pki/ca.crt
+              - configMap: {name: oarlock-ca}

@@ -3,6 +3,9 @@ name: deploy
 on:
   push:
     branches: [main]
+permissions:
+  contents: read
+  id-token: write
 jobs:
   deploy:
     # A self-hosted runner that has the oarlock binary, and can reach the cluster.
@@ -11,7 +14,9 @@ jobs:
     env:
       OARLOCK_ENDPOINTS: ${{ vars.OARLOCK_ENDPOINTS }}
       OARLOCK_CA: ${{ vars.OARLOCK_CA }}
-      OARLOCK_ACCESS_TOKEN: ${{ secrets.OARLOCK_ACCESS_TOKEN }}
+      # The audience of the credential; see docs/guides/workload-identity.md. With a stored access token,
+      # set OARLOCK_ACCESS_TOKEN from `secrets` instead.
+      OARLOCK_AUDIENCE: oarlock:locks/shop
     steps:
       - uses: actions/checkout@v6
       # A rerun keeps its build number, so it is skipped if a newer build has deployed.

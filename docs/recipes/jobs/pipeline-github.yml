@@ -3,10 +3,15 @@ name: staging
 on:
   push:
     branches: [main]
+permissions:
+  contents: read
+  id-token: write
 env:
   OARLOCK_ENDPOINTS: ${{ vars.OARLOCK_ENDPOINTS }}
   OARLOCK_CA: ${{ vars.OARLOCK_CA }}
-  OARLOCK_ACCESS_TOKEN: ${{ secrets.OARLOCK_ACCESS_TOKEN }}
+  # The audience of the credential; see docs/guides/workload-identity.md. With a stored access token,
+  # set OARLOCK_ACCESS_TOKEN from `secrets` instead.
+  OARLOCK_AUDIENCE: oarlock:locks/shop
   # Commands with this holder name share the lock, so parallel jobs do not exclude each other.
   OARLOCK_AS: ${{ github.repository }} run ${{ github.run_id }}
 jobs:

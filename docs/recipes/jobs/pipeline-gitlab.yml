@@ -1,5 +1,5 @@
 # .gitlab-ci.yml: one pipeline at a time holds staging, from its first job to its last.
-# Define OARLOCK_ENDPOINTS, OARLOCK_CA and OARLOCK_ACCESS_TOKEN in the project's CI/CD variables.
+# Define OARLOCK_ENDPOINTS and OARLOCK_CA in the project's CI/CD variables.
 stages: [lock, deploy, test, unlock]
 workflow:
   rules:
@@ -11,6 +11,11 @@ default:
   # Runners that have the oarlock binary, and can reach the cluster. A waiting job occupies a runner, so
   # provide more runners than there can be waiting pipelines, or dedicated ones for the job `lock`.
   tags: [oarlock]
+  # The audience of the credential; see docs/guides/workload-identity.md. With a stored access token,
+  # define OARLOCK_ACCESS_TOKEN as a masked variable instead.
+  id_tokens:
+    OARLOCK_ACCESS_TOKEN:
+      aud: oarlock:locks/shop
 lock:
   stage: lock
   timeout: 130 minutes

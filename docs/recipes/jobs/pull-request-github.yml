@@ -9,10 +9,15 @@ on:
     types: [closed]
 # Two runs of one pull request are the same holder, so the lock does not make them exclude each other.
 concurrency: review-${{ github.event.pull_request.number }}
+permissions:
+  contents: read
+  id-token: write
 env:
   OARLOCK_ENDPOINTS: ${{ vars.OARLOCK_ENDPOINTS }}
   OARLOCK_CA: ${{ vars.OARLOCK_CA }}
-  OARLOCK_ACCESS_TOKEN: ${{ secrets.OARLOCK_ACCESS_TOKEN }}
+  # The audience of the credential; see docs/guides/workload-identity.md. With a stored access token,
+  # set OARLOCK_ACCESS_TOKEN from `secrets` instead.
+  OARLOCK_AUDIENCE: oarlock:locks/shop-review
   # Commands with this holder name share the lock, so parallel jobs do not exclude each other.
   OARLOCK_AS: ${{ github.repository }} PR ${{ github.event.pull_request.number }}
   # The title is untrusted input. In a variable it stays text, but inside `run` it could inject commands.
