@@ -276,6 +276,10 @@ fn run(globals: GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         CliCommand::Status(status::StatusArgs { config: Some(config) }) => {
             globals.of_members(config)?
         }
+        // Here the flag describes a credential. The caller is an admin, who never has a JWT.
+        CliCommand::Tokens(_) if command.needs_cluster() => {
+            globals.without_audience_flag().with_credentials()?
+        }
         command if command.needs_cluster() => globals.with_credentials()?,
         _ => globals,
     };

@@ -192,6 +192,12 @@ impl GlobalArgs {
         }
     }
 
+    /// Ignores `--audience`, for a command that has its own flag with this name. clap copies the
+    /// value of such a flag into the global one.
+    pub(crate) fn without_audience_flag(self) -> Self {
+        Self { audience: None, ..self }
+    }
+
     /// Returns `--audience` for the environment of a child process, unless the child inherits a
     /// token.
     pub(crate) fn audience_for_child(&self) -> Option<&str> {
