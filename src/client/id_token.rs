@@ -18,13 +18,9 @@ use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use crate::connection::AttemptError;
-use crate::error::{ID_TOKEN_EXPIRED, IdTokenError};
+use crate::error::IdTokenError;
 use crate::time::{since_boot, sleep_until};
-use crate::wire::{Fate, Problem};
 
-/// Identifies the 401 for an expired JWT by its `detail`.
-const EXPIRED: &str = "JWT has expired";
 /// Backoff after the first failed fetch. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
@@ -91,20 +87,9 @@ impl RefreshedIdToken {
         lock(&self.state).authorization.as_ref().filter(|latest| Some(*latest) != known).cloned()
     }
 
-    /// Returns a retryable error if the body of a 401 response says that the JWT has expired.
-    ///
-    /// A new token may arrive before the request's deadline, so a wait outlasts an outage of the
-    /// issuer even if the cluster does not know its request yet. Any other 401, such as that of a
-    /// revoked credential, is final.
-    pub(crate) fn retry_if_expired(&self, body: &[u8]) -> Option<AttemptError> {
-        let Problem { detail, outcome, .. } = serde_json::from_slice(body).ok()?;
-        if !detail.contains(EXPIRED) {
-            return None;
-        }
-        let cause = lock(&self.state).error.as_ref().map(|error| format!("; {error}"));
-        let why = format!("{ID_TOKEN_EXPIRED}{detail}{}", cause.unwrap_or_default());
-        let is_ambiguous = outcome == Fate::Unknown;
-        Some(if is_ambiguous { AttemptError::Ambiguous(why) } else { AttemptError::NotDone(why) })
+    /// The error of the last refresh, if it failed.
+    pub(crate) fn error(&self) -> Option<IdTokenError> {
+        lock(&self.state).error.clone()
     }
 }
 

@@ -324,6 +324,9 @@ impl Nodes {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::net::TcpListener;
+
     use super::*;
 
     fn nodes(endpoints: &[&str]) -> Arc<Nodes> {
@@ -340,6 +343,22 @@ mod tests {
             assert_eq!(nodes.address(node), "a:1", "{written:?}");
         }
         assert_eq!(self::nodes(&["", " ", "http://"]).count(), 0);
+    }
+
+    #[tokio::test]
+    async fn multiplexed_connection_is_not_used_after_token_changes() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let endpoints = [listener.local_addr().expect("an address").to_string()];
+        let identity = Identity::default().renewed_by(|| Identity::default().with_token("b").ok());
+        let nodes = Arc::new(Nodes::new(&endpoints, identity));
+        let upgrade = async {
+            let (mut stream, _) = listener.accept().await.expect("a client");
+            stream.write_all(b"HTTP/1.1 101 x\r\n\r\n").await.expect("written");
+            stream
+        };
+        let (_stream_guard, ()) = tokio::join!(upgrade, Arc::clone(&nodes).open_shared(0));
+        assert!(nodes.shared(0).is_some());
+        assert!(nodes.credentials.renewed(0).await && nodes.shared(0).is_none());
     }
 
     #[test]

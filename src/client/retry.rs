@@ -25,8 +25,9 @@ use crate::client::{Client, HEDGE_DELAY};
 use crate::connection::{
     AttemptError, HttpConnection, Purpose, RawResponse, SendState, read_response, request,
 };
-use crate::error::{ClientError, NOT_UPGRADED, OVERLOADED, response_error};
+use crate::error::{ClientError, ID_TOKEN_EXPIRED, NOT_UPGRADED, OVERLOADED, response_error};
 use crate::hedge::{AttemptContext, AttemptLog, Backoff, HedgeConfig, after, hedge, silent_since};
+use crate::id_token::RefreshedIdToken;
 use crate::multiplex::takes;
 use crate::nodes::Nodes;
 use crate::time::ms;
@@ -307,7 +308,7 @@ impl Client {
         let (status, body) = &reply;
         if *status == StatusCode::UNAUTHORIZED
             && let Some(id_token) = self.nodes.credentials.get().id_token
-            && let Some(retry) = id_token.retry_if_expired(body)
+            && let Some(retry) = retry_if_expired(&id_token, body)
         {
             return Err(retry);
         }
@@ -368,6 +369,22 @@ impl Client {
         }
         Err(report.error(&self.nodes))
     }
+}
+
+/// Returns a retryable error if the body of a 401 response says that the ID token has expired.
+///
+/// A new token may arrive before the request's deadline, so a wait outlasts an outage of the issuer
+/// even if the cluster does not know its request yet. Any other 401, such as that of a revoked
+/// credential, is final.
+fn retry_if_expired(id_token: &RefreshedIdToken, body: &[u8]) -> Option<AttemptError> {
+    let Problem { detail, outcome, .. } = serde_json::from_slice(body).ok()?;
+    if !detail.contains("JWT has expired") {
+        return None;
+    }
+    let cause = id_token.error().map(|error| format!("; {error}")).unwrap_or_default();
+    let why = format!("{ID_TOKEN_EXPIRED}{detail}{cause}");
+    let is_ambiguous = outcome == Fate::Unknown;
+    Some(if is_ambiguous { AttemptError::Ambiguous(why) } else { AttemptError::NotDone(why) })
 }
 
 /// Whether the nodes rejected the client's access token or certificate.
