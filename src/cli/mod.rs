@@ -40,6 +40,7 @@ mod cluster;
 mod commands;
 mod flags;
 mod help;
+mod http_server;
 mod output;
 #[cfg(test)]
 mod reference;

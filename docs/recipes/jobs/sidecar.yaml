@@ -17,12 +17,21 @@ spec:
     spec:
       # Otherwise, Kubernetes would derive OARLOCK_* variables from the Service `oarlock`.
       enableServiceLinks: false
+      terminationGracePeriodSeconds: 30
       containers:
         - name: app
           image: app:1
+      # A native sidecar (Kubernetes 1.29 or later). It is stopped after the application, so the next
+      # leader does not start while this one finishes its work.
+      initContainers:
         - name: leader
           image: oarlock:0.3.0
-          command: [oarlock, run, app/leader, --ttl, 15s, --probe, "0.0.0.0:8081"]
+          restartPolicy: Always
+          # The sidecar competes for the lock only while --ready-url succeeds, so that URL must not
+          # depend on leadership. An application may fail the check while it shuts down, so keep
+          # --release-after above terminationGracePeriodSeconds.
+          command: [oarlock, run, app/leader, --ttl, 15s, --probe, "0.0.0.0:8081",
+            --ready-url, "http://127.0.0.1:8080/healthz", --release-after, 35s]
           env:
             - name: OARLOCK_ENDPOINTS
               value: oarlock:7400

@@ -190,16 +190,16 @@ async fn report(places: &QueuePositions, wanted: &LockRequest) -> Infallible {
 
 /// Acquires locks, showing the queue position while it waits.
 ///
-/// When `interrupted` completes, the request is cancelled, so that the next waiter does not have to
-/// wait for its grace period. The request must have a request id; `is_new` means that no other
-/// command uses that id. `on_queued` is called whenever the queue position changes, with whether a
-/// freeze blocks the request.
+/// When `interrupted` completes, with or without a signal, the request is cancelled, so that the
+/// next waiter does not have to wait for its grace period. The request must have a request id;
+/// `is_new` means that no other command uses that id. `on_queued` is called whenever the queue
+/// position changes, with whether a freeze blocks the request.
 pub(crate) async fn acquire(
     client: &Client,
     wanted: &LockRequest,
     is_new: bool,
     on_queued: impl Fn(bool),
-    interrupted: impl Future<Output = Signal>,
+    interrupted: impl Future<Output = Option<Signal>>,
 ) -> WaitEnd {
     let places = QueuePositions::default();
     let started_at = Instant::now();
@@ -238,7 +238,11 @@ pub(crate) async fn acquire(
             wanted.names()
         ),
     };
-    WaitEnd::Interrupted(CliError::exit(0, text).by_signal(signal))
+    let failure = CliError::interrupted(text);
+    WaitEnd::Interrupted(match signal {
+        Some(signal) => failure.by_signal(signal),
+        None => failure,
+    })
 }
 
 fn is_held(failed: &AcquireError) -> bool {

@@ -303,7 +303,7 @@ async fn acquire_lease(
     let session = if request.wait_ms == Some(0) { None } else { request.session_id.clone() };
     let mut signals = Signals::of(&TERMINATION_SIGNALS);
     let response = tokio::select! {
-        response = waiting::acquire(client, &wanted, is_new, |_| {}, signals.next()) => response,
+        response = waiting::acquire(client, &wanted, is_new, |_| {}, async { Some(signals.next().await) }) => response,
         never = keep_alive(client, session) => match never {},
     };
     match response {

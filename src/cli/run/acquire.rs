@@ -13,6 +13,7 @@ use oarlock_client::{
 };
 use oarlock_core::limits::{LONG_WAIT_MS_MAX, WAIT_MS_MAX};
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 use crate::cli::CliError;
 use crate::cli::cluster::caller::{Caller, resolve_owner};
@@ -45,6 +46,8 @@ pub(super) struct AcquireContext<'a> {
     pub(super) signals: &'a mut Signals,
     pub(super) terminal: Option<&'a Terminal>,
     pub(super) probe: &'a Probe,
+    /// Cancels a waiting request without a signal, when the application of a sidecar has failed.
+    pub(super) withdrawn: &'a CancellationToken,
 }
 
 /// Whether `oarlock run` sends its acquire request with all current fields, or only with those that
@@ -268,7 +271,8 @@ impl RunArgs {
         caller: &Caller,
         context: &mut AcquireContext<'_>,
     ) -> Result<LockGuard, CliError> {
-        let AcquireContext { client, until, stop_before, terminal, probe, .. } = *context;
+        let AcquireContext { client, until, stop_before, terminal, probe, withdrawn, .. } =
+            *context;
         let sender = if form == RequestForm::Legacy {
             client.clone()
         } else {
@@ -282,7 +286,7 @@ impl RunArgs {
                 &wanted,
                 true,
                 |is_frozen| probe.wait(is_frozen),
-                interruption(context.signals, terminal),
+                withdrawn.run_until_cancelled(interruption(context.signals, terminal)),
             );
             let failed = match acquiring.await {
                 WaitEnd::Granted(leases, trust) => {

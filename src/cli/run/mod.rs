@@ -29,7 +29,8 @@
 //! and SIGKILL shortly before that deadline. If the whole host is suspended, the command can still
 //! run briefly after its lease has expired. Only the fencing token protects against that.
 //!
-//! `probe` serves health checks for `--probe`, and `sidecar` holds the lock without a command.
+//! `probe` serves health checks for `--probe`, `readiness` checks the application, and `sidecar`
+//! holds the lock without a command.
 
 mod acquire;
 mod children;
@@ -39,6 +40,7 @@ mod keep_on_failure;
 mod probe;
 mod process_tree;
 mod program;
+mod readiness;
 mod rejected;
 mod renewals;
 mod setup;
@@ -59,6 +61,7 @@ use clap::{ArgGroup, Args, ValueEnum};
 use oarlock_client::wire::Lease;
 use oarlock_client::{Client, LockGuard, since_boot};
 use oarlock_core::limits::{LOCK_DELAY_MS_MAX, MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN, TTL_MS_MAX};
+use tokio_util::sync::CancellationToken;
 
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::global_args::GlobalArgs;
@@ -319,6 +322,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut run: RunArgs) -> Result<(), Cl
         signals,
         terminal: terminal.as_ref(),
         probe,
+        withdrawn: &CancellationToken::new(),
     };
     let taking = diagnosis::with_diagnosis(globals, Box::pin(run.take(caller, &mut context)));
     let (lock, caller) = match children.reap_during(taking).await {
@@ -364,11 +368,8 @@ pub(super) async fn run(globals: &GlobalArgs, mut run: RunArgs) -> Result<(), Cl
     probe.leave();
     let result = conclude(&run, &client, job.ready, ended, lock, &caller, taken_at).await;
     let was_lifted = lift(freeze).await;
-    Err(if was_lifted && needs_freeze && result.code == 0 {
-        CliError::status(LOST)
-    } else {
-        result
-    })
+    let is_false_success = was_lifted && needs_freeze && result.code == 0;
+    Err(if is_false_success { CliError::status(LOST) } else { result })
 }
 
 /// Releases or retains the locks after the command has exited, and returns the exit status for this

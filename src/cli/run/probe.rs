@@ -13,37 +13,19 @@
 
 use std::convert::Infallible;
 use std::future::pending;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::Args;
-use http_body_util::{Empty, Full};
 use hyper::body::Incoming;
-use hyper::header::HOST;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper::{Request, Response, StatusCode, Uri};
-use hyper_util::rt::TokioIo;
+use hyper::{Request, StatusCode};
 use oarlock_client::{LockGuard, Trust, since_boot};
-use oarlock_text::text;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
 
 use crate::cli::CliError;
-
-/// Maximum number of open connections. Further ones wait in the backlog.
-const CONNECTIONS_MAX: usize = 256;
-/// Maximum lifetime of a connection, so that idle connections cannot use up the limit.
-const CONNECTION_DEADLINE: Duration = Duration::from_secs(5);
-/// Timeout of the command's readiness check.
-const CHECK_DEADLINE: Duration = Duration::from_secs(2);
-/// Backoff after a failed `accept`, for example when file descriptors are exhausted.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+use crate::cli::flags::time;
+use crate::cli::http_server::{self, Handler};
+use crate::cli::run::readiness::ReadinessCheck;
 
 // The flags of `oarlock run` that serve HTTP health checks, so that Kubernetes or a load balancer
 // can find the instance that holds the lock.
@@ -52,35 +34,16 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 pub(super) struct ProbeArgs {
     /// Serve HTTP health checks at this address, such as 0.0.0.0:8081. /leader succeeds while this
     /// instance holds the lock. /ready succeeds while it holds the lock and the command is ready,
-    /// or while it waits and no freeze blocks it. /live always succeeds. Without a command, only
-    /// the lock is held
-    #[arg(long, value_name = "IP:PORT", value_parser = address, conflicts_with = "as")]
+    /// or while it waits and no freeze blocks it. /live always succeeds. Without a command, the
+    /// lock is held for another process, and is requested only while that application is ready
+    #[arg(long, value_name = "IP:PORT", value_parser = http_server::address, conflicts_with = "as")]
     pub(super) probe: Option<SocketAddr>,
-    /// Consider the command ready while this URL returns 2xx or 3xx [default: while it runs]
-    #[arg(long, value_name = "URL", group = "readiness", requires = "probe", value_parser = http_url)]
-    ready_url: Option<Uri>,
-    /// Consider the command ready while this port of 127.0.0.1 accepts connections
-    #[arg(long, value_name = "PORT", group = "readiness", requires = "probe")]
-    ready_port: Option<u16>,
-    /// Consider the command ready while this file exists
-    #[arg(long, value_name = "FILE", group = "readiness", requires = "probe")]
-    ready_file: Option<PathBuf>,
-}
-
-fn address(given: &str) -> Result<SocketAddr, String> {
-    let parsed = text::value(given).replace("localhost", "127.0.0.1").parse();
-    parsed.map_err(|_| {
-        "expected IP:PORT, such as 0.0.0.0:8081 for Kubernetes or 127.0.0.1:8081 for local \
-         checks"
-            .to_owned()
-    })
-}
-
-fn http_url(given: &str) -> Result<Uri, String> {
-    let url = text::value(given).parse::<Uri>().ok();
-    url.filter(|url| url.scheme_str() == Some("http")).ok_or_else(|| {
-        "expected a URL without TLS, such as http://127.0.0.1:8080/healthz".to_owned()
-    })
+    #[command(flatten)]
+    pub(super) readiness: ReadinessCheck,
+    /// Without a command: release the lock once the application has not been ready for this long.
+    /// Choose more than the time that it needs to shut down [default: --ttl]
+    #[arg(long, value_name = "TIME", value_parser = time::parse, requires = "readiness", conflicts_with = "command")]
+    pub(super) release_after: Option<Duration>,
 }
 
 /// The progress of `oarlock run` toward holding its lock. It determines the status codes of the
@@ -101,27 +64,10 @@ impl ProbeArgs {
     pub(super) async fn listen(&self) -> Result<Probe, CliError> {
         let (phase, reader) = watch::channel(ProbePhase::Inactive);
         if let Some(address) = self.probe {
-            let bound = TcpListener::bind(address).await;
-            let listener = bound.map_err(|error| {
-                CliError::usage(format!("cannot listen on --probe {address}: {error}"))
-            })?;
-            tokio::spawn(serve(
-                listener,
-                Arc::new(Responder { phase: reader, flags: self.clone() }),
-            ));
+            let responder = Responder { phase: reader, readiness: self.readiness.clone() };
+            http_server::start("--probe", address, responder).await?;
         }
         Ok(Probe(phase))
-    }
-
-    async fn is_command_ready(&self) -> bool {
-        match (&self.ready_url, self.ready_port, &self.ready_file) {
-            (Some(url), ..) => {
-                status_of(url).await.is_some_and(|it| it.is_success() || it.is_redirection())
-            }
-            (None, Some(port), _) => TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.is_ok(),
-            (None, None, Some(file)) => tokio::fs::try_exists(file).await.unwrap_or(false),
-            (None, None, None) => true,
-        }
     }
 }
 
@@ -154,7 +100,7 @@ impl Probe {
 /// according to the state of the lock and the readiness of the command.
 struct Responder {
     phase: watch::Receiver<ProbePhase>,
-    flags: ProbeArgs,
+    readiness: ReadinessCheck,
 }
 
 impl Responder {
@@ -179,9 +125,10 @@ impl Responder {
             ("/ready" | "/leader", ProbePhase::Frozen) => (NO, "standby, and the lock is frozen\n"),
             ("/ready", ProbePhase::Waiting) => (StatusCode::OK, "standby\n"),
             ("/ready", ProbePhase::Leading(_)) => {
-                match timeout(CHECK_DEADLINE, self.flags.is_command_ready()).await {
-                    Ok(true) => (StatusCode::OK, "leader\n"),
-                    Ok(false) | Err(_) => (NO, "leader, and the command is not ready\n"),
+                if self.readiness.passes().await {
+                    (StatusCode::OK, "leader\n")
+                } else {
+                    (NO, "leader, and the command is not ready\n")
                 }
             }
             ("/ready" | "/leader", ProbePhase::Inactive) => {
@@ -190,55 +137,11 @@ impl Responder {
             _ => (StatusCode::NOT_FOUND, "the paths are /ready, /leader and /live\n"),
         }
     }
+}
 
-    async fn respond(
-        &self,
-        request: Request<Incoming>,
-    ) -> Result<Response<Full<Bytes>>, Infallible> {
+impl Handler for Responder {
+    async fn respond(&self, request: Request<Incoming>) -> (StatusCode, String) {
         let (status, text) = self.route(request.uri().path()).await;
-        let mut response = Response::new(Full::from(text));
-        *response.status_mut() = status;
-        Ok(response)
+        (status, text.to_owned())
     }
-}
-
-async fn serve(listener: TcpListener, responder: Arc<Responder>) {
-    let mut connections = JoinSet::new();
-    loop {
-        while connections.try_join_next().is_some() {}
-        if connections.len() >= CONNECTIONS_MAX {
-            connections.join_next().await;
-        }
-        let Ok((stream, _)) = listener.accept().await else {
-            sleep(ACCEPT_BACKOFF).await;
-            continue;
-        };
-        let responder = Arc::clone(&responder);
-        connections.spawn(async move {
-            let service = service_fn(|request| responder.respond(request));
-            let serving = http1::Builder::new()
-                .keep_alive(false)
-                .half_close(true)
-                .serve_connection(TokioIo::new(stream), service);
-            // Errors are ignored: the prober treats a missing response as a failure.
-            let _ = timeout(CONNECTION_DEADLINE, serving).await;
-        });
-    }
-}
-
-/// Sends a `GET` request and returns the response status.
-async fn status_of(url: &Uri) -> Option<StatusCode> {
-    let host = url.host()?.trim_matches(['[', ']']);
-    let stream = TcpStream::connect((host, url.port_u16().unwrap_or(80))).await.ok()?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
-    // Dropping the set closes the connection.
-    let mut driver = JoinSet::new();
-    driver.spawn(connection);
-    let path = url.path_and_query().map_or("/", |it| it.as_str());
-    let request = Request::get(path)
-        .header(HOST, url.authority()?.as_str())
-        .body(Empty::<Bytes>::new())
-        .ok()?;
-    sender.send_request(request).await.ok().map(|response| response.status())
 }

@@ -16,12 +16,13 @@ struct Instance {
 }
 
 impl Instance {
-    /// Runs the command of the last container in a Deployment recipe, with the probe on a loopback
-    /// port and the given text replacements.
+    /// Runs the command of the native sidecar or the only container of a Deployment recipe, with the
+    /// probe on a loopback port and the given text replacements.
     fn start(shell: &Shell, file: &str, replace: &[(&str, &str)]) -> Self {
         let pod = &yaml::read(&format!("docs/recipes/jobs/{file}"))[0]["spec"]["template"]["spec"];
-        let container =
-            pod["containers"].as_array().and_then(|all| all.last()).expect("a container");
+        let mut others = pod["initContainers"].as_array().into_iter().flatten();
+        let sidecar = others.find(|it| it["restartPolicy"] == "Always");
+        let container = sidecar.unwrap_or(&pod["containers"][0]);
         let words = container["command"].as_array().expect("a command").iter();
         let line = words.map(|word| word.as_str().expect("a text")).collect::<Vec<_>>().join(" ");
         assert!(
@@ -32,6 +33,18 @@ impl Instance {
         let line = replace.iter().fold(on_loopback, |line, (from, to)| line.replace(from, to));
         // Instances must exclude each other even if they inherit the same holder name.
         Self { process: shell.start(&format!("env OARLOCK_AS=standby {line}")), address }
+    }
+
+    /// Runs the sidecar recipe for an application that is ready while the file `name` exists.
+    fn sidecar(shell: &Shell, lock: &str, name: &str, release_after: &str) -> Self {
+        let check = format!("--ready-file {name}");
+        let replace = [
+            ("app/leader", lock),
+            ("15s", "3s"),
+            ("--ready-url http://127.0.0.1:8080/healthz", &check),
+            ("35s", release_after),
+        ];
+        Self::start(shell, "sidecar.yaml", &replace)
     }
 
     fn status(&self, path: &str) -> Option<u16> {
@@ -90,9 +103,9 @@ fn probes_support_rollout_rollback_and_interrupted_update() {
 #[test]
 fn sidecar_reports_leadership_and_requeues_after_loss() {
     let shell = Shell::new();
-    let sidecar = || Instance::start(&shell, "sidecar.yaml", &[("15s", "3s --ready-file up")]);
+    let sidecar = || Instance::sidecar(&shell, "app/leader", "up", "1h");
     let first = sidecar();
-    first.becomes(503, 200);
+    first.becomes(503, 503);
     shell.run_expecting(0, "touch up");
     first.becomes(200, 200);
     let second = sidecar();
@@ -106,9 +119,54 @@ fn sidecar_reports_leadership_and_requeues_after_loss() {
 }
 
 #[test]
+fn sidecar_releases_lock_after_application_has_failed() {
+    let shell = Shell::new();
+    shell.run_expecting(0, "touch first second");
+    let first = Instance::sidecar(&shell, "crashing/leader", "first", "1s");
+    first.becomes(200, 200);
+    let second = Instance::sidecar(&shell, "crashing/leader", "second", "1s");
+    second.becomes(200, 503);
+    shell.run_expecting(0, "rm first");
+    second.becomes(200, 200);
+    first.becomes(503, 503);
+    shell.run_expecting(0, "touch first");
+    first.becomes(200, 503);
+}
+
+#[test]
+fn sidecar_keeps_lock_while_application_shuts_down() {
+    let shell = Shell::new();
+    shell.run_expecting(0, "touch first second");
+    let first = Instance::sidecar(&shell, "stopping/leader", "first", "1h");
+    first.becomes(200, 200);
+    let second = Instance::sidecar(&shell, "stopping/leader", "second", "1h");
+    shell.wait_for_queue("stopping/leader", 1);
+    // Both fail their checks, but only the standby withdraws.
+    shell.run_expecting(0, "rm first second");
+    shell.wait_for_queue("stopping/leader", 0);
+    second.becomes(503, 503);
+    shell.run_expecting(0, "touch second");
+    second.becomes(200, 503);
+    first.becomes(503, 200);
+    first.stop();
+    second.becomes(200, 200);
+}
+
+#[test]
+fn sidecar_recipe_holds_lock_for_the_whole_grace_period() {
+    let pod = &yaml::read("docs/recipes/jobs/sidecar.yaml")[0]["spec"]["template"]["spec"];
+    let sidecar = &pod["initContainers"][0];
+    assert_eq!(sidecar["restartPolicy"], "Always", "it must stop after the application");
+    let mut words = sidecar["command"].as_array().expect("a command").iter();
+    words.find(|word| *word == "--release-after").expect("the flag");
+    let seconds = words.next().and_then(|word| word.as_str()?.strip_suffix('s')?.parse().ok());
+    assert!(seconds > Some(pod["terminationGracePeriodSeconds"].as_u64().expect("a number")));
+}
+
+#[test]
 fn standby_is_not_ready_while_its_lock_is_frozen() {
     let shell = Shell::new();
-    let sidecar = |lock| Instance::start(&shell, "sidecar.yaml", &[("app/leader", lock)]);
+    let sidecar = |lock| Instance::sidecar(&shell, lock, ".", "1h");
     let leader = sidecar("frozen-app/leader");
     leader.becomes(200, 200);
     let standby = sidecar("frozen-app/leader");

@@ -1,0 +1,99 @@
+//! The check of `--ready-url`, `--ready-port` or `--ready-file`, which tells `oarlock run --probe`
+//! whether the application works.
+
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use http_body_util::Empty;
+use hyper::header::HOST;
+use hyper::{Request, StatusCode, Uri};
+use hyper_util::rt::TokioIo;
+use oarlock_text::text;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Timeout of one check.
+const CHECK_DEADLINE: Duration = Duration::from_secs(2);
+/// Interval between the checks of a sidecar.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+// The flags of `oarlock run` that define when the application is ready.
+#[derive(Debug, Clone, Args)]
+pub(super) struct ReadinessCheck {
+    /// Consider the application ready while this URL returns 2xx or 3xx [default: while it runs]
+    #[arg(long = "ready-url", value_name = "URL", group = "readiness", requires = "probe", value_parser = http_url)]
+    url: Option<Uri>,
+    /// Consider the application ready while this port of 127.0.0.1 accepts connections
+    #[arg(long = "ready-port", value_name = "PORT", group = "readiness", requires = "probe")]
+    port: Option<u16>,
+    /// Consider the application ready while this file exists
+    #[arg(long = "ready-file", value_name = "FILE", group = "readiness", requires = "probe")]
+    file: Option<PathBuf>,
+}
+
+fn http_url(given: &str) -> Result<Uri, String> {
+    let url = text::value(given).parse::<Uri>().ok();
+    url.filter(|url| url.scheme_str() == Some("http")).ok_or_else(|| {
+        "expected a URL without TLS, such as http://127.0.0.1:8080/healthz".to_owned()
+    })
+}
+
+impl ReadinessCheck {
+    /// Runs the check once. Without any of the flags, it always passes.
+    pub(super) async fn passes(&self) -> bool {
+        let check = async {
+            match (&self.url, self.port, &self.file) {
+                (Some(url), ..) => {
+                    status_of(url).await.is_some_and(|it| it.is_success() || it.is_redirection())
+                }
+                (None, Some(port), _) => {
+                    TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.is_ok()
+                }
+                (None, None, Some(file)) => tokio::fs::try_exists(file).await.unwrap_or(false),
+                (None, None, None) => true,
+            }
+        };
+        timeout(CHECK_DEADLINE, check).await.unwrap_or(false)
+    }
+
+    /// Completes when the check passes.
+    pub(super) async fn until_passing(&self) {
+        while !self.passes().await {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Completes when the check has failed without interruption for `duration`.
+    pub(super) async fn until_failing_for(&self, duration: Duration) {
+        let mut failing_since = None;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if self.passes().await {
+                failing_since = None;
+            } else if failing_since.get_or_insert_with(Instant::now).elapsed() >= duration {
+                return;
+            }
+        }
+    }
+}
+
+/// Sends a `GET` request and returns the response status.
+async fn status_of(url: &Uri) -> Option<StatusCode> {
+    let host = url.host()?.trim_matches(['[', ']']);
+    let stream = TcpStream::connect((host, url.port_u16().unwrap_or(80))).await.ok()?;
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
+    // Dropping the set closes the connection.
+    let mut driver = JoinSet::new();
+    driver.spawn(connection);
+    let path = url.path_and_query().map_or("/", |it| it.as_str());
+    let request = Request::get(path)
+        .header(HOST, url.authority()?.as_str())
+        .body(Empty::<Bytes>::new())
+        .ok()?;
+    sender.send_request(request).await.ok().map(|response| response.status())
+}
