@@ -17,7 +17,7 @@ use crate::cli::{Arguments, CliError, note};
 /// lists the others by name only.
 pub(super) const GROUPS: [(&str, &[&str]); 4] = [
     ("Locks", &["run", "list", "why", "inspect", "history", "lock", "unlock", "whoami"]),
-    ("Deployments", &["freeze", "thaw", "freezes", "force-release", "notify"]),
+    ("Deployments", &["freeze", "thaw", "freezes", "force-release", "notify", "gate"]),
     (
         "Scripting",
         &["acquire", "renew", "release", "hand-over", "session", "value", "fence", "watch"],

@@ -14,6 +14,7 @@
 //! | `cluster` | endpoints, credentials, default owners, waiting, connection diagnosis |
 //! | `output` | errors and exit codes, tables, time formats, escaping |
 //! | `help`, `signals` | help pages and signal handling |
+//! | `http_server`, `kubernetes` | health checks and the Kubernetes API, for commands in a pod |
 //! | `reference` | test that generates `docs/reference/cli.md` |
 //!
 //! # Running a command
@@ -41,6 +42,7 @@ mod commands;
 mod flags;
 mod help;
 mod http_server;
+mod kubernetes;
 mod output;
 #[cfg(test)]
 mod reference;
@@ -60,10 +62,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::cli::cluster::diagnosis;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::{
-    acquire, audit, backup, bench, completions, dev, doctor, fence, force_release, freezes,
+    acquire, audit, backup, bench, completions, dev, doctor, fence, force_release, freezes, gate,
     history, inspect, list, lock_unlock, members, notify, offboard, pki, prove, ready,
-    renew_release, restore, serve, session, status, tokens, transfer, usage, value, watch, whoami,
-    why,
+    renew_release, restore, serve, session, status, tokens, transfer, update_pods, usage, value,
+    watch, whoami, why,
 };
 pub(crate) use crate::cli::output::error::CliError;
 use crate::cli::output::escape::escape_text;
@@ -116,6 +118,9 @@ enum CliCommand {
     Fence(fence::FenceArgs),
     Watch(watch::WatchArgs),
     Notify(notify::NotifyArgs),
+    Gate(gate::GateArgs),
+    #[command(hide = true)]
+    UpdatePods(update_pods::UpdatePodsArgs),
     History(history::HistoryArgs),
     /// Read or write the value stored with a lock
     ///
@@ -239,6 +244,7 @@ impl CliCommand {
             Self::Dev(_)
             | Self::Serve(_)
             | Self::Ready(_)
+            | Self::UpdatePods(_)
             | Self::Pki(_)
             | Self::Audit(_)
             | Self::Restore(_)
@@ -298,6 +304,7 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         CliCommand::Version => printed(&all().render_version()),
         CliCommand::Tokens(tokens::TokensCommand::BreakGlass) => tokens::break_glass(),
         CliCommand::Ready(args) => on_runtime(1, ready::run(args)),
+        CliCommand::UpdatePods(args) => on_runtime(1, update_pods::run(args)),
         CliCommand::Doctor(args) => on_runtime(1, doctor::run(globals, args)),
         CliCommand::Status(_) => on_runtime(1, status::status(globals)),
         CliCommand::Run(run) => on_runtime(1, run::run(globals, run)),
@@ -326,6 +333,7 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         CliCommand::Fence(args) => as_client(1, globals, fence::run(globals, args)),
         CliCommand::Watch(watch) => as_client(1, globals, watch::run(globals, watch)),
         CliCommand::Notify(args) => as_client(1, globals, notify::run(globals, args)),
+        CliCommand::Gate(args) => as_client(1, globals, gate::run(globals, args)),
         CliCommand::History(args) => as_client(1, globals, history::history(globals, args)),
         CliCommand::Value(args) => as_client(1, globals, value::value(globals, args)),
         CliCommand::Session(args) => as_client(1, globals, session::session(globals, args)),

@@ -1,0 +1,6 @@
+# Scraping and alerts of the gate, for the Prometheus operator.
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+resources:
+  - pod-monitor.yaml
+  - rules.yaml

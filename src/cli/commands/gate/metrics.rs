@@ -1,0 +1,83 @@
+//! The Prometheus metrics of `oarlock gate`.
+
+use std::fmt::Write as _;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::GatedNamespace;
+use crate::cli::output::time_format::now_ms;
+
+/// Age of the last successful sync at which the state of a namespace counts as stale. The alert
+/// `OarlockGateStale` uses the same threshold.
+const STALE_AFTER_S: u64 = 60;
+
+/// The results of the gate's attempts to update the annotations of one namespace.
+#[derive(Debug, Default)]
+pub(super) struct SyncMetrics {
+    /// Unix time of the last successful sync, or 0 before the first.
+    synced_at_s: AtomicU64,
+    is_frozen: AtomicU64,
+    oarlock_errors: AtomicU64,
+    kubernetes_errors: AtomicU64,
+}
+
+impl SyncMetrics {
+    pub(super) fn record_sync(&self, is_frozen: bool) {
+        self.is_frozen.store(is_frozen.into(), Ordering::Relaxed);
+        self.synced_at_s.store(now_ms() / 1_000, Ordering::Relaxed);
+    }
+
+    pub(super) fn record_oarlock_error(&self) {
+        self.oarlock_errors.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn record_kubernetes_error(&self) {
+        self.kubernetes_errors.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_fresh(&self) -> bool {
+        self.synced_at_s.load(Ordering::Relaxed) + STALE_AFTER_S > now_ms() / 1_000
+    }
+}
+
+/// Returns the metrics in Prometheus's text format. The label is `gated_namespace`, because
+/// Prometheus uses `namespace` for the namespace of the gate's own pod.
+pub(super) fn render(namespaces: &[GatedNamespace]) -> String {
+    let mut page = String::new();
+    let mut family = |name: &str, kind: &str, help: &str, read: fn(&SyncMetrics) -> Option<u64>| {
+        let _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        for namespace in namespaces {
+            if let Some(value) = read(&namespace.metrics) {
+                let _ = writeln!(page, "{name}{{gated_namespace=\"{}\"}} {value}", namespace.name);
+            }
+        }
+    };
+    family(
+        "oarlock_gate_frozen",
+        "gauge",
+        "1 if the namespace was frozen at the last sync. Absent before the first sync.",
+        |it| (load(&it.synced_at_s) > 0).then(|| load(&it.is_frozen)),
+    );
+    family(
+        "oarlock_gate_last_sync_timestamp_seconds",
+        "gauge",
+        "When the annotations were last known to match oarlock. 0 before the first sync.",
+        |it| Some(load(&it.synced_at_s)),
+    );
+    family(
+        "oarlock_gate_oarlock_errors_total",
+        "counter",
+        "Syncs that failed to read the locks.",
+        |it| Some(load(&it.oarlock_errors)),
+    );
+    family(
+        "oarlock_gate_kubernetes_errors_total",
+        "counter",
+        "Syncs that failed to read or patch the namespace.",
+        |it| Some(load(&it.kubernetes_errors)),
+    );
+    page
+}
+
+fn load(value: &AtomicU64) -> u64 {
+    value.load(Ordering::Relaxed)
+}

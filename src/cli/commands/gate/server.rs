@@ -1,0 +1,75 @@
+//! The HTTP endpoints of `oarlock gate --listen`: health checks, metrics, and Flagger's webhook.
+
+use std::sync::Arc;
+
+use http_body_util::{BodyExt, Limited};
+use hyper::body::Incoming;
+use hyper::{Request, StatusCode};
+use oarlock_client::Client;
+use serde_json::Value;
+
+use super::state::GateState;
+use super::{GatedNamespace, metrics};
+use crate::cli::http_server::Handler;
+
+/// Maximum size of a webhook payload that is searched for a fencing token.
+const PAYLOAD_BYTES_MAX: usize = 64 << 10;
+
+/// The HTTP handler of `oarlock gate`.
+pub(super) struct GateServer {
+    pub(super) client: Client,
+    pub(super) namespaces: Arc<[GatedNamespace]>,
+}
+
+impl Handler for GateServer {
+    async fn respond(&self, request: Request<Incoming>) -> (StatusCode, String) {
+        let (head, body) = request.into_parts();
+        let path = head.uri.path();
+        if let Some(name) = path.strip_prefix("/gate/") {
+            let (status, text) = self.webhook(name, token_in(body).await).await;
+            return (status, format!("{text}\n"));
+        }
+        let (status, text) = match path {
+            "/metrics" => return (StatusCode::OK, metrics::render(&self.namespaces)),
+            "/livez" => (StatusCode::OK, "live"),
+            // One deleted namespace must not take the webhook of the others out of service.
+            "/readyz" if self.namespaces.iter().any(|it| it.metrics.is_fresh()) => {
+                (StatusCode::OK, "ready")
+            }
+            "/readyz" => (StatusCode::SERVICE_UNAVAILABLE, "no namespace is up to date"),
+            _ => (
+                StatusCode::NOT_FOUND,
+                "the paths are /gate/NAMESPACE, /metrics, /livez and /readyz",
+            ),
+        };
+        (status, format!("{text}\n"))
+    }
+}
+
+impl GateServer {
+    /// Decides whether a rollout may proceed. Flagger waits after any status above 202. The state
+    /// is read from oarlock for each request, so a freeze applies as soon as it is acknowledged.
+    async fn webhook(&self, name: &str, token: Option<u64>) -> (StatusCode, String) {
+        let Some(namespace) = self.namespaces.iter().find(|it| it.name == name) else {
+            let text = format!("the gate has no namespace {name}; add it with --namespace");
+            return (StatusCode::NOT_FOUND, text);
+        };
+        match GateState::read(&self.client, &namespace.locks).await {
+            Ok(state) if token.is_some_and(|token| state.pass.contains(&token)) => {
+                (StatusCode::OK, "the fencing token holds the lock".to_owned())
+            }
+            Ok(GateState { frozen: Some(message), .. }) => (StatusCode::CONFLICT, message),
+            Ok(GateState { frozen: None, .. }) => (StatusCode::OK, "not frozen".to_owned()),
+            Err(error) => {
+                (StatusCode::SERVICE_UNAVAILABLE, format!("cannot read the freezes: {error}"))
+            }
+        }
+    }
+}
+
+/// Returns the fencing token in the `metadata` of Flagger's payload, if there is one.
+async fn token_in(body: Incoming) -> Option<u64> {
+    let bytes = Limited::new(body, PAYLOAD_BYTES_MAX).collect().await.ok()?.to_bytes();
+    let payload: Value = serde_json::from_slice(&bytes).ok()?;
+    payload["metadata"]["oarlock/token"].as_str()?.parse().ok()
+}

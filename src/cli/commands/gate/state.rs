@@ -1,0 +1,108 @@
+//! Reads whether a namespace is frozen, and which fencing tokens may still change it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::try_join_all;
+use oarlock_client::wire::{Freeze, who};
+use oarlock_client::{Client, ClientError};
+
+use crate::cli::output::escape::escape_line;
+
+/// Maximum length of the description of one freeze. The longest name, owner and reason fit, unless
+/// they need escapes.
+const FREEZE_BYTES_MAX: usize = 2_100;
+/// Number of freezes that a message describes. Kubernetes discards a message above 5 KiB.
+const FREEZES_SHOWN_MAX: usize = 2;
+/// The largest page of a lock's history.
+const HISTORY_PAGE_MAX: u32 = 1_000;
+
+/// The state of a namespace's locks in oarlock, as the gate passes it to Kubernetes.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct GateState {
+    /// One line that describes the active freezes, or `None` if there are none.
+    pub(super) frozen: Option<String>,
+    /// The fencing tokens of the current holders. They acquired their locks before the freeze, or
+    /// were allowed to bypass it.
+    pub(super) pass: BTreeSet<u64>,
+}
+
+impl GateState {
+    /// Reads the locks from the leader. A stale read could miss a freeze.
+    pub(super) async fn read(
+        client: &Client,
+        locks: &BTreeSet<String>,
+    ) -> Result<Self, ClientError> {
+        let mut reads = Vec::new();
+        for lock in locks {
+            reads.push(client.inspect_all(lock, false));
+        }
+        let mut freezes_by_token = BTreeMap::new();
+        let mut pass = BTreeSet::new();
+        for inspected in try_join_all(reads).await? {
+            freezes_by_token.extend(inspected.freezes.into_iter().map(|it| (it.token, it)));
+            let lock = inspected.lock;
+            pass.extend(lock.holders.iter().map(|holder| holder.token));
+            // The response lists only the oldest holders of a shared lock.
+            if lock.holder_count > lock.holders.len() as u64 {
+                let latest = client.history(&lock.lock, None, HISTORY_PAGE_MAX).await?.grants;
+                pass.extend(latest.iter().filter(|it| it.until.is_none()).map(|it| it.token));
+            }
+        }
+        let freezes: Vec<Freeze> = freezes_by_token.into_values().collect();
+        Ok(Self { frozen: describe(&freezes), pass })
+    }
+}
+
+fn describe(freezes: &[Freeze]) -> Option<String> {
+    let mut parts: Vec<String> = freezes.iter().take(FREEZES_SHOWN_MAX).map(describe_one).collect();
+    if freezes.len() > parts.len() {
+        parts.push(format!("and {} more", freezes.len() - parts.len()));
+    }
+    (!parts.is_empty()).then(|| parts.join("; "))
+}
+
+/// Returns a single line, because Kubernetes discards a message that contains a line break.
+fn describe_one(freeze: &Freeze) -> String {
+    let owner = who(&freeze.owner, &freeze.metadata);
+    let text = match freeze.reason.as_deref().filter(|reason| !reason.trim().is_empty()) {
+        Some(reason) => format!("{} is frozen by {owner}: {reason}", freeze.name),
+        None => format!("{} is frozen by {owner}", freeze.name),
+    };
+    let mut line = escape_line(&text.split_whitespace().collect::<Vec<_>>().join(" "));
+    if line.len() > FREEZE_BYTES_MAX {
+        line.truncate(line.floor_char_boundary(FREEZE_BYTES_MAX));
+        line.push('…');
+    }
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn freeze(reason: &str) -> Freeze {
+        let fields =
+            json!({ "name": "prod/", "owner": "anna", "reason": reason, "token": 1, "since": "" });
+        serde_json::from_value(fields).expect("a freeze")
+    }
+
+    #[test]
+    fn gate_message_is_one_line() {
+        assert_eq!(describe(&[]), None);
+        assert_eq!(describe_one(&freeze(" \n")), "prod/ is frozen by anna");
+        assert_eq!(
+            describe_one(&freeze("\"a\"\r\n'b'\u{2028}c\x1b[2J")),
+            r#"prod/ is frozen by anna: "a" 'b' c\u{1b}[2J"#
+        );
+    }
+
+    #[test]
+    fn gate_message_fits_the_limit_of_kubernetes() {
+        let long = "ü".repeat(512);
+        assert!(describe_one(&freeze(&long)).ends_with(&long));
+        let message = describe(&vec![freeze(&"\u{1}ü".repeat(341)); 5]).expect("frozen");
+        assert!(message.len() < 4_500 && message.ends_with("…; and 3 more"), "{message}");
+    }
+}
