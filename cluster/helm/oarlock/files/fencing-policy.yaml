@@ -1,0 +1,1 @@
+../../../kubernetes/fencing/policy.yaml

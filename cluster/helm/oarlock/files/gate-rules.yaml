@@ -1,0 +1,1 @@
+../../../kubernetes/gate/monitoring/rules.yaml

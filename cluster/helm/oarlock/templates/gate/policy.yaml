@@ -1,0 +1,3 @@
+{{- if .Values.gate.enabled }}
+{{ include "oarlock.policy" (list . "files/freeze-policy.yaml") }}
+{{- end }}

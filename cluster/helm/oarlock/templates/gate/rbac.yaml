@@ -1,0 +1,33 @@
+{{- if .Values.gate.enabled }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "oarlock.metadata" (list . "oarlock-gate" "oarlock-gate") | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: oarlock-gate
+  labels:
+    app.kubernetes.io/name: oarlock-gate
+rules:
+  - apiGroups: [""]
+    resources: [namespaces]
+    verbs: [get, patch]
+    resourceNames: {{ keys .Values.gate.namespaces | sortAlpha | toJson }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: oarlock-gate
+  labels:
+    app.kubernetes.io/name: oarlock-gate
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: oarlock-gate
+subjects:
+  - kind: ServiceAccount
+    name: oarlock-gate
+    namespace: {{ quote .Release.Namespace }}
+{{- end }}
