@@ -139,8 +139,8 @@ systemd:
     cargo build --locked --bin oarlock
     OARLOCK_BIN=target/debug/oarlock tests/systemd/run
 
-# Takes 15 minutes. tests/kubernetes/run lists the prerequisites.
-# Validate the manifests, and run the commands of docs/operations/kubernetes.md against a control plane.
+# Takes 25 minutes. tests/kubernetes/run lists the prerequisites and the options.
+# Test the manifests, the Helm chart, the gate and their manual pages against a control plane.
 kubernetes *arguments:
     cargo build --locked --bin oarlock
     OARLOCK_BIN=target/debug/oarlock tests/kubernetes/run {{arguments}}

@@ -1,4 +1,4 @@
-"""Fakes the kubelets, the volume provisioner, DNS and the Service `oarlock`.
+"""Fakes the kubelets, the volume provisioner, DNS and the Services `oarlock` and `kubernetes`.
 
 Each pod runs the real binary as its manifest specifies: as the given user, in a read-only root
 without a shell, and in a network namespace with a new address. Network policies and resource limits
@@ -7,6 +7,7 @@ are not enforced.
 
 import base64
 import contextlib
+import functools
 import itertools
 import json
 import os
@@ -17,9 +18,10 @@ import socket
 import subprocess
 import threading
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from plane import LAB, api, responds, run
+from plane import CERTIFICATE, LAB, api, responds, run
 
 SERVICE = "10.77.0.1"
 HOSTS = LAB / "hosts"
@@ -35,6 +37,10 @@ def now() -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
 
 
+class MissingSourceError(Exception):
+    """A ConfigMap or Secret that a pod requires does not exist."""
+
+
 class Pod:
     def __init__(self, pod: dict) -> None:
         self.name, self.uid = pod["metadata"]["name"], pod["metadata"]["uid"]
@@ -42,6 +48,7 @@ class Pod:
         self.path = f"{self.namespace}/pods/{self.name}"
         self.labels, self.spec = pod["metadata"].get("labels", {}), pod["spec"]
         (self.container,) = self.spec["containers"]
+        self.service_account = self.spec["serviceAccountName"]
         self.is_node = self.labels.get("app.kubernetes.io/name") == "oarlock"
         self.directory = LAB / "pods" / self.uid
         self.root = self.directory / "root"
@@ -88,7 +95,8 @@ class Pod:
 
     def data(self, kind: str, name: str, optional: bool = False) -> dict[str, str]:
         found = api("GET", f"{self.namespace}/{kind}/{name}")
-        assert found or optional, f"{self.name} is missing {kind}/{name}"
+        if not found and not optional:
+            raise MissingSourceError(f"{self.name} is missing {kind}/{name}")
         data = found.get("data", {})
         if kind == "secrets":
             return {
@@ -97,27 +105,44 @@ class Pod:
         return data
 
     def project(self) -> None:
-        """Writes ConfigMaps and Secrets into their volumes."""
+        """Writes ConfigMaps, Secrets and service account tokens into their volumes."""
         for volume in self.spec["volumes"]:
-            if source := volume.get("configMap"):
-                files = self.data("configmaps", source["name"])
-            elif source := volume.get("secret"):
-                files = self.data("secrets", source["secretName"])
-            else:
-                continue
-            for name, text in files.items():
-                new = self.directory / volume["name"] / "..new"
-                new.write_text(text)
-                new.chmod(source["defaultMode"])
-                new.rename(new.with_name(name))
+            settings = (
+                volume.get("projected")
+                or volume.get("configMap")
+                or volume.get("secret")
+            )
+            for source in settings.get("sources", [volume]) if settings else []:
+                for name, text in self.files(source).items():
+                    new = self.directory / volume["name"] / "..new"
+                    new.write_text(text)
+                    os.chown(new, 0, self.spec["securityContext"]["fsGroup"])
+                    new.chmod(settings["defaultMode"])
+                    new.rename(new.with_name(name))
+
+    def files(self, source: dict) -> dict[str, str]:
+        if token := source.get("serviceAccountToken"):
+            spec = {"audiences": [token["audience"]]} if "audience" in token else {}
+            path = f"{self.namespace}/serviceaccounts/{self.service_account}/token"
+            return {token["path"]: api("POST", path, {"spec": spec})["status"]["token"]}
+        if settings := source.get("configMap"):
+            if settings["name"] == "kube-root-ca.crt":
+                return {"ca.crt": CERTIFICATE.read_text()}
+            data = self.data("configmaps", settings["name"])
+        elif settings := source.get("secret"):
+            data = self.data("secrets", settings.get("secretName") or settings["name"])
+        else:
+            return {}
+        return {it["path"]: data[it["key"]] for it in settings.get("items", [])} or data
 
     def variables(self) -> dict[str, str]:
         dockerfile = Path("cluster/Dockerfile").read_text()
         image_env = re.findall(r"^ENV (.*)", dockerfile, re.MULTILINE)[-1]
         found = dict(it.split("=") for it in image_env.split()) | SLOW_ELECTIONS
+        found |= {"KUBERNETES_SERVICE_HOST": SERVICE, "KUBERNETES_SERVICE_PORT": "443"}
         for source in (it["configMapRef"] for it in self.container.get("envFrom", [])):
             found |= self.data("configmaps", source["name"], source.get("optional"))
-        for it in self.container["env"]:
+        for it in self.container.get("env", []):
             source = it.get("valueFrom", {})
             if field := source.get("fieldRef"):
                 found[it["name"]] = self.labels[field["fieldPath"].split("'")[1]]
@@ -132,7 +157,11 @@ class Pod:
         return found
 
     def start(self) -> None:
-        self.project()
+        try:
+            self.project()
+        except MissingSourceError:
+            # Like a real kubelet, wait until the Secret exists.
+            return
         self.environment = self.variables()
         user = self.spec["securityContext"]["runAsUser"]
         enter = [shutil.which("nsenter"), f"--net=/run/netns/p{self.number}"]
@@ -172,7 +201,8 @@ class Pod:
         if not probe or time.monotonic() - self.probed_at < probe["periodSeconds"]:
             return
         self.probed_at = time.monotonic()
-        self.project()
+        with contextlib.suppress(MissingSourceError):
+            self.project()
         request = probe["httpGet"]
         ports = {it["name"]: it["containerPort"] for it in self.container["ports"]}
         url = f"{request['scheme'].lower()}://{self.address}:{ports[request['port']]}{request['path']}"
@@ -181,6 +211,10 @@ class Pod:
         )
         if not 0 < self.failures < probe["failureThreshold"]:
             self.report("Running", self.failures == 0)
+
+    def pre_stop_s(self) -> int:
+        lifecycle = self.container.get("lifecycle")
+        return lifecycle["preStop"]["sleep"]["seconds"] if lifecycle else 0
 
     def stop(self) -> None:
         self.deleted_at = self.deleted_at or time.monotonic()
@@ -194,10 +228,7 @@ class Pod:
             )
         elif since > self.spec["terminationGracePeriodSeconds"]:
             raise AssertionError(f"{self.name} did not stop within its grace period")
-        elif (
-            since > self.container["lifecycle"]["preStop"]["sleep"]["seconds"]
-            and self.process
-        ):
+        elif since > self.pre_stop_s() and self.process:
             self.process.terminate()
             # Send only one signal. A second one would make the node skip its graceful shutdown.
             self.process.wait(self.spec["terminationGracePeriodSeconds"] - since)
@@ -235,7 +266,16 @@ class Kubelet:
         run(f"""set -e; mount -t tmpfs run /run; ip link add pods address 02:00:00:00:00:01 type bridge
             ip address add {SERVICE}/24 dev pods; ip link set pods up""")
         threading.Thread(target=self.reconcile_forever, daemon=True).start()
-        threading.Thread(target=self.balance, daemon=True).start()
+        for port, backend in [
+            (7400, self.ready_node),
+            (443, lambda: ("127.0.0.1", 6443)),
+        ]:
+            threading.Thread(target=proxy, args=(port, backend), daemon=True).start()
+
+    @staticmethod
+    @functools.cache
+    def shared() -> "Kubelet":
+        return Kubelet()
 
     def nodes(self) -> dict[str, Pod]:
         return {pod.name: pod for pod in list(self.pods.values()) if pod.is_node}
@@ -303,20 +343,51 @@ class Kubelet:
             self.running_min, sum(pod.is_running() for pod in self.nodes().values())
         )
 
-    def balance(self) -> None:
-        """Proxies each connection to a pod that Kubernetes considers ready."""
-        listener = socket.create_server(("", 7400))
-        while True:
-            client, _ = listener.accept()
-            ready = [
-                it for it in self.nodes().values() if it.status[1] and not it.deleted_at
-            ]
-            try:
-                node = socket.create_connection((random.choice(ready).address, 7400))
-            except (IndexError, OSError):
-                client.close()
-                continue
-            threading.Thread(target=connect, args=(client, node), daemon=True).start()
+    def ready_node(self) -> tuple[str, int]:
+        """Picks a pod that Kubernetes considers ready."""
+        ready = [
+            it for it in self.nodes().values() if it.status[1] and not it.deleted_at
+        ]
+        return random.choice(ready).address, 7400
+
+
+@contextlib.contextmanager
+def jobs(kubelet: Kubelet, *options: str) -> Iterator[None]:
+    """Runs jobs through the Service. Checks that none fails and that two nodes stay up."""
+    command = ["oarlock", "--endpoint", "127.0.0.1:7400", *options]
+    command += ["run", "deploy/job", "--wait", "1m", "--", "sleep", "1"]
+    done, results = threading.Event(), []
+
+    def work() -> None:
+        while not done.is_set():
+            results.append(
+                subprocess.run(command, capture_output=True, text=True, check=False)
+            )
+
+    kubelet.running_min = 3
+    worker = threading.Thread(target=work)
+    worker.start()
+    try:
+        yield
+    finally:
+        done.set()
+        worker.join()
+    assert kubelet.running_min == 2, f"{kubelet.running_min} nodes were running"
+    failed = [it for it in results if it.returncode]
+    assert not failed and len(results) > 3, results
+    print(f"{len(results)} jobs", end=" ", flush=True)
+
+
+def proxy(port: int, backend: Callable[[], tuple[str, int]]) -> None:
+    listener = socket.create_server(("", port))
+    while True:
+        client, _ = listener.accept()
+        try:
+            server = socket.create_connection(backend())
+        except (IndexError, OSError):
+            client.close()
+            continue
+        threading.Thread(target=connect, args=(client, server), daemon=True).start()
 
 
 def connect(client: socket.socket, node: socket.socket) -> None:

@@ -1,5 +1,6 @@
 """Runs a real Kubernetes control plane on loopback, with three hosts in three zones."""
 
+import functools
 import json
 import os
 import secrets
@@ -22,7 +23,18 @@ UNVERIFIED.verify_mode = ssl.CERT_NONE
 DIRECT = urllib.request.build_opener(
     urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=UNVERIFIED)
 )
-CONTROLLERS = "statefulset,disruption,job,garbagecollector,serviceaccount,persistentvolume-binder,pvc-protection"
+CONTROLLERS = (
+    "statefulset,deployment,replicaset,disruption,job,garbagecollector,namespace,serviceaccount,"
+    "clusterrole-aggregation,persistentvolume-binder,pvc-protection"
+)
+# The API server's certificate, followed by its CA.
+CERTIFICATE = LAB / "certificates/apiserver.crt"
+# Kinds of other projects, by API group. The API server accepts any fields in them.
+FOREIGN_KINDS = {
+    "monitoring.coreos.com": ["PodMonitor", "PrometheusRule"],
+    "cert-manager.io": ["Certificate", "Issuer"],
+    "argoproj.io": ["Rollout"],
+}
 
 
 def run(command: str) -> None:
@@ -33,7 +45,7 @@ def eventually(what: str, condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + 600
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(0.5)
+        time.sleep(0.2)
 
 
 def api(method: str, path: str, body: dict | None = None) -> dict[str, Any]:
@@ -80,6 +92,7 @@ def configure_kubectl() -> None:
         "current-context": "lab",
     }
     (LAB / "kubeconfig").write_text(json.dumps(config))
+    (LAB / "kubeconfig").chmod(0o600)
     (LAB / "bin").mkdir()
     (LAB / "bin/kubectl").symlink_to(Path(__file__).resolve().with_name("kubectl"))
     (LAB / "bin/oarlock").symlink_to(os.environ["OARLOCK_BIN"])
@@ -87,12 +100,15 @@ def configure_kubectl() -> None:
         REAL_KUBECTL=str(shutil.which("kubectl")),
         KUBECONFIG=str(LAB / "kubeconfig"),
         KUBECACHEDIR=str(LAB / "cache"),
+        HELM_CACHE_HOME=str(LAB / "helm"),
+        HELM_CONFIG_HOME=str(LAB / "helm"),
         PATH=f"{LAB}/bin:{os.environ['PATH']}",
     )
 
 
+@functools.cache
 def start() -> list[subprocess.Popen]:
-    """Starts the control plane. Its processes are killed when the PID namespace ends."""
+    """Starts the control plane once. Its processes are killed when the PID namespace ends."""
     configure_kubectl()
     (LAB / "tokens").write_text(f"{TOKEN},lab,lab,system:masters\n")
     run(f"ip link set lo up && openssl genrsa -out {LAB}/accounts.key 2048")
@@ -121,29 +137,38 @@ def start() -> list[subprocess.Popen]:
             "/api/v1/nodes",
             {"metadata": {"name": name, "labels": labels}, "status": status},
         )
-    # test_schemas.py checks the fields of these kinds.
-    for kind in ["PodMonitor", "PrometheusRule"]:
-        schema = {
-            "openAPIV3Schema": {
-                "type": "object",
-                "x-kubernetes-preserve-unknown-fields": True,
-            }
-        }
-        spec = {
-            "group": "monitoring.coreos.com",
-            "scope": "Namespaced",
-            "names": {"kind": kind, "plural": f"{kind.lower()}s"},
-            "versions": [
-                {"name": "v1", "served": True, "storage": True, "schema": schema}
-            ],
-        }
-        definition = {
-            "metadata": {"name": f"{kind.lower()}s.monitoring.coreos.com"},
-            "spec": spec,
-        }
-        api(
-            "POST",
-            "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
-            definition,
-        )
+    for group, kinds in FOREIGN_KINDS.items():
+        for kind in kinds:
+            define(group, kind)
     return processes
+
+
+def define(group: str, kind: str) -> None:
+    schema = {
+        "openAPIV3Schema": {
+            "type": "object",
+            "x-kubernetes-preserve-unknown-fields": True,
+        }
+    }
+    spec = {
+        "group": group,
+        "scope": "Namespaced",
+        "names": {"kind": kind, "plural": f"{kind.lower()}s"},
+        "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
+    }
+    definition = {
+        "metadata": {"name": f"{kind.lower()}s.{group}"},
+        "spec": spec,
+    }
+    api(
+        "POST",
+        "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
+        definition,
+    )
+
+
+def delete_namespace(name: str) -> None:
+    path = f"/api/v1/namespaces/{name}"
+    if api("GET", path):
+        api("DELETE", path)
+        eventually(f"{name} is deleted", lambda: not api("GET", path))

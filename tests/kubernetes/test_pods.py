@@ -1,71 +1,29 @@
 """Runs the commands of docs/operations/kubernetes.md verbatim, while jobs acquire a lock."""
 
-import contextlib
 import json
 import os
 import re
 import subprocess
-import threading
 import unittest
-from collections.abc import Iterator
 from pathlib import Path
 
 import plane
-from kubelet import Kubelet
+from kubelet import Kubelet, jobs
 from plane import LAB, api, eventually
+from shell import Shell, block
 
-MANUAL = Path("docs/operations/kubernetes.md").read_text()
+PAGE = "operations/kubernetes.md"
+MANUAL = Path("docs", PAGE).read_text()
 # The last release with RollingUpdate.
 RELEASE = "31b3107"
 UPDATE = "kubectl apply --kustomize . && $k/update"
 
 
-def block(heading: str) -> str:
-    return MANUAL.split(f"\n## {heading}\n")[1].split("```sh\n")[1].split("```")[0]
-
-
-class Shell:
-    """A bash session, which keeps variables and functions between commands."""
-
-    def __init__(self, directory: Path) -> None:
-        directory.mkdir()
-        subprocess.run(["cp", "-r", "cluster", directory], check=True)
-        self.process = subprocess.Popen(
-            ["bash", "-euo", "pipefail"],
-            cwd=directory,
-            text=True,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-        )
-
-    def __call__(self, commands: str, status: int = 0) -> str:
-        assert self.process.stdin and self.process.stdout
-        print(
-            f"{{ {commands}\n}} </dev/null; echo \f$?",
-            file=self.process.stdin,
-            flush=True,
-        )
-        output = ""
-        with (LAB / "terminal.log").open("a", buffering=1) as log:
-            log.write(f"$ {commands}\n")
-            for line in self.process.stdout:
-                log.write(line)
-                output += line
-                if "\f" in line:
-                    break
-        assert output.endswith(f"\f{status}\n"), f"{commands}\n{output}"
-        return output.rpartition("\f")[0]
-
-    def fails(self, commands: str) -> str:
-        return self(f"{commands} && true", status=1)
-
-
 class Pods(unittest.TestCase):
     @classmethod
     def setUpClass(cls) -> None:
-        cls.processes = plane.start()
-        cls.kubelet = Kubelet()
+        plane.start()
+        cls.kubelet = Kubelet.shared()
 
     def terminal(self, namespace: str) -> Shell:
         shell = Shell(LAB / f"terminal-{namespace}")
@@ -88,32 +46,6 @@ class Pods(unittest.TestCase):
     def uids(self) -> dict[str, str]:
         return {name: pod.uid for name, pod in self.kubelet.nodes().items()}
 
-    @contextlib.contextmanager
-    def jobs(self, *options: str) -> Iterator[None]:
-        """Runs jobs through the Service. Checks that none fails and that two nodes stay up."""
-        command = ["oarlock", "--endpoint", "127.0.0.1:7400", *options]
-        command += ["run", "deploy/job", "--wait", "1m", "--", "sleep", "1"]
-        done, results = threading.Event(), []
-
-        def work() -> None:
-            while not done.is_set():
-                results.append(
-                    subprocess.run(command, capture_output=True, text=True, check=False)
-                )
-
-        self.kubelet.running_min = 3
-        worker = threading.Thread(target=work)
-        worker.start()
-        try:
-            yield
-        finally:
-            done.set()
-            worker.join()
-        self.assertEqual(self.kubelet.running_min, 2)
-        self.assertEqual([it for it in results if it.returncode], [])
-        self.assertGreater(len(results), 3)
-        print(f"{len(results)} jobs", end=" ", flush=True)
-
     def test_update_from_release_keeps_quorum(self) -> None:
         shell = self.terminal("default")
         plane.run(
@@ -124,7 +56,7 @@ class Pods(unittest.TestCase):
         )
         shell(f"kubectl apply --filename {LAB}/released && $k/update")
         first = self.uids()
-        with self.jobs():
+        with jobs(self.kubelet):
             # The host of pod 1 is dead, but Kubernetes has not detected that yet.
             self.kubelet.unresponsive.add("oarlock-1")
             shell("kubectl apply --filename cluster/kubernetes")
@@ -163,7 +95,7 @@ class Pods(unittest.TestCase):
 
     def test_manual_installs_replaces_updates_and_restores(self) -> None:
         shell = self.terminal("locks")
-        output = shell(block("Install"))
+        output = shell(block(PAGE, "Install"))
         self.assertNotIn("Warning", output)
         label = "kubectl label namespace locks pod-security.kubernetes.io/enforce=restricted"
         self.assertNotIn("Warning", shell(label))
@@ -177,14 +109,14 @@ class Pods(unittest.TestCase):
         directory = LAB / "terminal-locks/locks"
         client = ["--ca", f"{directory}/pki/ca.crt"]
         client += ["--token-file", f"{directory}/ci.txt"]
-        with self.jobs(*client):
+        with jobs(self.kubelet, *client):
             self.change_setting(shell)
         self.assertEqual(self.holder(shell, "deploy/kept"), token)
         if os.environ["QUICK"]:
             return
 
-        with self.jobs(*client):
-            shell(block("Replace or add a pod"))
+        with jobs(self.kubelet, *client):
+            shell(block(PAGE, "Replace or add a pod"))
             self.assertEqual(self.voters(shell), [1, 3, 4])
             self.recover_from_invalid_setting(shell)
             self.break_glass(shell, directory)
@@ -196,7 +128,7 @@ class Pods(unittest.TestCase):
             "/backups/oarlock-",
             shell.fails("$k/backup/restore oarlock-backups /backups --inspect"),
         )
-        shell(block("Restore"))
+        shell(block(PAGE, "Restore"))
         self.assertEqual(self.voters(shell), [1, 2, 3])
         self.assertEqual(self.holder(shell, "deploy/kept"), token)
         token = json.loads(shell(lease.replace("kept", "later")))["token"]

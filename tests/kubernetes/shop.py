@@ -1,0 +1,294 @@
+"""The fixture of the policy tests: an oarlock cluster on loopback, gates, and an application."""
+
+import functools
+import itertools
+import json
+import os
+import re
+import subprocess
+import unittest
+import urllib.error
+from pathlib import Path
+
+import plane
+from plane import CERTIFICATE, DIRECT, LAB, SERVER, api, eventually
+from shell import Shell, block
+
+FENCING = "guides/kubernetes-fencing.md"
+FREEZES = "guides/kubernetes-freezes.md"
+NUMBERS = itertools.count(1)
+API_PORTS = {1: 17410, 2: 17420, 3: 17430}
+ENDPOINTS = ",".join(f"127.0.0.1:{port}" for port in API_PORTS.values())
+
+
+def workload(
+    kind: str = "Deployment", image: str = "web:1", token: str | None = None
+) -> dict:
+    """Returns a workload named `web`. No scheduler places its pods."""
+    labels = {"app": kind.lower()}
+    pod = {"schedulerName": "none", "containers": [{"name": "web", "image": image}]}
+    template = {"metadata": {"labels": labels}, "spec": pod}
+    spec: dict = {"selector": {"matchLabels": labels}, "template": template}
+    if kind == "CronJob":
+        pod["restartPolicy"] = "Never"
+        spec = {
+            "schedule": "0 0 * * *",
+            "jobTemplate": {"spec": {"template": template}},
+        }
+    group = {"CronJob": "batch", "Rollout": "argoproj.io"}.get(kind, "apps")
+    annotations = {} if token is None else {"oarlock/token": token}
+    metadata = {"name": "web", "annotations": annotations}
+    return {
+        "apiVersion": f"{group}/v1",
+        "kind": kind,
+        "metadata": metadata,
+        "spec": spec,
+    }
+
+
+class Cluster:
+    """Three oarlock nodes that require access tokens."""
+
+    def __init__(self) -> None:
+        self.directory = LAB / "oarlock"
+        self.directory.mkdir()
+        self.processes: dict[int, subprocess.Popen] = {}
+        members = ", ".join(
+            f'{{id = {node}, api_address = "127.0.0.1:{port}", peer_address = "127.0.0.1:{port + 1}"}}'
+            for node, port in API_PORTS.items()
+        )
+        for node, port in API_PORTS.items():
+            (self.directory / f"{node}.toml").write_text(
+                f'node_id = {node}\ndata_dir = "{self.directory}/{node}"\nworker_threads = 1\n'
+                f'api_address = "127.0.0.1:{port}"\npeer_address = "127.0.0.1:{port + 1}"\n'
+                f'redis_address = ""\nmembers = [{members}]\n'
+            )
+        self.start()
+        self.admin_file = self.directory / "admin.txt"
+        config = self.directory / "1.toml"
+        self.admin_file.write_bytes(
+            subprocess.check_output(
+                ["oarlock", "tokens", "init", "--config", config],
+                stderr=subprocess.DEVNULL,
+            )
+        )
+        self.gate_file = self.create_token("inspect:prod/")
+
+    @staticmethod
+    @functools.cache
+    def shared() -> "Cluster":
+        return Cluster()
+
+    def start(self) -> None:
+        """Starts the nodes that are down, and waits until all are ready."""
+        for node in API_PORTS.keys() - self.processes.keys():
+            with (self.directory / f"{node}.log").open("a") as log:
+                command = [
+                    "oarlock",
+                    "serve",
+                    "--config",
+                    f"{self.directory}/{node}.toml",
+                ]
+                self.processes[node] = subprocess.Popen(command, stdout=log, stderr=log)
+        urls = [f"http://127.0.0.1:{port}/readyz" for port in API_PORTS.values()]
+        eventually("the nodes are ready", lambda: all(map(plane.responds, urls)))
+
+    def kill(self, *nodes: int) -> None:
+        for process in map(self.processes.pop, nodes):
+            process.kill()
+            process.wait()
+
+    def __call__(self, *arguments: str) -> str:
+        """Runs a command of the CLI as the administrator."""
+        command = [
+            "oarlock",
+            "--endpoint",
+            ENDPOINTS,
+            "--token-file",
+            self.admin_file,
+            *arguments,
+        ]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done
+        return done.stdout
+
+    def create_token(self, right: str) -> Path:
+        file = self.directory / f"token-{next(NUMBERS)}"
+        file.write_text(self("tokens", "create", file.name, "--right", right))
+        return file
+
+
+class Gate:
+    """An `oarlock gate` process with the service account of the manifests."""
+
+    def __init__(
+        self,
+        *mappings: str,
+        token_file: Path | None = None,
+        api_url: str = SERVER,
+    ) -> None:
+        number = next(NUMBERS)
+        self.url = f"http://127.0.0.1:{18000 + number}"
+        self.log = LAB / f"gate-{number}.log"
+        self.bearer_file = LAB / f"gate-{number}.token"
+        self.use_account("oarlock-gate")
+        command = ["oarlock", "gate", "--listen", self.url.removeprefix("http://")]
+        command += [
+            "--endpoint",
+            ENDPOINTS,
+            "--token-file",
+            str(token_file or Cluster.shared().gate_file),
+        ]
+        command += ["--kube-url", api_url, "--kube-ca", str(CERTIFICATE)]
+        command += ["--kube-token-file", str(self.bearer_file)]
+        command += [f"--namespace={it}" for it in mappings]
+        with self.log.open("w") as log:
+            self.process = subprocess.Popen(command, stdout=log, stderr=log)
+
+    def use_account(self, name: str) -> None:
+        accounts = "/api/v1/namespaces/gate/serviceaccounts"
+        eventually(
+            f"the account {name} exists", lambda: api("GET", f"{accounts}/{name}")
+        )
+        self.bearer_file.write_text(
+            api("POST", f"{accounts}/{name}/token", {"spec": {}})["status"]["token"]
+        )
+
+    def wait_until_ready(self) -> None:
+        def is_ready() -> bool:
+            assert self.process.poll() is None, self.log.read_text()
+            return plane.responds(f"{self.url}/readyz")
+
+        eventually("the gate is ready", is_ready)
+
+    def wait_for_log(self, text: str) -> None:
+        eventually(f"the gate logs {text}", lambda: text in self.log.read_text())
+
+    def request(self, path: str, body: dict | None = None) -> tuple[int, str]:
+        data = None if body is None else json.dumps(body).encode()
+        try:
+            with DIRECT.open(self.url + path, data) as response:
+                return response.status, response.read().decode()
+        except urllib.error.HTTPError as error:
+            return error.code, error.read().decode()
+
+    def metric(self, name: str) -> int:
+        pattern = rf'^oarlock_gate_{name}{{gated_namespace="shop"}} (\d+)$'
+        return int(re.findall(pattern, self.request("/metrics")[1], re.MULTILINE)[0])
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+class ShopTest(unittest.TestCase):
+    """Installs the gate's manifests as the manual says, and creates the namespace `shop`."""
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        plane.start()
+        cls.oarlock = Cluster.shared()
+        cls.directory = LAB / f"terminal-{cls.__name__}"
+        cls.shell = Shell(cls.directory)
+        cls.addClassCleanup(cls.shell.process.communicate)
+        # The emulation of `kubectl exec` is not needed here, and is slower.
+        path = f"{Path(os.environ['REAL_KUBECTL']).parent}:{Path.cwd()}/docs/recipes/kubernetes:$PATH"
+        cls.shell(
+            f"export PATH={path} OARLOCK_ENDPOINTS={ENDPOINTS} OARLOCK_TOKEN_FILE={cls.oarlock.admin_file}"
+        )
+        for name in ["gate", "shop", "blog"]:
+            if not api("GET", f"/api/v1/namespaces/{name}"):
+                api("POST", "/api/v1/namespaces", {"metadata": {"name": name}})
+        # The tests start the gates themselves, and `locks` belongs to the tests with pods.
+        overlay = "namespace: gate\nreplicas: [{name: oarlock-gate, count: 0}]"
+        cls.shell(block(FREEZES, "Install", 1).replace("namespace: locks", overlay))
+        cls.addClassCleanup(cls.shell, "kubectl delete --kustomize gate --wait=false")
+
+    def setUp(self) -> None:
+        self.addCleanup(self.clear_namespaces)
+
+    def clear_namespaces(self) -> None:
+        labels = {"oarlock/gated": None, "oarlock/fencing": None}
+        annotations = {"oarlock/frozen": None, "oarlock/pass": None}
+        for name in ["shop", "blog"]:
+            api(
+                "PATCH",
+                f"/api/v1/namespaces/{name}",
+                {"metadata": {"labels": labels, "annotations": annotations}},
+            )
+        self.wait_until_open()
+        for prefix, kinds in [
+            ("apis/apps", ["deployments", "statefulsets", "daemonsets", "replicasets"]),
+            ("apis/batch", ["cronjobs"]),
+            ("apis/argoproj.io", ["rollouts"]),
+            ("api", ["secrets"]),
+        ]:
+            for kind in kinds:
+                api("DELETE", f"/{prefix}/v1/namespaces/shop/{kind}")
+
+    def start_gate(self, *mappings: str) -> Gate:
+        gate = Gate(*(mappings or ["shop=prod/shop"]))
+        self.addCleanup(gate.kill)
+        gate.wait_until_ready()
+        return gate
+
+    def rejection(self, token: str | None = None, namespace: str = "shop") -> str:
+        """Tries to create a Deployment in a dry run. Returns the rejection, or an empty string."""
+        probe = workload(token=token)
+        probe["metadata"]["name"] = "probe"
+        try:
+            api(
+                "POST",
+                f"/apis/apps/v1/namespaces/{namespace}/deployments?dryRun=All",
+                probe,
+            )
+        except OSError as error:
+            status = json.loads(str(error).partition(": ")[2])
+            return status["message"].split("denied request: ", 1)[1]
+        return ""
+
+    def wait_until_frozen(self, text: str = "is frozen by") -> None:
+        eventually(f"a rejection says {text}", lambda: text in self.rejection())
+
+    def wait_until_open(self) -> None:
+        eventually("shop accepts changes", lambda: not self.rejection())
+
+    def write(self, file: str, *objects: dict) -> None:
+        path = self.directory / file
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("\n---\n".join(map(json.dumps, objects)))
+
+    def apply(self, *objects: dict, options: str = "") -> str:
+        """Writes the objects to a file, and returns the command that applies them."""
+        self.write("applied.yaml", *objects)
+        return f"kubectl apply --namespace shop --filename applied.yaml {options}"
+
+    def write_chart(self) -> None:
+        """Writes a chart with the annotation of the manual, and the value `image`."""
+        self.write(
+            "chart/Chart.yaml", {"apiVersion": "v2", "name": "web", "version": "1.0.0"}
+        )
+        self.write("chart/values.yaml", {"image": "web:1"})
+        spec = json.dumps(workload(image="{{ .Values.image }}")["spec"])
+        metadata = block(FENCING, "Helm", language="yaml")
+        (self.directory / "chart/templates").mkdir(exist_ok=True)
+        (self.directory / "chart/templates/web.yaml").write_text(
+            f"apiVersion: apps/v1\nkind: Deployment\n{metadata}  name: web\nspec: {spec}\n"
+        )
+
+    def web(self) -> dict:
+        return api("GET", "/apis/apps/v1/namespaces/shop/deployments/web")
+
+    def image(self) -> str:
+        return self.web()["spec"]["template"]["spec"]["containers"][0]["image"]
+
+    def token(self) -> int:
+        return int(self.web()["metadata"]["annotations"]["oarlock/token"])
+
+    def wait_for_rollout(self) -> None:
+        """Waits until the Deployment's controller has created or updated the ReplicaSet."""
+        generation = self.web()["metadata"]["generation"]
+        eventually(
+            "the controller has caught up",
+            lambda: self.web()["status"].get("observedGeneration", 0) >= generation,
+        )
