@@ -133,7 +133,12 @@ upgrade from="4e98346" clients="32":
     cargo build --release --locked --bin oarlock --bin oarlock-jepsen
     target/release/oarlock-jepsen rolling --restarts 3 --clients {{clients}} --lenient --from target/released/{{from}}/target/release/oarlock
 
-# Needs root, Docker, lintian and debootstrap.
+# Needs llvm-profdata; see cluster/package/optimize.
+# Build the static binary of a release with profile-guided optimization, and print its path.
+optimize:
+    cluster/package/optimize
+
+# Needs root, Docker, lintian, debootstrap and llvm-profdata.
 # Build the release artifacts in target/download, and test them in clean containers.
 package:
     rm -rf target/download
