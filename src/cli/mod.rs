@@ -333,11 +333,7 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         // The load generators use all cores. One thread is enough for other client commands.
         CliCommand::Bench(bench) => as_client(0, globals, bench::run(globals, bench)),
         CliCommand::Prove(prove) => as_client(0, globals, prove::run(globals, prove)),
-        CliCommand::Acquire(acquire) => {
-            as_client(1, globals, acquire::acquire(globals, acquire))
-                // The session cannot come back, so retrying the same request never succeeds.
-                .map_err(|it| if it.kind() == Some("session-gone") { it.permanent() } else { it })
-        }
+        CliCommand::Acquire(args) => acquire_as_client(globals, args),
         CliCommand::HandOver(args) => as_client(1, globals, acquire::hand_over(globals, args)),
         CliCommand::Freeze(args) => as_client(1, globals, freezes::freeze(globals, args)),
         CliCommand::Thaw(args) => as_client(1, globals, freezes::thaw(globals, args)),
@@ -369,6 +365,12 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         CliCommand::Offboard(args) => as_client(1, globals, offboard::offboard(globals, args)),
         CliCommand::Backup(args) => as_client(1, globals, backup::backup(globals, args)),
     }
+}
+
+fn acquire_as_client(globals: &GlobalArgs, args: acquire::AcquireArgs) -> Result<(), CliError> {
+    as_client(1, globals, acquire::acquire(globals, args))
+        // The session cannot come back, so retrying the same request never succeeds.
+        .map_err(|it| if it.kind() == Some("session-gone") { it.permanent() } else { it })
 }
 
 /// Runs a command that contacts the cluster, with a diagnosis if no node responds.

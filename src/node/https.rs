@@ -111,7 +111,7 @@ pub(crate) async fn get_document(document: DocumentRequest) -> Result<Vec<u8>, S
     let response = send(request).await.map_err(|error| match cause(&error) {
         UNTRUSTED => {
             "presented a certificate that is expired, for another host name or from an unknown CA; \
-             for a private CA, add the issuer with `--ca FILE`"
+             for a private CA, add the issuer with `--issuer-ca FILE`"
         }
         other => other,
     })?;

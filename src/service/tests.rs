@@ -6,6 +6,7 @@ mod batches;
 mod cancellation;
 mod chunked;
 mod holders;
+pub(crate) mod issuer;
 mod members;
 mod new_credentials;
 mod permissions;

@@ -96,7 +96,7 @@ class GitHub(http.server.ThreadingHTTPServer):
 
     def register(self, cluster: Cluster, *flags: str) -> None:
         """Adds the issuer `github`, and the credential `shop` for its JWTs."""
-        cluster.cli("issuers", "add", "github", "--url", self.url, "--ca", self.ca)
+        cluster.cli("issuers", "add", "github", "--url", self.url, "--issuer-ca", self.ca)
         conditions = f"--issuer github --audience {AUDIENCE} --claim repository_id=456789"
         rights = "--claim environment=production --right acquire --right inspect"
         cluster.cli("tokens", "create", "shop", *conditions.split(), *rights.split(), *flags)

@@ -80,7 +80,7 @@ class Verification(Case):
 
     def test_fetch_needs_administrator_and_well_behaved_https_server(self):
         self.start()
-        url, trusted = self.github.url, ["--ca", self.github.ca]
+        url, trusted = self.github.url, ["--issuer-ca", self.github.ca]
         for arguments, expected in [
             ([url], "unknown CA"),
             ([url.replace("https", "http")], "https://"),

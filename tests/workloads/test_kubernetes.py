@@ -66,7 +66,7 @@ class ApiServer(unittest.TestCase):
         for account in ["deployer", "other"]:
             self.kubectl(f"-n shop create serviceaccount {account}")
 
-        add = ["issuers", "add", "fetched", "--url", self.url, "--ca", self.directory / "certificates/apiserver.crt"]
+        add = ["issuers", "add", "fetched", "--url", self.url, "--issuer-ca", self.directory / "certificates/apiserver.crt"]
         self.assertIn("HTTP 403; allow anonymous access", self.cluster.cli(*add, check=False).stdout)
         role = "system:service-account-issuer-discovery"
         self.kubectl(f"create clusterrolebinding public-issuer --clusterrole {role} --group system:unauthenticated")

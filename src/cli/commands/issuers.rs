@@ -50,12 +50,12 @@ pub(crate) struct IssuerArgs {
     pub(super) url: String,
     /// File with the public keys as a JSON Web Key Set, if the nodes cannot fetch them. Run the
     /// command again when the keys change
-    #[arg(long, value_name = "FILE", conflicts_with = "ca")]
+    #[arg(long, value_name = "FILE", conflicts_with = "issuer_ca")]
     pub(super) keys: Option<PathBuf>,
     /// File with the CA certificate of the issuer's HTTPS server [default: the CAs of the leader's
     /// host]
     #[arg(long, value_name = "FILE")]
-    pub(super) ca: Option<PathBuf>,
+    pub(super) issuer_ca: Option<PathBuf>,
 }
 
 impl IssuerArgs {
@@ -66,8 +66,11 @@ impl IssuerArgs {
         request.url.clone_from(&self.url);
         request.keys =
             self.keys.as_ref().map(|it| read(&directory.join(it), key_set)).transpose()?;
-        request.ca =
-            self.ca.as_ref().map(|it| read(&directory.join(it), certificates)).transpose()?;
+        request.ca = self
+            .issuer_ca
+            .as_ref()
+            .map(|it| read(&directory.join(it), certificates))
+            .transpose()?;
         Ok(request)
     }
 }

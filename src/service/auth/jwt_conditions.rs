@@ -150,7 +150,7 @@ fn value_matches(pattern: &str, value: &Value) -> bool {
 mod tests {
     use serde_json::json;
 
-    use crate::workload::test_issuer::conditions;
+    use crate::tests::issuer::conditions;
 
     #[test]
     fn claim_matches_exactly_or_by_prefix_whatever_its_type() {

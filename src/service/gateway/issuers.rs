@@ -13,6 +13,14 @@ use crate::rpc::typed;
 use crate::workload::discovery::HttpsGet;
 use crate::workload::issuer::Issuer;
 
+/// The leader's decision on a request to change an issuer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum IssuerResponse {
+    /// What has changed or, in a dry run, would change.
+    Accepted(IssuerChange),
+    Rejected(CredentialError),
+}
+
 /// The state of an issuer whose keys come from discovery, for metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyFreshness {
@@ -35,22 +43,28 @@ impl<R: Replicator> Service<R> {
         &self,
         request: &RequestContext,
         issuer: IssuerRequest,
-    ) -> Result<Result<IssuerChange, CredentialError>, ServiceError> {
-        let change = self.send(request, typed::put_issuer(issuer)).await?.body;
-        self.catch_up().await;
-        Ok(change)
+    ) -> Result<IssuerResponse, ServiceError> {
+        self.change_issuer(request, CredentialRequest::PutIssuer(Box::new(issuer))).await
     }
 
-    /// Removes an issuer that no credential uses. Returns whether it existed.
+    /// Removes an issuer that no credential uses. If it does not exist, the change is empty.
     pub async fn remove_issuer(
         &self,
         request: &RequestContext,
         name: &str,
-    ) -> Result<Result<bool, CredentialError>, ServiceError> {
-        let remove = typed::tokens(CredentialRequest::RemoveIssuer(name.to_owned()));
-        let existed = self.send(request, remove).await?.body;
+    ) -> Result<IssuerResponse, ServiceError> {
+        self.change_issuer(request, CredentialRequest::RemoveIssuer(name.to_owned())).await
+    }
+
+    async fn change_issuer(
+        &self,
+        request: &RequestContext,
+        change: CredentialRequest,
+    ) -> Result<IssuerResponse, ServiceError> {
+        let decision = self.send(request, typed::issuer(change)).await?.body;
+        // The client expects its next request to this node to see the change.
         self.catch_up().await;
-        Ok(existed)
+        Ok(decision.map_or_else(IssuerResponse::Rejected, IssuerResponse::Accepted))
     }
 
     /// Returns the issuers in the local state by name.

@@ -100,7 +100,9 @@ impl<R: Replicator> LeaderService<R> {
             self.write_issuer(name, &BTreeMap::new()).await?;
             tracing::info!(audit = true, name, "issuer removed");
         }
-        Ok(CredentialResponse::Revoked { existed })
+        let kind = existed.then_some(ChangeKind::Remove);
+        let change = IssuerChange { kind, details: Vec::new(), fetch_error: None };
+        Ok(CredentialResponse::IssuerChanged(change))
     }
 
     pub(super) fn issuer(&self, name: &str) -> Option<Issuer> {

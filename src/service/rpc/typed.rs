@@ -19,9 +19,8 @@ use crate::rpc::alarm::Alarm;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{
     CredentialError, CredentialRequest, CredentialResponse, IdentitiesRequest, IdentityChange,
-    IssuerChange, IssuerRequest, JoinToken, MembershipError, MembershipRequest, MembershipResponse,
-    NodeId, Query, ResponseBody, RpcRequest, RpcResponse, ScheduleRequest, ScheduleResponse,
-    TransferResult,
+    IssuerChange, JoinToken, MembershipError, MembershipRequest, MembershipResponse, NodeId, Query,
+    ResponseBody, RpcRequest, RpcResponse, ScheduleRequest, ScheduleResponse, TransferResult,
 };
 
 /// A request to the lock service, paired with a decoder for its response, so that the protocol
@@ -333,15 +332,14 @@ pub(crate) fn tokens(change: CredentialRequest) -> TypedRequest<Result<bool, Cre
     TypedRequest { call: RpcRequest::Tokens(change), decoder }
 }
 
-pub(crate) fn put_issuer(
-    request: IssuerRequest,
+pub(crate) fn issuer(
+    change: CredentialRequest,
 ) -> TypedRequest<Result<IssuerChange, CredentialError>> {
     let decoder = decoder!(
         ResponseBody::Tokens(CredentialResponse::IssuerChanged(change)) => Ok(change),
         ResponseBody::Tokens(CredentialResponse::Rejected(error)) => Err(error),
     );
-    let call = RpcRequest::Tokens(CredentialRequest::PutIssuer(Box::new(request)));
-    TypedRequest { call, decoder }
+    TypedRequest { call: RpcRequest::Tokens(change), decoder }
 }
 
 pub(crate) fn identities(

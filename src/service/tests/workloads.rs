@@ -17,6 +17,7 @@ use crate::access::caller::Caller;
 use crate::auth::identity::{IdentityEdit, JwtEdit};
 use crate::auth::jwt_conditions::JwtConditions;
 use crate::auth::permission::{Action, Scope};
+use crate::gateway::issuers::IssuerResponse;
 use crate::gateway::tokens::{CredentialKind, IdentitiesResponse, NewCredential};
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
@@ -25,8 +26,8 @@ use crate::rpc::messages::{
     RpcRequest,
 };
 use crate::single_node::SingleNode;
+use crate::tests::issuer::{TestKey, URL, claims, conditions, key_set};
 use crate::workload::CONTINUATION_MS;
-use crate::workload::test_issuer::{TestKey, URL, claims, conditions, key_set};
 
 /// The behaviour of the issuer's server.
 #[derive(Default)]
@@ -70,7 +71,7 @@ impl Fixture {
         let fixture =
             Self { service, admin: RequestContext::new(admin), issuer, key: TestKey::ec("first") };
         fixture.publish(Some(&fixture.key));
-        fixture.put_issuer().await.expect("added");
+        fixture.put_issuer().await;
         fixture.create("shop", &["acquire", "inspect"], production()).await.expect("created");
         fixture
     }
@@ -83,10 +84,13 @@ impl Fixture {
         self.issuer.lock().expect("not poisoned").fetches
     }
 
-    async fn put_issuer(&self) -> Result<IssuerChange, CredentialError> {
+    async fn put_issuer(&self) -> IssuerChange {
         let keys = KeySource::Discovery { authorities: Vec::new() };
         let request = IssuerRequest { name: "ci".into(), url: URL.into(), keys, dry_run: false };
-        self.service.put_issuer(&self.admin, request).await.expect("a response")
+        match self.service.put_issuer(&self.admin, request).await {
+            Ok(IssuerResponse::Accepted(change)) => change,
+            other => panic!("{other:?}"),
+        }
     }
 
     async fn create(
@@ -207,7 +211,7 @@ async fn outage_keeps_keys_and_is_reported_until_it_ends() {
     sleep(Duration::from_mins(62)).await;
     assert!(is_failing());
     assert!(!fixture.caller(&fixture.jwt(&fixture.key, 60)).await.expect("valid").has_lapsed());
-    let unchanged = fixture.put_issuer().await.expect("an unchanged issuer is accepted");
+    let unchanged = fixture.put_issuer().await;
     assert!(unchanged.kind.is_none() && unchanged.fetch_error.is_some());
 
     fixture.publish(Some(&TestKey::ec("second")));
@@ -238,7 +242,8 @@ async fn credential_needs_issuer_and_own_audience_and_cannot_be_admin() {
     let promoted = fixture.edit("shop", "admin", JwtEdit::Keep).await;
     assert!(matches!(promoted, IdentitiesResponse::Rejected(CredentialError::Invalid(_))));
     let removed = fixture.service.remove_issuer(&fixture.admin, "ci").await;
-    assert_eq!(removed, Ok(Err(CredentialError::IssuerInUse(vec!["oidc-shop".into()]))));
+    let in_use = CredentialError::IssuerInUse(vec!["oidc-shop".into()]);
+    assert_eq!(removed, Ok(IssuerResponse::Rejected(in_use)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -257,6 +262,6 @@ async fn edit_of_conditions_applies_to_cached_jwts() {
 
     fixture.edit("shop", "acquire", JwtEdit::Unset).await;
     assert_eq!(fixture.service.credential("oidc-shop"), None);
-    assert_eq!(fixture.service.remove_issuer(&fixture.admin, "ci").await, Ok(Ok(true)));
+    fixture.service.remove_issuer(&fixture.admin, "ci").await.expect("a response");
     assert!(fixture.service.issuers().is_empty());
 }

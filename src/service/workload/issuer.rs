@@ -173,7 +173,7 @@ mod tests {
     use oarlock_core::limits::KEPT_RECORDS;
 
     use super::*;
-    use crate::workload::test_issuer::{TestKey, public_keys};
+    use crate::tests::issuer::{TestKey, public_keys};
 
     #[test]
     fn records_have_fixed_format_and_survive_restore() {

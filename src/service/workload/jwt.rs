@@ -206,6 +206,7 @@ pub(crate) enum Lapse {
 impl fmt::Display for Lapse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            // The client libraries look for "JWT has expired", and then wait for a new JWT.
             Self::Expired => "the JWT has expired (`exp`); request a new one from its issuer",
             Self::NotYetValid => {
                 "the JWT is not valid yet (`nbf`); check the clocks of the issuer and the nodes"
@@ -304,7 +305,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::workload::test_issuer::{TestKey, URL, claims, conditions, encode, public_keys};
+    use crate::tests::issuer::{TestKey, URL, claims, conditions, encode, public_keys};
 
     fn verify(text: &str, keys: &[&TestKey]) -> Result<VerifiedJwt, JwtError> {
         let mut issuer = Issuer { url: URL.to_owned(), ..Issuer::default() };

@@ -118,7 +118,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::workload::test_issuer::TestKey;
+    use crate::tests::issuer::TestKey;
 
     fn count(entries: &[Value]) -> Result<usize, String> {
         parse_key_set(json!({ "keys": entries }).to_string().as_bytes()).map(|keys| keys.len())

@@ -36,8 +36,6 @@ pub mod discovery;
 pub mod issuer;
 pub mod jwt;
 pub mod keys;
-#[cfg(test)]
-pub(crate) mod test_issuer;
 
 /// How long a JWT can continue running work after it has expired, or after its issuer has stopped
 /// publishing its signing key.

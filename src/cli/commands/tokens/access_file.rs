@@ -126,7 +126,7 @@ impl Parser<'_> {
             match field.get_ref().as_ref() {
                 "url" => issuer.url = self.string("url", value),
                 "keys" => issuer.keys = Some(self.string("keys", value).into()),
-                "ca" => issuer.ca = Some(self.string("ca", value).into()),
+                "ca" => issuer.issuer_ca = Some(self.string("ca", value).into()),
                 other => {
                     self.reject(field, &format!("unknown key `{other}`, expected url, keys or ca"))
                 }
@@ -319,7 +319,7 @@ mod tests {
         let file = read(text.as_bytes()).expect("a valid file");
         let conditions = file.identities[0].jwt.clone().flatten().expect("conditions");
         assert_eq!(conditions.claims.values().collect::<Vec<_>>(), ["1234", "true"]);
-        assert_eq!(file.issuers[0].ca, Some("ca.pem".into()));
+        assert_eq!(file.issuers[0].issuer_ca, Some("ca.pem".into()));
         assert_eq!(read(SHOP.as_bytes()).expect("a valid file").identities[0].jwt, Some(None));
     }
 

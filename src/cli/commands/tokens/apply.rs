@@ -29,7 +29,7 @@ The file is TOML, with one table for each identity:
   audience = \"oarlock:shop\"
   claims = { repository_id = \"456789\", environment = \"production\" }
 
-  [issuer.github]           # also `keys` or `ca`, as for `oarlock issuers add`
+  [issuer.github]           # also the files `keys` or `ca`; see `oarlock issuers add`
   url = \"https://token.actions.githubusercontent.com\"
 
 Paths are relative to the file. An issuer that the file omits is not removed.

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use axum::response::Response;
 use oarlock_client::wire;
+use oarlock_service::gateway::issuers::IssuerResponse;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::{IssuerRequest, KeySource};
 use oarlock_service::workload::issuer::validate_url;
@@ -53,7 +54,14 @@ pub(crate) async fn put<R: Replicator>(mut request: ApiRequest<R>) -> Result<Res
         (None, None) => KeySource::Discovery { authorities: Vec::new() },
     };
     let issuer = IssuerRequest { name: name.clone(), url, keys, dry_run };
-    let change = request.app.service.put_issuer(&request.app.request, issuer).await??;
+    respond(name, request.app.service.put_issuer(&request.app.request, issuer).await?)
+}
+
+fn respond(name: String, decision: IssuerResponse) -> Result<Response, ApiError> {
+    let change = match decision {
+        IssuerResponse::Accepted(change) => change,
+        IssuerResponse::Rejected(error) => return Err(error.into()),
+    };
     let mut response = wire::IssuerChanged::default();
     change.kind.map_or("none", action_of).clone_into(&mut response.action);
     response.details = change.details;
@@ -82,12 +90,9 @@ pub(crate) async fn remove<R: Replicator>(
     let name = request.argument().to_owned();
     check_name(&name)?;
     request.expect_empty().await?;
-    if !request.app.service.remove_issuer(&request.app.request, &name).await?? {
-        return Err(problems::ISSUER_UNKNOWN
-            .error(format!("there is no issuer `{name}`; `oarlock issuers list` shows them")));
+    match request.app.service.remove_issuer(&request.app.request, &name).await? {
+        IssuerResponse::Accepted(change) if change.kind.is_none() => Err(problems::ISSUER_UNKNOWN
+            .error(format!("there is no issuer `{name}`; `oarlock issuers list` shows them"))),
+        decision => respond(name, decision),
     }
-    let mut response = wire::IssuerChanged::default();
-    response.name = name;
-    "remove".clone_into(&mut response.action);
-    Ok(json_response(&response))
 }

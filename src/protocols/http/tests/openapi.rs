@@ -166,11 +166,12 @@ fn problems(op: &Operation) -> BTreeSet<&'static str> {
         kinds.insert("unknown-outcome");
     }
     if op.path.starts_with("/v1/") || op.path == "/metrics" {
-        kinds.extend(["unauthenticated", "forbidden", "quota-exceeded"]);
+        kinds.extend(["unauthenticated", "fetching-keys", "forbidden", "quota-exceeded"]);
     }
     let administers = [
         "/v1/tokens",
         "/v1/identities",
+        "/v1/issuers",
         "/v1/members",
         "/v1/backup",
         "/v1/cluster/leader",

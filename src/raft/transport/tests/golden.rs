@@ -414,6 +414,9 @@ fn forwarded_responses_match_golden_bytes() {
             }]),
             "1801016e0e010203",
         ),
+        (ResponseBody::WallClock(5), "1905"),
+        (ResponseBody::KeyFetch(KeyFetch::Running), "1a00"),
+        (ResponseBody::KeyFetch(KeyFetch::Finished { next_in_ms: 5 }), "1a0105"),
     ]);
 }
 
@@ -450,7 +453,7 @@ fn credential_messages_match_golden_bytes() {
         kind: ChangeKind::Remove,
         details: vec!["d".to_owned()],
     };
-    assert_golden(&[
+    let mut requests = vec![
         (
             create,
             "00026162016e01010101010101010101010101010101010101010101010101010101010101010101056164\
@@ -458,12 +461,20 @@ fn credential_messages_match_golden_bytes() {
         ),
         (CredentialRequest::Revoke { id: "ab".to_owned() }, "01026162"),
         (CredentialRequest::ChangeIdentities(request), "0201016e00010601090201016d010000"),
-    ]);
+    ];
+    requests.extend(workload_requests());
+    assert_golden(&requests);
+    let unchanged = IssuerChange { kind: None, details: Vec::new(), fetch_error: Some("e".into()) };
     assert_golden(&[
         (CredentialResponse::Created, "00"),
         (CredentialResponse::Revoked { existed: true }, "0101"),
         (CredentialResponse::Rejected(CredentialError::LastAdmin), "0201"),
+        (
+            CredentialResponse::Rejected(CredentialError::IssuerInUse(vec!["n".into()])),
+            "020601016e",
+        ),
         (CredentialResponse::IdentitiesChanged(vec![change]), "0301016e02010164"),
+        (CredentialResponse::IssuerChanged(unchanged), "040000010165"),
     ]);
     assert_golden(&[
         (CredentialError::Exists, "00"),
@@ -517,13 +528,15 @@ fn membership_messages_match_golden_bytes() {
     ]);
 }
 
-#[test]
-fn workload_identity_messages_match_golden_bytes() {
+fn jwt_conditions() -> JwtConditions {
     let claims = [("c".to_owned(), "v".to_owned())].into();
-    let conditions = JwtConditions { issuer: "i".to_owned(), audience: "a".to_owned(), claims };
+    JwtConditions { issuer: "i".to_owned(), audience: "a".to_owned(), claims }
+}
+
+fn workload_requests() -> Vec<(CredentialRequest, &'static str)> {
     let create = CredentialRequest::CreateForWorkload(Box::new(WorkloadRequest {
         name: "n".to_owned(),
-        conditions: conditions.clone(),
+        conditions: jwt_conditions(),
         rights: vec!["r".to_owned()],
         ttl_ms: None,
         quotas: vec![(Resource::Locks, 9)],
@@ -532,22 +545,16 @@ fn workload_identity_messages_match_golden_bytes() {
         let request = IssuerRequest { name: "n".into(), url: "u".into(), keys, dry_run: true };
         CredentialRequest::PutIssuer(Box::new(request))
     };
-    assert_golden(&[
+    vec![
         (create, "03016e01690161010163017601017200010609"),
         (put(KeySource::Discovery { authorities: vec![vec![7]] }), "04016e01750001010701"),
         (put(KeySource::Given("k".to_owned())), "04016e017501016b01"),
         (CredentialRequest::RemoveIssuer("n".to_owned()), "05016e"),
-    ]);
-    assert_golden(&[(JwtEdit::Set(conditions), "01016901610101630176")]);
-    let change = IssuerChange { kind: None, details: Vec::new(), fetch_error: Some("e".into()) };
-    let in_use = CredentialError::IssuerInUse(vec!["n".to_owned()]);
-    assert_golden(&[
-        (CredentialResponse::IssuerChanged(change), "040000010165"),
-        (CredentialResponse::Rejected(in_use), "020601016e"),
-    ]);
-    assert_golden(&[
-        (ResponseBody::WallClock(5), "1905"),
-        (ResponseBody::KeyFetch(KeyFetch::Running), "1a00"),
-        (ResponseBody::KeyFetch(KeyFetch::Finished { next_in_ms: 5 }), "1a0105"),
-    ]);
+    ]
+}
+
+#[test]
+fn jwt_edits_match_golden_bytes() {
+    let set = JwtEdit::Set(jwt_conditions());
+    assert_golden(&[(JwtEdit::Keep, "00"), (set, "01016901610101630176"), (JwtEdit::Unset, "02")]);
 }
