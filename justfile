@@ -58,9 +58,10 @@ bench-core-save:
 bench-core-times:
     cargo bench --locked -p oarlock-core --bench core
 
-# Measure the cost of a million clients in one Raft group, and how names spread over shards.
+# Measure the cost of a million clients and of six million request IDs, and how names spread over shards.
 scale:
     cargo bench --locked -p oarlock-core --bench core -- --scale
+    cargo bench --locked -p oarlock-core --bench core -- --request-ids
     cargo run --locked -p oarlock-client --example shards
 
 # Fuzz a cluster's API from its OpenAPI document, with `examples` requests per operation.
@@ -113,6 +114,17 @@ rolling restarts="10" clients="32":
 noisy-neighbour *arguments:
     cargo build --profile dist --locked --bin oarlock
     python3 -B tests/noisy_neighbour/main.py target/dist/oarlock {{arguments}}
+
+# Needs root, and the tools of `.ci/run tools`.
+# Test authentication with JWTs, from a stand-in for GitHub and from a Kubernetes API server.
+workloads *arguments:
+    cargo build --locked --bin oarlock
+    OARLOCK_BIN=target/debug/oarlock tests/workloads/run {{arguments}}
+
+# Compare the throughput with a JWT and with an access token.
+bench-jwt:
+    cargo build --profile dist --locked --bin oarlock
+    OARLOCK_BIN=target/dist/oarlock python3 -B tests/workloads/throughput.py
 
 # Do a rolling upgrade from an earlier release under load, including the rollback of one node.
 upgrade from="4e98346" clients="32":

@@ -25,6 +25,7 @@ mod held;
 mod holder;
 mod id_token;
 mod identity;
+mod issuers;
 mod keeper;
 mod leader_routing;
 mod leases;

@@ -256,12 +256,17 @@ impl Machine {
         Ok(self.decide(&request, None)? != Decision::Queue && request.is_valid())
     }
 
+    /// Whether a new plain acquire would get a grant of its own now.
+    pub fn is_grantable(&self, acquire: &Acquire) -> bool {
+        self.decide(&acquire.into(), None) == Ok(Decision::Grant)
+    }
+
     /// Returns the queue length of the lock if the request is new and would not be granted now.
     /// Returns `None` for a request of a session, which may already hold the lock.
     pub fn waiters_ahead(&self, acquire: &Acquire) -> Option<usize> {
         let slot_id = self.table.locks.find(&acquire.name)?;
         let is_known = self.is_known(Subject::Lease(acquire.lease_id))
-            || self.dedup.by_request(acquire.request_id).is_some();
+            || self.by_request(acquire.request_id).is_some();
         if is_known
             || matches!(acquire.term, LeaseLifetime::Session(_))
             || self.decide(&acquire.into(), Some(slot_id)) == Ok(Decision::Grant)

@@ -10,10 +10,11 @@ use alloc::vec::Vec;
 use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
 use crate::state::deadlines::DeadlineKind;
-use crate::state::dedup::{Tombstone, TombstoneKind, session_fingerprint};
+use crate::state::dedup::session_fingerprint;
 use crate::state::quota_usage::QuotaItem;
 use crate::state::row_key::RowKey;
 use crate::state::session_table::{OpenedSession, Session};
+use crate::state::tombstone::{Tombstone, TombstoneKind};
 use crate::types::command::OpenSession;
 use crate::types::event::EventKind;
 use crate::types::ids::{LeaseId, LockName, SessionId, Subject};
@@ -46,7 +47,7 @@ impl Machine {
             deadline: self.clock.plus_ms(open.ttl.ms()),
         };
         self.deadlines.add(session.deadline, DeadlineKind::Session(open.session_id));
-        self.dedup.begin(open.request_id, new);
+        self.dedup.begin_session(open.request_id, open.session_id);
         let opened = OpenedSession { session, leases: BTreeSet::new() };
         self.sessions.open.insert(open.session_id, opened);
         self.dirty.created(RowKey::Session(open.session_id));
