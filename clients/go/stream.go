@@ -36,7 +36,9 @@ func (n *nodes) wait(ctx context.Context, request *request, onPlace func(queueEv
 		attempt.finish(attempt.withCredentials(func() (*reply, error) {
 			return attempt.listen(ctx, retryState, minDuration(hedgeDelay, n.streamIdle), onEvent)
 		}))
-		if isAuthError(attempt.err) && (isQueued || isInconclusive(attempt.err)) {
+		// A new ID token would only prove the same credential.
+		mayRotate := n.credentials.idToken == nil
+		if mayRotate && isAuthError(attempt.err) && (isQueued || isInconclusive(attempt.err)) {
 			// The request is queued, even if no event has reported that yet.
 			isQueued = true
 			if retainedUntil == 0 {

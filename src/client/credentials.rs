@@ -73,9 +73,9 @@ impl Credentials {
         self.present.identity().number
     }
 
-    /// Whether the identity can be reloaded or refreshed.
+    /// Whether the identity has a source that can replace it.
     pub(crate) fn can_change(&self) -> bool {
-        self.source.is_some() || self.present.identity().id_token.is_some()
+        self.source.is_some()
     }
 
     /// Whether a periodic reload is due.

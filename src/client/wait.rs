@@ -136,8 +136,9 @@ impl Client {
                 continue;
             }
             // The request stays queued for the grace period, during which the credential may be
-            // rotated.
-            let may_change = is_new || has_place && credentials.can_change();
+            // rotated. A new ID token would only prove the same credential.
+            let may_rotate = credentials.can_change() && credentials.get().id_token.is_none();
+            let may_change = is_new || has_place && may_rotate;
             if !may_change || ms(refused_for) >= GRACE_MS {
                 return reply;
             }
