@@ -236,7 +236,7 @@ class ClusterEvents(Case):
             self.cluster.kill(3)
             self.cluster.start(3, clock_offset=offset)
             self.cluster.wait_ready()
-            self.assertRegex(self.cluster.cli("doctor", check=False).stdout, "warn +clocks")
+            self.assertRegex(self.cluster.cli("doctor", check=False).stdout, "warn +date")
             self.assertEqual([self.status(self.github.jwt(left_s), node=3) for left_s in [300, -300]], [200, 401])
 
     def test_restored_cluster_accepts_jwts_while_issuer_is_down(self):

@@ -16,7 +16,7 @@ class ApiServer(unittest.TestCase):
         self.cluster = self.enterContext(lab.running())
         self.directory = self.cluster.directory
         self.port, self.etcd, peer = lab.free_ports(3)
-        self.url = f"https://localhost:{self.port}"
+        self.url = f"https://127.0.0.1:{self.port}"
         self.token = secrets.token_hex()
         (self.directory / "tokens").write_text(f"{self.token},test,test,system:masters\n")
         clients = f"http://127.0.0.1:{self.etcd}"

@@ -60,6 +60,10 @@ impl<R: Replicator> Service<R> {
             Ok(proven) => proven,
             Err(error) => Box::pin(self.verify_with_latest_state(text, error)).await?,
         };
+        let clock = &self.leader.cluster_clock;
+        if !clock.has_polled() {
+            Box::pin(clock.update(self.replicator.as_ref())).await;
+        }
         let now_ms = self.cluster_wall_ms();
         match jwt.lapse_at(now_ms) {
             Some(lapse) if now_ms >= jwt.continues_until_ms() => Err(lapse.into()),

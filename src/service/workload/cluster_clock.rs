@@ -15,6 +15,8 @@ use crate::replicator::Replicator;
 use crate::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
 
 const POLL_INTERVAL_MS: u64 = 10_000;
+/// Interval after a poll to which a member did not respond.
+const RETRY_INTERVAL_MS: u64 = 1_000;
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// A step of this node's clock that causes an immediate poll, because the others may have been
 /// stepped too.
@@ -30,6 +32,7 @@ struct ClockPoll {
     at: Instant,
     median_ms: u64,
     own_ms: u64,
+    is_complete: bool,
 }
 
 impl ClockPoll {
@@ -39,7 +42,8 @@ impl ClockPoll {
 
     fn is_recent(self, own_ms: u64) -> bool {
         let expected_ms = self.own_ms.saturating_add(self.age_ms());
-        self.age_ms() < POLL_INTERVAL_MS && own_ms.abs_diff(expected_ms) <= STEP_MS
+        let interval_ms = if self.is_complete { POLL_INTERVAL_MS } else { RETRY_INTERVAL_MS };
+        self.age_ms() < interval_ms && own_ms.abs_diff(expected_ms) <= STEP_MS
     }
 }
 
@@ -48,6 +52,11 @@ impl ClusterClock {
     pub(crate) fn now_ms(&self, replicator: &impl Replicator) -> u64 {
         let advanced = |poll: ClockPoll| poll.median_ms.saturating_add(poll.age_ms());
         self.latest().map_or_else(|| replicator.wall_ms(), advanced)
+    }
+
+    /// Whether a poll has succeeded since this node started.
+    pub(crate) fn has_polled(&self) -> bool {
+        self.latest().is_some()
     }
 
     /// Polls the members, unless the latest poll is recent.
@@ -69,7 +78,8 @@ impl ClusterClock {
         let mut clocks: Vec<u64> = join_all(responses).await.into_iter().flatten().collect();
         clocks.push(own_ms);
         if 2 * clocks.len() > status.members.len() {
-            let poll = ClockPoll { at, median_ms: median(clocks, former_ms), own_ms };
+            let is_complete = clocks.len() >= status.members.len();
+            let poll = ClockPoll { at, median_ms: median(clocks, former_ms), own_ms, is_complete };
             *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(poll);
         }
     }
