@@ -219,7 +219,7 @@ class Pods(unittest.TestCase):
         )
         self.assertIn("no progress", shell.fails(f"export PATIENCE=40; {UPDATE}"))
         logs = (LAB / "pods").glob
-        output = "OARLOCK_WORKER_THREADS is a whole number"
+        output = "OARLOCK_WORKER_THREADS must be an integer"
         eventually(
             "a pod rejects the setting",
             lambda: any(output in it.read_text() for it in logs("*/log")),
