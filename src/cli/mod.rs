@@ -283,11 +283,7 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         Ok(())
     };
     match command {
-        CliCommand::Serve(serve) => {
-            let config = serve.config()?;
-            serve::avoid_huge_pages();
-            on_runtime(config.worker_threads, serve::run(serve, config))
-        }
+        CliCommand::Serve(args) => run_node(args),
         CliCommand::Dev(dev) => on_runtime(1, dev::run(dev)),
         CliCommand::Pki(args) => pki::run(&args),
         CliCommand::Audit(args) => audit::run(globals, &args),
@@ -347,6 +343,12 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         CliCommand::Offboard(args) => as_client(1, globals, offboard::offboard(globals, args)),
         CliCommand::Backup(args) => as_client(1, globals, backup::backup(globals, args)),
     }
+}
+
+fn run_node(args: serve::ServeArgs) -> Result<(), CliError> {
+    let config = args.config()?;
+    serve::avoid_huge_pages();
+    on_runtime(config.worker_threads, serve::run(args, config))
 }
 
 /// Runs a command that contacts the cluster, with a diagnosis if no node responds.
