@@ -29,13 +29,18 @@ class Latency(shop.ShopTest):
         self.start_gate()
         self.start_gate()
         times_ms: dict[str, list[float]] = {"freeze": [], "override": [], "thaw": []}
+        # The part of each time that passes without the gate: oarlock's response, and one dry run.
+        times_ms["baseline"] = []
 
         def measure(
             name: str, send: Callable[[], dict], is_enforced: Callable[[dict], object]
         ) -> dict:
             started_at = time.monotonic()
             response = send()
-            while not is_enforced(response):
+            is_done = is_enforced(response)
+            times_ms["baseline"].append(1000 * (time.monotonic() - started_at))
+            while not is_done:
+                is_done = is_enforced(response)
                 self.assertLess(
                     time.monotonic() - started_at, 60, f"no {name} was enforced"
                 )
