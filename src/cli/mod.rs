@@ -303,11 +303,7 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         Ok(())
     };
     match command {
-        CliCommand::Serve(serve) => {
-            let config = serve.config()?;
-            serve::avoid_huge_pages();
-            on_runtime(config.worker_threads, serve::run(serve, config))
-        }
+        CliCommand::Serve(args) => run_node(args),
         CliCommand::Dev(dev) => on_runtime(1, dev::run(dev)),
         CliCommand::Pki(args) => pki::run(&args),
         CliCommand::Audit(args) => audit::run(globals, &args),
@@ -371,6 +367,12 @@ fn acquire_as_client(globals: &GlobalArgs, args: acquire::AcquireArgs) -> Result
     as_client(1, globals, acquire::acquire(globals, args))
         // The session cannot come back, so retrying the same request never succeeds.
         .map_err(|it| if it.kind() == Some("session-gone") { it.permanent() } else { it })
+}
+
+fn run_node(args: serve::ServeArgs) -> Result<(), CliError> {
+    let config = args.config()?;
+    serve::avoid_huge_pages();
+    on_runtime(config.worker_threads, serve::run(args, config))
 }
 
 /// Runs a command that contacts the cluster, with a diagnosis if no node responds.
