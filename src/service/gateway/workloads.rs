@@ -109,7 +109,7 @@ impl<R: Replicator> Service<R> {
         let credentials = self.access.credentials.current();
         let uses_discovery =
             credentials.issuers.get(issuer).is_some_and(|it| it.discovery.is_some());
-        if !uses_discovery || !self.replicator.writes_level(request.level()) {
+        if !uses_discovery || !self.is_at_level(request.level()) {
             return Ok(false);
         }
         // The fetch that set this time may have finished after the caller's catch-up.
