@@ -76,9 +76,18 @@ class GitHub(http.server.ThreadingHTTPServer):
         expiry = int(time.time()) + valid_for_s - CLOCK_SKEW_S
         issued = expiry - abs(valid_for_s)
         claims = {
-            **{"iss": self.url, "aud": AUDIENCE, "sub": SUBJECT, "jti": str(uuid.uuid4())},
-            **{"iat": issued, "nbf": issued - 300, "exp": expiry, "run_id": "17", "run_attempt": "1"},
-            **{"repository": "acme/shop", "repository_id": "456789", "environment": "production"},
+            "iss": self.url,
+            "aud": AUDIENCE,
+            "sub": SUBJECT,
+            "jti": str(uuid.uuid4()),
+            "iat": issued,
+            "nbf": issued - 300,
+            "exp": expiry,
+            "run_id": "17",
+            "run_attempt": "1",
+            "repository": "acme/shop",
+            "repository_id": "456789",
+            "environment": "production",
             **changes,
         }
         return {name: value for name, value in claims.items() if value is not None}

@@ -66,7 +66,15 @@ class ApiServer(unittest.TestCase):
         for account in ["deployer", "other"]:
             self.kubectl(f"-n shop create serviceaccount {account}")
 
-        add = ["issuers", "add", "fetched", "--url", self.url, "--issuer-ca", self.directory / "certificates/apiserver.crt"]
+        add = [
+            "issuers",
+            "add",
+            "fetched",
+            "--url",
+            self.url,
+            "--issuer-ca",
+            self.directory / "certificates/apiserver.crt",
+        ]
         self.assertIn("HTTP 403; allow anonymous access", self.cluster.cli(*add, check=False).stdout)
         role = "system:service-account-issuer-discovery"
         self.kubectl(f"create clusterrolebinding public-issuer --clusterrole {role} --group system:unauthenticated")
@@ -76,7 +84,9 @@ class ApiServer(unittest.TestCase):
         running = []
         # Each issuer has a credential and an audience with its name.
         for name in ["fetched", "supplied"]:
-            self.cluster.cli(*f"tokens create {name} --issuer {name} --audience {name} --right acquire {claims}".split())
+            self.cluster.cli(
+                *f"tokens create {name} --issuer {name} --audience {name} --right acquire {claims}".split()
+            )
             self.assertEqual(self.acquire(self.jwt(name, "other"), name)[0], 401)
             jwt = self.jwt(name)
             lease = self.acquire(jwt, name)[1]
