@@ -98,7 +98,7 @@ enum CliCommand {
     Freeze(freezes::FreezeArgs),
     Thaw(freezes::ThawArgs),
     Freezes(freezes::FreezesArgs),
-    Run(run::RunArgs),
+    Run(Box<run::RunArgs>),
     /// Watchdog of `oarlock run`, which stops the command if the lock is not renewed
     #[command(hide = true)]
     RunGuard,
@@ -324,7 +324,7 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         CliCommand::UpdatePods(args) => on_runtime(1, update_pods::run(args)),
         CliCommand::Doctor(args) => on_runtime(1, doctor::run(globals, args)),
         CliCommand::Status(_) => on_runtime(1, status::status(globals)),
-        CliCommand::Run(run) => on_runtime(1, run::run(globals, run)),
+        CliCommand::Run(run) => on_runtime(1, run::run(globals, *run)),
         CliCommand::RunGuard => on_runtime(1, run::run_watchdog()),
         // The load generators use all cores. One thread is enough for other client commands.
         CliCommand::Bench(bench) => as_client(0, globals, bench::run(globals, bench)),

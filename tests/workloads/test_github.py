@@ -130,9 +130,10 @@ class Verification(Case):
 
 
 class Expiry(Case):
-    def job(self, owner):
+    def job(self, owner, script="cat"):
         """Starts a deployment that runs until its standard input is closed."""
-        command = [lab.PROGRAM, "run", "deploy", "--owner", owner, "--ttl", "10s", "--wait", "10m", "--", "cat"]
+        flags = ["--owner", owner, "--ttl", "10s", "--wait", "10m"]
+        command = [lab.PROGRAM, "run", "deploy", *flags, "--", "sh", "-c", script]
         environment = self.cluster.environment(**self.github.job_variables())
         job = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL)
         self.addCleanup(lab.stop, job)
@@ -148,8 +149,9 @@ class Expiry(Case):
             lock = self.lock("deploy")
             return [it["owner"] for it in lock.get("holders", []) + lock.get("waiters", [])]
 
-        for owner in ["first", "second", "third"]:
-            jobs.append(self.job(owner))
+        nested = f"cat && {lab.PROGRAM} fence deploy"
+        for owner, script in [("first", nested), ("second", "cat"), ("third", "cat")]:
+            jobs.append(self.job(owner, script))
             until(f"{owner} has requested the lock", lambda owner=owner: owner in queue())
         token = self.lock("deploy")["holders"][0]["token"]
         self.github.is_down = True
@@ -170,14 +172,25 @@ class Expiry(Case):
         expected = [(owner, "released") for owner in ["third", "second", "first"]]
         self.assertEqual([(it["owner"], it["how"]) for it in grants], expected)
 
+    def test_revocation_ends_holder_and_waiter(self):
+        self.start()
+        holder = self.job("holder")
+        until("the lock is held", lambda: self.lock("deploy")["holders"])
+        waiter = self.job("waiter")
+        until("a job waits", lambda: self.lock("deploy")["waiters"])
+        self.cluster.cli("tokens", "revoke", "shop")
+        self.assertEqual([waiter.wait(lab.TIMEOUT_S), holder.wait(lab.TIMEOUT_S)], [77, 79])
+
     def test_expired_jwt_needs_second_proof(self):
         self.start()
         fresh, expired = self.github.jwt(), self.github.jwt(-3_600)
         other_run = self.github.jwt(-3_600, run_id="18")
         retried = {**LEASE, "request_id": str(uuid.uuid4())}
-        lease = "/v1/leases/" + self.request(fresh, "POST", "/v1/locks/a", retried)[1]["lease_id"]
+        grant = self.request(fresh, "POST", "/v1/locks/a", retried)[1]
+        lease = f"/v1/leases/{grant['lease_id']}"
+        fence = {"lock": "a", "token": grant["token"]}
         self.assertEqual(self.status(fresh, "POST", "/v1/locks/b", {"as": "pipeline", "ttl_ms": 600_000}), 200)
-        self.assertEqual(self.status(fresh, "LOCK", "/terraform/c", {"ID": "secret", "Who": "ci"}), 200)
+        self.assertEqual(self.status(fresh, "LOCK", "/terraform/c", {"ID": "own", "Who": "ci"}), 200)
         self.assertIn(f"ci via {RUN}, {SUBJECT}", self.cluster.cli("inspect", "terraform/c").stdout)
         follower = self.cluster.follower()
         for jwt, method, path, body, expected in [
@@ -190,20 +203,30 @@ class Expiry(Case):
             (expired, "POST", "/v1/freezes", {"name": "a", "owner": "job", "for_ms": 60_000}, 401),
             (expired, "GET", f"/v1/hold/new?owner=job&request_id={uuid.uuid4()}", None, 401),
             *[(expired, "GET", path, None, 401) for path in ["/v1/locks/a", "/v1/locks", "/v1/watch", "/metrics"]],
+            (expired, "POST", "/v1/fence", fence, 200),
+            (other_run, "POST", "/v1/fence", fence, 401),
+            (other_run, "GET", "/v1/values/a", None, 401),
+            (expired, "GET", "/v1/freezes", None, 401),
             (expired, "DELETE", lease, None, 200),
             (other_run, "GET", "/v1/holders?as=pipeline", None, 401),
             (other_run, "POST", "/v1/holders/release", {"as": "pipeline"}, 401),
             (expired, "POST", "/v1/locks/new", {"as": "pipeline"}, 401),
+            (self.github.jwt(run_attempt="2"), "POST", "/v1/locks/b", {"as": "pipeline"}, 200),
             (expired, "POST", "/v1/holders/renew", {"as": "pipeline"}, 200),
             (self.github.jwt(run_id="18"), "POST", "/v1/holders/release", {"as": "pipeline"}, 200),
+            (expired, "GET", "/terraform/c", None, 204),
+            (other_run, "GET", "/terraform/c", None, 401),
+            (expired, "GET", "/terraform/d", None, 401),
+            (expired, "LOCK", "/terraform/d", {"ID": "own"}, 401),
+            (other_run, "POST", "/terraform/c?ID=own", {"serial": 1}, 401),
+            (other_run, "UNLOCK", "/terraform/c", {"ID": "own"}, 401),
+            (expired, "UNLOCK", "/terraform/c", {"ID": "other"}, 423),
+            (expired, "POST", "/terraform/c", {"serial": 1}, 401),
+            (expired, "POST", "/terraform/c?ID=own", {"serial": 1}, 200),
             (expired, "GET", "/terraform/c", None, 401),
-            (expired, "LOCK", "/terraform/d", {"ID": "secret"}, 401),
-            (expired, "POST", "/terraform/c?ID=guess", {"serial": 1}, 401),
-            (expired, "UNLOCK", "/terraform/c", {"ID": "guess"}, 401),
-            (expired, "POST", "/terraform/c?ID=secret", {"serial": 1}, 200),
-            (expired, "UNLOCK", "/terraform/c", {"ID": "secret"}, 200),
-            (expired, "UNLOCK", "/terraform/c", {"ID": "secret"}, 200),
-            (expired, "POST", "/terraform/c?ID=secret", {"serial": 2}, 409),
+            (expired, "UNLOCK", "/terraform/c", {"ID": "own"}, 200),
+            (expired, "UNLOCK", "/terraform/c", {"ID": "own"}, 200),
+            (expired, "POST", "/terraform/c?ID=own", {"serial": 2}, 409),
         ]:
             status, response = self.request(jwt, method, path, body, follower)
             self.assertEqual(status, expected, (method, path, response))
@@ -238,6 +261,17 @@ class ClusterEvents(Case):
             self.cluster.wait_ready()
             self.assertRegex(self.cluster.cli("doctor", check=False).stdout, "warn +date")
             self.assertEqual([self.status(self.github.jwt(left_s), node=3) for left_s in [300, -300]], [200, 401])
+
+    def test_node_that_cannot_tell_which_clock_is_right_continues_leases(self):
+        self.start()
+        jwt = self.github.jwt()
+        lease_id = self.request(jwt, "POST", "/v1/locks/a", LEASE)[1]["lease_id"]
+        self.cluster.kill(3)
+        self.cluster.kill(1)
+        self.cluster.start(1, clock_offset="+3d")
+        self.cluster.wait_ready()
+        self.assertEqual(self.status(jwt, "POST", f"/v1/leases/{lease_id}/renew", node=1), 200)
+        self.assertEqual(self.request(jwt, "POST", "/v1/locks/b", LEASE, 1)[1]["type"], "jwt-undecided")
 
     def test_restored_cluster_accepts_jwts_while_issuer_is_down(self):
         self.start("--locks", "1")

@@ -25,6 +25,9 @@ use crate::cli::{CliError, print, print_text};
 
 pub(crate) const TOKEN_ADVICE: &str = "the cluster requires an access token: pass its file with --token-file, or set OARLOCK_ACCESS_TOKEN";
 
+/// The variable in which `oarlock run` passes its audience and its JWT to its command. Commands inside
+/// a running deployment use that JWT while GitHub issues no new one.
+pub(crate) const FALLBACK_ID_TOKEN: &str = "OARLOCK_FALLBACK_ID_TOKEN";
 /// Heading of these options in `oarlock help options`.
 const HEADING: &str = "Options of all commands";
 
@@ -169,10 +172,23 @@ impl GlobalArgs {
 
     /// Fetches an ID token from GitHub Actions if there is an audience.
     fn with_id_token(&self, identity: Identity) -> Result<Identity, CliError> {
-        identity.with_audience(&self.audience()?.unwrap_or_default()).map_err(|error| {
-            let text = error.to_string();
-            if error.is_transient() { CliError::unreachable(text) } else { CliError::usage(text) }
+        let audience = self.audience()?.unwrap_or_default();
+        identity.clone().with_audience(&audience).or_else(|error| {
+            let inherited = variable(FALLBACK_ID_TOKEN).unwrap_or_default();
+            match inherited.split_once(' ') {
+                _ if !error.is_transient() => Err(CliError::usage(error.to_string())),
+                Some((of_parent, jwt)) if of_parent == audience => {
+                    identity.with_token(jwt).map_err(|error| CliError::usage(error.0))
+                }
+                _ => Err(CliError::unreachable(error.to_string())),
+            }
         })
+    }
+
+    /// Returns the value of [`FALLBACK_ID_TOKEN`] for a child process, if there is an audience.
+    pub(crate) fn fallback_id_token(&self) -> Option<String> {
+        let audience = self.audience().ok()??;
+        Some(format!("{audience} {}", self.identity.bearer()?))
     }
 
     /// Returns the audience. It is an alternative to a token: a flag for one overrides the variables

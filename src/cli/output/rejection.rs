@@ -370,8 +370,8 @@ mod tests {
     /// Problem types after which the command can be retried immediately.
     const NOT_DONE_TYPES: &[&str] = &[
         "body-timeout",
-        "fetching-keys",
         "head-timeout",
+        "jwt-undecided",
         "no-leader",
         "not-ready",
         "not-upgraded",

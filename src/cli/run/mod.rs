@@ -64,7 +64,7 @@ use oarlock_core::limits::{LOCK_DELAY_MS_MAX, MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN, 
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::cluster::caller::Caller;
-use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::cluster::global_args::{FALLBACK_ID_TOKEN, GlobalArgs};
 use crate::cli::cluster::{diagnosis, named_holder};
 use crate::cli::commands::acquire::key_value;
 use crate::cli::commands::freeze_schedule;
@@ -445,6 +445,7 @@ fn variables(globals: &GlobalArgs, leases: &[Lease], caller: &Caller) -> Vec<(Os
     let mut pairs: Vec<(&str, String)> = of_locks.collect();
     pairs.extend(caller.holder.clone().map(|name| (named::VARIABLE, name)));
     pairs.extend(globals.audience_for_child().map(|it| ("OARLOCK_AUDIENCE", it.to_owned())));
+    pairs.extend(globals.fallback_id_token().map(|it| (FALLBACK_ID_TOKEN, it)));
     // The command inherits the holder name even if this process acquired its locks without it.
     if caller.holder.is_some() || std::env::var_os(named::VARIABLE).is_some_and(|it| !it.is_empty())
     {

@@ -101,7 +101,7 @@ pub struct Workload {
     pub issuer: String,
     /// The `sub` claim.
     pub subject: Option<String>,
-    /// The workflow run, job or pod, such as `job 4711`.
+    /// The workflow run, job or pod, such as `run 17 attempt 1`.
     pub run: Option<String>,
     /// Time until `exp`; 0 if it has passed.
     pub expires_in_ms: u64,

@@ -69,6 +69,7 @@ struct Slot {
 }
 
 impl Slot {
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "the hash table passes a reference")]
     fn wide_hash(&self) -> u64 {
         widened(self.hash)
     }

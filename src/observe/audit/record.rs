@@ -202,7 +202,7 @@ fn failed(error: &ServiceError) -> &'static str {
         ServiceError::NoLeader | ServiceError::NotLeader(_) | ServiceError::Unverified => {
             "no-leader"
         }
-        ServiceError::FetchingKeys => "fetching-keys",
+        ServiceError::JwtUndecided(_) => "jwt-undecided",
         ServiceError::Overloaded(_) => "overloaded",
         ServiceError::ShuttingDown | ServiceError::Leaving => "shutting-down",
         ServiceError::Unknown(_) => "unknown",

@@ -64,8 +64,8 @@ impl CommandBatch {
             // run on a batch.
             let uses_named_holders = call.required_feature_level() >= Some(LEVEL_OF_NAMED_HOLDERS);
             // A batch has the caller of its first command, whose JWT may be a newer one.
-            let has_lapsed = request.caller.has_lapsed();
-            if is_other_caller || has_lapsed || !is_idempotent || uses_named_holders {
+            let can_only_continue = request.caller.can_only_continue();
+            if is_other_caller || can_only_continue || !is_idempotent || uses_named_holders {
                 return None;
             }
             pending.push(BatchedCommand {

@@ -87,8 +87,8 @@ async fn authorize<R: Replicator>(
         caller.count_request()?;
     }
     // Reject a caller without any permission on locks before the body is read. An expired JWT
-    // passes only the check for `acquire`, and only to continue under a lock.
-    let actions = if is_upkeep && caller.has_lapsed() {
+    // needs `acquire`, because it can only continue under a lock.
+    let actions = if caller.can_only_continue() {
         route_actions::HOLD
     } else {
         &[Action::Acquire, Action::Inspect, Action::Force]

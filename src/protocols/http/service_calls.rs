@@ -142,7 +142,7 @@ impl<R: Replicator> App<R> {
         let RpcRequest::Propose(Command::Acquire(acquire)) = call else { return None };
         let immediate = Acquire { wait: Wait::NONE, ..acquire.clone() };
         let is_available = self.service.is_grantable(&immediate);
-        is_available.then(|| RpcRequest::Propose(Command::Acquire(immediate)))
+        is_available.then_some(RpcRequest::Propose(Command::Acquire(immediate)))
     }
 
     /// Whether the command is a duplicate of a queued request, according to this node's state.

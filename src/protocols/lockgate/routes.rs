@@ -69,7 +69,9 @@ impl<R: Replicator> Lockgate<R> {
         let request = match request {
             // Clients give up on any other message, so a transient failure is reported as contention.
             Err(
-                ServiceError::Unverified | ServiceError::FetchingKeys | ServiceError::Overloaded(_),
+                ServiceError::Unverified
+                | ServiceError::JwtUndecided(_)
+                | ServiceError::Overloaded(_),
             ) if matches!(route, LockgateRoute::Lock(LockAction::Acquire, _)) => {
                 let err = SHOULD_WAIT.to_owned();
                 return json(&AcquireResponse { lock_handle: LockHandle::default(), err });

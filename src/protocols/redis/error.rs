@@ -39,7 +39,7 @@ impl From<ServiceError> for Reply {
             ServiceError::NoLeader
             | ServiceError::NotLeader(_)
             | ServiceError::Unverified
-            | ServiceError::FetchingKeys
+            | ServiceError::JwtUndecided(_)
             | ServiceError::Overloaded(_)
             | ServiceError::ShuttingDown => format!("LOADING {error}"),
             ServiceError::Unknown(_) | ServiceError::Leaving | ServiceError::Revoked => {

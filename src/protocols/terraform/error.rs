@@ -59,7 +59,7 @@ impl From<ServiceError> for TerraformError {
             ServiceError::NoLeader
             | ServiceError::NotLeader(_)
             | ServiceError::Unverified
-            | ServiceError::FetchingKeys
+            | ServiceError::JwtUndecided(_)
             | ServiceError::Overloaded(_)
             | ServiceError::ShuttingDown
             | ServiceError::NotUpgraded => StatusCode::SERVICE_UNAVAILABLE,

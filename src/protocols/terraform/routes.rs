@@ -169,9 +169,13 @@ async fn unlock<R: Replicator>(backend: &Backend<'_, R>, body: Body) -> Result<(
 
 async fn read<R: Replicator>(backend: &Backend<'_, R>) -> Result<Response, TerraformError> {
     let work = backend.service.work.admit(&backend.request.caller, None)?;
-    let Some(compressed) = backend.read().await? else {
+    // Before Terraform saves its first state, it checks again that none exists. An expired JWT may
+    // learn that, but never gets a state, which can contain secrets.
+    let admitted = backend.continue_apply().await?.unwrap_or_else(|| backend.request.clone());
+    let Some(compressed) = backend.with_request(&admitted).read().await? else {
         return Ok(StatusCode::NO_CONTENT.into_response());
     };
+    backend.request.caller.require_current()?;
     let state = compression::decompress(&work, compressed.into()).await?.ok_or_else(|| {
         let why = "this key was written through another protocol and is not a Terraform state";
         TerraformError::new(StatusCode::INTERNAL_SERVER_ERROR, why)

@@ -65,18 +65,29 @@ impl<R: Replicator> Backend<'_, R> {
         result.await
     }
 
-    /// Admits an unlock or a state write under the lock with this id, and returns its context.
-    ///
-    /// Terraform never refreshes its password, so a JWT has usually expired when an apply ends. The
-    /// id then proves that the request continues that apply. Returns `None` if the JWT has expired
-    /// and the lock is free.
+    /// Admits an unlock or a state write under the lock with this id, and returns its context. Returns
+    /// `None` if the caller's JWT has expired and the lock is free.
     pub(super) async fn admit_upkeep(
         &self,
         id: &str,
     ) -> Result<Option<RequestContext>, TerraformError> {
-        let Self { service, request, lock, .. } = self;
         let is_own = |payload: &Payload| self.owned_info(payload, id).is_some();
-        service.count_upkeep(&request.caller, UpkeepTarget::Key(lock, &is_own)).await?;
+        let target = UpkeepTarget::Key(&self.lock, &is_own);
+        self.service.count_upkeep(&self.request.caller, target).await?;
+        self.continue_apply().await
+    }
+
+    /// Returns the context in which a request continues an apply. Terraform never refreshes its
+    /// password, so a JWT has usually expired when an apply ends. Such a JWT must be from the run that
+    /// holds the lock. Returns `None` if it has expired and the lock is free.
+    pub(super) async fn continue_apply(&self) -> Result<Option<RequestContext>, TerraformError> {
+        let Self { service, request, lock, .. } = self;
+        let is_own = |holder: &Owner, payload: &Payload| {
+            LockInfo::read(payload.as_bytes()).is_ok_and(|info| {
+                !info.has_other_credential(request.caller.id().as_deref())
+                    && *holder == with_subject(owner(&info.who, None), &request.caller)
+            })
+        };
         let caller = service.continue_under(&request.caller, lock, is_own).await?;
         Ok(caller.map(|caller| RequestContext::new(caller).within(request.deadline())))
     }

@@ -81,7 +81,7 @@ impl From<ServiceError> for TrackerError {
             ServiceError::NoLeader
             | ServiceError::NotLeader(_)
             | ServiceError::Unverified
-            | ServiceError::FetchingKeys
+            | ServiceError::JwtUndecided(_)
             | ServiceError::Overloaded(_)
             | ServiceError::ShuttingDown
             | ServiceError::NotUpgraded => Code::UNAVAILABLE,

@@ -14,7 +14,7 @@ use crate::auth::credential::{Credential, Quotas};
 use crate::auth::permission::{Action, Permission, Scope};
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::RpcResponse;
-use crate::workload::jwt::{Lapse, VerifiedJwt};
+use crate::workload::jwt::{JwtRestriction, VerifiedJwt};
 
 /// A credential, and the account to which its usage is charged.
 #[derive(Debug)]
@@ -97,20 +97,20 @@ pub struct Caller {
     /// The JWT with which a workload has proven the identity.
     jwt: Option<Arc<VerifiedJwt>>,
     /// Set if that JWT could only continue running work when the caller authenticated.
-    lapse: Option<Lapse>,
+    restriction: Option<JwtRestriction>,
 }
 
 impl Caller {
     pub(crate) fn new(identity: Option<Arc<Identity>>) -> Self {
-        Self { identity, jwt: None, lapse: None }
+        Self { identity, jwt: None, restriction: None }
     }
 
     pub(crate) fn of_workload(
         identity: Arc<Identity>,
         jwt: Arc<VerifiedJwt>,
-        lapse: Option<Lapse>,
+        restriction: Option<JwtRestriction>,
     ) -> Self {
-        Self { identity: Some(identity), jwt: Some(jwt), lapse }
+        Self { identity: Some(identity), jwt: Some(jwt), restriction }
     }
 
     /// The verified JWT, if the caller is a workload.
@@ -119,21 +119,21 @@ impl Caller {
     }
 
     /// Whether the caller's JWT can only continue running work, typically because it has expired.
-    pub fn has_lapsed(&self) -> bool {
-        self.lapse.is_some()
+    pub fn can_only_continue(&self) -> bool {
+        self.restriction.is_some()
     }
 
     /// Fails if the caller's JWT can only continue running work.
     pub fn require_current(&self) -> Result<(), ServiceError> {
-        self.lapse.map_or(Ok(()), |lapse| Err(lapse.into()))
+        self.restriction.map_or(Ok(()), |restriction| Err(restriction.into()))
     }
 
-    pub(crate) fn lapse(&self) -> Option<Lapse> {
-        self.lapse
+    pub(crate) fn restriction(&self) -> Option<JwtRestriction> {
+        self.restriction
     }
 
-    pub(crate) fn without_lapse(&self) -> Self {
-        Self { lapse: None, ..self.clone() }
+    pub(crate) fn unrestricted(&self) -> Self {
+        Self { restriction: None, ..self.clone() }
     }
 
     /// Whether both callers are anonymous, or share the same cached credential.

@@ -118,9 +118,9 @@ impl<R: Replicator> Access<R> {
         actions: &[Action],
         scope: Scope<'_>,
     ) -> Result<(), ServiceError> {
-        // An expired JWT passes only a check for `acquire`. That check guards no data, but precedes a
+        // An expired JWT passes only these two checks. They guard no data themselves, but precede a
         // request, for which `authorize` decides whether it continues running work.
-        if actions != route_actions::HOLD {
+        if ![route_actions::HOLD, route_actions::ASK].contains(&actions) {
             caller.require_current()?;
         }
         match self.valid_credential(caller)? {
@@ -237,10 +237,10 @@ impl<R: Replicator> Access<R> {
         if required_permissions::is_first_credential(call) {
             return self.permit_first_credential();
         }
-        if let (Some(lapse), Some(jwt)) = (caller.lapse(), caller.jwt())
+        if let (Some(restriction), Some(jwt)) = (caller.restriction(), caller.jwt())
             && !self.replicator.with_machine(|machine| continues_work(call, jwt, machine))
         {
-            return Err(lapse.into());
+            return Err(restriction.into());
         }
         match self.valid_credential(caller)? {
             Some(credential) => required_permissions::check(&credential, call),

@@ -206,7 +206,7 @@ impl Credential {
     pub(crate) fn continues(&self, earlier: &Self) -> bool {
         let is_kept = |it: &Permission| self.may(it.verb, Scope::Prefix(&it.prefix));
         let accepts_same_proof = match (self.jwt_conditions(), earlier.jwt_conditions()) {
-            (Some(conditions), Some(former)) => conditions.cover(former),
+            (Some(conditions), Some(former)) => conditions.accept_all_of(former),
             _ => self.proof == earlier.proof,
         };
         accepts_same_proof

@@ -59,7 +59,8 @@ impl JwtConditions {
         Ok(())
     }
 
-    /// Returns a warning for each prefix that ends within a word, and so also matches longer names.
+    /// Returns a warning for each prefix that ends within a word, and so also matches longer names, and
+    /// for a JSON pointer without its leading slash.
     pub fn warnings(&self) -> Vec<String> {
         let warning = |(claim, pattern): (&String, &String)| {
             let prefix = pattern.strip_suffix('*')?;
@@ -70,7 +71,9 @@ impl JwtConditions {
                 )
             })
         };
-        self.claims.iter().filter_map(warning).collect()
+        let unrooted = self.claims.keys().filter(|claim| claim.starts_with("kubernetes.io/"));
+        let hints = unrooted.map(|it| format!("the claim {it:?} is nested; write `/{it}` instead"));
+        self.claims.iter().filter_map(warning).chain(hints).collect()
     }
 
     /// Returns the first condition that the payload of a JWT does not meet.
@@ -83,7 +86,7 @@ impl JwtConditions {
     }
 
     /// Whether every JWT that meets the `earlier` conditions also meets these.
-    pub(crate) fn cover(&self, earlier: &Self) -> bool {
+    pub(crate) fn accept_all_of(&self, earlier: &Self) -> bool {
         let is_implied = |(claim, pattern): (&String, &String)| {
             earlier.claims.get(claim).is_some_and(|former| match pattern.strip_suffix('*') {
                 Some(prefix) => former.trim_end_matches('*').starts_with(prefix),
@@ -206,7 +209,7 @@ mod tests {
     #[test]
     fn only_wider_conditions_cover_earlier_ones() {
         let earlier = conditions(&[("ref", "heads/*"), ("id", "12")]);
-        let covers = |claims: &[(&str, &str)]| conditions(claims).cover(&earlier);
+        let covers = |claims: &[(&str, &str)]| conditions(claims).accept_all_of(&earlier);
         assert!(covers(&[("id", "12")]) && covers(&[("ref", "he*"), ("id", "1*")]));
         assert!(!covers(&[("ref", "heads/main")]) && !covers(&[("ref", "heads/m*")]));
         assert!(!covers(&[("id", "12"), ("other", "x")]));

@@ -63,7 +63,7 @@ impl<R: Replicator> Service<R> {
             _ = draining.wait_for(|draining| *draining) => "this node is shutting down",
             why = self.poll_contact(detect_snapshot) => why,
             () = self.access.revoked(caller) => "the credential of this stream expired or was revoked",
-            () = self.jwt_ended(caller) => "the JWT of this stream expired a day ago",
+            () = self.continuation_end(caller) => "the JWT of this stream expired a day ago",
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use oarlock_core::ids::{LockName, Payload};
+use oarlock_core::ids::{LockName, Owner, Payload};
 use oarlock_core::query::KeyView;
 use tokio::time::{Instant, sleep};
 
@@ -15,7 +15,7 @@ use crate::access::verified_jwts::ProvenIdentity;
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{KeyFetch, ResponseBody, RpcRequest};
-use crate::workload::jwt::{JwtError, Lapse};
+use crate::workload::jwt::{JwtError, JwtRestriction};
 
 /// Time limit of the request for a key fetch, to which the leader responds within 1.5 s.
 const KEY_REQUEST_DEADLINE: Duration = Duration::from_secs(2);
@@ -40,7 +40,7 @@ impl NextKeyFetches {
 impl<R: Replicator> Service<R> {
     /// Returns the wall-clock time by which JWTs expire, in Unix milliseconds.
     pub fn cluster_wall_ms(&self) -> u64 {
-        self.leader.cluster_clock.now_ms(self.replicator.as_ref())
+        self.leader.cluster_clock.now(self.replicator.as_ref()).earliest_ms
     }
 
     /// Keeps [`Service::cluster_wall_ms`] up to date while the cluster has issuers. Never returns.
@@ -64,10 +64,14 @@ impl<R: Replicator> Service<R> {
         if !clock.has_polled() {
             Box::pin(clock.update(self.replicator.as_ref())).await;
         }
-        let now_ms = self.cluster_wall_ms();
-        match jwt.lapse_at(now_ms) {
-            Some(lapse) if now_ms >= jwt.continues_until_ms() => Err(lapse.into()),
-            lapse => Ok(Caller::of_workload(identity, jwt, lapse)),
+        let now = clock.now(self.replicator.as_ref());
+        let restriction = jwt.restriction_at(now.earliest_ms);
+        match restriction {
+            Some(reason) if now.earliest_ms >= jwt.continues_until_ms() => Err(reason.into()),
+            _ if restriction != jwt.restriction_at(now.latest_ms) => {
+                Ok(Caller::of_workload(identity, jwt, Some(JwtRestriction::ClocksDisagree)))
+            }
+            _ => Ok(Caller::of_workload(identity, jwt, restriction)),
         }
     }
 
@@ -79,14 +83,15 @@ impl<R: Replicator> Service<R> {
         mut error: JwtError,
     ) -> Result<ProvenIdentity, ServiceError> {
         let verify = || self.access.credentials.current().verify_jwt(text);
-        if matches!(error, JwtError::Audience | JwtError::UnknownKey(_) | JwtError::Claim { .. }) {
+        if !matches!(error, JwtError::TooLong | JwtError::Malformed | JwtError::Algorithm) {
             self.require_catch_up().await?;
             match verify() {
                 Ok(proven) => return Ok(proven),
                 Err(latest) => error = latest,
             }
         }
-        if let JwtError::UnknownKey(issuer) = &error
+        // An issuer may also replace a key and keep its id.
+        if let JwtError::UnknownKey(issuer) | JwtError::Signature(issuer) = &error
             && self.request_key_fetch(issuer).await?
         {
             self.require_catch_up().await?;
@@ -122,7 +127,11 @@ impl<R: Replicator> Service<R> {
                 self.next_key_fetches.pending().insert(issuer.to_owned(), next_at);
                 Ok(true)
             }
-            Ok(_) => Err(ServiceError::FetchingKeys),
+            Ok(_) => Err(ServiceError::JwtUndecided(
+                "the JWT is signed with an unknown key, and the keys of its issuer are being \
+                 fetched; retry"
+                    .to_owned(),
+            )),
             Err(_) => Err(ServiceError::Unverified),
         }
     }
@@ -131,10 +140,10 @@ impl<R: Replicator> Service<R> {
     /// The service checks every request in this way. A protocol needs to call this only if it must
     /// know the result before it sends the request.
     pub async fn check_jwt(&self, caller: &Caller, call: &RpcRequest) -> Result<(), ServiceError> {
-        if self.has_jwt_ended(caller) {
-            return Err(Lapse::Expired.into());
+        if self.is_past_continuation(caller) {
+            return Err(JwtRestriction::Expired.into());
         }
-        if caller.has_lapsed() && self.access.authorize(caller, call).is_err() {
+        if caller.can_only_continue() && self.access.authorize(caller, call).is_err() {
             // The work that the request continues may be too new for this node.
             if !Box::pin(self.catch_up()).await {
                 return Err(ServiceError::NoLeader);
@@ -144,41 +153,41 @@ impl<R: Replicator> Service<R> {
         Ok(())
     }
 
-    /// Lets an expired JWT continue under a lock whose payload contains a secret id, as Terraform's
-    /// does. Returns an unrestricted caller for one request if `is_own` accepts the payload, and
-    /// `None` if the lock is free. A caller without an expired JWT is returned unchanged.
+    /// Lets an expired JWT continue under a lock that has no lease id, as Terraform's does. Returns an
+    /// unrestricted caller for one request if `is_own` accepts the owner and the payload of the lock,
+    /// and `None` if the lock is free. A caller without an expired JWT is returned unchanged.
     pub async fn continue_under(
         &self,
         caller: &Caller,
         lock: &LockName,
-        is_own: impl Fn(&Payload) -> bool,
+        is_own: impl Fn(&Owner, &Payload) -> bool,
     ) -> Result<Option<Caller>, ServiceError> {
-        let Some(lapse) = caller.lapse() else { return Ok(Some(caller.clone())) };
+        let Some(restriction) = caller.restriction() else { return Ok(Some(caller.clone())) };
         if !self.catch_up().await {
             return Err(ServiceError::NoLeader);
         }
         let now = self.replicator.lease_now();
         match self.replicator.with_machine(|it| it.keys(std::iter::once(lock), now).pop()) {
-            Some(KeyView::Held { payload, .. }) if is_own(&payload) => {
-                Ok(Some(caller.without_lapse()))
+            Some(KeyView::Held { owner, payload, .. }) if is_own(&owner, &payload) => {
+                Ok(Some(caller.unrestricted()))
             }
             Some(KeyView::Free) => Ok(None),
-            _ => Err(lapse.into()),
+            _ => Err(restriction.into()),
         }
     }
 
     /// Whether the caller authenticated with a JWT that can no longer continue anything. That
     /// concerns streams and Redis connections, which authenticate only once.
-    pub(super) fn has_jwt_ended(&self, caller: &Caller) -> bool {
+    pub(super) fn is_past_continuation(&self, caller: &Caller) -> bool {
         caller.jwt().is_some_and(|jwt| self.cluster_wall_ms() >= jwt.continues_until_ms())
     }
 
-    /// Waits until [`Self::has_jwt_ended`]. Never returns for a caller without a JWT.
-    pub(super) async fn jwt_ended(&self, caller: &Caller) {
+    /// Waits until [`Self::is_past_continuation`]. Never returns for a caller without a JWT.
+    pub(super) async fn continuation_end(&self, caller: &Caller) {
         if caller.jwt().is_none() {
             return std::future::pending().await;
         }
-        while !self.has_jwt_ended(caller) {
+        while !self.is_past_continuation(caller) {
             sleep(STREAM_CHECK_INTERVAL).await;
         }
     }

@@ -1,8 +1,9 @@
 //! Keeps the keys of issuers up to date, so that a rotation needs no operator.
 //!
-//! The leader fetches the keys of an issuer every hour, and every minute after a failure. It also
-//! fetches them on demand when a JWT has an unknown key id. Anyone can send such a JWT, so that
-//! happens at most once in [`DEMAND_INTERVAL_MS`] per issuer. A failed fetch keeps the stored keys.
+//! The leader fetches the keys of an issuer every hour. It fetches them every minute after a failure,
+//! and for an hour after a key has disappeared, because a rotation may be rolled back. It also fetches
+//! them on demand when no stored key verifies a JWT. Anyone can send such a JWT, so that happens at
+//! most once in [`DEMAND_INTERVAL_MS`] per issuer. A failed fetch keeps the stored keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -102,11 +103,13 @@ impl<R: Replicator> LeaderService<R> {
     }
 
     fn issuers_due(&self) -> Vec<String> {
-        let now_ms = self.cluster_clock.now_ms(self.replicator.as_ref());
+        let now_ms = self.cluster_clock.now(self.replicator.as_ref()).earliest_ms;
         let is_due = |issuer: &Issuer| {
-            issuer.discovery.as_ref().is_some_and(|it| {
-                it.error.is_some() || now_ms.abs_diff(it.fetched_at_ms) >= REFRESH_INTERVAL_MS
-            })
+            let is_recent = |at_ms: u64| now_ms.abs_diff(at_ms) < REFRESH_INTERVAL_MS;
+            let is_rotating = issuer.keys.values().flatten().copied().any(is_recent);
+            let discovery = issuer.discovery.as_ref();
+            discovery
+                .is_some_and(|it| it.error.is_some() || is_rotating || !is_recent(it.fetched_at_ms))
         };
         let credentials = self.access.credentials.latest();
         let due = credentials.issuers.iter().filter(|(_, issuer)| is_due(issuer));

@@ -38,9 +38,9 @@ pub enum ServiceError {
     /// Not applied: this node does not know the credential, and cannot reach the leader to find out
     /// whether it is new. Never sent to a peer.
     Unverified,
-    /// Not applied: the JWT has an unknown key id, and the leader is still fetching the keys of the
-    /// issuer. Never sent to a peer.
-    FetchingKeys,
+    /// Not applied: this node cannot tell yet whether the JWT is valid, for the given reason. Never
+    /// sent to a peer.
+    JwtUndecided(String),
 }
 
 impl ServiceError {
@@ -61,7 +61,7 @@ impl ServiceError {
             | Self::OverQuota { .. }
             | Self::NotUpgraded
             | Self::Unverified
-            | Self::FetchingKeys => true,
+            | Self::JwtUndecided(_) => true,
             Self::Unknown(_) | Self::Leaving | Self::Revoked => false,
         }
     }
@@ -83,7 +83,9 @@ impl fmt::Display for ServiceError {
             Self::ShuttingDown => f.write_str("this node is shutting down; try another node"),
             Self::Unknown(why) => write!(f, "the outcome is unknown: {why}"),
             Self::NotLeader(_) => f.write_str("this node is not the leader"),
-            Self::Unauthenticated(why) | Self::Forbidden(why) => f.write_str(why),
+            Self::Unauthenticated(why) | Self::Forbidden(why) | Self::JwtUndecided(why) => {
+                f.write_str(why)
+            }
             Self::Revoked => f.write_str(
                 "the credential expired or was revoked while the request was waiting; the request \
                  leaves the queue within its grace_ms",
@@ -100,10 +102,6 @@ impl fmt::Display for ServiceError {
                 "this node does not know the access token or certificate, and cannot reach a \
                  leader with a quorum to check whether it is new; check the credential, or try \
                  another node",
-            ),
-            Self::FetchingKeys => f.write_str(
-                "the JWT is signed with an unknown key, and the keys of its issuer are being \
-                 fetched; retry",
             ),
             Self::Leaving => f.write_str(
                 "this node is shutting down while the request is waiting; to keep the queue \

@@ -186,9 +186,25 @@ async fn unknown_key_causes_one_fetch_in_thirty_seconds() {
     sleep(Duration::from_secs(5)).await;
     let second = TestKey::ec("second");
     fixture.publish(Some(&second));
-    assert!(!fixture.caller(&fixture.jwt(&second, 600)).await.expect("rotated").has_lapsed());
+    assert!(
+        !fixture.caller(&fixture.jwt(&second, 600)).await.expect("rotated").can_only_continue()
+    );
     let retired = fixture.caller(&fixture.jwt(&fixture.key, 600)).await.expect("it continues");
     assert!(is_denied(retired.require_current(), "retired"));
+
+    // The issuer rolls its rotation back.
+    fixture.publish(Some(&fixture.key));
+    sleep(Duration::from_secs(61)).await;
+    let restored = fixture.caller(&fixture.jwt(&fixture.key, 600)).await.expect("valid");
+    assert!(!restored.can_only_continue());
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_key_with_known_id_causes_fetch() {
+    let fixture = Fixture::new().await;
+    let replaced = TestKey::ec("first");
+    fixture.publish(Some(&replaced));
+    assert_eq!(fixture.caller(&fixture.jwt(&replaced, 600)).await.expect("fetched").name(), "shop");
 }
 
 #[tokio::test(start_paused = true)]
@@ -198,7 +214,7 @@ async fn slow_fetch_is_retryable_and_survives_its_request() {
     fixture.publish(Some(&second));
     fixture.issuer.lock().expect("not poisoned").delay = Duration::from_secs(2);
     let jwt = fixture.jwt(&second, 600);
-    assert_eq!(fixture.caller(&jwt).await.err(), Some(ServiceError::FetchingKeys));
+    assert!(matches!(fixture.caller(&jwt).await, Err(ServiceError::JwtUndecided(_))));
     sleep(Duration::from_secs(3)).await;
     assert_eq!(fixture.caller(&jwt).await.expect("fetched").name(), "shop");
 }
@@ -210,7 +226,9 @@ async fn outage_keeps_keys_and_is_reported_until_it_ends() {
     fixture.publish(None);
     sleep(Duration::from_mins(62)).await;
     assert!(is_failing());
-    assert!(!fixture.caller(&fixture.jwt(&fixture.key, 60)).await.expect("valid").has_lapsed());
+    assert!(
+        !fixture.caller(&fixture.jwt(&fixture.key, 60)).await.expect("valid").can_only_continue()
+    );
     let unchanged = fixture.put_issuer().await;
     assert!(unchanged.kind.is_none() && unchanged.fetch_error.is_some());
 

@@ -4,6 +4,10 @@
 //! node whose clock is behind would accept expired JWTs. Each node therefore polls the members'
 //! clocks, and advances their median with its monotonic clock until the next poll. A minority of
 //! wrong clocks has no effect.
+//!
+//! An even number of clocks, as while one of three nodes is down, has two middle values. The previous
+//! result then breaks the tie. A node that has just started has none, and its own clock may be the
+//! wrong one, so it keeps both values until more members respond.
 
 use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
@@ -26,11 +30,18 @@ const STEP_MS: u64 = 1_000;
 #[derive(Debug, Default)]
 pub(crate) struct ClusterClock(RwLock<Option<ClockPoll>>);
 
+/// The bounds of the cluster's time in Unix milliseconds. They differ only after an unresolved tie.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TimeRange {
+    pub(crate) earliest_ms: u64,
+    pub(crate) latest_ms: u64,
+}
+
 /// The result of a poll that reached a majority of the members.
 #[derive(Debug, Clone, Copy)]
 struct ClockPoll {
     at: Instant,
-    median_ms: u64,
+    median: TimeRange,
     own_ms: u64,
     is_complete: bool,
 }
@@ -38,6 +49,14 @@ struct ClockPoll {
 impl ClockPoll {
     fn age_ms(self) -> u64 {
         u64::try_from((Instant::now() - self.at).as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn now(self) -> TimeRange {
+        let age_ms = self.age_ms();
+        TimeRange {
+            earliest_ms: self.median.earliest_ms.saturating_add(age_ms),
+            latest_ms: self.median.latest_ms.saturating_add(age_ms),
+        }
     }
 
     fn is_recent(self, own_ms: u64) -> bool {
@@ -48,10 +67,13 @@ impl ClockPoll {
 }
 
 impl ClusterClock {
-    /// Returns the time in Unix milliseconds. Before the first poll, that is this node's own time.
-    pub(crate) fn now_ms(&self, replicator: &impl Replicator) -> u64 {
-        let advanced = |poll: ClockPoll| poll.median_ms.saturating_add(poll.age_ms());
-        self.latest().map_or_else(|| replicator.wall_ms(), advanced)
+    /// Returns the bounds of the current time. Before the first poll, both are this node's own time.
+    pub(crate) fn now(&self, replicator: &impl Replicator) -> TimeRange {
+        if let Some(poll) = self.latest() {
+            return poll.now();
+        }
+        let own_ms = replicator.wall_ms();
+        TimeRange { earliest_ms: own_ms, latest_ms: own_ms }
     }
 
     /// Whether a poll has succeeded since this node started.
@@ -66,7 +88,7 @@ impl ClusterClock {
         if self.latest().is_some_and(|poll| poll.is_recent(own_ms)) {
             return;
         }
-        let former_ms = self.now_ms(replicator);
+        let former = self.latest().map(ClockPoll::now);
         let status = replicator.status();
         let others = status.members.iter().map(|member| member.id);
         let responses = others.filter(|id| *id != status.node_id).map(|id| async move {
@@ -79,7 +101,7 @@ impl ClusterClock {
         clocks.push(own_ms);
         if 2 * clocks.len() > status.members.len() {
             let is_complete = clocks.len() >= status.members.len();
-            let poll = ClockPoll { at, median_ms: median(clocks, former_ms), own_ms, is_complete };
+            let poll = ClockPoll { at, median: median(clocks, former), own_ms, is_complete };
             *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(poll);
         }
     }
@@ -89,25 +111,36 @@ impl ClusterClock {
     }
 }
 
-/// Returns the median. For an even number of clocks, as while one of three nodes is down, the
-/// former result breaks the tie.
-fn median(mut clocks: Vec<u64>, former_ms: u64) -> u64 {
-    if clocks.len().is_multiple_of(2) {
-        clocks.push(former_ms);
-    }
+/// Returns the middle values of at least one clock, narrowed to the former result if there is one.
+fn median(mut clocks: Vec<u64>, former: Option<TimeRange>) -> TimeRange {
     clocks.sort_unstable();
-    clocks[clocks.len() / 2]
+    let lower = clocks[(clocks.len() - 1) / 2];
+    let upper = clocks[clocks.len() / 2];
+    TimeRange {
+        earliest_ms: former.map_or(lower, |it| it.earliest_ms.clamp(lower, upper)),
+        latest_ms: former.map_or(upper, |it| it.latest_ms.clamp(lower, upper)),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn range(earliest_ms: u64, latest_ms: u64) -> TimeRange {
+        TimeRange { earliest_ms, latest_ms }
+    }
+
     #[test]
     fn one_wrong_clock_does_not_move_the_median() {
-        assert_eq!(median(vec![9_000, 100, 101], 9_000), 101);
-        assert_eq!(median(vec![0, 100, 101], 0), 100);
-        assert_eq!(median(vec![9_000, 100], 101), 101);
-        assert_eq!(median(vec![9_000, 9_001], 101), 9_000);
+        assert_eq!(median(vec![9_000, 100, 101], None), range(101, 101));
+        assert_eq!(median(vec![0, 100, 101], Some(range(0, 100))), range(100, 100));
+        assert_eq!(median(vec![9_000, 100], Some(range(101, 101))), range(101, 101));
+        assert_eq!(median(vec![9_000, 9_001], Some(range(101, 101))), range(9_000, 9_000));
+    }
+
+    #[test]
+    fn tie_without_former_result_stays_unresolved() {
+        let first = median(vec![9_000, 100], None);
+        assert_eq!(median(vec![9_000, 100], Some(first)), range(100, 9_000));
     }
 }

@@ -4,8 +4,8 @@
 //! of two further proofs that it comes from the workload:
 //!
 //! - the secret id of the lease, the session or the original request;
-//! - for a named holder, whose name is no secret: a lease of that holder that was acquired with the
-//!   same subject and run.
+//! - for a named holder or a lock, whose name is no secret: a lease of that holder or lock that was
+//!   acquired with the same subject and run.
 //!
 //! No such request acquires a lock that the workload does not already hold or wait for.
 
@@ -18,6 +18,9 @@ use crate::rpc::command_info::CommandInfo;
 use crate::rpc::messages::{Query, RpcRequest};
 use crate::workload::jwt::VerifiedJwt;
 
+/// Maximum number of holders of a shared lock among which a run is searched.
+const HOLDERS_SEARCHED_MAX: usize = 1_000;
+
 /// Whether a request only continues what the workload of this JWT has started.
 pub(crate) fn continues_work(call: &RpcRequest, jwt: &VerifiedJwt, machine: &Machine) -> bool {
     match call {
@@ -27,6 +30,11 @@ pub(crate) fn continues_work(call: &RpcRequest, jwt: &VerifiedJwt, machine: &Mac
         }
         RpcRequest::Read(Query::Lease(_) | Query::Session(_)) => true,
         RpcRequest::Read(Query::Holder(holder)) => locks_of_run(holder, jwt, machine).is_some(),
+        // A fence check, and the read of a value.
+        RpcRequest::Read(Query::Fence { name, .. } | Query::Lock { name, waiters_max: 0 }) => {
+            let holders = machine.lock(name, HOLDERS_SEARCHED_MAX, 0).holders;
+            holders.iter().any(|holder| jwt.is_origin_of(&holder.metadata))
+        }
         _ => false,
     }
 }
@@ -48,7 +56,8 @@ fn command_continues(command: &Command, jwt: &VerifiedJwt, machine: &Machine) ->
         | Command::SetValue { .. }
         | Command::HandOver(_) => true,
         Command::Edit(edit) => matches!(edit.target, EditTarget::Lease(_)),
-        // The new holder may be another run's. The lease id gives no right to change its TTL.
+        // A hand-over can set the TTL of the receiving holder, and so end its other locks. That holder
+        // must therefore be new, or belong to this run.
         Command::HandOverTo(it) => {
             machine.named_holder(&it.holder).is_none() || is_retry() || is_within_own_holder()
         }
@@ -79,9 +88,9 @@ fn locks_of_run(holder: &HolderId, jwt: &VerifiedJwt, machine: &Machine) -> Opti
     let is_own_wait = |wait: &HolderWait| {
         let position = usize::try_from(wait.position).unwrap_or(usize::MAX);
         let queue = machine.lock(&wait.name, 0, position).waiters;
-        queue.last().is_some_and(|waiter| jwt.has_stamped(&waiter.metadata))
+        queue.last().is_some_and(|waiter| jwt.is_origin_of(&waiter.metadata))
     };
-    let is_own = view.leases.iter().any(|lease| jwt.has_stamped(&lease.grant.metadata))
+    let is_own = view.leases.iter().any(|lease| jwt.is_origin_of(&lease.grant.metadata))
         || view.waiting.iter().any(is_own_wait);
     let held = view.leases.into_iter().map(|lease| lease.grant.name);
     is_own.then(|| held.chain(view.waiting.into_iter().map(|wait| wait.name)).collect())

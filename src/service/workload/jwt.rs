@@ -40,7 +40,8 @@ pub(crate) enum JwtError {
     Audience,
     /// The issuer with this name has no key with the JWT's key id.
     UnknownKey(String),
-    Signature,
+    /// The key of the issuer with this name does not verify the signature.
+    Signature(String),
     /// A claim is missing, or has a value that the credential does not accept.
     Claim {
         claim: String,
@@ -65,7 +66,7 @@ impl fmt::Display for JwtError {
                 "the signature of the JWT is from an unknown key (`kid`); check that the issuer of \
                  the credential made the JWT, and that `oarlock issuers list` shows its current keys",
             ),
-            Self::Signature => f.write_str("the signature of the JWT is invalid"),
+            Self::Signature(_) => f.write_str("the signature of the JWT is invalid"),
             Self::Claim { claim, value: None } => {
                 write!(f, "the claim `{claim}` is missing from the JWT")
             }
@@ -164,7 +165,7 @@ impl<'a> UnverifiedJwt<'a> {
             // Key ids are optional on both sides. Without one, every key is a candidate.
             match (&key.kid, &self.header.kid) {
                 (Some(own), Some(wanted)) if own != wanted => continue,
-                (Some(_), Some(_)) => error = JwtError::Signature,
+                (Some(_), Some(_)) => error = JwtError::Signature(name.to_owned()),
                 _ => {}
             }
             let verifies =
@@ -185,7 +186,7 @@ pub struct VerifiedJwt {
     pub issuer: String,
     /// The `sub` claim.
     pub subject: Option<String>,
-    /// The workflow run, job or pod, such as `job 4711`. All JWTs of a run have the same value.
+    /// The workflow run, job or pod, such as `run 17 attempt 1`. A refresh does not change it.
     pub run: Option<String>,
     not_before_ms: u64,
     /// The `exp` claim, in Unix milliseconds.
@@ -197,13 +198,15 @@ pub struct VerifiedJwt {
 
 /// The reason why a verified JWT can start nothing new at a certain time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lapse {
+pub(crate) enum JwtRestriction {
     Expired,
     NotYetValid,
     KeyRetired,
+    /// The JWT is valid by the clocks of only half of the members that respond.
+    ClocksDisagree,
 }
 
-impl fmt::Display for Lapse {
+impl fmt::Display for JwtRestriction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             // The client libraries look for "JWT has expired", and then wait for a new JWT.
@@ -214,25 +217,32 @@ impl fmt::Display for Lapse {
             Self::KeyRetired => {
                 "the issuer has retired the key that signed the JWT; request a new JWT"
             }
+            Self::ClocksDisagree => {
+                "the clocks of the members disagree about whether the JWT is valid; try another \
+                 node, and check the clocks with `oarlock doctor`"
+            }
         })
     }
 }
 
-impl From<Lapse> for ServiceError {
-    fn from(lapse: Lapse) -> Self {
-        Self::Unauthenticated(lapse.to_string())
+impl From<JwtRestriction> for ServiceError {
+    fn from(restriction: JwtRestriction) -> Self {
+        match restriction {
+            JwtRestriction::ClocksDisagree => Self::JwtUndecided(restriction.to_string()),
+            _ => Self::Unauthenticated(restriction.to_string()),
+        }
     }
 }
 
 impl VerifiedJwt {
     /// Returns `None` if the JWT is fully valid at this wall-clock time.
-    pub(crate) fn lapse_at(&self, now_ms: u64) -> Option<Lapse> {
+    pub(crate) fn restriction_at(&self, now_ms: u64) -> Option<JwtRestriction> {
         if now_ms >= self.expires_at_ms.saturating_add(CLOCK_SKEW_MS) {
-            Some(Lapse::Expired)
+            Some(JwtRestriction::Expired)
         } else if now_ms.saturating_add(CLOCK_SKEW_MS) < self.not_before_ms {
-            Some(Lapse::NotYetValid)
+            Some(JwtRestriction::NotYetValid)
         } else {
-            self.key_retired_at_ms.map(|_| Lapse::KeyRetired)
+            self.key_retired_at_ms.map(|_| JwtRestriction::KeyRetired)
         }
     }
 
@@ -242,23 +252,26 @@ impl VerifiedJwt {
         valid_until_ms.saturating_add(CONTINUATION_MS)
     }
 
-    /// Returns the subject and the run as metadata.
+    /// Returns the JWT's *origin*, which is its subject and run, as metadata.
     pub fn origin(&self) -> Metadata {
         self.origin.clone()
     }
 
     /// Adds the subject and the run to the metadata of a new lease or session.
-    pub fn stamp(&self, metadata: &Metadata) -> Result<Metadata, ValidationError> {
+    pub fn add_origin(&self, metadata: &Metadata) -> Result<Metadata, ValidationError> {
         if metadata.entries().next().is_none() {
             return Ok(self.origin());
         }
         self.merged_with(metadata)
     }
 
-    /// Whether this metadata was stamped by a JWT with the same subject and run.
-    pub(crate) fn has_stamped(&self, metadata: &Metadata) -> bool {
-        metadata.entries().filter(|(key, _)| is_origin_key(key)).eq(self.origin.entries())
-            && self.subject.is_some()
+    /// Whether a JWT with the same subject and run has added its origin to this metadata. The jobs of a
+    /// pipeline share named holders, so any job or attempt of the run counts.
+    pub(crate) fn is_origin_of(&self, metadata: &Metadata) -> bool {
+        let value = |wanted| metadata.entries().find(|(key, _)| *key == wanted).map(|it| it.1);
+        self.subject.is_some()
+            && value(SUBJECT_KEY) == self.subject.as_deref()
+            && whole_run(value(RUN_KEY)).eq(whole_run(self.run.as_deref()))
     }
 
     fn merged_with(&self, metadata: &Metadata) -> Result<Metadata, ValidationError> {
@@ -274,16 +287,23 @@ pub fn is_origin_key(key: &str) -> bool {
     key == SUBJECT_KEY || key == RUN_KEY
 }
 
-/// Describes the run from the claims of GitHub Actions, GitLab CI or Kubernetes.
+/// Describes the run from the claims of GitHub Actions, GitLab CI or Kubernetes. The first two words
+/// identify the whole run, as in `pipeline 3 job 12`.
 fn run_of(payload: &Value) -> Option<String> {
-    let text = |claim| claim_of(payload, claim).and_then(text_of);
-    let workflow_run = text("run_id").map(|id| match text("run_attempt") {
-        Some(attempt) => format!("run {id} attempt {attempt}"),
-        None => format!("run {id}"),
-    });
-    workflow_run
-        .or_else(|| text("job_id").map(|id| format!("job {id}")))
-        .or_else(|| text("/kubernetes.io/pod/name").map(|name| format!("pod {name}")))
+    const PARTS: [(&str, &str); 5] = [
+        ("run", "run_id"),
+        ("attempt", "run_attempt"),
+        ("pipeline", "pipeline_id"),
+        ("job", "job_id"),
+        ("pod", "/kubernetes.io/pod/name"),
+    ];
+    let part = |(word, claim)| Some(format!("{word} {}", text_of(claim_of(payload, claim)?)?));
+    let parts: Vec<String> = PARTS.into_iter().filter_map(part).collect();
+    (!parts.is_empty()).then(|| parts.join(" "))
+}
+
+fn whole_run(run: Option<&str>) -> impl Iterator<Item = &str> {
+    run.unwrap_or_default().split(' ').take(2)
 }
 
 /// Converts a time in Unix seconds, which may have a fraction, to milliseconds.
@@ -338,13 +358,14 @@ mod tests {
         let embedded = json!({"alg": "ES256", "jwk": other.entry(), "jku": "https://a.invalid"});
         let critical = json!({"alg": "RS256", "kid": "a", "b64": true, "crit": ["b64"]});
         let unknown_key = JwtError::UnknownKey("ci".to_owned());
+        let invalid = JwtError::Signature("ci".to_owned());
         for (text, error) in [
             (format!("{}.{}.", encode(&json!({"alg": "none"})), parts[1]), JwtError::Algorithm),
             (hmac.expect("signed"), JwtError::Algorithm),
             (key.sign_with(&critical, &payload), JwtError::Algorithm),
-            (format!("{}.{}.", parts[0], parts[1]), JwtError::Signature),
-            (format!("{}.{}.{}", parts[0], encode(&claims(200)), parts[2]), JwtError::Signature),
-            (TestKey::ec("a").sign(&payload), JwtError::Signature),
+            (format!("{}.{}.", parts[0], parts[1]), invalid.clone()),
+            (format!("{}.{}.{}", parts[0], encode(&claims(200)), parts[2]), invalid.clone()),
+            (TestKey::ec("a").sign(&payload), invalid.clone()),
             (other.sign(&payload), unknown_key.clone()),
             (other.sign_with(&embedded, &payload), unknown_key),
             (format!("{valid}.a"), JwtError::Malformed),
@@ -380,14 +401,21 @@ mod tests {
         let mut payload = claims(1_000);
         payload["nbf"] = json!(700.5);
         let jwt = verify(&key.sign(&payload), &[&key]).expect("valid");
-        let lapses = [640_499, 640_500, 1_059_999, 1_060_000].map(|now_ms| jwt.lapse_at(now_ms));
-        assert_eq!(lapses, [Some(Lapse::NotYetValid), None, None, Some(Lapse::Expired)]);
+        let restrictions =
+            [640_499, 640_500, 1_059_999, 1_060_000].map(|now_ms| jwt.restriction_at(now_ms));
+        assert_eq!(
+            restrictions,
+            [Some(JwtRestriction::NotYetValid), None, None, Some(JwtRestriction::Expired)]
+        );
         assert_eq!(jwt.continues_until_ms(), 1_000_000 + CONTINUATION_MS);
     }
 
     #[test]
     fn run_is_read_from_claims_of_each_platform() {
-        assert_eq!(run_of(&json!({"job_id": "12", "pipeline_id": "3"})).as_deref(), Some("job 12"));
+        assert_eq!(
+            run_of(&json!({"job_id": "12", "pipeline_id": "3"})).as_deref(),
+            Some("pipeline 3 job 12")
+        );
         let pod = json!({"kubernetes.io": {"pod": {"name": "web-0"}}});
         assert_eq!(run_of(&pod).as_deref(), Some("pod web-0"));
         assert_eq!(run_of(&json!({"jti": "changes with each JWT"})), None);

@@ -128,7 +128,7 @@ impl Parser<'_> {
                 "keys" => issuer.keys = Some(self.string("keys", value).into()),
                 "ca" => issuer.issuer_ca = Some(self.string("ca", value).into()),
                 other => {
-                    self.reject(field, &format!("unknown key `{other}`, expected url, keys or ca"))
+                    self.reject(field, &format!("unknown key `{other}`, expected url, keys or ca"));
                 }
             }
         }
@@ -145,7 +145,7 @@ impl Parser<'_> {
             if values.iter().any(Option::is_some) {
                 self.reject(
                     key,
-                    "an identity needs all or none of `issuer`, `audience` and `claims`",
+                    "an identity needs all or none of the keys `issuer`, `audience` and `claims`",
                 );
             }
             return None;

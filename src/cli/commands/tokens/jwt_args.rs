@@ -38,7 +38,7 @@ impl JwtArgs {
             if claims.insert(name.clone(), value).is_some() {
                 return Err(CliError::usage(format!(
                     "--claim {name:?} is given twice, but all claims must match; use a prefix that \
-                     ends in `*`, or create a second credential"
+                     ends in `*`, or a second identity with its own audience"
                 )));
             }
         }

@@ -387,7 +387,7 @@ pub(crate) fn metadata_of(
     });
     let metadata = Metadata::try_from(map)?;
     let Some(jwt) = caller.jwt() else { return Ok(metadata) };
-    jwt.stamp(&metadata).map_err(|why| {
+    jwt.add_origin(&metadata).map_err(|why| {
         ApiError::bad_request(format!(
             "`metadata` is too large once the subject of the JWT is added: {why}"
         ))

@@ -166,7 +166,7 @@ fn problems(op: &Operation) -> BTreeSet<&'static str> {
         kinds.insert("unknown-outcome");
     }
     if op.path.starts_with("/v1/") || op.path == "/metrics" {
-        kinds.extend(["unauthenticated", "fetching-keys", "forbidden", "quota-exceeded"]);
+        kinds.extend(["unauthenticated", "jwt-undecided", "forbidden", "quota-exceeded"]);
     }
     let administers = [
         "/v1/tokens",

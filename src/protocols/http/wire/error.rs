@@ -159,7 +159,7 @@ impl From<ServiceError> for ApiError {
             ServiceError::NoLeader | ServiceError::NotLeader(_) | ServiceError::Unverified => {
                 problems::NO_LEADER.error(detail)
             }
-            ServiceError::FetchingKeys => problems::FETCHING_KEYS.error(detail),
+            ServiceError::JwtUndecided(_) => problems::JWT_UNDECIDED.error(detail),
             ServiceError::Overloaded(_) => problems::OVERLOADED.error(detail),
             ServiceError::ShuttingDown => problems::SHUTTING_DOWN.error(detail).and_close(),
             ServiceError::Leaving => {

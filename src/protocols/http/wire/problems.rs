@@ -36,7 +36,6 @@ kinds! {
     BODY_TIMEOUT: "body-timeout", 408, "Timed out reading the request body";
     BODY_TOO_LARGE: "body-too-large", 413, "The request body is too large";
     DEADLOCK: "deadlock", 409, "Waiting would deadlock";
-    FETCHING_KEYS: "fetching-keys", 503, "The keys of the issuer are being fetched";
     FORBIDDEN: "forbidden", 403, "Permission denied";
     FREEZE_UNKNOWN: "freeze-unknown", 404, "Freeze not found";
     FREEZES_FULL: "freezes-full", 429, "Too many freezes";
@@ -53,6 +52,7 @@ kinds! {
     LEASE_OF_ANOTHER_LOCK: "lease-of-another-lock", 409, "The lease belongs to another lock";
     LEASE_UNKNOWN: "lease-unknown", 404, "Lease not found";
     LEASE_WAITING: "lease-waiting", 409, "The lease is still waiting";
+    JWT_UNDECIDED: "jwt-undecided", 503, "The JWT cannot be verified now";
     LAST_ADMIN: "last-admin", 409, "The last administrator cannot be removed";
     LEASES_FULL: "leases-full", 429, "Too many leases";
     LOCK_HELD: "lock-held", 409, "The lock is unavailable";

@@ -321,7 +321,7 @@ fn forwarded_requests_match_golden_bytes() {
         (ServiceError::OverQuota { what: "w".to_owned(), limit: 300 }, "090177fb2c01"),
         (ServiceError::NotUpgraded, "0a"),
         (ServiceError::Unverified, "0b"),
-        (ServiceError::FetchingKeys, "0c"),
+        (ServiceError::JwtUndecided("w".to_owned()), "0c0177"),
     ]);
 }
 
