@@ -149,7 +149,7 @@ class Expiry(Case):
             lock = self.lock("deploy")
             return [it["owner"] for it in lock.get("holders", []) + lock.get("waiters", [])]
 
-        nested = f"cat && {lab.PROGRAM} fence deploy"
+        nested = f"cat && {lab.PROGRAM} fence deploy >/dev/null"
         for owner, script in [("first", nested), ("second", "cat"), ("third", "cat")]:
             jobs.append(self.job(owner, script))
             until(f"{owner} has requested the lock", lambda owner=owner: owner in queue())
@@ -188,7 +188,7 @@ class Expiry(Case):
         retried = {**LEASE, "request_id": str(uuid.uuid4())}
         grant = self.request(fresh, "POST", "/v1/locks/a", retried)[1]
         lease = f"/v1/leases/{grant['lease_id']}"
-        fence = {"lock": "a", "token": grant["token"]}
+        fence = {"name": "a", "token": grant["token"]}
         self.assertEqual(self.status(fresh, "POST", "/v1/locks/b", {"as": "pipeline", "ttl_ms": 600_000}), 200)
         self.assertEqual(self.status(fresh, "LOCK", "/terraform/c", {"ID": "own", "Who": "ci"}), 200)
         self.assertIn(f"ci via {RUN}, {SUBJECT}", self.cluster.cli("inspect", "terraform/c").stdout)
@@ -198,7 +198,7 @@ class Expiry(Case):
             (self.github.jwt(-90_000), "POST", f"{lease}/renew", None, 401),
             (expired, "POST", "/v1/locks/a", retried, 200),
             (expired, "POST", "/v1/locks/new", {**LEASE, "request_id": str(uuid.uuid4())}, 401),
-            (expired, "POST", "/v1/locks/a?dry_run=true", LEASE, 401),
+            (expired, "POST", "/v1/locks/new?dry_run=true", LEASE, 401),
             (expired, "POST", "/v1/sessions", LEASE, 401),
             (expired, "POST", "/v1/freezes", {"name": "a", "owner": "job", "for_ms": 60_000}, 401),
             (expired, "GET", f"/v1/hold/new?owner=job&request_id={uuid.uuid4()}", None, 401),

@@ -483,6 +483,7 @@ fn credential_messages_match_golden_bytes() {
         (CredentialError::TooLarge, "03"),
         (CredentialError::NotUpgraded, "04"),
         (CredentialError::Invalid("e".to_owned()), "050165"),
+        (CredentialError::IssuerInUse(vec!["n".into()]), "0601016e"),
     ]);
 }
 
