@@ -170,6 +170,12 @@ class Rendering(unittest.TestCase):
             ),
             ({"gate": GATE | {"namespaces": {"Shop": "prod/shop"}}}, "Shop"),
             ({"gate": GATE, "cluster": {"enabled": False}}, "gate.endpoints"),
+            ({"gate": GATE | {"caSecret": "ca"}}, "gate.caSecret"),
+            ({"gate": GATE | {"accessTokenSecret": "a"}}, "needs a cluster with TLS"),
+            (
+                {"tls": {"certManager": {"issuerRef": {"name": "ca"}}}},
+                "set tls.certManager.enabled",
+            ),
             (
                 {"tls": {"existingSecret": "a", "certManager": {"enabled": True}}},
                 "not both",

@@ -167,6 +167,21 @@ class Freezes(GateTest):
         api("DELETE", pods)
         eventually("the pods are replaced", lambda: len(uids() - before) == 3)
 
+    def test_freeze_rejects_continuing_a_held_back_rollout(self) -> None:
+        self.start_gate()
+        self.shell(self.apply(workload("Deployment"), workload("StatefulSet")))
+        rollout = "kubectl --namespace shop rollout"
+
+        def partition(number: int) -> str:
+            spec = {"updateStrategy": {"rollingUpdate": {"partition": number}}}
+            return f"kubectl --namespace shop patch statefulset/web --patch '{json.dumps({'spec': spec})}'"
+
+        self.freeze()
+        self.wait_until_frozen()
+        self.shell(f"{rollout} pause deployment/web; {partition(2)}")
+        for command in [f"{rollout} resume deployment/web", partition(1)]:
+            self.assertIn(MESSAGE, self.shell.fails(command))
+
     def test_running_deployment_and_override_continue(self) -> None:
         gate = self.start_gate()
         lease = self.acquire("prod/shop")

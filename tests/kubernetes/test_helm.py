@@ -124,6 +124,19 @@ class Release(unittest.TestCase):
             self.kubelet.unresponsive.clear()
             shell("helm rollback oarlock 2 --timeout 15m")
 
+            # A lower number of replicas has left the volume of a node that may still vote.
+            volumes = "/api/v1/namespaces/locks/persistentvolumeclaims"
+            spec = api("GET", f"{volumes}/data-oarlock-3")["spec"]
+            api("POST", volumes, {"metadata": {"name": "data-oarlock-4"}, "spec": spec})
+            shell.fails(invalid)
+            self.assertIn(
+                "oarlock-4 is gone",
+                shell("kubectl logs --selector job-name=oarlock-update"),
+            )
+            self.assertEqual(self.uids(), second)
+            shell("kubectl delete pvc data-oarlock-4")
+            shell("helm rollback oarlock 2 --timeout 15m")
+
             # The first pod with the invalid setting does not start, so the others are left alone.
             shell.fails(invalid)
             shell("helm rollback oarlock 2 --timeout 15m")

@@ -27,12 +27,17 @@ spec:
         operations: [CREATE, UPDATE, DELETE]
         resources: [rollouts]
   matchConditions:
-    # Compares only the templates, because even an apply that changes nothing is an update.
-    - name: creates-deletes-or-changes-the-template
+    # Compares single fields, because even an apply that changes nothing is an update. Resuming a
+    # rollout and lowering a partition deploy a template that was stored earlier.
+    - name: creates-deletes-or-deploys
       expression: >-
         object == null || oldObject == null ||
         dyn(object.spec).?template != dyn(oldObject.spec).?template ||
-        dyn(object.spec).?jobTemplate != dyn(oldObject.spec).?jobTemplate
+        dyn(object.spec).?jobTemplate != dyn(oldObject.spec).?jobTemplate ||
+        dyn(object.spec).?workloadRef != dyn(oldObject.spec).?workloadRef ||
+        (dyn(oldObject.spec).?paused.orValue(false) && !dyn(object.spec).?paused.orValue(false)) ||
+        dyn(object.spec).?updateStrategy.?rollingUpdate.?partition.orValue(0) <
+        dyn(oldObject.spec).?updateStrategy.?rollingUpdate.?partition.orValue(0)
   variables:
     # A group, because cluster-admin would pass any check of an RBAC verb.
     - name: exemptGroups
@@ -53,7 +58,9 @@ spec:
         request.userInfo.?groups.orValue([]).exists(it, it in variables.exemptGroups) ||
         has(namespaceObject.metadata.deletionTimestamp)
       messageExpression: >-
-        variables.frozen + ' (only a holder of the lock can deploy, with its fencing token in oarlock/token)'
+        variables.frozen + (object == null
+        ? ' (a holder of the lock can delete it, after it has written its fencing token into oarlock/token)'
+        : ' (only a holder of the lock can deploy, with its fencing token in oarlock/token)')
       # Kubernetes uses this message if the other one has a line break.
       message: the namespace is frozen; see its annotation oarlock/frozen
       reason: Forbidden

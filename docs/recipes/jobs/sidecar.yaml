@@ -18,6 +18,8 @@ spec:
       # Otherwise, Kubernetes would derive OARLOCK_* variables from the Service `oarlock`.
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30
+      # kubectl create serviceaccount app
+      serviceAccountName: app
       containers:
         - name: app
           image: app:1
@@ -34,8 +36,22 @@ spec:
             --ready-url, "http://127.0.0.1:8080/healthz", --release-after, 35s]
           env:
             - name: OARLOCK_ENDPOINTS
-              value: oarlock:7400
+              value: oarlock.locks.svc:7400
+            - name: OARLOCK_CA
+              value: /var/run/oarlock/ca.crt
+            - name: OARLOCK_TOKEN_FILE
+              value: /var/run/oarlock/token
+          volumeMounts:
+            - {name: oarlock, mountPath: /var/run/oarlock, readOnly: true}
           # There is no readiness probe, so the application keeps serving while oarlock is unreachable.
           livenessProbe:
             httpGet: {path: /live, port: 8081}
             timeoutSeconds: 3
+      volumes:
+        - name: oarlock
+          projected:
+            sources:
+              # The audience of the credential; see docs/guides/workload-identity.md.
+              - serviceAccountToken: {audience: "oarlock:locks/app", path: token}
+              # kubectl create configmap oarlock-ca --from-file pki/ca.crt
+              - configMap: {name: oarlock-ca}

@@ -10,6 +10,9 @@
 //! - Kubernetes reports the pods of a dead host as ready for almost a minute, so each node is also
 //!   queried directly.
 //! - Pods are evicted, not deleted, so the disruption budget covers a concurrent host drain.
+//!
+//! `helm rollback` can also lower the number of replicas by accident. The node of the removed pod
+//! then still counts towards the quorum, so the hook replaces no further pod.
 
 use std::time::Duration;
 
@@ -101,13 +104,11 @@ async fn advance(api: &ApiServer, namespace: &str) -> Result<UpdateStep, Kuberne
     let mut connection = api.connect().await?;
     let set_path = format!("/apis/apps/v1/namespaces/{namespace}/statefulsets/oarlock");
     let set = connection.get(&set_path).await?;
-    match connection.get(&format!("{core}/secrets/oarlock-join")).await {
-        Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => {}
-        Err(error) => return Err(error),
-        Ok(_) => {
-            let why = "a pod that joins is ready before it votes: replace or promote it, then \
-                       delete secret/oarlock-join";
-            return Ok(UpdateStep::Wait(why.to_owned()));
+    for (path, why) in signs_of_membership_change(&set) {
+        match connection.get(&format!("{core}/{path}")).await {
+            Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => {}
+            Err(error) => return Err(error),
+            Ok(_) => return Ok(UpdateStep::Wait(why)),
         }
     }
     let list_path = format!("{core}/pods?labelSelector=app.kubernetes.io%2Fname%3Doarlock");
@@ -130,6 +131,23 @@ async fn advance(api: &ApiServer, namespace: &str) -> Result<UpdateStep, Kuberne
     connection.post(&format!("{core}/pods/{name}/eviction"), &eviction).await?;
     note(&format!("{name} is being replaced"));
     Ok(step)
+}
+
+/// Returns the objects that exist while the pods may differ from the voters, each with the remedy.
+/// The hook has no credential with which it could list the members.
+fn signs_of_membership_change(set: &Value) -> [(String, String); 2] {
+    let joining = "a pod that joins is ready before it votes: replace or promote it, then delete \
+                   secret/oarlock-join";
+    // Kubernetes keeps the volume of a pod that a lower number of replicas has removed.
+    let surplus = set["spec"]["replicas"].as_u64().unwrap_or_default() + 1;
+    let leaving = format!(
+        "the pod oarlock-{surplus} is gone, but its node may still vote: raise the replicas again, \
+         or run `oarlock members remove` and delete pvc/data-oarlock-{surplus}"
+    );
+    [
+        ("secrets/oarlock-join".to_owned(), joining.to_owned()),
+        (format!("persistentvolumeclaims/data-oarlock-{surplus}"), leaving),
+    ]
 }
 
 /// Returns the pods of a list that are not terminating.

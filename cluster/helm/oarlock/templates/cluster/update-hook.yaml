@@ -70,6 +70,11 @@ rules:
     resources: [secrets]
     verbs: [get]
     resourceNames: [oarlock-join]
+  # This volume exists after the number of replicas was lowered.
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    verbs: [get]
+    resourceNames: [data-oarlock-{{ add1 .Values.cluster.replicas }}]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
