@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::support::cluster::{eventually, free_ports};
 use crate::support::http::{Response, send_request};
 use crate::support::requires::{COMPOSE, DOCKER, is_missing};
-use crate::support::yaml;
+use crate::support::{host_network, yaml};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const RUNTIME_STAGE: &str = "FROM scratch\n";
@@ -229,6 +229,7 @@ fn compose_cluster_survives_stop_partition_and_recreation() {
     if is_missing(&[DOCKER, COMPOSE]) {
         return;
     }
+    let _network = host_network::allow_changes();
     let cluster = Containers::start();
     let all = [1, 2, 3];
     let mut leases = vec![("before", cluster.acquire(&all, "before"))];

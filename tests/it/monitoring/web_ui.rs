@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 
 use crate::protocols::compatibility::ALL_PROTOCOLS;
 use crate::support::cluster::{Cluster, free_ports};
+use crate::support::host_network;
 use crate::support::requires::{CHROMIUM, PYTHON, SIGNALS, is_missing};
 
 /// Runs one Python test class against a dedicated cluster.
@@ -17,6 +18,7 @@ fn passes(class: &str) {
 }
 
 fn passes_at(node: &str, class: &str, variables: &[(&str, &str)]) {
+    let _network = host_network::prevent_changes();
     let output = Command::new("python3")
         .args(["-m", "unittest", class])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/page"))

@@ -1,6 +1,7 @@
 //! Fixtures and helpers that the tests share.
 
 pub(crate) mod cluster;
+pub(crate) mod host_network;
 pub(crate) mod http;
 pub(crate) mod prometheus;
 pub(crate) mod requires;
