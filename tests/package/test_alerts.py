@@ -87,6 +87,8 @@ SCENARIOS: list[tuple[str, int, list[Node]]] = [
     ("SlowSync", 20, first_node({"oarlock_log_last_index": (0, 9), "oarlock_fsync_seconds_count": (5, 0)})),
     ("ViewHangs", 10, first_node({"oarlock_view_hangs": (1, 0)})),
     ("FreezeMissing", 10, first_node({"oarlock_freezes_missing": (1, 0)})),
+    ("IssuerKeysStale", 40, first_node({'oarlock_issuer_fetch_failing{name="github"}': (1, 0)})),
+    ("", 20, first_node({'oarlock_issuer_fetch_failing{name="github"}': (1, 0)})),
     ("NoSnapshot", 20, first_node({"oarlock_log_last_index": (600_000, 0)})),
     ("FarBehind", 10, first_node({"oarlock_log_applied_index": (20_000, 0)})),
     ("Full", 20, first_node({'oarlock_refusals_total{reason="leases-full"}': (0, 1)})),
