@@ -29,7 +29,7 @@ pub(crate) enum IssuersCommand {
     ///
     /// Example: oarlock issuers add k8s --url https://kubernetes.default.svc.cluster.local --keys
     /// jwks.json
-    #[expect(clippy::doc_markdown, rustdoc::bare_urls, reason = "this is the text of --help")]
+    #[expect(clippy::doc_markdown, reason = "this is the text of --help")]
     Add(IssuerArgs),
     /// List the issuers, and the state of their keys
     List,
