@@ -3,9 +3,9 @@
 
 Usage: cluster/package/train.py PROGRAM
 
-The compiler optimizes code for size if the profile never reaches it, so the workload covers each path
-on which throughput matters. Every part has a fixed number of operations, which keeps their proportions
-the same on any machine.
+The compiler optimizes code for size if the profile never reaches it, so the workload covers the paths
+on which throughput matters. It omits TLS, whose ciphers are written in assembly, and JWTs. Every part
+has a fixed number of operations, which keeps their proportions the same on any machine.
 """
 
 import contextlib
