@@ -57,6 +57,11 @@ async fn each_snapshot_under_load_is_consistent() {
         }
         drop((sender, backup_guard));
         checker.join().expect("every snapshot is right");
+        // A shutdown does not wait for a scheduled compaction or for the rows behind it, because
+        // the log has them. This test has no log to replay.
+        while node.handle.shared.lock().has_work() {
+            tokio::time::sleep(PACE).await;
+        }
         let before = node.image();
         node.close();
         let again = open(dir.path(), 1, u64::MAX);
