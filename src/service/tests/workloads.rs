@@ -1,4 +1,7 @@
 //! Authentication of workloads: issuers, their keys, and expired JWTs.
+//!
+//! The tests pause tokio's clock, so `sleep` takes no real time. It advances the clock past a JWT's
+//! expiry or an interval between fetches.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
