@@ -150,7 +150,11 @@ func (t *attempt) withCredentials(send func() (*reply, error)) (*reply, error) {
 	for {
 		reply, err := send()
 		mayRetry := isAuthError(err) && !(t.request.atMostOnce && isInconclusive(err))
-		if !mayRetry || !t.nodes.credentials.hasChanged(t.identity) {
+		hasChanged := mayRetry && t.nodes.credentials.hasChanged(t.identity)
+		if mayRetry && !hasChanged && isUnauthenticated(err) {
+			hasChanged = t.nodes.credentials.fallBack(t.identity)
+		}
+		if !hasChanged {
 			return reply, err
 		}
 		t.recordAmbiguity(err)

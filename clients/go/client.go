@@ -67,7 +67,8 @@ func newWithVariables(options Options, variable func(string) string) (*Client, e
 		client.log = log.Default()
 	}
 	if settings.idToken != nil {
-		if client.nodes.credentials.idToken, err = startIDTokenRefresher(settings.idToken, client.log); err != nil {
+		credentials := client.nodes.credentials
+		if credentials.idToken, err = startIDTokenRefresher(settings.idToken, credentials.tokens, client.log); err != nil {
 			return nil, err
 		}
 	}

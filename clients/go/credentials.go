@@ -32,6 +32,8 @@ type credentials struct {
 	warn func(string, ...any)
 	// idToken supplies the token if there is an audience.
 	idToken *idTokenRefresher
+	// tokens receives each new token, from idToken or a reload, and selects the token to present.
+	tokens *keyFallback
 
 	mutex   sync.Mutex
 	current *identity
@@ -49,10 +51,14 @@ func (c *credentials) get() *identity {
 	if sinceBoot()-c.readAt > reloadInterval {
 		c.startReload()
 	}
-	if c.idToken != nil {
-		if token := c.idToken.latest(); token != c.current.token {
-			c.current = &identity{token, c.current.tls}
-		}
+	return c.presented()
+}
+
+// presented updates the current identity with the token to present, and returns it. The caller must
+// hold the mutex.
+func (c *credentials) presented() *identity {
+	if token := c.tokens.presented(); token != c.current.token {
+		c.current = &identity{token, c.current.tls}
 	}
 	return c.current
 }
@@ -61,7 +67,7 @@ func (c *credentials) get() *identity {
 // from the rejected one.
 func (c *credentials) hasChanged(rejection *identity) bool {
 	c.mutex.Lock()
-	if c.current == rejection {
+	if c.presented() == rejection {
 		c.startReload()
 	}
 	reading := c.reading
@@ -71,7 +77,16 @@ func (c *credentials) hasChanged(rejection *identity) bool {
 	}
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	return c.current != rejection
+	return c.presented() != rejection
+}
+
+// fallBack switches to the JWT of the former signing key, if any, after a 401 that no reload fixed.
+// It reports whether the current identity now differs from the rejected one.
+func (c *credentials) fallBack(rejection *identity) bool {
+	c.mutex.Lock()
+	defer c.mutex.Unlock()
+	c.tokens.onUnauthenticated(rejection.token)
+	return c.presented() != rejection
 }
 
 // startReload starts a reload unless one is in progress. The caller must hold the mutex.
@@ -94,21 +109,21 @@ func (c *credentials) startReload() {
 // adopt applies the result of a reload. An invalid or empty file may be partially written, so the
 // previous identity stays in effect. The caller must hold the mutex.
 func (c *credentials) adopt(found *identity, err error) {
-	if c.idToken != nil && err == nil {
-		found.token = c.current.token
-	}
 	switch {
 	case err != nil:
 		if c.lastError != err.Error() {
 			c.lastError = err.Error()
 			c.warn("reloading the credentials failed, so the previous ones stay in use: %v", err)
 		}
-	case found.token == "" && c.current.token != "":
-	case !found.equals(c.current):
-		c.current = found
-		fallthrough
+	case c.idToken == nil && found.token == "" && c.current.token != "":
 	default:
 		c.lastError = ""
+		if c.idToken == nil {
+			c.tokens.replace(found.token)
+		}
+		if found.token = c.tokens.presented(); !found.equals(c.current) {
+			c.current = found
+		}
 	}
 }
 
@@ -116,7 +131,11 @@ func (c *credentials) adopt(found *identity, err error) {
 // outdated.
 func isAuthError(err error) bool {
 	var failure *attemptError
+	return errors.As(err, &failure) && failure.certRejected || isUnauthenticated(err)
+}
+
+// isUnauthenticated reports whether the error is a rejection with status 401.
+func isUnauthenticated(err error) bool {
 	var rejection *Refused
-	return errors.As(err, &failure) && failure.certRejected ||
-		errors.As(err, &rejection) && rejection.Type == typeUnauthenticated
+	return errors.As(err, &rejection) && rejection.Type == typeUnauthenticated
 }

@@ -32,20 +32,23 @@ type idTokenRefresher struct {
 }
 
 type idTokenState struct {
+	// tokens receives each new token.
+	tokens *keyFallback
+
 	mutex sync.Mutex
-	token string
 	// err is the error of the last refresh, if it failed.
 	err error
 }
 
 // startIDTokenRefresher blocks until it has the first token.
-func startIDTokenRefresher(request *idTokenRequest, logger *log.Logger) (*idTokenRefresher, error) {
+func startIDTokenRefresher(request *idTokenRequest, tokens *keyFallback, logger *log.Logger) (*idTokenRefresher, error) {
 	first, err := fetchFirstIDToken(request)
 	if err != nil {
 		return nil, err
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	state := &idTokenState{token: first.value}
+	tokens.replace(first.value)
+	state := &idTokenState{tokens: tokens}
 	go state.refresh(ctx, request, first.lifetime, logger)
 	refresher := &idTokenRefresher{state, stop}
 	runtime.SetFinalizer(refresher, func(unused *idTokenRefresher) { unused.stop() })
@@ -70,7 +73,7 @@ func (s *idTokenState) refresh(ctx context.Context, request *idTokenRequest, lif
 		token, err := request.send(ctx)
 		s.mutex.Lock()
 		if s.err = err; err == nil {
-			s.token = token.value
+			s.tokens.replace(token.value)
 		}
 		s.mutex.Unlock()
 		if err == nil {
@@ -83,12 +86,6 @@ func (s *idTokenState) refresh(ctx context.Context, request *idTokenRequest, lif
 		}
 		due, backoff = sinceBoot()+backoff, minDuration(2*backoff, idTokenBackoffMax)
 	}
-}
-
-func (s *idTokenState) latest() string {
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	return s.token
 }
 
 // status describes why there is no newer token.

@@ -70,9 +70,12 @@ func newNodes(settings *settings, warn func(string, ...any)) *nodes {
 		budgets[class] = make(semaphore, callsMax())
 	}
 	return &nodes{
-		budgets:     budgets,
-		settings:    settings,
-		credentials: &credentials{read: settings.read, warn: warn, current: settings.identity, readAt: sinceBoot()},
+		budgets:  budgets,
+		settings: settings,
+		credentials: &credentials{
+			read: settings.read, warn: warn, tokens: &keyFallback{latest: settings.token},
+			current: settings.identity, readAt: sinceBoot(),
+		},
 		routes:      routes,
 		hedgeDelay:  hedgeDelayFirst,
 		streamIdle:  streamIdleMax,

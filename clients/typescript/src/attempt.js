@@ -197,7 +197,10 @@ class Attempt {
         // alert, so any failure over TLS triggers a reload.
         const isBroken = used.tls !== undefined && !(error instanceof OarlockError);
         const mayHelp = !this.#stop.signal.aborted && (isRejection || isBroken);
-        if (!mayHelp || !await credentials.hasChanged(used) || !isRejection) {
+        const isUnauthenticated = error instanceof Refused && error.problem.status === 401;
+        const hasChanged = mayHelp &&
+          (await credentials.hasChanged(used) || isUnauthenticated && credentials.fallBack(used));
+        if (!hasChanged || !isRejection) {
           throw error;
         }
         if (error instanceof Refused && hasUnknownOutcome(error)) {

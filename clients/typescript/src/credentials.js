@@ -8,6 +8,7 @@ const { readFile, stat } = require("./builtins.js").fsPromises;
 
 const { sleep } = require("./clock.js");
 const { IdTokenRefresher } = require("./idtoken.js");
+const { KeyFallback, TokenHistory } = require("./keyfallback.js");
 const { settingsOf } = require("./settings.js");
 const { warn } = require("./warn.js");
 
@@ -26,20 +27,27 @@ class CredentialReloader {
   #readAt = performance.now();
   /** The latest reload. Reloads are chained, so they never overlap. */
   #reload = Promise.resolve();
+  /** The settings as they were read. */
+  #loaded;
   #settings;
+  #tokens;
+  #keyFallback;
 
   /** @param {Settings} settings */
   constructor(settings) {
-    this.#settings = settings;
+    this.#loaded = this.#settings = settings;
     const request = settings.source.idToken;
     /** Supplies the token if there is an audience. */
     this.idToken = request && IdTokenRefresher.of(request);
+    this.#tokens = this.idToken?.tokens ?? new TokenHistory(settings.token);
+    this.#keyFallback = new KeyFallback(this.#tokens);
   }
 
-  /** The current settings, with the latest ID token if there is an audience. */
+  /** The current settings, with the token to present. Each change creates a new object. */
   get settings() {
-    if (this.idToken !== undefined && this.idToken.token !== this.#settings.token) {
-      this.#settings = { ...this.#settings, token: this.idToken.token };
+    const token = this.#keyFallback.presented();
+    if (token !== this.#settings.token) {
+      this.#settings = { ...this.#loaded, token };
     }
     return this.#settings;
   }
@@ -62,12 +70,33 @@ class CredentialReloader {
     return this.settings !== used;
   }
 
+  /**
+   * Switches to the JWT of the former signing key, if any, after a 401 that no reload fixed.
+   * Returns whether the current settings now differ from `used`.
+   * @param {Settings} used
+   */
+  fallBack(used) {
+    this.#keyFallback.onUnauthenticated(used.token);
+    return this.settings !== used;
+  }
+
+  /** @param {Settings} found The result of a reload. */
+  #adopt(found) {
+    if (found !== this.#loaded) {
+      this.#loaded = found;
+      if (this.idToken === undefined) {
+        this.#tokens.replace(found.token);
+      }
+      this.#settings = { ...found, token: this.#keyFallback.presented() };
+    }
+  }
+
   /** Reloads the files. Resolves when their current content is in effect. */
   #read() {
     this.#readAt = performance.now();
     this.#reload = this.#reload.then(async () => {
       try {
-        this.#settings = await reloaded(this.#settings);
+        this.#adopt(await reloaded(this.#loaded));
       } catch (error) {
         const { message } = /** @type {Error} */ (error);
         warn(`cannot reload the credentials, so the previous ones stay in use: ${message}`);

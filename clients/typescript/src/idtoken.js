@@ -13,6 +13,7 @@ const { once } = require("./builtins.js").events;
 
 const { sleep } = require("./clock.js");
 const { SettingsError, Unreachable } = require("./errors.js");
+const { TokenHistory } = require("./keyfallback.js");
 const { warn } = require("./warn.js");
 
 /** @typedef {import("./settings.js").IdTokenRequest} IdTokenRequest */
@@ -45,12 +46,12 @@ class IdTokenRefresher {
   #stop = new AbortController();
   /** @type {Promise<void> | undefined} */
   #first;
-  /** @type {string | undefined} */
-  #token;
   /** @type {import("node:tls").SecureContext | undefined} */
   #tls;
   /** The reason why the last fetch failed, if it did. */
   error = "";
+  /** Receives each new token. */
+  tokens = new TokenHistory();
 
   /** @param {IdTokenRequest} request */
   constructor(request) {
@@ -76,7 +77,7 @@ class IdTokenRefresher {
 
   /** The latest token. */
   get token() {
-    return this.#token;
+    return this.tokens.latest;
   }
 
   /**
@@ -85,7 +86,7 @@ class IdTokenRefresher {
    * @param {AbortSignal} [signal]
    */
   async waitForToken(limit, signal) {
-    if (this.#token !== undefined) {
+    if (this.token !== undefined) {
       return;
     }
     this.#first ??= this.#start().finally(() => {
@@ -102,7 +103,7 @@ class IdTokenRefresher {
       giveUp();
     }
     signal?.throwIfAborted();
-    if (this.#token === undefined) {
+    if (this.token === undefined) {
       throw new Unreachable(this.error || `${FAILED}: no response in time`);
     }
   }
@@ -156,7 +157,7 @@ class IdTokenRefresher {
     const { status, body, failure } = await this.#exchange();
     const found = parse(body);
     if (found !== undefined) {
-      this.#token = found.token;
+      this.tokens.replace(found.token);
       this.error = "";
       return Math.min(Math.max(found.lifetime / 2, REFRESH_MIN), REFRESH_MAX);
     }

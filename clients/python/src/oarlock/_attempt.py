@@ -215,7 +215,10 @@ class Attempt:
                 # TLS alert, so any failure over TLS triggers a reload.
                 is_broken = used.tls is not None and isinstance(error, AttemptError)
                 may_help = is_denied or is_broken
-                if not may_help or not await credentials.has_changed(used) or not is_denied:
+                has_changed = may_help and await credentials.has_changed(used)
+                if not has_changed and _is_unauthenticated(error):
+                    has_changed = credentials.fall_back(used)
+                if not has_changed or not is_denied:
                     raise
                 if _has_unknown_outcome(error):
                     # The token expired during the wait, but the request is still queued.
@@ -378,6 +381,11 @@ class Attempt:
 def _has_unknown_outcome(error: Exception) -> bool:
     """Returns whether the error is a rejection with the outcome `unknown`."""
     return isinstance(error, Refused) and error.problem.get("outcome") == "unknown"
+
+
+def _is_unauthenticated(error: Exception) -> bool:
+    """Returns whether the error is a rejection with status 401."""
+    return isinstance(error, Refused) and error.problem.get("status") == 401
 
 
 def _is_auth_error(error: Refused | AttemptError) -> bool:

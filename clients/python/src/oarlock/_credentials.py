@@ -11,6 +11,7 @@ from typing import cast
 
 from . import _clock
 from ._errors import SettingsError
+from ._key_fallback import KeyFallback
 from ._log import warn
 from ._loop import BackgroundLoop
 from ._settings import Settings
@@ -26,26 +27,35 @@ class CredentialReloader:
     """
 
     def __init__(self, settings: Settings) -> None:
-        self.settings = settings
+        self._settings = settings
         #: The settings as they were read, without the ID token.
         self._loaded = settings
+        self._tokens = KeyFallback(settings.token)
         #: The reason why the last fetch of an ID token failed, if it did.
         self.refresh_error = ""
         self._read_at = settings.read_at
         self._reading = asyncio.Lock()
         self._reload: asyncio.Future[None] | None = None
 
+    @property
+    def settings(self) -> Settings:
+        """The current settings, with the token to present. Each change creates a new object."""
+        if (token := self._tokens.presented()) != self._settings.token:
+            self._settings = replace(self._loaded, token=token)
+        return self._settings
+
     def offer(self, settings: Settings) -> None:
         """Adopts settings that a client read from the same source, if they are more recent."""
         if settings.read_at > self._loaded.read_at and settings != self._loaded:
             self._loaded = settings
-            has_id_token = settings.source.id_token is not None
-            token = self.settings.token if has_id_token else settings.token
-            self.settings = replace(settings, token=token)
+            if settings.source.id_token is None:
+                self._tokens.replace(settings.token)
+            self._settings = replace(settings, token=self._tokens.presented())
 
     def use_id_token(self, token: str) -> None:
-        """Makes later requests present this ID token."""
-        self.settings, self.refresh_error = replace(self._loaded, token=token), ""
+        """Makes this ID token the latest token."""
+        self._tokens.replace(token)
+        self.refresh_error = ""
 
     def reload_if_due(self) -> None:
         """Starts a reload in the background if the last one is older than `RELOAD_SECONDS`."""
@@ -56,6 +66,14 @@ class CredentialReloader:
         """Reloads the files, and returns whether the current settings now differ from `used`."""
         if self.settings is used:
             await self._read(_clock.monotonic())
+        return self.settings is not used
+
+    def fall_back(self, used: Settings) -> bool:
+        """Switches to the JWT of the former signing key, if any, after a 401 that no reload fixed.
+
+        Returns whether the current settings now differ from `used`.
+        """
+        self._tokens.on_unauthenticated(used.token)
         return self.settings is not used
 
     async def _read(self, requested_at: float) -> None:

@@ -1,0 +1,172 @@
+// Fallback to the previous JWT while the cluster does not know the issuer's new signing key.
+
+import assert from "node:assert/strict";
+import { mkdtempSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { test } from "node:test";
+
+import { IdTokenRefresher } from "../src/idtoken.js";
+import { Client, Refused } from "../src/index.mjs";
+import { fallbackTimes } from "../src/keyfallback.js";
+import {
+  events,
+  eventually,
+  healthy,
+  lease,
+  overrideTimeouts,
+  problem,
+  start,
+} from "./mock-node.js";
+
+/** A lifetime of one second. */
+const CLAIMS = Buffer.from('{"iat":1000,"exp":1001}').toString("base64url");
+const OLD = `eyJhbGciOiJSUzI1NiJ9.${CLAIMS}.signature-0`;
+/** Two JWTs of another signing key. */
+const [NEW, NEWER] = [1, 2].map((it) => `eyJhbGciOiJSUzI1NiIsImtpZCI6IjIifQ.${CLAIMS}.${it}`);
+const UNAUTHENTICATED = problem("unauthenticated", 401);
+const HOUR = 3_600_000;
+
+const tokenOf = ({ headers }) => headers.authorization.slice("Bearer ".length);
+const accepts = (token, handler = healthy) => (it) =>
+  tokenOf(it) === token ? handler(it) : UNAUTHENTICATED;
+
+/** Starts a node that accepts only `OLD`, and a client with these environment variables. */
+async function setUp(t, variables) {
+  overrideTimeouts(t, { hedgeDelay: HOUR });
+  const { duration } = fallbackTimes;
+  fallbackTimes.duration = HOUR;
+  t.after(() => Object.assign(fallbackTimes, { duration }));
+  const node = await start(t, accepts(OLD));
+  Object.assign(process.env, variables);
+  const client = new Client({ endpoints: node.endpoint, timeout: 60 });
+  Object.keys(variables).forEach((name) => delete process.env[name]);
+  /** Sends one request, and returns the token of each attempt. */
+  const presented = async ({ isRejected = false } = {}) => {
+    node.received.length = 0;
+    await (isRejected ? assert.rejects(client.inspect("a"), Refused) : client.inspect("a"));
+    return node.received.map(tokenOf);
+  };
+  return { client, node, presented };
+}
+
+/** The same with `OLD` in a token file. `rotate` also makes the client reload the file. */
+async function withFile(t) {
+  const directory = mkdtempSync(join(tmpdir(), "oarlock-"));
+  t.after(() => rmSync(directory, { recursive: true, force: true }));
+  const write = (token) => {
+    writeFileSync(join(directory, "next"), token);
+    renameSync(join(directory, "next"), join(directory, "token"));
+  };
+  write(OLD);
+  const found = await setUp(t, { OARLOCK_TOKEN_FILE: join(directory, "token") });
+  const rotate = async (token) => {
+    write(token);
+    // A 403 triggers a reload, but no fallback.
+    const { handler } = found.node;
+    found.node.handler = () => problem("forbidden", 403);
+    await assert.rejects(found.client.inspect("a"), Refused);
+    found.node.handler = handler;
+  };
+  return { ...found, rotate, write };
+}
+
+test("ID token of an unknown key falls back", async (t) => {
+  t.after(() => IdTokenRefresher.stopAll());
+  let value = OLD;
+  const github = await start(t, () => ({ status: 200, body: { value } }));
+  const { presented } = await setUp(t, {
+    ACTIONS_ID_TOKEN_REQUEST_URL: `http://${github.endpoint}/token?v=2`,
+    ACTIONS_ID_TOKEN_REQUEST_TOKEN: "request-secret",
+    OARLOCK_AUDIENCE: "a",
+  });
+  assert.deepEqual(await presented(), [OLD]);
+  value = NEW;
+  await eventually("the client falls back", async () => (await presented())[0] === NEW);
+  assert.deepEqual(await presented(), [OLD]);
+});
+
+test("token file of an unknown key falls back", async (t) => {
+  const { client, node, rotate } = await withFile(t);
+  await rotate(NEW);
+  node.received.length = 0;
+  await client.lock("a", () => {});
+  assert.deepEqual(node.received.map(tokenOf), [NEW, OLD, OLD]);
+});
+
+test("reload precedes the fallback", async (t) => {
+  const { node, presented, rotate, write } = await withFile(t);
+  await rotate(NEW);
+  node.handler = (received) => {
+    write(NEWER);
+    return accepts(OLD)(received);
+  };
+  assert.deepEqual(await presented(), [NEW, NEWER, OLD]);
+});
+
+test("latest JWT is presented after the fallback", async (t) => {
+  const { node, presented, rotate } = await withFile(t);
+  await rotate(NEW);
+  assert.deepEqual(await presented(), [NEW, OLD]);
+  await rotate(NEWER);
+  assert.deepEqual(await presented(), [OLD]);
+  fallbackTimes.duration = 0;
+  node.handler = accepts(NEWER);
+  assert.deepEqual(await presented(), [NEWER]);
+  fallbackTimes.duration = HOUR;
+  node.handler = accepts(OLD);
+  assert.deepEqual(await presented(), [NEWER, OLD]);
+});
+
+test("revocation ends access after one extra request", async (t) => {
+  const { node, presented, rotate } = await withFile(t);
+  await rotate(NEW);
+  node.handler = () => UNAUTHENTICATED;
+  assert.deepEqual(await presented({ isRejected: true }), [NEW, OLD]);
+  assert.deepEqual(await presented({ isRejected: true }), [OLD]);
+});
+
+test("access token discards the former JWT", async (t) => {
+  const { presented, rotate } = await withFile(t);
+  await rotate(NEW);
+  assert.deepEqual(await presented(), [NEW, OLD]);
+  await rotate("access-token");
+  assert.deepEqual(await presented({ isRejected: true }), ["access-token"]);
+});
+
+test("concurrent requests all fall back", async (t) => {
+  const { client, node, rotate } = await withFile(t);
+  await rotate(NEW);
+  node.received.length = 0;
+  node.handler = async (received) => {
+    await eventually("all requests have arrived", () => node.received.length >= 3);
+    return accepts(OLD)(received);
+  };
+  await Promise.all(["a", "b", "c"].map((name) => client.inspect(name)));
+  assert.deepEqual(node.received.map(tokenOf), [NEW, NEW, NEW, OLD, OLD, OLD]);
+});
+
+test("wait reconnects with the former JWT", async (t) => {
+  const { client, node, rotate } = await withFile(t);
+  node.handler = async () => {
+    await rotate(NEW);
+    node.handler = accepts(OLD, () => events([["granted", lease()]]));
+    return events([["queued", { lock: "a", lease_id: "2e".repeat(16), position: 1 }]], "cut");
+  };
+  const lock = await client.acquire("a", { wait: 60 });
+  node.handler = healthy;
+  await lock.release();
+  const sent = node.requests("POST", "/locks/");
+  assert.deepEqual(sent.map(tokenOf), [OLD, NEW, OLD]);
+  assert.equal(new Set(sent.map(({ body }) => body.request_id)).size, 1);
+});
+
+test("watch falls back", async (t) => {
+  const { client, node, rotate } = await withFile(t);
+  await rotate(NEW);
+  node.handler = accepts(OLD, () => events([["granted", { lock: "a", revision: 7 }]], "hang"));
+  for await (const { revision } of client.watch("a")) {
+    assert.equal(revision, 7);
+    break;
+  }
+});
