@@ -10,6 +10,10 @@ import (
 // once in this time.
 const fallbackDuration = 30 * time.Second
 
+// formerKeyRetention is the time after a change of the key for which the cluster accepts JWTs of the
+// former key.
+const formerKeyRetention = 24 * time.Hour
+
 // keyFallback keeps running work alive while the cluster does not know the issuer's new signing
 // key.
 //
@@ -24,6 +28,7 @@ const fallbackDuration = 30 * time.Second
 type keyFallback struct {
 	mutex          sync.Mutex
 	latest, former string
+	changedAt      time.Duration
 	// fallback is the JWT that is presented during a fallback, or empty.
 	fallback  string
 	startedAt time.Duration
@@ -37,7 +42,7 @@ func (k *keyFallback) replace(token string) {
 	case after == "":
 		k.former, k.fallback = "", ""
 	case before != "" && before != after:
-		k.former = k.latest
+		k.former, k.changedAt = k.latest, sinceBoot()
 	}
 	k.latest = token
 }
@@ -59,7 +64,7 @@ func (k *keyFallback) presented() string {
 func (k *keyFallback) onUnauthenticated(token string) {
 	k.mutex.Lock()
 	defer k.mutex.Unlock()
-	if token == k.latest && k.fallback == "" {
+	if token == k.latest && k.fallback == "" && sinceBoot()-k.changedAt < formerKeyRetention {
 		k.fallback, k.startedAt = k.former, sinceBoot()
 	}
 }

@@ -144,6 +144,16 @@ func TestKeyFallbackDoesNotOutlastRevocation(t *testing.T) {
 	r.expect(true, oldJWT)
 }
 
+func TestKeyFallbackSkipsJWTThatIsTooOld(t *testing.T) {
+	r := newKeyRotation(t)
+	r.rotate(newJWT)
+	tokens := r.client.nodes.credentials.tokens
+	tokens.mutex.Lock()
+	tokens.changedAt -= formerKeyRetention
+	tokens.mutex.Unlock()
+	r.expect(true, newJWT)
+}
+
 func TestKeyFallbackIgnoresForbiddenRequest(t *testing.T) {
 	r := newKeyRotation(t)
 	r.rotate(newJWT)

@@ -93,6 +93,11 @@ class KeyRotation(WithFiles):
         self.accepted = {OLD}
         self.assertEqual(self.presented(), [NEWER, OLD])
 
+    def test_jwt_that_is_too_old_is_not_presented(self) -> None:
+        self.rotate(NEW)
+        with mock.patch.object(_key_fallback, "RETENTION_SECONDS", 0):
+            self.assertEqual(self.presented(is_rejected=True), [NEW])
+
     def test_revocation_ends_access_after_one_extra_request(self) -> None:
         self.rotate(NEW)
         self.accepted = set()

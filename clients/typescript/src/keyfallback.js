@@ -18,6 +18,8 @@ const { findJwts } = require("./jwt.js");
 const fallbackTimes = {
   /** One fallback. The cluster fetches an issuer's keys at most once in this time. */
   duration: 30_000,
+  /** The time after a change of the key for which the cluster accepts JWTs of the former key. */
+  retention: 24 * 3_600_000,
 };
 
 /**
@@ -29,6 +31,7 @@ class TokenHistory {
   latest;
   /** @type {string | undefined} */
   former;
+  changedAt = 0;
 
   /** @param {string} [token] */
   constructor(token) {
@@ -42,6 +45,7 @@ class TokenHistory {
       this.former = undefined;
     } else if (before !== undefined && before !== after) {
       this.former = this.latest;
+      this.changedAt = performance.now();
     }
     this.latest = token;
   }
@@ -76,7 +80,8 @@ class KeyFallback {
    * @param {string | undefined} token
    */
   onUnauthenticated(token) {
-    if (token === this.#tokens.latest && this.#fallback === undefined) {
+    const isUsable = performance.now() - this.#tokens.changedAt < fallbackTimes.retention;
+    if (token === this.#tokens.latest && this.#fallback === undefined && isUsable) {
       this.#fallback = this.#tokens.former;
       this.#startedAt = performance.now();
     }

@@ -34,9 +34,9 @@ const accepts = (token, handler = healthy) => (it) =>
 /** Starts a node that accepts only `OLD`, and a client with these environment variables. */
 async function setUp(t, variables) {
   overrideTimeouts(t, { hedgeDelay: HOUR });
-  const { duration } = fallbackTimes;
+  const original = { ...fallbackTimes };
   fallbackTimes.duration = HOUR;
-  t.after(() => Object.assign(fallbackTimes, { duration }));
+  t.after(() => Object.assign(fallbackTimes, original));
   const node = await start(t, accepts(OLD));
   Object.assign(process.env, variables);
   const client = new Client({ endpoints: node.endpoint, timeout: 60 });
@@ -116,6 +116,13 @@ test("latest JWT is presented after the fallback", async (t) => {
   fallbackTimes.duration = HOUR;
   node.handler = accepts(OLD);
   assert.deepEqual(await presented(), [NEWER, OLD]);
+});
+
+test("JWT that is too old is not presented", async (t) => {
+  const { presented, rotate } = await withFile(t);
+  await rotate(NEW);
+  fallbackTimes.retention = 0;
+  assert.deepEqual(await presented({ isRejected: true }), [NEW]);
 });
 
 test("revocation ends access after one extra request", async (t) => {

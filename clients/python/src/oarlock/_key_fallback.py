@@ -16,6 +16,8 @@ from . import _clock, _jwt
 
 #: Duration of one fallback. The cluster fetches an issuer's keys at most once in this time.
 FALLBACK_SECONDS = 30.0
+#: Time after a change of the key for which the cluster accepts JWTs of the former key.
+RETENTION_SECONDS = 24 * 3600.0
 
 
 class KeyFallback:
@@ -24,6 +26,7 @@ class KeyFallback:
     def __init__(self, token: str | None) -> None:
         self._latest = token
         self._former: str | None = None
+        self._changed_at = 0.0
         #: The JWT that is presented during a fallback.
         self._fallback: str | None = None
         self._started_at = 0.0
@@ -34,7 +37,7 @@ class KeyFallback:
         if new is None:
             self._former = self._fallback = None
         elif old is not None and old != new:
-            self._former = self._latest
+            self._former, self._changed_at = self._latest, _clock.monotonic()
         self._latest = token
 
     def presented(self) -> str | None:
@@ -45,7 +48,8 @@ class KeyFallback:
 
     def on_unauthenticated(self, token: str | None) -> None:
         """Handles a 401 for `token`. Starts a fallback if it is the latest JWT."""
-        if token == self._latest and self._fallback is None:
+        is_usable = _clock.monotonic() - self._changed_at < RETENTION_SECONDS
+        if token == self._latest and self._fallback is None and is_usable:
             self._fallback, self._started_at = self._former, _clock.monotonic()
 
 
