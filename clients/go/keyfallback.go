@@ -41,6 +41,8 @@ func (k *keyFallback) replace(token string) {
 	switch before, after := jwtHeader(k.latest), jwtHeader(token); {
 	case after == "":
 		k.former, k.fallback = "", ""
+	case k.hasFormer(formerKeyRetention / 2):
+		// The cluster may never have accepted a key in between, so a recent former JWT is kept.
 	case before != "" && before != after:
 		k.former, k.changedAt = k.latest, sinceBoot()
 	}
@@ -64,9 +66,13 @@ func (k *keyFallback) presented() string {
 func (k *keyFallback) onUnauthenticated(token string) {
 	k.mutex.Lock()
 	defer k.mutex.Unlock()
-	if token == k.latest && k.fallback == "" && sinceBoot()-k.changedAt < formerKeyRetention {
+	if token == k.latest && k.fallback == "" && k.hasFormer(formerKeyRetention) {
 		k.fallback, k.startedAt = k.former, sinceBoot()
 	}
+}
+
+func (k *keyFallback) hasFormer(ageMax time.Duration) bool {
+	return k.former != "" && sinceBoot()-k.changedAt < ageMax
 }
 
 // jwtHeader returns the first segment of a JWT, or "" for any other token.

@@ -154,6 +154,14 @@ func TestKeyFallbackSkipsJWTThatIsTooOld(t *testing.T) {
 	r.expect(true, newJWT)
 }
 
+func TestKeyFallbackOutlastsSecondChangeOfKey(t *testing.T) {
+	r := newKeyRotation(t)
+	third := strings.Replace(newJWT, ".", "AA.", 1)
+	r.rotate(newJWT)
+	r.rotate(third)
+	r.expect(false, third, oldJWT)
+}
+
 func TestKeyFallbackIgnoresForbiddenRequest(t *testing.T) {
 	r := newKeyRotation(t)
 	r.rotate(newJWT)

@@ -61,8 +61,8 @@ impl Client {
         mut observe: impl FnMut(&str, u64) + Send,
     ) -> Result<Backup, ClientError> {
         let mut report = AttemptLog::default();
+        self.nodes.reload_identity().await;
         let mut identity = self.nodes.credentials.number();
-        self.nodes.has_new_identity(identity).await;
         for _ in 0..=self.nodes.count() {
             let until = after(self.options.deadline);
             let (node, mut connection) =
@@ -94,7 +94,7 @@ impl Client {
                 }
                 Ok(BackupStart::Refused((status, body))) => match response_error(status, &body) {
                     _ if status == StatusCode::UNAUTHORIZED
-                        && self.nodes.has_new_identity(identity).await =>
+                        && self.nodes.replace_rejected_identity(identity).await =>
                     {
                         identity = self.nodes.credentials.number();
                         continue;

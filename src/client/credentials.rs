@@ -49,6 +49,9 @@ impl CurrentIdentity {
     fn identity(&self) -> MutexGuard<'_, Identity> {
         let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
         identity.use_latest_id_token();
+        if identity.former_jwt.end_fallback(since_boot) {
+            identity.number += 1;
+        }
         identity
     }
 }
@@ -65,7 +68,11 @@ impl Credentials {
     }
 
     pub(crate) fn get(&self) -> Identity {
-        self.present.identity().clone()
+        let mut identity = self.present.identity().clone();
+        if let Some(former) = identity.former_jwt.presented() {
+            identity.authorization = Some(former.clone());
+        }
+        identity
     }
 
     /// Generation of the current identity; incremented on each change.
@@ -82,6 +89,18 @@ impl Credentials {
     pub(crate) fn is_old(&self) -> bool {
         let age_ms = ms(since_boot()).saturating_sub(self.asked_at_ms.load(Relaxed));
         self.source.is_some() && age_ms >= ms(FRESH)
+    }
+
+    /// Reacts to a rejection of generation `rejected`: reloads the identity, and otherwise falls back
+    /// to the [`FormerJwt`](crate::former_jwt::FormerJwt). Returns whether there is now a newer
+    /// generation.
+    pub(crate) async fn replace_rejected(&self, rejected: u64) -> bool {
+        self.renewed(rejected).await;
+        let mut identity = self.present.identity();
+        if identity.number == rejected && identity.former_jwt.start_fallback(since_boot()) {
+            identity.number += 1;
+        }
+        identity.number != rejected
     }
 
     /// Reloads the identity. Returns whether there is now a generation newer than `known`.
@@ -103,9 +122,12 @@ impl Credentials {
                     // only reloads certificates must not remove the ID token.
                     new.proxy = new.proxy.or_else(|| identity.proxy.clone());
                     if new.authorization.is_none() && identity.id_token.is_some() {
-                        new.authorization = identity.authorization.take();
+                        new.authorization.clone_from(&identity.authorization);
                         new.id_token = identity.id_token.take();
                     }
+                    new.former_jwt = std::mem::take(&mut identity.former_jwt);
+                    let old = identity.authorization.as_ref();
+                    new.former_jwt.observe(old, new.authorization.as_ref());
                     *identity = new;
                 }
             });

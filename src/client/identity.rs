@@ -12,6 +12,7 @@ use tokio::io::DuplexStream;
 
 use crate::endpoint::Endpoint;
 use crate::error::BadIdentity;
+use crate::former_jwt::FormerJwt;
 use crate::id_token::RefreshedIdToken;
 use crate::proxy::Proxy;
 use crate::tls::{self, Certified};
@@ -30,6 +31,7 @@ pub struct Identity {
     pub(crate) authorization: Option<HeaderValue>,
     /// The source of newer values for `authorization`; see [`Identity::with_audience`].
     pub(crate) id_token: Option<Arc<RefreshedIdToken>>,
+    pub(crate) former_jwt: FormerJwt,
     /// `None` for plaintext, or for the system's trust store if the endpoint has `https://`.
     pub(crate) tls: Option<Arc<ClientConfig>>,
     /// Allows sending the token to remote hosts in plaintext.
@@ -91,6 +93,17 @@ impl Identity {
         self.authorization = Some(bearer_header(token).ok_or_else(bad)?);
         self.fingerprint ^= fingerprint_of(&[b"token", token.as_bytes()]);
         Ok(self)
+    }
+
+    /// Supplies a former JWT of the same workload, such as that of a parent process. If the issuer has
+    /// changed its signing key since, and the cluster rejects the current JWT, the client presents the
+    /// former one. Call this after [`Identity::with_token`] or [`Identity::with_audience`]. Text
+    /// without a JWT is ignored.
+    #[must_use]
+    pub fn with_former_jwt(mut self, jwt: &str) -> Self {
+        let former = jwt::find_all(jwt).next().and_then(bearer_header);
+        self.former_jwt.observe(former.as_ref(), self.authorization.as_ref());
+        self
     }
 
     /// Enables TLS. Each node must present a certificate from this CA (PEM) that is valid for the
@@ -165,6 +178,7 @@ impl Identity {
     pub(crate) fn use_latest_id_token(&mut self) {
         let known = self.authorization.as_ref();
         if let Some(latest) = self.id_token.as_ref().and_then(|it| it.newer_than(known)) {
+            self.former_jwt.observe(known, Some(&latest));
             self.authorization = Some(latest);
             self.number += 1;
         }

@@ -17,6 +17,7 @@ mod environment;
 mod error;
 mod events;
 pub mod fence;
+mod former_jwt;
 mod freezes;
 mod github;
 mod guard;

@@ -103,7 +103,7 @@ impl Client {
             let result = self.send_hedged(&call).await;
             is_ambiguous |= matches!(result, Ok((_, true)) | Err(ClientError::Unknown(_)));
             let last = result.map(|(reply, _)| reply);
-            if is_unauthenticated(&last) && self.nodes.has_new_identity(identity).await {
+            if is_unauthenticated(&last) && self.nodes.replace_rejected_identity(identity).await {
                 continue;
             }
             match &last {

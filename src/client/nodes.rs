@@ -305,20 +305,32 @@ impl Nodes {
     pub(crate) fn refresh_identity_if_due(self: &Arc<Self>) {
         if self.credentials.is_old() {
             let nodes = Arc::clone(self);
-            tokio::spawn(async move { nodes.has_new_identity(nodes.credentials.number()).await });
+            tokio::spawn(async move { nodes.reload_identity().await });
         }
     }
 
-    /// Reloads the identity, and returns whether it is newer than generation `known`. If so,
-    /// closes the multiplexed connections, and allows new ones even where an upgrade was rejected.
-    pub(crate) async fn has_new_identity(&self, known: u64) -> bool {
-        let is_new = self.credentials.renewed(known).await;
+    /// Reloads the identity, although no node has rejected it.
+    pub(crate) async fn reload_identity(&self) {
+        if self.credentials.renewed(self.credentials.number()).await {
+            self.reset_multiplexing();
+        }
+    }
+
+    /// Looks for another identity after the nodes have rejected generation `rejected`, and returns
+    /// whether there is one.
+    pub(crate) async fn replace_rejected_identity(&self, rejected: u64) -> bool {
+        let is_new = self.credentials.replace_rejected(rejected).await;
         if is_new {
-            for known in &mut self.state().known {
-                known.common = MultiplexState::None;
-            }
+            self.reset_multiplexing();
         }
         is_new
+    }
+
+    /// Closes the multiplexed connections, and allows new ones even where an upgrade was rejected.
+    fn reset_multiplexing(&self) {
+        for known in &mut self.state().known {
+            known.common = MultiplexState::None;
+        }
     }
 }
 

@@ -41,6 +41,9 @@ const HEDGES_PER_TTL: u32 = 8;
 /// failed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
 
+/// Maximum number of retries after a 401: one with a reloaded identity, and one with the former JWT.
+const IDENTITY_RETRIES_MAX: usize = 2;
+
 /// Specifies whether and how a request may be sent more than once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetryPolicy {
@@ -176,13 +179,27 @@ impl Client {
     }
 
     pub(crate) async fn execute(&self, call: &HttpCall<'_>) -> Result<RawResponse, ClientError> {
+        self.retry_unauthenticated(|| self.execute_once(call), is_unauthenticated).await
+    }
+
+    /// Runs a request, and runs it again with another identity if the nodes reject the current one.
+    pub(crate) async fn retry_unauthenticated<F: Future>(
+        &self,
+        request: impl Fn() -> F,
+        is_rejected: impl Fn(&F::Output) -> bool,
+    ) -> F::Output {
         self.nodes.refresh_identity_if_due();
-        let identity = self.nodes.credentials.number();
-        let reply = self.execute_once(call).await;
-        if is_unauthenticated(&reply) && self.nodes.has_new_identity(identity).await {
-            return self.execute_once(call).await;
+        let mut retries = 0..IDENTITY_RETRIES_MAX;
+        loop {
+            let identity = self.nodes.credentials.number();
+            let result = request().await;
+            if !is_rejected(&result)
+                || retries.next().is_none()
+                || !self.nodes.replace_rejected_identity(identity).await
+            {
+                return result;
+            }
         }
-        reply
     }
 
     async fn execute_once(&self, call: &HttpCall<'_>) -> Result<RawResponse, ClientError> {

@@ -131,7 +131,7 @@ impl Client {
             let is_first = refused_at.is_none();
             let now = Instant::now();
             let refused_for = now.saturating_duration_since(*refused_at.get_or_insert(now));
-            let is_new = self.nodes.has_new_identity(identity).await;
+            let is_new = self.nodes.replace_rejected_identity(identity).await;
             if is_new && is_first {
                 continue;
             }

@@ -169,17 +169,8 @@ impl Watch<'_> {
     }
 
     async fn connect(&self) -> Result<Open, ClientError> {
-        let nodes = &self.client.nodes;
-        nodes.refresh_identity_if_due();
-        let identity = nodes.credentials.number();
-        match self.connect_once().await {
-            Err(ClientError::Refused(problem))
-                if problem.status == 401 && nodes.has_new_identity(identity).await =>
-            {
-                self.connect_once().await
-            }
-            connected => connected,
-        }
+        let is_rejected = |result: &Result<Open, ClientError>| matches!(result, Err(ClientError::Refused(problem)) if problem.status == 401);
+        self.client.retry_unauthenticated(|| self.connect_once(), is_rejected).await
     }
 
     async fn connect_once(&self) -> Result<Open, ClientError> {

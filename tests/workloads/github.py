@@ -65,6 +65,8 @@ class GitHub(http.server.ThreadingHTTPServer):
         self.url = f"https://127.0.0.1:{self.server_port}"
         self.key = Key(directory)
         self.is_down = False
+        #: Whether only discovery and the keys are down, while the token service works.
+        self.are_keys_down = False
         self.discoveries = 0
         #: The time for which nodes accept a JWT from the token service.
         self.validity_s = 300
@@ -119,7 +121,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         url = urllib.parse.urlsplit(self.path)
         base, is_discovery, _ = url.path.partition("/.well-known/openid-configuration")
         github.discoveries += bool(is_discovery)
-        if github.is_down:
+        if github.is_down or (github.are_keys_down and url.path != "/token"):
             self.respond(503, {})
         elif base == "/moved":
             self.respond(302, {}, Location=github.url + is_discovery)

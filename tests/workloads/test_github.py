@@ -172,6 +172,28 @@ class Expiry(Case):
         expected = [(owner, "released") for owner in ["third", "second", "first"]]
         self.assertEqual([(it["owner"], it["how"]) for it in grants], expected)
 
+    def test_deployment_and_waiter_outlast_key_that_cluster_cannot_fetch(self):
+        self.start()
+        self.github.validity_s = 2
+        holder = self.job("holder", f"cat && {lab.PROGRAM} fence deploy >/dev/null")
+        until("the lock is held", lambda: self.lock("deploy")["holders"])
+        waiter = self.job("waiter")
+        until("a job waits", lambda: self.lock("deploy")["waiters"])
+        self.github.are_keys_down = True
+        self.github.key = github.Key(self.github.directory)
+        former = self.github.issued
+        until("the JWTs of the former key have expired", lambda: self.status(former) == 401)
+        self.assertIn("unknown key", self.request(self.github.issued, "GET", "/v1/whoami")[1]["detail"])
+        self.cluster.kill(1)
+        self.cluster.start(1)
+        self.cluster.wait_ready()
+        until("the waiter has reconnected", lambda: self.lock("deploy")["waiters"][0]["attached"])
+        for job in [holder, waiter]:
+            job.stdin.close()
+            self.assertEqual(job.wait(lab.TIMEOUT_S), 0)
+        grants = self.request(self.cluster.admin, "GET", "/v1/history/deploy")[1]["grants"]
+        self.assertEqual([it["how"] for it in grants], ["released", "released"])
+
     def test_revocation_ends_holder_and_waiter(self):
         self.start()
         holder = self.job("holder")

@@ -98,6 +98,12 @@ class KeyRotation(WithFiles):
         with mock.patch.object(_key_fallback, "RETENTION_SECONDS", 0):
             self.assertEqual(self.presented(is_rejected=True), [NEW])
 
+    def test_fallback_outlasts_second_change_of_key(self) -> None:
+        third = NEW.replace(".", "AA.", 1)
+        self.rotate(NEW)
+        self.rotate(third)
+        self.assertEqual(self.presented(), [third, OLD])
+
     def test_revocation_ends_access_after_one_extra_request(self) -> None:
         self.rotate(NEW)
         self.accepted = set()

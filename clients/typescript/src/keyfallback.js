@@ -43,11 +43,18 @@ class TokenHistory {
     const [before, after] = [header(this.latest), header(token)];
     if (after === undefined) {
       this.former = undefined;
+    } else if (this.hasFormer(fallbackTimes.retention / 2)) {
+      // The cluster may never have accepted a key in between, so a recent former JWT is kept.
     } else if (before !== undefined && before !== after) {
       this.former = this.latest;
       this.changedAt = performance.now();
     }
     this.latest = token;
+  }
+
+  /** @param {number} ageMax */
+  hasFormer(ageMax) {
+    return this.former !== undefined && performance.now() - this.changedAt < ageMax;
   }
 }
 
@@ -80,7 +87,7 @@ class KeyFallback {
    * @param {string | undefined} token
    */
   onUnauthenticated(token) {
-    const isUsable = performance.now() - this.#tokens.changedAt < fallbackTimes.retention;
+    const isUsable = this.#tokens.hasFormer(fallbackTimes.retention);
     if (token === this.#tokens.latest && this.#fallback === undefined && isUsable) {
       this.#fallback = this.#tokens.former;
       this.#startedAt = performance.now();

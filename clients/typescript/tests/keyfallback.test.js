@@ -125,6 +125,14 @@ test("JWT that is too old is not presented", async (t) => {
   assert.deepEqual(await presented({ isRejected: true }), [NEW]);
 });
 
+test("fallback outlasts a second change of the key", async (t) => {
+  const { presented, rotate } = await withFile(t);
+  const third = NEW.replace(".", "AA.");
+  await rotate(NEW);
+  await rotate(third);
+  assert.deepEqual(await presented(), [third, OLD]);
+});
+
 test("revocation ends access after one extra request", async (t) => {
   const { node, presented, rotate } = await withFile(t);
   await rotate(NEW);

@@ -26,7 +26,8 @@ use crate::cli::{CliError, print, print_text};
 pub(crate) const TOKEN_ADVICE: &str = "the cluster requires an access token: pass its file with --token-file, or set OARLOCK_ACCESS_TOKEN";
 
 /// The variable in which `oarlock run` passes its audience and its JWT to its command. Commands inside
-/// a running deployment use that JWT while GitHub issues no new one.
+/// a running deployment use that JWT while GitHub issues no new one, or the cluster does not know the
+/// key of the new one.
 pub(crate) const FALLBACK_ID_TOKEN: &str = "OARLOCK_FALLBACK_ID_TOKEN";
 /// Heading of these options in `oarlock help options`.
 const HEADING: &str = "Options of all commands";
@@ -173,16 +174,15 @@ impl GlobalArgs {
     /// Fetches an ID token from GitHub Actions if there is an audience.
     fn with_id_token(&self, identity: Identity) -> Result<Identity, CliError> {
         let audience = self.audience()?.unwrap_or_default();
-        identity.clone().with_audience(&audience).or_else(|error| {
-            let inherited = variable(FALLBACK_ID_TOKEN).unwrap_or_default();
-            match inherited.split_once(' ') {
-                _ if !error.is_transient() => Err(CliError::usage(error.to_string())),
-                Some((of_parent, jwt)) if of_parent == audience => {
-                    identity.with_token(jwt).map_err(|error| CliError::usage(error.0))
-                }
-                _ => Err(CliError::unreachable(error.to_string())),
-            }
-        })
+        let inherited = variable(FALLBACK_ID_TOKEN).unwrap_or_default();
+        let of_parent = inherited.split_once(' ').filter(|it| it.0 == audience).map(|it| it.1);
+        match (identity.clone().with_audience(&audience), of_parent) {
+            (Ok(identity), Some(jwt)) => Ok(identity.with_former_jwt(jwt)),
+            (Ok(identity), None) => Ok(identity),
+            (Err(error), _) if !error.is_transient() => Err(CliError::usage(error.to_string())),
+            (Err(_), Some(jwt)) => identity.with_token(jwt).map_err(|it| CliError::usage(it.0)),
+            (Err(error), None) => Err(CliError::unreachable(error.to_string())),
+        }
     }
 
     /// Returns the value of [`FALLBACK_ID_TOKEN`] for a child process, if there is an audience.

@@ -36,7 +36,8 @@ class KeyFallback:
         old, new = _header(self._latest), _header(token)
         if new is None:
             self._former = self._fallback = None
-        elif old is not None and old != new:
+        # The cluster may never have accepted the key in between, so a recent former JWT is kept.
+        elif old not in (None, new) and not self._has_former(RETENTION_SECONDS / 2):
             self._former, self._changed_at = self._latest, _clock.monotonic()
         self._latest = token
 
@@ -48,9 +49,11 @@ class KeyFallback:
 
     def on_unauthenticated(self, token: str | None) -> None:
         """Handles a 401 for `token`. Starts a fallback if it is the latest JWT."""
-        is_usable = _clock.monotonic() - self._changed_at < RETENTION_SECONDS
-        if token == self._latest and self._fallback is None and is_usable:
+        if token == self._latest and self._fallback is None and self._has_former(RETENTION_SECONDS):
             self._fallback, self._started_at = self._former, _clock.monotonic()
+
+    def _has_former(self, age_max: float) -> bool:
+        return self._former is not None and _clock.monotonic() - self._changed_at < age_max
 
 
 def _header(token: str | None) -> str | None:
