@@ -13,7 +13,6 @@ use oarlock_core::ids::{RecordKey, RecordValue, Revision};
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LeaseTime;
-use oarlock_crypto::sha256;
 use tokio::sync::{Notify, watch};
 
 use crate::access::caller::Identity;
@@ -78,8 +77,7 @@ impl StaleRecords {
 impl Credentials {
     /// Returns the identity that a JWT proves, regardless of the time.
     pub(crate) fn verify_jwt(&self, text: &str) -> Result<ProvenIdentity, JwtError> {
-        let hash = sha256(text);
-        if let Some(proven) = self.verified_jwts.get(&hash) {
+        if let Some(proven) = self.verified_jwts.get(text) {
             return Ok(proven);
         }
         let unverified = UnverifiedJwt::parse(text)?;
@@ -91,7 +89,7 @@ impl Credentials {
         });
         let (identity, issuer, conditions) = selected.ok_or(JwtError::Audience)?;
         let proven = (Arc::clone(identity), Arc::new(unverified.verify(issuer, conditions)?));
-        self.verified_jwts.insert(hash, proven.clone());
+        self.verified_jwts.insert(text, proven.clone());
         Ok(proven)
     }
 

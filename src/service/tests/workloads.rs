@@ -286,3 +286,15 @@ async fn edit_of_conditions_applies_to_cached_jwts() {
     fixture.service.remove_issuer(&fixture.admin, "ci").await.expect("a response");
     assert!(fixture.service.issuers().is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn cached_signature_does_not_prove_other_claims() {
+    let fixture = Fixture::new().await;
+    let cached = fixture.jwt(&fixture.key, 600);
+    fixture.caller(&cached).await.expect("valid");
+
+    let longer = fixture.jwt(&fixture.key, 6_000);
+    let (signed, _) = longer.rsplit_once('.').expect("a JWT");
+    let (_, signature) = cached.rsplit_once('.').expect("a JWT");
+    assert!(is_denied(fixture.caller(&format!("{signed}.{signature}")).await, "signature"));
+}
