@@ -1,6 +1,7 @@
 //! A minimal HTTP/1.1 client that costs the load generator little CPU. It has one request in flight
 //! on one connection, and fails over to the next endpoint after an error.
 
+use std::io::Write as _;
 use std::time::Duration;
 
 use oarlock_client::{ClientError, Endpoint, Options, Socket};
@@ -184,15 +185,18 @@ impl BenchConnection {
                 other => unknown(&other),
             })?);
         }
-        let Self { target_prefix, headers, .. } = self;
+        let Self { target_prefix, headers, buffer, .. } = self;
         let length = body.len();
-        let request = format!(
+        buffer.clear();
+        // Writing to a `Vec` cannot fail.
+        let _ = write!(
+            buffer,
             "{method} {target_prefix}{path} HTTP/1.1\r\n{headers}content-length: {length}\r\n\r\n{body}"
         );
         let Some(stream) = &mut self.stream else {
             return Err(RequestError::Unknown("no connection".to_owned()));
         };
-        stream.write_all(request.as_bytes()).await.map_err(|e| unknown(&e))?;
+        stream.write_all(&self.buffer).await.map_err(|e| unknown(&e))?;
         // TLS buffers written data until a flush.
         stream.flush().await.map_err(|e| unknown(&e))?;
         self.buffer.clear();

@@ -5,7 +5,7 @@
 //! unbounded.
 
 use std::fmt::Write as _;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_core::command::LEVEL;
@@ -61,9 +61,6 @@ pub struct Metrics {
     requests: Family<ResponseLabels, Counter>,
     request_seconds: Histogram,
     redis_replies: Family<Label, Counter>,
-    /// Caches the `error="none"` series of `redis_replies`, which saves a label lookup for most
-    /// replies.
-    redis_successes: OnceLock<Counter>,
     redis_command_seconds: Histogram,
     grants_unheard: Counter,
     commit_seconds: Histogram,
@@ -155,7 +152,6 @@ impl Metrics {
                 duration(),
             ),
             redis_replies: zero(r, "redis_replies", "Replies to Redis clients, by error code"),
-            redis_successes: OnceLock::new(),
             redis_command_seconds: add(
                 r,
                 "redis_command_seconds",
@@ -293,12 +289,7 @@ impl Observer for Metrics {
     }
 
     fn replied(&self, error: &'static str, took: Duration) {
-        let counter = || self.redis_replies.get_or_create_owned(&[("error", error)]);
-        if error == "none" {
-            self.redis_successes.get_or_init(counter).inc();
-        } else {
-            counter().inc();
-        }
+        self.redis_replies.get_or_create(&[("error", error)]).inc();
         self.redis_command_seconds.observe(took.as_secs_f64());
     }
 

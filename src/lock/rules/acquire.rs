@@ -63,14 +63,6 @@ impl Machine {
         // The name lookup dominates the cost of an acquire. To do it only once, insert a single
         // lock up front and remove it again if the request is rejected.
         let lookup = others.is_empty().then(|| self.table.locks.find_or_insert(&first.name));
-        if let Some(lookup) = &lookup
-            && lookup.is_new
-            && self.takes_unused_lock(request)
-        {
-            return Ok(self
-                .grant_unused(request, first, lookup, ctx)
-                .map_or(Outcome::Done, Outcome::Granted));
-        }
         match self.decide(request, lookup.as_ref().map(|lookup| lookup.lock)) {
             Ok(Decision::Grant) => Ok(self.grant_immediately(request, lookup, ctx)),
             Ok(Decision::GrantOnly(claims)) => {
@@ -100,31 +92,6 @@ impl Machine {
                 Err(rejection)
             }
         }
-    }
-
-    /// Fast path for a plain request on a lock that has no state. This most common case involves no
-    /// builds, limits, holders or freezes, and is 10 % cheaper than [`Self::grant_immediately`].
-    fn grant_unused(
-        &mut self,
-        request: &LockRequest<'_>,
-        claim: &Claim,
-        lookup: &LockLookup,
-        ctx: &mut ApplyContext,
-    ) -> Option<Box<Grant>> {
-        let token = self.next_token()?;
-        let held = self.new_grant_state(token, request.term, None, ctx);
-        let lease = self.new_lease(request, claim, lookup, None, LeaseState::Held(held));
-        let grant = self.grant_of_lease(claim.lease_id, &lease)?;
-        self.insert_lease(claim.lease_id, lookup, lease);
-        let granted = EventKind::Granted {
-            grant: grant.clone(),
-            attached: true,
-            queued: false,
-            in_group: false,
-        };
-        let revision = self.emit(granted, ctx);
-        self.touch(lookup.lock, &lookup.name, revision);
-        Some(grant)
     }
 
     /// Grants all locks of a request. `known` is its only lock, if the caller has already looked it

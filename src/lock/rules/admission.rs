@@ -78,17 +78,6 @@ impl Machine {
         Ok(decision)
     }
 
-    /// Whether the request qualifies for the fast path: it is plain, and [`Self::decide`] would
-    /// grant it a lock that has no state.
-    pub(crate) fn takes_unused_lock(&self, request: &LockRequest<'_>) -> bool {
-        request.is_plain()
-            && self.table.locks.freezes == 0
-            && self.tokens_left() > 0
-            && self.limits.holders_max > 0
-            && self.check_dedup_capacity(request.request_id).is_ok()
-            && self.check_lease_capacity(1).is_ok()
-    }
-
     /// Decides from the state of the locks whether the request is granted immediately or queued.
     fn decide_locks(
         &self,

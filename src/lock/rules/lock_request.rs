@@ -147,15 +147,6 @@ impl<'a> LockRequest<'a> {
         }
     }
 
-    /// Whether the request is for one exclusive lock, without options, session or named holder.
-    pub(crate) fn is_plain(&self) -> bool {
-        matches!(&self.claims, Claims::One(claim) if claim.mode == Mode::Exclusive)
-            && !matches!(self.term, LeaseLifetime::Session(_))
-            && self.terms.is_none()
-            && self.link.is_none()
-            && self.take_over.is_none()
-    }
-
     /// Whether this is an any-of request, which needs only one or some of its locks.
     pub(crate) fn is_any(&self) -> bool {
         self.terms.is_some_and(|terms| terms.is_any)

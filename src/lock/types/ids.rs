@@ -4,7 +4,8 @@
 //! constructor. Lease and session ids are capabilities, so `Debug` prints only their first eight
 //! digits: a log line must not let its reader release a lock.
 
-use alloc::collections::BTreeMap;
+mod metadata;
+
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
@@ -13,7 +14,9 @@ use core::str::FromStr;
 
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use smol_str::SmolStr;
 
+pub use self::metadata::Metadata;
 use crate::collections::id_map::Id;
 use crate::types::limits;
 
@@ -26,19 +29,6 @@ impl fmt::Display for ValidationError {
         f.write_str(&self.0)
     }
 }
-
-/// Formats an id as 32 hexadecimal digits. Each request has one or two ids, and the standard
-/// formatter takes five times as long.
-fn digits_of(id: u128) -> [u8; 32] {
-    let mut digits = [0; 32];
-    for (pair, byte) in digits.chunks_exact_mut(2).zip(id.to_be_bytes()) {
-        pair[0] = HEX[usize::from(byte >> 4)];
-        pair[1] = HEX[usize::from(byte & 0xf)];
-    }
-    digits
-}
-
-const HEX: &[u8; 16] = b"0123456789abcdef";
 
 /// Parses an id of 32 lower-case hexadecimal digits.
 fn number_of(digits: &[u8]) -> Option<u128> {
@@ -63,16 +53,9 @@ macro_rules! random_id {
         #[repr(Rust, packed(4))]
         pub struct $name(pub u128);
 
-        impl $name {
-            /// The id as 32 ASCII digits.
-            pub fn digits(self) -> [u8; 32] {
-                digits_of(self.0)
-            }
-        }
-
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(core::str::from_utf8(&self.digits()).unwrap_or_default())
+                write!(f, "{:032x}", { self.0 })
             }
         }
 
@@ -191,11 +174,16 @@ impl<C> Visitor<'_> for ValidatingVisitor<[u8], C> {
     }
 }
 
+/// Defines a string type that is cheap to clone.
+///
+/// The name and the owner of a lock are cloned into its lease, its events and its history. With a heap
+/// allocation for each string, reading and freeing these clones later costs a cache miss each.
+/// `SmolStr` stores up to 23 bytes inline, and clones of a longer string share one allocation.
 macro_rules! shared_text {
     ($name:ident, $check:ident, $doc:literal) => {
         #[doc = $doc]
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-        pub struct $name(Arc<str>);
+        pub struct $name(SmolStr);
 
         impl $name {
             /// Returns the string.
@@ -266,7 +254,7 @@ bounded_text!(
     decoded,
     "lock name",
     limits::NAME_BYTES_MAX,
-    "The name of a lock; it may hold slashes. Cloning shares the text."
+    "The name of a lock; it may hold slashes."
 );
 
 /// The first character of the reserved names under which freezes are stored. Clients cannot use
@@ -466,47 +454,6 @@ impl TryFrom<(u32, u32)> for Permits {
 impl From<Permits> for (u32, u32) {
     fn from(permits: Permits) -> Self {
         (permits.count, permits.limit)
-    }
-}
-
-/// Key-value strings that a holder shows to other clients, such as a job URL or a host name. At
-/// most 4 KiB in total.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(try_from = "BTreeMap<String, String>", into = "BTreeMap<String, String>")]
-pub struct Metadata(Option<Arc<BTreeMap<String, String>>>);
-
-impl Metadata {
-    /// The entries in key order.
-    pub fn entries(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().flat_map(|map| map.iter()).map(|(k, v)| (k.as_str(), v.as_str()))
-    }
-
-    /// Returns a copy with one entry added or replaced.
-    pub fn with(&self, key: &str, text: &str) -> Result<Self, ValidationError> {
-        let mut entries = BTreeMap::from(self.clone());
-        entries.insert(key.into(), text.into());
-        entries.try_into()
-    }
-}
-
-impl TryFrom<BTreeMap<String, String>> for Metadata {
-    type Error = ValidationError;
-
-    fn try_from(map: BTreeMap<String, String>) -> Result<Self, ValidationError> {
-        let bytes: usize = map.iter().map(|(k, v)| k.len().saturating_add(v.len())).sum();
-        if bytes > limits::METADATA_BYTES_MAX {
-            return Err(ValidationError(format!(
-                "metadata must be at most {} bytes long, got {bytes}",
-                limits::METADATA_BYTES_MAX
-            )));
-        }
-        Ok(Self((!map.is_empty()).then(|| Arc::new(map))))
-    }
-}
-
-impl From<Metadata> for BTreeMap<String, String> {
-    fn from(metadata: Metadata) -> Self {
-        metadata.0.map(|map| map.as_ref().clone()).unwrap_or_default()
     }
 }
 

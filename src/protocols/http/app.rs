@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use oarlock_observe::date::Dates;
 use oarlock_observe::socket_owner;
 use oarlock_service::Service;
 use oarlock_service::access::caller::Caller;
@@ -42,7 +41,6 @@ pub struct App<R: Replicator> {
     pub(super) is_own_user: fn(SocketAddr, SocketAddr) -> bool,
     /// Creates the root span of each request.
     pub(super) tracer: RequestTracer,
-    pub(super) dates: Arc<Dates>,
     /// Whether the connection is multiplexed; see `connection::multiplexed`.
     pub(super) is_multiplexed: bool,
     /// If set, commands are added to this batch instead of being proposed one by one.
@@ -61,7 +59,6 @@ impl<R: Replicator> App<R> {
             names: TrustedHosts::default(),
             is_own_user: socket_owner::is_own,
             tracer: RequestTracer::default(),
-            dates: Arc::default(),
             is_multiplexed: false,
             batch: None,
         }
@@ -132,7 +129,6 @@ impl<R: Replicator> Clone for App<R> {
             names: self.names.clone(),
             is_own_user: self.is_own_user,
             tracer: self.tracer.clone(),
-            dates: Arc::clone(&self.dates),
             is_multiplexed: self.is_multiplexed,
             batch: self.batch.clone(),
         }

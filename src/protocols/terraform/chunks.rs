@@ -33,8 +33,7 @@ pub(super) fn split_state(
         return Ok(ChunkedState { payload: Payload::new(compressed)?, chunks: Vec::new() });
     }
     let slices = compressed.chunks(PAYLOAD_BYTES_MAX);
-    let manifest =
-        [MANIFEST_PREFIX, &id.digits(), b" ", slices.len().to_string().as_bytes()].concat();
+    let manifest = [MANIFEST_PREFIX, format!("{id} {}", slices.len()).as_bytes()].concat();
     let payload = Payload::new(&manifest)?;
     let names = names(state, &payload);
     let to_chunk = |(name, chunk): (LockName, &[u8])| Ok((name, Payload::new(chunk)?));

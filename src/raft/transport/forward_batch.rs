@@ -76,8 +76,10 @@ impl ForwardBatch {
             let rest = items.split_off(items.len().min(BATCH_COMMANDS_MAX));
             tokio::spawn(send(Arc::clone(channel), std::mem::replace(&mut items, rest)));
         }
-        let ended = |_| Ok(Err(ForwardError::Broken("this node is stopping".to_owned())));
-        receiver.await.unwrap_or_else(ended)
+        let Ok(result) = receiver.await else {
+            return Ok(Err(ForwardError::Broken("this node is stopping".to_owned())));
+        };
+        result
     }
 }
 

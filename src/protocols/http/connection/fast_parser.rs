@@ -68,7 +68,7 @@ impl<'a> RawRequest<'a> {
     /// Interprets a parsed request head of `head` bytes. The body may not have arrived yet.
     fn of(request: &Request<'_, 'a>, buffer: &'a [u8], head: usize) -> Option<Self> {
         let path = request.path?;
-        if request.version != Some(1) || !path.bytes().all(|byte| PATH_BYTES[usize::from(byte)]) {
+        if request.version != Some(1) || !path.bytes().all(is_path_byte) {
             return None;
         }
         let method = Method::from_bytes(request.method?.as_bytes()).ok()?;
@@ -108,28 +108,16 @@ impl<'a> RawRequest<'a> {
     }
 }
 
-/// Lookup table of the bytes that are allowed in a fast path URL. It excludes `?` and every byte
-/// that HTTP parsers might treat differently.
-const PATH_BYTES: [bool; 256] = {
-    let mut table = [false; 256];
-    let mut byte = b'!';
-    while byte <= b'~' {
-        table[byte as usize] = true;
-        byte += 1;
-    }
-    let others = b"\"#<>?[\\]^`{|}";
-    let mut at = 0;
-    while at < others.len() {
-        table[others[at] as usize] = false;
-        at += 1;
-    }
-    table
-};
+/// Whether a byte is allowed in a fast path URL. This excludes `?` and every byte that HTTP parsers
+/// might treat differently.
+fn is_path_byte(byte: u8) -> bool {
+    byte.is_ascii_graphic()
+        && !matches!(byte, b'"' | b'#' | b'<' | b'>' | b'?' | b'['..=b'^' | b'`' | b'{'..=b'}')
+}
 
-/// Returns a header value as a string if it consists of printable ASCII and tabs.
+/// Returns a header value as a string if it is ASCII. httparse has rejected control characters.
 fn text(value: &[u8]) -> Option<&str> {
-    let is_plain = value.iter().all(|byte| matches!(byte, b'\t' | b' '..=b'~'));
-    if is_plain { std::str::from_utf8(value).ok() } else { None }
+    std::str::from_utf8(value).ok().filter(|text| text.is_ascii())
 }
 
 /// Stores a header value. Returns `None` for a duplicate header, which hyper and the handlers
@@ -202,6 +190,8 @@ mod tests {
             "content-length: 2\r\nidempotency-key: a\r\nidempotency-key: a\r\n",
             "content-length: 2\r\nidempotency-key: \u{e9}\r\n",
             "content-length: 2\r\nauthorization: Bearer \u{e9}\r\n",
+            "content-length: 2\r\nauthorization: Bearer \x7f\r\n",
+            "content-length: 2\r\nidempotency-key: a\x01b\r\n",
             "content-length: 2\r\nbad name: x\r\n",
             "content-length: 2\r\norigin: http://x\r\n",
             "content-length: 2\r\nsec-fetch-site: cross-site\r\n",

@@ -20,6 +20,7 @@ use std::task::{Context, Poll, ready};
 use axum::http::header::CONNECTION;
 use axum::response::IntoResponse as _;
 use http_body_util::{BodyExt as _, Collected};
+use oarlock_observe::date;
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::replicator::Replicator;
 use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf};
@@ -30,15 +31,10 @@ use crate::http::app::App;
 use crate::http::auth;
 use crate::http::handlers::fast_dispatch::{self, FastPathRequest, FastPathTarget};
 use crate::http::wire::error::ApiError;
-use crate::http::wire::json;
-use crate::http::wire::json::JsonResponse;
+use crate::http::wire::json_response::JsonResponse;
 use crate::net::credentials;
 use crate::net::protocol::{Peer, close};
 use crate::net::timeouts::{READ_BYTES, TimeoutStream};
-
-/// Capacity that the read and write buffers of an idle connection shrink to. Most requests and
-/// responses fit into it.
-const IDLE_BYTES: usize = 1024;
 
 /// Determines how a connection continues after it leaves the fast path.
 #[derive(Debug, PartialEq, Eq)]
@@ -73,7 +69,8 @@ impl<R: Replicator> FastPath<'_, R> {
             if read.is_empty() {
                 for buffer in [&mut read, &mut response] {
                     buffer.clear();
-                    buffer.shrink_to(IDLE_BYTES);
+                    // Keep enough for any fast path request, so that the next one allocates nothing.
+                    buffer.shrink_to(READ_BYTES);
                 }
                 if poll_fn(|context| self.poll_idle(context, &mut read)).await? == 0 {
                     // This fails if the client disconnected without reading its last response.
@@ -179,18 +176,12 @@ pub(crate) async fn write_error<R: Replicator>(
 /// Appends the headers that all responses have, and the body.
 fn write_rest<R: Replicator>(app: &App<R>, closes: bool, body: &[u8], text: &mut Vec<u8>) {
     if let Some(id) = app.service.leadership().leader_id {
-        text.extend_from_slice(b"oarlock-leader: ");
-        json::number(id, text);
-        text.extend_from_slice(b"\r\n");
+        let _ = write!(text, "oarlock-leader: {id}\r\n");
     }
     if closes {
         text.extend_from_slice(b"connection: close\r\n");
     }
-    text.extend_from_slice(b"content-length: ");
-    json::number(body.len() as u64, text);
-    text.extend_from_slice(b"\r\ndate: ");
-    app.dates.write_to(text);
-    text.extend_from_slice(b"\r\n\r\n");
+    let _ = write!(text, "content-length: {}\r\ndate: {}\r\n\r\n", body.len(), date::now());
     text.extend_from_slice(body);
 }
 

@@ -19,7 +19,7 @@
 //!   keep-alives.
 
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, Write as _};
 use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -41,8 +41,7 @@ use super::fast_path::{handle_request, send, write_error};
 use crate::http::app::App;
 use crate::http::batch::{CommandBatch, propose_batch};
 use crate::http::wire::error::ApiError;
-use crate::http::wire::json;
-use crate::http::wire::json::JsonResponse;
+use crate::http::wire::json_response::JsonResponse;
 use crate::net::protocol::Peer;
 use crate::net::timeouts::TimeoutStream;
 
@@ -198,11 +197,11 @@ impl<'a, R: Replicator> InflightRequests<'a, R> {
     fn poll(&mut self, context: &mut Context<'_>, output: &mut Vec<u8>) {
         loop {
             while let Poll::Ready(Some(response)) = self.requests.poll_next_unpin(context) {
-                write(&response, output);
+                write(None, &response, output);
             }
             while let Poll::Ready(Some((number, response))) = self.numbered.poll_next_unpin(context)
             {
-                write_numbered(number, &response, output);
+                write(Some(number), &response, output);
             }
             loop {
                 let commands = self.batch.take();
@@ -309,29 +308,27 @@ async fn handle<R: Replicator>(
     }
 }
 
-fn write(response: &ResponseResult, text: &mut Vec<u8>) {
+/// Encodes a response. The number of its request, if any, directly follows the status line.
+fn write(number: Option<usize>, response: &ResponseResult, text: &mut Vec<u8>) {
+    let write_number = |text: &mut Vec<u8>| {
+        if let Some(number) = number {
+            let _ = write!(text, "oarlock-call: {number}\r\n");
+        }
+    };
     match response {
         Ok(response) => {
             text.extend_from_slice(response.status_line());
-            text.extend_from_slice(b"content-length: ");
-            json::number(response.json.len() as u64, text);
-            text.extend_from_slice(b"\r\n\r\n");
+            write_number(text);
+            let _ = write!(text, "content-length: {}\r\n\r\n", response.json.len());
             text.extend_from_slice(&response.json);
         }
-        Err(response) => text.extend_from_slice(response),
+        Err(encoded) => {
+            let mut lines = encoded.split_inclusive(|byte| *byte == b'\n');
+            text.extend_from_slice(lines.next().unwrap_or_default());
+            write_number(text);
+            text.extend(lines.flatten());
+        }
     }
-}
-
-/// Encodes a response with an `Oarlock-Call` header directly after the status line.
-fn write_numbered(number: usize, response: &ResponseResult, text: &mut Vec<u8>) {
-    let mut plain = Vec::new();
-    write(response, &mut plain);
-    let mut parts = plain.splitn(2, |byte| *byte == b'\n');
-    text.extend_from_slice(parts.next().unwrap_or_default());
-    text.extend_from_slice(b"\noarlock-call: ");
-    json::number(number as u64, text);
-    text.extend_from_slice(b"\r\n");
-    text.extend_from_slice(parts.next().unwrap_or_default());
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use crate::http::app::App;
 use crate::http::request::ApiRequest;
 use crate::http::route::{LEASE, LEASE_RENEW, LOCK, Route, SESSION_RENEW};
 use crate::http::wire::error::ApiError;
-use crate::http::wire::json::JsonResponse;
+use crate::http::wire::json_response::JsonResponse;
 use crate::http::wire::{body, name};
 
 /// The most frequent lock operations, which the HTTP server's fast path can parse and serve without

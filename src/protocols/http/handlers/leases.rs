@@ -8,13 +8,23 @@ use oarlock_service::gateway::upkeep::UpkeepTarget;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::RpcResponse;
 use oarlock_service::rpc::typed;
+use serde::Serialize;
 
 use crate::http::app::App;
 use crate::http::request::ApiRequest;
 use crate::http::wire::error::ApiError;
+use crate::http::wire::name;
 use crate::http::wire::translate::{self, WithHolder};
-use crate::http::wire::{json, name};
-use crate::net::http::json_response;
+use crate::net::http::{encode, json_response};
+
+/// The response to a renewal.
+#[derive(Serialize)]
+struct RenewedLease {
+    #[serde(flatten)]
+    lease: WithHolder<wire::Lease>,
+    #[serde(flatten)]
+    wanted: Option<wire::Wanted>,
+}
 
 /// Renews a lease and returns its JSON. If other clients wait for the lock, the JSON reports them.
 pub(crate) async fn renew<R: Replicator>(
@@ -23,11 +33,8 @@ pub(crate) async fn renew<R: Replicator>(
 ) -> Result<Vec<u8>, ApiError> {
     app.count_upkeep(UpkeepTarget::Lease(lease_id)).await?;
     let RpcResponse { now, body: grant } = app.propose(typed::renew(lease_id)).await?;
-    let mut renewed = json::lease(&grant, now);
-    if let Some(wanted) = wanted(app, &grant.name) {
-        json::extend(&mut renewed, &wanted);
-    }
-    Ok(renewed)
+    let lease = translate::named_lease(&grant, now);
+    Ok(encode(&RenewedLease { lease, wanted: wanted(app, &grant.name) }))
 }
 
 /// Summarizes the waiters of a lock for its holder. Returns `None` if there are none.
@@ -43,7 +50,12 @@ pub(crate) async fn release<R: Replicator>(
 ) -> Result<Vec<u8>, ApiError> {
     app.count_upkeep(UpkeepTarget::Lease(lease_id)).await?;
     let ended = app.propose(typed::release(lease_id)).await?.body;
-    Ok(json::released(&ended))
+    Ok(encode(&wire::Released {
+        released: true,
+        lease_id: ended.lease_id.to_string(),
+        lock: ended.name.to_string(),
+        token: ended.token.map(|token| token.0),
+    }))
 }
 
 pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Response, ApiError> {

@@ -23,8 +23,8 @@ use crate::http::app::App;
 use crate::http::request::ApiRequest;
 use crate::http::wire::body;
 use crate::http::wire::error::ApiError;
-use crate::http::wire::json::JsonResponse;
-use crate::http::wire::{contention, json, name, problems, translate};
+use crate::http::wire::json_response::JsonResponse;
+use crate::http::wire::{contention, name, problems, translate};
 use crate::net::http::{encode, json_response};
 
 /// Maximum number of waiters that an inspection lists. `queue_length` has the total.
@@ -78,7 +78,7 @@ pub(crate) async fn acquire<R: Replicator>(
         return Err(ApiError::already_queued());
     }
     let (grant, now) = acquire_result::granted(app, reply, &context).await?;
-    Ok(JsonResponse::ok(json::lease(&grant, now)))
+    Ok(JsonResponse::ok(encode(&translate::named_lease(&grant, now))))
 }
 
 /// Whether an acquire may wait on a multiplexed connection.

@@ -4,7 +4,7 @@
 pub(super) mod body;
 pub(super) mod contention;
 pub(super) mod error;
-pub(super) mod json;
+pub(super) mod json_response;
 pub(super) mod name;
 pub(super) mod numbers;
 pub(super) mod problems;

@@ -131,9 +131,10 @@ impl Upload {
         let mut chunks = Vec::new();
         let mut commit = vec![set, slot];
         let chunk_ttl = ttl(CHUNK_TTL_MS).unwrap_or(NewTtl::Never);
+        let id = value_ref.id.to_string();
         for (name, chunk) in value_ref.chunk_names()?.into_iter().zip(value.chunks(CHUNK_BYTES_MAX))
         {
-            let put = context.put_of(raw(&[&value_ref.id.digits(), chunk].concat())?, chunk_ttl);
+            let put = context.put_of(raw(&[id.as_bytes(), chunk].concat())?, chunk_ttl);
             chunks.push(step(name.clone(), Precondition::Anything, Mutation::Put(put)));
             let persist = Mutation::Write { payload: None, ttl: NewTtl::Never };
             commit.push(step(name, Precondition::Held, persist));
@@ -233,12 +234,12 @@ async fn try_read_value<R: Replicator>(
         return get(&views.get(key).map_or(KeyState::Free, KeyState::of)).map(Some);
     };
     let names = value_ref.chunk_names()?;
-    let id = value_ref.id.digits();
+    let id = value_ref.id.to_string();
     let views = read(session, &names).await?;
     let mut value = Vec::with_capacity(value_ref.length.min(LARGE_VALUE_BYTES_MAX));
     for name in &names {
         if let Some(KeyView::Held { payload, .. }) = views.get(name)
-            && let Some(chunk) = payload.as_bytes().strip_prefix(&id)
+            && let Some(chunk) = payload.as_bytes().strip_prefix(id.as_bytes())
         {
             value.extend_from_slice(chunk);
         }

@@ -148,8 +148,8 @@ impl Searches {
             return Some(guard);
         }
         // A new value creates a new grant, with a new token.
-        let value = context.lease_ids.mint().digits();
-        let put = context.put(&value, ttl(GUARD_TTL_MS)).ok()?;
+        let value = context.lease_ids.mint().to_string();
+        let put = context.put(value.as_bytes(), ttl(GUARD_TTL_MS)).ok()?;
         self.guarded_writes.extend(changes.by_name.keys().cloned());
         changes.by_name.insert(guard, put);
         None
