@@ -50,8 +50,11 @@ def run(program: str, arguments: str, token: str = "") -> str:
 def cluster(program: str) -> Iterator[None]:
     """Runs three nodes. They write their profiles when they shut down."""
     for port in PORTS:
-        # Fails if the port is taken, because the load must never reach another cluster.
-        socket.create_server(("127.0.0.1", port)).close()
+        # The load must never reach another cluster.
+        try:
+            socket.create_server(("127.0.0.1", port)).close()
+        except OSError as error:
+            sys.exit(f"cannot use port {port}: {error.strerror}; set TRAINING_PORT_BASE to another port")
     environment = {name: value for name, value in os.environ.items() if not name.startswith("OARLOCK_")}
     command = [program, "dev", "--port-base", str(PORT_BASE)]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as nodes:
@@ -92,7 +95,10 @@ def train_shared_connection(port: int, rounds: int) -> None:
 
     def acquire(task: int) -> str:
         request_id = uuid.UUID(int=time.time_ns() << 64 | task)
-        body = json.dumps({"owner": f"task-{task}", "ttl_ms": 30_000, "wait_ms": 1_000, "request_id": str(request_id)})
+        fields = {"owner": f"task-{task}", "ttl_ms": 30_000, "wait_ms": 1_000, "request_id": str(request_id)}
+        # The leases of the CLI and of workloads with a JWT have metadata.
+        metadata = {"metadata": {"job": f"https://ci.example.com/{task}"}} if task % 4 == 0 else {}
+        body = json.dumps(fields | metadata)
         head = f"POST /v1/locks/shared/{task} HTTP/1.1\r\noarlock-call: {task}\r\ncontent-length: {len(body)}"
         return f"{head}\r\n\r\n{body}"
 
