@@ -36,6 +36,7 @@ pub struct SingleNode {
     /// The feature level at which entries are written.
     level: AtomicU16,
     machine: Mutex<Machine>,
+    member_ids: Mutex<Vec<NodeId>>,
     callbacks: OnceLock<Weak<dyn ReplicationCallbacks>>,
     leadership: watch::Sender<Leadership>,
 }
@@ -69,6 +70,7 @@ impl SingleNode {
             started_wall_ms: AtomicU64::new(START_WALL_MS),
             level: AtomicU16::new(LEVEL),
             machine: Mutex::new(Machine::new()),
+            member_ids: Mutex::new(vec![NODE_ID]),
             callbacks: OnceLock::new(),
             leadership: watch::Sender::new(leadership),
         })
@@ -87,6 +89,11 @@ impl SingleNode {
     /// Writes entries at an older feature level, as a cluster with an older member does.
     pub fn pin_level(&self, level: u16) {
         self.level.store(level, Ordering::Relaxed);
+    }
+
+    /// Sets the members that the status lists. This node has id 1, and the others are unreachable.
+    pub fn set_members(&self, ids: &[NodeId]) {
+        *self.member_ids.lock().unwrap_or_else(PoisonError::into_inner) = ids.to_vec();
     }
 
     /// Simulates a change of leadership.
@@ -208,19 +215,21 @@ impl Replicator for SingleNode {
 
     fn status(&self) -> ClusterStatus {
         let leadership = *self.leadership.borrow();
+        let ids = self.member_ids.lock().unwrap_or_else(PoisonError::into_inner);
+        let members = ids.iter().map(|&id| MemberStatus {
+            id,
+            api_address: "127.0.0.1:7400".to_owned(),
+            peer_address: "127.0.0.1:7401".to_owned(),
+            voter: true,
+            instance_id: 1,
+            lag_entries: Some(0),
+        });
         ClusterStatus {
             cluster_id: Some(1),
             node_id: NODE_ID,
             leader_id: leadership.leader_id,
             term: leadership.term,
-            members: vec![MemberStatus {
-                id: NODE_ID,
-                api_address: "127.0.0.1:7400".to_owned(),
-                peer_address: "127.0.0.1:7401".to_owned(),
-                voter: true,
-                instance_id: 1,
-                lag_entries: Some(0),
-            }],
+            members: members.collect(),
             quorum_age: Some(Duration::ZERO),
             ..ClusterStatus::default()
         }

@@ -29,6 +29,11 @@ class Case(unittest.TestCase):
     def status(self, jwt, method="GET", path="/v1/whoami", body=None, node=0):
         return self.request(jwt, method, path, body, node)[0]
 
+    def wait_until_jwts_are_judged(self, cluster, node):
+        """A node that has just started responds with 503 until it has compared the members' clocks."""
+        jwt = self.github.jwt()
+        until(f"node {node} judges JWTs", lambda: cluster.request(jwt, "GET", "/v1/whoami", node=node)[0] != 503)
+
     def lock(self, name):
         return self.request(self.cluster.admin, "GET", f"/v1/locks/{name}")[1]
 
@@ -281,6 +286,7 @@ class ClusterEvents(Case):
             self.cluster.kill(3)
             self.cluster.start(3, clock_offset=offset)
             self.cluster.wait_ready()
+            self.wait_until_jwts_are_judged(self.cluster, 3)
             self.assertRegex(self.cluster.cli("doctor", check=False).stdout, "warn +date")
             self.assertEqual([self.status(self.github.jwt(left_s), node=3) for left_s in [300, -300]], [200, 401])
 
@@ -292,7 +298,9 @@ class ClusterEvents(Case):
         self.cluster.kill(1)
         self.cluster.start(1, clock_offset="+3d")
         self.cluster.wait_ready()
-        self.assertEqual(self.status(jwt, "POST", f"/v1/leases/{lease_id}/renew", node=1), 200)
+        renew = f"/v1/leases/{lease_id}/renew"
+        status = until("node 1 decides", lambda: (it := self.status(jwt, "POST", renew, node=1)) != 503 and it)
+        self.assertEqual(status, 200)
         self.assertEqual(self.request(jwt, "POST", "/v1/locks/b", LEASE, 1)[1]["type"], "jwt-undecided")
 
     def test_restored_cluster_accepts_jwts_while_issuer_is_down(self):
@@ -305,6 +313,7 @@ class ClusterEvents(Case):
         for node in restored.api:
             restored.start(node, "--new-cluster")
         restored.wait_ready()
+        self.wait_until_jwts_are_judged(restored, 2)
         jwt = self.github.jwt()
         self.assertEqual([restored.request(jwt, "POST", f"/v1/locks/{it}", LEASE, 2)[0] for it in "ab"], [200, 429])
 

@@ -15,6 +15,7 @@ use crate::access::verified_jwts::ProvenIdentity;
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{KeyFetch, ResponseBody, RpcRequest};
+use crate::workload::cluster_clock::TimeRange;
 use crate::workload::jwt::{JwtError, JwtRestriction};
 
 /// Time limit of the request for a key fetch, to which the leader responds within 1.5 s.
@@ -40,7 +41,7 @@ impl NextKeyFetches {
 impl<R: Replicator> Service<R> {
     /// Returns the wall-clock time by which JWTs expire, in Unix milliseconds.
     pub fn cluster_wall_ms(&self) -> u64 {
-        self.leader.cluster_clock.now(self.replicator.as_ref()).earliest_ms
+        self.leader.cluster_clock.estimate_ms(self.replicator.as_ref())
     }
 
     /// Keeps [`Service::cluster_wall_ms`] up to date while the cluster has issuers. Never returns.
@@ -60,11 +61,10 @@ impl<R: Replicator> Service<R> {
             Ok(proven) => proven,
             Err(error) => Box::pin(self.verify_with_latest_state(text, error)).await?,
         };
-        let clock = &self.leader.cluster_clock;
-        if !clock.has_polled() {
-            Box::pin(clock.update(self.replicator.as_ref())).await;
-        }
-        let now = clock.now(self.replicator.as_ref());
+        let now = match self.leader.cluster_clock.now() {
+            Some(now) => now,
+            None => Box::pin(self.poll_clocks_for_first_jwt()).await?,
+        };
         let restriction = jwt.restriction_at(now.earliest_ms);
         match restriction {
             Some(reason) if now.earliest_ms >= jwt.continues_until_ms() => Err(reason.into()),
@@ -73,6 +73,20 @@ impl<R: Replicator> Service<R> {
             }
             _ => Ok(Caller::of_workload(identity, jwt, restriction)),
         }
+    }
+
+    /// Returns the time for a JWT that arrives before the first periodic poll has succeeded. This
+    /// node's own clock is no substitute: if it is wrong, a final 401 would end a running job.
+    async fn poll_clocks_for_first_jwt(&self) -> Result<TimeRange, ServiceError> {
+        let clock = &self.leader.cluster_clock;
+        clock.update(self.replicator.as_ref()).await;
+        clock.now().ok_or_else(|| {
+            ServiceError::JwtUndecided(
+                "this node has not yet compared its clock with a majority of the members, and \
+                 cannot tell whether the JWT has expired; retry, or try another node"
+                    .to_owned(),
+            )
+        })
     }
 
     /// Verifies a rejected JWT again, if the credential or the key may be too new for this node.

@@ -162,6 +162,22 @@ async fn expired_jwt_continues_its_lease_but_starts_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_judges_no_jwt_before_a_majority_has_reported_its_clocks() {
+    let fixture = Fixture::new().await;
+    let jwts = [10, -7 * 86_400].map(|left_s| fixture.jwt(&fixture.key, left_s));
+    for members in [&[1, 2, 3][..], &[]] {
+        fixture.service.replicator.set_members(members);
+        for jwt in &jwts {
+            let caller = fixture.caller(jwt).await;
+            assert!(matches!(caller, Err(ServiceError::JwtUndecided(_))), "{members:?}");
+        }
+    }
+    fixture.service.replicator.set_members(&[1]);
+    assert!(fixture.caller(&jwts[0]).await.is_ok());
+    assert!(is_denied(fixture.caller(&jwts[1]).await, "expired"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn connection_ends_a_day_after_its_jwt() {
     let fixture = Fixture::new().await;
     let caller = fixture.caller(&fixture.jwt(&fixture.key, 10)).await.expect("valid");

@@ -7,7 +7,8 @@
 //!
 //! An even number of clocks, as while one of three nodes is down, has two middle values. The previous
 //! result then breaks the tie. A node that has just started has none, and its own clock may be the
-//! wrong one, so it keeps both values until more members respond.
+//! wrong one, so it keeps both values until more members respond. For the same reason, it judges no
+//! JWT before its first poll has reached a majority.
 
 use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
@@ -67,18 +68,15 @@ impl ClockPoll {
 }
 
 impl ClusterClock {
-    /// Returns the bounds of the current time. Before the first poll, both are this node's own time.
-    pub(crate) fn now(&self, replicator: &impl Replicator) -> TimeRange {
-        if let Some(poll) = self.latest() {
-            return poll.now();
-        }
-        let own_ms = replicator.wall_ms();
-        TimeRange { earliest_ms: own_ms, latest_ms: own_ms }
+    /// Returns the bounds of the current time, or `None` if no poll has succeeded yet.
+    pub(crate) fn now(&self) -> Option<TimeRange> {
+        self.latest().map(ClockPoll::now)
     }
 
-    /// Whether a poll has succeeded since this node started.
-    pub(crate) fn has_polled(&self) -> bool {
-        self.latest().is_some()
+    /// Returns the earliest possible time, or this node's own time before the first poll. It is for
+    /// timestamps and reports; only [`Self::now`] may decide whether a JWT is accepted.
+    pub(crate) fn estimate_ms(&self, replicator: &impl Replicator) -> u64 {
+        self.now().map_or_else(|| replicator.wall_ms(), |now| now.earliest_ms)
     }
 
     /// Polls the members, unless the latest poll is recent.
@@ -88,19 +86,22 @@ impl ClusterClock {
         if self.latest().is_some_and(|poll| poll.is_recent(own_ms)) {
             return;
         }
-        let former = self.latest().map(ClockPoll::now);
+        let former = self.now();
+        // A node that is starting may not know any member yet, and then has no majority.
         let status = replicator.status();
-        let others = status.members.iter().map(|member| member.id);
-        let responses = others.filter(|id| *id != status.node_id).map(|id| async move {
-            match timeout(POLL_TIMEOUT, replicator.forward(id, None, RpcRequest::WallClock)).await {
+        let responses = status.members.iter().map(|member| async move {
+            if member.id == status.node_id {
+                return Some(own_ms);
+            }
+            let request = replicator.forward(member.id, None, RpcRequest::WallClock);
+            match timeout(POLL_TIMEOUT, request).await {
                 Ok(Ok(RpcResponse { body: ResponseBody::WallClock(ms), .. })) => Some(ms),
                 _ => None,
             }
         });
-        let mut clocks: Vec<u64> = join_all(responses).await.into_iter().flatten().collect();
-        clocks.push(own_ms);
+        let clocks: Vec<u64> = join_all(responses).await.into_iter().flatten().collect();
         if 2 * clocks.len() > status.members.len() {
-            let is_complete = clocks.len() >= status.members.len();
+            let is_complete = clocks.len() == status.members.len();
             let poll = ClockPoll { at, median: median(clocks, former), own_ms, is_complete };
             *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(poll);
         }
