@@ -4,10 +4,11 @@
 Usage: cluster/package/train.py PROGRAM
 
 The compiler optimizes code for size if the profile never reaches it, so the workload covers the paths
-on which throughput matters. It omits TLS, whose ciphers are written in assembly, and JWTs. Every part
-has a fixed number of operations, which keeps their proportions the same on any machine.
+on which throughput matters. It omits TLS, whose ciphers are written in assembly. Every part has a fixed
+number of operations, which keeps their proportions the same on any machine.
 """
 
+import base64
 import contextlib
 import json
 import os
@@ -16,9 +17,11 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 import uuid
 from collections.abc import Iterator
+from pathlib import Path
 
 #: The nodes use this port and the 22 above it.
 PORT_BASE = int(os.environ.get("TRAINING_PORT_BASE", "17400"))
@@ -39,11 +42,11 @@ BENCHMARKS = [
 ]
 
 
-def run(program: str, arguments: str, token: str = "") -> str:
+def run(program: str, arguments: str, token: str = "", directory: str | None = None) -> str:
     """Runs a command against the cluster, and returns its output."""
     command = [program, *arguments.split(), "--endpoint", ",".join(f"127.0.0.1:{port}" for port in PORTS)]
     environment = {"LLVM_PROFILE_FILE": os.devnull, "OARLOCK_ACCESS_TOKEN": token}
-    return subprocess.check_output(command, env=environment, text=True, timeout=TIMEOUT_S)
+    return subprocess.check_output(command, env=environment, cwd=directory, text=True, timeout=TIMEOUT_S)
 
 
 @contextlib.contextmanager
@@ -124,6 +127,30 @@ def train_redis(port: int, rounds: int) -> None:
             exchange(connection, [command("EVAL", RELEASE_SCRIPT, "1", key, "mine") for key in keys], rb":1\r\n")
 
 
+def register_jwt(program: str, admin_token: str) -> str:
+    """Adds an issuer and a credential, and returns a JWT for it that has the size of GitHub's."""
+
+    def encode(raw: bytes) -> str:
+        return base64.urlsafe_b64encode(raw).decode().rstrip("=")
+
+    url = "https://issuer.invalid"
+    claims = {"iss": url, "aud": "training", "sub": "job", "exp": int(time.time()) + 3_600, "padding": "x" * 900}
+    message = ".".join(encode(json.dumps(part).encode()) for part in [{"alg": "RS256", "kid": "1"}, claims])
+    with tempfile.TemporaryDirectory() as directory:
+
+        def openssl(arguments: str, stdin: str = "") -> bytes:
+            return subprocess.check_output(["openssl", *arguments.split()], input=stdin.encode(), cwd=directory)
+
+        openssl("genrsa -out key 2048")
+        modulus = bytes.fromhex(openssl("rsa -in key -noout -modulus").decode().removeprefix("Modulus="))
+        key = {"kid": "1", "kty": "RSA", "n": encode(modulus), "e": "AQAB"}
+        Path(directory, "keys.json").write_text(json.dumps({"keys": [key]}))
+        run(program, f"issuers add ci --url {url} --keys keys.json", admin_token, directory)
+        conditions = "--issuer ci --audience training --claim sub=job"
+        run(program, f"tokens create job {conditions} --right acquire --right inspect", admin_token)
+        return f"{message}.{encode(openssl('dgst -sha256 -sign key', message))}"
+
+
 def main(program: str) -> None:
     """Runs all parts of the workload, first without and then with access control."""
     with cluster(program):
@@ -134,9 +161,10 @@ def main(program: str) -> None:
             train_redis(port, rounds=150)
         token = run(program, "tokens init").strip()
         run(program, "bench --workload mixed --operations 30000", token)
+        run(program, "bench --operations 30000", register_jwt(program, token))
 
 
 if __name__ == "__main__":
     if len(sys.argv) != 2:
         sys.exit(__doc__)
-    main(sys.argv[1])
+    main(os.path.abspath(sys.argv[1]))
