@@ -294,11 +294,13 @@ class ClusterEvents(Case):
         self.start()
         jwt = self.github.jwt()
         lease_id = self.request(jwt, "POST", "/v1/locks/a", LEASE)[1]["lease_id"]
-        self.cluster.kill(3)
-        self.cluster.kill(1)
-        self.cluster.start(1, clock_offset="+3d")
-        self.cluster.wait_ready()
         renew = f"/v1/leases/{lease_id}/renew"
+        for node in [3, 2, 1]:
+            self.cluster.kill(node)
+        self.cluster.start(1, clock_offset="+3d")
+        self.assertEqual(until("node 1 responds", lambda: self.status(jwt, "POST", renew, node=1)), 503)
+        self.cluster.start(2)
+        self.cluster.wait_ready()
         status = until("node 1 decides", lambda: (it := self.status(jwt, "POST", renew, node=1)) != 503 and it)
         self.assertEqual(status, 200)
         self.assertEqual(self.request(jwt, "POST", "/v1/locks/b", LEASE, 1)[1]["type"], "jwt-undecided")
