@@ -51,6 +51,7 @@ class Cluster:
         self.api = dict(enumerate(ports[:3], 1))
         self.redis = dict(enumerate(ports[3:6], 1))
         self.peer = dict(enumerate(ports[6:], 1))
+        self.initial_members = list(self.api)
         self.settings = dict.fromkeys(self.api, settings)
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.admin = ""
@@ -68,7 +69,7 @@ class Cluster:
             "reserve_bytes": 1 << 20,
             **self.settings[node],
         }
-        members = ", ".join(f"{{ id = {it}, {', '.join(addresses(it))} }}" for it in self.api)
+        members = ", ".join(f"{{ id = {it}, {', '.join(addresses(it))} }}" for it in self.initial_members)
         lines = [f"{key} = {json.dumps(value)}" for key, value in values.items()]
         path = self.directory / f"node-{node}.toml"
         path.write_text("\n".join([*lines, *addresses(node), f"members = [{members}]", ""]))
@@ -85,6 +86,13 @@ class Cluster:
             self.processes[node] = subprocess.Popen(
                 command, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log
             )
+
+    def add_learner(self, node: int) -> None:
+        join_token = json.loads(self.cli("members", "add", "-o", "json").stdout)["join_token"]
+        self.api[node], self.redis[node], self.peer[node] = free_ports(3)
+        self.settings[node] = self.settings[1]
+        self.start(node, "--join", join_token)
+        self.wait_ready()
 
     def kill(self, node: int) -> None:
         stop(self.processes.pop(node))

@@ -30,7 +30,7 @@ class Case(unittest.TestCase):
         return self.request(jwt, method, path, body, node)[0]
 
     def wait_until_jwts_are_judged(self, cluster, node):
-        """A node that has just started responds with 503 until it has compared the members' clocks."""
+        """A node that has just started responds with 503 until it has compared the voters' clocks."""
         jwt = self.github.jwt()
         until(f"node {node} judges JWTs", lambda: cluster.request(jwt, "GET", "/v1/whoami", node=node)[0] != 503)
 
@@ -289,6 +289,19 @@ class ClusterEvents(Case):
             self.wait_until_jwts_are_judged(self.cluster, 3)
             self.assertRegex(self.cluster.cli("doctor", check=False).stdout, "warn +date")
             self.assertEqual([self.status(self.github.jwt(left_s), node=3) for left_s in [300, -300]], [200, 401])
+
+    def test_quorum_accepts_jwts_while_learner_is_down(self):
+        self.start()
+        self.cluster.add_learner(4)
+        members = self.request(self.cluster.admin, "GET", "/v1/cluster")[1]["members"]
+        self.assertEqual([it["voter"] for it in members], [True, True, True, False])
+        for node in [4, 3, 2, 1]:
+            self.cluster.kill(node)
+        self.cluster.start(1)
+        self.cluster.start(2)
+        self.cluster.wait_ready()
+        self.wait_until_jwts_are_judged(self.cluster, 1)
+        self.assertEqual(self.status(self.github.jwt(), "POST", "/v1/locks/a", LEASE, 1), 200)
 
     def test_node_that_cannot_tell_which_clock_is_right_continues_leases(self):
         self.start()

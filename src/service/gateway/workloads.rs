@@ -20,7 +20,7 @@ use crate::workload::jwt::{JwtError, JwtRestriction};
 
 /// Time limit of the request for a key fetch, to which the leader responds within 1.5 s.
 const KEY_REQUEST_DEADLINE: Duration = Duration::from_secs(2);
-/// Interval at which a node checks whether the members' clocks must be polled.
+/// Interval at which a node checks whether the voters' clocks must be polled.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which a stream checks whether its JWT can still continue.
 const STREAM_CHECK_INTERVAL: Duration = Duration::from_mins(1);
@@ -82,7 +82,7 @@ impl<R: Replicator> Service<R> {
         clock.update(self.replicator.as_ref()).await;
         clock.now().ok_or_else(|| {
             ServiceError::JwtUndecided(
-                "this node has not yet compared its clock with a majority of the members, and \
+                "this node has not yet compared its clock with a majority of the voters, and \
                  cannot tell whether the JWT has expired; retry, or try another node"
                     .to_owned(),
             )

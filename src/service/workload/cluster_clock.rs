@@ -1,13 +1,13 @@
-//! The wall-clock time by which JWTs expire: the median of the members' clocks.
+//! The wall-clock time by which JWTs expire: the median of the voters' clocks.
 //!
 //! A node whose own clock is a day ahead would reject every JWT, and end running deployments. A
-//! node whose clock is behind would accept expired JWTs. Each node therefore polls the members'
+//! node whose clock is behind would accept expired JWTs. Each node therefore polls the voters'
 //! clocks, and advances their median with its monotonic clock until the next poll. A minority of
-//! wrong clocks has no effect.
+//! wrong clocks has no effect. Learners do not count, so a node that reaches a quorum has a result.
 //!
 //! An even number of clocks, as while one of three nodes is down, has two middle values. The previous
 //! result then breaks the tie. A node that has just started has none, and its own clock may be the
-//! wrong one, so it keeps both values until more members respond. For the same reason, it judges no
+//! wrong one, so it keeps both values until more voters respond. For the same reason, it judges no
 //! JWT before its first poll has reached a majority.
 
 use std::sync::{PoisonError, RwLock};
@@ -20,14 +20,14 @@ use crate::replicator::Replicator;
 use crate::rpc::messages::{ResponseBody, RpcRequest, RpcResponse};
 
 const POLL_INTERVAL_MS: u64 = 10_000;
-/// Interval after a poll to which a member did not respond.
+/// Interval after a poll to which a voter did not respond.
 const RETRY_INTERVAL_MS: u64 = 1_000;
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// A step of this node's clock that causes an immediate poll, because the others may have been
 /// stepped too.
 const STEP_MS: u64 = 1_000;
 
-/// This node's estimate of the median of the members' wall clocks.
+/// This node's estimate of the median of the voters' wall clocks.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterClock(RwLock<Option<ClockPoll>>);
 
@@ -38,7 +38,7 @@ pub(crate) struct TimeRange {
     pub(crate) latest_ms: u64,
 }
 
-/// The result of a poll that reached a majority of the members.
+/// The result of a poll that reached a majority of the voters.
 #[derive(Debug, Clone, Copy)]
 struct ClockPoll {
     at: Instant,
@@ -79,7 +79,7 @@ impl ClusterClock {
         self.now().map_or_else(|| replicator.wall_ms(), |now| now.earliest_ms)
     }
 
-    /// Polls the members, unless the latest poll is recent.
+    /// Polls the voters, unless the latest poll is recent.
     pub(crate) async fn update(&self, replicator: &impl Replicator) {
         let at = Instant::now();
         let own_ms = replicator.wall_ms();
@@ -89,19 +89,20 @@ impl ClusterClock {
         let former = self.now();
         // A node that is starting may not know any member yet, and then has no majority.
         let status = replicator.status();
-        let responses = status.members.iter().map(|member| async move {
-            if member.id == status.node_id {
+        let voters: Vec<_> = status.members.iter().filter(|member| member.voter).collect();
+        let responses = voters.iter().map(|voter| async move {
+            if voter.id == status.node_id {
                 return Some(own_ms);
             }
-            let request = replicator.forward(member.id, None, RpcRequest::WallClock);
+            let request = replicator.forward(voter.id, None, RpcRequest::WallClock);
             match timeout(POLL_TIMEOUT, request).await {
                 Ok(Ok(RpcResponse { body: ResponseBody::WallClock(ms), .. })) => Some(ms),
                 _ => None,
             }
         });
         let clocks: Vec<u64> = join_all(responses).await.into_iter().flatten().collect();
-        if 2 * clocks.len() > status.members.len() {
-            let is_complete = clocks.len() == status.members.len();
+        if 2 * clocks.len() > voters.len() {
+            let is_complete = clocks.len() == voters.len();
             let poll = ClockPoll { at, median: median(clocks, former), own_ms, is_complete };
             *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(poll);
         }
