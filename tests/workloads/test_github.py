@@ -293,8 +293,11 @@ class ClusterEvents(Case):
     def test_quorum_accepts_jwts_while_learner_is_down(self):
         self.start()
         self.cluster.add_learner(4)
-        members = self.request(self.cluster.admin, "GET", "/v1/cluster")[1]["members"]
-        self.assertEqual([it["voter"] for it in members], [True, True, True, False])
+
+        def voter_flags():
+            return [it["voter"] for it in self.request(self.cluster.admin, "GET", "/v1/cluster")[1]["members"]]
+
+        until("node 1 lists the learner", lambda: voter_flags() == [True, True, True, False])
         for node in [4, 3, 2, 1]:
             self.cluster.kill(node)
         self.cluster.start(1)
