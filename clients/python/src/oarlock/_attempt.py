@@ -206,7 +206,7 @@ class Attempt:
         await asyncio.sleep(self.backoff)
         credentials.reload_if_due()
         while True:
-            used = credentials.settings
+            used, accepted = credentials.settings, credentials.tokens.accepted
             try:
                 return await send()
             except (Refused, AttemptError) as error:
@@ -217,7 +217,10 @@ class Attempt:
                 may_help = is_denied or is_broken
                 has_changed = may_help and await credentials.has_changed(used)
                 if not has_changed and _is_unauthenticated(error):
-                    has_changed = credentials.fall_back(used)
+                    # If a concurrent request succeeded with the rejected JWT, the cluster has just
+                    # fetched its key. There is no fallback then, but a retry will succeed.
+                    is_outdated = credentials.tokens.accepted != accepted
+                    has_changed = credentials.fall_back(used) or is_outdated
                 if not has_changed or not is_denied:
                     raise
                 if _has_unknown_outcome(error):
@@ -272,13 +275,18 @@ class Attempt:
         request = self._request
         # This may differ from the first resolved address, if that refused the connection.
         self.address = connection.address
-        headers = {**self._connections.headers(self.endpoint), **headers}
+        tokens = self._connections.credentials.tokens
+        token = tokens.presented()
+        headers = {**self._connections.headers(self.endpoint, token.value), **headers}
         sent_at, self.is_sent, self._last_is_ambiguous = _clock.now(), True, True
         try:
             target = self._connections.target(self.endpoint, request.path)
             await connection.send(request.method, target, headers, request.encoded())
             response = await connection.receive()
             self.has_response = True
+            # Every request of this client goes to a path under /v1/, where nodes check the token.
+            if 200 <= response.status < 300 or response.status == 101:
+                tokens.on_accepted(token)
             return sent_at, response
         except BadResponseError as error:
             raise AttemptError(

@@ -148,12 +148,12 @@ class Connections:
         """Returns the target of a request line. A forwarding proxy needs the whole URL."""
         return f"http://{endpoint}{path}" if self.is_forwarded else endpoint.path_prefix + path
 
-    def headers(self, endpoint: Endpoint) -> dict[str, str]:
+    def headers(self, endpoint: Endpoint, token: str | None) -> dict[str, str]:
         """Returns the headers that every request carries."""
         host = endpoint.authority.removesuffix(":443" if self.settings.tls else ":80")
         headers = {"Host": host, "Content-Type": "application/json"}
         if self.is_forwarded and (proxy := self.settings.source.proxy):
             headers.update(proxy.headers())
-        if self.settings.token is not None:
-            headers["Authorization"] = f"Bearer {self.settings.token}"
+        if token is not None:
+            headers["Authorization"] = f"Bearer {token}"
         return headers

@@ -11,7 +11,7 @@ from typing import cast
 
 from . import _clock
 from ._errors import SettingsError
-from ._key_fallback import KeyFallback
+from ._jwt_fallback import JwtFallback
 from ._log import warn
 from ._loop import BackgroundLoop
 from ._settings import Settings
@@ -30,7 +30,7 @@ class CredentialReloader:
         self._settings = settings
         #: The settings as they were read, without the ID token.
         self._loaded = settings
-        self._tokens = KeyFallback(settings.token)
+        self.tokens = JwtFallback(settings.token)
         #: The reason why the last fetch of an ID token failed, if it did.
         self.refresh_error = ""
         self._read_at = settings.read_at
@@ -40,7 +40,7 @@ class CredentialReloader:
     @property
     def settings(self) -> Settings:
         """The current settings, with the token to present. Each change creates a new object."""
-        if (token := self._tokens.presented()) != self._settings.token:
+        if (token := self.tokens.presented().value) != self._settings.token:
             self._settings = replace(self._loaded, token=token)
         return self._settings
 
@@ -49,12 +49,12 @@ class CredentialReloader:
         if settings.read_at > self._loaded.read_at and settings != self._loaded:
             self._loaded = settings
             if settings.source.id_token is None:
-                self._tokens.replace(settings.token)
-            self._settings = replace(settings, token=self._tokens.presented())
+                self.tokens.replace(settings.token)
+            self._settings = replace(settings, token=self.tokens.presented().value)
 
     def use_id_token(self, token: str) -> None:
         """Makes this ID token the latest token."""
-        self._tokens.replace(token)
+        self.tokens.replace(token)
         self.refresh_error = ""
 
     def reload_if_due(self) -> None:
@@ -69,11 +69,11 @@ class CredentialReloader:
         return self.settings is not used
 
     def fall_back(self, used: Settings) -> bool:
-        """Switches to the JWT of the former signing key, if any, after a 401 that no reload fixed.
+        """Switches to the last accepted JWT, if it differs, after a 401 that no reload fixed.
 
         Returns whether the current settings now differ from `used`.
         """
-        self._tokens.on_unauthenticated(used.token)
+        self.tokens.on_unauthenticated(used.token)
         return self.settings is not used
 
     async def _read(self, requested_at: float) -> None:

@@ -1,10 +1,12 @@
-"""Fallback to the previous JWT while the cluster does not know the issuer's new signing key."""
+"""Fallback to the accepted JWT while the cluster does not know the issuer's new key."""
 
 from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from unittest import mock
 
 from mock_node import TEST_TIMEOUT, ReceivedRequest, Reply, events, eventually, lease, problem
@@ -13,12 +15,14 @@ from test_faults import HELD, PLACE, healthy
 from test_id_token import CLAIMS, GITHUB, jwt
 from test_watch import event, stream
 
-from oarlock import Client, Refused, _key_fallback
+from oarlock import Client, Refused, _jwt_fallback
 from oarlock._engine import engine
 
 OLD = jwt(0)
 #: Two JWTs of another signing key.
 NEW, NEWER = (f"eyJhbGciOiJSUzI1NiIsImtpZCI6IjIifQ.{CLAIMS}.signature-{it}" for it in (1, 2))
+#: A JWT of a third signing key.
+THIRD = NEW.replace(".", "AA.", 1)
 
 
 def token_of(request: ReceivedRequest) -> str:
@@ -42,7 +46,7 @@ class KeyRotation(WithFiles):
         self.client.inspect("a")
 
     def fallback_lasts(self, seconds: float) -> None:
-        patch = mock.patch.object(_key_fallback, "FALLBACK_SECONDS", seconds)
+        patch = mock.patch.object(_jwt_fallback, "FALLBACK_SECONDS", seconds)
         patch.start()
         self.addCleanup(patch.stop)
 
@@ -50,6 +54,7 @@ class KeyRotation(WithFiles):
         """Rewrites the token file. The new client loads it into the credentials that all share."""
         with mock.patch.dict(os.environ, OARLOCK_TOKEN_FILE=self.file("token", token)):
             self.client = Client(self.cluster.endpoint, timeout=TEST_TIMEOUT)
+        engine().call(lambda: engine().nodes(self.client._settings))
 
     def presented(self, is_rejected: bool = False) -> list[str]:
         """Sends one request, and returns the token of each attempt."""
@@ -59,6 +64,21 @@ class KeyRotation(WithFiles):
         else:
             self.client.inspect("a")
         return [token_of(it) for it in self.cluster.received]
+
+    @contextmanager
+    def slow_request(self, response: Reply) -> Iterator[None]:
+        """Sends a request whose first attempt gets `response` after the block. It must succeed."""
+        arrived, resume, handler = threading.Event(), threading.Event(), self.cluster.handler
+        self.cluster.handler = lambda _: (arrived.set(), resume.wait(TEST_TIMEOUT), response)[2]
+        with ThreadPoolExecutor(1) as pool:
+            result = pool.submit(self.client.inspect, "slow")
+            self.assertTrue(arrived.wait(TEST_TIMEOUT))
+            self.cluster.handler = handler
+            try:
+                yield
+            finally:
+                resume.set()
+            result.result()
 
     def test_id_token_of_unknown_key_falls_back(self) -> None:
         issued = [OLD]
@@ -84,25 +104,79 @@ class KeyRotation(WithFiles):
     def test_latest_jwt_is_presented_after_fallback(self) -> None:
         self.rotate(NEW)
         self.assertEqual(self.presented(), [NEW, OLD])
-        self.rotate(NEWER)
+        self.rotate(NEW)
         self.assertEqual(self.presented(), [OLD])
         self.fallback_lasts(0)
-        self.accepted = {NEWER}
-        self.assertEqual(self.presented(), [NEWER])
-        self.fallback_lasts(3600)
-        self.accepted = {OLD}
+        self.accepted = {NEW}
+        self.assertEqual(self.presented(), [NEW])
+
+    def test_new_token_ends_fallback(self) -> None:
+        self.rotate(NEW)
+        self.assertEqual(self.presented(), [NEW, OLD])
+        self.rotate(NEWER)
         self.assertEqual(self.presented(), [NEWER, OLD])
 
-    def test_jwt_that_is_too_old_is_not_presented(self) -> None:
-        self.rotate(NEW)
-        with mock.patch.object(_key_fallback, "RETENTION_SECONDS", 0):
-            self.assertEqual(self.presented(is_rejected=True), [NEW])
+    def test_new_key_with_same_id_falls_back(self) -> None:
+        self.rotate(jwt(1))
+        self.assertEqual(self.presented(), [jwt(1), OLD])
 
-    def test_fallback_outlasts_second_change_of_key(self) -> None:
-        third = NEW.replace(".", "AA.", 1)
+    def test_second_rotation_falls_back_to_second_key(self) -> None:
+        self.accepted = {OLD, NEW}
         self.rotate(NEW)
-        self.rotate(third)
-        self.assertEqual(self.presented(), [third, OLD])
+        self.assertEqual(self.presented(), [NEW])
+        self.rotate(THIRD)
+        self.assertEqual(self.presented(), [THIRD, NEW])
+
+    def test_unused_jwt_does_not_displace_accepted_jwt(self) -> None:
+        self.rotate(jwt(1))
+        self.rotate(NEW)
+        self.assertEqual(self.presented(), [NEW, OLD])
+
+    def test_rejected_jwt_does_not_displace_accepted_jwt(self) -> None:
+        self.rotate(jwt(1))
+        self.assertEqual(self.presented(), [jwt(1), OLD])
+        self.rotate(NEW)
+        self.assertEqual(self.presented(), [NEW, OLD])
+
+    def test_slow_success_records_jwt_of_its_request(self) -> None:
+        self.accepted = {OLD, NEW}
+        self.rotate(NEW)
+        with self.slow_request(Reply(200, lease())):
+            self.rotate(THIRD)
+            self.assertEqual(self.presented(), [THIRD, OLD])
+        self.assertEqual(self.presented(), [NEW])
+
+    def test_slow_success_does_not_displace_later_jwt(self) -> None:
+        self.accepted = {OLD, NEW}
+        with self.slow_request(Reply(200, lease())):
+            self.rotate(NEW)
+            self.assertEqual(self.presented(), [NEW])
+        self.rotate(THIRD)
+        self.assertEqual(self.presented(), [THIRD, NEW])
+
+    def test_slow_401_is_retried_after_refresh(self) -> None:
+        self.rotate(NEW)
+        with self.slow_request(self.reject()):
+            self.assertEqual(self.presented(), [NEW, OLD])
+            self.rotate(NEWER)
+            self.cluster.received.clear()
+        self.assertEqual([token_of(it) for it in self.cluster.received], [NEWER, OLD])
+
+    def test_slow_401_is_retried_once_its_jwt_is_accepted(self) -> None:
+        self.rotate(NEW)
+        with self.slow_request(self.reject()):
+            self.accepted = {NEW}
+            self.assertEqual(self.presented(), [NEW])
+
+    def test_event_stream_counts_as_accepted(self) -> None:
+        self.accepted = {OLD, NEW}
+        self.rotate(NEW)
+        self.respond = lambda _: stream(event(7), then="hang")
+        with self.client.watch("a") as watch:
+            watch.next(TEST_TIMEOUT)
+        self.respond = healthy
+        self.rotate(THIRD)
+        self.assertEqual(self.presented(), [THIRD, NEW])
 
     def test_revocation_ends_access_after_one_extra_request(self) -> None:
         self.rotate(NEW)
@@ -115,11 +189,15 @@ class KeyRotation(WithFiles):
         self.reject = lambda: problem("forbidden", 403)
         self.assertEqual(self.presented(is_rejected=True), [NEW])
 
-    def test_access_token_discards_former_jwt(self) -> None:
+    def test_access_token_discards_accepted_jwt(self) -> None:
         self.rotate(NEW)
         self.assertEqual(self.presented(), [NEW, OLD])
         self.rotate("access-token")
         self.assertEqual(self.presented(is_rejected=True), ["access-token"])
+        self.accepted = {OLD, "access-token"}
+        self.assertEqual(self.presented(), ["access-token"])
+        self.rotate(NEWER)
+        self.assertEqual(self.presented(is_rejected=True), [NEWER])
 
     def test_concurrent_requests_all_fall_back(self) -> None:
         self.rotate(NEW)
@@ -128,13 +206,12 @@ class KeyRotation(WithFiles):
         with ThreadPoolExecutor(3) as pool:
             self.assertEqual(len(list(pool.map(self.client.inspect, "abc"))), 3)
 
-    def test_wait_reconnects_with_former_jwt(self) -> None:
+    def test_wait_reconnects_with_accepted_jwt(self) -> None:
         def queue(request: ReceivedRequest) -> Reply:
             if request.headers.get("accept") != "text/event-stream":
                 return HELD
             self.respond = lambda _: events(("granted", lease()))
             self.rotate(NEW)
-            engine().call(lambda: engine().nodes(self.client._settings))
             return events(("queued", PLACE))
 
         self.respond = queue
