@@ -147,12 +147,16 @@ func (t *attempt) run(call, ctx context.Context) {
 // withCredentials calls send, and calls it again if the credentials were rejected and have since
 // been rotated.
 func (t *attempt) withCredentials(send func() (*reply, error)) (*reply, error) {
+	tokens := t.nodes.credentials.tokens
 	for {
+		accepted := tokens.lastAccepted()
 		reply, err := send()
 		mayRetry := isAuthError(err) && !(t.request.atMostOnce && isInconclusive(err))
 		hasChanged := mayRetry && t.nodes.credentials.hasChanged(t.identity)
 		if mayRetry && !hasChanged && isUnauthenticated(err) {
-			hasChanged = t.nodes.credentials.fallBack(t.identity)
+			// If a concurrent request succeeded with the rejected JWT, the cluster has just fetched
+			// its key. There is no fallback then, but a retry will succeed.
+			hasChanged = t.nodes.credentials.fallBack(t.identity) || tokens.lastAccepted() != accepted
 		}
 		if !hasChanged {
 			return reply, err
@@ -226,6 +230,10 @@ func (t *attempt) roundTrip(ctx context.Context, accept string) (*http.Response,
 		return nil, t.classify(err)
 	}
 	t.hasResponse.Store(true)
+	// Every request of this client goes to a path under /v1/, where nodes check the token.
+	if response.StatusCode >= 200 && response.StatusCode < 300 {
+		t.nodes.credentials.tokens.onAccepted(t.identity.numberedToken())
+	}
 	return response, nil
 }
 

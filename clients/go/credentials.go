@@ -15,8 +15,12 @@ const reloadInterval = 5 * time.Second
 // identity is the access token and TLS configuration with which the client authenticates.
 type identity struct {
 	token string
-	tls   *tls.Config
+	// serial is the serial number of the token in jwtFallback.
+	serial int
+	tls    *tls.Config
 }
+
+func (i *identity) numberedToken() numberedToken { return numberedToken{i.token, i.serial} }
 
 func (i *identity) equals(other *identity) bool {
 	return i.token == other.token && (i.tls == nil || i.tls.RootCAs.Equal(other.tls.RootCAs) &&
@@ -33,7 +37,7 @@ type credentials struct {
 	// idToken supplies the token if there is an audience.
 	idToken *idTokenRefresher
 	// tokens receives each new token, from idToken or a reload, and selects the token to present.
-	tokens *keyFallback
+	tokens *jwtFallback
 
 	mutex   sync.Mutex
 	current *identity
@@ -57,8 +61,8 @@ func (c *credentials) get() *identity {
 // presented updates the current identity with the token to present, and returns it. The caller must
 // hold the mutex.
 func (c *credentials) presented() *identity {
-	if token := c.tokens.presented(); token != c.current.token {
-		c.current = &identity{token, c.current.tls}
+	if token := c.tokens.presented(); token != c.current.numberedToken() {
+		c.current = &identity{token.value, token.serial, c.current.tls}
 	}
 	return c.current
 }
@@ -80,7 +84,7 @@ func (c *credentials) hasChanged(rejection *identity) bool {
 	return c.presented() != rejection
 }
 
-// fallBack switches to the JWT of the former signing key, if any, after a 401 that no reload fixed.
+// fallBack switches to the last accepted JWT, if it differs, after a 401 that no reload fixed.
 // It reports whether the current identity now differs from the rejected one.
 func (c *credentials) fallBack(rejection *identity) bool {
 	c.mutex.Lock()
@@ -121,7 +125,8 @@ func (c *credentials) adopt(found *identity, err error) {
 		if c.idToken == nil {
 			c.tokens.replace(found.token)
 		}
-		if found.token = c.tokens.presented(); !found.equals(c.current) {
+		current := c.presented()
+		if found.token, found.serial = current.token, current.serial; !found.equals(current) {
 			c.current = found
 		}
 	}

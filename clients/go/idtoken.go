@@ -33,7 +33,7 @@ type idTokenRefresher struct {
 
 type idTokenState struct {
 	// tokens receives each new token.
-	tokens *keyFallback
+	tokens *jwtFallback
 
 	mutex sync.Mutex
 	// err is the error of the last refresh, if it failed.
@@ -41,7 +41,7 @@ type idTokenState struct {
 }
 
 // startIDTokenRefresher blocks until it has the first token.
-func startIDTokenRefresher(request *idTokenRequest, tokens *keyFallback, logger *log.Logger) (*idTokenRefresher, error) {
+func startIDTokenRefresher(request *idTokenRequest, tokens *jwtFallback, logger *log.Logger) (*idTokenRefresher, error) {
 	first, err := fetchFirstIDToken(request)
 	if err != nil {
 		return nil, err

@@ -73,7 +73,7 @@ func newNodes(settings *settings, warn func(string, ...any)) *nodes {
 		budgets:  budgets,
 		settings: settings,
 		credentials: &credentials{
-			read: settings.read, warn: warn, tokens: &keyFallback{latest: settings.token},
+			read: settings.read, warn: warn, tokens: newJWTFallback(settings.token),
 			current: settings.identity, readAt: sinceBoot(),
 		},
 		routes:      routes,

@@ -146,7 +146,7 @@ func readSettings(options Options, variable func(string) string) (*settings, err
 			return &identity{token: token}, err
 		}
 		config, err := readTLS(ca, cert, key)
-		return &identity{token, config}, err
+		return &identity{token: token, tls: config}, err
 	}
 	if found.identity, err = found.read(); err != nil {
 		return nil, err

@@ -13,6 +13,9 @@ import (
 // newJWT and newerJWT have another signing key than oldJWT.
 var oldJWT, newJWT, newerJWT = testJWT(0), ofNewKey(testJWT(1)), ofNewKey(testJWT(2))
 
+// thirdJWT has a third signing key.
+var thirdJWT = strings.Replace(newJWT, ".", "AA.", 1)
+
 func ofNewKey(token string) string {
 	return "eyJhbGciOiJSUzI1NiIsImtpZCI6IjIifQ" + token[strings.Index(token, "."):]
 }
@@ -55,7 +58,7 @@ func (r *keyRotation) rotate(token string) {
 		credentials.hasChanged(credentials.get())
 		credentials.tokens.mutex.Lock()
 		defer credentials.tokens.mutex.Unlock()
-		return credentials.tokens.latest == token
+		return credentials.tokens.latest.value == token
 	})
 }
 
@@ -63,7 +66,7 @@ func (r *keyRotation) endFallback() {
 	tokens := r.client.nodes.credentials.tokens
 	tokens.mutex.Lock()
 	defer tokens.mutex.Unlock()
-	tokens.startedAt -= fallbackDuration
+	tokens.endsAt -= fallbackDuration
 }
 
 func tokensOf(requests []*received) string {
@@ -92,7 +95,32 @@ func (r *keyRotation) expect(isRejected bool, tokens ...string) {
 	}
 }
 
-func TestKeyFallbackAfterIDTokenRefresh(t *testing.T) {
+// slowRequest sends a request whose first attempt gets response after meanwhile has run. The request
+// must succeed. The node accepts only oldJWT for other attempts, unless meanwhile changes that.
+func (r *keyRotation) slowRequest(response responder, meanwhile func()) {
+	r.t.Helper()
+	arrived, resume, result := make(chan struct{}), make(chan struct{}), make(chan error, 1)
+	r.set(func(*received) responder {
+		r.set(accepts(oldJWT, healthy))
+		close(arrived)
+		<-resume
+		return response
+	})
+	go func() {
+		_, err := r.client.Inspect(ctx, "slow")
+		result <- err
+	}()
+	func() {
+		defer close(resume)
+		<-arrived
+		meanwhile()
+	}()
+	if err := <-result; err != nil {
+		r.t.Fatal(err)
+	}
+}
+
+func TestJWTFallbackAfterIDTokenRefresh(t *testing.T) {
 	github := newGitHub(t, issues(0))
 	r := &keyRotation{node: newNode(t, accepts(oldJWT, healthy)), t: t}
 	var err error
@@ -105,7 +133,7 @@ func TestKeyFallbackAfterIDTokenRefresh(t *testing.T) {
 	r.expect(false, oldJWT)
 }
 
-func TestKeyFallbackAfterTokenFileReload(t *testing.T) {
+func TestJWTFallbackAfterTokenFileReload(t *testing.T) {
 	r := newKeyRotation(t)
 	r.rotate(newJWT)
 	if err := mustLock(t, r.client).Release(ctx); err != nil {
@@ -116,27 +144,35 @@ func TestKeyFallbackAfterTokenFileReload(t *testing.T) {
 	}
 }
 
-func TestKeyFallbackFollowsReload(t *testing.T) {
+func TestJWTFallbackFollowsReload(t *testing.T) {
 	r := newKeyRotation(t)
 	r.rotate(newJWT)
 	replace(t, r.path, newerJWT)
 	r.expect(false, newJWT, newerJWT, oldJWT)
 }
 
-func TestKeyFallbackReturnsToLatestJWT(t *testing.T) {
+func TestJWTFallbackReturnsToLatestJWT(t *testing.T) {
+	r := newKeyRotation(t)
+	r.rotate(newJWT)
+	r.expect(false, newJWT, oldJWT)
+	r.rotate(newJWT)
+	r.expect(false, oldJWT)
+	r.endFallback()
+	r.expect(false, newJWT, oldJWT)
+	r.endFallback()
+	r.set(accepts(newJWT, healthy))
+	r.expect(false, newJWT)
+}
+
+func TestJWTFallbackEndsWithNewToken(t *testing.T) {
 	r := newKeyRotation(t)
 	r.rotate(newJWT)
 	r.expect(false, newJWT, oldJWT)
 	r.rotate(newerJWT)
-	r.expect(false, oldJWT)
-	r.endFallback()
 	r.expect(false, newerJWT, oldJWT)
-	r.endFallback()
-	r.set(accepts(newerJWT, healthy))
-	r.expect(false, newerJWT)
 }
 
-func TestKeyFallbackDoesNotOutlastRevocation(t *testing.T) {
+func TestJWTFallbackDoesNotOutlastRevocation(t *testing.T) {
 	r := newKeyRotation(t)
 	r.rotate(newJWT)
 	r.set(accepts("nothing", healthy))
@@ -144,40 +180,113 @@ func TestKeyFallbackDoesNotOutlastRevocation(t *testing.T) {
 	r.expect(true, oldJWT)
 }
 
-func TestKeyFallbackSkipsJWTThatIsTooOld(t *testing.T) {
+func TestJWTFallbackWhenNewKeyHasSameID(t *testing.T) {
 	r := newKeyRotation(t)
-	r.rotate(newJWT)
-	tokens := r.client.nodes.credentials.tokens
-	tokens.mutex.Lock()
-	tokens.changedAt -= formerKeyRetention
-	tokens.mutex.Unlock()
-	r.expect(true, newJWT)
+	r.rotate(testJWT(1))
+	r.expect(false, testJWT(1), oldJWT)
 }
 
-func TestKeyFallbackOutlastsSecondChangeOfKey(t *testing.T) {
+func TestJWTFallbackUsesSecondKeyAfterSecondRotation(t *testing.T) {
 	r := newKeyRotation(t)
-	third := strings.Replace(newJWT, ".", "AA.", 1)
+	r.set(accepts(newJWT, healthy))
 	r.rotate(newJWT)
-	r.rotate(third)
-	r.expect(false, third, oldJWT)
+	r.expect(false, newJWT)
+	r.rotate(thirdJWT)
+	r.expect(false, thirdJWT, newJWT)
 }
 
-func TestKeyFallbackIgnoresForbiddenRequest(t *testing.T) {
+func TestJWTFallbackSkipsUnusedJWT(t *testing.T) {
+	r := newKeyRotation(t)
+	r.rotate(testJWT(1))
+	r.rotate(newJWT)
+	r.expect(false, newJWT, oldJWT)
+}
+
+func TestJWTFallbackSkipsRejectedJWT(t *testing.T) {
+	r := newKeyRotation(t)
+	r.rotate(testJWT(1))
+	r.expect(false, testJWT(1), oldJWT)
+	r.rotate(newJWT)
+	r.expect(false, newJWT, oldJWT)
+}
+
+func TestJWTFallbackRecordsJWTOfSlowSuccess(t *testing.T) {
+	r := newKeyRotation(t)
+	r.rotate(newJWT)
+	r.slowRequest(sends(200, "application/json", grant(1000)), func() {
+		r.rotate(thirdJWT)
+		r.expect(false, thirdJWT, oldJWT)
+	})
+	r.set(accepts(newJWT, healthy))
+	r.expect(false, newJWT)
+}
+
+func TestJWTFallbackKeepsLaterJWTAfterSlowSuccess(t *testing.T) {
+	r := newKeyRotation(t)
+	r.slowRequest(sends(200, "application/json", grant(1000)), func() {
+		r.set(accepts(newJWT, healthy))
+		r.rotate(newJWT)
+		r.expect(false, newJWT)
+	})
+	r.rotate(thirdJWT)
+	r.expect(false, thirdJWT, newJWT)
+}
+
+func TestJWTFallbackRetriesSlow401AfterRefresh(t *testing.T) {
+	r := newKeyRotation(t)
+	r.rotate(newJWT)
+	r.slowRequest(rejects(problem(typeUnauthenticated, 401)), func() {
+		r.expect(false, newJWT, oldJWT)
+		r.rotate(newerJWT)
+	})
+	if found := tokensOf(r.requests("GET", "/slow")); found != newJWT+" "+newerJWT+" "+oldJWT {
+		t.Fatal(found)
+	}
+}
+
+func TestJWTFallbackRetriesSlow401OnceItsJWTIsAccepted(t *testing.T) {
+	r := newKeyRotation(t)
+	r.rotate(newJWT)
+	r.slowRequest(rejects(problem(typeUnauthenticated, 401)), func() {
+		r.set(accepts(newJWT, healthy))
+		r.expect(false, newJWT)
+	})
+}
+
+func TestJWTFallbackCountsEventStreamAsAccepted(t *testing.T) {
+	r := newKeyRotation(t)
+	r.rotate(newJWT)
+	r.set(func(*received) responder { return r.queues(placeOne) })
+	watcher, err := r.client.Watch(ctx, "a")
+	if err != nil {
+		t.Fatal(err)
+	}
+	watcher.Close()
+	r.set(accepts(newJWT, healthy))
+	r.rotate(thirdJWT)
+	r.expect(false, thirdJWT, newJWT)
+}
+
+func TestJWTFallbackIgnoresForbiddenRequest(t *testing.T) {
 	r := newKeyRotation(t)
 	r.rotate(newJWT)
 	r.set(func(*received) responder { return rejects(problem("forbidden", 403)) })
 	r.expect(true, newJWT)
 }
 
-func TestKeyFallbackEndsWithAccessToken(t *testing.T) {
+func TestJWTFallbackEndsWithAccessToken(t *testing.T) {
 	r := newKeyRotation(t)
 	r.rotate(newJWT)
 	r.expect(false, newJWT, oldJWT)
 	r.rotate("access-token")
 	r.expect(true, "access-token")
+	r.set(accepts("access-token", healthy))
+	r.expect(false, "access-token")
+	r.rotate(newerJWT)
+	r.expect(true, newerJWT)
 }
 
-func TestKeyFallbackRetriesConcurrentRequests(t *testing.T) {
+func TestJWTFallbackRetriesConcurrentRequests(t *testing.T) {
 	const count = 3
 	r := newKeyRotation(t)
 	r.rotate(newJWT)
@@ -204,7 +313,7 @@ func TestKeyFallbackRetriesConcurrentRequests(t *testing.T) {
 	}
 }
 
-func TestKeyFallbackWhenWaitReconnects(t *testing.T) {
+func TestJWTFallbackWhenWaitReconnects(t *testing.T) {
 	r := newKeyRotation(t)
 	var isQueued atomic.Bool
 	r.set(accepts(oldJWT, func(request *received) responder {
@@ -221,7 +330,7 @@ func TestKeyFallbackWhenWaitReconnects(t *testing.T) {
 	}
 }
 
-func TestKeyFallbackWhenWatchOpens(t *testing.T) {
+func TestJWTFallbackWhenWatchOpens(t *testing.T) {
 	r := newKeyRotation(t)
 	r.rotate(newJWT)
 	r.set(accepts(oldJWT, func(*received) responder { return sends(http.StatusOK, eventStreamType, ": ping\n\n") }))
