@@ -189,6 +189,7 @@ class Attempt {
     credentials.reloadIfDue();
     for (;;) {
       const used = credentials.settings;
+      const { accepted } = credentials.tokens;
       try {
         return await work();
       } catch (error) {
@@ -198,8 +199,12 @@ class Attempt {
         const isBroken = used.tls !== undefined && !(error instanceof OarlockError);
         const mayHelp = !this.#stop.signal.aborted && (isRejection || isBroken);
         const isUnauthenticated = error instanceof Refused && error.problem.status === 401;
-        const hasChanged = mayHelp &&
-          (await credentials.hasChanged(used) || isUnauthenticated && credentials.fallBack(used));
+        let hasChanged = mayHelp && await credentials.hasChanged(used);
+        if (mayHelp && !hasChanged && isUnauthenticated) {
+          // If a concurrent request succeeded with the rejected JWT, the cluster has just fetched
+          // its key. There is no fallback then, but a retry will succeed.
+          hasChanged = credentials.fallBack(used) || credentials.tokens.accepted !== accepted;
+        }
         if (!hasChanged || !isRejection) {
           throw error;
         }

@@ -185,8 +185,9 @@ class Connections {
       ...(forwarder ? { Host: endpoint.authority, ...forwarder.headers } : {}),
       ...(isUpgrade ? { Connection: "upgrade", Upgrade: "oarlock-calls" } : {}),
     };
-    if (settings.token !== undefined) {
-      headers.Authorization = `Bearer ${settings.token}`;
+    const { token, tokens } = this.credentials;
+    if (token.value !== undefined) {
+      headers.Authorization = `Bearer ${token.value}`;
     }
     if (body !== "" || request.method !== "GET") {
       headers["Content-Type"] = "application/json";
@@ -203,6 +204,12 @@ class Connections {
       tunnelOptions: { isBackground, signal },
     };
     const sent = settings.tls ? https.request(options) : http.request(options);
+    // Every request of this client goes to a path under /v1/, where nodes check the token.
+    sent.once(isUpgrade ? "upgrade" : "response", ({ statusCode = 0 }) => {
+      if (isUpgrade || statusCode >= 200 && statusCode < 300) {
+        tokens.onAccepted(token);
+      }
+    });
     sent.on("socket", (socket) => {
       // If a request is destroyed just as its response ends, Node removes its own listener before
       // the socket emits the error. Without a listener, that error would crash the process.

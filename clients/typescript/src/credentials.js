@@ -8,7 +8,7 @@ const { readFile, stat } = require("./builtins.js").fsPromises;
 
 const { sleep } = require("./clock.js");
 const { IdTokenRefresher } = require("./idtoken.js");
-const { KeyFallback, TokenHistory } = require("./keyfallback.js");
+const { JwtFallback } = require("./jwtfallback.js");
 const { settingsOf } = require("./settings.js");
 const { warn } = require("./warn.js");
 
@@ -30,8 +30,6 @@ class CredentialReloader {
   /** The settings as they were read. */
   #loaded;
   #settings;
-  #tokens;
-  #keyFallback;
 
   /** @param {Settings} settings */
   constructor(settings) {
@@ -39,13 +37,19 @@ class CredentialReloader {
     const request = settings.source.idToken;
     /** Supplies the token if there is an audience. */
     this.idToken = request && IdTokenRefresher.of(request);
-    this.#tokens = this.idToken?.tokens ?? new TokenHistory(settings.token);
-    this.#keyFallback = new KeyFallback(this.#tokens);
+    /** Not shared like `idToken`, because a response from one cluster must not affect another. */
+    this.tokens = new JwtFallback(this.idToken?.token ?? settings.token);
+  }
+
+  /** The token to present. */
+  get token() {
+    this.tokens.replace(this.idToken?.token ?? this.#loaded.token);
+    return this.tokens.presented();
   }
 
   /** The current settings, with the token to present. Each change creates a new object. */
   get settings() {
-    const token = this.#keyFallback.presented();
+    const token = this.token.value;
     if (token !== this.#settings.token) {
       this.#settings = { ...this.#loaded, token };
     }
@@ -71,12 +75,12 @@ class CredentialReloader {
   }
 
   /**
-   * Switches to the JWT of the former signing key, if any, after a 401 that no reload fixed.
+   * Switches to the last accepted JWT, if it differs, after a 401 that no reload fixed.
    * Returns whether the current settings now differ from `used`.
    * @param {Settings} used
    */
   fallBack(used) {
-    this.#keyFallback.onUnauthenticated(used.token);
+    this.tokens.onUnauthenticated(used.token);
     return this.settings !== used;
   }
 
@@ -84,10 +88,7 @@ class CredentialReloader {
   #adopt(found) {
     if (found !== this.#loaded) {
       this.#loaded = found;
-      if (this.idToken === undefined) {
-        this.#tokens.replace(found.token);
-      }
-      this.#settings = { ...found, token: this.#keyFallback.presented() };
+      this.#settings = { ...found, token: this.token.value };
     }
   }
 

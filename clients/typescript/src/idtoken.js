@@ -13,7 +13,6 @@ const { once } = require("./builtins.js").events;
 
 const { sleep } = require("./clock.js");
 const { SettingsError, Unreachable } = require("./errors.js");
-const { TokenHistory } = require("./keyfallback.js");
 const { warn } = require("./warn.js");
 
 /** @typedef {import("./settings.js").IdTokenRequest} IdTokenRequest */
@@ -50,8 +49,11 @@ class IdTokenRefresher {
   #tls;
   /** The reason why the last fetch failed, if it did. */
   error = "";
-  /** Receives each new token. */
-  tokens = new TokenHistory();
+  /**
+   * The latest token.
+   * @type {string | undefined}
+   */
+  token;
 
   /** @param {IdTokenRequest} request */
   constructor(request) {
@@ -73,11 +75,6 @@ class IdTokenRefresher {
   static stopAll() {
     refreshers.forEach((refresher) => refresher.#stop.abort());
     refreshers.clear();
-  }
-
-  /** The latest token. */
-  get token() {
-    return this.tokens.latest;
   }
 
   /**
@@ -157,7 +154,7 @@ class IdTokenRefresher {
     const { status, body, failure } = await this.#exchange();
     const found = parse(body);
     if (found !== undefined) {
-      this.tokens.replace(found.token);
+      this.token = found.token;
       this.error = "";
       return Math.min(Math.max(found.lifetime / 2, REFRESH_MIN), REFRESH_MAX);
     }

@@ -1,4 +1,4 @@
-// Fallback to the previous JWT while the cluster does not know the issuer's new signing key.
+// Fallback to the accepted JWT while the cluster does not know the issuer's new signing key.
 
 import assert from "node:assert/strict";
 import { mkdtempSync, renameSync, rmSync, writeFileSync } from "node:fs";
@@ -8,7 +8,7 @@ import { test } from "node:test";
 
 import { IdTokenRefresher } from "../src/idtoken.js";
 import { Client, Refused } from "../src/index.mjs";
-import { fallbackTimes } from "../src/keyfallback.js";
+import { fallbackTimes, JwtFallback } from "../src/jwtfallback.js";
 import {
   events,
   eventually,
@@ -24,6 +24,10 @@ const CLAIMS = Buffer.from('{"iat":1000,"exp":1001}').toString("base64url");
 const OLD = `eyJhbGciOiJSUzI1NiJ9.${CLAIMS}.signature-0`;
 /** Two JWTs of another signing key. */
 const [NEW, NEWER] = [1, 2].map((it) => `eyJhbGciOiJSUzI1NiIsImtpZCI6IjIifQ.${CLAIMS}.${it}`);
+/** A JWT of a third signing key. */
+const THIRD = NEW.replace(".", "AA.");
+/** A JWT with the same header, and so the same key ID, as `OLD`. */
+const SAME_ID = OLD.replace("signature-0", "signature-1");
 const UNAUTHENTICATED = problem("unauthenticated", 401);
 const HOUR = 3_600_000;
 
@@ -68,7 +72,18 @@ async function withFile(t) {
     await assert.rejects(found.client.inspect("a"), Refused);
     found.node.handler = handler;
   };
-  return { ...found, rotate, write };
+  /** Sends a request whose first attempt gets `response` after `meanwhile`. It must succeed. */
+  const slowRequest = async (response, meanwhile) => {
+    const { handler } = found.node;
+    let finished;
+    found.node.handler = () => {
+      found.node.handler = handler;
+      finished = meanwhile();
+      return finished.then(() => response, () => response);
+    };
+    await found.client.inspect("slow").finally(() => finished);
+  };
+  return { ...found, rotate, slowRequest, write };
 }
 
 test("ID token of an unknown key falls back", async (t) => {
@@ -108,29 +123,103 @@ test("latest JWT is presented after the fallback", async (t) => {
   const { node, presented, rotate } = await withFile(t);
   await rotate(NEW);
   assert.deepEqual(await presented(), [NEW, OLD]);
-  await rotate(NEWER);
   assert.deepEqual(await presented(), [OLD]);
   fallbackTimes.duration = 0;
-  node.handler = accepts(NEWER);
-  assert.deepEqual(await presented(), [NEWER]);
-  fallbackTimes.duration = HOUR;
-  node.handler = accepts(OLD);
+  node.handler = accepts(NEW);
+  assert.deepEqual(await presented(), [NEW]);
+});
+
+test("new token ends the fallback", async (t) => {
+  const { presented, rotate } = await withFile(t);
+  await rotate(NEW);
+  assert.deepEqual(await presented(), [NEW, OLD]);
+  await rotate(NEWER);
   assert.deepEqual(await presented(), [NEWER, OLD]);
 });
 
-test("JWT that is too old is not presented", async (t) => {
+test("new key with the same ID falls back", async (t) => {
   const { presented, rotate } = await withFile(t);
-  await rotate(NEW);
-  fallbackTimes.retention = 0;
-  assert.deepEqual(await presented({ isRejected: true }), [NEW]);
+  await rotate(SAME_ID);
+  assert.deepEqual(await presented(), [SAME_ID, OLD]);
 });
 
-test("fallback outlasts a second change of the key", async (t) => {
-  const { presented, rotate } = await withFile(t);
-  const third = NEW.replace(".", "AA.");
+test("second rotation falls back to the second key", async (t) => {
+  const { node, presented, rotate } = await withFile(t);
+  node.handler = accepts(NEW);
   await rotate(NEW);
-  await rotate(third);
-  assert.deepEqual(await presented(), [third, OLD]);
+  assert.deepEqual(await presented(), [NEW]);
+  await rotate(THIRD);
+  assert.deepEqual(await presented(), [THIRD, NEW]);
+});
+
+test("unused JWT does not displace the accepted JWT", () => {
+  // Each way to trigger a reload also presents the token, so this test needs no client.
+  const tokens = new JwtFallback(OLD);
+  tokens.replace(SAME_ID);
+  tokens.replace(NEW);
+  tokens.onUnauthenticated(NEW);
+  assert.equal(tokens.presented().value, OLD);
+});
+
+test("rejected JWT does not displace the accepted JWT", async (t) => {
+  const { presented, rotate } = await withFile(t);
+  await rotate(SAME_ID);
+  assert.deepEqual(await presented(), [SAME_ID, OLD]);
+  await rotate(NEW);
+  assert.deepEqual(await presented(), [NEW, OLD]);
+});
+
+test("slow success records the JWT of its request", async (t) => {
+  const { node, presented, rotate, slowRequest } = await withFile(t);
+  await rotate(NEW);
+  await slowRequest({ status: 200, body: lease() }, async () => {
+    await rotate(THIRD);
+    assert.deepEqual(await presented(), [THIRD, OLD]);
+  });
+  node.handler = accepts(NEW);
+  assert.deepEqual(await presented(), [NEW]);
+});
+
+test("slow success does not displace a later JWT", async (t) => {
+  const { node, presented, rotate, slowRequest } = await withFile(t);
+  await slowRequest({ status: 200, body: lease() }, async () => {
+    node.handler = accepts(NEW);
+    await rotate(NEW);
+    assert.deepEqual(await presented(), [NEW]);
+  });
+  await rotate(THIRD);
+  assert.deepEqual(await presented(), [THIRD, NEW]);
+});
+
+test("slow 401 is retried after a refresh", async (t) => {
+  const { node, presented, rotate, slowRequest } = await withFile(t);
+  await rotate(NEW);
+  await slowRequest(UNAUTHENTICATED, async () => {
+    assert.deepEqual(await presented(), [NEW, OLD]);
+    await rotate(NEWER);
+  });
+  assert.deepEqual(node.requests("GET", "/slow").map(tokenOf), [NEWER, OLD]);
+});
+
+test("slow 401 is retried once its JWT is accepted", async (t) => {
+  const { node, presented, rotate, slowRequest } = await withFile(t);
+  await rotate(NEW);
+  await slowRequest(UNAUTHENTICATED, async () => {
+    node.handler = accepts(NEW);
+    assert.deepEqual(await presented(), [NEW]);
+  });
+});
+
+test("event stream counts as accepted", async (t) => {
+  const { client, node, presented, rotate } = await withFile(t);
+  await rotate(NEW);
+  node.handler = () => events([["granted", { lock: "a", revision: 7 }]], "hang");
+  for await (const _ of client.watch("a")) {
+    break;
+  }
+  node.handler = accepts(NEW);
+  await rotate(THIRD);
+  assert.deepEqual(await presented(), [THIRD, NEW]);
 });
 
 test("revocation ends access after one extra request", async (t) => {
@@ -141,12 +230,16 @@ test("revocation ends access after one extra request", async (t) => {
   assert.deepEqual(await presented({ isRejected: true }), [OLD]);
 });
 
-test("access token discards the former JWT", async (t) => {
-  const { presented, rotate } = await withFile(t);
+test("access token discards the accepted JWT", async (t) => {
+  const { node, presented, rotate } = await withFile(t);
   await rotate(NEW);
   assert.deepEqual(await presented(), [NEW, OLD]);
   await rotate("access-token");
   assert.deepEqual(await presented({ isRejected: true }), ["access-token"]);
+  node.handler = accepts("access-token");
+  assert.deepEqual(await presented(), ["access-token"]);
+  await rotate(NEWER);
+  assert.deepEqual(await presented({ isRejected: true }), [NEWER]);
 });
 
 test("concurrent requests all fall back", async (t) => {
@@ -161,7 +254,7 @@ test("concurrent requests all fall back", async (t) => {
   assert.deepEqual(node.received.map(tokenOf), [NEW, NEW, NEW, OLD, OLD, OLD]);
 });
 
-test("wait reconnects with the former JWT", async (t) => {
+test("wait reconnects with the accepted JWT", async (t) => {
   const { client, node, rotate } = await withFile(t);
   node.handler = async () => {
     await rotate(NEW);
