@@ -6,11 +6,15 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use core::fmt;
 
+use serde::de::{DeserializeSeed, Error, MapAccess, Visitor};
 use serde::ser::SerializeMap;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::ValidationError;
 use crate::types::limits::METADATA_BYTES_MAX;
+
+/// Initial capacity for packing. The subject and the run of a workload usually fit.
+const USUAL_BYTES: usize = 128;
 
 /// Key-value strings that a holder shows to other clients, such as a job URL or a host name. At
 /// most 4 KiB in total. It is persisted and sent to peers as a map.
@@ -19,8 +23,7 @@ use crate::types::limits::METADATA_BYTES_MAX;
 /// allocate about 700 bytes. The entries are therefore packed into one string, in key order. Each key
 /// and value follows a character whose code is its length in bytes: `{"job": "17"}` is packed as
 /// `"\u{3}job\u{2}17"`.
-#[derive(Clone, Default, PartialEq, Eq, Hash, Deserialize)]
-#[serde(try_from = "BTreeMap<String, String>")]
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub struct Metadata(Option<Arc<str>>);
 
 impl Metadata {
@@ -47,27 +50,95 @@ fn unpack<'a>(packed: &mut &'a str) -> Option<&'a str> {
     Some(text)
 }
 
+/// Builds the packed form of [`Metadata`] from alternating keys and values.
+#[derive(Default)]
+struct MetadataPacker {
+    packed: String,
+    /// The total length of all keys and values. Once it exceeds the limit, they are only counted.
+    bytes: usize,
+}
+
+impl MetadataPacker {
+    fn push(&mut self, text: &str) {
+        self.bytes = self.bytes.saturating_add(text.len());
+        let length = u32::try_from(text.len()).ok().and_then(char::from_u32);
+        if let Some(length) = length.filter(|_| self.bytes <= METADATA_BYTES_MAX) {
+            self.packed.reserve(USUAL_BYTES.saturating_sub(self.packed.len()));
+            self.packed.push(length);
+            self.packed.push_str(text);
+        }
+    }
+
+    fn finish(self) -> Result<Metadata, ValidationError> {
+        let Self { packed, bytes } = self;
+        if bytes > METADATA_BYTES_MAX {
+            return Err(ValidationError(format!(
+                "metadata must be at most {METADATA_BYTES_MAX} bytes long, got {bytes}"
+            )));
+        }
+        Ok(Metadata((!packed.is_empty()).then(|| packed.into())))
+    }
+}
+
 impl TryFrom<BTreeMap<String, String>> for Metadata {
     type Error = ValidationError;
 
     fn try_from(map: BTreeMap<String, String>) -> Result<Self, ValidationError> {
-        let texts = || map.iter().flat_map(|(key, value)| [key, value]);
-        let bytes: usize = texts().map(String::len).sum();
-        let too_long = || {
-            ValidationError(format!(
-                "metadata must be at most {METADATA_BYTES_MAX} bytes long, got {bytes}"
-            ))
-        };
-        if bytes > METADATA_BYTES_MAX {
-            return Err(too_long());
+        let mut packer = MetadataPacker::default();
+        map.iter().flat_map(|(key, value)| [key, value]).for_each(|text| packer.push(text));
+        packer.finish()
+    }
+}
+
+/// Every node decodes the metadata of every acquire, so the entries are packed without an
+/// intermediate map.
+impl<'de> Deserialize<'de> for Metadata {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(MetadataPacker::default())
+    }
+}
+
+impl<'de> Visitor<'de> for MetadataPacker {
+    type Value = Metadata;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a map of strings")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Metadata, A::Error> {
+        while map.next_key_seed(NextText(&mut self))?.is_some() {
+            map.next_value_seed(NextText(&mut self))?;
         }
-        let mut packed = String::with_capacity(bytes.saturating_add(texts().count()));
-        for text in texts() {
-            let length = u32::try_from(text.len()).ok().and_then(char::from_u32);
-            packed.push(length.ok_or_else(too_long)?);
-            packed.push_str(text);
+        let metadata = self.finish().map_err(A::Error::custom)?;
+        // Nodes write the keys in order, but other sources need not.
+        if metadata.entries().is_sorted_by(|(first, _), (second, _)| first < second) {
+            return Ok(metadata);
         }
-        Ok(Self((!packed.is_empty()).then(|| packed.into())))
+        BTreeMap::from(metadata).try_into().map_err(A::Error::custom)
+    }
+}
+
+/// Decodes one key or value into a [`MetadataPacker`].
+struct NextText<'a>(&'a mut MetadataPacker);
+
+impl<'de> DeserializeSeed<'de> for NextText<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
+        deserializer.deserialize_str(self)
+    }
+}
+
+impl Visitor<'_> for NextText<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
+        self.0.push(text);
+        Ok(())
     }
 }
 
@@ -98,6 +169,7 @@ mod tests {
     use proptest::collection::btree_map;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
+    use serde::de::value::{self, MapDeserializer};
 
     use super::*;
 
@@ -114,6 +186,20 @@ mod tests {
             prop_assert!(metadata.entries().eq(map.iter().map(|(k, v)| (k.as_str(), v.as_str()))));
             prop_assert_eq!(BTreeMap::from(metadata), map);
         }
+    }
+
+    #[test]
+    fn decoding_sorts_keys_and_keeps_last_duplicate() {
+        let decode = |entries: &[(&str, &str)]| {
+            let entries = MapDeserializer::<_, value::Error>::new(entries.iter().copied());
+            Metadata::deserialize(entries)
+        };
+        let expected = Metadata::default().with("a", "2").and_then(|it| it.with("b", "")).ok();
+        assert_eq!(decode(&[("a", "2"), ("b", "")]).ok(), expected);
+        assert_eq!(decode(&[("b", ""), ("a", "2")]).ok(), expected);
+        assert_eq!(decode(&[("a", "1"), ("a", "2"), ("b", "")]).ok(), expected);
+        assert_eq!(decode(&[]), Ok(Metadata::default()));
+        assert!(decode(&[("a", &"x".repeat(METADATA_BYTES_MAX))]).is_err());
     }
 
     #[test]
