@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
+use crate::credentials::AcceptanceReport;
 use crate::endpoint::Endpoint;
 use crate::error::response_error;
 use crate::identity::Identity;
@@ -114,6 +115,8 @@ pub(crate) struct HttpConnection {
     headers: HeaderMap,
     /// Generation of the identity that opened the connection.
     pub(crate) identity: u64,
+    /// Sent with the first successful response to a request that needs authentication.
+    pub(crate) acceptance: Option<AcceptanceReport>,
     /// Body of an event stream whose last event was read, but not its end.
     rest: Option<Incoming>,
     /// Reference that counts this connection towards its endpoint.
@@ -156,8 +159,16 @@ impl HttpConnection {
             None => start_http(identity.open(endpoint, turn).await?).await?,
         };
         let target_prefix = identity.target_prefix(endpoint);
-        let identity = identity.number;
-        Ok(Self { purpose, sender, target_prefix, headers, identity, rest: None, _count: count })
+        Ok(Self {
+            purpose,
+            sender,
+            target_prefix,
+            headers,
+            identity: identity.number,
+            acceptance: None,
+            rest: None,
+            _count: count,
+        })
     }
 
     pub(crate) fn is_open(&self) -> bool {
@@ -184,6 +195,8 @@ impl HttpConnection {
             .body(Full::new(body.clone()))
             .map_err(not_done)?;
         request.headers_mut().extend(self.headers.clone());
+        // Other paths, such as `/livez`, succeed with any token.
+        let needs_authentication = request.uri().path().starts_with("/v1/");
         if !self.target_prefix.is_empty() {
             let target = format!("{}{}", self.target_prefix, request.uri());
             *request.uri_mut() = target.parse().map_err(not_done)?;
@@ -194,11 +207,18 @@ impl HttpConnection {
         }
         self.sender.ready().await.map_err(not_done)?;
         sent.note();
-        self.sender.send_request(request).await.map_err(|error| {
+        let response = self.sender.send_request(request).await.map_err(|error| {
             // A node that rejects the certificate has not read the request.
             let refused = refused_certificate(&error).map(str::to_owned);
             refused.map_or_else(|| ambiguous(&error), AttemptError::CertRejected)
-        })
+        })?;
+        if needs_authentication
+            && response.status().is_success()
+            && let Some(report) = self.acceptance.take()
+        {
+            report.send();
+        }
+        Ok(response)
     }
 }
 

@@ -45,11 +45,26 @@ impl Drop for RefreshGuard {
     }
 }
 
+/// Lets a connection report that a node has accepted the identity which opened it.
+pub(crate) struct AcceptanceReport {
+    current: Arc<CurrentIdentity>,
+    generation: u64,
+}
+
+impl AcceptanceReport {
+    pub(crate) fn send(self) {
+        let mut identity = self.current.identity();
+        if identity.number == self.generation {
+            identity.jwt_fallback.on_accepted();
+        }
+    }
+}
+
 impl CurrentIdentity {
     fn identity(&self) -> MutexGuard<'_, Identity> {
         let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
         identity.use_latest_id_token();
-        if identity.former_jwt.end_fallback(since_boot) {
+        if identity.jwt_fallback.end_if_due(since_boot) {
             identity.number += 1;
         }
         identity
@@ -69,8 +84,8 @@ impl Credentials {
 
     pub(crate) fn get(&self) -> Identity {
         let mut identity = self.present.identity().clone();
-        if let Some(former) = identity.former_jwt.presented() {
-            identity.authorization = Some(former.clone());
+        if let Some(accepted) = identity.jwt_fallback.presented() {
+            identity.authorization = Some(accepted.clone());
         }
         identity
     }
@@ -78,6 +93,10 @@ impl Credentials {
     /// Generation of the current identity; incremented on each change.
     pub(crate) fn number(&self) -> u64 {
         self.present.identity().number
+    }
+
+    pub(crate) fn acceptance_report(&self, generation: u64) -> AcceptanceReport {
+        AcceptanceReport { current: Arc::clone(&self.present), generation }
     }
 
     /// Whether the identity has a source that can replace it.
@@ -91,16 +110,16 @@ impl Credentials {
         self.source.is_some() && age_ms >= ms(FRESH)
     }
 
-    /// Reacts to a rejection of generation `rejected`: reloads the identity, and otherwise falls back
-    /// to the [`FormerJwt`](crate::former_jwt::FormerJwt). Returns whether there is now a newer
+    /// Reacts to a rejection of generation `rejected`: reloads the identity, and otherwise starts a
+    /// [`JwtFallback`](crate::jwt_fallback::JwtFallback). Returns whether there is now a newer
     /// generation.
     pub(crate) async fn replace_rejected(&self, rejected: u64) -> bool {
         self.renewed(rejected).await;
-        let mut identity = self.present.identity();
-        if identity.number == rejected && identity.former_jwt.start_fallback(since_boot()) {
-            identity.number += 1;
+        let Identity { number, authorization, jwt_fallback, .. } = &mut *self.present.identity();
+        if *number == rejected && jwt_fallback.start(authorization.as_ref(), since_boot()) {
+            *number += 1;
         }
-        identity.number != rejected
+        *number != rejected
     }
 
     /// Reloads the identity. Returns whether there is now a generation newer than `known`.
@@ -125,9 +144,9 @@ impl Credentials {
                         new.authorization.clone_from(&identity.authorization);
                         new.id_token = identity.id_token.take();
                     }
-                    new.former_jwt = std::mem::take(&mut identity.former_jwt);
+                    new.jwt_fallback = std::mem::take(&mut identity.jwt_fallback);
                     let old = identity.authorization.as_ref();
-                    new.former_jwt.observe(old, new.authorization.as_ref());
+                    new.jwt_fallback.on_new_token(old, new.authorization.as_ref());
                     *identity = new;
                 }
             });

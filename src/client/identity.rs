@@ -12,8 +12,8 @@ use tokio::io::DuplexStream;
 
 use crate::endpoint::Endpoint;
 use crate::error::BadIdentity;
-use crate::former_jwt::FormerJwt;
 use crate::id_token::RefreshedIdToken;
+use crate::jwt_fallback::{JwtFallback, is_jwt};
 use crate::proxy::Proxy;
 use crate::tls::{self, Certified};
 
@@ -31,7 +31,7 @@ pub struct Identity {
     pub(crate) authorization: Option<HeaderValue>,
     /// The source of newer values for `authorization`; see [`Identity::with_audience`].
     pub(crate) id_token: Option<Arc<RefreshedIdToken>>,
-    pub(crate) former_jwt: FormerJwt,
+    pub(crate) jwt_fallback: JwtFallback,
     /// `None` for plaintext, or for the system's trust store if the endpoint has `https://`.
     pub(crate) tls: Option<Arc<ClientConfig>>,
     /// Allows sending the token to remote hosts in plaintext.
@@ -95,14 +95,14 @@ impl Identity {
         Ok(self)
     }
 
-    /// Supplies a former JWT of the same workload, such as that of a parent process. If the issuer has
-    /// changed its signing key since, and the cluster rejects the current JWT, the client presents the
-    /// former one. Call this after [`Identity::with_token`] or [`Identity::with_audience`]. Text
-    /// without a JWT is ignored.
+    /// Supplies a former JWT of the same workload, such as that of a parent process. The client
+    /// presents it if the cluster rejects the client's own JWTs from the start, for example because
+    /// the issuer has changed its signing key since. Call this after [`Identity::with_token`] or
+    /// [`Identity::with_audience`]. Text without a JWT is ignored.
     #[must_use]
     pub fn with_former_jwt(mut self, jwt: &str) -> Self {
         let former = jwt::find_all(jwt).next().and_then(bearer_header);
-        self.former_jwt.observe(former.as_ref(), self.authorization.as_ref());
+        self.jwt_fallback.on_new_token(former.as_ref(), self.authorization.as_ref());
         self
     }
 
@@ -171,14 +171,14 @@ impl Identity {
 
     /// Whether the token is a JWT.
     pub(crate) fn has_jwt(&self) -> bool {
-        self.bearer().is_some_and(|bearer| jwt::find_all(bearer).next().is_some())
+        self.authorization.as_ref().is_some_and(is_jwt)
     }
 
     /// Switches to the latest ID token, as a new generation, if it has been refreshed.
     pub(crate) fn use_latest_id_token(&mut self) {
         let known = self.authorization.as_ref();
         if let Some(latest) = self.id_token.as_ref().and_then(|it| it.newer_than(known)) {
-            self.former_jwt.observe(known, Some(&latest));
+            self.jwt_fallback.on_new_token(known, Some(&latest));
             self.authorization = Some(latest);
             self.number += 1;
         }

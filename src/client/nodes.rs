@@ -298,7 +298,10 @@ impl Nodes {
         let turn = failures.wrapping_add(nth);
         let count = Arc::clone(count);
         self.share(node);
-        HttpConnection::open(endpoint, turn, &identity, purpose, count).await
+        let mut connection =
+            HttpConnection::open(endpoint, turn, &identity, purpose, count).await?;
+        connection.acceptance = Some(self.credentials.acceptance_report(identity.number));
+        Ok(connection)
     }
 
     /// Reloads the identity in the background if a reload is due.

@@ -41,8 +41,9 @@ const HEDGES_PER_TTL: u32 = 8;
 /// failed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Maximum number of retries after a 401: one with a reloaded identity, and one with the former JWT.
-const IDENTITY_RETRIES_MAX: usize = 2;
+/// Maximum number of retries after a 401: one with a reloaded identity, one with the last accepted
+/// JWT, and one in case a new JWT ends that fallback immediately.
+const IDENTITY_RETRIES_MAX: usize = 3;
 
 /// Specifies whether and how a request may be sent more than once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -35,17 +35,18 @@ def openssl(arguments: str, directory: Path, stdin: bytes = b"") -> bytes:
 class Key:
     """An RSA key."""
 
-    def __init__(self, directory: Path) -> None:
-        self.kid = str(uuid.uuid4())
+    def __init__(self, directory: Path, kid: str = "") -> None:
+        self.file = str(uuid.uuid4())
+        self.kid = kid or self.file
         self.directory = directory
-        openssl(f"genrsa -out {self.kid} 2048", directory)
-        self.public_pem = openssl(f"rsa -in {self.kid} -pubout", directory)
-        modulus = openssl(f"rsa -in {self.kid} -noout -modulus", directory).decode().partition("=")[2]
+        openssl(f"genrsa -out {self.file} 2048", directory)
+        self.public_pem = openssl(f"rsa -in {self.file} -pubout", directory)
+        modulus = openssl(f"rsa -in {self.file} -noout -modulus", directory).decode().partition("=")[2]
         self.entry = {"kid": self.kid, "kty": "RSA", "use": "sig", "n": encode(bytes.fromhex(modulus)), "e": "AQAB"}
 
     def sign(self, claims: dict[str, object], kid: str = "") -> str:
         message = f"{encode({'typ': 'JWT', 'alg': 'RS256', 'kid': kid or self.kid})}.{encode(claims)}"
-        return f"{message}.{encode(openssl(f'dgst -sha256 -sign {self.kid}', self.directory, message.encode()))}"
+        return f"{message}.{encode(openssl(f'dgst -sha256 -sign {self.file}', self.directory, message.encode()))}"
 
 
 class GitHub(http.server.ThreadingHTTPServer):

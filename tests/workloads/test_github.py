@@ -185,10 +185,11 @@ class Expiry(Case):
         waiter = self.job("waiter")
         until("a job waits", lambda: self.lock("deploy")["waiters"])
         self.github.are_keys_down = True
-        self.github.key = github.Key(self.github.directory)
+        # The new key even has the same ID, so a client cannot see the change in its JWTs.
+        self.github.key = github.Key(self.github.directory, self.github.key.kid)
         former = self.github.issued
         until("the JWTs of the former key have expired", lambda: self.status(former) == 401)
-        self.assertIn("unknown key", self.request(self.github.issued, "GET", "/v1/whoami")[1]["detail"])
+        self.assertIn("signature", self.request(self.github.issued, "GET", "/v1/whoami")[1]["detail"])
         self.cluster.kill(1)
         self.cluster.start(1)
         self.cluster.wait_ready()
