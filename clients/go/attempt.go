@@ -27,6 +27,8 @@ const (
 	idleConnections = 16
 	// responseBytesMax is the maximum size of a response. A page of a lock listing is much smaller.
 	responseBytesMax = 16 << 20
+	// fetchingKeys identifies the 503 for a JWT whose key the cluster is fetching by its detail.
+	fetchingKeys = "being fetched"
 )
 
 // request is one HTTP API request of the Go client, with the properties that determine how it may
@@ -310,6 +312,10 @@ func (t *attempt) parse(status int, body []byte) (*reply, error) {
 		}
 		if fields["type"] != nil && fields["outcome"] != nil && status >= 400 {
 			rejection := parseRejection(body)
+			if status == http.StatusServiceUnavailable && strings.Contains(rejection.Detail, fetchingKeys) {
+				// The fetch can take longer than a short TTL, so the retry must not wait for it.
+				t.nodes.credentials.fallBack(t.identity)
+			}
 			if (status == http.StatusRequestTimeout || status >= 500) && !t.request.needsFallback(rejection) {
 				return nil, &attemptError{
 					why: fmt.Sprintf("%s: %s", t.endpoint, rejection.Detail), notApplied: rejection.Outcome == "not_done"}

@@ -84,7 +84,7 @@ func (c *credentials) hasChanged(rejection *identity) bool {
 	return c.presented() != rejection
 }
 
-// fallBack switches to the last accepted JWT, if it differs, after a 401 that no reload fixed.
+// fallBack switches to the last accepted JWT, if it differs, because a token was not accepted.
 // It reports whether the current identity now differs from the rejected one.
 func (c *credentials) fallBack(rejection *identity) bool {
 	c.mutex.Lock()

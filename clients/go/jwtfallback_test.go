@@ -340,3 +340,17 @@ func TestJWTFallbackWhenWatchOpens(t *testing.T) {
 	}
 	watcher.Close()
 }
+
+func TestRunningKeyFetchStartsFallback(t *testing.T) {
+	r := newKeyRotation(t)
+	r.rotate(newJWT)
+	r.set(func(request *received) responder {
+		if tokenOf(request) == oldJWT {
+			return healthy(request)
+		}
+		fetching := problem("jwt-undecided", 503)
+		fetching["detail"] = "the keys are being fetched"
+		return rejects(fetching)
+	})
+	r.expect(false, newJWT, oldJWT)
+}

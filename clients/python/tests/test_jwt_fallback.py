@@ -96,6 +96,11 @@ class KeyRotation(WithFiles):
         self.client.lock("a").acquire().release()
         self.assertEqual([token_of(it) for it in self.cluster.received[1:]], [NEW, OLD, OLD])
 
+    def test_running_key_fetch_starts_fallback(self) -> None:
+        self.rotate(NEW)
+        self.reject = lambda: problem("jwt-undecided", 503, detail="the keys are being fetched")
+        self.assertEqual(self.presented(), [NEW, OLD])
+
     def test_reload_precedes_fallback(self) -> None:
         self.rotate(NEW)
         self.reject = lambda: (self.file("token", NEWER), problem("unauthenticated", 401))[1]

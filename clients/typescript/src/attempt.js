@@ -52,6 +52,8 @@ const timeouts = {
 const EVENT_STREAM = "text/event-stream";
 /** Identifies the 401 for an expired JWT by its `detail`. */
 const JWT_EXPIRED = "JWT has expired";
+/** Identifies the 503 for a JWT whose key the cluster is fetching by its `detail`. */
+const FETCHING_KEYS = "being fetched";
 
 /** An attempt failed without a definite response. Another node may succeed. */
 class AttemptError extends Error {
@@ -194,6 +196,10 @@ class Attempt {
         return await work();
       } catch (error) {
         const isRejection = isAuthError(error);
+        if (error instanceof AttemptError && error.message.includes(FETCHING_KEYS)) {
+          // The fetch can take longer than a short TTL, so the retry must not wait for it.
+          credentials.fallBack(used);
+        }
         // A node that rejects a certificate may reset the connection before we can read the TLS
         // alert, so any failure over TLS triggers a reload.
         const isBroken = used.tls !== undefined && !(error instanceof OarlockError);

@@ -75,7 +75,7 @@ class CredentialReloader {
   }
 
   /**
-   * Switches to the last accepted JWT, if it differs, after a 401 that no reload fixed.
+   * Switches to the last accepted JWT, if it differs, because `used` was not accepted.
    * Returns whether the current settings now differ from `used`.
    * @param {Settings} used
    */

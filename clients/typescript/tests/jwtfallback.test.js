@@ -278,3 +278,11 @@ test("watch falls back", async (t) => {
     break;
   }
 });
+
+test("running key fetch starts a fallback", async (t) => {
+  const { node, presented, rotate } = await withFile(t);
+  await rotate(NEW);
+  const fetching = problem("jwt-undecided", 503, { detail: "the keys are being fetched" });
+  node.handler = (it) => (tokenOf(it) === OLD ? healthy(it) : fetching);
+  assert.deepEqual(await presented(), [NEW, OLD]);
+});

@@ -48,6 +48,8 @@ ATTEMPT_SECONDS_MAX = 12.0
 STREAM_IDLE_SECONDS = 12.0
 #: Identifies the 401 for an expired JWT by its `detail`.
 JWT_EXPIRED = "JWT has expired"
+#: Identifies the 503 for a JWT whose key the cluster is fetching by its `detail`.
+FETCHING_KEYS = "being fetched"
 
 
 @dataclass(frozen=True)
@@ -210,6 +212,9 @@ class Attempt:
             try:
                 return await send()
             except (Refused, AttemptError) as error:
+                if isinstance(error, AttemptError) and FETCHING_KEYS in str(error):
+                    # The fetch can take longer than a short TTL, so the retry must not wait for it.
+                    credentials.fall_back(used)
                 is_denied = _is_auth_error(error)
                 # A node that rejects a certificate may reset the connection before we can read the
                 # TLS alert, so any failure over TLS triggers a reload.

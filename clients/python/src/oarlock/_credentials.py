@@ -69,7 +69,7 @@ class CredentialReloader:
         return self.settings is not used
 
     def fall_back(self, used: Settings) -> bool:
-        """Switches to the last accepted JWT, if it differs, after a 401 that no reload fixed.
+        """Switches to the last accepted JWT, if it differs, because `used` was not accepted.
 
         Returns whether the current settings now differ from `used`.
         """
