@@ -115,6 +115,12 @@ impl Credentials {
     /// generation.
     pub(crate) async fn replace_rejected(&self, rejected: u64) -> bool {
         self.renewed(rejected).await;
+        self.fall_back(rejected)
+    }
+
+    /// Starts a fallback if generation `rejected` is still current, and there is another JWT.
+    /// Returns whether there is now a newer generation.
+    pub(crate) fn fall_back(&self, rejected: u64) -> bool {
         let Identity { number, authorization, jwt_fallback, .. } = &mut *self.present.identity();
         if *number == rejected && jwt_fallback.start(authorization.as_ref(), since_boot()) {
             *number += 1;

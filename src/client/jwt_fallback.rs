@@ -31,9 +31,8 @@ impl JwtFallback {
     ///
     /// The first JWT is kept even without a response, because a request with it may be queued.
     pub(crate) fn on_new_token(&mut self, old: Option<&HeaderValue>, new: Option<&HeaderValue>) {
-        let earlier = self.accepted.take().filter(|_| !self.is_latest_accepted);
-        let accepted = earlier.or_else(|| old.cloned());
-        let accepted = accepted.filter(|it| is_jwt(it) && new.is_some_and(is_jwt));
+        let last = if self.is_latest_accepted { old } else { self.accepted.as_ref().or(old) };
+        let accepted = last.filter(|it| is_jwt(it) && new.is_some_and(is_jwt)).cloned();
         *self = Self { accepted, ..Self::default() };
     }
 
@@ -69,7 +68,10 @@ pub(crate) fn is_jwt(authorization: &HeaderValue) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use hyper::StatusCode;
+
     use super::*;
+    use crate::{Client, Identity, Options};
 
     const NOW: Duration = Duration::ZERO;
 
@@ -120,6 +122,22 @@ mod tests {
             assert_eq!(fallback.presented(), None);
             assert!(fallback.start(jwt(number).as_ref(), NOW));
             assert_eq!(fallback.presented(), jwt(1).as_ref());
+        }
+    }
+
+    #[tokio::test]
+    async fn running_key_fetch_starts_fallback() {
+        let (old, new) = ("eyJhbGciOiJSUzI1NiJ9.e30.1", "eyJhbGciOiJSUzI1NiJ9.e30.2");
+        let identity = Identity::default().with_token(new).expect("a JWT").with_former_jwt(old);
+        let client = Client::new(Options { identity, ..Options::default() });
+        for (detail, presented) in [("the clocks disagree", 2), ("the keys are being fetched", 1)] {
+            let problem = serde_json::json!({
+                "type": "jwt-undecided", "title": "", "status": 503, "outcome": "not_done",
+                "detail": detail,
+            });
+            let reply = (StatusCode::SERVICE_UNAVAILABLE, problem.to_string().into());
+            assert!(client.classify(reply).is_err(), "the request is retried");
+            assert_eq!(client.nodes.credentials.get().authorization, jwt(presented));
         }
     }
 

@@ -321,7 +321,8 @@ impl Client {
     }
 
     /// Applies [`classify`], but treats `not-upgraded` as final if this client does not wait for
-    /// upgrades, and retries the rejection of an expired ID token.
+    /// upgrades, and retries the rejection of an expired ID token. While the cluster fetches the key
+    /// of the JWT, which can take longer than a short TTL, the retry uses the last accepted JWT.
     pub(crate) fn classify(&self, reply: RawResponse) -> Result<RawResponse, AttemptError> {
         let (status, body) = &reply;
         if *status == StatusCode::UNAUTHORIZED
@@ -329,6 +330,10 @@ impl Client {
             && let Some(retry) = retry_if_expired(&id_token, body)
         {
             return Err(retry);
+        }
+        if *status == StatusCode::SERVICE_UNAVAILABLE && is_fetching_keys(body) {
+            let credentials = &self.nodes.credentials;
+            credentials.fall_back(credentials.number());
         }
         let is_final = !self.waits_for_upgrade
             && *status == StatusCode::SERVICE_UNAVAILABLE
@@ -403,6 +408,11 @@ fn retry_if_expired(id_token: &RefreshedIdToken, body: &[u8]) -> Option<AttemptE
     let why = format!("{ID_TOKEN_EXPIRED}{detail}{cause}");
     let is_ambiguous = outcome == Fate::Unknown;
     Some(if is_ambiguous { AttemptError::Ambiguous(why) } else { AttemptError::NotDone(why) })
+}
+
+/// Whether the body of a 503 response says that the cluster is fetching the key of the JWT.
+fn is_fetching_keys(body: &[u8]) -> bool {
+    serde_json::from_slice::<Problem>(body).is_ok_and(|it| it.detail.contains("being fetched"))
 }
 
 /// Whether the nodes rejected the client's access token or certificate.

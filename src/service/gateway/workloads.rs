@@ -141,6 +141,7 @@ impl<R: Replicator> Service<R> {
                 self.next_key_fetches.pending().insert(issuer.to_owned(), next_at);
                 Ok(true)
             }
+            // The client libraries look for "being fetched", and then present an older JWT.
             Ok(_) => Err(ServiceError::JwtUndecided(
                 "the JWT is signed with an unknown key, and the keys of its issuer are being \
                  fetched; retry"
