@@ -61,8 +61,9 @@ struct MetadataPacker {
 impl MetadataPacker {
     fn push(&mut self, text: &str) {
         self.bytes = self.bytes.saturating_add(text.len());
-        let length = u32::try_from(text.len()).ok().and_then(char::from_u32);
-        if let Some(length) = length.filter(|_| self.bytes <= METADATA_BYTES_MAX) {
+        if self.bytes <= METADATA_BYTES_MAX
+            && let Some(length) = u32::try_from(text.len()).ok().and_then(char::from_u32)
+        {
             self.packed.reserve(USUAL_BYTES.saturating_sub(self.packed.len()));
             self.packed.push(length);
             self.packed.push_str(text);
