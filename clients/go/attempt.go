@@ -314,7 +314,8 @@ func (t *attempt) parse(status int, body []byte) (*reply, error) {
 			rejection := parseRejection(body)
 			if status == http.StatusServiceUnavailable && strings.Contains(rejection.Detail, fetchingKeys) {
 				// The fetch can take longer than a short TTL, so the retry must not wait for it.
-				t.nodes.credentials.fallBack(t.identity)
+				// That also applies if the client has got a newer JWT of the same key meanwhile.
+				t.nodes.credentials.fallBack(t.nodes.credentials.get())
 			}
 			if (status == http.StatusRequestTimeout || status >= 500) && !t.request.needsFallback(rejection) {
 				return nil, &attemptError{

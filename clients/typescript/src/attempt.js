@@ -198,7 +198,8 @@ class Attempt {
         const isRejection = isAuthError(error);
         if (error instanceof AttemptError && error.message.includes(FETCHING_KEYS)) {
           // The fetch can take longer than a short TTL, so the retry must not wait for it.
-          credentials.fallBack(used);
+          // That also applies if the client has got a newer JWT of the same key meanwhile.
+          credentials.fallBack(credentials.settings);
         }
         // A node that rejects a certificate may reset the connection before we can read the TLS
         // alert, so any failure over TLS triggers a reload.

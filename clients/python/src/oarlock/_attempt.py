@@ -214,7 +214,8 @@ class Attempt:
             except (Refused, AttemptError) as error:
                 if isinstance(error, AttemptError) and FETCHING_KEYS in str(error):
                     # The fetch can take longer than a short TTL, so the retry must not wait for it.
-                    credentials.fall_back(used)
+                    # That also applies if the client has got a newer JWT of the same key meanwhile.
+                    credentials.fall_back(credentials.settings)
                 is_denied = _is_auth_error(error)
                 # A node that rejects a certificate may reset the connection before we can read the
                 # TLS alert, so any failure over TLS triggers a reload.
