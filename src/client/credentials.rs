@@ -99,6 +99,11 @@ impl Credentials {
         AcceptanceReport { current: Arc::clone(&self.present), generation }
     }
 
+    /// Whether the client presents the last accepted JWT instead of its latest JWT.
+    pub(crate) fn is_falling_back(&self) -> bool {
+        self.present.identity().jwt_fallback.presented().is_some()
+    }
+
     /// Whether the identity has a source that can replace it.
     pub(crate) fn can_change(&self) -> bool {
         self.source.is_some()

@@ -132,7 +132,8 @@ impl Client {
             let now = Instant::now();
             let refused_for = now.saturating_duration_since(*refused_at.get_or_insert(now));
             let is_new = self.nodes.replace_rejected_identity(identity).await;
-            if is_new && is_first {
+            // A fallback is used immediately, because the next JWT ends it.
+            if is_new && (is_first || credentials.is_falling_back()) {
                 continue;
             }
             // The request stays queued for the grace period, during which the credential may be
