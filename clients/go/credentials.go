@@ -89,7 +89,7 @@ func (c *credentials) hasChanged(rejection *identity) bool {
 func (c *credentials) fallBack(rejection *identity) bool {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
-	c.tokens.onUnauthenticated(rejection.token)
+	c.tokens.onNotAccepted(rejection.token)
 	return c.presented() != rejection
 }
 

@@ -79,8 +79,9 @@ func (f *jwtFallback) onAccepted(token numberedToken) {
 	}
 }
 
-// onUnauthenticated handles a 401 for token. It starts a fallback if that is the latest JWT.
-func (f *jwtFallback) onUnauthenticated(token string) {
+// onNotAccepted handles a 401 for token, or a 503 because its key is being fetched. It starts a
+// fallback if token is the latest JWT.
+func (f *jwtFallback) onNotAccepted(token string) {
 	f.mutex.Lock()
 	defer f.mutex.Unlock()
 	if now := sinceBoot(); token == f.latest.value && token != f.accepted.value && now >= f.endsAt {

@@ -80,7 +80,7 @@ class CredentialReloader {
    * @param {Settings} used
    */
   fallBack(used) {
-    this.tokens.onUnauthenticated(used.token);
+    this.tokens.onNotAccepted(used.token);
     return this.settings !== used;
   }
 

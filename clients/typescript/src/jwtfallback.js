@@ -72,10 +72,11 @@ class JwtFallback {
   }
 
   /**
-   * Handles a 401 for `token`. Starts a fallback if it is the latest JWT.
+   * Handles a 401 for `token`, or a 503 because its key is being fetched. Starts a fallback if
+   * `token` is the latest JWT.
    * @param {string | undefined} token
    */
-  onUnauthenticated(token) {
+  onNotAccepted(token) {
     if (token === this.presented().value && token !== this.accepted.value) {
       this.#startedAt = performance.now();
     }

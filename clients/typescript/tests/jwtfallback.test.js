@@ -157,7 +157,7 @@ test("unused JWT does not displace the accepted JWT", () => {
   const tokens = new JwtFallback(OLD);
   tokens.replace(SAME_ID);
   tokens.replace(NEW);
-  tokens.onUnauthenticated(NEW);
+  tokens.onNotAccepted(NEW);
   assert.equal(tokens.presented().value, OLD);
 });
 

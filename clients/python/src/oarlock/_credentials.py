@@ -73,7 +73,7 @@ class CredentialReloader:
 
         Returns whether the current settings now differ from `used`.
         """
-        self.tokens.on_unauthenticated(used.token)
+        self.tokens.on_not_accepted(used.token)
         return self.settings is not used
 
     async def _read(self, requested_at: float) -> None:

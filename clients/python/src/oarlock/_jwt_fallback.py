@@ -54,8 +54,11 @@ class JwtFallback:
         if token.serial > self.accepted.serial:
             self.accepted = token
 
-    def on_unauthenticated(self, token: str | None) -> None:
-        """Handles a 401 for `token`. Starts a fallback if it is the latest JWT."""
+    def on_not_accepted(self, token: str | None) -> None:
+        """Handles a 401 for `token`, or a 503 because its key is being fetched.
+
+        Starts a fallback if `token` is the latest JWT.
+        """
         if token == self.presented().value and token != self.accepted.value:
             self._started_at = _clock.monotonic()
 
