@@ -115,7 +115,8 @@ pub(crate) struct HttpConnection {
     headers: HeaderMap,
     /// Generation of the identity that opened the connection.
     pub(crate) identity: u64,
-    /// Sent with the first successful response to a request that needs authentication.
+    /// Tells the credentials that a node accepts this connection's token. It is used up by the first
+    /// successful response to a request that needs authentication.
     pub(crate) acceptance: Option<AcceptanceReport>,
     /// Body of an event stream whose last event was read, but not its end.
     rest: Option<Incoming>,

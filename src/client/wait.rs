@@ -132,7 +132,7 @@ impl Client {
             let now = Instant::now();
             let refused_for = now.saturating_duration_since(*refused_at.get_or_insert(now));
             let is_new = self.nodes.replace_rejected_identity(identity).await;
-            // A fallback is used immediately, because the next JWT ends it.
+            // A JWT that arrives during the pause below would end a fallback before it is used.
             if is_new && (is_first || credentials.is_falling_back()) {
                 continue;
             }
