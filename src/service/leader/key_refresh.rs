@@ -13,7 +13,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use oarlock_core::time::LeaseTime;
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
 use crate::leader::LeaderService;
 use crate::leader::issuers::{PublishedKeys, has_same_source};
@@ -28,7 +28,10 @@ const REFRESH_INTERVAL_MS: u64 = 60 * 60 * 1_000;
 const SCAN_INTERVAL: Duration = Duration::from_mins(1);
 /// Minimum time between two fetches for unknown key ids of one issuer.
 const DEMAND_INTERVAL_MS: u64 = 30_000;
-/// How long a request waits for the fetch. Common Redis clients time out after 2 s.
+/// How long after the start of a fetch requests wait for it. Common Redis clients time out after 2 s.
+///
+/// The time does not start again for each request. A client with a short TTL gives up an attempt
+/// sooner, and would never get the response that makes it present its previous JWT.
 const DEMAND_WAIT: Duration = Duration::from_millis(1_500);
 
 /// The leader's means of fetching keys, and the recent demands for a fetch by issuer.
@@ -42,6 +45,8 @@ pub(crate) struct KeyRefresh {
 #[derive(Debug, Clone, Copy)]
 struct FetchDemand {
     next_allowed_at: LeaseTime,
+    /// After this time, requests no longer wait for the fetch.
+    awaited_until: Instant,
     is_finished: bool,
 }
 
@@ -56,21 +61,24 @@ impl<R: Replicator> LeaderService<R> {
     pub(super) async fn demand_keys(&self, name: &str) -> KeyFetch {
         let now = self.replicator.lease_now();
         let demands = &self.key_refresh.demands;
+        let mut demand = FetchDemand {
+            next_allowed_at: now.plus_ms(DEMAND_INTERVAL_MS),
+            awaited_until: Instant::now() + DEMAND_WAIT,
+            is_finished: false,
+        };
         demands.send_if_modified(|demands| {
             demands.retain(|_, it| !it.is_finished || it.next_allowed_at > now);
             let is_new = !demands.contains_key(name);
-            let next_allowed_at = now.plus_ms(DEMAND_INTERVAL_MS);
-            let demand = FetchDemand { next_allowed_at, is_finished: false };
-            demands.entry(name.to_owned()).or_insert(demand);
+            demand = *demands.entry(name.to_owned()).or_insert(demand);
             is_new
         });
         let mut changes = demands.subscribe();
         let finished = changes.wait_for(|it| it.get(name).is_none_or(|it| it.is_finished));
-        let Ok(Ok(demands)) = timeout(DEMAND_WAIT, finished).await else {
+        if !matches!(timeout_at(demand.awaited_until, finished).await, Ok(Ok(_))) {
             return KeyFetch::Running;
-        };
-        let next_allowed_at = demands.get(name).map_or(now, |it| it.next_allowed_at);
-        KeyFetch::Finished { next_in_ms: next_allowed_at.ms_since(self.replicator.lease_now()) }
+        }
+        let next_in_ms = demand.next_allowed_at.ms_since(self.replicator.lease_now());
+        KeyFetch::Finished { next_in_ms }
     }
 
     /// Fetches the keys that are due or demanded, while this node is the leader. Issuers are fetched

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use oarlock_core::command::Command;
 use oarlock_core::outcome::Outcome;
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::permissions::{enable_auth, new_credential};
 use super::{acquire, leader};
@@ -227,13 +227,17 @@ async fn new_key_with_known_id_causes_fetch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_fetch_is_retryable_and_survives_its_request() {
+async fn slow_fetch_delays_only_first_request_and_survives_it() {
     let fixture = Fixture::new().await;
     let second = TestKey::ec("second");
     fixture.publish(Some(&second));
     fixture.issuer.lock().expect("not poisoned").delay = Duration::from_secs(2);
     let jwt = fixture.jwt(&second, 600);
-    assert!(matches!(fixture.caller(&jwt).await, Err(ServiceError::JwtUndecided(_))));
+    // Clients look for these words.
+    let is_fetching = |result| matches!(result, Err(ServiceError::JwtUndecided(why)) if why.contains("being fetched"));
+    assert!(is_fetching(fixture.caller(&jwt).await));
+    let retry = timeout(Duration::from_millis(100), fixture.caller(&jwt)).await;
+    assert!(is_fetching(retry.expect("the retry does not wait")));
     sleep(Duration::from_secs(3)).await;
     assert_eq!(fixture.caller(&jwt).await.expect("fetched").name(), "shop");
 }
