@@ -137,6 +137,15 @@ impl Client {
     pub fn without_upgrade_wait(&self) -> Self {
         Self { waits_for_upgrade: false, ..self.clone() }
     }
+
+    /// Returns the last JWT that the cluster has accepted from this client, or its first JWT if there
+    /// has been no response. A child process can pass it to [`Identity::with_former_jwt`]. Returns
+    /// `None` if the client does not authenticate with a JWT.
+    ///
+    /// [`Identity::with_former_jwt`]: crate::Identity::with_former_jwt
+    pub fn last_accepted_jwt(&self) -> Option<String> {
+        self.nodes.credentials.last_accepted_jwt()
+    }
 }
 
 /// Whether the client generated the request ID of an acquire or the application supplied it. The

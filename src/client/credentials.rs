@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use oarlock_text::jwt;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -97,6 +98,12 @@ impl Credentials {
 
     pub(crate) fn acceptance_report(&self, generation: u64) -> AcceptanceReport {
         AcceptanceReport { current: Arc::clone(&self.present), generation }
+    }
+
+    pub(crate) fn last_accepted_jwt(&self) -> Option<String> {
+        let identity = self.present.identity();
+        let header = identity.jwt_fallback.last_accepted(identity.authorization.as_ref())?;
+        jwt::find_all(header.to_str().ok()?).next().map(str::to_owned)
     }
 
     /// Whether the client presents the last accepted JWT instead of its latest JWT.

@@ -345,6 +345,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn id_token_counts_as_accepted_only_after_successful_response() {
+        let mut github = Server::start(|count, _| (count < 2).then(|| issued(count))).await;
+        let node = Server::start(|_, _| Some((200, "{}".into()))).await;
+        let identity = github.identity().await.expect("a token").with_former_jwt(&jwt(9));
+        github.wait_for(3).await;
+        let client = node.client(identity, TIMEOUT);
+        assert_eq!(client.last_accepted_jwt(), Some(jwt(9)));
+        let _: Value = client.get("/v1/locks/a").await.expect("a response");
+        assert_eq!(client.last_accepted_jwt(), Some(jwt(1)));
+    }
+
+    #[tokio::test]
     async fn revoked_id_token_is_rejected_without_retries() {
         let github = Server::start(|_, _| Some(issued(0))).await;
         let node =

@@ -28,12 +28,20 @@ pub(crate) struct JwtFallback {
 impl JwtFallback {
     /// Records that the client has a new token. That ends a fallback, because the cluster may accept
     /// the new token.
-    ///
-    /// The first JWT is kept even without a response, because a request with it may be queued.
     pub(crate) fn on_new_token(&mut self, old: Option<&HeaderValue>, new: Option<&HeaderValue>) {
-        let last = if self.is_latest_accepted { old } else { self.accepted.as_ref().or(old) };
-        let accepted = last.filter(|it| is_jwt(it) && new.is_some_and(is_jwt)).cloned();
+        let accepted = if new.is_some_and(is_jwt) { self.last_accepted(old).cloned() } else { None };
         *self = Self { accepted, ..Self::default() };
+    }
+
+    /// Returns the last JWT that the cluster has accepted, given the client's latest token.
+    ///
+    /// The first JWT counts even without a response, because a request with it may be queued.
+    pub(crate) fn last_accepted<'a>(
+        &'a self,
+        latest: Option<&'a HeaderValue>,
+    ) -> Option<&'a HeaderValue> {
+        let last = if self.is_latest_accepted { latest } else { self.accepted.as_ref().or(latest) };
+        last.filter(|it| is_jwt(it))
     }
 
     /// Records that the cluster has accepted the token that the client currently presents.

@@ -180,7 +180,8 @@ class Expiry(Case):
     def test_deployment_and_waiter_outlast_key_that_cluster_cannot_fetch(self):
         self.start()
         self.github.validity_s = 2
-        holder = self.job("holder", f"cat && {lab.PROGRAM} fence deploy >/dev/null")
+        # The inner run gets only rejected JWTs from GitHub, and must pass on the one that it inherited.
+        holder = self.job("holder", f"cat && {lab.PROGRAM} run deploy -- {lab.PROGRAM} fence deploy >/dev/null")
         until("the lock is held", lambda: self.lock("deploy")["holders"])
         waiter = self.job("waiter")
         until("a job waits", lambda: self.lock("deploy")["waiters"])

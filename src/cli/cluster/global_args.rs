@@ -25,9 +25,9 @@ use crate::cli::{CliError, print, print_text};
 
 pub(crate) const TOKEN_ADVICE: &str = "the cluster requires an access token: pass its file with --token-file, or set OARLOCK_ACCESS_TOKEN";
 
-/// The variable in which `oarlock run` passes its audience and its JWT to its command. Commands inside
-/// a running deployment use that JWT while GitHub issues no new one, or the cluster does not know the
-/// key of the new one.
+/// The variable in which `oarlock run` passes its audience and its last accepted JWT to its command.
+/// Commands inside a running deployment use that JWT while GitHub issues no new one, or the cluster
+/// does not know the key of the new one.
 pub(crate) const FALLBACK_ID_TOKEN: &str = "OARLOCK_FALLBACK_ID_TOKEN";
 /// Heading of these options in `oarlock help options`.
 const HEADING: &str = "Options of all commands";
@@ -186,9 +186,9 @@ impl GlobalArgs {
     }
 
     /// Returns the value of [`FALLBACK_ID_TOKEN`] for a child process, if there is an audience.
-    pub(crate) fn fallback_id_token(&self) -> Option<String> {
+    pub(crate) fn fallback_id_token(&self, client: &Client) -> Option<String> {
         let audience = self.audience().ok()??;
-        Some(format!("{audience} {}", self.identity.bearer()?))
+        Some(format!("{audience} {}", client.last_accepted_jwt()?))
     }
 
     /// Returns the audience. It is an alternative to a token: a flag for one overrides the variables

@@ -340,7 +340,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut run: RunArgs) -> Result<(), Cl
             return Err(run.exit_without_lock(&client, failure).await);
         }
     };
-    let environment = variables(globals, lock.leases(), &caller);
+    let environment = variables(globals, &client, lock.leases(), &caller);
     let mut job = match Supervisor::start(&run, stop_before, ready, &lock, environment).await {
         Ok(job) => job,
         Err(failure) => {
@@ -432,7 +432,12 @@ async fn lift(freeze: Option<LockGuard>) -> bool {
 }
 
 /// Returns the environment variables that describe the locks to the command.
-fn variables(globals: &GlobalArgs, leases: &[Lease], caller: &Caller) -> Vec<(OsString, OsString)> {
+fn variables(
+    globals: &GlobalArgs,
+    client: &Client,
+    leases: &[Lease],
+    caller: &Caller,
+) -> Vec<(OsString, OsString)> {
     let lines = |text: fn(&Lease) -> String| leases.iter().map(text).collect::<Vec<_>>();
     let lists = [
         ("OARLOCK_LOCK", "OARLOCK_LOCKS", lines(|lease| lease.lock.clone())),
@@ -445,7 +450,7 @@ fn variables(globals: &GlobalArgs, leases: &[Lease], caller: &Caller) -> Vec<(Os
     let mut pairs: Vec<(&str, String)> = of_locks.collect();
     pairs.extend(caller.holder.clone().map(|name| (named::VARIABLE, name)));
     pairs.extend(globals.audience_for_child().map(|it| ("OARLOCK_AUDIENCE", it.to_owned())));
-    pairs.extend(globals.fallback_id_token().map(|it| (FALLBACK_ID_TOKEN, it)));
+    pairs.extend(globals.fallback_id_token(client).map(|it| (FALLBACK_ID_TOKEN, it)));
     // The command inherits the holder name even if this process acquired its locks without it.
     if caller.holder.is_some() || std::env::var_os(named::VARIABLE).is_some_and(|it| !it.is_empty())
     {
