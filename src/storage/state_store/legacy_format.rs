@@ -1,5 +1,8 @@
-//! Reads the state store format of releases up to feature level 5, which has one sled item per row.
-//! Such a store is converted at the first startup after an upgrade.
+//! Reads the state stores of older releases, which are converted at the first startup after an
+//! upgrade.
+//!
+//! Releases up to feature level 5 use the *legacy format*, with one sled item per row. The release
+//! with level 6 has blocks, but does not compress them.
 
 use std::io;
 
@@ -8,6 +11,7 @@ use oarlock_core::snapshot::ROW_VERSION;
 use crate::codec::{self, invalid};
 use crate::snapshot::EncodedRow;
 use crate::snapshot::checksum::{RowChecksum, hash};
+use crate::state_store::CHECKPOINT_KEY;
 use crate::state_store::kv::{KvStore, KvWrite};
 use crate::types::SnapshotMeta;
 
@@ -22,6 +26,8 @@ const META_MEMBERSHIP: &[u8] = b"meta/membership";
 const META_CHECKSUM: &[u8] = b"meta/checksum";
 /// Present while the store contains rows whose log position has not been written.
 const META_UNFINISHED: &[u8] = b"meta/unfinished";
+/// The key of the checkpoint in a store that has no compressed blocks.
+const META_RECORD: &[u8] = b"meta/record";
 
 /// The verified contents of a store in the legacy format.
 pub(crate) struct LegacyState {
@@ -34,6 +40,14 @@ pub(crate) struct LegacyState {
 /// corrupt.
 pub(crate) fn unfinished() -> KvWrite {
     (META_UNFINISHED.to_vec(), Some(Vec::new()))
+}
+
+/// Moves the checkpoint of a store with uncompressed blocks to its current key. After a downgrade,
+/// the older release then finds no checkpoint and rebuilds the store, instead of reporting the
+/// compressed blocks as corrupt.
+pub(crate) fn move_checkpoint(kv: &dyn KvStore) -> io::Result<()> {
+    let Some(checkpoint) = kv.get(META_RECORD)? else { return Ok(()) };
+    kv.write(vec![(CHECKPOINT_KEY.to_vec(), Some(checkpoint)), (META_RECORD.to_vec(), None)])
 }
 
 /// Reads and verifies a legacy store. Returns `None` if it is marked as unfinished. Any

@@ -9,8 +9,8 @@
 //! # Layout
 //!
 //! ```text
-//!  b<number>    a block of changed rows; an empty value marks a deleted row
-//!  meta/record  the checkpoint: log position, number of blocks, row count and checksum
+//!  b<number>        a compressed block of changed rows; an empty value marks a deleted row
+//!  meta/checkpoint  the log position, number of blocks, row count and checksum
 //! ```
 //!
 //! Storing one item in sled costs about as much as storing a block of fifty rows. Changed rows are
@@ -28,8 +28,10 @@
 //!
 //! [`kv`] defines the key-value interface, which [`sled_kv`] and [`memory_kv`] implement.
 //! [`watchdog`] protects the flusher against hangs in sled. [`generations`] manages the directory
-//! of current and quarantined stores, and `legacy_format` reads the stores of older releases.
+//! of current and quarantined stores. [`compression`] defines the stored form of a block, and
+//! `legacy_format` reads the stores of older releases.
 
+pub(crate) mod compression;
 pub(crate) mod flusher_thread;
 pub(crate) mod generations;
 pub(crate) mod kv;
@@ -54,7 +56,7 @@ use crate::types::SnapshotMeta;
 /// First byte of a block's key, followed by the block number in big-endian order. All other keys
 /// start with `meta/`.
 const BLOCK: u8 = b'b';
-const CHECKPOINT_KEY: &[u8] = b"meta/record";
+const CHECKPOINT_KEY: &[u8] = b"meta/checkpoint";
 const KIND: u8 = 0x56;
 const SEED: u32 = 0x5649_4557;
 /// Target size of a block. sled keeps up to 17 items in a page and moves pages over 128 KiB to
@@ -122,6 +124,7 @@ impl StateStore {
         cluster_id: u128,
     ) -> io::Result<Option<(Self, Machine)>> {
         let mut store = Self::new(name, kv, cluster_id);
+        legacy_format::move_checkpoint(&*store.kv)?;
         if let Some(checkpoint) = store.kv.get(CHECKPOINT_KEY)? {
             store.read(&checkpoint)?;
         } else {
@@ -213,7 +216,9 @@ impl StateStore {
         let mut key = vec![BLOCK];
         key.extend_from_slice(&self.blocks.to_be_bytes());
         self.blocks += 1;
-        (key, Some(std::mem::take(block)))
+        let stored = compression::compress(block);
+        block.clear();
+        (key, Some(stored))
     }
 
     fn checkpoint(&self) -> Vec<u8> {
@@ -253,13 +258,18 @@ impl StateStore {
 
     /// Calls `each` with every version of every row and its block number, oldest first.
     fn for_each_version(&self, each: &mut VisitVersionFn<'_>) -> io::Result<()> {
-        self.kv.for_each(&mut |key, mut block| {
+        self.kv.for_each(&mut |key, stored| {
             let Some((&BLOCK, number)) = key.split_first() else { return Ok(()) };
             let bytes = number.try_into().map_err(|_| invalid("a block has an invalid key"))?;
             let number = u64::from_be_bytes(bytes);
             // Skip blocks left by an interrupted flush. Later writes overwrite them.
-            while number < self.blocks && !block.is_empty() {
-                let (key, value) = block::take(&mut block)?;
+            if number >= self.blocks {
+                return Ok(());
+            }
+            let block = compression::decompress(stored)?;
+            let mut rest = &*block;
+            while !rest.is_empty() {
+                let (key, value) = block::take(&mut rest)?;
                 each(number, key, value)?;
             }
             Ok(())

@@ -17,6 +17,7 @@ use super::*;
 use crate::disk::Files;
 use crate::identity::Identity;
 use crate::snapshot::{Header, SnapshotWriter};
+use crate::state_store::compression::decompress;
 use crate::types::{Member, StoredMembership};
 
 fn hex(bytes: &[u8]) -> String {
@@ -199,6 +200,33 @@ fn legacy_state_store_is_converted() {
 const RECORD: &str = "01566000000001fe00000000000000000060010000000000010401fb2c0101010107010101020103703a3103613a32fe0000\
      00000000000000000000100000000203703a3103613a32fe00000000000000000000000010000000000117fd41b349ad9ba8b2b3d5550a9a";
 
+const FIRST_BLOCK: &[u8] = b"b\0\0\0\0\0\0\0\0";
+
+#[test]
+fn state_store_with_uncompressed_blocks_is_continued() {
+    let dir = directory();
+    let backend = backend(dir.path());
+    let open = || backend.open("view").expect("a tree");
+    let mut block = Vec::new();
+    for row in &ROWS[5..] {
+        let (key, value) = row.split_once(' ').expect("key and value");
+        crate::snapshot::block::push(&mut block, &bytes(key)[1..], &bytes(value)).expect("a row");
+    }
+    let items = [(FIRST_BLOCK, block), (&b"meta/record"[..], bytes(RECORD))];
+    open().write(items.map(|(key, value)| (key.to_vec(), Some(value))).into()).expect("written");
+    let rows = image(&machine());
+    // The second round reads one block of each kind.
+    for _ in 0..2 {
+        let loaded = StateStore::load("view".to_owned(), open(), CLUSTER).expect("readable");
+        let (mut store, found) = loaded.expect("finished");
+        assert_eq!((&image(&found), &store.position), (&rows, &position()));
+        let (key, row) = rows[0].clone();
+        write(&mut store, vec![(key, Some(row))], Some(&position()));
+    }
+    let former = open().get(b"meta/record").expect("readable");
+    assert_eq!(former, None, "an older release must not read the compressed blocks");
+}
+
 #[test]
 fn state_store_encoding_is_stable() {
     let dir = directory();
@@ -207,8 +235,10 @@ fn state_store_encoding_is_stable() {
     write(&mut create_store(&backend(dir.path())), changes, Some(&position()));
     let db = open_unlocked(&sled::Config::new().path(dir.path().join("view"))).expect("sled");
     let get = |key: &[u8]| db.get(key).expect("readable").expect("it is there").to_vec();
-    assert_eq!(hex(&get(b"meta/record")), RECORD);
-    let block = get(&[b"b", &0_u64.to_be_bytes()[..]].concat());
+    assert_eq!(hex(&get(b"meta/checkpoint")), RECORD);
+    let stored = get(FIRST_BLOCK);
+    let block = decompress(&stored).expect("a block");
+    assert!(stored.len() < block.len());
     let (mut block, mut found) = (&block[..], Vec::new());
     while !block.is_empty() {
         let (key, value) = crate::snapshot::block::take(&mut block).expect("a row");
