@@ -380,7 +380,13 @@ impl Machine {
     }
 
     /// Inserts a new lease into all indexes. Its named holder, if any, must already exist.
-    pub(crate) fn insert_lease(&mut self, lease_id: LeaseId, lookup: &LockLookup, lease: Lease) {
+    pub(crate) fn insert_lease(
+        &mut self,
+        lease_id: LeaseId,
+        lookup: &LockLookup,
+        mut lease: Lease,
+    ) {
+        self.recent_metadata.intern(&mut lease.metadata);
         if lookup.is_new {
             self.dirty.locks.created(lookup.lock, &lookup.name);
         }

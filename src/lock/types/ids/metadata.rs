@@ -24,7 +24,7 @@ const USUAL_BYTES: usize = 128;
 /// and value follows a character whose code is its length in bytes: `{"job": "17"}` is packed as
 /// `"\u{3}job\u{2}17"`.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
-pub struct Metadata(Option<Arc<str>>);
+pub struct Metadata(pub(super) Option<Arc<str>>);
 
 impl Metadata {
     /// The entries in key order.
