@@ -28,9 +28,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
+use futures_util::{FutureExt as _, StreamExt as _};
 use oarlock_service::Service;
 use oarlock_service::replicator::Replicator;
 use tokio::io::{AsyncRead as _, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf};
@@ -85,7 +85,7 @@ pub(crate) async fn serve<R: Replicator>(
                 {
                     let is_only_request = inflight.requests.is_empty() && input.bytes.is_empty();
                     let app = contexts.for_request(is_only_request);
-                    inflight.push(number, Box::pin(handle(app, peer, authorization, request)));
+                    inflight.push(number, handle(app, peer, authorization, request));
                 }
                 let has_capacity = inflight.has_capacity() && !input.has_ended;
                 if !has_capacity || input.poll_more(stream, context).is_pending() {
@@ -185,10 +185,14 @@ impl<'a, R: Replicator> InflightRequests<'a, R> {
         self.requests.len() < ORDERED_MAX && self.numbered.len() < NUMBERED_MAX
     }
 
-    fn push(&mut self, number: Option<usize>, response: BoxFuture<'a, ResponseResult>) {
+    fn push(
+        &mut self,
+        number: Option<usize>,
+        response: impl Future<Output = ResponseResult> + Send + 'a,
+    ) {
         match number {
-            Some(number) => self.numbered.push(Box::pin(async move { (number, response.await) })),
-            None => self.requests.push_back(response),
+            Some(number) => self.numbered.push(Box::pin(response.map(move |it| (number, it)))),
+            None => self.requests.push_back(Box::pin(response)),
         }
     }
 
