@@ -29,7 +29,8 @@ impl JwtFallback {
     /// Records that the client has a new token. That ends a fallback, because the cluster may accept
     /// the new token.
     pub(crate) fn on_new_token(&mut self, old: Option<&HeaderValue>, new: Option<&HeaderValue>) {
-        let accepted = if new.is_some_and(is_jwt) { self.last_accepted(old).cloned() } else { None };
+        let accepted =
+            if new.is_some_and(is_jwt) { self.last_accepted(old).cloned() } else { None };
         *self = Self { accepted, ..Self::default() };
     }
 
