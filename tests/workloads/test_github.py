@@ -135,9 +135,9 @@ class Verification(Case):
 
 
 class Expiry(Case):
-    def job(self, owner, script="cat"):
+    def job(self, owner, script="cat", *holder_flags):
         """Starts a deployment that runs until its standard input is closed."""
-        flags = ["--owner", owner, "--ttl", "10s", "--wait", "10m"]
+        flags = ["--owner", owner, "--ttl", "10s", "--wait", "10m", *holder_flags]
         command = [lab.PROGRAM, "run", "deploy", *flags, "--", "sh", "-c", script]
         environment = self.cluster.environment(**self.github.job_variables())
         job = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL)
@@ -181,7 +181,8 @@ class Expiry(Case):
         self.start()
         self.github.validity_s = 2
         # The inner run gets only rejected JWTs from GitHub, and must pass on the one that it inherited.
-        holder = self.job("holder", f"cat && {lab.PROGRAM} run deploy -- {lab.PROGRAM} fence deploy >/dev/null")
+        nested = f"cat && {lab.PROGRAM} run deploy -- {lab.PROGRAM} fence deploy >/dev/null"
+        holder = self.job("holder", nested, "--as", "pipeline")
         until("the lock is held", lambda: self.lock("deploy")["holders"])
         waiter = self.job("waiter")
         until("a job waits", lambda: self.lock("deploy")["waiters"])
