@@ -10,7 +10,7 @@ import statistics
 import github
 import lab
 
-ROUNDS = 60
+ROUNDS = 80
 
 
 def main() -> None:
