@@ -13,7 +13,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use oarlock_core::time::LeaseTime;
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
+use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::leader::LeaderService;
 use crate::leader::issuers::{PublishedKeys, has_same_source};
@@ -32,7 +32,7 @@ const DEMAND_INTERVAL_MS: u64 = 30_000;
 ///
 /// The time does not start again for each request. A client with a short TTL gives up an attempt
 /// sooner, and would never get the response that makes it present its previous JWT.
-const DEMAND_WAIT: Duration = Duration::from_millis(1_500);
+const DEMAND_WAIT_MS: u64 = 1_500;
 
 /// The leader's means of fetching keys, and the recent demands for a fetch by issuer.
 #[derive(Default)]
@@ -46,7 +46,7 @@ pub(crate) struct KeyRefresh {
 struct FetchDemand {
     next_allowed_at: LeaseTime,
     /// After this time, requests no longer wait for the fetch.
-    awaited_until: Instant,
+    awaited_until: LeaseTime,
     is_finished: bool,
 }
 
@@ -63,7 +63,7 @@ impl<R: Replicator> LeaderService<R> {
         let demands = &self.key_refresh.demands;
         let mut demand = FetchDemand {
             next_allowed_at: now.plus_ms(DEMAND_INTERVAL_MS),
-            awaited_until: Instant::now() + DEMAND_WAIT,
+            awaited_until: now.plus_ms(DEMAND_WAIT_MS),
             is_finished: false,
         };
         demands.send_if_modified(|demands| {
@@ -74,7 +74,8 @@ impl<R: Replicator> LeaderService<R> {
         });
         let mut changes = demands.subscribe();
         let finished = changes.wait_for(|it| it.get(name).is_none_or(|it| it.is_finished));
-        if !matches!(timeout_at(demand.awaited_until, finished).await, Ok(Ok(_))) {
+        let wait = Duration::from_millis(demand.awaited_until.ms_since(now));
+        if !matches!(timeout(wait, finished).await, Ok(Ok(_))) {
             return KeyFetch::Running;
         }
         let next_in_ms = demand.next_allowed_at.ms_since(self.replicator.lease_now());
