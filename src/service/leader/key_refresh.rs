@@ -31,7 +31,7 @@ const DEMAND_INTERVAL_MS: u64 = 30_000;
 /// How long after the start of a fetch requests wait for it. Common Redis clients time out after 2 s.
 ///
 /// The time does not start again for each request. A client with a short TTL gives up an attempt
-/// sooner, and would never get the response that makes it present its previous JWT.
+/// before 1.5 s have passed, and would never get the response that makes it present its previous JWT.
 const DEMAND_WAIT_MS: u64 = 1_500;
 
 /// The leader's means of fetching keys, and the recent demands for a fetch by issuer.

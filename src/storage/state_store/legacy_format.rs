@@ -1,8 +1,8 @@
-//! Reads the state stores of older releases, which are converted at the first startup after an
-//! upgrade.
+//! Opens the state stores of older releases.
 //!
-//! Releases up to feature level 5 use the *legacy format*, with one sled item per row. The release
-//! with level 6 has blocks, but does not compress them.
+//! Releases up to feature level 5 use the *legacy format*, with one sled item per row. Such a
+//! store is converted at the first startup after an upgrade. The release with level 6 has
+//! uncompressed blocks, which stay as they are; only their checkpoint moves to another key.
 
 use std::io;
 
