@@ -138,9 +138,11 @@ impl Client {
         Self { waits_for_upgrade: false, ..self.clone() }
     }
 
-    /// Returns the last JWT that the cluster has accepted from this client, or its first JWT if there
-    /// has been no response. A child process can pass it to [`Identity::with_former_jwt`]. Returns
-    /// `None` if the client does not authenticate with a JWT.
+    /// Returns the last JWT that the cluster has accepted from this client. A child process can
+    /// pass it to [`Identity::with_former_jwt`].
+    ///
+    /// Until a request has succeeded, this is the former JWT of the client's identity if it has one,
+    /// and otherwise its first JWT. Returns `None` if the client does not authenticate with a JWT.
     ///
     /// [`Identity::with_former_jwt`]: crate::Identity::with_former_jwt
     pub fn last_accepted_jwt(&self) -> Option<String> {

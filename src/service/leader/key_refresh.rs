@@ -28,10 +28,11 @@ const REFRESH_INTERVAL_MS: u64 = 60 * 60 * 1_000;
 const SCAN_INTERVAL: Duration = Duration::from_mins(1);
 /// Minimum time between two fetches for unknown key ids of one issuer.
 const DEMAND_INTERVAL_MS: u64 = 30_000;
-/// How long after the start of a fetch requests wait for it. Common Redis clients time out after 2 s.
+/// Time for which requests wait for a key fetch. Common Redis clients time out after 2 s.
 ///
-/// The time does not start again for each request. A client with a short TTL gives up an attempt
-/// before 1.5 s have passed, and would never get the response that makes it present its previous JWT.
+/// If the issuer hangs, a client needs the 503 response to fall back to its previous JWT. With a
+/// short TTL, its attempts time out in less than 1.5 s. The time therefore counts from the start of
+/// the fetch and not from each request, so that a retry gets the 503.
 const DEMAND_WAIT_MS: u64 = 1_500;
 
 /// The leader's means of fetching keys, and the recent demands for a fetch by issuer.

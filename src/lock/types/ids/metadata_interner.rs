@@ -5,7 +5,8 @@ use alloc::sync::Arc;
 
 use super::Metadata;
 
-/// Capacity of the interner, which is emptied when it is full. That limits it to 1 MiB.
+/// Capacity of the interner, which is emptied when it is full. The keys and values of each entry
+/// have at most 4 KiB, so those of all entries have at most 1 MiB.
 const ENTRIES_MAX: usize = 256;
 
 /// The metadata of recent leases.
