@@ -14,41 +14,49 @@ use crate::workload::jwt::VerifiedJwt;
 /// length of its JWT.
 const ENTRIES_MAX: usize = 10_000;
 
+/// Length of the end of a JWT that is hashed. It has over 256 bits of the signature, which nobody can
+/// guess, and fits into one block of SHA-256. The shortest accepted signature has 86 characters.
+const SECRET_CHARACTERS: usize = 48;
+
 /// A JWT, and the identity that it proves.
 pub(crate) type ProvenIdentity = (Arc<Identity>, Arc<VerifiedJwt>);
 
 /// The JWTs that are valid under one snapshot of the credentials and issuers.
 ///
-/// The signature is the only secret part of a JWT. The cache is indexed by its hash, so that neither
-/// this node's memory nor the duration of a lookup reveals a usable JWT. The header and the claims are
-/// several times longer, so they are stored and compared instead of hashed. That comparison rejects a
-/// cached signature that is sent with other claims.
+/// The cache is indexed by the hash of the end of the signature, so that the duration of a lookup
+/// reveals no usable JWT. The rest of the JWT is stored and compared, which is faster than hashing
+/// it. That comparison rejects a cached signature that is sent with other claims.
 #[derive(Debug, Default)]
 pub(crate) struct VerifiedJwts(RwLock<BTreeMap<Hash, CachedJwt>>);
 
 #[derive(Debug)]
 struct CachedJwt {
-    /// The header and the claims.
-    signed: Box<str>,
+    /// The JWT without its hashed end.
+    start: Box<str>,
     proven: ProvenIdentity,
 }
 
 impl VerifiedJwts {
     pub(super) fn get(&self, jwt: &str) -> Option<ProvenIdentity> {
-        let (signed, signature) = jwt.rsplit_once('.')?;
+        let (start, secret) = split(jwt)?;
         let entries = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        let cached = entries.get(&sha256(signature))?;
-        (*cached.signed == *signed).then(|| cached.proven.clone())
+        let cached = entries.get(&sha256(secret))?;
+        (*cached.start == *start).then(|| cached.proven.clone())
     }
 
     pub(super) fn insert(&self, jwt: &str, proven: ProvenIdentity) {
-        let Some((signed, signature)) = jwt.rsplit_once('.') else { return };
+        let Some((start, secret)) = split(jwt) else { return };
         let mut entries = self.0.write().unwrap_or_else(PoisonError::into_inner);
         if entries.len() >= ENTRIES_MAX {
             entries.clear();
         }
-        entries.insert(sha256(signature), CachedJwt { signed: signed.into(), proven });
+        entries.insert(sha256(secret), CachedJwt { start: start.into(), proven });
     }
+}
+
+/// Splits a JWT into the part that is stored and the part that is hashed.
+fn split(jwt: &str) -> Option<(&str, &str)> {
+    jwt.split_at_checked(jwt.len().checked_sub(SECRET_CHARACTERS)?)
 }
 
 impl Clone for VerifiedJwts {

@@ -318,3 +318,14 @@ async fn cached_signature_does_not_prove_other_claims() {
     let (_, signature) = cached.rsplit_once('.').expect("a JWT");
     assert!(is_denied(fixture.caller(&format!("{signed}.{signature}")).await, "signature"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn no_changed_character_matches_cached_jwt() {
+    let fixture = Fixture::new().await;
+    let cached = fixture.jwt(&fixture.key, 600);
+    fixture.caller(&cached).await.expect("valid");
+    for at in 0..cached.len() {
+        let changed = format!("{}A{}", &cached[..at], &cached[at + 1..]);
+        assert!(changed == cached || fixture.caller(&changed).await.is_err(), "{changed}");
+    }
+}
