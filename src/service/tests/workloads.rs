@@ -243,6 +243,17 @@ async fn slow_fetch_delays_only_first_request_and_survives_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn request_waits_only_briefly_for_issuer_that_is_known_to_fail() {
+    let fixture = Fixture::new().await;
+    fixture.publish(None);
+    sleep(Duration::from_mins(62)).await;
+    fixture.issuer.lock().expect("not poisoned").delay = Duration::from_secs(4);
+    let jwt = fixture.jwt(&TestKey::ec("second"), 600);
+    let result = timeout(Duration::from_millis(500), fixture.caller(&jwt)).await;
+    assert!(matches!(result, Ok(Err(ServiceError::JwtUndecided(_)))), "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn outage_keeps_keys_and_is_reported_until_it_ends() {
     let fixture = Fixture::new().await;
     let is_failing = || fixture.service.node_state().issuers[0].is_failing;
