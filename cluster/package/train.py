@@ -134,7 +134,8 @@ def register_jwt(program: str, admin_token: str) -> str:
         return base64.urlsafe_b64encode(raw).decode().rstrip("=")
 
     url = "https://issuer.invalid"
-    claims = {"iss": url, "aud": "training", "sub": "job", "exp": int(time.time()) + 3_600, "padding": "x" * 900}
+    origin = {"sub": "repo:acme/shop:environment:production", "run_id": "12345678901", "run_attempt": "1"}
+    claims = {"iss": url, "aud": "training", "exp": int(time.time()) + 3_600, "padding": "x" * 800, **origin}
     message = ".".join(encode(json.dumps(part).encode()) for part in [{"alg": "RS256", "kid": "1"}, claims])
     with tempfile.TemporaryDirectory() as directory:
 
@@ -146,7 +147,7 @@ def register_jwt(program: str, admin_token: str) -> str:
         key = {"kid": "1", "kty": "RSA", "n": encode(modulus), "e": "AQAB"}
         Path(directory, "keys.json").write_text(json.dumps({"keys": [key]}))
         run(program, f"issuers add ci --url {url} --keys keys.json", admin_token, directory)
-        conditions = "--issuer ci --audience training --claim sub=job"
+        conditions = "--issuer ci --audience training --claim sub=repo:acme/*"
         run(program, f"tokens create job {conditions} --right acquire --right inspect", admin_token)
         return f"{message}.{encode(openssl('dgst -sha256 -sign key', message))}"
 
