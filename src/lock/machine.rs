@@ -33,9 +33,7 @@ use crate::types::event::{Event, EventKind};
 use crate::types::feature_level::{
     LEVEL, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_MORE_REQUEST_IDS, LEVEL_OF_SKIPPED_WAITERS,
 };
-use crate::types::ids::{
-    AccountId, LockName, MetadataInterner, RequestId, Revision, Subject, Token,
-};
+use crate::types::ids::{AccountId, LockName, RequestId, Revision, Subject, Token};
 use crate::types::limits::{CHUNKS_FORGOTTEN_MAX_AT_LEVEL_5, Limits};
 use crate::types::outcome::{EndReason, Outcome};
 use crate::types::time::LeaseTime;
@@ -73,7 +71,6 @@ pub struct Machine {
     /// The subset of `pending_holders` in which a held lease has ended.
     pub(crate) vacated: BTreeSet<(HolderId, LockName)>,
     pub(crate) dirty: DirtyRows,
-    pub(crate) recent_metadata: MetadataInterner,
 }
 
 /// The outcomes and events produced by applying one log entry.

@@ -79,7 +79,7 @@ impl EntryLog for RaftHandle {
         entry: Entry,
         on_result: Callback<ClientWriteResult<TypeConfig>>,
     ) -> bool {
-        Self::write(self, Proposal(entry.into()))
+        Self::write(self, Proposal::new(entry))
             .with_leader(leader)
             .responder(on_result)
             .await

@@ -14,7 +14,7 @@ pub fn to_applied_entry<'a>(entry: &'a LogEntry, applied: &'a ApplyResult) -> Ap
             voters: members.voter_ids().collect(),
             learners: members.learner_ids().collect(),
         },
-        EntryPayload::Normal(proposal) => AppliedEntry::Commands(&proposal.0, applied),
+        EntryPayload::Normal(proposal) => AppliedEntry::Commands(proposal.entry(), applied),
     }
 }
 

@@ -50,6 +50,7 @@ pub mod identity;
 pub mod incarnation;
 pub mod log;
 pub mod options;
+mod proposal;
 pub mod rejection;
 pub mod restore;
 pub mod runtime;

@@ -1,12 +1,12 @@
 //! The types with which oarlock instantiates openraft: log entries, their outcomes, and members.
 
 use std::fmt;
-use std::sync::Arc;
 
-use oarlock_core::command::Entry as CoreEntry;
 use oarlock_core::outcome::Outcome;
 use openraft::raft::responder::Responder;
 use serde::{Deserialize, Serialize};
+
+pub use crate::proposal::Proposal;
 
 /// Identifies a node in its cluster. Operators choose it.
 pub type NodeId = u64;
@@ -61,17 +61,6 @@ pub struct Member {
 impl fmt::Display for Member {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.peer_address)
-    }
-}
-
-/// The application payload of a log entry: a batch of commands. The log, replication and apply each
-/// hold a clone, so the clones share one allocation. The `Arc` does not affect the encoding.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Proposal(pub Arc<CoreEntry>);
-
-impl fmt::Display for Proposal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} commands", self.0.commands.len())
     }
 }
 

@@ -1,6 +1,7 @@
 """Workload identity with a stand-in for GitHub."""
 
 import concurrent.futures
+import functools
 import hmac
 import json
 import os
@@ -323,6 +324,32 @@ class ClusterEvents(Case):
         status = until("node 1 decides", lambda: (it := self.status(jwt, "POST", renew, node=1)) != 503 and it)
         self.assertEqual(status, 200)
         self.assertEqual(self.request(jwt, "POST", "/v1/locks/b", LEASE, 1)[1]["type"], "jwt-undecided")
+
+    def test_concurrent_runs_keep_their_own_origin_on_every_node(self):
+        """Concurrent acquires share log entries, which store the origin of each run once."""
+        self.start()
+        cluster, jwts = self.cluster, [self.github.jwt(run_id=str(run)) for run in range(3)]
+        lagging, leader = cluster.follower(), cluster.leader()
+        cluster.kill(lagging)
+
+        def acquire(number):
+            return self.status(jwts[number % 3], "POST", f"/v1/locks/{number}", LEASE, leader)
+
+        with concurrent.futures.ThreadPoolExecutor(30) as pool:
+            self.assertEqual(set(pool.map(acquire, range(120))), {200})
+        for node in list(cluster.processes):
+            cluster.kill(node)
+        for node in cluster.api:
+            cluster.start(node)
+        cluster.wait_ready()
+
+        def holders(number, node):
+            return self.request(cluster.admin, "GET", f"/v1/locks/{number}?consistency=stale", node=node)[1].get("holders")
+
+        for node in cluster.api:
+            for number in range(120):
+                [holder] = until(f"node {node} has lock {number}", functools.partial(holders, number, node))
+                self.assertEqual(holder["metadata"]["oarlock.run"], f"run {number % 3} attempt 1")
 
     def test_restored_cluster_accepts_jwts_while_issuer_is_down(self):
         self.start("--locks", "1")

@@ -380,13 +380,7 @@ impl Machine {
     }
 
     /// Inserts a new lease into all indexes. Its named holder, if any, must already exist.
-    pub(crate) fn insert_lease(
-        &mut self,
-        lease_id: LeaseId,
-        lookup: &LockLookup,
-        mut lease: Lease,
-    ) {
-        self.recent_metadata.intern(&mut lease.metadata);
+    pub(crate) fn insert_lease(&mut self, lease_id: LeaseId, lookup: &LockLookup, lease: Lease) {
         if lookup.is_new {
             self.dirty.locks.created(lookup.lock, &lookup.name);
         }

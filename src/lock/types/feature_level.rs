@@ -164,3 +164,7 @@ pub const LEVEL_OF_ACCOUNTS: u16 = 7;
 /// From this level on, the deduplication table holds eight million request ids. Below it, two
 /// million.
 pub(crate) const LEVEL_OF_MORE_REQUEST_IDS: u16 = 7;
+
+/// From this level on, a log entry may be encoded in a form that stores repeated metadata once. The
+/// decoded entry is the same, so no rule of the state machine depends on this.
+pub const LEVEL_OF_COMPACT_ENTRIES: u16 = 7;

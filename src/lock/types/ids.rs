@@ -5,7 +5,6 @@
 //! digits: a log line must not let its reader release a lock.
 
 mod metadata;
-mod metadata_interner;
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -18,7 +17,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smol_str::SmolStr;
 
 pub use self::metadata::Metadata;
-pub(crate) use self::metadata_interner::MetadataInterner;
 use crate::collections::id_map::Id;
 use crate::types::limits;
 

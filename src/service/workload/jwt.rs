@@ -259,7 +259,7 @@ impl VerifiedJwt {
 
     /// Adds the subject and the run to the metadata of a new lease or session.
     pub fn add_origin(&self, metadata: &Metadata) -> Result<Metadata, ValidationError> {
-        if metadata.entries().next().is_none() {
+        if metadata.is_empty() {
             return Ok(self.origin());
         }
         self.merged_with(metadata)

@@ -130,7 +130,7 @@ pub(super) fn entry(term: u64, index: u64, commands: usize) -> LogEntry {
     let commands = (0..commands).map(command).collect();
     LogEntry::new_normal(
         id(term, index),
-        Proposal(CoreEntry { level: 1, wall_ms: index, commands }.into()),
+        Proposal::new(CoreEntry { level: 1, wall_ms: index, commands }),
     )
 }
 

@@ -38,7 +38,7 @@ struct Slot {
 /// size of most commands.
 fn memory_of(entry: &LogEntry, bytes: usize) -> usize {
     let commands = match &entry.payload {
-        EntryPayload::Normal(proposal) => proposal.0.commands.len(),
+        EntryPayload::Normal(proposal) => proposal.entry().commands.len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     };
     bytes + size_of::<LogEntry>() + commands * size_of::<(LeaseTime, Command)>()

@@ -104,7 +104,7 @@ fn evicted_entries_are_read_from_segment() {
     assert_eq!(ids(&store).len(), 100);
     assert_eq!(now(store.try_get_log_entries(5..=6)).unwrap(), [blank(1, 5), blank(1, 6)]);
     let commands = vec![(LeaseTime(7), Command::Advance); 3];
-    let proposal = Proposal(CoreEntry { level: 1, wall_ms: 9, commands }.into());
+    let proposal = Proposal::new(CoreEntry { level: 1, wall_ms: 9, commands });
     let entry = LogEntry::new_normal(log_id(1, 100), proposal);
     append(&store, vec![entry.clone()]).unwrap();
     append_range(&store, 1, 101..=150);
@@ -119,7 +119,7 @@ fn entry_cache_is_bounded_by_decoded_size() {
     save_vote(&store, 1).unwrap();
     let commands = vec![(LeaseTime(7), Command::Advance); 1000];
     let least = size_of_val(commands.as_slice());
-    let proposal = Proposal(CoreEntry { level: 1, wall_ms: 9, commands }.into());
+    let proposal = Proposal::new(CoreEntry { level: 1, wall_ms: 9, commands });
     append(&store, vec![LogEntry::new_normal(log_id(1, 0), proposal.clone())]).unwrap();
     let each = store.sizes().cached_bytes;
     assert!((least..2 * least).contains(&each), "{each} bytes for {least}");

@@ -115,7 +115,7 @@ fn begin(good: Option<(SnapshotFile, Machine)>, purged: Option<LogId>) -> io::Re
 
 fn wall_ms(entry: &LogEntry) -> Option<u64> {
     match &entry.payload {
-        EntryPayload::Normal(proposal) => Some(proposal.0.wall_ms),
+        EntryPayload::Normal(proposal) => Some(proposal.entry().wall_ms),
         EntryPayload::Blank | EntryPayload::Membership(_) => None,
     }
 }

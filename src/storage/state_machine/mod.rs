@@ -267,7 +267,7 @@ pub(crate) fn apply_to(state: &mut MachineState, entry: &LogEntry) -> Result<App
                 StoredMembership::new(Some(log_id), membership.clone());
         }
         EntryPayload::Normal(proposal) => {
-            let apply = || state.machine.apply(&proposal.0);
+            let apply = || state.machine.apply(proposal.entry());
             applied = match catch_unwind(AssertUnwindSafe(apply)) {
                 Ok(Ok(applied)) => applied,
                 Ok(Err(unknown)) => return Err(format!("entry {log_id}: {unknown}")),

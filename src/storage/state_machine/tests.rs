@@ -87,10 +87,7 @@ fn core_entry(index: u64) -> Entry {
 }
 
 fn log_entry(index: u64) -> LogEntry {
-    LogEntry {
-        log_id: id(index),
-        payload: EntryPayload::Normal(Proposal(core_entry(index).into())),
-    }
+    LogEntry { log_id: id(index), payload: EntryPayload::Normal(Proposal::new(core_entry(index))) }
 }
 
 /// Returns the expected state after the entries up to `last`.
@@ -233,7 +230,7 @@ async fn unknown_feature_level_is_fatal() {
     let mut node = open(dir.path(), 1, 20);
     node.apply(1..=10).await;
     let core = Entry { level: LEVEL + 1, ..core_entry(11) };
-    let entry = LogEntry { log_id: id(11), payload: EntryPayload::Normal(Proposal(core.into())) };
+    let entry = LogEntry { log_id: id(11), payload: EntryPayload::Normal(Proposal::new(core)) };
     let applied = node.machine.apply(stream::iter([Ok((entry, None))])).await;
     assert!(applied.is_err());
     let failures = node.failures.lock().expect("lock").clone();

@@ -151,7 +151,7 @@ impl NodeData {
         });
         let entries = log.try_get_log_entries(0..).await.expect("the log is readable");
         let commands = entries.into_iter().filter_map(|entry| match entry.payload {
-            EntryPayload::Normal(proposal) => Some((entry.log_id.index, Entry::clone(&proposal.0))),
+            EntryPayload::Normal(proposal) => Some((entry.log_id.index, proposal.entry().clone())),
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         });
         let log = commands.collect();

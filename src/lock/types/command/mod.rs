@@ -21,9 +21,9 @@ use crate::types::ids::{
 use crate::types::time::{Grace, LeaseTime, LockDelay, PayloadTtl, Period, Ttl, Wait};
 
 pub use crate::types::feature_level::{
-    LEVEL, LEVEL_OF_ACCOUNTS, LEVEL_OF_HOLDER_RULES, LEVEL_OF_NAMED_HOLDERS,
-    LEVEL_OF_NAMED_OPENING, LEVEL_OF_QUOTAS, LEVEL_OF_STORED_DELAYS, LEVEL_OF_TERMS,
-    LEVEL_OF_WAITER_REMOVAL, LEVEL_OF_WHOLE_QUOTAS,
+    LEVEL, LEVEL_OF_ACCOUNTS, LEVEL_OF_COMPACT_ENTRIES, LEVEL_OF_HOLDER_RULES,
+    LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_NAMED_OPENING, LEVEL_OF_QUOTAS, LEVEL_OF_STORED_DELAYS,
+    LEVEL_OF_TERMS, LEVEL_OF_WAITER_REMOVAL, LEVEL_OF_WHOLE_QUOTAS,
 };
 
 /// The payload of one Raft log entry: a batch of commands, each with the lease time at which the
@@ -267,6 +267,23 @@ pub enum Chargeable {
     TransactAs(Box<TransactAs>),
     /// Acquires locks for one tick, since level 7. The record of the tick counts as a value.
     AcquireOnce(Box<AcquireOnce>),
+}
+
+impl Chargeable {
+    /// Returns the metadata of the leases or the session that the command creates.
+    pub fn metadata_mut(&mut self) -> Option<&mut Metadata> {
+        match self {
+            Self::Acquire(it) => Some(&mut it.metadata),
+            Self::AcquireMany(it) => Some(&mut it.metadata),
+            Self::AcquireWithOptions(it) => Some(&mut it.request.metadata),
+            Self::AcquireExtended(it) => Some(&mut it.asked.request.metadata),
+            Self::AcquireOnce(it) => Some(&mut it.asked.request.metadata),
+            Self::HandOver(it) => Some(&mut it.metadata),
+            Self::HandOverTo(it) => Some(&mut it.hand_over.metadata),
+            Self::OpenSession(it) => Some(&mut it.metadata),
+            Self::Transact(_) | Self::TransactAs(_) | Self::SetValue { .. } => None,
+        }
+    }
 }
 
 /// A conditional multi-key transaction, for clients that identify a lock by name and payload and

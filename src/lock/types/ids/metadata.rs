@@ -23,10 +23,15 @@ const USUAL_BYTES: usize = 128;
 /// allocate about 700 bytes. The entries are therefore packed into one string, in key order. Each key
 /// and value follows a character whose code is its length in bytes: `{"job": "17"}` is packed as
 /// `"\u{3}job\u{2}17"`.
-#[derive(Clone, Default, PartialEq, Eq, Hash)]
-pub struct Metadata(pub(super) Option<Arc<str>>);
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Metadata(Option<Arc<str>>);
 
 impl Metadata {
+    /// Whether there are no entries.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
     /// The entries in key order.
     pub fn entries(&self) -> impl Iterator<Item = (&str, &str)> {
         let mut rest = self.0.as_deref().unwrap_or_default();

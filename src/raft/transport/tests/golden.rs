@@ -150,7 +150,7 @@ fn requests_match_golden_bytes() {
     let frame = wire::request(5, &Request::Ping);
     assert_eq!(hex(&frame), "01710900000005000000000000000bf1d666db");
     let commands = vec![(LeaseTime(5), Command::DetachAll)];
-    let proposal = Proposal(Entry { level: 1, wall_ms: 250, commands }.into());
+    let proposal = Proposal::new(Entry { level: 1, wall_ms: 250, commands });
     let entry = |index, payload| LogEntry { log_id: log_id(index), payload };
     let mut appended = append(8);
     appended.leader_commit = Some(log_id(7));

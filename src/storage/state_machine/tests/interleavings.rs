@@ -39,7 +39,7 @@ pub(super) fn busy_entry(index: u64) -> LogEntry {
     let entries = (0..3).map(|part| core_entry(3 * index + part));
     let commands = entries.flat_map(|entry| entry.commands).collect();
     let core = Entry { level: LEVEL, wall_ms: index, commands };
-    LogEntry { log_id: id(index), payload: EntryPayload::Normal(Proposal(core.into())) }
+    LogEntry { log_id: id(index), payload: EntryPayload::Normal(Proposal::new(core)) }
 }
 
 /// Returns the expected rows after entry `index`.
@@ -51,7 +51,7 @@ pub(super) fn rows_at(index: u64) -> &'static [(RowKey, Row)] {
             if let EntryPayload::Normal(proposal) = busy_entry(index).payload
                 && index > 0
             {
-                machine.apply(&proposal.0).expect("a known level");
+                machine.apply(proposal.entry()).expect("a known level");
             }
             image(&machine)
         };

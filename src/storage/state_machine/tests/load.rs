@@ -22,7 +22,7 @@ fn verify_snapshots(files: &mpsc::Receiver<SnapshotFile>) {
         while applied < index_of(&file) {
             applied += 1;
             let EntryPayload::Normal(proposal) = busy_entry(applied).payload else { continue };
-            machine.apply(&proposal.0).expect("a known level");
+            machine.apply(proposal.entry()).expect("a known level");
         }
         let found = image(&file.machine().expect("its rows are a state"));
         assert!(found == image(&machine), "not the state at entry {applied}");

@@ -143,7 +143,7 @@ async fn log_of_newer_feature_level_is_rejected() {
     let log = LogStore::open(files, LogOptions::default(), observe, fatal);
     let mut log = log.expect("a log");
     let core = Entry { level: LEVEL + 1, wall_ms: 0, commands: Vec::new() };
-    let payload = EntryPayload::Normal(Proposal(core.into()));
+    let payload = EntryPayload::Normal(Proposal::new(core));
     log.append([LogEntry { log_id: id(1), payload }], IOFlushed::noop()).await.expect("an entry");
     log.synced()().await.expect("synced");
     drop(log);

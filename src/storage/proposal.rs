@@ -1,0 +1,241 @@
+//! The payload of a log entry, and its encoding in the log and between nodes.
+//!
+//! Each acquire of a workload has the subject and run of its JWT as metadata. That makes the command
+//! about twice as large, and every node would encode, decode and write the same text for each
+//! command of a busy workload. An entry in which authenticated commands repeat their metadata is
+//! therefore encoded in a compact form, which has each distinct metadata once:
+//!
+//! ```text
+//!  plain:    [level][wall_ms][commands]
+//!  compact:  [COMPACT][length][ [repetitions][level][wall_ms][commands without repeated metadata] ]
+//! ```
+//!
+//! Both forms decode to the same [`Entry`], so the state machine does not know about them. Commands
+//! with equal metadata share one allocation after decoding, and so do their leases and history.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use oarlock_core::command::{Command, Entry, LEVEL_OF_COMPACT_ENTRIES};
+use oarlock_core::ids::Metadata;
+use serde::de::{self, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::codec::{self, CodecError};
+
+/// Marks the compact form, in the position where the plain form has the feature level. Persisted.
+const COMPACT: u16 = u16::MAX;
+
+/// The application payload of a log entry: a batch of commands. The log, replication and apply each
+/// hold a clone, so the clones share their allocations.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Proposal {
+    entry: Arc<Entry>,
+    /// The encoded compact form, if the entry has one. It is kept because the metadata of a shared
+    /// entry cannot be removed again for each peer.
+    compact: Option<Arc<[u8]>>,
+}
+
+impl Proposal {
+    /// Wraps an entry, and chooses its encoding.
+    pub fn new(mut entry: Entry) -> Self {
+        let repetitions = if entry.level >= LEVEL_OF_COMPACT_ENTRIES {
+            remove_repeated_metadata(&mut entry)
+        } else {
+            Vec::new()
+        };
+        let compact = (!repetitions.is_empty()).then(|| codec::encode(&(&repetitions, &entry)));
+        let restored = restore_metadata(&mut entry, &repetitions);
+        debug_assert!(restored.is_some(), "the repetitions were found in this entry");
+        Self { entry: Arc::new(entry), compact: compact.map(Arc::from) }
+    }
+
+    /// The commands with their feature level. Each command has its metadata.
+    pub fn entry(&self) -> &Entry {
+        &self.entry
+    }
+
+    fn from_compact(compact: &[u8]) -> Result<Self, CodecError> {
+        let (repetitions, mut entry): (Vec<Repetition>, Entry) = codec::decode(compact)?;
+        restore_metadata(&mut entry, &repetitions).ok_or_else(|| {
+            CodecError::Payload("repeated metadata refers to a command that has none".to_owned())
+        })?;
+        Ok(Self { entry: Arc::new(entry), compact: Some(compact.into()) })
+    }
+}
+
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} commands", self.entry.commands.len())
+    }
+}
+
+/// The positions in an entry of two commands with equal metadata. Persisted.
+#[derive(Serialize, Deserialize)]
+struct Repetition {
+    /// The command that is encoded with the metadata.
+    original: usize,
+    /// The command that is encoded without it.
+    repeated: usize,
+}
+
+fn remove_repeated_metadata(entry: &mut Entry) -> Vec<Repetition> {
+    let mut originals = BTreeMap::new();
+    let mut repetitions = Vec::new();
+    for position in 0..entry.commands.len() {
+        let Some(metadata) = metadata_at(entry, position).filter(|it| !it.is_empty()) else {
+            continue;
+        };
+        if let Some(&original) = originals.get(metadata) {
+            *metadata = Metadata::default();
+            repetitions.push(Repetition { original, repeated: position });
+        } else {
+            originals.insert(metadata.clone(), position);
+        }
+    }
+    repetitions
+}
+
+/// Returns `None` if a position is not that of a command with metadata.
+fn restore_metadata(entry: &mut Entry, repetitions: &[Repetition]) -> Option<()> {
+    for Repetition { original, repeated } in repetitions {
+        let metadata = metadata_at(entry, *original)?.clone();
+        *metadata_at(entry, *repeated)? = metadata;
+    }
+    Some(())
+}
+
+fn metadata_at(entry: &mut Entry, position: usize) -> Option<&mut Metadata> {
+    let (_, Command::Charged(charged)) = entry.commands.get_mut(position)? else { return None };
+    charged.request.metadata_mut()
+}
+
+impl Serialize for Proposal {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match &self.compact {
+            Some(compact) => (COMPACT, ByteString(compact)).serialize(serializer),
+            None => self.entry.serialize(serializer),
+        }
+    }
+}
+
+/// Serializes bytes with one copy. serde would serialize a slice byte by byte.
+struct ByteString<'a>(&'a [u8]);
+
+impl Serialize for ByteString<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for Proposal {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        // The length is that of the plain form. bincode does not encode it, and allows reading fewer
+        // fields.
+        deserializer.deserialize_tuple(3, ProposalVisitor)
+    }
+}
+
+struct ProposalVisitor;
+
+impl<'de> Visitor<'de> for ProposalVisitor {
+    type Value = Proposal;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a batch of commands")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<Proposal, A::Error> {
+        let level = next_field(&mut fields)?;
+        if level == COMPACT {
+            return Proposal::from_compact(next_field(&mut fields)?).map_err(de::Error::custom);
+        }
+        let wall_ms = next_field(&mut fields)?;
+        let commands = next_field(&mut fields)?;
+        Ok(Proposal { entry: Arc::new(Entry { level, wall_ms, commands }), compact: None })
+    }
+}
+
+fn next_field<'de, A: SeqAccess<'de>, T: Deserialize<'de>>(fields: &mut A) -> Result<T, A::Error> {
+    fields.next_element()?.ok_or_else(|| de::Error::custom("the batch of commands is incomplete"))
+}
+
+#[cfg(test)]
+mod tests {
+    use oarlock_core::command::{Account, OpenSession};
+    use oarlock_core::ids::{AccountId, Owner, SessionId};
+    use oarlock_core::time::{LeaseTime, Ttl};
+
+    use super::*;
+
+    /// Builds an entry with one command per character: an `Advance` for `.`, a session without
+    /// metadata for `-`, and otherwise a session whose metadata has that character.
+    fn entry(level: u16, pattern: &str) -> Entry {
+        let command = |character: char| {
+            let metadata = match character {
+                '.' => return Command::Advance,
+                '-' => Metadata::default(),
+                _ => Metadata::default().with("k", &character.to_string()).expect("small"),
+            };
+            let open = OpenSession {
+                session_id: SessionId(1),
+                request_id: None,
+                owner: Owner::new("o").expect("an owner"),
+                ttl: Ttl::new(1_000).expect("a TTL"),
+                metadata,
+            };
+            let account = Account { id: AccountId(2), leases_max: None, sessions_max: None };
+            Command::OpenSession(open).charged_to(account)
+        };
+        let commands = pattern.chars().map(|it| (LeaseTime(5), command(it))).collect();
+        Entry { level, wall_ms: 9, commands }
+    }
+
+    #[test]
+    fn every_order_of_commands_decodes_to_same_entry() {
+        for number in 0..4_usize.pow(5) {
+            let digit = |place: usize| ['.', '-', 'a', 'b'][(number >> (2 * place)) % 4];
+            let pattern: String = (0..5).map(digit).collect();
+            let expected = entry(LEVEL_OF_COMPACT_ENTRIES, &pattern);
+            let proposal = Proposal::new(expected.clone());
+            assert_eq!(proposal.entry(), &expected, "{pattern}");
+            // Other fields follow the proposal in a message.
+            let decoded: (Proposal, u8) =
+                codec::decode(&codec::encode(&(&proposal, 7_u8))).expect("a proposal");
+            assert_eq!(decoded, (proposal, 7), "{pattern}");
+        }
+    }
+
+    #[test]
+    fn entry_is_plain_below_level_7_or_without_repetition() {
+        for plain in [entry(6, "aaa"), entry(7, "ab--..")] {
+            assert_eq!(codec::encode(&Proposal::new(plain.clone())), codec::encode(&plain));
+        }
+    }
+
+    #[test]
+    fn compact_form_is_stable_and_has_each_metadata_once() {
+        let stripped = codec::encode(&entry(7, "ab.--"));
+        let length = u8::try_from(stripped.len() + 5).expect("a short entry");
+        let expected = [&[251, 255, 255, length, 2, 1, 3, 0, 4][..], &stripped].concat();
+        assert_eq!(codec::encode(&Proposal::new(entry(7, "ab.ba"))), expected);
+    }
+
+    #[test]
+    fn invalid_compact_form_is_an_error() {
+        let decode = |original, repeated| {
+            let compact =
+                codec::encode(&(vec![Repetition { original, repeated }], entry(7, "a.-")));
+            codec::decode::<Proposal>(&codec::encode(&(COMPACT, ByteString(&compact))))
+        };
+        assert_eq!(decode(0, 2).expect("valid").entry(), &entry(7, "a.a"));
+        for (original, repeated) in [(0, 1), (1, 2), (0, 3), (usize::MAX, 2)] {
+            assert!(decode(original, repeated).is_err(), "{original} to {repeated}");
+        }
+        let whole = codec::encode(&Proposal::new(entry(7, "aa")));
+        for length in 0..whole.len() {
+            assert!(codec::decode::<Proposal>(&whole[..length]).is_err(), "{length} bytes");
+        }
+    }
+}
