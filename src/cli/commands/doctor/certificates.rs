@@ -119,10 +119,11 @@ fn check_validity(path: &str, validity: Validity, now_s: i64) -> Finding {
     }
 }
 
-/// Formats a duration in days, or in hours if it is under two days.
+/// Formats a duration in days, hours or minutes: the largest unit that fits into it twice.
 pub(super) fn span(seconds: i64) -> String {
     match seconds {
-        ..172_800 => format!("{} hours", seconds / 3_600),
+        ..7_200 => format!("{} min", seconds / 60),
+        7_200..172_800 => format!("{} hours", seconds / 3_600),
         _ => format!("{} days", seconds / 86_400),
     }
 }

@@ -168,6 +168,14 @@ mod tests {
     }
 
     #[test]
+    fn recent_fetch_failure_shows_age_of_keys_in_minutes() {
+        let page =
+            line("issuer_keys_age_seconds", "ci", 200) + &line("issuer_fetch_failing", "ci", 1);
+        let finding = issuers(&[(1, &page)]).expect("an issuer");
+        assert_eq!(finding.found, "the keys of `ci` cannot be refreshed, and are 3 min old");
+    }
+
+    #[test]
     fn auto_renewed_certificate_warns_in_last_third() {
         let checked = |of, life_h: i64, left_h: i64| {
             let page = line("certificate_left_seconds", of, left_h * 3_600)
