@@ -2,8 +2,8 @@
 //!
 //! Each acquire of a workload has the subject and run of its JWT as metadata. That makes the command
 //! about twice as large, and every node would encode, decode and write the same text for each
-//! command of a busy workload. An entry in which authenticated commands repeat their metadata is
-//! therefore encoded in a compact form, which has each distinct metadata once:
+//! command of a busy workload. If the commands of authenticated clients ([`Command::Charged`])
+//! repeat their metadata, the entry is therefore encoded in a compact form, which has it only once:
 //!
 //! ```text
 //!  plain:    [level][wall_ms][commands]
@@ -32,8 +32,8 @@ const COMPACT: u16 = u16::MAX;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
     entry: Arc<Entry>,
-    /// The encoded compact form, if the entry has one. It is kept because the metadata of a shared
-    /// entry cannot be removed again for each peer.
+    /// The encoded compact form, if the entry has one. It is kept so that the entry is not encoded
+    /// again for the log and for each peer.
     compact: Option<Arc<[u8]>>,
 }
 
@@ -56,10 +56,17 @@ impl Proposal {
         &self.entry
     }
 
+    /// The size of the encoding that this proposal keeps in addition to its entry.
+    pub(crate) fn compact_bytes(&self) -> usize {
+        self.compact.as_deref().map_or(0, <[u8]>::len)
+    }
+
     fn from_compact(compact: &[u8]) -> Result<Self, CodecError> {
         let (repetitions, mut entry): (Vec<Repetition>, Entry) = codec::decode(compact)?;
         restore_metadata(&mut entry, &repetitions).ok_or_else(|| {
-            CodecError::Payload("repeated metadata refers to a command that has none".to_owned())
+            CodecError::Payload(
+                "repeated metadata refers to a command that cannot have any".to_owned(),
+            )
         })?;
         Ok(Self { entry: Arc::new(entry), compact: Some(compact.into()) })
     }
@@ -97,7 +104,7 @@ fn remove_repeated_metadata(entry: &mut Entry) -> Vec<Repetition> {
     repetitions
 }
 
-/// Returns `None` if a position is not that of a command with metadata.
+/// Returns `None` if a position is not that of a command that can have metadata.
 fn restore_metadata(entry: &mut Entry, repetitions: &[Repetition]) -> Option<()> {
     for Repetition { original, repeated } in repetitions {
         let metadata = metadata_at(entry, *original)?.clone();

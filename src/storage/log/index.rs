@@ -37,11 +37,14 @@ struct Slot {
 /// Each command takes the size of the largest enum variant, which is about ten times the encoded
 /// size of most commands.
 fn memory_of(entry: &LogEntry, bytes: usize) -> usize {
-    let commands = match &entry.payload {
-        EntryPayload::Normal(proposal) => proposal.entry().commands.len(),
+    let payload_bytes = match &entry.payload {
+        EntryPayload::Normal(proposal) => {
+            let commands = proposal.entry().commands.len();
+            commands * size_of::<(LeaseTime, Command)>() + proposal.compact_bytes()
+        }
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     };
-    bytes + size_of::<LogEntry>() + commands * size_of::<(LeaseTime, Command)>()
+    bytes + size_of::<LogEntry>() + payload_bytes
 }
 
 /// A reference to a cached or on-disk entry, which can be read after the log's mutex is released.
