@@ -23,9 +23,9 @@ pub(crate) type ProvenIdentity = (Arc<Identity>, Arc<VerifiedJwt>);
 
 /// The JWTs that are valid under one snapshot of the credentials and issuers.
 ///
-/// The cache is indexed by the hash of the end of the signature, so that the duration of a lookup
-/// reveals no usable JWT. The rest of the JWT is stored and compared, which is faster than hashing
-/// it. That comparison rejects a cached signature that is sent with other claims.
+/// The cache is indexed by the hash of the end of the signature, so that neither its contents nor
+/// the duration of a lookup reveals a usable JWT. The rest of the JWT is stored and compared, which is
+/// faster than hashing it. That comparison rejects a cached signature that is sent with other claims.
 #[derive(Debug, Default)]
 pub(crate) struct VerifiedJwts(RwLock<BTreeMap<Hash, CachedJwt>>);
 

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use oarlock_core::ids::{LockName, Owner, Payload};
 use oarlock_core::query::KeyView;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::Service;
+use crate::access::KeyWait;
 use crate::access::caller::Caller;
 use crate::access::verified_jwts::ProvenIdentity;
 use crate::replicator::Replicator;
@@ -20,6 +21,8 @@ use crate::workload::jwt::{JwtError, JwtRestriction};
 
 /// Time limit of the request for a key fetch, to which the leader responds within 1.5 s.
 const KEY_REQUEST_DEADLINE: Duration = Duration::from_secs(2);
+/// The duration of [`KeyWait::Brief`], in which a healthy issuer usually responds.
+const BRIEF_KEY_WAIT: Duration = Duration::from_millis(250);
 /// Interval at which a node checks whether the voters' clocks must be polled.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which a stream checks whether its JWT can still continue.
@@ -56,10 +59,14 @@ impl<R: Replicator> Service<R> {
 
     /// Returns the caller that a JWT proves. An expired JWT yields a caller that can only continue
     /// running work.
-    pub(super) async fn authenticate_jwt(&self, text: &str) -> Result<Caller, ServiceError> {
+    pub(super) async fn authenticate_jwt(
+        &self,
+        text: &str,
+        key_wait: KeyWait,
+    ) -> Result<Caller, ServiceError> {
         let (identity, jwt) = match self.access.credentials.current().verify_jwt(text) {
             Ok(proven) => proven,
-            Err(error) => Box::pin(self.verify_with_latest_state(text, error)).await?,
+            Err(error) => Box::pin(self.verify_with_latest_state(text, error, key_wait)).await?,
         };
         let now = match self.leader.cluster_clock.now() {
             Some(now) => now,
@@ -95,6 +102,7 @@ impl<R: Replicator> Service<R> {
         &self,
         text: &str,
         mut error: JwtError,
+        key_wait: KeyWait,
     ) -> Result<ProvenIdentity, ServiceError> {
         let verify = || self.access.credentials.current().verify_jwt(text);
         if !matches!(error, JwtError::TooLong | JwtError::Malformed | JwtError::Algorithm) {
@@ -106,7 +114,7 @@ impl<R: Replicator> Service<R> {
         }
         // An issuer may also replace a key and keep its id.
         if let JwtError::UnknownKey(issuer) | JwtError::Signature(issuer) = &error
-            && self.request_key_fetch(issuer).await?
+            && self.request_key_fetch(issuer, key_wait).await?
         {
             self.require_catch_up().await?;
             return Ok(verify()?);
@@ -123,7 +131,7 @@ impl<R: Replicator> Service<R> {
 
     /// Requests that the leader fetches the keys of an issuer. Returns false if no fetch can have
     /// changed them.
-    async fn request_key_fetch(&self, issuer: &str) -> Result<bool, ServiceError> {
+    async fn request_key_fetch(&self, issuer: &str, wait: KeyWait) -> Result<bool, ServiceError> {
         let request = RpcRequest::FetchKeys(issuer.to_owned());
         let credentials = self.access.credentials.current();
         let uses_discovery =
@@ -135,7 +143,14 @@ impl<R: Replicator> Service<R> {
         if self.next_key_fetches.pending().contains_key(issuer) {
             return Ok(true);
         }
-        match self.call(request, KEY_REQUEST_DEADLINE).await.map(|reply| reply.body) {
+        let fetch =
+            async { self.call(request, KEY_REQUEST_DEADLINE).await.map(|reply| reply.body) };
+        let running = Ok(ResponseBody::KeyFetch(KeyFetch::Running));
+        let response = match wait {
+            KeyWait::Full => fetch.await,
+            KeyWait::Brief => timeout(BRIEF_KEY_WAIT, fetch).await.unwrap_or(running),
+        };
+        match response {
             Ok(ResponseBody::KeyFetch(KeyFetch::Finished { next_in_ms })) => {
                 let next_at = Instant::now() + Duration::from_millis(next_in_ms);
                 self.next_key_fetches.pending().insert(issuer.to_owned(), next_at);

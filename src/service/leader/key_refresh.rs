@@ -34,9 +34,6 @@ const DEMAND_INTERVAL_MS: u64 = 30_000;
 /// short TTL, its attempts time out in less than 1.5 s. The time therefore counts from the start of
 /// the fetch and not from each request, so that a retry gets the 503.
 const DEMAND_WAIT_MS: u64 = 1_500;
-/// The same time if the previous fetch has failed. During an outage, each new leader starts a fetch
-/// of its own, and a long wait would add to the time that a renewal has already lost in the election.
-const DEMAND_WAIT_AFTER_FAILURE_MS: u64 = 250;
 
 /// The leader's means of fetching keys, and the recent demands for a fetch by issuer.
 #[derive(Default)]
@@ -65,12 +62,9 @@ impl<R: Replicator> LeaderService<R> {
     pub(super) async fn demand_keys(&self, name: &str) -> KeyFetch {
         let now = self.replicator.lease_now();
         let demands = &self.key_refresh.demands;
-        let last_error = self.issuer(name).and_then(|issuer| issuer.discovery?.error);
-        let wait_ms =
-            if last_error.is_some() { DEMAND_WAIT_AFTER_FAILURE_MS } else { DEMAND_WAIT_MS };
         let mut demand = FetchDemand {
             next_allowed_at: now.plus_ms(DEMAND_INTERVAL_MS),
-            awaited_until: now.plus_ms(wait_ms),
+            awaited_until: now.plus_ms(DEMAND_WAIT_MS),
             is_finished: false,
         };
         demands.send_if_modified(|demands| {

@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep};
 
 use super::permissions::{enable_auth, new_credential};
 use super::{FollowerAndLeader, follower_of};
-use crate::access::PresentedCredential;
 use crate::access::caller::Caller;
+use crate::access::{KeyWait, PresentedCredential};
 use crate::auth::access_token::AccessToken;
 use crate::auth::credential::RECORDS;
 use crate::gateway::tokens::{CredentialKind, NewCredential};
@@ -40,12 +40,13 @@ impl FollowerAndLeader {
             self.replicate();
             self.follower.is_cut_off.store(false, Ordering::Relaxed);
         };
-        let (caller, ()) = tokio::join!(self.local.authenticate(presented, &"test"), replicating);
+        let (caller, ()) =
+            tokio::join!(self.local.authenticate(presented, &"test", KeyWait::Full), replicating);
         caller.expect("the new credential")
     }
 
     async fn authenticate(&self, token: &str) -> Result<Caller, ServiceError> {
-        self.local.authenticate(PresentedCredential::Token(token), &"test").await
+        self.local.authenticate(PresentedCredential::Token(token), &"test", KeyWait::Full).await
     }
 }
 

@@ -15,8 +15,8 @@ use tokio::time::{sleep, timeout};
 use super::permissions::{enable_auth, new_credential};
 use super::{acquire, leader};
 use crate::Service;
-use crate::access::PresentedCredential;
 use crate::access::caller::Caller;
+use crate::access::{KeyWait, PresentedCredential};
 use crate::auth::identity::{IdentityEdit, JwtEdit};
 use crate::auth::jwt_conditions::JwtConditions;
 use crate::auth::permission::{Action, Scope};
@@ -121,7 +121,7 @@ impl Fixture {
     }
 
     async fn caller(&self, jwt: &str) -> Result<Caller, ServiceError> {
-        self.service.authenticate(PresentedCredential::Token(jwt), &"a test").await
+        self.service.authenticate(PresentedCredential::Token(jwt), &"a test", KeyWait::Full).await
     }
 
     async fn propose(&self, jwt: &str, call: RpcRequest) -> Result<Outcome, ServiceError> {
@@ -243,14 +243,20 @@ async fn slow_fetch_delays_only_first_request_and_survives_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_waits_only_briefly_for_issuer_that_is_known_to_fail() {
+async fn renewal_waits_only_briefly_for_fetch_that_it_starts() {
     let fixture = Fixture::new().await;
-    fixture.publish(None);
-    sleep(Duration::from_mins(62)).await;
-    fixture.issuer.lock().expect("not poisoned").delay = Duration::from_secs(4);
-    let jwt = fixture.jwt(&TestKey::ec("second"), 600);
-    let result = timeout(Duration::from_millis(500), fixture.caller(&jwt)).await;
-    assert!(matches!(result, Ok(Err(ServiceError::JwtUndecided(_)))), "{result:?}");
+    let second = TestKey::ec("second");
+    fixture.publish(Some(&second));
+    fixture.issuer.lock().expect("not poisoned").delay = Duration::from_millis(500);
+    let jwt = fixture.jwt(&second, 600);
+    let presented = PresentedCredential::Token(&jwt);
+    let renew = || fixture.service.authenticate(presented, &"a renewal", KeyWait::Brief);
+    let result = renew().await;
+    assert!(
+        matches!(result, Err(ServiceError::JwtUndecided(why)) if why.contains("being fetched"))
+    );
+    assert!(fixture.caller(&jwt).await.is_ok(), "another request waits for the same fetch");
+    assert!(renew().await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
