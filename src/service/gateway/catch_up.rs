@@ -77,7 +77,17 @@ impl<R: Replicator> Service<R> {
         } else {
             let leader = leadership.leader_id.filter(|leader| *leader != self.node_id)?;
             let credential_id = Some(break_glass::ID.to_owned());
-            self.replicator.forward(leader, credential_id, RpcRequest::Position).await.ok()?
+            let request = self.replicator.forward(leader, credential_id, RpcRequest::Position);
+            // A hung leader may keep the connection open, so the request is abandoned when a new
+            // leader appears.
+            let mut changes = self.leadership.clone();
+            tokio::select! {
+                biased;
+                reply = request => reply.ok()?,
+                _ = changes.wait_for(|now| now.leader_id.is_some_and(|id| id != leader)) => {
+                    return None;
+                }
+            }
         };
         let ResponseBody::Position(position) = reply.body else { return None };
         Some(position)

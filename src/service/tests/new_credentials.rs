@@ -8,7 +8,7 @@ use oarlock_core::command::{Command, RecordPrecondition};
 use tokio::time::{Instant, sleep};
 
 use super::permissions::{enable_auth, new_credential};
-use super::{FollowerAndLeader, follower_of};
+use super::{FollowerAndLeader, ForwardFailure, follower_of, leads};
 use crate::access::caller::Caller;
 use crate::access::{KeyWait, PresentedCredential};
 use crate::auth::access_token::AccessToken;
@@ -83,6 +83,19 @@ async fn follower_without_credentials_waits_for_first_token() {
     let pair = follower_of(&[]);
     let (_, _, token) = enable_auth(&pair.leader, &["inspect"]).await;
     assert_eq!(pair.authenticate_early(PresentedCredential::Token(&token)).await.name(), "one");
+}
+
+#[tokio::test(start_paused = true)]
+async fn catch_up_abandons_hung_leader_for_its_successor() {
+    let pair = follower_of(&[ForwardFailure::Hangs]);
+    let election = async {
+        sleep(Duration::from_millis(900)).await;
+        pair.follower.local.set_leadership(leads(3, 2));
+    };
+    let (has_caught_up, ()) = tokio::join!(pair.local.catch_up(), election);
+    assert!(has_caught_up);
+    let leaders: Vec<_> = pair.follower.sent().into_iter().map(|(to, _)| to).collect();
+    assert_eq!(leaders, [2, 3]);
 }
 
 #[tokio::test(start_paused = true)]
