@@ -344,7 +344,8 @@ class ClusterEvents(Case):
         cluster.wait_ready()
 
         def holders(number, node):
-            return self.request(cluster.admin, "GET", f"/v1/locks/{number}?consistency=stale", node=node)[1].get("holders")
+            path = f"/v1/locks/{number}?consistency=stale"
+            return self.request(cluster.admin, "GET", path, node=node)[1].get("holders")
 
         for node in cluster.api:
             for number in range(120):
