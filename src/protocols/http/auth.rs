@@ -10,8 +10,8 @@ use std::net::IpAddr;
 
 use axum::http::header::HOST;
 use axum::http::{HeaderMap, Method};
+use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
-use oarlock_service::access::{KeyWait, PresentedCredential};
 use oarlock_service::auth::route_actions;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
@@ -48,8 +48,7 @@ pub(super) async fn authorize<R: Replicator>(
     let caller = if verbs.is_empty() {
         Caller::default()
     } else {
-        let key_wait = if route.is_upkeep(method) { KeyWait::Brief } else { KeyWait::Full };
-        authenticate(app, credentials, &operation, key_wait).await?
+        authenticate(app, credentials, &operation).await?
     };
     if let Err(error) = app.client.slot().admit(&caller)
         && !route.is_urgent(method, &caller)
@@ -72,11 +71,10 @@ pub(super) async fn authenticate<R: Replicator>(
     app: &App<R>,
     credentials: Result<PresentedCredential<'_>, ServiceError>,
     operation: &Operation<'_>,
-    key_wait: KeyWait,
 ) -> Result<Caller, ServiceError> {
     match credentials {
         Ok(PresentedCredential::Nothing) => Ok(Caller::default()),
-        Ok(presented) => app.service.authenticate(presented, operation, key_wait).await,
+        Ok(presented) => app.service.authenticate(presented, operation).await,
         Err(error) if app.service.requires_credentials() => Err(error),
         Err(_malformed) => Ok(Caller::default()),
     }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse as _, Response};
 use oarlock_observe::stopwatch::Stopwatch;
+use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
-use oarlock_service::access::{KeyWait, PresentedCredential};
 use oarlock_service::auth::permission::Action;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
@@ -80,7 +80,7 @@ async fn authorize<R: Replicator>(
         None => credentials_of(&request.headers, request.extensions.get::<Peer>()),
     };
     let operation = Operation(&request.method, prefix);
-    let caller = auth::authenticate(app, credentials, &operation, KeyWait::Full).await?;
+    let caller = auth::authenticate(app, credentials, &operation).await?;
     let admitted = app.client.slot().admit(&caller);
     if !is_upkeep {
         admitted?;

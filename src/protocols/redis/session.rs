@@ -11,8 +11,8 @@ use oarlock_core::ids::{LeaseId, LockName, Owner};
 use oarlock_core::query::KeyView;
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
+use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
-use oarlock_service::access::{KeyWait, PresentedCredential};
 use oarlock_service::auth::permission::{Action, Scope};
 use oarlock_service::replicator::Replicator;
 use oarlock_service::request::RequestContext;
@@ -247,7 +247,7 @@ impl<R: Replicator> Session<R> {
         credential: PresentedCredential<'_>,
     ) -> Result<(), ServiceError> {
         let action = format!("AUTH from {}", self.peer.address);
-        let caller = self.shared.service.authenticate(credential, &action, KeyWait::Full).await?;
+        let caller = self.shared.service.authenticate(credential, &action).await?;
         // Redis commands carry no lease id, so none of them could prove that it continues running work.
         caller.require_current()?;
         let admitted = self.peer.slot.admit(&caller);

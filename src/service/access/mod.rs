@@ -64,17 +64,6 @@ pub enum PresentedCredential<'a> {
     Certificate(&'a str),
 }
 
-/// How long a request waits while the leader fetches the unknown key of its JWT. After that time,
-/// the request fails with [`ServiceError::JwtUndecided`], and the fetch continues.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeyWait {
-    /// For as long as the leader allows, because a new client has no other JWT.
-    Full,
-    /// For a renewal or a release. If the issuer hangs, the client must fall back to its previous JWT
-    /// before the lease expires, and a failover may already have used up half of that time.
-    Brief,
-}
-
 /// The node's access control: it authenticates client requests and checks their permissions against
 /// the local copy of the cluster's credentials.
 pub(super) struct Access<R> {

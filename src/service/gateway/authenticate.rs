@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::Service;
 use crate::access::break_glass::UseListener;
 use crate::access::caller::{Caller, Identity};
-use crate::access::{EXPIRED, KeyWait, PresentedCredential, UNKNOWN_TOKEN};
+use crate::access::{EXPIRED, PresentedCredential, UNKNOWN_TOKEN};
 use crate::auth::access_token::{AccessToken, Hash};
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
@@ -50,7 +50,6 @@ impl<R: Replicator> Service<R> {
         &self,
         presented: PresentedCredential<'_>,
         request: &(impl fmt::Display + Sync),
-        key_wait: KeyWait,
     ) -> Result<Caller, ServiceError> {
         if let Some(identity) = self.find_identity(presented) {
             return self.unless_expired(Caller::new(Some(identity)), format_args!("{request}"));
@@ -59,10 +58,9 @@ impl<R: Replicator> Service<R> {
             && is_jwt(text)
             && self.requires_credentials()
         {
-            let caller =
-                self.authenticate_jwt(text.trim(), key_wait).await.inspect_err(|error| {
-                    self.audit_unauthenticated(presented, format_args!("{request}"), error);
-                })?;
+            let caller = self.authenticate_jwt(text.trim()).await.inspect_err(|error| {
+                self.audit_unauthenticated(presented, format_args!("{request}"), error);
+            })?;
             return self.unless_expired(caller, format_args!("{request}"));
         }
         if presented != PresentedCredential::Nothing

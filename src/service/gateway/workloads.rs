@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use oarlock_core::ids::{LockName, Owner, Payload};
 use oarlock_core::query::KeyView;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::Service;
-use crate::access::KeyWait;
 use crate::access::caller::Caller;
 use crate::access::verified_jwts::ProvenIdentity;
 use crate::replicator::Replicator;
@@ -19,10 +18,12 @@ use crate::rpc::messages::{KeyFetch, ResponseBody, RpcRequest};
 use crate::workload::cluster_clock::TimeRange;
 use crate::workload::jwt::{JwtError, JwtRestriction};
 
-/// Time limit of the request for a key fetch, to which the leader responds within 1.5 s.
+/// Time after its arrival at which a request stops waiting for the key of its JWT. If the issuer hangs,
+/// a renewal needs the response in time to fall back to the previous JWT. A failover must not extend
+/// the wait, although the new leader starts a fetch of its own.
+const KEY_WAIT: Duration = Duration::from_millis(1_500);
+/// Deadline of the request for a key fetch. It is longer than [`KEY_WAIT`], which therefore decides.
 const KEY_REQUEST_DEADLINE: Duration = Duration::from_secs(2);
-/// The duration of [`KeyWait::Brief`], in which a healthy issuer usually responds.
-const BRIEF_KEY_WAIT: Duration = Duration::from_millis(250);
 /// Interval at which a node checks whether the voters' clocks must be polled.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which a stream checks whether its JWT can still continue.
@@ -59,14 +60,10 @@ impl<R: Replicator> Service<R> {
 
     /// Returns the caller that a JWT proves. An expired JWT yields a caller that can only continue
     /// running work.
-    pub(super) async fn authenticate_jwt(
-        &self,
-        text: &str,
-        key_wait: KeyWait,
-    ) -> Result<Caller, ServiceError> {
+    pub(super) async fn authenticate_jwt(&self, text: &str) -> Result<Caller, ServiceError> {
         let (identity, jwt) = match self.access.credentials.current().verify_jwt(text) {
             Ok(proven) => proven,
-            Err(error) => Box::pin(self.verify_with_latest_state(text, error, key_wait)).await?,
+            Err(error) => Box::pin(self.verify_with_latest_state(text, error)).await?,
         };
         let now = match self.leader.cluster_clock.now() {
             Some(now) => now,
@@ -102,8 +99,8 @@ impl<R: Replicator> Service<R> {
         &self,
         text: &str,
         mut error: JwtError,
-        key_wait: KeyWait,
     ) -> Result<ProvenIdentity, ServiceError> {
+        let wait_until = Instant::now() + KEY_WAIT;
         let verify = || self.access.credentials.current().verify_jwt(text);
         if !matches!(error, JwtError::TooLong | JwtError::Malformed | JwtError::Algorithm) {
             self.require_catch_up().await?;
@@ -114,7 +111,7 @@ impl<R: Replicator> Service<R> {
         }
         // An issuer may also replace a key and keep its id.
         if let JwtError::UnknownKey(issuer) | JwtError::Signature(issuer) = &error
-            && self.request_key_fetch(issuer, key_wait).await?
+            && self.request_key_fetch(issuer, wait_until).await?
         {
             self.require_catch_up().await?;
             return Ok(verify()?);
@@ -131,7 +128,11 @@ impl<R: Replicator> Service<R> {
 
     /// Requests that the leader fetches the keys of an issuer. Returns false if no fetch can have
     /// changed them.
-    async fn request_key_fetch(&self, issuer: &str, wait: KeyWait) -> Result<bool, ServiceError> {
+    async fn request_key_fetch(
+        &self,
+        issuer: &str,
+        wait_until: Instant,
+    ) -> Result<bool, ServiceError> {
         let request = RpcRequest::FetchKeys(issuer.to_owned());
         let credentials = self.access.credentials.current();
         let uses_discovery =
@@ -143,26 +144,20 @@ impl<R: Replicator> Service<R> {
         if self.next_key_fetches.pending().contains_key(issuer) {
             return Ok(true);
         }
-        let fetch =
-            async { self.call(request, KEY_REQUEST_DEADLINE).await.map(|reply| reply.body) };
-        let running = Ok(ResponseBody::KeyFetch(KeyFetch::Running));
-        let response = match wait {
-            KeyWait::Full => fetch.await,
-            KeyWait::Brief => timeout(BRIEF_KEY_WAIT, fetch).await.unwrap_or(running),
-        };
-        match response {
-            Ok(ResponseBody::KeyFetch(KeyFetch::Finished { next_in_ms })) => {
+        let fetch = timeout_at(wait_until, self.call(request, KEY_REQUEST_DEADLINE));
+        match fetch.await.map(|result| result.map(|reply| reply.body)) {
+            Ok(Ok(ResponseBody::KeyFetch(KeyFetch::Finished { next_in_ms }))) => {
                 let next_at = Instant::now() + Duration::from_millis(next_in_ms);
                 self.next_key_fetches.pending().insert(issuer.to_owned(), next_at);
                 Ok(true)
             }
             // The client libraries look for "being fetched", and then present an older JWT.
-            Ok(_) => Err(ServiceError::JwtUndecided(
+            Ok(Ok(_)) | Err(_) => Err(ServiceError::JwtUndecided(
                 "the JWT is signed with an unknown key, and the keys of its issuer are being \
                  fetched; retry"
                     .to_owned(),
             )),
-            Err(_) => Err(ServiceError::Unverified),
+            Ok(Err(_)) => Err(ServiceError::Unverified),
         }
     }
 

@@ -9,20 +9,22 @@ use tokio::time::{Instant, sleep};
 
 use super::permissions::{enable_auth, new_credential};
 use super::{FollowerAndLeader, ForwardFailure, follower_of, leads};
+use crate::access::PresentedCredential;
 use crate::access::caller::Caller;
-use crate::access::{KeyWait, PresentedCredential};
 use crate::auth::access_token::AccessToken;
 use crate::auth::credential::RECORDS;
 use crate::gateway::tokens::{CredentialKind, NewCredential};
 use crate::replicator::Replicator as _;
 use crate::request::RequestContext;
 use crate::rpc::error::ServiceError;
+use crate::workload::issuer;
 
 impl FollowerAndLeader {
-    /// Copies the leader's credentials to the follower.
-    fn replicate(&self) {
+    /// Copies the leader's credentials and issuers to the follower.
+    pub(super) fn replicate(&self) {
         let records: Vec<_> = self.leader_node.with_machine(|machine| {
-            let records = machine.cluster_records(RECORDS);
+            let prefixes = [RECORDS, issuer::RECORDS].into_iter();
+            let records = prefixes.flat_map(|prefix| machine.cluster_records(prefix));
             records.map(|(key, record)| (key.clone(), record.value.clone())).collect()
         });
         for (key, value) in records {
@@ -40,13 +42,12 @@ impl FollowerAndLeader {
             self.replicate();
             self.follower.is_cut_off.store(false, Ordering::Relaxed);
         };
-        let (caller, ()) =
-            tokio::join!(self.local.authenticate(presented, &"test", KeyWait::Full), replicating);
+        let (caller, ()) = tokio::join!(self.local.authenticate(presented, &"test"), replicating);
         caller.expect("the new credential")
     }
 
     async fn authenticate(&self, token: &str) -> Result<Caller, ServiceError> {
-        self.local.authenticate(PresentedCredential::Token(token), &"test", KeyWait::Full).await
+        self.local.authenticate(PresentedCredential::Token(token), &"test").await
     }
 }
 

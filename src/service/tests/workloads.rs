@@ -13,10 +13,10 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::permissions::{enable_auth, new_credential};
-use super::{acquire, leader};
+use super::{ForwardFailure, acquire, follower_of, leader, leads};
 use crate::Service;
+use crate::access::PresentedCredential;
 use crate::access::caller::Caller;
-use crate::access::{KeyWait, PresentedCredential};
 use crate::auth::identity::{IdentityEdit, JwtEdit};
 use crate::auth::jwt_conditions::JwtConditions;
 use crate::auth::permission::{Action, Scope};
@@ -55,7 +55,10 @@ fn production() -> JwtConditions {
 
 impl Fixture {
     async fn new() -> Self {
-        let (_, service) = leader();
+        Self::on(leader().1).await
+    }
+
+    async fn on(service: Arc<Service<SingleNode>>) -> Self {
         let (admin, _, _) = enable_auth(&service, &["inspect"]).await;
         let issuer = Arc::<Mutex<FakeIssuer>>::default();
         let served = Arc::clone(&issuer);
@@ -121,7 +124,7 @@ impl Fixture {
     }
 
     async fn caller(&self, jwt: &str) -> Result<Caller, ServiceError> {
-        self.service.authenticate(PresentedCredential::Token(jwt), &"a test", KeyWait::Full).await
+        self.service.authenticate(PresentedCredential::Token(jwt), &"a test").await
     }
 
     async fn propose(&self, jwt: &str, call: RpcRequest) -> Result<Outcome, ServiceError> {
@@ -243,20 +246,21 @@ async fn slow_fetch_delays_only_first_request_and_survives_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renewal_waits_only_briefly_for_fetch_that_it_starts() {
-    let fixture = Fixture::new().await;
-    let second = TestKey::ec("second");
-    fixture.publish(Some(&second));
-    fixture.issuer.lock().expect("not poisoned").delay = Duration::from_millis(500);
-    let jwt = fixture.jwt(&second, 600);
-    let presented = PresentedCredential::Token(&jwt);
-    let renew = || fixture.service.authenticate(presented, &"a renewal", KeyWait::Brief);
-    let result = renew().await;
-    assert!(
-        matches!(result, Err(ServiceError::JwtUndecided(why)) if why.contains("being fetched"))
-    );
-    assert!(fixture.caller(&jwt).await.is_ok(), "another request waits for the same fetch");
-    assert!(renew().await.is_ok());
+async fn failover_does_not_extend_wait_for_hanging_issuer() {
+    let pair = follower_of(&[ForwardFailure::Hangs]);
+    let fixture = Fixture::on(Arc::clone(&pair.leader)).await;
+    pair.replicate();
+    pair.local.access.credentials.detect_snapshot();
+    fixture.issuer.lock().expect("not poisoned").delay = Duration::from_secs(4);
+    let jwt = fixture.jwt(&TestKey::ec("second"), 600);
+    let election = async {
+        sleep(Duration::from_millis(900)).await;
+        pair.follower.local.set_leadership(leads(3, 2));
+    };
+    let renewal = pair.local.authenticate(PresentedCredential::Token(&jwt), &"a renewal");
+    let (result, ()) = tokio::join!(timeout(Duration::from_millis(1_600), renewal), election);
+    let Ok(Err(ServiceError::JwtUndecided(why))) = result else { panic!("{result:?}") };
+    assert!(why.contains("being fetched"), "{why}");
 }
 
 #[tokio::test(start_paused = true)]
