@@ -1,16 +1,53 @@
-"""Compares the throughput of `oarlock bench` with a JWT and with an access token, in alternating runs.
+"""Compares the throughput of `oarlock bench` with a JWT and with an access token.
 
-The speed of a shared host changes within seconds, so many short runs give a more precise ratio than a few long ones.
+The speed of a shared host varies from second to second by more than the two rates differ.
+Each round therefore starts one benchmark per token, and runs them in alternating short time slices.
 """
 
+import itertools
 import json
 import math
+import signal
 import statistics
+import subprocess
+import time
 
 import github
 import lab
 
-ROUNDS = 80
+#: On a shared host, this many rounds give an interval of about one percentage point on each side.
+ROUNDS = 30
+ROUND_S = 10
+#: A slice is much longer than a request, so that few requests finish in the slice of the other benchmark.
+SLICE_S = 0.1
+
+
+def measure(cluster: lab.Cluster, tokens: list[str]) -> dict[str, float]:
+    """Returns the operations per second of running time for each of two tokens."""
+    command = [lab.PROGRAM, "bench", "--duration", f"{ROUND_S}s", "--warmup", "1s", "-o", "json"]
+    environments = [cluster.environment(OARLOCK_ACCESS_TOKEN=token) for token in tokens]
+    benchmarks = [
+        subprocess.Popen(command, env=it, stdout=subprocess.PIPE, stderr=subprocess.PIPE) for it in environments
+    ]
+    try:
+        deadline = time.monotonic() + ROUND_S + lab.TIMEOUT_S
+        for paused, running in itertools.cycle([benchmarks, benchmarks[::-1]]):
+            if all(it.poll() is not None for it in benchmarks):
+                break
+            assert time.monotonic() < deadline, "a benchmark has not finished"
+            paused.send_signal(signal.SIGSTOP)
+            running.send_signal(signal.SIGCONT)
+            time.sleep(SLICE_S)
+    finally:
+        for benchmark in benchmarks:
+            benchmark.kill()
+    rates = {}
+    for token, benchmark in zip(tokens, benchmarks, strict=True):
+        report, errors = benchmark.communicate()
+        assert benchmark.returncode == 0, errors
+        # The benchmark was paused for half of the time.
+        rates[token] = 2 * json.loads(report)["operations_per_s"]
+    return rates
 
 
 def main() -> None:
@@ -20,15 +57,9 @@ def main() -> None:
         access_token = cluster.request(cluster.admin, "POST", "/v1/tokens", body)[1]["access_token"]
         # GitHub's JWTs have about 30 claims.
         jwt = issuer.jwt(3_600, padding="x" * 600)
-
-        def rate(token: str) -> float:
-            output = cluster.cli("bench", "--duration", "500ms", "--warmup", "200ms", "-o", "json", token=token).stdout
-            return json.loads(output[output.index("{") :])["operations_per_s"]
-
         ratios = []
         for number in range(ROUNDS):
-            order = [jwt, access_token] if number % 2 else [access_token, jwt]
-            rates = {token: rate(token) for token in order}
+            rates = measure(cluster, [jwt, access_token] if number % 2 else [access_token, jwt])
             ratios.append(rates[jwt] / rates[access_token])
             print(f"access token {rates[access_token]:.0f}/s, JWT of {len(jwt)} bytes {rates[jwt]:.0f}/s")
         logs = [math.log(it) for it in ratios]
