@@ -1,7 +1,11 @@
 """Compares the throughput of `oarlock bench` with a JWT and with an access token.
 
-The speed of a shared host varies from second to second by more than the two rates differ.
-Each round therefore starts one benchmark per token, and runs them in alternating short time slices.
+The two rates differ by a few percent, but the speed of a shared host varies by more than that from one
+second to the next. Each round therefore starts one benchmark per token and lets only one run at a time,
+switching between them with SIGSTOP and SIGCONT, so that both see the same host conditions.
+
+This can understate the difference: a node may do background work for one benchmark, such as writing the
+state store, during a time slice of the other.
 """
 
 import itertools
@@ -15,15 +19,15 @@ import time
 import github
 import lab
 
-#: On a shared host, this many rounds give an interval of about one percentage point on each side.
+#: On a shared host, this many rounds give a 95 % confidence interval of about 1.3 percentage points each way.
 ROUNDS = 30
 ROUND_S = 10
-#: A slice is much longer than a request, so that few requests finish in the slice of the other benchmark.
+#: Requests in flight continue when a benchmark is paused. A long slice makes their share small.
 SLICE_S = 0.1
 
 
 def measure(cluster: lab.Cluster, tokens: list[str]) -> dict[str, float]:
-    """Returns the operations per second of running time for each of two tokens."""
+    """Runs one round with two tokens. Returns the operations per second of each, excluding the time paused."""
     command = [lab.PROGRAM, "bench", "--duration", f"{ROUND_S}s", "--warmup", "1s", "-o", "json"]
     environments = [cluster.environment(OARLOCK_ACCESS_TOKEN=token) for token in tokens]
     benchmarks = [
@@ -59,6 +63,7 @@ def main() -> None:
         jwt = issuer.jwt(3_600, padding="x" * 600)
         ratios = []
         for number in range(ROUNDS):
+            # Alternate the order, so that neither token always gets the first slice.
             rates = measure(cluster, [jwt, access_token] if number % 2 else [access_token, jwt])
             ratios.append(rates[jwt] / rates[access_token])
             print(f"access token {rates[access_token]:.0f}/s, JWT of {len(jwt)} bytes {rates[jwt]:.0f}/s")
