@@ -15,6 +15,9 @@ import (
 
 var ctx = context.Background()
 
+// recoveryMax is the time after the end of a fault within which requests must succeed.
+const recoveryMax = 10 * time.Second
+
 // quiet discards warnings. Many tests lose locks on purpose.
 var quiet = log.New(io.Discard, "", 0)
 
@@ -70,6 +73,16 @@ func TestRequestIsHedgedWhenANodeHangs(t *testing.T) {
 			t.Fatal("later calls should avoid the node")
 		}
 	})
+}
+
+func TestHedgingDelayStaysBoundedDuringLongOutage(t *testing.T) {
+	hedgeDelay := hedgeDelayFirst
+	for attempt := 1; attempt <= 10_000; attempt++ {
+		hedgeDelay = longer(hedgeDelay)
+		if hedgeDelay < hedgeDelayFirst || hedgeDelay+backoffMax >= recoveryMax {
+			t.Fatalf("the delay is %v after %d attempts", hedgeDelay, attempt)
+		}
+	}
 }
 
 func TestSlowResponseWinsAfterHedging(t *testing.T) {

@@ -14,8 +14,9 @@ import (
 // is down or hangs cannot delay a renewal. The cluster accepts an expired token for leases and waits
 // that already exist.
 const (
-	// Bounds of the exponential backoff after a failed fetch.
-	idTokenBackoffMin, idTokenBackoffMax = 250 * time.Millisecond, 10 * time.Second
+	// Bounds of the exponential backoff after a failed fetch. A fetch that hangs and the longest
+	// backoff together take less than 10 s, which bounds the recovery from an outage of the issuer.
+	idTokenBackoffMin, idTokenBackoffMax = 250 * time.Millisecond, 4 * time.Second
 	// Limits of the retries for the first token.
 	firstIDTokenAttemptsMax, firstIDTokenRetriesFor = 5, 12 * time.Second
 	// idTokenRefreshMin is the minimum time between two refreshes.

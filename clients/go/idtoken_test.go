@@ -67,6 +67,12 @@ func TestUnusableAudienceIsExplained(t *testing.T) {
 	}
 }
 
+func TestIDTokenIsFetchedSoonAfterIssuerOutage(t *testing.T) {
+	if gap := idTokenFetchMax + idTokenBackoffMax; gap >= recoveryMax {
+		t.Fatalf("two fetches can start %v apart", gap)
+	}
+}
+
 func TestAudienceIsEncoded(t *testing.T) {
 	request, err := newIDTokenRequest("oarlock:a/b &c", func(string) string { return "https://ci.example/t?v=2" })
 	if err != nil || request.url != "https://ci.example/t?v=2&audience=oarlock%3Aa%2Fb%20%26c" {

@@ -24,6 +24,9 @@ const (
 	// hedgeDelayFirst is the time without a response after which the request also goes to the next
 	// node.
 	hedgeDelayFirst = 3 * time.Second
+	// hedgeDelayGrownMax limits the growth of the hedging delay. Together with backoffMax, it is the
+	// longest time for which an unanswered attempt can delay a call after an outage has ended.
+	hedgeDelayGrownMax = 8 * time.Second
 	// hedgesPerTimeout shortens the hedging delay to this fraction of a short timeout.
 	hedgesPerTimeout = 3
 	// Bounds of the exponential backoff after all nodes have failed. Jitter halves it at most.
@@ -36,7 +39,9 @@ const (
 )
 
 // longer increases the hedging delay per unresponsive node, to limit the load on a slow cluster.
-func longer(hedgeDelay time.Duration) time.Duration { return hedgeDelay * 3 / 2 }
+func longer(hedgeDelay time.Duration) time.Duration {
+	return minDuration(hedgeDelay*3/2, hedgeDelayGrownMax)
+}
 
 // nodes sends requests to the configured nodes, with retries, failover and hedging.
 type nodes struct {

@@ -34,7 +34,7 @@ func (n *nodes) wait(ctx context.Context, request *request, onPlace func(queueEv
 			break
 		}
 		attempt.finish(attempt.withCredentials(func() (*reply, error) {
-			return attempt.listen(ctx, retryState, minDuration(hedgeDelay, n.streamIdle), onEvent)
+			return attempt.listen(ctx, retryState, hedgeDelay, onEvent)
 		}))
 		// A new ID token would only prove the same credential.
 		mayRotate := n.credentials.idToken == nil

@@ -101,6 +101,12 @@ class Calls(WithNodes):
         self.assertEqual(first, second, "the retry has the same request id")
         self.assertEqual(len(hung.requests("DELETE", "")), 0, "later calls avoid the node")
 
+    def test_hedging_delay_stays_bounded_during_long_outage(self) -> None:
+        hedge_delay = _nodes.HEDGE_DELAY
+        for _ in range(10_000):
+            hedge_delay = _nodes._longer(hedge_delay)
+        self.assertLess(hedge_delay + _nodes.BACKOFF_MAX, 10)
+
     def test_slow_response_wins_after_hedging(self) -> None:
         self.set(HEDGE_DELAY=0.05)
         received, is_first = threading.Event(), iter([True])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import os
 from unittest import mock
@@ -10,7 +11,7 @@ from mock_node import HANG, Handler, Node, ReceivedRequest, Reply, eventually, p
 from test_credentials import WithFiles
 from test_faults import healthy
 
-from oarlock import Client, Refused, SettingsError, _settings
+from oarlock import Client, Refused, SettingsError, Unreachable, _id_token, _settings
 from oarlock._engine import engine
 
 #: A lifetime of one second, at a time that is unrelated to the local clock.
@@ -106,6 +107,16 @@ class Fetching(WithFiles):
         client, _, node = self.client(lambda _: next(replies, issued(1)), handler)
         with client.lock("a"):
             self.assertIn(jwt(1), node.received[-1].headers["authorization"])
+
+    def test_id_token_is_fetched_soon_after_long_issuer_outage(self) -> None:
+        refresher = _id_token.IdTokenRefresher(mock.Mock(), mock.Mock())
+        outage = [Unreachable("down")] * 1000 + [EOFError()]
+        refresher._fetch = mock.AsyncMock(side_effect=outage)
+        timers = mock.AsyncMock()
+        with mock.patch.object(_id_token, "asyncio", timers), self.assertRaises(EOFError):
+            asyncio.run(refresher._refresh(0))
+        longest_backoff = max(call.args[0] for call in timers.sleep.call_args_list)
+        self.assertLess(_id_token.FETCH_SECONDS_MAX + longest_backoff, 10)
 
     def test_revoked_credential_is_rejected_without_retries(self) -> None:
         revoked = problem("unauthenticated", 401, detail=f"{jwt(0)} is revoked")

@@ -20,9 +20,12 @@ const { warn } = require("./warn.js");
 /** Milliseconds for one request, from connecting to the end of the response. */
 const FETCH_TIMEOUT = 5_000;
 const RESPONSE_BYTES_MAX = 64 * 1024;
-/** Bounds of the exponential backoff after a failed fetch, in milliseconds. */
+/**
+ * Bounds of the exponential backoff after a failed fetch, in milliseconds. A fetch that hangs and the
+ * longest backoff together take less than 10 s, which bounds the recovery from an issuer's outage.
+ */
 const BACKOFF_MIN = 250;
-const BACKOFF_MAX = 10_000;
+const BACKOFF_MAX = 4_000;
 /** Limits of the retries for the first token: their number, and milliseconds. */
 const FIRST_ATTEMPTS_MAX = 5;
 const FIRST_RETRIES_FOR = 12_000;
@@ -239,4 +242,4 @@ function parse(body) {
   }
 }
 
-module.exports = { IdTokenRefresher };
+module.exports = { BACKOFF_MAX, FETCH_TIMEOUT, IdTokenRefresher };

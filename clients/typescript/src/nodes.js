@@ -41,6 +41,11 @@ const { exhaustionWithin, limits } = require("./limits.js");
 /** The hedging delay grows by this factor per unresponsive node, to spare a slow cluster. */
 const HEDGE_DELAY_GROWTH = 1.5;
 /**
+ * The limit of that growth, in milliseconds. Together with `BACKOFF_MAX`, it is the longest time for
+ * which an unanswered attempt can delay a call after an outage has ended.
+ */
+const HEDGE_DELAY_GROWN_MAX = 8_000;
+/**
  * Proxies and older nodes do not support pipelined connections. After all endpoints reject one, the
  * client waits this many milliseconds before it tries again.
  */
@@ -52,6 +57,14 @@ const BACKOFF_MAX = 1_000;
 const BACKOFF_NEVER = 3_600_000;
 /** The longest delay of one timer, almost 25 days. Node fires a longer timer immediately. */
 const TIMER_MAX = 2 ** 31 - 1;
+
+/**
+ * Returns the hedging delay that follows an unanswered attempt.
+ * @param {number} hedgeDelay
+ */
+function longer(hedgeDelay) {
+  return Math.min(hedgeDelay * HEDGE_DELAY_GROWTH, HEDGE_DELAY_GROWN_MAX);
+}
 
 /**
  * The concurrency limits of each cluster, shared by all its clients in this process. Each purpose has
@@ -161,7 +174,7 @@ class Nodes {
           const ended = await firstOf(running, wait, isBackground);
           if (ended === undefined) {
             this.avoid(newest);
-            hedgeDelay *= HEDGE_DELAY_GROWTH;
+            hedgeDelay = longer(hedgeDelay);
             break;
           }
           running.delete(ended);
@@ -235,8 +248,7 @@ class Nodes {
     const state = new RetryState(this, request, false, ends);
     let hedgeDelay = timeouts.hedgeDelay;
     for (let left; (left = ends - performance.now()) > 0;) {
-      const first = Math.min(hedgeDelay, timeouts.streamIdle);
-      const attempt = state.next().listen(listener, first, state.sendsUntil);
+      const attempt = state.next().listen(listener, hedgeDelay, state.sendsUntil);
       const stop = () => attempt.cancel();
       signal.addEventListener("abort", stop, { once: true });
       const ended = await firstOf(new Set([attempt]), left, false);
@@ -251,7 +263,9 @@ class Nodes {
       if (reply !== undefined) {
         return reply;
       }
-      hedgeDelay *= attempt.hasResponse ? 1 : HEDGE_DELAY_GROWTH;
+      if (!attempt.hasResponse) {
+        hedgeDelay = longer(hedgeDelay);
+      }
     }
     throw state.failure();
   }
@@ -496,4 +510,4 @@ function unreachable(why, elapsed) {
   );
 }
 
-module.exports = { isInconclusive, Nodes };
+module.exports = { isInconclusive, longer, Nodes };

@@ -12,6 +12,7 @@ import {
   UnknownOutcome,
   Unreachable,
 } from "../src/index.mjs";
+import { longer } from "../src/nodes.js";
 import { addresses } from "../src/settings.js";
 import {
   CUT,
@@ -43,6 +44,14 @@ test("request is hedged when a node hangs", async (t) => {
     assert.equal(ids[0], ids[1], "the retry has the same request id");
     assert.equal(hung.requests("DELETE", "").length, 0, "later calls avoid the node");
   });
+});
+
+test("hedging delay stays bounded during a long outage", () => {
+  let hedgeDelay = 3_000;
+  for (let attempt = 0; attempt < 10_000; attempt += 1) {
+    hedgeDelay = longer(hedgeDelay);
+  }
+  assert.ok(hedgeDelay < 9_000, `${hedgeDelay} ms`);
 });
 
 test("slow response wins after hedging", async (t) => {

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { IdTokenRefresher } from "../src/idtoken.js";
+import { BACKOFF_MAX, FETCH_TIMEOUT, IdTokenRefresher } from "../src/idtoken.js";
 import { Client, SettingsError } from "../src/index.mjs";
 import { readSettings } from "../src/settings.js";
 import { eventually, HANG, healthy, problem, start } from "./mock-node.js";
@@ -64,6 +64,10 @@ test("first ID token is retried", async (t) => {
   assert.equal(node.received[0].headers.authorization, `Bearer ${jwt(1)}`);
   assert.equal(github.received[0].path, "/token?v=2&audience=oarlock%3Aa%2Fb%20%26c");
   assert.equal(github.received[0].headers.authorization, "Bearer request-secret");
+});
+
+test("ID token is fetched soon after an issuer outage", () => {
+  assert.ok(FETCH_TIMEOUT + BACKOFF_MAX < 10_000);
 });
 
 test("rejected ID token request is not retried", async (t) => {

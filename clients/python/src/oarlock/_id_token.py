@@ -28,8 +28,9 @@ from ._settings import IdTokenRequest
 #: Time limit of one request, from connecting to the end of the response, in seconds.
 FETCH_SECONDS_MAX = 5.0
 RESPONSE_BYTES_MAX = 64 * 1024
-#: Bounds of the exponential backoff after a failed fetch, in seconds.
-BACKOFF_MIN, BACKOFF_MAX = 0.25, 10.0
+#: Bounds of the exponential backoff after a failed fetch, in seconds. A fetch that hangs and the
+#: longest backoff together take less than 10 s, which bounds the recovery from an issuer's outage.
+BACKOFF_MIN, BACKOFF_MAX = 0.25, 4.0
 #: Limits of the retries for the first token.
 FIRST_ATTEMPTS_MAX, FIRST_RETRY_SECONDS = 5, 12.0
 #: Bounds of the time between two refreshes, whatever lifetime a token claims, in seconds.

@@ -57,6 +57,9 @@ HEDGE_DELAY = 3.0
 #: The hedging delay grows by this factor per unresponsive node, to limit the load on a slow
 #: cluster.
 HEDGE_DELAY_GROWTH = 1.5
+#: The limit of that growth, in seconds. Together with `BACKOFF_MAX`, it is the longest time for
+#: which an unanswered attempt can delay a call after an outage has ended.
+HEDGE_DELAY_GROWN_MAX = 8.0
 #: Proxies and older nodes do not support pipelined connections. After all endpoints reject one, the
 #: client waits this many seconds before it tries again.
 PIPELINE_RETRY_SECONDS = 60.0
@@ -80,6 +83,11 @@ _random = random.SystemRandom()
 def is_inconclusive(rejected: Refused) -> bool:
     """Returns whether a rejection applies only to this copy of the request, as a 429 does."""
     return rejected.problem.get("status") == 429 or rejected.problem.get("outcome") == "unknown"
+
+
+def _longer(hedge_delay: float) -> float:
+    """Returns the hedging delay that follows an unanswered attempt."""
+    return min(hedge_delay * HEDGE_DELAY_GROWTH, HEDGE_DELAY_GROWN_MAX)
 
 
 def _retrieve(task: asyncio.Future[Any]) -> None:
@@ -240,7 +248,7 @@ class Nodes:
                     )
                     if not done:
                         self.avoid(attempt)
-                        hedge_delay *= HEDGE_DELAY_GROWTH
+                        hedge_delay = _longer(hedge_delay)
                         break
                     for task in done:
                         if reply := state.evaluate(task):
@@ -288,7 +296,7 @@ class Nodes:
                 raise
             if stream := state.evaluate(work):
                 return stream
-            delay *= HEDGE_DELAY_GROWTH
+            delay = _longer(delay)
         raise state.failure()
 
     async def each(self, request: Request, limit: float) -> list[Reply]:
