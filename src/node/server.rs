@@ -32,6 +32,7 @@ use oarlock_raft::settings::{self, Timing};
 use oarlock_raft::startup::join::{save_joined, save_joined_when_durable};
 use oarlock_raft::startup::peer_check;
 use oarlock_raft::transport::local_node::LocalNode;
+use oarlock_raft::transport::raft_peer::LocalRaft;
 use oarlock_raft::transport::server::Handlers;
 use oarlock_raft::transport::wire::PROTOCOL;
 use oarlock_raft::transport::{NetworkFactory, Peers};
@@ -42,8 +43,7 @@ use oarlock_service::{Options, Service};
 use oarlock_storage::disk::DirectoryLock;
 use oarlock_storage::disk::reserve::{DiskReserve, DiskState};
 use oarlock_storage::identity::Identity;
-use oarlock_storage::log::{LogStore, SyncWaitFn};
-use oarlock_storage::snapshot::Snapshots;
+use oarlock_storage::log::LogStore;
 use oarlock_storage::state_machine::recovery::{self, LogFacts};
 use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
 use oarlock_storage::types::Member;
@@ -121,7 +121,7 @@ async fn run_all(
     let options = Options { auth_required: config.auth_required, ..Options::default() };
     let service =
         Service::new(Arc::clone(&replicator), metrics.clone(), Box::new(random_u128), options);
-    let raft_peer = (raft.clone(), machine.snapshots(), log.synced());
+    let raft_peer = LocalRaft::new(raft.clone(), machine.snapshots(), log.observer());
     register_handlers(&handlers, traces, &machine, &service, &replicator, raft_peer);
     settings::run(&raft, random_u64(), machine.snapshots(), log.bytes()).await;
     initialise(&identity, &raft).await?;
@@ -341,7 +341,7 @@ fn register_handlers(
     machine: &MachineHandle,
     service: &Arc<Service<RaftReplicator>>,
     replicator: &Arc<RaftReplicator>,
-    raft: (RaftHandle, Arc<Snapshots>, SyncWaitFn),
+    raft: LocalRaft,
 ) {
     // The service holds the state machine, so a strong reference would create a cycle.
     let upcalls = Arc::downgrade(service);
@@ -409,7 +409,7 @@ mod tests {
         raft: RaftHandle,
         machine: MachineHandle,
         replicator: Arc<RaftReplicator>,
-        synced: SyncWaitFn,
+        log: LogStore,
     }
 
     async fn alone() -> SingleNode {
@@ -418,7 +418,7 @@ mod tests {
             Config { data_dir: dir.path().to_owned(), reserve_bytes: 0, ..Config::default() };
         let metrics = Metrics::new();
         let store = Store::open(&config, &metrics).expect("a store");
-        let (reserve, synced) = (Arc::clone(&store.reserve), store.log.synced());
+        let reserve = Arc::clone(&store.reserve);
         let log_bytes = store.log.bytes();
         let log = store.log.clone();
         let identity = Identity { node_id: config.node_id, cluster_id: 7, ..Identity::default() };
@@ -429,18 +429,18 @@ mod tests {
         let (raft, machine, _) = raft.expect("Raft starts");
         let replicator = replicator(&config, &raft, &log, &machine, &reserve, &peers, &metrics);
         settings::run(&raft, 7, machine.snapshots(), log_bytes).await;
-        SingleNode { _dir: dir, raft, machine, replicator, synced }
+        SingleNode { _dir: dir, raft, machine, replicator, log }
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn stopped_node_drops_service_and_replicator() {
-        let SingleNode { _dir, raft, machine, replicator, synced } = alone().await;
+        let SingleNode { _dir, raft, machine, replicator, log } = alone().await;
         let running = tokio::spawn(Arc::clone(&replicator).run());
         let observer = Metrics::new();
         let ids = Box::new(random_u128);
         let service = Service::new(Arc::clone(&replicator), observer, ids, Options::default());
         let handlers = Handlers::default();
-        let raft_peer = (raft.clone(), machine.snapshots(), synced);
+        let raft_peer = LocalRaft::new(raft.clone(), machine.snapshots(), log.observer());
         register_handlers(
             &handlers,
             &Traces::default(),

@@ -12,7 +12,7 @@ pub fn to_applied_entry<'a>(entry: &'a LogEntry, applied: &'a ApplyResult) -> Ap
         EntryPayload::Blank => AppliedEntry::Blank,
         EntryPayload::Membership(members) => AppliedEntry::Members {
             voters: members.voter_ids().collect(),
-            learners: members.learner_ids().collect(),
+            learners: members.non_write_voter_ids().collect(),
         },
         EntryPayload::Normal(proposal) => AppliedEntry::Commands(proposal.entry(), applied),
     }

@@ -34,6 +34,8 @@ pub mod batcher;
 pub mod clock;
 pub mod convert;
 mod entry_size;
+#[cfg(test)]
+mod openraft_tests;
 mod purge;
 pub mod random;
 pub mod replicator;

@@ -63,6 +63,7 @@ use openraft::vote::RaftLeaderId;
 use tokio::sync::{oneshot, watch};
 
 use self::commit_stall::StallDetector;
+use self::elections::ElectionBlocks;
 use self::hash_check::HashCheckResult;
 use self::staleness::StalenessTracker;
 pub(crate) use self::transfer::acknowledged_within;
@@ -114,6 +115,7 @@ pub struct RaftReplicator {
     hash_check: Mutex<HashCheckResult>,
     stall_detector: Mutex<StallDetector>,
     is_saving_vote: watch::Receiver<bool>,
+    election_blocks: Mutex<ElectionBlocks>,
     /// Duration of the latest sync of this node's vote.
     vote_sync_time: Mutex<Duration>,
     disk_is_low: Box<dyn Fn() -> bool + Send + Sync>,
@@ -179,6 +181,7 @@ impl RaftReplicator {
             hash_check: Mutex::default(),
             stall_detector: Mutex::default(),
             is_saving_vote: parts.is_saving_vote,
+            election_blocks: Mutex::default(),
             vote_sync_time: Mutex::default(),
             disk_is_low: parts.disk_is_low,
         };
@@ -287,7 +290,6 @@ impl RaftReplicator {
                 changed = metrics.changed() => if changed.is_err() { return; },
                 // Never fails: `self` owns the sender.
                 _ = transferring.changed() => {}
-                () = self.retry_transfer(), if is_transferring => {}
             }
         }
     }

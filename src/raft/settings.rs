@@ -11,8 +11,8 @@ use oarlock_storage::log::LogStore;
 use oarlock_storage::snapshot::Snapshots;
 use oarlock_storage::state_machine::{RaftHandle, StateMachine};
 use oarlock_storage::types::{SeededRuntime, TypeConfig};
-use openraft::errors::Fatal;
-use openraft::{Config, SnapshotPolicy};
+use openraft::errors::RaftError;
+use openraft::{Config, ConfigError, SnapshotPolicy};
 
 use crate::purge::purge;
 use crate::transport::NetworkFactory;
@@ -39,12 +39,18 @@ pub fn build(
     network: NetworkFactory,
     log: LogStore,
     machine: StateMachine,
-) -> BoxFuture<Result<RaftHandle, Fatal<TypeConfig>>> {
+) -> BoxFuture<Result<RaftHandle, RaftError<TypeConfig, ConfigError>>> {
+    let config = Arc::new(config(timing, snapshot_log_entries));
+    let built = RaftHandle::build(node_id, config, network, log, machine);
+    Box::pin(SeededRuntime::scope(seed, built))
+}
+
+pub(crate) fn config(timing: Timing, snapshot_log_entries: u64) -> Config {
     // Retry at every heartbeat, without a growing backoff. Replication to a returning member then
     // resumes within two heartbeats, even if another member is lost at that time.
     let retry = format!("{0}ms {0}ms {0}ms", timing.heartbeat_interval_ms);
-    let config = Config {
-        backoff: retry,
+    Config {
+        backoff: Some(retry),
         cluster_name: "oarlock".to_owned(),
         heartbeat_interval: timing.heartbeat_interval_ms,
         election_timeout_min: timing.election_timeout_min_ms,
@@ -58,12 +64,10 @@ pub fn build(
         // The `purge` module decides how much of the log is kept.
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: snapshot_log_entries.saturating_mul(2),
-        // A restarted leader must win an election, because its lease clock has no base.
+        // A restarted leader would campaign without a pre-vote, and could depose its successor.
         enable_leader_restore: Some(false),
         ..Config::default()
-    };
-    let built = RaftHandle::build(node_id, Arc::new(config), network, log, machine);
-    Box::pin(SeededRuntime::scope(seed, built))
+    }
 }
 
 /// Starts Raft and the log purger. `log_bytes` returns the size of the log.

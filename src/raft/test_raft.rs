@@ -8,10 +8,13 @@ use futures_util::future::BoxFuture;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::log::manual_writer::{self, ManualLogWriter};
 use oarlock_storage::log::{Fatal, LogOptions, LogStore};
+use oarlock_storage::snapshot::SnapshotFile;
 use oarlock_storage::state_machine::recovery::LogFacts;
 use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
 use oarlock_storage::testing::MemoryFiles;
 use oarlock_storage::testing::manual_flusher::{self, ManualFlusher};
+use oarlock_storage::types::{SeededRuntime, TypeConfig};
+use openraft::network::{NetSnapshot, RaftNetworkFactory};
 use tokio::task::JoinHandle;
 
 use crate::settings::{self, Timing};
@@ -51,6 +54,16 @@ pub(crate) struct TestRaft {
 impl TestRaft {
     /// Starts a node that never campaigns.
     pub(crate) async fn start(node_id: NodeId) -> Self {
+        let peers = Peers::new(LocalNode::new(node_id, Vec::new(), None), Arc::new(NoNetwork));
+        Self::start_with(node_id, |log| NetworkFactory::new(peers, log.newest())).await
+    }
+
+    /// Starts such a node on the network that `network` creates for its log.
+    pub(crate) async fn start_with<N>(node_id: NodeId, network: impl FnOnce(&LogStore) -> N) -> Self
+    where
+        N: RaftNetworkFactory<TypeConfig>,
+        N::Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotFile>,
+    {
         let fatal: Fatal = Arc::new(|why: &str| panic!("{why}"));
         let files = || Arc::new(MemoryFiles::new());
         let options = LogOptions { segment_bytes: 1 << 16, ..LogOptions::default() };
@@ -59,12 +72,16 @@ impl TestRaft {
         let facts = LogFacts { has: &|id| log.has(id), last_purged: None };
         let state = manual_flusher::open(files(), files(), CLUSTER, &facts, fatal);
         let (state, machine, keeper) = state.expect("a state");
-        let peers = Peers::new(LocalNode::new(node_id, Vec::new(), None), Arc::new(NoNetwork));
-        let network = NetworkFactory::new(peers, log.newest());
-        let building = settings::build(node_id, 7, NEVER, 1_000, network, log.clone(), state);
-        let raft = building.await.expect("Raft");
+        let config = Arc::new(settings::config(NEVER, 1_000));
+        let building = RaftHandle::build(node_id, config, network(&log), log.clone(), state);
+        let raft = SeededRuntime::scope(7, building).await.expect("Raft");
         settings::run(&raft, 7, machine.snapshots(), log.bytes()).await;
         Self { raft, machine, log, writer, keeper }
+    }
+
+    /// Runs the node, with a disk that completes every write, until all its tasks are blocked.
+    pub(crate) async fn run_until_idle(&mut self) {
+        self.drive(tokio::spawn(settle())).await;
     }
 
     /// Completes pending log writes and snapshot installations until the task finishes.

@@ -53,7 +53,6 @@ pub mod options;
 mod proposal;
 pub mod rejection;
 pub mod restore;
-pub mod runtime;
 pub mod snapshot;
 pub mod state_machine;
 mod state_store;

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use oarlock_core::outcome::Outcome;
+use openraft::impls::{ChangeMembers, Entry, EntryPayload, Membership};
 use openraft::raft::responder::Responder;
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,7 @@ pub struct TypeConfig;
 
 /// The tokio runtime, with election jitter drawn from a seed.
 pub type SeededRuntime =
-    openraft::rt::deterministic_rng::DeterministicRng<crate::runtime::RaftRuntime>;
+    openraft::rt::deterministic_rng::DeterministicRng<openraft::impls::TokioRuntime>;
 
 // Implemented by hand because openraft's macro does not accept a custom responder.
 impl openraft::RaftTypeConfig for TypeConfig {
@@ -29,9 +30,10 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
-    type Payload = openraft::EntryPayload<Proposal, u64, Member>;
-    type Entry =
-        openraft::Entry<<Self::LeaderId as openraft::vote::RaftLeaderId>::Committed, Self::Payload>;
+    type Membership = Membership<u64, Member>;
+    type MembershipEdit = ChangeMembers<u64, Member>;
+    type Payload = EntryPayload<Proposal, Self::Membership>;
+    type Entry = Entry<<Self::LeaderId as openraft::vote::RaftLeaderId>::Committed, Self::Payload>;
     // Random numbers come from the seed passed to `settings::build`, which makes simulations
     // reproducible.
     type AsyncRuntime = SeededRuntime;

@@ -14,6 +14,7 @@ use oarlock_raft::replicator::{RaftReplicator, ReplicatorParams};
 use oarlock_raft::settings::{self, Timing};
 use oarlock_raft::startup::peer_check;
 use oarlock_raft::transport::local_node::LocalNode;
+use oarlock_raft::transport::raft_peer::LocalRaft;
 use oarlock_raft::transport::server::{self, Handlers};
 use oarlock_raft::transport::{NetworkFactory, Peers};
 use oarlock_service::replicator::{ReplicationCallbacks, Replicator};
@@ -352,7 +353,7 @@ impl Plan<'_> {
         let peers = Peers::new(Arc::clone(&local), common.net.connector(place));
         let seed = random.next();
         peer_check::register_disk(&log, Some(machine.snapshots()), &local, self.starts);
-        let (synced, log_bytes) = (log.synced(), log.bytes());
+        let (observer, log_bytes) = (log.observer(), log.bytes());
         let is_saving_vote = log.is_saving_vote();
         let handlers = Arc::new(Handlers::default());
         let inbound = (Arc::clone(&local), Arc::clone(&handlers));
@@ -384,7 +385,11 @@ impl Plan<'_> {
         let options = Options::default();
         let service = Service::new(Arc::clone(&replicator), Arc::new(NoopObserver), ids, options);
         wire(id, common, &machine, &service, &replicator, &handlers);
-        let _first = handlers.raft.set(Arc::new((raft.clone(), machine.snapshots(), synced)));
+        let _first = handlers.raft.set(Arc::new(LocalRaft::new(
+            raft.clone(),
+            machine.snapshots(),
+            observer,
+        )));
         settings::run(&raft, random.next(), machine.snapshots(), log_bytes).await;
         if begins {
             let members: BTreeMap<u64, Member> = members.into_iter().collect();

@@ -24,6 +24,10 @@ const STALL_MIN: Duration = Duration::from_secs(3);
 /// Time between reporting a stall and stepping down.
 const STEP_DOWN_AFTER: Duration = Duration::from_secs(2);
 
+/// Number of leader leases for which a node that has stepped down does not campaign. The others
+/// need one lease to notice the silence, and an election timeout if their first attempts fail.
+const STEP_DOWN_LEASES: u32 = 3;
+
 /// Time for which a slow commit raises the threshold.
 const LATENCY_RETENTION: Duration = Duration::from_mins(1);
 
@@ -63,6 +67,13 @@ impl StallDetector {
         let overdue = (now - since).checked_sub(threshold)?;
         (self.stalled_for, self.last_stalled_at) = (Some(now - since), Some(now));
         Some(overdue)
+    }
+
+    /// Ends the current stall, because this node no longer leads.
+    fn end_stall(&mut self) {
+        self.pending = None;
+        self.latency = None;
+        self.stalled_for = None;
     }
 
     /// Returns the duration of the current stall, if there is one.
@@ -122,17 +133,24 @@ impl RaftReplicator {
     /// because this node's log is longer and it will vote for none of them.
     ///
     /// The successor cannot catch up, so the transfer itself fails. It still stops the heartbeats,
-    /// and an ordinary election follows.
+    /// and an ordinary election follows. This node has the longest log and would win that election,
+    /// so it stays out of it.
     async fn step_down(&self) {
         let voters = self.members().iter().filter(|member| member.voter).count();
         let successors = self.successors();
         let vote = self.raft.server_metrics().borrow_watched().vote;
         let is_transferring = *self.transferring.borrow() == own_leader_id(&vote, self.node_id);
-        if successors.len() > voters / 2 && !is_transferring {
-            tracing::warn!("stepping down as leader, because this node cannot commit");
-            // The offer fails only if this node is stopping.
-            let _ = self.trigger_transfer(successors[0]).await;
+        if successors.len() <= voters / 2 || is_transferring {
+            return;
         }
+
+        tracing::warn!("stepping down as leader, because this node cannot commit");
+        self.update_election_blocks(|blocks| blocks.is_stepping_down = true);
+        // The transfer fails only if this node is stopping.
+        let _ = self.trigger_transfer(successors[0]).await;
+        lock(&self.stall_detector).end_stall();
+        tokio::time::sleep(STEP_DOWN_LEASES * self.leader_lease).await;
+        self.update_election_blocks(|blocks| blocks.is_stepping_down = false);
     }
 }
 

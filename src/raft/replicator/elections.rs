@@ -11,10 +11,10 @@
 //! log is longer. A follower that cannot win therefore costs one step and disturbs no leader. If
 //! all slots fail, openraft's timer takes over.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use oarlock_service::rpc::messages::NodeId;
+use oarlock_storage::mutex::lock;
 use oarlock_storage::types::TypeConfig;
 use openraft::RaftState;
 use openraft::type_config::alias::InstantOf;
@@ -63,7 +63,29 @@ impl ElectionRank {
     }
 }
 
+/// The reasons for which this node currently starts no election.
+#[derive(Default)]
+pub(super) struct ElectionBlocks {
+    /// An election is waiting for slow disks; see `slow_votes`.
+    pub(super) is_waiting_for_disks: bool,
+    /// This node could not commit as leader, and lets another node win; see `commit_stall`.
+    pub(super) is_stepping_down: bool,
+}
+
+impl ElectionBlocks {
+    fn may_campaign(&self) -> bool {
+        !self.is_waiting_for_disks && !self.is_stepping_down
+    }
+}
+
 impl RaftReplicator {
+    /// Changes the reasons not to campaign, and switches openraft's election timer accordingly.
+    pub(super) fn update_election_blocks(&self, update: impl FnOnce(&mut ElectionBlocks)) {
+        let mut blocks = lock(&self.election_blocks);
+        update(&mut blocks);
+        self.raft.runtime_config().elect(blocks.may_campaign());
+    }
+
     /// Triggers a pre-vote in each of this node's slots while the leader is unresponsive. Never
     /// returns.
     pub(super) async fn campaign_after_leader_loss(&self) {
@@ -79,7 +101,7 @@ impl RaftReplicator {
             // waiting in the socket buffers.
             if self.follower_state().await == Some(follower_state)
                 && silence() < slot + self.heartbeat_interval
-                && !self.peers.local.are_elections_paused.load(Ordering::Relaxed)
+                && lock(&self.election_blocks).may_campaign()
             {
                 // This fails only if the node is stopping.
                 let _ = self.raft.trigger().elect(true).await;

@@ -47,7 +47,7 @@ impl RaftReplicator {
 
     fn set_elections_paused(&self, is_paused: bool) {
         self.peers.local.are_elections_paused.store(is_paused, Ordering::Relaxed);
-        self.raft.runtime_config().elect(!is_paused);
+        self.update_election_blocks(|blocks| blocks.is_waiting_for_disks = is_paused);
     }
 
     fn note_vote_sync(&self, sync_time: Duration) {

@@ -172,11 +172,11 @@ async fn follower_dials_members_from_its_log() {
     // This node must not campaign, because openraft would then pass all voters to the transport.
     let node = Node::start(&disk, NEVER_MS).await;
     let response = node.raft.append_entries(membership_append(0, "p3:1")).await;
-    assert!(response.expect("Raft runs").is_success());
+    assert!(response.expect("Raft runs").is_ok());
     node.await_dial(2, "p2:1").await;
     node.await_dial(3, "p3:1").await;
     let response = node.raft.append_entries(membership_append(1, "moved:1")).await;
-    assert!(response.expect("Raft runs").is_success());
+    assert!(response.expect("Raft runs").is_ok());
     node.await_dial(3, "moved:1").await;
     node.stop().await;
 
@@ -215,7 +215,7 @@ async fn deposed_leader_has_staleness_bound() {
         entries: Vec::new(),
         leader_commit: None,
     });
-    assert!(response.await.expect("Raft runs").is_success());
+    assert!(response.await.expect("Raft runs").is_ok());
     let mut leadership = node.replicator.leadership();
     let follows = leadership.wait_for(|now| !now.serving_here);
     tokio::time::timeout(TIMEOUT, follows).await.expect("in time").expect("it runs");

@@ -11,8 +11,8 @@ use openraft::async_runtime::WatchReceiver;
 use super::{RaftReplicator, STOPPING, own_leader_id};
 use crate::clock;
 
-/// Number of leader leases to wait for a transfer. If the target does not take over, the other
-/// nodes hold an election after one lease.
+/// Number of leader leases to wait for a transfer. If the target does not take over, an ordinary
+/// election follows.
 const TRANSFER_LEASES: u32 = 4;
 
 /// Upper bound of that wait, so that the request completes within its deadline.
@@ -64,7 +64,8 @@ impl RaftReplicator {
     }
 
     /// Starts a leadership transfer without checking that the target is responsive. This leader
-    /// accepts no commands afterwards, because openraft cannot cancel a transfer.
+    /// accepts no commands afterwards. If the target has not taken over after an election timeout,
+    /// this node campaigns again.
     pub async fn trigger_transfer(&self, to: NodeId) -> Result<(), ProposeError> {
         let vote = self.raft.server_metrics().borrow_watched().vote;
         let leads = own_leader_id(&vote, self.node_id);
@@ -73,25 +74,6 @@ impl RaftReplicator {
             .send_if_modified(|transferring| std::mem::replace(transferring, leads) != leads);
         let triggered = self.raft.trigger().transfer_leader(to).await;
         triggered.map_err(|_| ProposeError::NotDone(STOPPING))
-    }
-
-    /// Retries a transfer once per leader lease, with a target that is responsive by then.
-    ///
-    /// If the first target fails right after the transfer starts, this leader rejects all commands.
-    /// The other nodes would not replace it as long as its replication traffic renews the leader
-    /// lease.
-    pub(super) async fn retry_transfer(&self) {
-        for round in 0.. {
-            tokio::time::sleep(self.leader_lease).await;
-            let mut others = self.members();
-            others.retain(|it| it.voter && it.id != self.node_id);
-            // If no voter responded recently, try each in turn.
-            let in_turn = others.get(round % others.len().max(1)).map(|it| it.id);
-            if let Some(next) = self.successors().first().copied().or(in_turn) {
-                // This fails only if the node is stopping.
-                let _ = self.trigger_transfer(next).await;
-            }
-        }
     }
 }
 

@@ -224,7 +224,7 @@ pub async fn save_joined_when_durable(
     if local.identity().is_some_and(|identity| identity.joined) {
         return;
     }
-    // openraft reports the entry, and returns from `initialize`, before the entry is durable.
+    // openraft reports the entry before it is durable.
     let used = raft.wait(None).metrics(|m| m.last_log_index.is_some(), "first log entry").await;
     if used.is_ok()
         && let Err(error) = synced().await.and_then(|_| save())

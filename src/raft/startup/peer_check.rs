@@ -14,7 +14,7 @@ use oarlock_service::restore::replaced_clusters;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::incarnation::{Incarnation, IncarnationLog};
-use oarlock_storage::log::{CommittedIds, DurableState, LogStore};
+use oarlock_storage::log::{DurableState, LogObserver, LogStore};
 use oarlock_storage::snapshot::Snapshots;
 use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
 use oarlock_storage::types::LogId;
@@ -36,8 +36,7 @@ const YIELDING_AGE_MAX: LeaseTime = LeaseTime(15 * 60 * 1_000_000);
 
 /// The log and the snapshots of this node, as the handshake reads them.
 struct LogAndSnapshots {
-    log: Box<dyn Fn() -> DurableState + Send + Sync>,
-    committed_ids: CommittedIds,
+    log: LogObserver,
     snapshots: Option<Arc<Snapshots>>,
 }
 
@@ -45,13 +44,13 @@ impl OwnDisk for LogAndSnapshots {
     /// An installed snapshot is acknowledged before the log is durably purged up to it, so the
     /// snapshot can be ahead of the log.
     fn durable(&self) -> DurableState {
-        let DurableState { vote, last, committed } = (self.log)();
+        let DurableState { vote, last, committed } = self.log.durable();
         let snapshot = self.snapshots.as_ref().and_then(|all| all.current()?.meta().last_log_id);
         DurableState { vote, last: last.max(snapshot), committed: committed.max(snapshot) }
     }
 
     fn committed_near(&self, index: u64) -> Vec<LogId> {
-        self.committed_ids.near(index)
+        self.log.committed_near(index)
     }
 }
 
@@ -63,8 +62,7 @@ pub fn register_disk(
     local: &LocalNode,
     incarnations: IncarnationLog,
 ) {
-    let committed_ids = log.committed_ids();
-    let disk = LogAndSnapshots { log: Box::new(log.durable()), committed_ids, snapshots };
+    let disk = LogAndSnapshots { log: log.observer(), snapshots };
     local.admission.set_own(incarnations, disk);
 }
 

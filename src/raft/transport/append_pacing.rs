@@ -74,9 +74,9 @@ impl AppendPacer {
     /// enough.
     ///
     /// The request must not be taken from openraft before the wait. openraft timestamps a request
-    /// when it creates it, and would credit an older response to that time. For the same reason,
-    /// only new entries end the wait unless the stream `is_idle`: a commit-only request would cause
-    /// the outstanding response to be suppressed.
+    /// when it creates it, and would credit an older response to that time. Unless the stream
+    /// `is_idle`, only new entries end the wait: the outstanding response usually advances the
+    /// commit index again.
     pub(super) async fn due(&mut self, is_idle: bool) {
         // A probing stream ends after its first request, and openraft waits for that, so do not
         // delay it.

@@ -1,12 +1,12 @@
 //! Acknowledges heartbeats without waiting for the disk.
 //!
-//! openraft responds to a heartbeat only after all earlier entries are synced, and the leader waits
-//! for only one heartbeat interval. With slow syncs no heartbeat would be acknowledged in time, and
-//! a leader that commits steadily would lose its lease. A heartbeat promises nothing about the
-//! disk: it confirms that the follower has not voted for a later leader. So the follower responds
-//! as soon as its Raft state shows that.
+//! openraft responds to no heartbeat while it installs a snapshot, or while an earlier command waits
+//! for a sync. A leader whose quorum needs this follower would lose its lease meanwhile, and abort
+//! the transfer of the snapshot. A heartbeat promises nothing about the disk: it confirms that the
+//! follower has not voted for a later leader. So the follower responds as soon as its Raft state
+//! shows that.
 //!
-//! A follower whose disk has stopped altogether gets no such shortcut. The leader then sees it as
+//! A follower whose log has stopped altogether acknowledges no heartbeat. The leader then sees it as
 //! unresponsive, and does not count on it for a membership change or a leadership transfer.
 
 use std::io;
@@ -14,54 +14,56 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use oarlock_storage::mutex::lock;
-use oarlock_storage::types::{LogId, TypeConfig};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use oarlock_storage::types::LogId;
 use tokio::time::{Instant, sleep};
 
 use crate::clock;
-use crate::transport::admission::Admission;
+use crate::transport::raft_messages::{AppendRequest, AppendResponse};
 use crate::transport::raft_peer::RaftPeer;
 use crate::transport::wire::{Request, Response};
 
 /// Time that a heartbeat waits for openraft's own response. A healthy disk needs less.
 const SYNC_WAIT: Duration = Duration::from_millis(10);
 
-/// A disk counts as hung if no sync completes for this long.
+/// A disk counts as hung if entries wait for it, and no sync completes for this long.
 const HUNG_AFTER: Duration = Duration::from_secs(10);
 
-/// The last synced entry of this node at the time when heartbeats began to wait for the disk.
-#[derive(Default)]
-pub(super) struct SyncProgress(Mutex<Option<(Option<LogId>, Instant)>>);
-
-impl SyncProgress {
-    fn is_hung(&self, synced: Option<LogId>) -> bool {
-        let now = clock::timer_now();
-        let mut waiting = lock(&self.0);
-        waiting.take_if(|(before, _)| *before != synced);
-        let (_, since) = waiting.get_or_insert((synced, now));
-        now - *since >= HUNG_AFTER
-    }
-}
-
-/// Passes a heartbeat to Raft and returns the response.
-pub(super) async fn respond(
-    progress: &SyncProgress,
-    admission: &Admission,
-    raft: &dyn RaftPeer,
-    heartbeat: AppendEntriesRequest<TypeConfig>,
-) -> io::Result<Response> {
+/// Passes a heartbeat to Raft and returns the response. Raft receives it even if the disk is hung,
+/// so that this node does not campaign.
+pub(super) async fn respond(raft: &dyn RaftPeer, heartbeat: AppendRequest) -> io::Result<Response> {
     let vote = heartbeat.vote;
     let is_following = async {
         sleep(SYNC_WAIT).await;
-        let synced = admission.hello_state().and_then(|state| state.last);
-        !progress.is_hung(synced) && raft.follows(vote).await
+        raft.follows(vote).await
     };
-    tokio::select! {
+    let response = tokio::select! {
         biased;
-        response = raft.respond(Request::Append(heartbeat)) => {
-            *lock(&progress.0) = None;
-            response
+        response = raft.respond(Request::Append(heartbeat)) => response?,
+        true = is_following => Response::Append(AppendResponse::Success),
+    };
+
+    if raft.is_disk_hung() {
+        return Err(io::Error::other("the disk of this node has stopped completing syncs"));
+    }
+    Ok(response)
+}
+
+/// Tracks the last synced entry while further entries wait for the disk, and since when they wait.
+#[derive(Default)]
+pub(super) struct HungDiskDetector(Mutex<Option<(Option<LogId>, Instant)>>);
+
+impl HungDiskDetector {
+    /// Takes a sample of the last submitted and the last synced entry. Call it at each heartbeat.
+    pub(super) fn is_hung(&self, submitted: Option<LogId>, synced: Option<LogId>) -> bool {
+        let mut waiting = lock(&self.0);
+        if submitted == synced {
+            *waiting = None;
+            return false;
         }
-        true = is_following => Ok(Response::Append(AppendEntriesResponse::Success)),
+
+        let now = clock::timer_now();
+        waiting.take_if(|(synced_before, _)| *synced_before != synced);
+        let (_, since) = waiting.get_or_insert((synced, now));
+        now - *since >= HUNG_AFTER
     }
 }

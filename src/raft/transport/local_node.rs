@@ -15,7 +15,6 @@ use tokio::sync::watch;
 use crate::transport::admission::Admission;
 use crate::transport::feature_levels::FeatureLevels;
 use crate::transport::foreign_cluster::{ForeignCluster, ForeignClusterSlot};
-use crate::transport::heartbeat::SyncProgress;
 use crate::transport::reachability::Reachability;
 use crate::transport::rejection::{REMOVED, REPLACED, Rejection};
 use crate::transport::wire::{Hello, PROTOCOL, ProbeReply, Purpose, Welcome};
@@ -55,7 +54,6 @@ pub struct LocalNode {
     /// The first other cluster that connected to this node.
     pub foreign_cluster: ForeignClusterSlot,
     pub(super) reachability: Reachability,
-    pub(super) sync_progress: SyncProgress,
     /// Set while an election is waiting for slow disks. The node then grants no pre-vote.
     pub(crate) are_elections_paused: AtomicBool,
     /// Ids of the clusters that a restore has replaced with this one.

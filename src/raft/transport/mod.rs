@@ -40,6 +40,7 @@ mod heartbeat;
 pub mod local_node;
 pub mod network;
 pub mod peers;
+pub mod raft_messages;
 pub mod raft_peer;
 mod reachability;
 pub mod rejection;

@@ -15,7 +15,6 @@ use futures_util::{FutureExt, Stream, StreamExt};
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::blocking::blocking;
 use oarlock_storage::log::SubmittedState;
-use oarlock_storage::runtime::without_raft_timeout;
 use oarlock_storage::snapshot::SnapshotFile;
 use oarlock_storage::types::{LogId, Member, TypeConfig, Vote};
 use openraft::OptionalSend;
@@ -25,8 +24,8 @@ use openraft::errors::{
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use tokio::sync::watch;
@@ -38,15 +37,12 @@ use crate::transport::append_pacing::AppendPacer;
 use crate::transport::channel::{PeerChannel, PendingResponse};
 use crate::transport::local_node::LocalNode;
 use crate::transport::peers::{PeerChannels, Peers};
+use crate::transport::raft_messages::AppendResponse;
 use crate::transport::wire::{Bytes, CHUNK_BYTES, Request, Response};
 
 /// Maximum number of appends in flight to one follower. Further entries wait in openraft, which may
 /// merge them into one request.
 const APPENDS_IN_FLIGHT_MAX: usize = 64;
-
-/// Longest wait for a vote, which the voter has to sync first. Waiting delays no other election:
-/// Raft's timer runs on, and it ignores a vote for an election that has ended.
-const VOTE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Maximum number of snapshot chunks in flight. Pipelining hides the round trip, and the limit
 /// bounds the receiver's memory.
@@ -205,17 +201,13 @@ where
     }
 
     /// Returns the next result, or `None` after the last one or after an error.
-    async fn next(&mut self) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
+    async fn next(&mut self) -> Option<RpcResult<AppendResult<TypeConfig>>> {
         loop {
             if self.ended || (self.input.is_none() && self.waiting.is_empty()) {
                 return None;
             }
             let result = match self.step().await {
-                AppendEvent::Reply(reply) => self.take(reply),
-                AppendEvent::Input(Some(request)) if self.is_outdated(&request) => {
-                    self.ended = true;
-                    None
-                }
+                AppendEvent::Reply(reply) => Some(self.take(reply)),
                 AppendEvent::Input(Some(request)) => self.send(request).await.err().map(Err),
                 AppendEvent::Input(None) => {
                     self.input = None;
@@ -257,22 +249,11 @@ where
         }
     }
 
-    /// Returns whether this node has voted since the leadership for which the request was built.
-    ///
-    /// openraft checks that the node is the leader, and then reads the commit index. Its thread may
-    /// be descheduled in between, while the node loses one election and wins another. The request
-    /// then combines entries of the earlier leadership with the commit index of the later one, and
-    /// a follower would commit entries that no quorum has. A node saves its vote before it commits
-    /// anything as the next leader, so a newer vote in the log reveals this case.
-    fn is_outdated(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
-        self.network.log.borrow().vote > Some(request.vote)
-    }
-
     async fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) -> RpcResult<()> {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         let acknowledged = AppendAck { vote: request.vote, last, committed: request.leader_commit };
-        let request = Request::Append(request);
+        let request = Request::Append(request.into());
         let starting =
             timeout(self.deadline(), self.network.append_channel().start(&request, false));
         let started = starting.await.map_err(io::Error::from).flatten();
@@ -287,44 +268,26 @@ where
         Ok(())
     }
 
-    /// Converts a response for openraft, or returns `None` if a later response supersedes it.
-    ///
-    /// openraft matches a response to a request only by its last log id, and assumes that the
-    /// follower acknowledged the leader when the latest request with that id was sent. A request
-    /// without entries has the same last id as the request before it. If both are in flight, the
-    /// first response is therefore suppressed. After a pause it may be old, and would wrongly
-    /// extend the leader lease.
-    fn take(
-        &mut self,
-        reply: io::Result<Response>,
-    ) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
+    /// Converts the response to the oldest outstanding request for openraft.
+    fn take(&mut self, reply: io::Result<Response>) -> RpcResult<AppendResult<TypeConfig>> {
         let Some(sent) = self.waiting.pop_front() else {
-            return Some(Err(broken(&io::ErrorKind::BrokenPipe.into())));
+            return Err(broken(&io::ErrorKind::BrokenPipe.into()));
         };
-        let result = self.interpret(&sent, reply);
-        let repeated = self.waiting.iter().any(|later| later.last <= sent.last);
-        if repeated && matches!(result, Ok(Ok(_))) { None } else { Some(result) }
-    }
-
-    fn interpret(
-        &mut self,
-        sent: &SentAppend,
-        reply: io::Result<Response>,
-    ) -> RpcResult<StreamAppendResult<TypeConfig>> {
         let now = clock::timer_now();
         let waited = now - std::mem::replace(&mut self.progress_at, now);
         match reply {
-            Ok(Response::Append(AppendEntriesResponse::Conflict)) if sent.prev.is_none() => Err(
-                broken(&io::Error::other("the peer reported a conflict at the start of the log")),
-            ),
             Ok(Response::Append(response)) => {
-                if matches!(response, AppendEntriesResponse::Success) && !self.network.heartbeat {
+                if response == AppendResponse::Success && !self.network.heartbeat {
                     let network = &self.network;
                     network.local.admission.memory.acknowledged(network.target, sent.acknowledged);
                     network.channels.append_timeout.responded_after(waited);
                     self.pacer.stored(sent.prev, sent.last);
                 }
-                Ok(response.into_stream_result(sent.prev, sent.last))
+                response.into_raft(sent.prev, sent.last).ok_or_else(|| {
+                    broken(&io::Error::other(
+                        "the peer reported a conflict at the start of the log",
+                    ))
+                })
             }
             Ok(other) => Err(unreachable(&other.unexpected())),
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {
@@ -347,16 +310,14 @@ where
 impl RaftNetworkV2<TypeConfig> for Network {
     type SnapshotData = SnapshotFile;
 
+    /// openraft never calls this method, because `stream_append` is implemented.
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let reply = self.append_channel().request(&Request::Append(rpc), option.soft_ttl()).await;
-        match reply.map_err(|error| unreachable(&error))? {
-            Response::Append(response) => Ok(response),
-            other => Err(unreachable(&other.unexpected())),
-        }
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let mut responses = self.stream_append(stream::iter([rpc]), option).await?;
+        responses.next().await.unwrap_or_else(|| Err(broken(&io::ErrorKind::BrokenPipe.into())))
     }
 
     fn stream_append<S>(
@@ -365,7 +326,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         option: RPCOption,
     ) -> futures_util::future::BoxFuture<
         '_,
-        RpcResult<BoxStream<'_, RpcResult<StreamAppendResult<TypeConfig>>>>,
+        RpcResult<BoxStream<'_, RpcResult<AppendResult<TypeConfig>>>>,
     >
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
@@ -386,18 +347,22 @@ impl RaftNetworkV2<TypeConfig> for Network {
         std::future::ready(Ok(responses.boxed())).boxed()
     }
 
+    /// There is no deadline, because the voter has to sync its vote first. Waiting delays no other
+    /// election, and pings detect a dead connection.
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         let vote = rpc.vote;
-        match without_raft_timeout(self.request(&Request::Vote(rpc), VOTE_TIMEOUT)).await? {
+        let request = Request::Vote(rpc.into());
+        let response = async { self.channels.control.start(&request, false).await?.wait().await };
+        match response.await.map_err(|error| unreachable(&error))? {
             Response::Vote(response) => {
                 if response.vote_granted {
                     self.local.admission.memory.voted(self.target, vote);
                 }
-                Ok(response)
+                Ok(response.into())
             }
             other => Err(unreachable(&other.unexpected())),
         }
@@ -408,8 +373,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        match self.request(&Request::PreVote(rpc), option.soft_ttl()).await? {
-            Response::Vote(response) => Ok(response),
+        match self.request(&Request::PreVote(rpc.into()), option.soft_ttl()).await? {
+            Response::Vote(response) => Ok(response.into()),
             other => Err(unreachable(&other.unexpected())),
         }
     }

@@ -425,11 +425,7 @@ impl PeerSession {
             }
             (Purpose::Bootstrap, Request::Join(join)) => Response::Join(self.join(*join).await),
             (Purpose::Control, Request::Append(rpc)) => {
-                let LocalNode { sync_progress, admission, .. } = &*self.local;
-                let response = async {
-                    heartbeat::respond(sync_progress, admission, &**self.handlers.raft()?, rpc)
-                        .await
-                };
+                let response = async { heartbeat::respond(&**self.handlers.raft()?, rpc).await };
                 failed(response.await)
             }
             (Purpose::Control, Request::PreVote(_))

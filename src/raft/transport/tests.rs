@@ -7,5 +7,5 @@ mod frames;
 mod golden;
 mod hello;
 mod rpcs;
-mod snapshot_install;
+mod slow_follower;
 mod timeouts;

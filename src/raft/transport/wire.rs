@@ -16,15 +16,13 @@ use oarlock_storage::codec;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::incarnation::Incarnation;
 use oarlock_storage::types::{SnapshotMeta, TypeConfig, Vote};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse};
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::entry_size::ENTRY_BYTES_MAX;
 use crate::transport::admission::{HelloState, PeerReport};
+use crate::transport::raft_messages::{AppendRequest, AppendResponse, VoteRequest, VoteResponse};
 
 /// Version of the peer protocol. Both sides must use the same version.
 pub const PROTOCOL: u16 = 6;
@@ -145,9 +143,9 @@ pub struct Beacon {
 /// A message from the dialer to the listener, after the hello.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
-    Append(AppendEntriesRequest<TypeConfig>),
-    Vote(VoteRequest<TypeConfig>),
-    PreVote(VoteRequest<TypeConfig>),
+    Append(AppendRequest),
+    Vote(VoteRequest),
+    PreVote(VoteRequest),
     Transfer(TransferLeaderRequest<TypeConfig>),
     SnapshotBegin {
         vote: Vote,
@@ -202,8 +200,8 @@ pub(super) fn misplaced() -> io::Error {
 /// The listener's response to the [`Request`] with the same request id.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Response {
-    Append(AppendEntriesResponse<TypeConfig>),
-    Vote(VoteResponse<TypeConfig>),
+    Append(AppendResponse),
+    Vote(VoteResponse),
     Transfer(TransferLeaderResponse<TypeConfig>),
     SnapshotWanted,
     Snapshot(SnapshotResponse<TypeConfig>),

@@ -32,6 +32,7 @@
 mod index;
 pub mod manual_writer;
 mod metadata;
+mod observer;
 mod offline;
 mod record;
 mod recovery;
@@ -55,7 +56,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::disk::Files;
 use crate::log::index::StoredEntry;
-use crate::log::metadata::LogMetadata;
+pub use crate::log::observer::{DurableState, LogObserver};
 pub(crate) use crate::log::offline::OfflineLog;
 use crate::log::record::LogRecord;
 use crate::log::segment::sizes;
@@ -122,38 +123,6 @@ impl Drop for WriterJoinGuard {
     }
 }
 
-/// The part of the log's state that has been fsynced and would survive a power loss.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DurableState {
-    pub vote: Option<Vote>,
-    /// The id of the last fsynced entry.
-    pub last: Option<LogId>,
-    /// The last entry that is known to be committed, capped at `last`.
-    pub committed: Option<LogId>,
-}
-
-/// Looks up the ids of committed entries, to compare this node's history with a peer's.
-pub struct CommittedIds(Arc<SharedLog>);
-
-impl CommittedIds {
-    /// Returns the known committed ids that are closest to `index`: the id at `index` if the log
-    /// has it, and otherwise the nearest ones before and after it.
-    pub fn near(&self, index: u64) -> Vec<LogId> {
-        let found = {
-            let state = self.0.state();
-            if let Some(purged) = state.metadata.purged.filter(|purged| purged.index >= index) {
-                let before = state.first_commits.iter().rfind(|id| id.index <= index);
-                return before.copied().into_iter().chain([purged]).collect();
-            }
-            if state.metadata.committed.is_none_or(|committed| committed.index < index) {
-                return Vec::new();
-            }
-            state.table.find(index, index.saturating_add(1), usize::MAX)
-        };
-        found.into_iter().filter_map(|entry| Some(entry.read().ok()?.log_id)).collect()
-    }
-}
-
 /// Disk and memory usage of the Raft log, for metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogSizes {
@@ -208,20 +177,9 @@ impl LogStore {
         self.shared.is_saving_vote.subscribe()
     }
 
-    /// Returns a handle that looks up committed entries. It does not keep the log open.
-    pub fn committed_ids(&self) -> CommittedIds {
-        CommittedIds(Arc::clone(&self.shared))
-    }
-
-    /// Returns a function that reads the fsynced state. The function does not keep the writer
-    /// thread alive.
-    pub fn durable(&self) -> impl Fn() -> DurableState + Send + Sync + 'static {
-        let shared = Arc::clone(&self.shared);
-        move || {
-            let state = shared.state();
-            let LogMetadata { vote, last, .. } = state.durable;
-            DurableState { vote, last, committed: state.metadata.committed.min(last) }
-        }
+    /// Returns a handle that reads which entries are synced and committed.
+    pub fn observer(&self) -> LogObserver {
+        LogObserver(Arc::clone(&self.shared))
     }
 
     /// Returns a function that waits until all operations submitted before its call are fsynced,

@@ -13,7 +13,7 @@ use oarlock_storage::snapshot::{SnapshotFile, SnapshotReceiver, Snapshots};
 use oarlock_storage::types::{
     LogEntry, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 use openraft::vote::RaftLeaderIdExt;
 use tokio::io::DuplexStream;
 use tokio::net::TcpListener;
@@ -23,6 +23,7 @@ use tokio::task::JoinHandle;
 use crate::transport::NetworkFactory;
 use crate::transport::local_node::LocalNode;
 use crate::transport::peers::Peers;
+use crate::transport::raft_messages::{AppendResponse, VoteResponse};
 use crate::transport::raft_peer::RaftPeer;
 use crate::transport::server::{self, Handlers};
 use crate::transport::stream::{Connector, Stream, Tcp};
@@ -113,15 +114,23 @@ impl FakeRaft {
                 if !rpc.entries.is_empty() {
                     self.disk.acquire().await.map_err(io::Error::other)?.forget();
                 }
-                Ok(Response::Append(AppendEntriesResponse::Success))
+                Ok(Response::Append(AppendResponse::Success))
             }
             Request::Vote(rpc) => {
                 self.note(RaftCall::Voted);
-                Ok(Response::Vote(VoteResponse::new(rpc.vote, None, true)))
+                Ok(Response::Vote(VoteResponse {
+                    vote: rpc.vote,
+                    vote_granted: true,
+                    last_log_id: None,
+                }))
             }
             Request::PreVote(rpc) => {
                 self.note(RaftCall::PreVoted);
-                Ok(Response::Vote(VoteResponse::new(rpc.vote, None, false)))
+                Ok(Response::Vote(VoteResponse {
+                    vote: rpc.vote,
+                    vote_granted: false,
+                    last_log_id: None,
+                }))
             }
             Request::Transfer(_) => {
                 self.note(RaftCall::Transferred);
@@ -153,6 +162,10 @@ impl RaftPeer for Arc<FakeRaft> {
 
     fn follows(&self, vote: Vote) -> BoxFuture<bool> {
         std::future::ready(vote == self::vote()).boxed()
+    }
+
+    fn is_disk_hung(&self) -> bool {
+        false
     }
 
     fn receive(&self) -> io::Result<SnapshotReceiver> {

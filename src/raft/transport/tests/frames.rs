@@ -165,7 +165,7 @@ async fn request_must_match_connection_purpose() {
     assert_closed(stream).await;
 
     let mut stream = greeted(&node, Purpose::Bootstrap).await;
-    let vote = openraft::raft::VoteRequest::new(super::fake::vote(), None);
+    let vote = openraft::raft::VoteRequest::new(super::fake::vote(), None).into();
     stream.write_all(&wire::request(1, &Request::Vote(vote))).await.expect("write");
     let mut reader = FrameReader::new(&mut stream, 1024, LONG);
     let (_, response) = reader.next::<Response>(KIND_RESPONSE).await.expect("an answer");

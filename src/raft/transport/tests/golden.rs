@@ -32,15 +32,14 @@ use oarlock_service::rpc::messages::{
 use oarlock_storage::codec;
 use oarlock_storage::incarnation::Incarnation;
 use oarlock_storage::types::{LogEntry, Member, Proposal, SnapshotMeta, StoredMembership};
-use openraft::raft::{
-    AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
-};
+use openraft::raft::{SnapshotResponse, TransferLeaderRequest};
 use openraft::{EntryPayload, Membership};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fake::{append, identity, log_id, vote};
 use crate::transport::admission::{DurableMark, HelloState, PeerReport};
+use crate::transport::raft_messages::{AppendResponse, VoteRequest, VoteResponse};
 use crate::transport::wire::{
     self, Beacon, Bytes, Hello, HelloReply, KIND_HELLO, KIND_WELCOME, PROTOCOL, ProbeReply,
     Purpose, Request, Response, Welcome,
@@ -157,17 +156,18 @@ fn requests_match_golden_bytes() {
     appended.entries.push(entry(9, EntryPayload::Normal(proposal)));
     let members = meta().last_membership.membership().clone();
     appended.entries.push(entry(10, EntryPayload::Membership(members)));
-    let mut vote_request = VoteRequest::new(vote(), Some(log_id(9)));
-    vote_request.leadership_transfer = true;
+    let vote_request =
+        VoteRequest { vote: vote(), last_log_id: Some(log_id(9)), is_transfer: true };
+    let pre_vote_request = VoteRequest { vote: vote(), last_log_id: None, is_transfer: false };
     assert_golden(&[
         (
-            Request::Append(appended),
+            Request::Append(appended.into()),
             "000301010103010703030108000301090101fa01050403010a0201010102010470313a310461313a32fe0000\
              0000000000000100000000000000020470323a310461323a32fe000000000000000002000000000000000103\
              0107",
         ),
         (Request::Vote(vote_request), "010301010103010901"),
-        (Request::PreVote(VoteRequest::new(vote(), None)), "020301010000"),
+        (Request::PreVote(pre_vote_request), "020301010000"),
         (
             Request::Transfer(TransferLeaderRequest::new(vote(), 2, Some(log_id(9)))),
             "030301010201030109",
@@ -218,11 +218,18 @@ fn responses_match_golden_bytes() {
     };
     let reply = RpcResponse { now: LeaseTime(5), body: ResponseBody::Outcome(Outcome::Done) };
     assert_golden(&[
-        (Response::Append(AppendEntriesResponse::Success), "0000"),
-        (Response::Append(AppendEntriesResponse::PartialSuccess(Some(log_id(9)))), "000101030109"),
-        (Response::Append(AppendEntriesResponse::Conflict), "0002"),
-        (Response::Append(AppendEntriesResponse::HigherVote(vote())), "0003030101"),
-        (Response::Vote(VoteResponse::new(vote(), Some(log_id(9)), true)), "010301010101030109"),
+        (Response::Append(AppendResponse::Success), "0000"),
+        (Response::Append(AppendResponse::PartialSuccess(Some(log_id(9)))), "000101030109"),
+        (Response::Append(AppendResponse::Conflict), "0002"),
+        (Response::Append(AppendResponse::HigherVote(vote())), "0003030101"),
+        (
+            Response::Vote(VoteResponse {
+                vote: vote(),
+                vote_granted: true,
+                last_log_id: Some(log_id(9)),
+            }),
+            "010301010101030109",
+        ),
         (Response::Transfer(Ok(())), "0200"),
         (Response::SnapshotWanted, "03"),
         (Response::Snapshot(SnapshotResponse::new(vote())), "04030101"),

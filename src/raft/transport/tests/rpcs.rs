@@ -4,22 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use oarlock_storage::log::SubmittedState;
 use oarlock_storage::snapshot::SnapshotFile;
-use oarlock_storage::types::{Member, TypeConfig, Vote};
+use oarlock_storage::types::{Member, TypeConfig};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use openraft::type_config::alias::SnapshotOf;
-use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::fake::{
     CLUSTER, FakeRaft, Node, RaftCall, append, factory, identity, log_id, member, peers, peers_as,
     snapshot, vote,
 };
-use crate::transport::NetworkFactory;
 use crate::transport::network::Network;
 use crate::transport::peers::Peers;
 
@@ -53,7 +50,7 @@ async fn every_raft_rpc_gets_response() {
     assert_eq!(network.transfer_leader(transfer, option()).await.expect("an answer"), Ok(()));
     node.raft.flow();
     let response = network.append_entries(append(1), option()).await.expect("an answer");
-    assert!(response.is_success());
+    assert!(response.is_ok());
     let mut beats = factory(peers).new_heartbeat_client(2, &place(&node)).await;
     let input = stream::iter([heartbeat()]);
     let responses: Vec<_> =
@@ -99,59 +96,6 @@ async fn pipelined_appends_keep_their_order() {
 }
 
 #[tokio::test]
-async fn earlier_response_with_same_last_log_id_is_suppressed() {
-    let node = Node::start(2).await;
-    let mut network = client(peers(&node), &node).await;
-    let (sent, mut input) = tokio::sync::mpsc::channel(3);
-    let input = stream::poll_fn(move |context| input.poll_recv(context));
-    let mut responses = network.stream_append(input, option()).await.expect("a stream");
-    sent.try_send(append(1)).expect("room");
-    let early = timeout(Duration::from_millis(100), responses.next()).await;
-    assert!(early.is_err(), "the disk is slow: {early:?}");
-    // A commit-only append while the response is outstanding, and then a new entry.
-    let told = AppendEntriesRequest { prev_log_id: Some(log_id(1)), entries: vec![], ..append(1) };
-    sent.try_send(told).expect("room");
-    sent.try_send(append(2)).expect("room");
-    drop(sent);
-    let early = timeout(Duration::from_millis(100), responses.next()).await;
-    assert!(early.is_err(), "the disk is slow: {early:?}");
-    node.raft.flow();
-    let responses: Vec<_> = responses.map(|response| response.expect("an answer")).collect().await;
-    assert_eq!(responses, [Ok(Some(log_id(1))), Ok(Some(log_id(2)))], "once for both of the first");
-}
-
-/// openraft builds such a request if its thread is descheduled for the duration of two elections.
-#[tokio::test]
-async fn append_from_earlier_leadership_is_not_sent() {
-    let node = Node::start(2).await;
-    node.raft.flow();
-    let (log, newest) =
-        watch::channel(SubmittedState { vote: Some(vote()), ..SubmittedState::default() });
-    let mut network = NetworkFactory::new(peers(&node), newest).new_client(2, &place(&node)).await;
-    let mut requests = vec![append(2), append(1)];
-    let input = stream::poll_fn(move |_| {
-        let next = requests.pop();
-        if requests.is_empty() {
-            log.send_replace(SubmittedState {
-                vote: Some(Vote::new(5, 1)),
-                ..SubmittedState::default()
-            });
-        }
-        std::task::Poll::Ready(next)
-    });
-    let responses = network.stream_append(input, option()).await.expect("a stream");
-    let responses: Vec<_> = responses.collect().await;
-    assert!(
-        responses.iter().all(Result::is_ok),
-        "openraft sees that it leads no more: {responses:?}"
-    );
-    // Requests of one connection arrive in order.
-    let last = network.append_entries(append(3), option()).await;
-    assert!(last.expect("an answer").is_success());
-    assert_eq!(node.raft.appended(), [Some(1), Some(3)]);
-}
-
-#[tokio::test]
 async fn votes_and_heartbeats_do_not_wait_for_appends() {
     let node = Node::start(2).await;
     let peers = peers(&node);
@@ -192,7 +136,7 @@ async fn append_stream_recovers_after_peer_restart() {
     node.raft.flow();
     let mut network = client(peers(&node), &node).await;
     let first = network.append_entries(append(1), option()).await;
-    assert!(first.expect("an answer").is_success());
+    assert!(first.expect("an answer").is_ok());
     let address = node.address.clone();
     node.kill().await;
     assert!(network.append_entries(append(2), option()).await.is_err());
@@ -200,7 +144,7 @@ async fn append_stream_recovers_after_peer_restart() {
     node.run_raft();
     node.raft.flow();
     let again = network.append_entries(append(2), option()).await;
-    assert!(again.expect("an answer").is_success());
+    assert!(again.expect("an answer").is_ok());
 }
 
 fn of(file: SnapshotFile) -> SnapshotOf<TypeConfig, SnapshotFile> {

@@ -29,6 +29,7 @@ use crate::transport::NetworkFactory;
 use crate::transport::frame::FrameReader;
 use crate::transport::local_node::LocalNode;
 use crate::transport::peers::Peers;
+use crate::transport::raft_messages::{AppendResponse, VoteResponse};
 use crate::transport::server::{Handlers, listen};
 use crate::transport::stream::{Acceptor, Stream};
 use crate::transport::wire::{
@@ -179,7 +180,8 @@ async fn connection_attempt_outlives_its_callers() {
         loop {
             let (id, request) = reader.next::<Request>(KIND_REQUEST).await.expect("a request");
             if let Request::Vote(rpc) = request {
-                let granted = openraft::raft::VoteResponse::new(rpc.vote, None, true);
+                let granted =
+                    VoteResponse { vote: rpc.vote, vote_granted: true, last_log_id: None };
                 let frame = wire::response(id, &Response::Vote(granted));
                 reader.stream_mut().write_all(&frame).await.expect("write");
             }
@@ -190,6 +192,32 @@ async fn connection_attempt_outlives_its_callers() {
         result = network.vote(vote(), option()) => assert!(result.expect("an answer").vote_granted),
     }
     assert!(far.try_recv().is_err(), "one connection was enough");
+}
+
+#[tokio::test(start_paused = true)]
+async fn vote_request_waits_while_pings_succeed() {
+    let (peers, mut far) = node();
+    let mut network = factory(peers).new_client(2, &member(2)).await;
+    let begun = Instant::now();
+    let voter = tokio::spawn(async move {
+        let (_, mut reader) = welcome(&mut far).await;
+        let mut vote_request_id = None;
+        while let Ok((id, request)) = reader.next::<Request>(KIND_REQUEST).await {
+            if matches!(request, Request::Vote(_)) {
+                vote_request_id = Some(id);
+            }
+            let granted = VoteResponse { vote: vote(), vote_granted: true, last_log_id: None };
+            let frame = match vote_request_id.take_if(|_| after(begun) > Duration::from_hours(1)) {
+                Some(id) => wire::response(id, &Response::Vote(granted)),
+                None => wire::response(0, &Response::Pong),
+            };
+            reader.stream_mut().write_all(&frame).await.expect("write");
+        }
+    });
+    let option = RPCOption::new(Duration::from_millis(400));
+    let response = network.vote(VoteRequest::new(vote(), None), option).await;
+    assert!(response.expect("a response").vote_granted);
+    voter.abort();
 }
 
 #[tokio::test(start_paused = true)]
@@ -210,7 +238,7 @@ async fn stalled_append_stream_closes_connection() {
             };
             if index < 2 {
                 tokio::time::sleep(Duration::from_millis(900)).await;
-                let result = Response::Append(openraft::raft::AppendEntriesResponse::Success);
+                let result = Response::Append(AppendResponse::Success);
                 let frame = wire::response(id, &result);
                 reader.stream_mut().write_all(&frame).await.expect("write");
             }
@@ -285,7 +313,7 @@ async fn snapshot_transfer_waits_while_pings_succeed() {
 
 #[tokio::test(start_paused = true)]
 async fn commit_only_append_is_delayed_briefly() {
-    // A commit-only request would suppress an outstanding response, so it waits for that response.
+    // A commit-only request also waits for an outstanding response.
     let cases = [(4, 0, 4), (1_000, 0, 10), (1_000, 30, 30), (20, 30, 20)];
     for (grows_after_ms, responded_after_ms, requested_after_ms) in cases {
         let (peers, mut far) = node();
@@ -299,7 +327,7 @@ async fn commit_only_append_is_delayed_briefly() {
                     if append.prev_log_id.is_some_and(|id| id.index > 0) {
                         tokio::time::sleep(Duration::from_millis(responded_after_ms)).await;
                     }
-                    let result = Response::Append(openraft::raft::AppendEntriesResponse::Success);
+                    let result = Response::Append(AppendResponse::Success);
                     let frame = wire::response(id, &result);
                     reader.stream_mut().write_all(&frame).await.expect("write");
                 }
