@@ -116,7 +116,7 @@ pub struct RaftReplicator {
     stall_detector: Mutex<StallDetector>,
     is_saving_vote: watch::Receiver<bool>,
     election_blocks: Mutex<ElectionBlocks>,
-    /// Duration of the latest sync of this node's vote.
+    /// Duration of the latest sync of this node's vote, up to `slow_votes::DISK_WAIT_MAX`.
     vote_sync_time: Mutex<Duration>,
     disk_is_low: Box<dyn Fn() -> bool + Send + Sync>,
     wall_ms: fn() -> u64,

@@ -7,7 +7,10 @@
 //! heartbeats, and the other voters elect a leader among themselves.
 //!
 //! Slow disks are not a stall, because another leader would be no faster. The threshold grows with
-//! the time that the previous commit took.
+//! the time that the previous commit took, up to a bound.
+//!
+//! A quorum may need a snapshot before it can commit, as after a restore. That wait fails readiness
+//! too, but the leader does not step down: its successor would have to send the snapshot again.
 
 use std::time::Duration;
 
@@ -15,6 +18,7 @@ use oarlock_storage::mutex::lock;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
+use super::slow_votes::DISK_WAIT_MAX;
 use super::{RaftReplicator, own_leader_id};
 use crate::clock;
 
@@ -35,11 +39,36 @@ const LATENCY_RETENTION: Duration = Duration::from_mins(1);
 /// though the cluster recovered within seconds.
 const REPORT_RETENTION: Duration = Duration::from_mins(5);
 
+/// The state of a leader that has a quorum and unapplied entries.
+#[derive(Debug, Clone, Copy)]
+struct PendingCommit {
+    applied_index: u64,
+    /// Whether every quorum includes a member that is receiving a snapshot.
+    needs_snapshot: bool,
+}
+
+/// A wait for a commit that has exceeded the threshold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stall {
+    /// The quorum is receiving a snapshot, or has just received one.
+    Snapshot,
+    /// Nothing explains the wait.
+    Unexplained { overdue: Duration },
+}
+
+/// The leader's wait for the entry after `applied_index`.
+#[derive(Debug, Clone, Copy)]
+struct CommitWait {
+    applied_index: u64,
+    since: Instant,
+    /// The time since which no snapshot explains the wait.
+    unexplained_since: Instant,
+}
+
 /// Measures for how long the leader's log has not advanced.
 #[derive(Default)]
 pub(super) struct StallDetector {
-    /// The applied index since which entries have been pending, and when that began.
-    pending: Option<(u64, Instant)>,
+    wait: Option<CommitWait>,
     /// The duration of the previous wait for the disks, and when it ended.
     latency: Option<(Duration, Instant)>,
     /// The duration of the current stall, if there is one.
@@ -48,30 +77,46 @@ pub(super) struct StallDetector {
 }
 
 impl StallDetector {
-    /// Takes one sample. `blocked_at` is the applied index if this node leads a quorum and has
-    /// unapplied entries. Returns by how much the wait exceeds the threshold.
+    /// Takes one sample. `vote_sync_time` is the only measurement of the disks that a new leader has.
     fn observe(
         &mut self,
-        blocked_at: Option<u64>,
-        base: Duration,
+        pending: Option<PendingCommit>,
+        threshold_min: Duration,
+        vote_sync_time: Duration,
         now: Instant,
-    ) -> Option<Duration> {
-        if let Some((_, since)) = self.pending.take_if(|(index, _)| Some(*index) != blocked_at) {
+    ) -> Option<Stall> {
+        let pending_index = pending.map(|pending| pending.applied_index);
+        if let Some(ended) = self.wait.take_if(|wait| Some(wait.applied_index) != pending_index) {
             // A stall says nothing about the speed of the disks.
-            self.latency = self.stalled_for.is_none().then_some((now - since, now));
+            self.latency = self.stalled_for.is_none().then_some((now - ended.since, now));
         }
         self.stalled_for = None;
-        let (_, since) = *self.pending.get_or_insert((blocked_at?, now));
+
+        let PendingCommit { applied_index, needs_snapshot } = pending?;
+        let new_wait = CommitWait { applied_index, since: now, unexplained_since: now };
+        let wait = self.wait.get_or_insert(new_wait);
+        if needs_snapshot {
+            wait.unexplained_since = now;
+        }
+
         let recent = self.latency.filter(|(_, at)| now - *at < LATENCY_RETENTION);
-        let threshold = base + recent.map_or(Duration::ZERO, |(latency, _)| 2 * latency);
-        let overdue = (now - since).checked_sub(threshold)?;
-        (self.stalled_for, self.last_stalled_at) = (Some(now - since), Some(now));
-        Some(overdue)
+        let disk_wait = recent.map_or(vote_sync_time, |(latency, _)| latency.max(vote_sync_time));
+        let threshold = threshold_min + 2 * disk_wait.min(DISK_WAIT_MAX);
+        if now - wait.since < threshold {
+            return None;
+        }
+
+        self.stalled_for = Some(now - wait.since);
+        let Some(overdue) = (now - wait.unexplained_since).checked_sub(threshold) else {
+            return Some(Stall::Snapshot);
+        };
+        self.last_stalled_at = Some(now);
+        Some(Stall::Unexplained { overdue })
     }
 
     /// Ends the current stall, because this node no longer leads.
     fn end_stall(&mut self) {
-        self.pending = None;
+        self.wait = None;
         self.latency = None;
         self.stalled_for = None;
     }
@@ -92,41 +137,52 @@ impl RaftReplicator {
     pub(super) async fn watch_commits(&self) {
         let mut ticks = tokio::time::interval(self.heartbeat_interval);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut previous = None;
         loop {
             ticks.tick().await;
-            let blocked_at = self.blocked_at();
-            let mut base = STALL_MIN.max(3 * self.leader_lease);
-            if !self.leadership.borrow().serving_here {
-                // A new leader has no commit to go by, but it has just synced its vote.
-                base += 2 * *lock(&self.vote_sync_time);
-            }
-            let (was_stalled, overdue) = {
-                let mut detector = lock(&self.stall_detector);
-                let was_stalled = detector.stalled_for.is_some();
-                (was_stalled, detector.observe(blocked_at, base, clock::timer_now()))
-            };
-            let Some(overdue) = overdue else { continue };
-            if !was_stalled {
-                tracing::error!(
-                    "this leader cannot commit although a quorum acknowledges its heartbeats; \
-                     check the MTU of its network and the disks of the members"
-                );
-            }
-            if overdue >= STEP_DOWN_AFTER {
+            let pending = self.pending_commit();
+            let threshold_min = STALL_MIN.max(3 * self.leader_lease);
+            let is_serving = self.leadership.borrow().serving_here;
+            let vote_sync_time =
+                if is_serving { Duration::ZERO } else { *lock(&self.vote_sync_time) };
+            let now = clock::timer_now();
+            let stall =
+                lock(&self.stall_detector).observe(pending, threshold_min, vote_sync_time, now);
+
+            log_new_stall(std::mem::replace(&mut previous, stall), stall);
+            if matches!(stall, Some(Stall::Unexplained { overdue }) if overdue >= STEP_DOWN_AFTER) {
                 self.step_down().await;
             }
         }
     }
 
-    /// Returns the applied index if this node leads a quorum and has unapplied entries.
-    fn blocked_at(&self) -> Option<u64> {
+    /// Returns `None` unless this node leads a quorum and has unapplied entries.
+    fn pending_commit(&self) -> Option<PendingCommit> {
         let vote = self.raft.server_metrics().borrow_watched().vote;
         own_leader_id(&vote, self.node_id)?;
-        let watched = self.raft.data_metrics();
-        let data = watched.borrow_watched();
-        let quorum_age = clock::age_of(data.last_quorum_acked?.into_inner());
-        let is_pending = data.last_applied < data.last_log && quorum_age <= self.leader_lease;
-        is_pending.then(|| data.last_applied.map_or(0, |id| id.index))
+
+        let applied_index = {
+            let watched = self.raft.data_metrics();
+            let data = watched.borrow_watched();
+            let quorum_age = clock::age_of(data.last_quorum_acked?.into_inner());
+            if data.last_applied >= data.last_log || quorum_age > self.leader_lease {
+                return None;
+            }
+            data.last_applied.map_or(0, |id| id.index)
+        };
+        Some(PendingCommit { applied_index, needs_snapshot: self.quorum_needs_snapshot() })
+    }
+
+    /// Returns whether the responsive voters form a quorum only with those that receive a snapshot.
+    fn quorum_needs_snapshot(&self) -> bool {
+        let followers = self.successors();
+        let receiving = followers.iter().filter(|id| self.peers.is_sending_snapshot(**id)).count();
+        let others_with_leader = followers.len() - receiving + 1;
+        receiving > 0 && others_with_leader <= self.voter_count() / 2
+    }
+
+    fn voter_count(&self) -> usize {
+        self.members().iter().filter(|member| member.voter).count()
     }
 
     /// Gives up leadership if the other voters can form a quorum without this node. They need one,
@@ -136,11 +192,10 @@ impl RaftReplicator {
     /// and an ordinary election follows. This node has the longest log and would win that election,
     /// so it stays out of it.
     async fn step_down(&self) {
-        let voters = self.members().iter().filter(|member| member.voter).count();
         let successors = self.successors();
         let vote = self.raft.server_metrics().borrow_watched().vote;
         let is_transferring = *self.transferring.borrow() == own_leader_id(&vote, self.node_id);
-        if successors.len() <= voters / 2 || is_transferring {
+        if successors.len() <= self.voter_count() / 2 || is_transferring {
             return;
         }
 
@@ -154,6 +209,20 @@ impl RaftReplicator {
     }
 }
 
+fn log_new_stall(previous: Option<Stall>, current: Option<Stall>) {
+    match (previous, current) {
+        (None, Some(Stall::Snapshot)) => tracing::warn!(
+            "this leader cannot commit until a quorum has installed its snapshot; if this lasts, \
+             check the logs and the disks of the members"
+        ),
+        (None | Some(Stall::Snapshot), Some(Stall::Unexplained { .. })) => tracing::error!(
+            "this leader cannot commit although a quorum acknowledges its heartbeats; check the \
+             MTU of its network and the disks of the members"
+        ),
+        _ => {}
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -161,10 +230,16 @@ mod tests {
     /// Feeds one sample per second, and returns the seconds at which a stall is reported.
     fn stalls(samples: &[Option<u64>]) -> Vec<u64> {
         let (mut detector, start) = (StallDetector::default(), clock::timer_now());
-        let at = |second| start + Duration::from_secs(second);
-        let samples = (0..).zip(samples);
-        let stalled = samples.filter(|(s, it)| detector.observe(**it, STALL_MIN, at(*s)).is_some());
-        stalled.map(|(second, _)| second).collect()
+        let mut stalled_at = Vec::new();
+        for (second, index) in (0..).zip(samples) {
+            let pending =
+                index.map(|applied_index| PendingCommit { applied_index, needs_snapshot: false });
+            let now = start + Duration::from_secs(second);
+            if detector.observe(pending, STALL_MIN, Duration::ZERO, now).is_some() {
+                stalled_at.push(second);
+            }
+        }
+        stalled_at
     }
 
     #[test]
@@ -178,5 +253,31 @@ mod tests {
     fn slow_commit_raises_the_threshold_but_stall_does_not() {
         assert_eq!(stalls(&[1, 1, 2, 2, 2, 2, 2, 2, 3].map(Some)), [0; 0]);
         assert_eq!(stalls(&[1, 1, 1, 1, 2, 2, 2, 2].map(Some)), [3, 7]);
+    }
+
+    #[test]
+    fn ever_slower_commits_raise_the_threshold_only_up_to_a_bound() {
+        let commit_seconds = [2, 6, 14, 16];
+        let commits = (1..).zip(commit_seconds);
+        let samples: Vec<_> = commits.flat_map(|(index, took)| vec![Some(index); took]).collect();
+        assert_eq!(stalls(&samples), [2 + 6 + 14 + 15]);
+    }
+
+    #[test]
+    fn snapshot_that_keeps_failing_does_not_hide_a_stall() {
+        let (mut detector, start) = (StallDetector::default(), clock::timer_now());
+        let mut sample = |second, needs_snapshot| {
+            let pending = Some(PendingCommit { applied_index: 1, needs_snapshot });
+            let now = start + Duration::from_secs(second);
+            detector.observe(pending, STALL_MIN, Duration::ZERO, now)
+        };
+        for second in 0..=10 {
+            let expected = (second >= 3).then_some(Stall::Snapshot);
+            assert_eq!(sample(second, second % 2 == 0), expected, "second {second}");
+        }
+
+        // After the last transfer, the leader has the usual time to commit.
+        assert_eq!(sample(12, false), Some(Stall::Snapshot));
+        assert_eq!(sample(13, false), Some(Stall::Unexplained { overdue: Duration::ZERO }));
     }
 }

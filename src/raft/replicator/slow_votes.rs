@@ -8,6 +8,9 @@
 //! A node therefore measures each sync of its own vote. During that sync and for three times as
 //! long afterwards, it neither starts another election nor supports one with a pre-vote. On a
 //! healthy disk the pause lasts a few milliseconds. It ends early when a leader serves.
+//!
+//! A sync that took minutes shows that the disk was stalled, not how fast it is now. The pause
+//! prevents the very election that would measure the disk again, so it has an upper bound.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,6 +23,11 @@ use crate::clock;
 
 /// Length of the pause after a vote is synced, as a multiple of the time that the sync took.
 const PAUSE_SYNCS: u32 = 3;
+
+/// Upper bound of every measured wait for the disks, and of the pause. A node is idle for one sync
+/// of its peers at a time, so elections succeed as long as a sync is shorter than this. It leaves
+/// time for an election within the 10 s in which a cluster recovers from a stall.
+pub(super) const DISK_WAIT_MAX: Duration = Duration::from_secs(6);
 
 impl RaftReplicator {
     /// Pauses elections around each sync of this node's vote. Never returns.
@@ -37,7 +45,7 @@ impl RaftReplicator {
             tokio::select! {
                 biased;
                 Ok(_) = is_saving.wait_for(|is_saving| *is_saving) => {}
-                () = sleep(PAUSE_SYNCS * sync_time) => {}
+                () = sleep(DISK_WAIT_MAX.min(PAUSE_SYNCS * sync_time)) => {}
                 () = self.leader_established() => {}
             }
             self.set_elections_paused(false);
@@ -51,7 +59,8 @@ impl RaftReplicator {
     }
 
     fn note_vote_sync(&self, sync_time: Duration) {
-        let previous = std::mem::replace(&mut *lock(&self.vote_sync_time), sync_time);
+        let bounded = sync_time.min(DISK_WAIT_MAX);
+        let previous = std::mem::replace(&mut *lock(&self.vote_sync_time), bounded);
         if sync_time > self.leader_lease / 4 && previous <= self.leader_lease / 4 {
             tracing::warn!(
                 "fsync of a vote took {} ms, which slows down elections; measure the disk with \

@@ -122,6 +122,7 @@ impl Network {
         vote: Vote,
         snapshot: SnapshotOf<TypeConfig, SnapshotFile>,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
+        let _transfer_guard = Arc::clone(&self.channels.snapshot_transfers);
         let file = snapshot.snapshot;
         let channel = &self.channels.snapshot;
         let total = file.bytes();

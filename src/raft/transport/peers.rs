@@ -39,6 +39,8 @@ pub(super) struct PeerChannels {
     pub(super) control: Arc<PeerChannel>,
     pub(super) snapshot: PeerChannel,
     pub(super) append_timeout: AppendTimeout,
+    /// Each running snapshot transfer holds a clone, so the reference count reveals the transfers.
+    pub(super) snapshot_transfers: Arc<()>,
     batch: ForwardBatch,
 }
 
@@ -122,6 +124,12 @@ impl Peers {
         }
     }
 
+    /// Returns whether this node is sending a snapshot to the peer, or waits for its installation.
+    pub(crate) fn is_sending_snapshot(&self, id: NodeId) -> bool {
+        let channels = lock(&self.channels);
+        channels.get(&id).is_some_and(|peer| Arc::strong_count(&peer.snapshot_transfers) > 1)
+    }
+
     /// Returns the channels to a peer, creating them if necessary, and updates its address.
     pub(super) fn upsert(&self, id: NodeId, address: &str, instance_id: u128) -> Arc<PeerChannels> {
         let mut channels = lock(&self.channels);
@@ -132,6 +140,7 @@ impl Peers {
                 control: Arc::new(channel(Purpose::Control)),
                 snapshot: channel(Purpose::Snapshot),
                 append_timeout: AppendTimeout::default(),
+                snapshot_transfers: Arc::default(),
                 batch: ForwardBatch::default(),
             })
         });
