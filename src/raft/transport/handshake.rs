@@ -55,6 +55,7 @@ impl InboundPeer {
     pub(super) fn confirm(&self, local: &LocalNode, from: NodeId) {
         self.guard.confirm();
         local.admission.memory.raise(from, self.durable);
+        local.admission.conflicts.resolve(from, self.guard.process);
     }
 }
 
@@ -107,6 +108,7 @@ pub(super) async fn dial(
     Ok(admit(local, peer, report.incarnation, &[]).await.map(|guard| {
         guard.confirm();
         admission.memory.raise(peer, report.durable);
+        admission.conflicts.resolve(peer, guard.process);
         Some(guard)
     }))
 }

@@ -266,6 +266,7 @@ impl PeerSession {
         ordered: mpsc::Sender<(u64, Request)>,
     ) -> io::Result<()> {
         let mut tasks = JoinSet::new();
+        let mut unconfirmed = self.peer.as_ref();
         loop {
             let (id, request) = tokio::select! {
                 biased;
@@ -281,7 +282,7 @@ impl PeerSession {
                     // The node id on a bootstrap connection is not verified.
                     if self.purpose != Purpose::Bootstrap {
                         self.local.reachability.note_activity(self.from);
-                        if let Some(peer) = &self.peer {
+                        if let Some(peer) = unconfirmed.take() {
                             peer.confirm(&self.local, self.from);
                         }
                     }

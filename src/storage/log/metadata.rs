@@ -33,6 +33,23 @@ pub(super) struct LogMetadata {
     pub(super) last: Option<LogId>,
 }
 
+/// Returns the latest entry that is known to be committed and to be in a log that ends at `last`.
+///
+/// A quorum can commit an entry before this node has stored it, so `committed` may be ahead of
+/// `last`. That does not make `last` committed: it may be an entry of a deposed leader, which a
+/// snapshot is about to replace. Only two entries of the same leader are certainly on one history.
+pub(super) fn last_committed_in_log(
+    committed: Option<LogId>,
+    last: Option<LogId>,
+) -> Option<LogId> {
+    let committed = committed?;
+    let last = last?;
+    if committed <= last {
+        return Some(committed);
+    }
+    (last.committed_leader_id() == committed.committed_leader_id()).then_some(last)
+}
+
 impl LogMetadata {
     /// Applies the effect of one record. Fails if an entry would leave a gap.
     pub(super) fn apply(&mut self, effect: RecordEffect) -> io::Result<()> {

@@ -56,6 +56,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::disk::Files;
 use crate::log::index::StoredEntry;
+use crate::log::metadata::last_committed_in_log;
 pub use crate::log::observer::{DurableState, LogObserver};
 pub(crate) use crate::log::offline::OfflineLog;
 use crate::log::record::LogRecord;
@@ -251,13 +252,13 @@ fn recover_parts(
     prepare: PrepareSegmentFn,
 ) -> io::Result<(Arc<SharedLog>, LogWriter)> {
     let recovered = recovery::recover(&*files, options.cache_bytes)?;
-    let state = LogContents {
+    let mut state = LogContents {
         metadata: recovered.metadata,
-        durable: recovered.metadata,
         table: recovered.table,
         segments: sizes(&recovered.segments),
         ..LogContents::default()
     };
+    state.set_durable(recovered.metadata);
     let shared = Arc::new(SharedLog::new(state));
     let writer = LogWriter {
         shared: Arc::clone(&shared),
@@ -320,10 +321,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        // An entry can be committed by a quorum before this node has synced it, so the commit index
-        // may be ahead of the local log.
         let metadata = self.shared.state().metadata;
-        Ok(metadata.committed.min(metadata.last))
+        Ok(last_committed_in_log(metadata.committed, metadata.last))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>

@@ -17,7 +17,7 @@ pub struct DurableState {
     pub vote: Option<Vote>,
     /// The id of the last fsynced entry.
     pub last: Option<LogId>,
-    /// The last entry that is known to be committed, capped at `last`.
+    /// The last entry that is known to be both committed and fsynced.
     pub committed: Option<LogId>,
 }
 
@@ -26,7 +26,7 @@ impl LogObserver {
     pub fn durable(&self) -> DurableState {
         let state = self.0.state();
         let LogMetadata { vote, last, .. } = state.durable;
-        DurableState { vote, last, committed: state.metadata.committed.min(last) }
+        DurableState { vote, last, committed: state.synced_commit }
     }
 
     /// Returns the id of the last entry, whether or not it is fsynced.
@@ -49,5 +49,55 @@ impl LogObserver {
             state.table.find(index, index.saturating_add(1), usize::MAX)
         };
         found.into_iter().filter_map(|entry| Some(entry.read().ok()?.log_id)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::entry::RaftEntry;
+    use openraft::storage::{IOFlushed, RaftLogStorage};
+    use openraft::vote::RaftLeaderId;
+
+    use super::*;
+    use crate::log::{LogOptions, manual_writer};
+    use crate::testing::MemoryFiles;
+    use crate::types::LogEntry;
+
+    fn id(term: u64, index: u64) -> LogId {
+        LogId::new(Vote::new(term, 1).leader_id().to_committed(), index)
+    }
+
+    #[tokio::test]
+    async fn entry_of_deposed_leader_is_never_reported_as_committed() {
+        let options = LogOptions { segment_bytes: 1 << 16, ..LogOptions::default() };
+        let fatal = Arc::new(|why: &str| panic!("{why}"));
+        let opened = manual_writer::open(Arc::new(MemoryFiles::new()), options, fatal);
+        let (mut log, mut writer) = opened.expect("a log");
+        let observer = log.observer();
+        let mut sync = || {
+            writer.begin();
+            writer.finish();
+        };
+
+        // The node leads term 1, and cannot commit entry 1.
+        let entries = [id(1, 0), id(1, 1)].map(LogEntry::new_blank);
+        log.append(entries, IOFlushed::noop()).await.expect("appended");
+        log.save_committed(Some(id(1, 0))).await.expect("noted");
+        sync();
+
+        // It installs a snapshot of term 2, and follows while its next sync is slow.
+        log.purge(id(2, 8)).await.expect("purged");
+        log.append([LogEntry::new_blank(id(2, 9))], IOFlushed::noop()).await.expect("appended");
+        log.save_committed(Some(id(2, 9))).await.expect("noted");
+        assert_eq!(observer.durable().committed, Some(id(1, 0)));
+        sync();
+        assert_eq!(observer.durable().committed, Some(id(2, 9)));
+
+        // Within one leadership, a later commit also covers the synced entries.
+        log.append([LogEntry::new_blank(id(2, 10))], IOFlushed::noop()).await.expect("appended");
+        sync();
+        log.append([LogEntry::new_blank(id(2, 11))], IOFlushed::noop()).await.expect("appended");
+        log.save_committed(Some(id(2, 11))).await.expect("noted");
+        assert_eq!(observer.durable().committed, Some(id(2, 10)));
     }
 }

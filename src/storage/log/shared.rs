@@ -8,13 +8,13 @@ use openraft::storage::IOFlushed;
 use tokio::sync::{oneshot, watch};
 
 use crate::log::index::EntryIndex;
-use crate::log::metadata::LogMetadata;
+use crate::log::metadata::{LogMetadata, last_committed_in_log};
 use crate::log::record::LogRecord;
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};
+use crate::util::mutex::lock;
 
 /// Number of leaderships whose first commit position is remembered.
 const FIRST_COMMITS_MAX: usize = 1024;
-use crate::util::mutex::lock;
 
 /// The latest vote and entry that were submitted to the log. They may not be fsynced yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -72,6 +72,8 @@ pub(super) struct LogContents {
     pub(super) metadata: LogMetadata,
     /// Metadata that includes only fsynced operations.
     pub(super) durable: LogMetadata,
+    /// The last entry that is known to be both committed and fsynced. It only advances.
+    pub(super) synced_commit: Option<LogId>,
     pub(super) table: EntryIndex,
     /// A committed log id that will be written with the next group.
     pub(super) committed_unwritten: Option<LogId>,
@@ -93,6 +95,17 @@ pub(super) struct SharedLog {
 }
 
 impl LogContents {
+    /// Records that all operations up to this metadata are fsynced.
+    pub(super) fn set_durable(&mut self, durable: LogMetadata) {
+        self.durable = durable;
+        self.advance_synced_commit();
+    }
+
+    fn advance_synced_commit(&mut self) {
+        let known = last_committed_in_log(self.metadata.committed, self.durable.last);
+        self.synced_commit = self.synced_commit.max(known);
+    }
+
     fn note_leadership(&mut self, committed: LogId) {
         let latest = self.first_commits.back().map(LogId::committed_leader_id);
         if latest < Some(committed.committed_leader_id()) {
@@ -166,6 +179,7 @@ impl SharedLog {
         }
         state.metadata.committed = committed;
         state.committed_unwritten = committed;
+        state.advance_synced_commit();
         self.newest.send_if_modified(|known| {
             known.committed = committed;
             false

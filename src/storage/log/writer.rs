@@ -209,7 +209,7 @@ impl LogWriter {
         self.offset += self.pending.len() as u64;
         self.pending.clear();
         let mut state = self.shared.state();
-        state.durable = self.metadata;
+        state.set_durable(self.metadata);
         for (index, ticket, location) in self.located.drain(..) {
             state.table.set_location(index, ticket, location);
         }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::clock;
 
-/// A conflict ends when its process has not been seen for this long.
+/// A conflict ends when its process is admitted, or has not been seen for this long.
 const RETENTION: Duration = Duration::from_mins(1);
 
 /// A duplicate is reported only after it has been rejected for this long. A node that restarts
@@ -80,6 +80,14 @@ impl Conflicts {
         let is_due = is_certain && !conflict.is_reported;
         conflict.is_reported |= is_due;
         is_due
+    }
+
+    /// Ends the conflict with a process, because both sides have accepted a new handshake.
+    pub(in crate::transport) fn resolve(&self, peer: NodeId, process: u64) {
+        let conflict = lock(&self.0).remove(&(peer, process));
+        if conflict.is_some_and(|conflict| conflict.is_reported) {
+            tracing::info!(peer, "node {peer} no longer contradicts this node, and is admitted");
+        }
     }
 
     /// Returns the processes of a member that were recently rejected for a diverged history.

@@ -210,8 +210,9 @@ impl Admission {
 
     /// Like [`Self::check_report`], but also considers earlier handshakes with the member `peer`.
     ///
-    /// Two histories never converge again, but their log ids can come to look alike. A process that
-    /// has diverged therefore stays rejected, and its member cannot make this node exit.
+    /// A divergence ends when a later report refutes it, so that a false alarm does not last. It
+    /// does not end because the log was purged since. The report of a member with another history
+    /// can also look as if this node had been reverted, so that member cannot make this node exit.
     pub(super) fn check_peer(
         &self,
         own: NodeId,
@@ -219,10 +220,16 @@ impl Admission {
         report: &PeerReport,
     ) -> Result<(), Contradiction> {
         let diverged = self.conflicts.diverged_processes(peer);
-        let result = self.check_report(own, report);
-        let is_diverged = diverged.contains(&report.incarnation.process)
-            || (result.is_err() && !diverged.is_empty());
-        if is_diverged { Err(Contradiction::Diverged) } else { result }
+        if let Err(contradiction) = self.check_report(own, report) {
+            return Err(if diverged.is_empty() { contradiction } else { Contradiction::Diverged });
+        }
+
+        let Some((_, disk)) = self.own.get() else { return Ok(()) };
+        let has_diverged = diverged.contains(&report.incarnation.process);
+        if has_diverged && rule::is_inconclusive(disk.as_ref(), report) {
+            return Err(Contradiction::Diverged);
+        }
+        Ok(())
     }
 
     /// Checks a peer below feature level 6 for a reverted disk. Such a peer exchanges no reports

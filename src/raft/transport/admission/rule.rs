@@ -55,6 +55,20 @@ pub(super) fn check_report(
     })
 }
 
+/// Returns whether this node has the longer history, but has purged the entries that would show
+/// whether the peer's last committed entry is part of it.
+pub(super) fn is_inconclusive(disk: &dyn OwnDisk, report: &PeerReport) -> bool {
+    let (Some(ours), Some(theirs)) = (disk.durable().committed, report.durable.entry) else {
+        return false;
+    };
+    // The peer can look up this node's position, and sends its own verdict.
+    if ours.index < theirs.index {
+        return false;
+    }
+    let mut known = disk.committed_near(theirs.index).into_iter().chain([ours]);
+    !known.any(|known| known.committed_leader_id() == theirs.committed_leader_id())
+}
+
 /// Returns whether one log can contain both entries: each index has one entry, and leader ids never
 /// decrease along a log.
 ///

@@ -112,13 +112,22 @@ fn member_that_has_diverged_cannot_make_this_node_exit_later() {
     let original = node(vote(2), entry(2, 17));
     let peer = node(vote(2), entry(2, 39));
     original.conflicts.diverged(3, INCARNATION.process);
-    assert_eq!(original.check_peer(2, 3, &peer.report(2)), Err(Contradiction::Diverged));
-
     let restarted = Incarnation { number: 2, process: 8 };
     let report = || PeerReport { incarnation: restarted, ..peer.report(2) };
     assert_eq!(original.check_peer(2, 3, &report()), Ok(()), "it may have a good disk now");
     peer.memory.raise(2, peer.durable_mark());
     assert_eq!(original.check_peer(2, 3, &report()), Err(Contradiction::Diverged));
+}
+
+#[test]
+fn divergence_ends_when_it_is_refuted_but_not_when_its_evidence_is_purged() {
+    let own = node(vote(5), entry(5, 400));
+    let check = |committed| own.check_peer(2, 3, &node(None, committed).report(2));
+    assert_eq!(check(entry(4, 300)), Ok(()), "a member that lags behind");
+
+    own.conflicts.diverged(3, INCARNATION.process);
+    assert_eq!(check(entry(4, 300)), Err(Contradiction::Diverged));
+    assert_eq!(check(entry(5, 390)), Ok(()), "the same leader has committed both entries");
 }
 
 #[tokio::test]

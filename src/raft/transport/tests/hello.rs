@@ -1,6 +1,7 @@
 //! Tests of the identity checks in the handshake, and of the reasons given to rejected nodes.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use oarlock_core::command::LEVEL;
 use oarlock_service::replicator::{BoxFuture, ForwardError};
@@ -11,11 +12,13 @@ use oarlock_storage::identity::Identity;
 use oarlock_storage::incarnation::IncarnationLog;
 use oarlock_storage::log::DurableState;
 use oarlock_storage::testing::MemoryFiles;
-use oarlock_storage::types::Vote;
+use oarlock_storage::types::{LogId, Vote};
+use openraft::vote::RaftLeaderId;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 
-use super::fake::{CLUSTER, Node, identity, member, peers, peers_as};
+use super::fake::{CLUSTER, Node, identity, log_id, member, peers, peers_as};
+use crate::transport::admission::OwnDisk;
 use crate::transport::frame::FrameReader;
 use crate::transport::local_node::LocalNode;
 use crate::transport::peers::Peers;
@@ -265,4 +268,47 @@ async fn other_protocol_is_rejected_with_reason() {
         let why = reply.expect_err("a refusal");
         assert!(why.contains(expected), "{why}");
     }
+}
+
+/// A disk whose state the test changes.
+struct ChangingDisk(Arc<Mutex<DurableState>>);
+
+impl OwnDisk for ChangingDisk {
+    fn durable(&self) -> DurableState {
+        *self.0.lock().expect("unpoisoned")
+    }
+
+    fn committed_near(&self, _index: u64) -> Vec<LogId> {
+        Vec::new()
+    }
+}
+
+/// Release 0.3.0 can announce an uncommitted entry as committed, for the duration of one sync.
+#[tokio::test]
+async fn divergence_alarm_ends_on_both_sides_with_its_evidence() {
+    let committed = |id| DurableState { vote: None, last: Some(id), committed: Some(id) };
+    let incarnations = |process| IncarnationLog::begin(&MemoryFiles::new(), process).expect("ok");
+    let node = Node::start(2).await;
+    node.local.admission.set_own(incarnations(20), committed(log_id(9)));
+    let other_entry = LogId::new(Vote::new(2, 1).leader_id().to_committed(), 9);
+    let disk = Arc::new(Mutex::new(committed(other_entry)));
+    let peers = peers(&node);
+    peers.local.admission.set_own(incarnations(10), ChangingDisk(Arc::clone(&disk)));
+
+    let why = rejection_reason(&peers).await;
+    assert!(why.contains("committed different entries"), "{why}");
+    assert_eq!(node.local.admission.conflicting_peers(), [1]);
+    assert_eq!(peers.local.admission.conflicting_peers(), [2]);
+
+    *disk.lock().expect("unpoisoned") = committed(log_id(9));
+    let sent = peers.forward(2, None, call()).await;
+    assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
+    assert_eq!(peers.local.admission.conflicting_peers(), [0; 0]);
+    // The listener learns from the first ping that the dialer has accepted it.
+    let is_resolved = async {
+        while !node.local.admission.conflicting_peers().is_empty() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), is_resolved).await.expect("the alarm ends");
 }
