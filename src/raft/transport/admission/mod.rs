@@ -162,17 +162,11 @@ impl Admission {
     }
 
     /// Returns the incarnations that the leader `own` has to record in the replicated state.
-    ///
-    /// An incarnation is also recorded again after a duplicate of it was rejected. A clone that was
-    /// made in an idle cluster lacks nothing, so it has no reason to exit. The original
-    /// acknowledges the new entry, which makes the clone stale.
     pub(crate) fn incarnations_to_record(&self, own: NodeId) -> Vec<(NodeId, Incarnation)> {
-        let duplicated = self.processes.take_duplicated();
         let mut incarnations = self.processes.confirmed();
         incarnations.push((own, self.incarnation()));
         incarnations.retain(|(member, incarnation)| {
-            incarnation.number > 0
-                && (self.recorded(*member) != Some(*incarnation) || duplicated.contains(member))
+            incarnation.number > 0 && self.recorded(*member) != Some(*incarnation)
         });
         incarnations
     }

@@ -40,6 +40,8 @@ enum Flaw {
     ExitsOnAnyReport,
     IgnoresIncumbent,
     IgnoresHistory,
+    /// Compares the recorded incarnations of all members instead of the log ids.
+    ComparesOnlyIncarnations,
     IgnoresKnownStarts,
     IgnoresMemory,
     ForgetsRejection,
@@ -126,6 +128,18 @@ impl Disk {
     fn recorded(&self, member: usize) -> Option<ModelIncarnation> {
         let records = self.log.iter().rev().flat_map(|entry| entry.records);
         records.into_iter().find(|(id, _)| usize::from(*id) == member).map(|(_, it)| it)
+    }
+
+    /// Whether the two histories record different processes under one incarnation number of any
+    /// member.
+    fn records_sibling_of(&self, other: &Self) -> bool {
+        let their_records: Vec<_> = other.log.iter().flat_map(|entry| entry.records).collect();
+        let mut own_records = self.log.iter().flat_map(|entry| entry.records);
+        own_records.any(|(member, (number, process))| {
+            their_records.iter().any(|(their_member, (their_number, their_process))| {
+                (*their_member, *their_number) == (member, number) && *their_process != process
+            })
+        })
     }
 
     /// Whether the history of `other` has a process of `member` that this disk never ran.
@@ -244,7 +258,10 @@ impl World {
             your_incarnation: theirs.recorded(member).map(start),
         };
         match flaw {
-            Flaw::IgnoresHistory => report.durable.entry = None,
+            Flaw::ComparesOnlyIncarnations if theirs.records_sibling_of(self.disk(own)) => {
+                return Err(Contradiction::Diverged);
+            }
+            Flaw::IgnoresHistory | Flaw::ComparesOnlyIncarnations => report.durable.entry = None,
             Flaw::IgnoresMemory => report.yours = DurableMark::default(),
             _ => {}
         }
@@ -445,6 +462,7 @@ fn search_finds_a_violation_when_any_part_of_the_rule_is_missing() {
         (Flaw::ExitsOnAnyReport, &clones),
         (Flaw::IgnoresIncumbent, &clones),
         (Flaw::IgnoresHistory, &clones),
+        (Flaw::ComparesOnlyIncarnations, &clones),
         (Flaw::IgnoresKnownStarts, &clones),
         (Flaw::IgnoresMemory, &revert),
         (Flaw::ForgetsRejection, &revert),

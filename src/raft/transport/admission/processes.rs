@@ -5,7 +5,7 @@
 //! reaches another process. No timer and nothing that a newcomer says can displace it, so a pause
 //! of this node or of the whole cluster does not open a window for clones.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -39,8 +39,6 @@ struct ProcessTable {
     /// The process that answers at each member's address. Absent if the address is silent.
     incumbents: BTreeMap<NodeId, Incarnation>,
     admitted: BTreeMap<NodeId, AdmittedProcess>,
-    /// Members for which a process was rejected since [`Processes::take_duplicated`].
-    duplicated: BTreeSet<NodeId>,
 }
 
 /// Tracks which process answers at each member's address (the incumbent) and which was admitted, so
@@ -135,7 +133,6 @@ impl Processes {
                 });
             }
             if clock::timer_now() >= deadline {
-                lock(&self.0).duplicated.insert(peer);
                 return None;
             }
             sleep(POLL_INTERVAL).await;
@@ -194,11 +191,6 @@ impl Processes {
         let confirmed = state.admitted.iter().filter(|(_, admitted)| admitted.is_confirmed);
         confirmed.map(|(peer, admitted)| (*peer, admitted.incarnation)).collect()
     }
-
-    /// Returns the members for which a process was rejected since the last call.
-    pub(super) fn take_duplicated(&self) -> BTreeSet<NodeId> {
-        std::mem::take(&mut lock(&self.0).duplicated)
-    }
 }
 
 #[cfg(test)]
@@ -226,7 +218,6 @@ mod tests {
         sleep(Duration::from_hours(1)).await;
         assert!(admit(&processes, incarnation(2, 21)).await.is_none());
         assert!(!original.displaced.is_cancelled());
-        assert_eq!(processes.take_duplicated(), [2].into(), "the leader has to write an entry");
         drop(original);
         assert!(
             admit(&processes, incarnation(2, 21)).await.is_none(),
