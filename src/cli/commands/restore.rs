@@ -58,12 +58,14 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Highest fencing token that any resource has seen, from the old cluster or an earlier
-    /// restore. One of --token-above, --first-restore and --drill is required
+    /// restore. Lets the restore continue if this host's clock is unusable. One of --token-above,
+    /// --first-restore and --drill is required
     #[arg(long, value_name = "TOKEN")]
     token_above: Option<u64>,
     /// Confirm that the old cluster is permanently gone, and rely on this host's clock to start
-    /// above all its fencing tokens and those of earlier restores. If the clock is behind, fencing
-    /// tokens can be reused
+    /// above all its fencing tokens and those of earlier restores. The restore stops if the clock
+    /// is evidently wrong. Check the date that it prints: if that is behind, fencing tokens can be
+    /// reused
     #[arg(long = "first-restore", conflicts_with = "token_above")]
     first: bool,
     /// Restore as a test, while the old cluster keeps running. Without this flag, nodes of the old
@@ -145,6 +147,12 @@ pub(crate) struct StateSummary {
     token_ceiling: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     tokens_go_on_above: Option<u64>,
+    /// The date on this host's clock that the restore used. Present after a restore.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restored_at: Option<String>,
+    /// Present if that date is unusable, so that the fencing tokens rely on `--token-above`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    clock_warning: Option<String>,
     /// The number of locks that stay unavailable because of `--beside`. Present only with that
     /// flag.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -175,6 +183,8 @@ impl StateSummary {
             bytes,
             token_ceiling: held.token_ceiling,
             tokens_go_on_above: None,
+            restored_at: None,
+            clock_warning: None,
             closed_locks: None,
             access: None,
             text: text(held, written_at),
@@ -252,11 +262,14 @@ pub(crate) fn restore(globals: &GlobalArgs, args: &RestoreArgs) -> Result<(), Cl
     let access = RestoredAccess::new(choice, carried);
     let notes = access.notes(config.auth_required);
     let ceiling = prepared.token_ceiling;
+    let date = prepared.date;
     let closed_locks = (!args.beside.is_empty()).then_some(prepared.closed_locks);
     let held = StateSummary::new(&prepared.source);
     let shown = StateSummary {
         closed_locks,
         tokens_go_on_above: Some(ceiling),
+        restored_at: Some(date.clone()),
+        clock_warning: prepared.clock_warning,
         access: Some(access),
         ..held
     };
@@ -272,13 +285,15 @@ pub(crate) fn restore(globals: &GlobalArgs, args: &RestoreArgs) -> Result<(), Cl
         });
         format!(
             "{}restored into {dir}; fencing tokens continue above {ceiling}\n\
+             the date on this host is {date}; if that is wrong, delete {dir}/restore, set the date \
+             and restore again\n\
              {}now start node {} and the other members, whose data directories must be empty\n",
             shown.text(),
             closed.unwrap_or_default(),
             config.node_id
         )
     });
-    for text in &notes {
+    for text in shown.clock_warning.iter().chain(&notes) {
         note(text);
     }
     Ok(())

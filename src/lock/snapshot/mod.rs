@@ -14,14 +14,14 @@
 //!   rows.
 //!
 //! A backup is older than what clients have seen, so two more operations make it safe to use.
-//! [`Machine::restored_at`] raises the fencing tokens and restarts all TTLs. [`Machine::protect`]
+//! [`Machine::restored`] raises the fencing tokens and restarts all TTLs. [`Machine::protect`]
 //! closes the locks that are held only in the state of a diverged member.
 //!
 //! [`Machine::rows`]: crate::machine::Machine::rows
 //! [`Machine::take_changes`]: crate::machine::Machine::take_changes
 //! [`Machine::take_some_changes`]: crate::machine::Machine::take_some_changes
 //! [`Machine::from_rows`]: crate::machine::Machine::from_rows
-//! [`Machine::restored_at`]: crate::machine::Machine::restored_at
+//! [`Machine::restored`]: crate::machine::Machine::restored
 //! [`Machine::protect`]: crate::machine::Machine::protect
 
 mod export;

@@ -7,41 +7,26 @@ use crate::state::lease::{Lease, LeaseState};
 use crate::types::command::RecordPrecondition;
 use crate::types::command::named::{HolderId, NewHolderTtl};
 use crate::types::ids::{LeaseId, RecordKey, RecordValue, Revision, SessionId, Token};
-use crate::types::limits::{TOKEN_JUMP, TOKENS_AFTER_RESTORE_MIN};
-
-/// Tokens that the wall clock reserves per millisecond: about a million per second, far more than a
-/// cluster can grant. Tokens stay below 2^53 until the year 2200.
-const TOKENS_PER_MS: u64 = 1 << 10;
-
-/// A wall clock before 2020 has never been set.
-const WALL_MS_MIN: u64 = 1_577_836_800_000;
-
-/// Returns the token above which a restored cluster continues. `known` is the highest token known
-/// at the time of the restore.
-///
-/// A backup does not record that it was restored before, so a fixed jump would give two restores
-/// the same tokens. The wall clock orders them instead: it advances faster than any cluster grants
-/// tokens, so each restore starts above everything that was granted before it. Nothing is added to
-/// the clock, or a chain of restores would run ahead of it and overlap with the next restore of an
-/// old backup. The fixed jump remains for a clock that is unset or behind the known tokens.
-fn token_floor(known: Token, wall_ms: u64) -> Option<u64> {
-    let by_clock = wall_ms.checked_mul(TOKENS_PER_MS)?;
-    if wall_ms >= WALL_MS_MIN && by_clock > known.0 {
-        return Some(by_clock);
-    }
-    known.0.checked_add(TOKEN_JUMP)
-}
+use crate::types::limits::TOKENS_AFTER_RESTORE_MIN;
 
 impl Machine {
-    /// Calls [`Self::restored_at`] without a wall clock.
-    pub fn restored(&mut self, above: Token) -> Option<Token> {
-        self.restored_at(above, 0)
+    /// Returns the leader's wall clock at the latest grant that is still held or in the history, in
+    /// milliseconds since 1970. Grants are compared by token rather than by time, so a clock that
+    /// was wrong at an earlier grant does not matter.
+    pub fn latest_grant_wall_ms(&self) -> Option<u64> {
+        let held = self.table.leases.iter().filter_map(|(_, lease)| match &lease.state {
+            LeaseState::Held(held) => Some((held.token, held.since_wall_ms)),
+            LeaseState::Waiting(_) => None,
+        });
+        let history = self.history.ring.kept.iter().flatten();
+        let ended = history.map(|grant| (grant.token, grant.granted_wall_ms));
+        held.chain(ended).max().map(|(_, wall_ms)| wall_ms)
     }
 
     /// Makes a restored state safe to use, whatever happened after the backup was taken:
     ///
-    /// - Tokens continue above those of the backup, above `above`, and above those of any earlier
-    ///   restore (P2). `wall_ms` is the time of the restore in milliseconds since 1970.
+    /// - Tokens continue above those of the backup and above `floor`. The caller chooses a floor
+    ///   above every token that was granted after the backup (P2).
     /// - Revisions jump as far as the tokens, so that a watcher of the old cluster sees a gap.
     /// - Every claimed grant, session and named holder gets its full TTL again, because the client
     ///   may have renewed it after the backup (P3).
@@ -50,8 +35,8 @@ impl Machine {
     ///
     /// Returns the new token ceiling. Returns `None` and changes nothing if too few tokens would
     /// remain.
-    pub fn restored_at(&mut self, above: Token, wall_ms: u64) -> Option<Token> {
-        let ceiling = token_floor(self.token_last.max(above), wall_ms)?;
+    pub fn restored(&mut self, floor: Token) -> Option<Token> {
+        let Token(ceiling) = self.token_last.max(floor);
         if self.limits.token_max.saturating_sub(ceiling) < TOKENS_AFTER_RESTORE_MIN {
             return None;
         }

@@ -8,7 +8,7 @@ use oarlock_core::command::{
 use oarlock_core::ids::{
     LeaseId, LockName, Metadata, Owner, Payload, RecordKey, RecordValue, Token,
 };
-use oarlock_core::limits::{TOKEN_JUMP, TOKEN_MAX, TOKENS_AFTER_RESTORE_MIN};
+use oarlock_core::limits::{TOKEN_MAX, TOKENS_AFTER_RESTORE_MIN};
 use oarlock_core::machine::Machine;
 use oarlock_core::query::{KeyView, LeaseView};
 use oarlock_core::snapshot::{Row, RowKey};
@@ -17,9 +17,9 @@ use oarlock_core::time::{Grace, LeaseTime, LockDelay, PayloadTtl, Ttl, Wait};
 #[test]
 fn restore_raises_tokens_above_backup_and_given_floor() {
     let mut machine = Machine::new();
-    assert_eq!(machine.restored(Token(7)), Some(Token(7 + TOKEN_JUMP)));
-    assert_eq!(machine.restored(Token(9)), Some(Token(7 + 2 * TOKEN_JUMP)), "never back");
-    assert_eq!(machine.token_ceiling(), Token(7 + 2 * TOKEN_JUMP));
+    assert_eq!(machine.restored(Token(9)), Some(Token(9)));
+    assert_eq!(machine.restored(Token(7)), Some(Token(9)), "never back");
+    assert_eq!(machine.token_ceiling(), Token(9));
     let from_rows = Machine::from_rows(machine.rows().collect::<Vec<_>>()).expect("valid rows");
     assert_eq!(from_rows.token_ceiling(), machine.token_ceiling(), "it is part of the state");
 }
@@ -27,8 +27,8 @@ fn restore_raises_tokens_above_backup_and_given_floor() {
 #[test]
 fn restore_that_leaves_too_few_tokens_is_rejected() {
     let mut machine = Machine::new();
-    let highest = TOKEN_MAX - TOKENS_AFTER_RESTORE_MIN - TOKEN_JUMP;
-    for above in [highest + 1, TOKEN_MAX - TOKEN_JUMP - 1, TOKEN_MAX, u64::MAX] {
+    let highest = TOKEN_MAX - TOKENS_AFTER_RESTORE_MIN;
+    for above in [highest + 1, TOKEN_MAX, u64::MAX] {
         assert_eq!(machine.restored(Token(above)), None);
         assert_eq!(machine.token_ceiling(), Token(0));
     }
@@ -107,13 +107,13 @@ fn restore_raises_revision_above_old_cluster() {
     let mut machine = Machine::new();
     apply(&mut machine, 0, held(1, "a", 10_000));
     let backup = machine.clone();
-    machine.restored(Token(0)).expect("there are tokens");
+    machine.restored(Token(1_000)).expect("there are tokens");
     let first = machine.revision();
-    assert!(first.0 >= backup.revision().0 + TOKEN_JUMP);
+    assert_eq!(first.0, backup.revision().0 + 999);
     // Restores the backup a second time, above the tokens of the first restored cluster.
     let mut second = backup.clone();
-    second.restored(machine.token_ceiling()).expect("there are tokens");
-    assert!(second.revision().0 > first.0 + TOKEN_JUMP / 2, "nor is it one of the first restore");
+    second.restored(Token(2_000)).expect("there are tokens");
+    assert_eq!(second.revision().0, first.0 + 1_000, "nor is it one of the first restore");
 }
 
 #[test]
@@ -137,10 +137,10 @@ fn restore_keeps_only_auth_and_keep_records() {
 fn revisions_stay_exact_in_json_after_many_restores() {
     let mut machine = Machine::new();
     apply(&mut machine, 0, held(1, "a", 10_000));
-    for _ in 0..5 {
+    for number in 0..5 {
         let before = machine.revision();
-        machine.restored(Token(7_000_000_000_000_000)).expect("there are tokens");
-        assert!((before.0 + TOKEN_JUMP..=TOKEN_MAX).contains(&machine.revision().0));
+        machine.restored(Token(7_000_000_000_000_000 + number)).expect("there are tokens");
+        assert!((before.0 + 1..=TOKEN_MAX).contains(&machine.revision().0));
     }
 }
 
@@ -265,23 +265,16 @@ fn restore_restarts_latest_ttl_of_key() {
 }
 
 #[test]
-fn tokens_grow_across_any_sequence_of_restores() {
-    const NOW_MS: u64 = 1_800_000_000_000;
-    let restore = |source: &Machine, after_ms: u64| {
-        let mut machine = source.clone();
-        let floor = machine.restored_at(Token(0), NOW_MS + after_ms).expect("there are tokens");
-        (machine, floor.0)
-    };
-    let backup = Machine::new();
-    let (first, first_floor) = restore(&backup, 0);
-    let (second, second_floor) = restore(&first, 1_000);
-    let (_, third_floor) = restore(&backup, 2_000);
-    assert!(first_floor + 1_000_000 < second_floor && second_floor + 1_000_000 < third_floor);
-    assert!(first_floor > 1_000 * TOKEN_JUMP, "above the restores of older releases");
-
-    let (_, floor) = restore(&second, 0);
-    assert_eq!(floor, second_floor + TOKEN_JUMP, "the clock is behind the tokens");
-    let unset_clock = Machine::new().restored_at(Token(5), 60_000);
-    assert_eq!(unset_clock, Some(Token(5 + TOKEN_JUMP)));
-    assert_eq!(Machine::new().restored_at(Token(0), 10 * NOW_MS), None, "above 2^53");
+fn latest_grant_time_ignores_wrong_clock_at_earlier_grant() {
+    let mut machine = Machine::new();
+    assert_eq!(machine.latest_grant_wall_ms(), None);
+    for (wall_ms, command, latest_ms) in [
+        (9_000, held(1, "a", 10_000), 9_000),
+        (100, held(2, "b", 10_000), 100),
+        (200, Command::Release { lease_id: LeaseId(2) }, 100),
+    ] {
+        let commands = vec![(LeaseTime(0), command)];
+        machine.apply(&Entry { level: LEVEL, wall_ms, commands }).expect("a known level");
+        assert_eq!(machine.latest_grant_wall_ms(), Some(latest_ms));
+    }
 }

@@ -176,9 +176,6 @@ pub const TOMBSTONE_RETENTION_MS: u64 = 60_000;
 pub const RECENT_ENDS_MAX: usize = 131_072;
 /// Tokens stay below 2^53 so that every JSON reader keeps them exact.
 pub const TOKEN_MAX: u64 = (1 << 53) - 1;
-/// The gap between the tokens of a restored cluster and all tokens that may have been granted
-/// before, if the wall clock cannot be used (P2).
-pub const TOKEN_JUMP: u64 = 1 << 40;
 /// The minimum number of tokens that must remain after a restore, one eighth of all. This keeps a
 /// mistyped token from producing a cluster that soon cannot grant locks.
 pub const TOKENS_AFTER_RESTORE_MIN: u64 = 1 << 50;
@@ -337,7 +334,6 @@ mod tests {
         assert_eq!((HOLDER_TTL_MS_DEFAULT, HOLDER_ACTIVE_MS), (900_000, 3_600_000));
         assert_eq!((ENCLOSING_LEASES_MAX, RELEASED_REMEMBERED_MAX), (256, 64));
         assert_eq!((LONG_WAIT_MS_MAX, PERIOD_MS_MAX), (316_224_000_000, 35_136_000_000));
-        assert_eq!(TOKEN_JUMP, 1_099_511_627_776);
         assert_eq!(TOKENS_AFTER_RESTORE_MIN, 1_125_899_906_842_624);
     }
 }

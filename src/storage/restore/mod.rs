@@ -14,7 +14,8 @@
 //! The new cluster has a new id, so it never replicates with nodes of the old one.
 //!
 //! The source does not show which fencing tokens were granted after it, by the old cluster or by an
-//! earlier restore. `Machine::restored_at` raises the tokens above all of them (P2).
+//! earlier restore. `token_floor` chooses a token above all of them (P2), or rejects the restore if
+//! that would depend on a clock that is evidently wrong.
 //!
 //! Every start calls [`check`], which refuses to continue after a failed restore. The node would
 //! otherwise bootstrap an empty cluster and grant locks that are still held.
@@ -22,6 +23,7 @@
 pub mod progress;
 pub mod source;
 pub(crate) mod stopped_node;
+mod token_floor;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,6 +36,7 @@ use openraft::Membership;
 use openraft::storage::RaftLogStorage;
 use openraft::vote::RaftLeaderId;
 
+pub use self::token_floor::TokenBound;
 use crate::disk::{Disk, Files, create_dir, inherit_owner};
 use crate::identity::Identity;
 use crate::log::LogStore;
@@ -49,21 +52,16 @@ const SEED_TEMP_FILE: &str = "seed.tmp";
 /// Term written into the restored snapshot.
 const TERM: u64 = 1;
 
-/// The operator's bound on the fencing tokens that were granted after the source's last entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TokenBound {
-    /// No token above this one was granted, according to the protected resources.
-    UpTo(u64),
-    /// No bound is known. The restore derives one from the wall clock.
-    FirstRestore,
-}
-
 /// The result of preparing a restore, for display to the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PreparedRestore {
     pub source: Summary,
     /// Every fencing token of the new cluster is greater than this.
     pub token_ceiling: u64,
+    /// The date on this host's clock that the restore used, in RFC 3339 format.
+    pub date: String,
+    /// Present if that date is unusable, so that the fencing tokens rely on the operator's bound.
+    pub clock_warning: Option<String>,
     /// Number of locks that were put into lock-delay because they are held only in the backups of
     /// other members.
     pub closed_locks: u64,
@@ -88,16 +86,17 @@ pub fn prepare(
     let seed_dir = dir.join(SEED_DIR);
     create_dir(&seed_dir)?;
     inherit_owner(&seed_dir)?;
-    let SourceState { mut machine, position, summary, closed_locks } = source.read(on_progress)?;
-    let above = match token_bound {
-        TokenBound::UpTo(token) => Token(token),
-        TokenBound::FirstRestore => machine.token_ceiling(),
-    };
-    let ceiling = machine.restored_at(above, wall_ms).ok_or_else(|| {
+    let state = source.read(on_progress)?;
+    let source_token = state.machine.token_ceiling().0;
+    let floor = token_floor::choose(source_token, &source.times(&state), token_bound, wall_ms)
+        .map_err(input_error)?;
+
+    let SourceState { mut machine, position, summary, closed_locks } = state;
+    let ceiling = machine.restored(Token(floor.token)).ok_or_else(|| {
         input_error(format!(
-            "no fencing tokens are left above {}, because they must stay below 2^53; check \
-             --token-above and the clock of this host",
-            above.max(machine.token_ceiling()).0
+            "too few fencing tokens are left above {}, because they must stay below 2^53; check \
+             --token-above",
+            floor.token
         ))
     })?;
     amend(&mut machine, &summary);
@@ -113,7 +112,13 @@ pub fn prepare(
         }
         _ => error,
     })?;
-    Ok(PreparedRestore { source: summary, token_ceiling: ceiling.0, closed_locks })
+    Ok(PreparedRestore {
+        source: summary,
+        token_ceiling: ceiling.0,
+        date: token_floor::format_utc(wall_ms),
+        clock_warning: floor.clock_warning,
+        closed_locks,
+    })
 }
 
 /// Writes the seed file atomically.
@@ -285,13 +290,18 @@ pub fn clear(dir: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
     use std::path::PathBuf;
+    use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
     use crate::log::{LogOptions, LogStore};
     use crate::snapshot::SnapshotFile;
     use oarlock_core::command::{Command, Entry, LEVEL};
     use oarlock_core::time::LeaseTime;
+
+    /// The time at which the test backups are written and restored.
+    const NOW_MS: u64 = 1_800_000_000_000;
 
     fn identity() -> Identity {
         let members = vec![(1, Member::default()), (2, Member::default())];
@@ -316,12 +326,15 @@ mod tests {
         let header = Header::new(99, meta, machine.rows().count() as u64);
         let writer = SnapshotWriter::create(&files, "part".to_owned(), header).expect("a file");
         writer.write_all(machine.rows()).expect("rows").persist("a.backup").expect("a name");
-        dir.join("a.backup")
+        let path = dir.join("a.backup");
+        let file = File::open(&path).expect("the backup");
+        file.set_modified(UNIX_EPOCH + Duration::from_millis(NOW_MS)).expect("a file time");
+        path
     }
 
     fn prepared(dir: &Path, file: &Path, token_bound: TokenBound) -> PreparedRestore {
         let source = Source::Backup { file, others: &[] };
-        prepare(dir, &source, token_bound, 0, |_, _| {}, &|_| {}).expect("it is prepared")
+        prepare(dir, &source, token_bound, NOW_MS, |_, _| {}, &|_| {}).expect("it is prepared")
     }
 
     async fn begin_restored(dir: &Path, identity: &Identity, log: &LogStore) -> io::Result<bool> {
@@ -342,7 +355,7 @@ mod tests {
         let prepared = prepared(dir, &backup, TokenBound::UpTo(1_000));
         let (held, ceiling) = (prepared.source, prepared.token_ceiling);
         assert_eq!((held.cluster_id, held.applied_index), (99, 40));
-        assert_eq!(ceiling, 1_000 + oarlock_core::limits::TOKEN_JUMP);
+        assert_eq!(ceiling, NOW_MS * 1_024);
         // Power cut before the log was written: the snapshot exists, the log is empty.
         assert!(begin_restored(dir, &identity(), &log(dir)).await.expect("it begins"));
         std::fs::remove_dir_all(dir.join("log")).expect("the log is lost");
@@ -409,6 +422,25 @@ mod tests {
         assert!(why.to_string().contains("run it again"), "{why}");
         prepared(dir.path(), &backup, TokenBound::FirstRestore);
         assert!(is_prepared(dir.path()).expect("it can be looked at"));
+    }
+
+    #[test]
+    fn restore_with_clock_before_backup_writes_no_state() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let backup = backup(&dir.path().join("elsewhere"));
+        let target = dir.path().join("node1");
+        let source = Source::Backup { file: &backup, others: &[] };
+        let an_hour_ago = NOW_MS - 3_600_000;
+        let why =
+            prepare(&target, &source, TokenBound::FirstRestore, an_hour_ago, |_, _| {}, &|_| {})
+                .expect_err("the clock is behind");
+        assert!(why.to_string().contains("before the modification time"), "{why}");
+        assert_eq!(std::fs::read_dir(target.join(SEED_DIR)).expect("the marker").count(), 0);
+
+        let members = BTreeMap::from([(1, Member::default())]);
+        assert!(check(&target, false, 1, &members).is_err(), "the node must not start empty");
+        let repeated = prepared(&target, &backup, TokenBound::FirstRestore);
+        assert_eq!(repeated.date, "2027-01-15T08:00:00Z");
     }
 
     #[test]

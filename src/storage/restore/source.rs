@@ -14,11 +14,9 @@ use crate::codec::invalid;
 use crate::disk::create_dir_for;
 use crate::restore::progress::{OnProgress, RestoreStep};
 use crate::restore::stopped_node::{self, StoppedNode};
+use crate::restore::token_floor::{SourceTime, WALL_MS_MIN};
 use crate::snapshot::SnapshotFile;
 use crate::types::{NodeId, SnapshotMeta};
-
-/// 2020-01-01 in Unix milliseconds. No backup is older, so an earlier file time is meaningless.
-const FILE_TIME_MS_MIN: u64 = 1_577_836_800_000;
 
 /// The location from which a restore reads the state for a new cluster.
 #[derive(Debug, Clone, Copy)]
@@ -158,11 +156,27 @@ impl Source<'_> {
                 let modified = std::fs::metadata(file).and_then(|it| it.modified()).ok()?;
                 let since = modified.duration_since(UNIX_EPOCH).ok()?;
                 // Some archives set the time of their files to 1970.
-                u64::try_from(since.as_millis()).ok().filter(|ms| *ms >= FILE_TIME_MS_MIN)
+                u64::try_from(since.as_millis()).ok().filter(|ms| *ms >= WALL_MS_MIN)
             }
             (Self::Node(_), Origin::Node { written_wall_ms, .. }) => written_wall_ms,
             (Self::Node(_), Origin::Backup { .. }) => None,
         }
+    }
+
+    /// Returns the timestamps of the source that a correct clock cannot precede.
+    pub(super) fn times(&self, state: &SourceState) -> Vec<SourceTime> {
+        let time = |event, wall_ms: Option<u64>| Some(SourceTime { event, wall_ms: wall_ms? });
+        let written_ms = self.written_wall_ms(&state.summary);
+        let granted =
+            || time("the latest grant in the state", state.machine.latest_grant_wall_ms());
+        let times = match self {
+            // A copy on this host may have its file time from the clock that is being checked.
+            Self::Backup { .. } => {
+                [granted(), time("the modification time of the backup file", written_ms)]
+            }
+            Self::Node(_) => [time("the node's last log entry", written_ms).or_else(granted), None],
+        };
+        times.into_iter().flatten().collect()
     }
 
     /// Reads and verifies the source without restoring it.

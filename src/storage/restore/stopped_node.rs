@@ -54,10 +54,11 @@ pub(crate) fn read(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<Stoppe
 
 fn read_all(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> {
     let _directory_lock = DirectoryLock::take_shared(dir)?;
-    let identity = Identity::load(dir).map_err(|error| match error.kind() {
-        io::ErrorKind::InvalidData => invalid("the file `identity` is corrupt"),
-        _ => error,
-    })?;
+    let identity =
+        Identity::load(dir).map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => invalid("the file `identity` is corrupt"),
+            _ => error,
+        })?;
     let Some(identity) = identity else {
         let why = "not the data directory of a node: the file `identity` is missing";
         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));

@@ -4,12 +4,12 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
 
 use crate::support::cluster::{Cluster, eventually, free_ports};
-use crate::support::requires::{ROOT, is_missing};
+use crate::support::requires::{FAKETIME, ROOT, is_missing};
 
 fn oarlock(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
@@ -259,6 +259,77 @@ fn unsafe_restore_is_rejected_with_advice() {
         stderr_of_failure(&existing).contains("--replace"),
         "a backup is not overwritten by accident"
     );
+}
+
+/// Runs `oarlock restore` into the new directory `data`, with a clock that shows `date`.
+fn restore_at(date: &str, cluster: &Cluster, data: &Path, arguments: &[&str]) -> Output {
+    let mut command = Command::new("faketime");
+    command.env("TZ", "UTC").env("DONT_FAKE_MONOTONIC", "1").env("NO_FAKE_STAT", "1");
+    command.args([date, env!("CARGO_BIN_EXE_oarlock"), "restore", "--data-dir", path(data)]);
+    command.args(["--config", path(&cluster.config(1))]).args(arguments);
+    command.output().expect("it runs")
+}
+
+#[test]
+fn restore_with_unusable_clock_requires_token_bound() {
+    if is_missing(&[FAKETIME]) {
+        return;
+    }
+    let mut cluster = Cluster::start();
+    take(&cluster, "deploy/prod");
+    let backup = back_up(&cluster, 1);
+    (1..=3).for_each(|id| cluster.kill(id));
+    // Without a usable file time, only the grant in the backup shows that a clock is wrong.
+    let file = fs::File::open(&backup).expect("the backup");
+    file.set_modified(UNIX_EPOCH).expect("a file time");
+    let stopped_node = cluster.data(1);
+
+    for source in [&[path(&backup)][..], &["--from-node", path(&stopped_node)]] {
+        for (date, reason) in [
+            ("2000-01-01", "is before 2020"),
+            ("1 hour ago", "is before the"),
+            ("11 years", "more than ten years after"),
+            ("2200-01-01", "is after 2099"),
+        ] {
+            let data = tempfile::tempdir().expect("a directory");
+            let restore =
+                |flags: &[&str]| restore_at(date, &cluster, data.path(), &[source, flags].concat());
+            for flag in ["--first-restore", "--drill"] {
+                let why = stderr_of_failure(&restore(&[flag]));
+                assert!(why.contains(reason) && why.contains("--token-above"), "{why}");
+            }
+
+            let output = restore(&["--token-above", "48210", "--output", "json"]);
+            assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
+            let shown = json_of(&output);
+            assert!(shown["clock_warning"].as_str().is_some_and(|text| text.contains(reason)));
+            let floor = shown["tokens_go_on_above"].as_u64().expect("the token floor");
+            assert!((48_210 + (1 << 40)..1 << 52).contains(&floor), "{date}: {floor}");
+        }
+    }
+}
+
+#[test]
+fn restore_prints_date_that_it_used() {
+    let cluster = Cluster::start();
+    take(&cluster, "deploy/prod");
+    let backup = back_up(&cluster, 1);
+    let config = cluster.config(1);
+    let restore = |format: &str| {
+        let data = cluster.dir.path().join(format);
+        let target = ["--config", path(&config), "--data-dir", path(&data)];
+        oarlock(&[&["restore", path(&backup), "--drill", "--output", format], &target[..]].concat())
+    };
+
+    let shown = json_of(&restore("json"));
+    let date = shown["restored_at"].as_str().expect("the date");
+    let floor = shown["tokens_go_on_above"].as_u64().expect("the token floor");
+    let floor_time = UNIX_EPOCH + Duration::from_millis(floor / 1_024);
+    assert_eq!(date, humantime::format_rfc3339_seconds(floor_time).to_string());
+    assert_eq!(shown["clock_warning"], Value::Null);
+
+    let printed = String::from_utf8(restore("text").stdout).expect("UTF-8");
+    assert!(printed.contains("the date on this host is 20"), "{printed}");
 }
 
 #[test]

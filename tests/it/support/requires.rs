@@ -39,6 +39,8 @@ pub(crate) const DOCKER: Prerequisite =
     Prerequisite { name: "a Docker daemon that this user may use", probe: &["docker", "info"] };
 pub(crate) const DPKG: Prerequisite =
     Prerequisite { name: "dpkg-deb", probe: &["dpkg-deb", "--version"] };
+pub(crate) const FAKETIME: Prerequisite =
+    Prerequisite { name: "faketime", probe: &["faketime", "now", "true"] };
 pub(crate) const FLOCK: Prerequisite =
     Prerequisite { name: "flock", probe: &["flock", "--version"] };
 pub(crate) const HAPROXY: Prerequisite =
