@@ -19,7 +19,7 @@ use crate::state::lease::{GrantState, Lease, LeaseState};
 use crate::state::lock_table::{Lock, PermitPool};
 use crate::state::session_table::OpenedSession;
 use crate::state::tables::LeaseEntry;
-use crate::state::tombstone::{TombstoneChunk, TombstoneRef};
+use crate::state::tombstone::{RequestEffect, TombstoneChunk, TombstoneRef};
 use crate::state::tombstone_index::LogKind;
 use crate::types::command::{LeaseLifetime, Mode};
 use crate::types::feature_level::LEVEL_OF_BUILD_EVICTION;
@@ -222,7 +222,7 @@ impl Machine {
             let joined = opened.is_some_and(|opened| opened.leases.contains(&lease_id));
             ensure(joined, "is missing from its session")?;
         }
-        self.check_request(lease.request_id(), Subject::Lease(lease_id))
+        self.check_request(lease.request_id(), RequestEffect::Created(Subject::Lease(lease_id)))
     }
 
     /// Invariant 14: a multi-lock request waits in the queues of all its locks.
@@ -257,12 +257,12 @@ impl Machine {
                 format_args!("lists {lease_id:?}, which does not belong to it"),
             )?;
         }
-        self.check_request(session.request_id, Subject::Session(session_id))
+        self.check_request(session.request_id, RequestEffect::Created(Subject::Session(session_id)))
     }
 
     /// Invariant 8.
-    fn check_request(&self, id: Option<RequestId>, subject: Subject) -> Result<(), String> {
-        let known = id.is_none() || self.by_request(id) == Some(subject);
+    fn check_request(&self, id: Option<RequestId>, effect: RequestEffect) -> Result<(), String> {
+        let known = id.is_none() || self.by_request(id) == Some(effect);
         ensure(known, "request ID is missing from the deduplication table (P7)")
     }
 
@@ -375,7 +375,7 @@ impl Machine {
             "history archive is inconsistent",
         )?;
         let remembered = self.dedup.answers.len.saturating_add(self.dedup.recent.len);
-        ensure(self.dedup.ended.len() == remembered, "tombstone index is inconsistent")
+        ensure(self.dedup.indexed_count() == remembered, "tombstone index is inconsistent")
     }
 
     fn check_log(&self, kind: LogKind, log: &TombstoneLog) -> Result<(), String> {
@@ -390,22 +390,30 @@ impl Machine {
         ensure(times.is_sorted(), format_args!("{kind:?} is out of order"))?;
         for tombstone in tombstones() {
             self.check_tombstone(kind, tombstone).map_err(|violation| {
-                format!("tombstone of {:?}: {violation}", tombstone.subject())
+                format!("tombstone of {:?}: {violation}", tombstone.effect())
             })?;
         }
         Ok(())
     }
 
     fn check_tombstone(&self, kind: LogKind, tombstone: TombstoneRef<'_>) -> Result<(), String> {
-        let subject = tombstone.subject();
+        let effect = tombstone.effect();
         // Compare addresses, not values: if two tombstones have the same id, the index finds only
         // one of them.
-        let is_found = self.dedup.tombstone(subject).is_some_and(|found| found.is_same(tombstone));
+        let is_found =
+            self.dedup.tombstone_of(effect).is_some_and(|found| found.is_same(tombstone));
         ensure(is_found, "not indexed, or stored twice")?;
-        ensure(!self.exists(&subject.into()), "its lease or session still exists")?;
+        match effect {
+            RequestEffect::Created(subject) => {
+                ensure(!self.exists(&subject.into()), "its lease or session still exists")?;
+            }
+            RequestEffect::HolderResult(request_id) => {
+                ensure(!self.is_lease_id(request_id), "its request ID is the ID of a lease")?;
+            }
+        }
         ensure(tombstone.ended_at() <= self.clock, "timestamp is ahead of the lease clock")?;
         let in_place = tombstone.request_id().is_some() == (kind == LogKind::Answers);
         ensure(in_place, "stored in the wrong log")?;
-        self.check_request(tombstone.request_id(), subject)
+        self.check_request(tombstone.request_id(), effect)
     }
 }

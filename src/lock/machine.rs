@@ -27,6 +27,7 @@ use crate::state::session_table::Sessions;
 use crate::state::system_records::SystemRecords;
 use crate::state::tables::Tables;
 use crate::state::thaw_queue::ThawQueue;
+use crate::state::tombstone::RequestEffect;
 use crate::types::command::named::HolderId;
 use crate::types::command::{Command, Entry};
 use crate::types::event::{Event, EventKind};
@@ -376,11 +377,11 @@ impl Machine {
         self.dedup.forget(self.clock, chunks, &self.limits, &mut self.dirty);
     }
 
-    /// Returns the live or ended lease or session that a request created (P7).
-    pub(crate) fn by_request(&self, request_id: Option<RequestId>) -> Option<Subject> {
+    /// Returns what an earlier request with this id has left in the state (P7).
+    pub(crate) fn by_request(&self, request_id: Option<RequestId>) -> Option<RequestEffect> {
         let request_id = request_id?;
         let lease = self.table.lease_of_request(request_id).map(Subject::Lease);
-        lease.or_else(|| self.dedup.by_request(request_id))
+        lease.map(RequestEffect::Created).or_else(|| self.dedup.by_request(request_id))
     }
 
     /// Returns the number of known request ids. Those of live leases and sessions count, because

@@ -1,9 +1,9 @@
 //! A hash map for random ids. A lookup takes two memory accesses regardless of the size of the map,
 //! whereas a B-tree takes one per level.
 //!
-//! The hash function is fixed and unkeyed. That is safe for ids that servers generate at random.
-//! Names and request ids belong in an ordered map, because clients choose them and could make them
-//! all collide. Iteration is in id order, so the internal order is never observable.
+//! The hash function is fixed and unkeyed, so a client that chose the keys could make them all
+//! collide. Only a [`GeneratedId`] can therefore be inserted; names and request ids belong in an
+//! ordered map. Iteration is in id order, so the internal order is never observable.
 //!
 //! The map uses linear hashing: it adds one bucket at a time, so no single command pays for a
 //! resize.
@@ -14,11 +14,33 @@ use core::fmt;
 use crate::collections::block_vec::BlockVec;
 use crate::collections::slab::{NO_SLOT, Slab, SlotId};
 
-/// A key of `IdMap`, such as a lease ID. It must be generated at random by a server, because the
-/// map's hash function is unkeyed.
-pub(crate) trait Id: Copy + Ord {
+/// An id that a server generates at random, such as a lease id. The state machine's unkeyed hash
+/// tables store no other keys. Never implement this for a value that a client chooses.
+pub(crate) trait GeneratedId: Copy + Ord {
     /// All bits of the id.
     fn bits(self) -> u128;
+}
+
+/// A value to search for in an unkeyed hash table. A search adds nothing to the table, so the value
+/// may come from a client. It can be hashed and compared, but not inserted or turned into an id.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SearchKey(u128);
+
+impl SearchKey {
+    pub(crate) fn new(bits: u128) -> Self {
+        Self(bits)
+    }
+
+    pub(crate) fn of(id: impl GeneratedId) -> Self {
+        Self(id.bits())
+    }
+
+    /// Hashes the key. The high bits are the best mixed.
+    pub(crate) fn mixed(self) -> u64 {
+        #[expect(clippy::cast_possible_truncation, reason = "the hash uses both halves")]
+        let folded = (self.0 as u64) ^ ((self.0 >> 64) as u64);
+        folded.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    }
 }
 
 /// One entry of `IdMap`, the state machine's hash map for random IDs. Entries in the same bucket
@@ -45,29 +67,21 @@ impl<K, V> Default for IdMap<K, V> {
     }
 }
 
-impl<K: Id + fmt::Debug, V: fmt::Debug> fmt::Debug for IdMap<K, V> {
+impl<K: GeneratedId + fmt::Debug, V: fmt::Debug> fmt::Debug for IdMap<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.iter()).finish()
     }
 }
 
-/// Hashes an id. The high bits are the best mixed.
-pub(crate) fn mixed(id: impl Id) -> u64 {
-    let bits = id.bits();
-    #[expect(clippy::cast_possible_truncation, reason = "the hash deliberately uses both halves")]
-    let folded = (bits as u64) ^ ((bits >> 64) as u64);
-    folded.wrapping_mul(0x9e37_79b9_7f4a_7c15)
-}
-
-/// Returns the bucket of an id. Adding a bucket moves ids out of only one other bucket.
-fn bucket<K: Id>(id: K, buckets: usize) -> usize {
-    let mixed = usize::try_from(mixed(id) >> 32).unwrap_or_default();
+/// Returns the bucket of a key. Adding a bucket moves ids out of only one other bucket.
+fn bucket(key: SearchKey, buckets: usize) -> usize {
+    let mixed = usize::try_from(key.mixed() >> 32).unwrap_or_default();
     let mask = buckets.next_power_of_two().saturating_sub(1);
     let wide = mixed & mask;
     if wide < buckets { wide } else { mixed & (mask >> 1) }
 }
 
-impl<K: Id, V> IdMap<K, V> {
+impl<K: GeneratedId, V> IdMap<K, V> {
     pub(crate) fn len(&self) -> usize {
         self.nodes.len()
     }
@@ -79,10 +93,16 @@ impl<K: Id, V> IdMap<K, V> {
     /// Returns the slot of the value with this id. The slot is stable until the value is removed.
     #[inline]
     pub(crate) fn find(&self, id: K) -> Option<SlotId> {
-        let mut slot_id = self.first(bucket(id, self.buckets.len()));
+        self.search(SearchKey::of(id))
+    }
+
+    /// Returns the slot of the value whose id has the bits of `key`.
+    #[inline]
+    pub(crate) fn search(&self, key: SearchKey) -> Option<SlotId> {
+        let mut slot_id = self.first(bucket(key, self.buckets.len()));
         loop {
             let node = self.nodes.get(slot_id)?;
-            if node.id == id {
+            if SearchKey::of(node.id) == key {
                 return Some(slot_id);
             }
             slot_id = node.next;
@@ -103,7 +123,7 @@ impl<K: Id, V> IdMap<K, V> {
 
     #[inline]
     pub(crate) fn get(&self, id: &K) -> Option<&V> {
-        let mut slot_id = self.first(bucket(*id, self.buckets.len()));
+        let mut slot_id = self.first(bucket(SearchKey::of(*id), self.buckets.len()));
         loop {
             let node = self.nodes.get(slot_id)?;
             if node.id == *id {
@@ -132,7 +152,7 @@ impl<K: Id, V> IdMap<K, V> {
         while self.buckets.len() <= self.nodes.len().saturating_mul(2) {
             self.grow();
         }
-        let bucket = bucket(id, self.buckets.len());
+        let bucket = bucket(SearchKey::of(id), self.buckets.len());
         let slot_id = self.nodes.insert(Node { id, next: self.first(bucket), value });
         self.buckets.set(bucket, slot_id);
         None
@@ -149,7 +169,8 @@ impl<K: Id, V> IdMap<K, V> {
         let mut go = NO_SLOT;
         while let Some(node) = self.nodes.get_mut(slot_id) {
             let next = node.next;
-            let end = if bucket(node.id, buckets) == fresh { &mut go } else { &mut stay };
+            let moves = bucket(SearchKey::of(node.id), buckets) == fresh;
+            let end = if moves { &mut go } else { &mut stay };
             node.next = core::mem::replace(end, slot_id);
             slot_id = next;
         }
@@ -160,7 +181,7 @@ impl<K: Id, V> IdMap<K, V> {
     }
 
     pub(crate) fn remove(&mut self, id: &K) -> Option<V> {
-        let bucket = bucket(*id, self.buckets.len());
+        let bucket = bucket(SearchKey::of(*id), self.buckets.len());
         let mut before = None;
         let mut slot_id = self.first(bucket);
         loop {
@@ -195,7 +216,7 @@ mod tests {
 
     use super::*;
 
-    impl Id for u128 {
+    impl GeneratedId for u128 {
         fn bits(self) -> u128 {
             self
         }

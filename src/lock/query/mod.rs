@@ -37,6 +37,7 @@ use crate::rules::txn::KeyState;
 use crate::state::lease::{Lease, LeaseState, earlier};
 use crate::state::lock_table::Lock;
 use crate::state::system_records::Record;
+use crate::state::tombstone::RequestEffect;
 use crate::types::command::{LeaseLifetime, Mode, Txn};
 use crate::types::ids::{
     LeaseId, LockName, Metadata, Owner, Payload, RecordKey, RequestId, Revision, SessionId,
@@ -354,7 +355,8 @@ impl Machine {
         if self.table.waiting_count == 0 {
             return Vec::new();
         }
-        let Some(Subject::Lease(first)) = self.by_request(Some(request_id)) else {
+        let Some(RequestEffect::Created(Subject::Lease(first))) = self.by_request(Some(request_id))
+        else {
             return Vec::new();
         };
         let single = [first];

@@ -15,7 +15,7 @@ use crate::state::lock_table::LockLookup;
 use crate::state::named_holder_table::HolderLink;
 use crate::state::queue::{Rank, TICKET_OF_OVERRIDES, may_inherit};
 use crate::state::tables::LeaseEntry;
-use crate::state::tombstone::{Tombstone, TombstoneKind};
+use crate::state::tombstone::{RequestEffect, Tombstone, TombstoneKind};
 use crate::types::acquire_options::{AcquireOptions, FreezeBypass, Priority};
 use crate::types::command::{Claim, LeaseLifetime};
 use crate::types::event::EventKind;
@@ -222,39 +222,50 @@ impl Machine {
             // A duplicate with a different lease id does not attach the waiter. The leader proposes
             // a separate attach with the original lease id, so that attach and detach refer to the
             // same lease in the log.
-            Some(Subject::Lease(first)) => self.resume(first, first == lease_id, ctx).map(Some),
-            Some(Subject::Session(_)) | None => Ok(None),
+            Some(RequestEffect::Created(Subject::Lease(first))) => {
+                self.resume(first, first == lease_id, ctx).map(Some)
+            }
+            // The fingerprints of two different kinds of request have collided.
+            Some(_) => Err(Rejection::RequestIdReused),
+            None => Ok(None),
         }
     }
 
-    /// Returns the lease or session created by an earlier request with the same request id, or with
-    /// the same id as `new`. Returns `None` for a new request, and `RequestIdReused` if the id
-    /// belongs to a request with different content.
+    /// Returns the effect of an earlier request with the same request id, or with the same id as
+    /// `new`. Returns `None` for a new request, and `RequestIdReused` if the id belongs to a request
+    /// with different content.
     pub(crate) fn find_original(
         &self,
         request_id: Option<RequestId>,
         new: Subject,
         fingerprint: u64,
-    ) -> Result<Option<Subject>, Rejection> {
-        let made = self.by_request(request_id).unwrap_or(new);
+    ) -> Result<Option<RequestEffect>, Rejection> {
+        let made = match self.by_request(request_id) {
+            Some(made) => made,
+            None if self.dedup.is_reserved(new) => return Err(Rejection::RequestIdReused),
+            None => RequestEffect::Created(new),
+        };
         let origin = match (made, new) {
-            (Subject::Lease(lease_id), Subject::Lease(_)) => {
+            (RequestEffect::Created(Subject::Lease(lease_id)), Subject::Lease(_)) => {
                 self.table.leases.get(&lease_id).map(|it| (it.request_id(), it.fingerprint))
             }
-            (Subject::Session(session_id), Subject::Session(_)) => {
+            (RequestEffect::Created(Subject::Session(session_id)), Subject::Session(_)) => {
                 self.sessions.get(session_id).map(|it| (it.request_id, it.fingerprint))
             }
+            (RequestEffect::HolderResult(_), Subject::Lease(_)) => None,
             _ => return Err(Rejection::RequestIdReused),
         };
-        let ended = || self.dedup.tombstone(made).map(|it| (it.request_id(), it.fingerprint()));
+        let ended = || self.dedup.tombstone_of(made).map(|it| (it.request_id(), it.fingerprint()));
         let Some((first_id, first)) = origin.or_else(ended) else { return Ok(None) };
         let is_same = first == fingerprint && (request_id.is_none() || request_id == first_id);
         if is_same { Ok(Some(made)) } else { Err(Rejection::RequestIdReused) }
     }
 
-    /// Whether a lease or session with this id exists or has a tombstone.
+    /// Whether a lease or session with this id exists or has a tombstone, or the id is reserved.
     pub(crate) fn is_known(&self, subject: Subject) -> bool {
-        self.exists(&subject.into()) || self.dedup.tombstone(subject).is_some()
+        self.exists(&subject.into())
+            || self.dedup.tombstone(subject).is_some()
+            || self.dedup.is_reserved(subject)
     }
 
     /// Rejects a request that has a request id if the deduplication table is full.

@@ -14,7 +14,7 @@ use crate::state::dedup::session_fingerprint;
 use crate::state::quota_usage::QuotaItem;
 use crate::state::row_key::RowKey;
 use crate::state::session_table::{OpenedSession, Session};
-use crate::state::tombstone::{Tombstone, TombstoneKind};
+use crate::state::tombstone::{RequestEffect, Tombstone, TombstoneKind};
 use crate::types::command::OpenSession;
 use crate::types::event::EventKind;
 use crate::types::ids::{LeaseId, LockName, SessionId, Subject};
@@ -29,7 +29,7 @@ impl Machine {
     ) -> CommandResult {
         let fingerprint = session_fingerprint(open);
         let new = Subject::Session(open.session_id);
-        if let Some(Subject::Session(first)) =
+        if let Some(RequestEffect::Created(Subject::Session(first))) =
             self.find_original(open.request_id, new, fingerprint)?
         {
             return self.shown_session(first).map(Outcome::SessionOpened);

@@ -21,6 +21,7 @@ use crate::state::session_table::OpenedSession;
 use crate::state::system_records::{Record, SystemRecords};
 use crate::state::tables::LeaseEntry;
 use crate::state::thaw_queue::ThawQueue;
+use crate::state::tombstone::RequestEffect;
 use crate::state::tombstone_index::{LogKind, TombstonePos};
 use crate::types::command::named::HolderId;
 use crate::types::feature_level::LEVEL;
@@ -393,7 +394,11 @@ impl Machine {
                     return Err(other_kind(&kind.row_key(chunk)));
                 }
                 self.check_new_request(tombstone.request_id())?;
-                if self.is_known(tombstone.subject()) {
+                let is_taken = match tombstone.effect() {
+                    RequestEffect::Created(subject) => self.is_known(subject),
+                    RequestEffect::HolderResult(request_id) => self.is_lease_id(request_id),
+                };
+                if is_taken {
                     return Err(InvalidSnapshotError(
                         "a tombstone is duplicated, or its lease or session still exists"
                             .to_string(),

@@ -16,15 +16,21 @@
 //! The logs are the only copy of a tombstone's ids. The two indexes, by request id and by lease or
 //! session id, store only positions in the logs. For the same reason, the request ids of live
 //! leases are indexed next to the leases, in `Tables`. `Machine::by_request` searches both.
+//!
+//! An operation by name creates no lease, but its result is stored as a tombstone too. That
+//! tombstone has only a request id. Clients choose request ids, so it stays out of the hash index.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 
+use crate::collections::id_map::SearchKey;
 use crate::collections::sorted_index::SortedIndex;
 use crate::state::chunked_log::ChunkedLog;
 use crate::state::dirty_rows::DirtyRows;
 use crate::state::lease::earlier;
 use crate::state::row_key::RowKey;
-use crate::state::tombstone::{Tombstone, TombstoneChunk, TombstoneKind, TombstoneRef};
+use crate::state::tombstone::{
+    RequestEffect, Tombstone, TombstoneChunk, TombstoneKind, TombstoneRef,
+};
 use crate::state::tombstone_index::{LogKind, TombstoneIndex, TombstonePos};
 use crate::types::acquire_options::FreezeBypass;
 use crate::types::command::named::{AcquireExtended, HolderAction, HolderId, LeaseKind};
@@ -75,8 +81,11 @@ pub(crate) struct DedupTable {
     session_requests: BTreeMap<RequestId, SessionId>,
     /// The tombstones of `answers` by request id.
     ended_requests: SortedIndex<RequestId, TombstonePos>,
-    /// The tombstones of both logs by lease or session id.
-    pub(crate) ended: TombstoneIndex,
+    /// The tombstones of leases and sessions in both logs, by lease or session id.
+    ended: TombstoneIndex,
+    /// The request ids of operations by name. `ended_requests` has them too, but every acquire
+    /// searches for one ([`Self::is_reserved`]), and this set is usually tiny.
+    holder_requests: BTreeSet<RequestId>,
 }
 
 impl DedupTable {
@@ -103,13 +112,22 @@ impl DedupTable {
         self.session_requests.len().saturating_add(self.ended_requests.len())
     }
 
-    /// Returns the open session, or the ended lease or session, that a request created.
-    pub(crate) fn by_request(&self, request_id: RequestId) -> Option<Subject> {
+    /// Returns the number of tombstones that [`Self::tombstone_of`] can find.
+    pub(crate) fn indexed_count(&self) -> usize {
+        self.ended.len().saturating_add(self.holder_requests.len())
+    }
+
+    /// Returns the open session or the tombstone that a request has left.
+    pub(crate) fn by_request(&self, request_id: RequestId) -> Option<RequestEffect> {
         if let Some(session_id) = self.session_requests.get(&request_id) {
-            return Some(Subject::Session(*session_id));
+            return Some(RequestEffect::Created(Subject::Session(*session_id)));
         }
+        self.tombstone_of_request(request_id).map(TombstoneRef::effect)
+    }
+
+    fn tombstone_of_request(&self, request_id: RequestId) -> Option<TombstoneRef<'_>> {
         let pos = self.ended_requests.get(request_id, |pos| self.answers.request_id_at(pos))?;
-        self.answers.at(pos).map(TombstoneRef::subject)
+        self.answers.at(pos)
     }
 
     /// Records the request id of a new session.
@@ -119,11 +137,38 @@ impl DedupTable {
         }
     }
 
+    /// Returns the tombstones that a search of the hash index has to compare with `key`.
+    pub(crate) fn candidates(&self, key: SearchKey) -> impl Iterator<Item = TombstoneRef<'_>> {
+        self.ended.candidates(key).filter_map(|pos| self.log(pos.kind()).at(pos))
+    }
+
     pub(crate) fn tombstone(&self, subject: Subject) -> Option<TombstoneRef<'_>> {
-        self.ended
-            .candidates(subject)
-            .filter_map(|pos| self.log(pos.kind()).at(pos))
-            .find(|tombstone| tombstone.subject() == subject)
+        self.candidates(SearchKey::of(subject))
+            .find(|tombstone| tombstone.effect() == RequestEffect::Created(subject))
+    }
+
+    pub(crate) fn tombstone_of(&self, effect: RequestEffect) -> Option<TombstoneRef<'_>> {
+        match effect {
+            RequestEffect::Created(subject) => self.tombstone(subject),
+            RequestEffect::HolderResult(request_id) => self.tombstone_of_request(request_id),
+        }
+    }
+
+    /// Whether a lease whose id has the bits of `key` has a tombstone.
+    pub(crate) fn has_ended_lease(&self, key: SearchKey) -> bool {
+        self.candidates(key).any(|tombstone| match tombstone.effect() {
+            RequestEffect::Created(Subject::Lease(lease_id)) => SearchKey::of(lease_id) == key,
+            RequestEffect::Created(Subject::Session(_)) | RequestEffect::HolderResult(_) => false,
+        })
+    }
+
+    /// Whether a new lease must not have this id, because an operation by name has the same bits
+    /// as its request id. `Machine::is_lease_id` explains the rule.
+    pub(crate) fn is_reserved(&self, subject: Subject) -> bool {
+        match subject {
+            Subject::Lease(lease_id) => self.holder_requests.contains(&RequestId(lease_id.0)),
+            Subject::Session(_) => false,
+        }
     }
 
     /// Returns how the lease ended, if it has a tombstone.
@@ -164,7 +209,12 @@ impl DedupTable {
     /// Adds a tombstone that is in its log to the indexes.
     pub(crate) fn index_tombstone(&mut self, pos: TombstonePos) {
         let Some(tombstone) = self.log(pos.kind()).at(pos) else { return };
-        self.ended.insert(tombstone.subject(), pos);
+        match tombstone.effect() {
+            RequestEffect::Created(subject) => self.ended.insert(subject, pos),
+            RequestEffect::HolderResult(request_id) => {
+                self.holder_requests.insert(request_id);
+            }
+        }
         if pos.kind() == LogKind::Answers {
             self.ended_requests.insert(pos, |pos| self.answers.request_id_at(pos));
         }
@@ -202,7 +252,12 @@ impl DedupTable {
         let evicted = self.log_mut(kind).pop(|chunk| kind.row_key(chunk), dirty);
         for (tombstone, offset) in evicted.iter().flat_map(TombstoneChunk::iter).zip(0..=u8::MAX) {
             let pos = TombstonePos::new(kind, chunk, offset);
-            self.ended.remove(tombstone.subject(), pos);
+            match tombstone.effect() {
+                RequestEffect::Created(subject) => self.ended.remove(subject, pos),
+                RequestEffect::HolderResult(request_id) => {
+                    self.holder_requests.remove(&request_id);
+                }
+            }
             if let Some(request_id) = tombstone.request_id() {
                 self.ended_requests.remove(request_id, pos);
             }

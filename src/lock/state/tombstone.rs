@@ -44,12 +44,21 @@ pub(crate) enum TombstoneKind {
 /// retry returns it instead of being applied again. Persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HolderResult {
-    /// The key in the table. No lease has this id.
-    pub(crate) id: LeaseId,
+    /// The same as [`Tombstone::request_id`].
+    pub(crate) request_id: RequestId,
     pub(crate) applied_at: LeaseTime,
     /// As in `Outcome::HolderReleased`; empty for a renewal.
     pub(crate) ended: Vec<LeaseEnd>,
     pub(crate) running: u64,
+}
+
+/// What a request has left in the state, and what a retry of it therefore finds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RequestEffect {
+    /// A live or ended lease or session.
+    Created(Subject),
+    /// The [`HolderResult`] of an operation by name, which has no id but that of its request.
+    HolderResult(RequestId),
 }
 
 /// Consecutive tombstones of one log. Either all of them have a request id, or none has. Persisted
@@ -67,8 +76,6 @@ pub struct TombstoneChunk {
 /// The fixed-size part of a tombstone in a [`TombstoneChunk`].
 #[derive(Clone, PartialEq, Eq)]
 struct PackedTombstone {
-    /// The id of the lease. For a session, it holds the bits of the session id.
-    id: LeaseId,
     fingerprint: u64,
     ended_at: LeaseTime,
     kind: PackedKind,
@@ -81,12 +88,13 @@ const _: () = assert!(size_of::<PackedTombstone>() <= 48);
 enum PackedKind {
     /// No grant has token zero. The name is a range of [`TombstoneChunk::names`].
     Lease {
+        lease_id: LeaseId,
         token: Option<NonZeroU64>,
         name_start: u32,
         name_len: u16,
         how: EndReason,
     },
-    Session(EndReason),
+    Session(SessionId, EndReason),
     Holder(Box<HolderResult>),
 }
 
@@ -113,7 +121,7 @@ impl TombstoneChunk {
         let name_len = u16::try_from(ended.name.as_str().len()).unwrap_or(u16::MAX);
         self.names.push_str(ended.name.as_str());
         let token = ended.token.and_then(|Token(token)| NonZeroU64::new(token));
-        PackedKind::Lease { token, name_start, name_len, how: ended.how }
+        PackedKind::Lease { lease_id: ended.lease_id, token, name_start, name_len, how: ended.how }
     }
 }
 
@@ -129,18 +137,14 @@ impl Chunk for TombstoneChunk {
     }
 
     fn push(&mut self, Tombstone { request_id, fingerprint, end }: Tombstone) {
-        let (id, ended_at, kind) = match end {
-            TombstoneKind::Lease(ended) => {
-                (ended.lease_id, ended.ended_at, self.pack_lease(&ended))
-            }
+        let (ended_at, kind) = match end {
+            TombstoneKind::Lease(ended) => (ended.ended_at, self.pack_lease(&ended)),
             TombstoneKind::Session { session_id, how, ended_at } => {
-                (LeaseId(session_id.0), ended_at, PackedKind::Session(how))
+                (ended_at, PackedKind::Session(session_id, how))
             }
-            TombstoneKind::Holder(result) => {
-                (result.id, result.applied_at, PackedKind::Holder(result))
-            }
+            TombstoneKind::Holder(result) => (result.applied_at, PackedKind::Holder(result)),
         };
-        self.entries.push(PackedTombstone { id, fingerprint, ended_at, kind });
+        self.entries.push(PackedTombstone { fingerprint, ended_at, kind });
         self.request_ids.extend(request_id);
         if self.entries.len() == self.entries.capacity() {
             // Drop the spare capacity by copying: mimalloc does not shrink a block by less than
@@ -201,10 +205,13 @@ impl TombstoneRef<'_> {
         self.packed.ended_at
     }
 
-    pub(crate) fn subject(self) -> Subject {
+    pub(crate) fn effect(self) -> RequestEffect {
         match self.packed.kind {
-            PackedKind::Lease { .. } | PackedKind::Holder(_) => Subject::Lease(self.packed.id),
-            PackedKind::Session(_) => Subject::Session(SessionId(self.packed.id.0)),
+            PackedKind::Lease { lease_id, .. } => RequestEffect::Created(Subject::Lease(lease_id)),
+            PackedKind::Session(session_id, _) => {
+                RequestEffect::Created(Subject::Session(session_id))
+            }
+            PackedKind::Holder(ref result) => RequestEffect::HolderResult(result.request_id),
         }
     }
 
@@ -215,16 +222,16 @@ impl TombstoneRef<'_> {
 
     /// Returns how the lease or session ended. Allocates the name of a lease's lock.
     pub(crate) fn end(self) -> TombstoneKind {
-        let PackedTombstone { id, ended_at, .. } = *self.packed;
+        let ended_at = self.packed.ended_at;
         match self.packed.kind {
-            PackedKind::Lease { token, name_start, name_len, how } => {
+            PackedKind::Lease { lease_id, token, name_start, name_len, how } => {
                 let rest = self.chunk.names.get(index(name_start)..).unwrap_or_default();
                 let name = LockName::from_valid(rest.get(..name_len.into()).unwrap_or_default());
                 let token = token.map(|token| Token(token.get()));
-                TombstoneKind::Lease(LeaseEnd { lease_id: id, name, token, how, ended_at })
+                TombstoneKind::Lease(LeaseEnd { lease_id, name, token, how, ended_at })
             }
-            PackedKind::Session(how) => {
-                TombstoneKind::Session { session_id: SessionId(id.0), how, ended_at }
+            PackedKind::Session(session_id, how) => {
+                TombstoneKind::Session { session_id, how, ended_at }
             }
             PackedKind::Holder(ref result) => TombstoneKind::Holder(result.clone()),
         }
@@ -255,7 +262,8 @@ mod tests {
         let name = |text: &str| LockName::new(text).expect("a name");
         let granted = lease_end(name("größe"), Some(Token(u64::MAX)));
         let ended = vec![granted.clone()];
-        let result = HolderResult { id: LeaseId(3), applied_at: LeaseTime(4), ended, running: 5 };
+        let result =
+            HolderResult { request_id: RequestId(3), applied_at: LeaseTime(4), ended, running: 5 };
         let how = EndReason::SessionExpired;
         let ends = [
             TombstoneKind::Lease(granted),

@@ -5,6 +5,8 @@
 //! stays in the CPU cache. Entries store part of the hash rather than the id, so the table can grow
 //! without reading the tombstones, and the caller compares the id.
 //!
+//! The hash is unkeyed, so the index accepts only a [`Subject`], whose id a server has generated.
+//!
 //! The index is split into many small tables, so that no single command pays for a large resize. It
 //! is never iterated, so hash order cannot affect the state.
 
@@ -14,7 +16,7 @@ use core::fmt;
 
 use hashbrown::HashTable;
 
-use crate::collections::id_map::mixed;
+use crate::collections::id_map::SearchKey;
 use crate::types::ids::Subject;
 
 /// One table for each value of a byte.
@@ -94,8 +96,8 @@ impl fmt::Debug for TombstoneIndex {
 }
 
 /// Returns the table of an id and its hash within that table.
-fn locate(subject: Subject) -> (usize, u32) {
-    let [table, hash @ .., _, _, _] = mixed(subject).to_be_bytes();
+fn locate(key: SearchKey) -> (usize, u32) {
+    let [table, hash @ .., _, _, _] = key.mixed().to_be_bytes();
     (usize::from(table), u32::from_be_bytes(hash))
 }
 
@@ -120,16 +122,16 @@ impl TombstoneIndex {
         self.tables.iter().map(HashTable::len).sum()
     }
 
-    /// Returns the positions of the tombstones whose hash matches this id, in arbitrary order.
-    pub(crate) fn candidates(&self, subject: Subject) -> impl Iterator<Item = TombstonePos> {
-        let (table, hash) = locate(subject);
+    /// Returns the positions of the tombstones whose hash matches this key, in arbitrary order.
+    pub(crate) fn candidates(&self, key: SearchKey) -> impl Iterator<Item = TombstonePos> {
+        let (table, hash) = locate(key);
         let slots =
             self.tables.get(table).into_iter().flat_map(move |it| it.iter_hash(widened(hash)));
         slots.filter(move |slot| slot.hash == hash).map(|slot| slot.tombstone_pos)
     }
 
     pub(crate) fn insert(&mut self, subject: Subject, tombstone_pos: TombstonePos) {
-        let (table, hash) = locate(subject);
+        let (table, hash) = locate(SearchKey::of(subject));
         let Some(table) = self.tables.get_mut(table) else { return };
         if table.len() == table.capacity() {
             rebuild(table);
@@ -139,7 +141,7 @@ impl TombstoneIndex {
 
     /// Removes an entry, and shrinks the table after a burst.
     pub(crate) fn remove(&mut self, subject: Subject, tombstone_pos: TombstonePos) {
-        let (table, hash) = locate(subject);
+        let (table, hash) = locate(SearchKey::of(subject));
         let Some(table) = self.tables.get_mut(table) else { return };
         if let Ok(found) =
             table.find_entry(widened(hash), |slot| slot.tombstone_pos == tombstone_pos)
@@ -199,9 +201,9 @@ mod tests {
         let mut index = TombstoneIndex::default();
         index.insert(lease, tombstone_pos(1));
         index.insert(session, tombstone_pos(2));
-        assert_eq!(index.candidates(lease).count(), 2);
+        assert_eq!(index.candidates(SearchKey::of(lease)).count(), 2);
         index.remove(session, tombstone_pos(2));
-        assert!(index.candidates(lease).eq([tombstone_pos(1)]));
+        assert!(index.candidates(SearchKey::of(lease)).eq([tombstone_pos(1)]));
     }
 
     #[test]
@@ -212,9 +214,8 @@ mod tests {
         (0..99_000).for_each(|number| index.remove(subject(number), tombstone_pos(number)));
         assert!(bytes(&index) < 300 * 1_000, "{}", bytes(&index));
         assert_eq!(index.len(), 1_000);
-        assert!(
-            (99_000..100_000)
-                .all(|number| index.candidates(subject(number)).eq([tombstone_pos(number)]))
-        );
+        for number in 99_000..100_000 {
+            assert!(index.candidates(SearchKey::of(subject(number))).eq([tombstone_pos(number)]));
+        }
     }
 }

@@ -5,6 +5,7 @@
 //! digits: a log line must not let its reader release a lock.
 
 mod metadata;
+mod request_id;
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -17,7 +18,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smol_str::SmolStr;
 
 pub use self::metadata::Metadata;
-use crate::collections::id_map::Id;
+pub use self::request_id::RequestId;
+use crate::collections::id_map::GeneratedId;
 use crate::types::limits;
 
 /// A string or number failed validation. The message is suitable for users.
@@ -82,7 +84,7 @@ random_id!(LeaseId, "lease ID");
 random_id!(SessionId, "session ID");
 random_id!(AccountId, "account ID");
 
-impl Id for LeaseId {
+impl GeneratedId for LeaseId {
     fn bits(self) -> u128 {
         self.0
     }
@@ -125,14 +127,6 @@ impl FromStr for WaiterId {
         }
     }
 }
-
-/// The idempotency key of a request: a client-chosen UUID that makes retries safe (P7).
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
-)]
-// Aligned like a u32, as lease ids are.
-#[repr(Rust, packed(4))]
-pub struct RequestId(pub u128);
 
 /// A fencing token (P2): greater than every token granted before it, and below 2^53.
 #[derive(
@@ -464,7 +458,7 @@ pub(crate) enum Subject {
     Session(SessionId),
 }
 
-impl Id for Subject {
+impl GeneratedId for Subject {
     fn bits(self) -> u128 {
         match self {
             Self::Lease(lease_id) => lease_id.0,

@@ -13,9 +13,6 @@ use crate::rpc::typed;
 use crate::schedule::scheduled_freeze::{Schedule, ScheduleStatus, ScheduledFreeze};
 use crate::schedule::{all_plans, key_of, status};
 
-/// An odd multiplier that mixes all bits of the other factor into the high bits of the product.
-const MIX: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
-
 impl<R: Replicator> Service<R> {
     /// Creates a scheduled freeze and returns it as stored. If it replaces another scheduled
     /// freeze, it takes over that id.
@@ -78,9 +75,8 @@ impl<R: Replicator> Service<R> {
         except: Vec<LockName>,
         when: Schedule,
     ) -> ScheduledFreeze {
-        let seed = request_id.map_or_else(|| (self.ids)(), |id| id.0);
-        // UUIDs from one host may share digits, so the id depends on all bits.
-        let id = format!("{:08x}", seed.wrapping_mul(MIX) >> 96);
+        let request_id = request_id.unwrap_or_else(|| RequestId((self.ids)()));
+        let id = format!("{:08x}", request_id.digest());
         let secret = Secret((self.ids)());
         ScheduledFreeze {
             id,

@@ -2,17 +2,18 @@
 //!
 //! If the leader commits a release by name and then fails, the client has to retry. By then the
 //! next job may have acquired a lock under the same name, and a second release would end it. The
-//! deduplication table therefore records the request id with the result. It is keyed by lease ids,
-//! and these requests create no lease, so the request id serves as both.
+//! deduplication table therefore records the request id with the result.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
 use crate::state::dedup::holder_fingerprint;
-use crate::state::tombstone::{HolderResult, Tombstone, TombstoneKind, TombstoneRef};
+use crate::state::tombstone::{
+    HolderResult, RequestEffect, Tombstone, TombstoneKind, TombstoneRef,
+};
 use crate::types::command::named::{HolderAction, HolderRequest, NewHolderTtl, RenewHolder};
-use crate::types::ids::{LeaseId, Subject};
+use crate::types::ids::{RequestId, Subject};
 use crate::types::limits::RELEASED_REMEMBERED_MAX;
 use crate::types::outcome::{CommandResult, Outcome, Rejection};
 
@@ -22,11 +23,16 @@ impl Machine {
         request: &HolderRequest,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let request_id = Some(request.request_id);
-        let id = LeaseId(request.request_id.0);
+        let request_id = request.request_id;
         let fingerprint = holder_fingerprint(&request.action);
-        if let Some(first) = self.find_original(request_id, Subject::Lease(id), fingerprint)? {
+        if let Some(first) = self.by_request(Some(request_id)) {
+            if self.fingerprint_of(first) != Some(fingerprint) {
+                return Err(Rejection::RequestIdReused);
+            }
             return self.respond_to_retry(&request.action, first);
+        }
+        if self.is_lease_id(request_id) {
+            return Err(Rejection::RequestIdReused);
         }
         let outcome = match &request.action {
             HolderAction::Renew(renew) => self.renew_holder(renew)?,
@@ -35,31 +41,88 @@ impl Machine {
         };
         // A full table must not prevent a release. The request then has no protection against a
         // retry, like one without an id.
-        if self.check_dedup_capacity(request_id).is_ok() {
+        if self.check_dedup_capacity(Some(request_id)).is_ok() {
             let (ended, running) = match &outcome {
                 Outcome::HolderReleased { ended, running } => {
                     (ended.iter().take(RELEASED_REMEMBERED_MAX).cloned().collect(), *running)
                 }
                 _ => (Vec::new(), 0),
             };
-            let result = HolderResult { id, applied_at: self.clock, ended, running };
+            let result = HolderResult { request_id, applied_at: self.clock, ended, running };
             let end = TombstoneKind::Holder(Box::new(result));
-            let tombstone = Tombstone { request_id, fingerprint, end };
+            let tombstone = Tombstone { request_id: Some(request_id), fingerprint, end };
             self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
         }
         Ok(outcome)
     }
 
-    fn respond_to_retry(&mut self, action: &HolderAction, first: Subject) -> CommandResult {
+    /// Whether a live or ended lease has an id with the same bits as this request id.
+    ///
+    /// At level 7, lease ids and the request ids of operations by name share one namespace, and the
+    /// second use of a value is rejected. A client can cause that with the id of its own lease, so
+    /// every member must apply the rule. Release 0.3.0 also refuses to load a state that breaks it.
+    pub(crate) fn is_lease_id(&self, request_id: RequestId) -> bool {
+        let key = request_id.search_key();
+        self.table.leases.search(key).is_some() || self.dedup.has_ended_lease(key)
+    }
+
+    /// Returns the fingerprint of an earlier request, unless that request opened a session.
+    fn fingerprint_of(&self, first: RequestEffect) -> Option<u64> {
+        let live = match first {
+            RequestEffect::Created(Subject::Lease(lease_id)) => self.table.leases.get(&lease_id),
+            RequestEffect::Created(Subject::Session(_)) => return None,
+            RequestEffect::HolderResult(_) => None,
+        };
+        match live {
+            Some(lease) => Some(lease.fingerprint),
+            None => self.dedup.tombstone_of(first).map(TombstoneRef::fingerprint),
+        }
+    }
+
+    fn respond_to_retry(&mut self, action: &HolderAction, first: RequestEffect) -> CommandResult {
         if let HolderAction::Renew(renew) = action {
             // A later request may have set another TTL, which the retry must not undo.
             return self.renew_holder(&RenewHolder { ttl: NewHolderTtl::Keep, ..renew.clone() });
         }
-        match self.dedup.tombstone(first).map(TombstoneRef::end) {
+        match self.dedup.tombstone_of(first).map(TombstoneRef::end) {
             Some(TombstoneKind::Holder(result)) => {
                 Ok(Outcome::HolderReleased { ended: result.ended, running: result.running })
             }
             Some(_) | None => Err(Rejection::RequestIdReused),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::command::named::{HolderId, ReleaseHolder};
+    use crate::types::command::{Command, Entry, LEVEL};
+    use crate::types::ids::HolderName;
+    use crate::types::time::LeaseTime;
+
+    fn release_by_name(request_id: RequestId) -> (LeaseTime, Command) {
+        let holder = HolderId { identity: None, name: HolderName::new("run").expect("a name") };
+        let action = HolderAction::Release(ReleaseHolder { holder, lock: None });
+        (LeaseTime(1), Command::HolderRequest(Box::new(HolderRequest { request_id, action })))
+    }
+
+    #[test]
+    fn colliding_request_ids_add_no_work_to_tombstone_lookups() {
+        // The hash combines the two halves of an id with XOR, so all of these have the same hash.
+        let request_ids = || (1..=1_000).map(|half| RequestId(half << 64 | half));
+        let commands = request_ids().map(release_by_name).collect();
+        let mut machine = Machine::new();
+        machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
+        let restarted = Machine::from_rows(machine.rows()).expect("valid rows");
+
+        for machine in [machine, restarted] {
+            assert!(request_ids().all(|request_id| machine.is_duplicate_request(request_id)));
+            let comparisons: usize = request_ids()
+                .map(|request_id| machine.dedup.candidates(request_id.search_key()).count())
+                .sum();
+            assert_eq!(comparisons, 0);
+            machine.check().expect("every invariant holds");
         }
     }
 }
