@@ -164,9 +164,9 @@ fn validate(
         Some(id) => (log.has)(id)? || at == log.last_purged || snapshot == at,
         None => log.last_purged.is_none(),
     };
-    let why =
-        || format!("its checkpoint at index {} is in neither the log nor a snapshot", index_of(at));
-    Ok((!is_known).then(|| StoreRejection::Corrupt(why())))
+    // The checksum has matched, so the store is intact. It is ahead of the log if a crash has lost
+    // entries that were applied but not yet synced.
+    Ok((!is_known).then_some(StoreRejection::Outdated("its checkpoint is not in the log")))
 }
 
 /// Loads the latest intact snapshot. Without one, returns an empty state if the log is complete,

@@ -200,6 +200,22 @@ async fn corrupt_row_is_detected() {
 }
 
 #[tokio::test]
+async fn store_ahead_of_log_is_not_quarantined() {
+    let dir = directory();
+    let mut node = open(dir.path(), 1, 60);
+    node.apply(1..=60).await;
+    node.close();
+    // A crash has lost the last five entries, which were applied but not synced.
+    let mut node = open(dir.path(), 1, 55);
+    assert_eq!(node.applied(), None);
+    node.apply(1..=55).await;
+    node.snapshot().await;
+    node.close();
+    assert_eq!(names(&dir.path().join("state"), "state"), ["state-2"]);
+    assert_eq!(open(dir.path(), 1, 55).image(), image(&model(55)));
+}
+
+#[tokio::test]
 async fn store_ahead_of_log_or_from_other_cluster_is_rejected() {
     let dir = directory();
     let mut node = open(dir.path(), 1, 60);
