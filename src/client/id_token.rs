@@ -23,7 +23,9 @@ use crate::time::{since_boot, sleep_until};
 
 /// Backoff after the first failed fetch. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
-const BACKOFF_MAX: Duration = Duration::from_secs(10);
+/// A fetch that hangs for 5 s and this backoff together take less than 10 s, which bounds the
+/// recovery from an outage of the issuer.
+const BACKOFF_MAX: Duration = Duration::from_secs(4);
 /// Maximum number of attempts to fetch the first token.
 const FIRST_ATTEMPTS_MAX: u32 = 5;
 /// Time after which no further attempt to fetch the first token starts.
@@ -126,5 +128,38 @@ async fn keep_fresh(
         }
         lock(state).error = Some(error);
         sleep(backoff).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use tokio::time::{Instant, timeout};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn id_token_is_fetched_soon_after_long_issuer_outage() {
+        let fetch_times = RefCell::new(Vec::new());
+        let fetch = async || {
+            fetch_times.borrow_mut().push(Instant::now());
+            if fetch_times.borrow().len() > 1 {
+                sleep(Duration::from_secs(5)).await;
+                return Err(IdTokenError::transient("no response"));
+            }
+            let authorization = HeaderValue::from_static("Bearer first");
+            Ok(IdToken { authorization, lifetime: Duration::ZERO })
+        };
+        let state = Mutex::default();
+        let (report, _first) = sync_channel(1);
+        // The first refresh is timed by the real clock, so the paused one may run far ahead.
+        let mut refreshes = std::pin::pin!(keep_fresh(&fetch, &state, report));
+        while fetch_times.borrow().len() < 500 {
+            assert!(timeout(Duration::from_mins(1), &mut refreshes).await.is_err());
+        }
+        for pair in fetch_times.borrow()[1..].windows(2) {
+            assert!(pair[1] - pair[0] < Duration::from_secs(10), "{:?}", pair[1] - pair[0]);
+        }
     }
 }

@@ -25,6 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// Minimum renewal interval for which renewals are aligned; see [`align_renewal`].
 const STEP_MIN: Duration = Duration::from_millis(200);
+/// Maximum time between two attempts of one renewal. Without it, a lease with a TTL of a day would
+/// stay unrenewed for half an hour after an outage.
+const HEDGE_DELAY_MAX: Duration = Duration::from_millis(2_500);
 /// Maximum concurrent attempts of one renewal.
 const ATTEMPTS_MAX: usize = 4;
 
@@ -131,6 +134,12 @@ impl RenewalPlan {
         let lost_at = until.saturating_sub(notice);
         let begin_at = now + (lost_at.saturating_sub(now) / 2).max(PAUSE_MIN);
         Self { begin_at, lost_at: Some(lost_at), notice }
+    }
+
+    /// The time between two attempts of the renewal: 25 % of the time that it has to succeed.
+    fn hedge_delay(self) -> Duration {
+        let time = self.lost_at.unwrap_or(Duration::MAX).saturating_sub(self.begin_at);
+        (time / 4).clamp(PAUSE_MIN, HEDGE_DELAY_MAX)
     }
 }
 
@@ -248,8 +257,7 @@ impl KeepAlive {
 
     /// Performs one renewal. Attempts overlap, so an unresponsive one does not delay the next.
     async fn renewed(&self, plan: RenewalPlan, is_last: bool) -> Result<AfterRenewal, Loss> {
-        let time = plan.lost_at.map(|lost_at| lost_at.saturating_sub(plan.begin_at));
-        let hedge_delay = (time.unwrap_or(POLL_INTERVAL) / 4).max(PAUSE_MIN);
+        let hedge_delay = plan.hedge_delay();
         let mut tries = JoinSet::new();
         let mut next = Instant::now();
         let mut why = "no node responded".to_owned();
@@ -369,6 +377,14 @@ mod tests {
         let RenewalPlan { begin_at, lost_at, .. } = plan(Some(30_000), Some(ms(14_000)));
         assert_eq!((begin_at, lost_at), (ms(7_825), Some(ms(15_650))));
         assert_eq!(plan(Some(30_000), Some(ms(60_000))).lost_at, Some(ms(14_825)));
+    }
+
+    #[test]
+    fn renewal_with_long_ttl_is_retried_within_seconds() {
+        for ttl_ms in [None, Some(3_600_000), Some(86_400_000)] {
+            assert_eq!(plan(ttl_ms, None).hedge_delay(), ms(2_500), "{ttl_ms:?}");
+        }
+        assert!(plan(Some(3_000), None).hedge_delay() < ms(250));
     }
 
     #[test]
