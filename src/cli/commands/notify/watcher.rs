@@ -17,9 +17,9 @@ use crate::cli::output::rejection::PERMANENT;
 use crate::cli::output::time_format::now_ms;
 use crate::cli::{CliError, note, print_text};
 
-/// Minimum interval between scans of the lock list. It is extended if a scan takes more than 10 %
-/// of it.
-const POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// Bounds of the interval between scans of the lock list; see [`scan_interval`].
+const SCAN_INTERVAL_MIN: Duration = Duration::from_secs(30);
+const SCAN_INTERVAL_MAX: Duration = Duration::from_mins(2);
 /// Time during which events are batched into one message, for example when a session with many
 /// locks expires.
 const BATCH_WINDOW: Duration = Duration::from_millis(200);
@@ -69,9 +69,8 @@ impl<'a> EventWatcher<'a> {
         loop {
             let done = if Instant::now() >= scan_at {
                 let scanned = self.scan(&mut long, &mut position, &watch).await;
-                let backoff =
-                    scanned.as_ref().map_or(POLL_INTERVAL, |took| POLL_INTERVAL.max(10 * *took));
-                scan_at = Instant::now() + backoff;
+                let took = scanned.as_ref().copied().unwrap_or_default();
+                scan_at = Instant::now() + scan_interval(took);
                 scanned.map(drop)
             } else {
                 match timeout_at(scan_at, watch.next()).await {
@@ -189,5 +188,22 @@ impl<'a> EventWatcher<'a> {
             Some(webhook) => webhook.send(notifications).await,
             None => print_text(&format!("{}\n", PayloadFormat::text(notifications, now_ms()))),
         }
+    }
+}
+
+/// Returns the time until the next scan, so that scans of a long list take about 10 % of the time. A
+/// scan can also be slow because of a fault, which must not suspend scanning for ten times as long.
+fn scan_interval(last_scan: Duration) -> Duration {
+    (10 * last_scan).clamp(SCAN_INTERVAL_MIN, SCAN_INTERVAL_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scan_interval_stays_bounded_after_stalled_scan() {
+        let intervals = [0, 5, 3_600].map(|seconds| scan_interval(Duration::from_secs(seconds)));
+        assert_eq!(intervals, [30, 50, 120].map(Duration::from_secs));
     }
 }

@@ -26,7 +26,8 @@ const VARIABLE: &str = "OARLOCK_WEBHOOK";
 const ATTEMPT_MAX: Duration = Duration::from_secs(30);
 /// Initial backoff after a transient failure. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_mins(1);
+/// Lets posting resume within 10 s after an outage. A service that needs more sends `Retry-After`.
+const BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// Backoff after a response that will not change until an operator intervenes.
 const BACKOFF_AFTER_REJECTION: Duration = Duration::from_mins(5);
 /// Maximum `Retry-After` that is honoured.
@@ -103,7 +104,7 @@ impl Webhook {
                 logged = error.why;
             }
             sleep(next).await;
-            backoff = BACKOFF_MAX.min(2 * backoff);
+            backoff = longer(backoff);
         }
         if is_substitute {
             let text = PayloadFormat::text(notifications, now_ms());
@@ -143,6 +144,11 @@ impl WebhookError {
     fn transient(why: String) -> Self {
         Self { why, backoff: None, is_bad_message: false }
     }
+}
+
+/// Returns the default backoff that follows `backoff`.
+fn longer(backoff: Duration) -> Duration {
+    BACKOFF_MAX.min(2 * backoff)
 }
 
 /// Returns the URL to post to. Discord responds before it has saved a message, and reports no error
@@ -264,6 +270,12 @@ mod tests {
             assert_eq!(url(given, PayloadFormat::Discord), expected);
             assert_eq!(url(given, PayloadFormat::Slack), given);
         }
+    }
+
+    #[test]
+    fn webhook_backoff_stays_short_during_long_outage() {
+        let backoff = (0..1_000).fold(BACKOFF_MIN, |backoff, _| longer(backoff));
+        assert!(backoff < Duration::from_secs(10), "{backoff:?}");
     }
 
     #[test]
