@@ -107,8 +107,8 @@ class Verification(Case):
         with concurrent.futures.ThreadPoolExecutor(10) as pool:
             statuses = pool.map(lambda at: self.status(flood[at], node=at % 3 + 1), range(len(flood)))
             self.assertLessEqual(set(statuses), {401, 503})
-        # The leader also retries a failed fetch once a minute, which may fall into any interval.
-        self.assertLessEqual(self.github.discoveries - before, 2 + (time.monotonic() - started) // 20)
+        # A failed fetch may be repeated after 4 s. The leader also retries it once a minute.
+        self.assertLessEqual(self.github.discoveries - before, 2 + (time.monotonic() - started) // 3)
         until("a metric reports it", lambda: 'oarlock_issuer_fetch_failing{name="github"} 1' in self.cluster.output())
         self.assertRegex(self.cluster.cli("doctor", check=False).stdout, "warn +issuers .*`github`")
         self.assertIn("HTTP 503", self.cluster.cli("issuers", "list").stdout)

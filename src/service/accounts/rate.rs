@@ -2,6 +2,9 @@
 
 /// The unused rate that an idle identity may save up for a burst.
 const BURST_US: u64 = 1_000_000;
+/// The longest time that a debt may take to repay. Some work is charged although the budget is
+/// exhausted, so an hour of overload could otherwise block an identity for many more hours.
+const DEBT_MAX_US: u64 = 10_000_000;
 
 /// A rate limiter (the generic cell rate algorithm). Spending moves a point in time forward by the
 /// time in which the quota would provide the amount. The budget is exhausted while that point lies
@@ -18,7 +21,8 @@ impl RateLimiter {
     }
 
     pub(super) fn spend(&mut self, cost_us: u64, now_us: u64) {
-        self.repaid_at_us = self.repaid_at_us.max(now_us).saturating_add(cost_us);
+        let debt_us = self.repaid_at_us.saturating_sub(now_us).saturating_add(cost_us);
+        self.repaid_at_us = now_us + debt_us.min(DEBT_MAX_US);
     }
 }
 
@@ -69,6 +73,16 @@ mod tests {
         };
         assert_eq!((0..20).filter(|_| take(5_000_000)).count(), 10);
         assert_eq!((0..20).filter(|_| take(5_300_000)).count(), 3);
+    }
+
+    #[test]
+    fn limiter_recovers_within_seconds_after_long_overload() {
+        let mut limiter = RateLimiter::default();
+        for second in 0..=3_600 {
+            limiter.spend(10_000_000, second * 1_000_000);
+        }
+        assert!(!limiter.allows(0, 3_608_000_000));
+        assert!(limiter.allows(0, 3_609_000_000));
     }
 
     #[test]

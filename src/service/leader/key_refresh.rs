@@ -3,7 +3,8 @@
 //! The leader fetches the keys of an issuer every hour. It fetches them every minute after a failure,
 //! and for an hour after a key has disappeared, because a rotation may be rolled back. It also fetches
 //! them on demand when no stored key verifies a JWT. Anyone can send such a JWT, so that happens at
-//! most once in [`DEMAND_INTERVAL_MS`] per issuer. A failed fetch keeps the stored keys.
+//! most once in [`DEMAND_INTERVAL_MS`] per issuer. A failed fetch keeps the stored keys, and the
+//! next demand is allowed after [`DEMAND_RETRY_MS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -28,6 +29,9 @@ const REFRESH_INTERVAL_MS: u64 = 60 * 60 * 1_000;
 const SCAN_INTERVAL: Duration = Duration::from_mins(1);
 /// Minimum time between two fetches for unknown key ids of one issuer.
 const DEMAND_INTERVAL_MS: u64 = 30_000;
+/// Minimum time between a failed fetch and the next one for an unknown key id. A fetch that hangs for
+/// 5 s and this time together take less than 10 s, which bounds the recovery from an outage.
+const DEMAND_RETRY_MS: u64 = 4_000;
 /// Time for which requests wait for a key fetch. Common Redis clients time out after 2 s.
 ///
 /// If the issuer hangs, a client needs the 503 response to fall back to its previous JWT. With a
@@ -76,10 +80,10 @@ impl<R: Replicator> LeaderService<R> {
         let mut changes = demands.subscribe();
         let finished = changes.wait_for(|it| it.get(name).is_none_or(|it| it.is_finished));
         let wait = Duration::from_millis(demand.awaited_until.ms_since(now));
-        if !matches!(timeout(wait, finished).await, Ok(Ok(_))) {
-            return KeyFetch::Running;
-        }
-        let next_in_ms = demand.next_allowed_at.ms_since(self.replicator.lease_now());
+        let Ok(Ok(latest)) = timeout(wait, finished).await else { return KeyFetch::Running };
+        // A failure allows the next fetch earlier than the demand had planned.
+        let next_allowed_at = latest.get(name).map_or(now, |demand| demand.next_allowed_at);
+        let next_in_ms = next_allowed_at.ms_since(self.replicator.lease_now());
         KeyFetch::Finished { next_in_ms }
     }
 
@@ -128,14 +132,22 @@ impl<R: Replicator> LeaderService<R> {
 
     /// Fetches and stores the keys of one issuer, finishes its demand, and returns its name.
     async fn refresh_issuer(&self, name: String) -> String {
+        let mut has_failed = false;
         if let Some(issuer) = self.issuer(&name).filter(|it| it.discovery.is_some()) {
             let published = self.fetch_keys(&issuer).await;
+            has_failed = published.is_err();
             if let Err(error) = self.exclusively(self.store_keys(&name, &issuer, published)).await {
                 tracing::warn!(issuer = name, %error, "cannot store the keys of an issuer");
+                has_failed = true;
             }
         }
+        let retry_at = self.replicator.lease_now().plus_ms(DEMAND_RETRY_MS);
         self.key_refresh.demands.send_modify(|demands| {
-            demands.entry(name.clone()).and_modify(|it| it.is_finished = true);
+            let Some(demand) = demands.get_mut(&name) else { return };
+            demand.is_finished = true;
+            if has_failed {
+                demand.next_allowed_at = demand.next_allowed_at.min(retry_at);
+            }
         });
         name
     }

@@ -222,6 +222,24 @@ async fn unknown_key_causes_one_fetch_in_thirty_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_key_is_fetched_soon_after_issuer_outage() {
+    let fixture = Fixture::new().await;
+    let second = TestKey::ec("second");
+    let jwt = fixture.jwt(&second, 600);
+    fixture.publish(None);
+    let before = fixture.fetches();
+    for _ in 0..3 {
+        assert!(fixture.caller(&jwt).await.is_err());
+        sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(fixture.fetches(), before + 1);
+
+    fixture.publish(Some(&second));
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(fixture.caller(&jwt).await.expect("fetched").name(), "shop");
+}
+
+#[tokio::test(start_paused = true)]
 async fn new_key_with_known_id_causes_fetch() {
     let fixture = Fixture::new().await;
     let replaced = TestKey::ec("first");

@@ -46,6 +46,9 @@ const INLINE_DEBT_MAX: Duration = Duration::from_millis(100);
 /// After a chunk of a search, no chunk starts for this multiple of its CPU time. All searches
 /// together therefore use at most a quarter of one thread.
 const SEARCH_PAUSE_FACTOR: u32 = 3;
+/// The limit of that pause. A guest kernel may count a pause of its VM as CPU time of the running
+/// thread, and such a measurement must not block all searches afterwards.
+const SEARCH_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Delay before a job is rejected because its queue is full. Clients retry such a rejection
 /// immediately, and hundreds of them would otherwise keep a runtime thread busy.
 const REJECTION_DELAY: Duration = Duration::from_millis(250);
@@ -218,7 +221,7 @@ impl Work<'_> {
             sleep_until(at).await;
         }
         let (result, time) = self.payer.measure(chunk);
-        *next_at = Some(Instant::now() + time * SEARCH_PAUSE_FACTOR);
+        *next_at = Some(Instant::now() + SEARCH_PAUSE_MAX.min(time * SEARCH_PAUSE_FACTOR));
         result
     }
 

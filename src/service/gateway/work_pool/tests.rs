@@ -111,3 +111,11 @@ async fn searches_of_one_tenant_take_one_turn_together() {
     join_all(chunks).await;
     assert_eq!(lock(&order)[..3], ["many", "many", "one"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_search_chunk_delays_next_chunk_only_briefly() {
+    let pool = pool();
+    let work = pool.admit_over_quota(&Caller::default(), None);
+    work.search_chunk(|| burn(SEARCH_PAUSE_MAX)).await;
+    assert!(timeout(2 * SEARCH_PAUSE_MAX, work.search_chunk(|| ())).await.is_ok());
+}
