@@ -125,6 +125,26 @@ class Locks(Page):
             times[-1].append(self.browser.until(f"{row(lock)}.holder === 'bob'"))
         self.assertLess(min(max(round) for round in times), 1.0, times)
 
+    def test_polling_resumes_soon_after_stalled_response(self) -> None:
+        self.open()
+        # The response takes an hour by the page's clock. The result is the delay that follows it.
+        backoff_ms = self.browser.evaluate("""(async () => {
+            const { PolledResource } = await import('/page/polling.js');
+            const realTimeout = window.setTimeout;
+            const stall = async () => {
+                const later = performance.now() + 3_600_000;
+                performance.now = () => later;
+            };
+            return new Promise((done) => new PolledResource(stall, 0, () => {
+                delete performance.now;
+                window.setTimeout = (_, ms) => {
+                    window.setTimeout = realTimeout;
+                    done(ms);
+                };
+            }).refresh());
+        })()""")
+        self.assertTrue(1_000 < backoff_ms < 10_000, backoff_ms)
+
     def test_row_shows_holder_reason_and_expiry(self) -> None:
         reserve("who/named", "run 17", owner="job 2", ttl_ms=600_000)
         reserve("who/named", "anna")

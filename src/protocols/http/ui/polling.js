@@ -2,6 +2,8 @@
 
 // Upper bound for a press, because the browser may never report its end, e.g. after a context menu.
 const PRESS_MS_MAX = 5_000;
+// Upper bound for the backoff, because a response from a stalled node can take any time.
+const BACKOFF_MS_MAX = 8_000;
 
 /** Resolves when no pointer is pressed. */
 let press = Promise.resolve();
@@ -46,7 +48,7 @@ export class PolledResource {
       const tookMs = await this.#once(run.stop.signal);
       // Back off in proportion to the response time. With a million locks an overview is slow, and
       // the node has other work to do.
-      await sleep(Math.max(this.gapMs - tookMs, 2 * tookMs));
+      await sleep(Math.max(this.gapMs - tookMs, Math.min(2 * tookMs, BACKOFF_MS_MAX)));
     }
     run.isRunning = false;
   }
