@@ -5,28 +5,22 @@
 
 use std::sync::Arc;
 
-use oarlock_observe::audit::Audit;
 use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::Service;
 use oarlock_service::auth::credential::hash_of;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::JoinSet;
 
 use crate::config::Config;
+use crate::server::Node;
 
 /// Sets the hash, reports each use of the token to the audit log, and reloads the hash on SIGHUP.
-pub(super) fn install(
-    tasks: &mut JoinSet<()>,
-    config: &Config,
-    service: &Arc<Service<RaftReplicator>>,
-    audit: &Arc<Audit>,
-) {
-    let observer = Arc::clone(audit);
+pub(super) fn install(node: &mut Node, config: &Config) {
+    let service = Arc::clone(&node.parts.service);
+    let observer = Arc::clone(&node.audit);
     service.on_break_glass(Box::new(move |request| observer.break_glass(request)));
-    set(service, config);
-    let service = Arc::clone(service);
+    set(&service, config);
     let source = config.source.clone();
-    tasks.spawn(async move {
+    node.tasks.spawn(async move {
         let Ok(mut hangup) = signal(SignalKind::hangup()) else { return };
         while hangup.recv().await.is_some() {
             let source = source.clone();

@@ -1,15 +1,17 @@
 //! Background tasks that monitor free disk space and disk usage.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_observe::metrics::Metrics;
 use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::replicator::Replicator;
-use oarlock_storage::disk::reserve::{DiskReserve, DiskState};
+use oarlock_storage::blocking::blocking;
+use oarlock_storage::disk::reserve::DiskState;
 use oarlock_storage::log::LogStore;
 use oarlock_storage::snapshot::Snapshots;
+
+use crate::host::Host;
 
 /// Timeout of a leadership transfer, also at shutdown. If it expires, the other nodes hold an
 /// election.
@@ -30,7 +32,7 @@ const SIZES_INTERVAL: Duration = Duration::from_secs(2);
 /// Monitors the free disk space. When it is low, releases the reserve, so that lock releases and
 /// snapshots still work, and tries to transfer leadership.
 pub(super) async fn watch(
-    reserve: Arc<DiskReserve>,
+    host: Arc<dyn Host>,
     replicator: Arc<RaftReplicator>,
     metrics: Arc<Metrics>,
 ) {
@@ -38,21 +40,13 @@ pub(super) async fn watch(
     let mut backoff = TransferBackoff::default();
     loop {
         ticks.tick().await;
-        let task_reserve = Arc::clone(&reserve);
-        let checked = tokio::task::spawn_blocking(move || {
-            let state = task_reserve.check()?;
-            if state == DiskState::Low {
-                task_reserve.release()?;
-            }
-            Ok::<_, io::Error>(state)
-        })
-        .await;
-        metrics.disk_low(reserve.state() == DiskState::Low);
+        let checking_host = Arc::clone(&host);
+        let checked = blocking(move || checking_host.check_disk_space()).await;
+        metrics.disk_low(host.is_disk_low());
         match checked {
-            Ok(Ok(DiskState::Low)) => backoff.try_transfer(&replicator).await,
-            Ok(Ok(DiskState::Enough)) => backoff = TransferBackoff::default(),
-            Ok(Err(error)) => tracing::warn!(%error, "cannot check the free disk space"),
-            Err(error) => tracing::error!(%error, "the disk space check panicked"),
+            Ok(DiskState::Low) => backoff.try_transfer(&replicator).await,
+            Ok(DiskState::Enough) => backoff = TransferBackoff::default(),
+            Err(error) => tracing::warn!(%error, "cannot check the free disk space"),
         }
     }
 }

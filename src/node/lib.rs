@@ -6,7 +6,9 @@
 //! protocols. This crate reads the [`config`], connects the components and handles the process
 //! environment.
 //!
-//! - [`run`] starts a node and stops it again. The module `server` describes the order of both.
+//! - [`Node`] connects the components on a [`Host`]. The module `server` describes the order of
+//!   startup and shutdown. The simulation runs this code too, on a simulated host.
+//! - [`run`] runs a node as a process, on the `system_host`.
 //! - `startup` decides between restart, join and bootstrap, and `store` opens the data directory
 //!   and verifies that it belongs to this node.
 //! - `listeners` binds the sockets and serves clients. `protocols` mounts the protocols of other
@@ -20,26 +22,31 @@ mod certificates;
 pub mod config;
 mod disk;
 mod error;
+mod host;
 pub mod https;
 mod listeners;
 mod local_peers;
+mod process;
 mod protocols;
 mod restore;
 mod runtime;
 mod server;
 mod startup;
 mod store;
+mod system_host;
 mod systemd;
 
 pub use error::NodeError;
+pub use host::Host;
 pub use listeners::{api_files, peer_files};
 pub use oarlock_storage::rejection::FILE_NAME as REJECTION_FILE;
 pub use oarlock_storage::restore::progress::RestoreStep;
 pub use oarlock_storage::restore::source::{Origin, Source, Summary};
 pub use oarlock_storage::restore::{PreparedRestore, TokenBound};
+pub use process::run;
 pub use restore::{RestoreOptions, inspect, restore};
 pub use runtime::block_on;
-pub use server::run;
+pub use server::{Node, NodeParts, StartParams};
 pub use startup::{FirstStart, node_id};
 
 /// The allocator is set here because the `release` profile does not optimize the binary crate.

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
 use oarlock_observe::metrics::Metrics;
 use oarlock_protocols::http;
@@ -19,14 +20,13 @@ use oarlock_raft::transport::stream::{Connector, Tcp};
 use oarlock_raft::transport::tls::{PeerTls, PeerTlsListener};
 use oarlock_service::Service;
 use oarlock_service::gateway::status::NodeState;
-use oarlock_service::replicator::Replicator as _;
+use oarlock_service::replicator::{BoxFuture, Replicator as _};
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_service::telemetry::traces::Traces;
 use oarlock_tls::cert_store::{CertStore, ClientAuth, TlsPaths};
 use oarlock_tls::name;
 use oarlock_tls::pem::TlsFileError;
 use tokio::net::TcpListener;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::certificates::{API, PEERS, WatchedCert, refresh};
@@ -152,31 +152,28 @@ impl TlsConfig {
         }
     }
 
-    /// Spawns the peer listener, and the task that reloads the certificates of all listeners.
+    /// Returns the task that serves peers and reloads the certificates of all listeners.
     pub(super) fn listen_to_peers(
         &self,
-        tasks: &mut JoinSet<()>,
         listener: TcpListener,
-        local: &Arc<LocalNode>,
-        handlers: &Arc<Handlers>,
+        local: Arc<LocalNode>,
+        handlers: Arc<Handlers>,
         metrics: &Arc<Metrics>,
-    ) {
-        let local = Arc::clone(local);
-        let handlers = Arc::clone(handlers);
-        if let Some(secured) = self.peers.clone() {
-            let listener = PeerTlsListener::new(listener, secured);
-            tasks.spawn(server::listen(listener, local, handlers));
+    ) -> BoxFuture<()> {
+        let listening = if let Some(secured) = self.peers.clone() {
+            server::listen(PeerTlsListener::new(listener, secured), local, handlers).boxed()
         } else if self.requires_same_user {
-            tasks.spawn(server::listen(SameUserListener::new(listener), local, handlers));
+            server::listen(SameUserListener::new(listener), local, handlers).boxed()
         } else {
-            tasks.spawn(server::listen(listener, local, handlers));
-        }
+            server::listen(listener, local, handlers).boxed()
+        };
         let peers = self.peers.iter().map(|secured| WatchedCert::new(PEERS, &secured.cert_store));
         let api = self.api.iter().map(|cert_store| WatchedCert::new(API, cert_store));
         let all: Vec<_> = api.chain(peers).collect();
         // This is needed even without certificates: an unhandled SIGHUP would terminate the
         // process.
-        tasks.spawn(refresh(all, Arc::clone(metrics)));
+        let refreshing = refresh(all, Arc::clone(metrics));
+        futures_util::future::join(listening, refreshing).map(drop).boxed()
     }
 }
 

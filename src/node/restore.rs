@@ -14,7 +14,7 @@ use oarlock_service::restore::{
     AccessChoice, RestoredRecords, carry_over, forget_replaced_clusters, record_replaced_cluster,
     replaced_clusters,
 };
-use oarlock_storage::disk::DirectoryLock;
+use oarlock_storage::disk::{DirectoryLock, Disk};
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::LogStore;
 use oarlock_storage::restore::progress::OnProgress;
@@ -92,8 +92,8 @@ pub(crate) async fn install_restored_state(
     seed.install(dir, &identity, log).await.map_err(failed())?;
     // Saving this before Raft writes to the log ensures that a restart never installs the seed over
     // entries of the new cluster.
-    let identity =
-        save_joined(&identity, dir, local).map_err(context("write the identity file"))?;
+    let saved = Disk::open(dir).and_then(|files| save_joined(&identity, &files, local));
+    let identity = saved.map_err(context("write the identity file"))?;
     restore::clear(dir).map_err(context("remove the restore's temporary files"))?;
     Ok(identity)
 }

@@ -3,12 +3,15 @@
 //! This is the composition root, the only module that knows all components. Startup proceeds in
 //! this order:
 //!
-//! 1. Lock the data directory, bind the listeners, read the certificates and open the log.
+//! 1. Open the data directory and the log.
 //! 2. Start the peer listener, which a bootstrap needs before Raft exists.
 //! 3. Obtain an identity: load it, join a cluster, or bootstrap one. Install a restored state.
-//! 4. Recover the state machine, and perform a handshake with the members, so that a node with a
-//!    reverted disk is rejected before it votes.
+//! 4. Open the snapshots and recover the state machine. Perform a handshake with the members, so
+//!    that a node with a reverted disk is rejected before it votes.
 //! 5. Create the service, start Raft and the background tasks, and serve clients.
+//!
+//! A node takes the same steps at its first start and at every later one, in production and in the
+//! simulation. Everything that differs between those two is behind the trait [`Host`].
 //!
 //! On shutdown, a leader first transfers leadership. The node then drains client requests, stops
 //! Raft and the background tasks, and flushes the state store. If Raft stops unexpectedly or a
@@ -17,7 +20,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::panic::AssertUnwindSafe;
-use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -26,7 +28,6 @@ use oarlock_observe::audit::Audit;
 use oarlock_observe::metrics::Metrics;
 use oarlock_raft::clock;
 use oarlock_raft::convert::to_applied_entry;
-use oarlock_raft::random::{random_u64, random_u128};
 use oarlock_raft::replicator::{RaftReplicator, ReplicatorParams};
 use oarlock_raft::settings::{self, Timing};
 use oarlock_raft::startup::join::{save_joined, save_joined_when_durable};
@@ -40,112 +41,163 @@ use oarlock_service::replicator::{BoxFuture, ReplicationCallbacks};
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_service::telemetry::traces::Traces;
 use oarlock_service::{Options, Service};
-use oarlock_storage::disk::DirectoryLock;
-use oarlock_storage::disk::reserve::{DiskReserve, DiskState};
+use oarlock_storage::blocking::blocking;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::log::LogStore;
-use oarlock_storage::state_machine::recovery::{self, LogFacts};
-use oarlock_storage::state_machine::{MachineHandle, RaftHandle};
+use oarlock_storage::snapshot::Snapshots;
+use oarlock_storage::state_machine::recovery::LogFacts;
+use oarlock_storage::state_machine::{MachineHandle, RaftHandle, StateMachine};
 use oarlock_storage::types::Member;
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use crate::break_glass;
 use crate::config::Config;
-use crate::disk;
 use crate::error::{NodeError, context};
-use crate::https;
-use crate::listeners::{Backend, Listeners, TlsConfig, serve_clients};
-use crate::restore::install_restored_state;
+use crate::host::Host;
 use crate::startup::{self, FirstStart, own_addresses};
-use crate::store::{Store, first_members, state_options};
-use crate::systemd;
+use crate::store::{Store, first_members};
+use crate::{disk, https};
 
 /// Time limit for flushing the state store at shutdown. The next start replays the rest from the
 /// log.
 const FLUSH_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Runs a node until `stop` is cancelled. The future is boxed, so that it is compiled only in this
-/// crate.
-pub fn run(
-    config: Config,
-    first_start: FirstStart,
-    traces: &Traces,
-    stop: CancellationToken,
-) -> Pin<Box<dyn Future<Output = Result<(), NodeError>> + '_>> {
-    Box::pin(run_all(config, first_start, traces, stop))
+/// The inputs of [`Node::start`].
+pub struct StartParams {
+    pub config: Config,
+    pub host: Arc<dyn Host>,
+    pub metrics: Arc<Metrics>,
+    pub traces: Traces,
+    /// Cancelling it stops the node. The node cancels it itself after a failure or a rejection.
+    pub stop: CancellationToken,
 }
 
-async fn run_all(
-    config: Config,
-    first_start: FirstStart,
-    traces: &Traces,
-    stop: CancellationToken,
-) -> Result<(), NodeError> {
-    #[cfg(feature = "proof")]
-    oarlock_storage::disk::faults::obey(std::env::var_os("OARLOCK_FAULTS"))
-        .map_err(context("read the failpoint file"))?;
-    let dir = config.data_dir.clone();
-    let _directory_lock = DirectoryLock::take(&dir).map_err(context("open the data directory"))?;
-    let (listeners, peer_listener) = Listeners::bind(&config).await?;
-    let tls_config = TlsConfig::read(&config)?;
-    let metrics = Metrics::new();
-    metrics.speaks(PROTOCOL);
-    let store = Store::open(&config, &metrics)?;
+/// Handles to the components of a running node.
+#[derive(Clone)]
+pub struct NodeParts {
+    pub service: Arc<Service<RaftReplicator>>,
+    pub replicator: Arc<RaftReplicator>,
+    pub machine: MachineHandle,
+    pub peers: Arc<Peers>,
+}
 
-    let addresses = first_members(&config).into_iter().map(|(id, m)| (id, m.peer_address));
-    let (node_id, token) = first_start.resolve_id(&config, store.identity.as_ref())?;
-    tls_config.check_name(node_id, store.identity.is_some())?;
+/// A cluster member whose Raft, service and background tasks are running.
+pub struct Node {
+    pub parts: NodeParts,
+    pub(crate) audit: Arc<Audit>,
+    /// The background tasks, which end with the node.
+    pub(crate) tasks: JoinSet<()>,
+    replicator_task: JoinHandle<Result<(), NodeError>>,
+    stop: CancellationToken,
+}
+
+/// A node that listens to its peers and has an identity, but does not take part in Raft yet.
+struct ClusterMember {
+    identity: Identity,
+    store: Store,
+    peers: Arc<Peers>,
+    handlers: Arc<Handlers>,
+    tasks: JoinSet<()>,
+}
+
+impl Node {
+    /// Starts a node. Returns `None` if it is stopped before it is a member of a cluster. The
+    /// future is boxed, so that it is compiled only in this crate.
+    pub fn start(
+        params: StartParams,
+        first_start: FirstStart,
+    ) -> BoxFuture<Result<Option<Self>, NodeError>> {
+        Box::pin(async move {
+            match become_member(&params, first_start).await? {
+                Some(member) => start_components(&params, member).await.map(Some),
+                None => Ok(None),
+            }
+        })
+    }
+
+    /// Supervises the node until `clients` completes, and then shuts it down. `clients` must
+    /// complete after [`StartParams::stop`] is cancelled.
+    pub async fn serve(mut self, clients: impl Future<Output = ()>) -> Result<(), NodeError> {
+        let supervised = supervise(&mut self.tasks, &self.stop, clients).await;
+        let NodeParts { replicator, machine, peers, .. } = self.parts;
+        shut_down(&replicator, &mut self.tasks, machine, &self.audit).await?;
+        let replicated = self.replicator_task.await;
+        replicated.map_err(|error| NodeError::Failed(format!("Raft failed: {error}")))??;
+        supervised?;
+        Ok(peer_check::check_not_rejected(&peers.local)?)
+    }
+}
+
+/// Performs steps 1 to 3 of the startup. Returns `None` if the node is stopped meanwhile.
+async fn become_member(
+    params: &StartParams,
+    first_start: FirstStart,
+) -> Result<Option<ClusterMember>, NodeError> {
+    let StartParams { config, host, metrics, stop, .. } = params;
+    metrics.speaks(PROTOCOL);
+    let store = Store::open(config, &**host, metrics)?;
+
+    let (node_id, token) = first_start.resolve_id(config, store.identity.as_ref())?;
+    let connector = host.connector(node_id, store.identity.is_some())?;
+    let addresses = first_members(config).into_iter().map(|(id, member)| (id, member.peer_address));
     let local = LocalNode::new(node_id, addresses.collect(), store.identity.clone());
     local.rejection.set_store(store.rejection_writer());
     local.levels.pin_at(config.behaviour_level_max);
-    let peers = Peers::new(Arc::clone(&local), tls_config.connector());
+    let peers = Peers::new(Arc::clone(&local), connector);
     let handlers = Arc::new(Handlers::default());
     let mut tasks = JoinSet::new();
-    let incarnations = store.incarnations.clone();
-    peer_check::register_disk(&store.log, store.snapshots.clone(), &local, incarnations);
-    tls_config.listen_to_peers(&mut tasks, peer_listener, &local, &handlers, &metrics);
+    tasks.spawn(host.listen_to_peers(Arc::clone(&local), Arc::clone(&handlers)));
 
-    let joining = first_start.join_or_bootstrap(&config, token, &store, &peers, &handlers);
-    let Some(joined) = stop.run_until_cancelled(joining).await else { return Ok(()) };
-    let identity = joined.map_err(context("join or bootstrap a cluster"))?;
+    let joining = first_start.join_or_bootstrap(config, token, &**host, &store, &peers, &handlers);
+    let Some(joined) = stop.run_until_cancelled(joining).await else { return Ok(None) };
+    let mut identity = joined.map_err(context("join or bootstrap a cluster"))?;
+    if store.is_restored {
+        identity = host.install_restored_state(identity, store.log.clone(), local).await?;
+    }
+    Ok(Some(ClusterMember { identity, store, peers, handlers, tasks }))
+}
 
-    let log = store.log.clone();
-    let reserve = Arc::clone(&store.reserve);
-    let identity =
-        install_restored_state(identity, &log, &dir, &local, tls_config.connector()).await?;
-    let (raft, machine, audit) = start_raft(&config, store, &identity, &peers, &metrics).await?;
+/// Performs steps 4 and 5 of the startup.
+async fn start_components(params: &StartParams, member: ClusterMember) -> Result<Node, NodeError> {
+    let StartParams { config, host, metrics, traces, stop } = params;
+    let ClusterMember { identity, store, peers, handlers, mut tasks } = member;
+    let local = &peers.local;
+    let log = &store.log;
+
+    let (state, machine) = open_state(host, &store, identity.cluster_id, local).await?;
+    let audit = audit(config, identity.cluster_id, &machine, metrics)
+        .map_err(context("open audit_file"))?;
+    let raft = build_raft(params, &peers, log, state).await?;
     peer_check::handshake_with_members(&identity, &peers, &machine).await?;
-    reserve.begin().map_err(context("allocate the disk reserve"))?;
-    let replicator = replicator(&config, &raft, &log, &machine, &reserve, &peers, &metrics);
+    host.allocate_reserve().map_err(context("allocate the disk reserve"))?;
+
+    let replicator = replicator(params, &raft, log, &machine, &peers);
     let options = Options { auth_required: config.auth_required, ..Options::default() };
-    let service =
-        Service::new(Arc::clone(&replicator), metrics.clone(), Box::new(random_u128), options);
+    let id_source = Arc::clone(host);
+    let new_id = Box::new(move || id_source.random_u128());
+    let service = Service::new(Arc::clone(&replicator), metrics.clone(), new_id, options);
     let raft_peer = LocalRaft::new(raft.clone(), machine.snapshots(), log.observer());
     register_handlers(&handlers, traces, &machine, &service, &replicator, raft_peer);
-    settings::run(&raft, random_u64(), machine.snapshots(), log.bytes()).await;
+
+    settings::run(&raft, host.random_u64(), machine.snapshots(), log.bytes()).await;
     initialise(&identity, &raft).await?;
-    let serving = tokio::spawn(until_stopped(Arc::clone(&replicator).run(), stop.clone()));
-    tasks.spawn(peer_check::stop_if_rejected(Arc::clone(&local), raft.clone(), stop.clone()));
-    let addresses = own_addresses(&config, node_id);
-    startup::warn_of_other_ports(&config, addresses.as_ref());
+    let replicator_task = tokio::spawn(until_stopped(Arc::clone(&replicator).run(), stop.clone()));
+    tasks.spawn(peer_check::stop_if_rejected(Arc::clone(local), raft.clone(), stop.clone()));
+
+    let addresses = own_addresses(config, local.node_id);
+    startup::warn_of_other_ports(config, addresses.as_ref());
     spawn_membership_tasks(&mut tasks, &service, &replicator, &peers, addresses);
     spawn_service_tasks(&mut tasks, &service, &audit);
-    break_glass::install(&mut tasks, &config, &service, &audit);
-    tasks.spawn(disk::watch(reserve, Arc::clone(&replicator), Arc::clone(&metrics)));
+    tasks.spawn(disk::watch(Arc::clone(host), Arc::clone(&replicator), Arc::clone(metrics)));
+    tasks.spawn(disk::measure(log.clone(), machine.snapshots(), Arc::clone(metrics)));
+    let saving_node = Arc::clone(local);
+    let root = Arc::clone(&store.root);
+    let save = move || save_joined(&identity, &*root, &saving_node).map(drop);
+    tasks.spawn(save_joined_when_durable(Arc::clone(local), raft, log.synced(), save));
 
-    let known = Arc::clone(&local);
-    let save = move || save_joined(&identity, &dir, &known).map(drop);
-    tasks.spawn(save_joined_when_durable(Arc::clone(&local), raft.clone(), log.synced(), save));
-    tasks.spawn(disk::measure(log, machine.snapshots(), Arc::clone(&metrics)));
-    tasks.spawn(systemd::report_start(Arc::clone(&service), Arc::clone(&replicator)));
     tracing::info!(api = %config.api_address, peers = %config.peer_address, "serving");
-    let backend = Backend { service: &service, replicator: &replicator, metrics: &metrics, traces };
-    let clients = serve_clients(listeners, tls_config.api, &config, backend, &stop);
-    let supervised = supervise(&mut tasks, &stop, clients).await;
-    shut_down(&replicator, &mut tasks, machine, &audit).await?;
-    serving.await.map_err(|error| NodeError::Failed(format!("Raft failed: {error}")))??;
-    supervised.and_then(|()| Ok(peer_check::check_not_rejected(&local)?))
+    let parts = NodeParts { service, replicator, machine, peers };
+    Ok(Node { parts, audit, tasks, replicator_task, stop: stop.clone() })
 }
 
 /// Awaits `serving`, and stops the node if a background task panics. Without that task, leases
@@ -246,16 +298,15 @@ async fn until_stopped(
 }
 
 fn replicator(
-    config: &Config,
+    params: &StartParams,
     raft: &RaftHandle,
     log: &LogStore,
     machine: &MachineHandle,
-    reserve: &Arc<DiskReserve>,
     peers: &Arc<Peers>,
-    metrics: &Arc<Metrics>,
 ) -> Arc<RaftReplicator> {
-    let metrics = Arc::clone(metrics);
-    let reserve = Arc::clone(reserve);
+    let config = &params.config;
+    let metrics = Arc::clone(&params.metrics);
+    let host = Arc::clone(&params.host);
     RaftReplicator::new(ReplicatorParams {
         raft: raft.clone(),
         machine: machine.clone(),
@@ -264,40 +315,45 @@ fn replicator(
         heartbeat_interval: Duration::from_millis(config.heartbeat_interval_ms),
         election_timeout_min: Duration::from_millis(config.election_timeout_min_ms),
         election_timeout_max: Duration::from_millis(config.election_timeout_max_ms),
-        disk_is_low: Box::new(move || reserve.state() == DiskState::Low),
-        wall_ms: clock::wall_ms,
+        disk_is_low: Box::new(move || host.is_disk_low()),
+        wall_ms: params.host.wall_clock(),
         observe_commit: Box::new(move |took, commands| metrics.commit(took, commands)),
     })
 }
 
-async fn start_raft(
-    config: &Config,
-    store: Store,
-    identity: &Identity,
+/// Opens the snapshots, gives the handshake access to the disk, and loads the state machine.
+async fn open_state(
+    host: &Arc<dyn Host>,
+    store: &Store,
+    cluster_id: u128,
+    local: &Arc<LocalNode>,
+) -> Result<(StateMachine, MachineHandle), NodeError> {
+    let last_purged = store.log.bounds().1;
+    let directory = host.open_snapshot_directory();
+    let opening = blocking(move || Snapshots::open_in(directory?, cluster_id, last_purged));
+    let snapshots = Arc::new(opening.await.map_err(context("open the snapshots"))?);
+    let incarnations = store.incarnations.clone();
+    peer_check::register_disk(&store.log, Arc::clone(&snapshots), local, incarnations);
+
+    let host = Arc::clone(host);
+    let log = store.log.clone();
+    let loading = blocking(move || {
+        let facts = LogFacts { has: &|id| log.has(id), last_purged };
+        host.open_state(cluster_id, snapshots, &facts)
+    });
+    loading.await.map_err(context("load the state"))
+}
+
+async fn build_raft(
+    params: &StartParams,
     peers: &Arc<Peers>,
-    metrics: &Arc<Metrics>,
-) -> Result<(RaftHandle, MachineHandle, Arc<Audit>), NodeError> {
-    let Store { log, snapshots, fatal, .. } = store;
-    let options = state_options(config, identity);
-    let opening = {
-        let log = log.clone();
-        tokio::task::spawn_blocking(move || {
-            let last_purged = log.bounds().1;
-            let snapshots =
-                snapshots.map_or_else(|| recovery::open_snapshots(&options, last_purged), Ok)?;
-            let facts = LogFacts { has: &|id| log.has(id), last_purged };
-            recovery::open(&options, snapshots, &facts, fatal)
-        })
-    };
-    let opened = opening
-        .await
-        .map_err(|error| NodeError::Failed(format!("cannot load the state: {error}")))?;
-    let (machine, handle) = opened.map_err(context("load the state"))?;
-    let audit =
-        audit(config, identity.cluster_id, &handle, metrics).map_err(context("open audit_file"))?;
+    log: &LogStore,
+    state: StateMachine,
+) -> Result<RaftHandle, NodeError> {
+    let config = &params.config;
     let building = settings::build(
-        identity.node_id,
-        random_u64(),
+        peers.local.node_id,
+        params.host.random_u64(),
         Timing {
             heartbeat_interval_ms: config.heartbeat_interval_ms,
             election_timeout_min_ms: config.election_timeout_min_ms,
@@ -305,12 +361,10 @@ async fn start_raft(
         },
         config.snapshot_log_entries,
         NetworkFactory::new(Arc::clone(peers), log.newest()),
-        log,
-        machine,
+        log.clone(),
+        state,
     );
-    let raft =
-        building.await.map_err(|error| NodeError::Failed(format!("cannot start Raft: {error}")))?;
-    Ok((raft, handle, audit))
+    building.await.map_err(|error| NodeError::Failed(format!("cannot start Raft: {error}")))
 }
 
 /// Starts the audit log. This must happen before the first entry is applied.
@@ -394,97 +448,14 @@ async fn shut_down(
         tracing::warn!(%error, "Raft did not stop cleanly");
     }
     tasks.shutdown().await;
-    let closed = tokio::task::spawn_blocking(move || machine.close(FLUSH_DEADLINE)).await;
+    let closing = blocking(move || {
+        machine.close(FLUSH_DEADLINE);
+        Ok(())
+    });
+    let closed = closing.await;
     audit.finish().await;
-    closed.map_err(|error| NodeError::Failed(format!("cannot close the state store: {error}")))
+    closed.map_err(context("close the state store"))
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The components of a node without peers.
-    struct SingleNode {
-        _dir: tempfile::TempDir,
-        raft: RaftHandle,
-        machine: MachineHandle,
-        replicator: Arc<RaftReplicator>,
-        log: LogStore,
-    }
-
-    async fn alone() -> SingleNode {
-        let dir = tempfile::tempdir().expect("a directory");
-        let config =
-            Config { data_dir: dir.path().to_owned(), reserve_bytes: 0, ..Config::default() };
-        let metrics = Metrics::new();
-        let store = Store::open(&config, &metrics).expect("a store");
-        let reserve = Arc::clone(&store.reserve);
-        let log_bytes = store.log.bytes();
-        let log = store.log.clone();
-        let identity = Identity { node_id: config.node_id, cluster_id: 7, ..Identity::default() };
-        let local = LocalNode::new(config.node_id, Vec::new(), Some(identity.clone()));
-        let peers =
-            Peers::new(local, TlsConfig::read(&config).expect("no certificates").connector());
-        let raft = start_raft(&config, store, &identity, &peers, &metrics).await;
-        let (raft, machine, _) = raft.expect("Raft starts");
-        let replicator = replicator(&config, &raft, &log, &machine, &reserve, &peers, &metrics);
-        settings::run(&raft, 7, machine.snapshots(), log_bytes).await;
-        SingleNode { _dir: dir, raft, machine, replicator, log }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn stopped_node_drops_service_and_replicator() {
-        let SingleNode { _dir, raft, machine, replicator, log } = alone().await;
-        let running = tokio::spawn(Arc::clone(&replicator).run());
-        let observer = Metrics::new();
-        let ids = Box::new(random_u128);
-        let service = Service::new(Arc::clone(&replicator), observer, ids, Options::default());
-        let handlers = Handlers::default();
-        let raft_peer = LocalRaft::new(raft.clone(), machine.snapshots(), log.observer());
-        register_handlers(
-            &handlers,
-            &Traces::default(),
-            &machine,
-            &service,
-            &replicator,
-            raft_peer,
-        );
-        raft.shutdown().await.expect("Raft stops");
-        running.await.expect("it runs to its end");
-        machine.close(Duration::MAX);
-        let kept = (Arc::downgrade(&service), Arc::downgrade(&replicator));
-        drop((handlers, service, replicator, machine, raft));
-        assert!(kept.0.upgrade().is_none(), "the service is gone");
-        assert!(kept.1.upgrade().is_none(), "and what it stands on");
-    }
-
-    #[tokio::test]
-    async fn task_panic_stops_node_with_error() {
-        let (mut tasks, stop) = (JoinSet::new(), CancellationToken::new());
-        tasks.spawn(async {});
-        tasks.spawn(async { panic!("injected") });
-        tasks.spawn(std::future::pending());
-        let ended = supervise(&mut tasks, &stop, stop.cancelled()).await;
-        let ended = ended.expect_err("nobody asked for it");
-        assert!(stop.is_cancelled() && ended.to_string().contains("task panicked"), "{ended}");
-    }
-
-    #[tokio::test]
-    async fn replicator_panic_stops_node_with_error() {
-        let stop = CancellationToken::new();
-        let ended = until_stopped(async { panic!("injected") }, stop.clone()).await;
-        assert!(ended.is_err() && stop.is_cancelled());
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn unexpected_raft_shutdown_stops_node_with_error() {
-        let SingleNode { _dir, raft, machine, replicator, .. } = alone().await;
-        let stop = CancellationToken::new();
-        let serving = tokio::spawn(until_stopped(replicator.run(), stop.clone()));
-        raft.shutdown().await.expect("Raft stops");
-        let ended = serving.await.expect("no panic").expect_err("nobody asked for it");
-        assert!(ended.to_string().contains("stopped unexpectedly"), "{ended}");
-        assert!(stop.is_cancelled(), "the rest of the node stops as well");
-        machine.close(Duration::MAX);
-    }
-}
+mod tests;

@@ -5,17 +5,20 @@
 //! never reused, while a host's number may be fixed, as in a Kubernetes `StatefulSet`.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_raft::startup::join::StartingNode;
 use oarlock_raft::transport::Peers;
 use oarlock_raft::transport::server::Handlers;
 use oarlock_service::rpc::messages::{JoinToken, NodeId};
+use oarlock_storage::disk::ReadOnly;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::types::Member;
 
 use crate::config::{self, Config};
 use crate::error::NodeError;
+use crate::host::Host;
 use crate::store::{self, Store, first_members};
 use crate::systemd;
 
@@ -49,6 +52,7 @@ impl FirstStart {
         self,
         config: &Config,
         token: Option<JoinToken>,
+        host: &dyn Host,
         store: &Store,
         peers: &Peers,
         handlers: &Handlers,
@@ -71,7 +75,8 @@ impl FirstStart {
             leader_lease: Duration::from_millis(config.election_timeout_max_ms),
             address: own_addresses(config, peers.local.node_id)
                 .map_or_else(|| advertised(config), Ok),
-            dir: &config.data_dir,
+            dir: Arc::clone(&store.root),
+            random: &|| host.random_u128(),
         };
         let identity =
             starting_node.join_or_bootstrap(store.identity.clone(), peers, handlers).await?;
@@ -84,7 +89,8 @@ impl FirstStart {
 /// Returns the id that a node with this configuration has. Fails if the data directory belongs to
 /// another host.
 pub fn node_id(config: &Config, first_start: &FirstStart) -> Result<NodeId, NodeError> {
-    Ok(first_start.resolve_id(config, store::identity(config)?.as_ref())?.0)
+    let identity = store::identity(config, &ReadOnly(config.data_dir.clone()))?;
+    Ok(first_start.resolve_id(config, identity.as_ref())?.0)
 }
 
 /// Returns the addresses at which others reach this node, if the configuration has usable ones.

@@ -25,8 +25,3 @@ pub fn random_u128() -> u128 {
         }
     })
 }
-
-/// Returns 64 random bits, for a seed or the id of an incarnation.
-pub fn random_u64() -> u64 {
-    u64::try_from(random_u128() >> 64).unwrap_or_default()
-}

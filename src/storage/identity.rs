@@ -3,12 +3,11 @@
 //! It is written at bootstrap or join, and verified at every start.
 
 use std::io;
-use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError, invalid};
-use crate::disk::{Disk, if_exists, replace};
+use crate::disk::{Files, read, replace};
 use crate::types::{Member, NodeId};
 
 const KIND_IDENTITY: u8 = 0x41;
@@ -38,8 +37,8 @@ pub struct Identity {
 
 impl Identity {
     /// Reads the identity in a data directory. Returns `None` if the node never had one.
-    pub fn load(dir: &Path) -> io::Result<Option<Self>> {
-        let Some(bytes) = if_exists(std::fs::read(dir.join(FILE_NAME)))? else { return Ok(None) };
+    pub fn load(dir: &dyn Files) -> io::Result<Option<Self>> {
+        let Some(bytes) = read(dir, FILE_NAME)? else { return Ok(None) };
         let decoded = codec::parse(&bytes, 0).and_then(|frame| {
             let invited = frame.kind == KIND_INVITED;
             if !(invited || frame.kind == KIND_IDENTITY) || frame.bytes != bytes.len() {
@@ -49,19 +48,18 @@ impl Identity {
         });
         decoded.map(Some).map_err(|error| {
             invalid(format!(
-                "the identity file in {} is corrupt ({error}); move the data directory away and \
-                 rejoin under a new ID",
-                dir.display()
+                "the identity file is corrupt ({error}); move the data directory away and rejoin \
+                 under a new ID"
             ))
         })
     }
 
     /// Replaces the identity file atomically and durably.
-    pub fn save(&self, dir: &Path) -> io::Result<()> {
+    pub fn save(&self, dir: &dyn Files) -> io::Result<()> {
         let mut bytes = Vec::new();
         let kind = if self.invited { KIND_INVITED } else { KIND_IDENTITY };
         codec::frame(kind, 0, &mut bytes, |out| codec::encode_into(self, out));
-        replace(&Disk::open(dir)?, FILE_NAME, &bytes)
+        replace(dir, FILE_NAME, &bytes)
     }
 
     /// Returns whether the node has requested to join and has not been added yet. It then lists
@@ -78,16 +76,16 @@ impl Identity {
 }
 
 /// Stores the configured `node_id` of a joining node, whose actual id comes from its join token.
-pub fn save_configured_id(number: NodeId, dir: &Path) -> io::Result<()> {
+pub fn save_configured_id(number: NodeId, dir: &dyn Files) -> io::Result<()> {
     let mut bytes = Vec::new();
     codec::frame(KIND_CONFIGURED_ID, 0, &mut bytes, |out| codec::encode_into(&number, out));
-    replace(&Disk::open(dir)?, CONFIGURED_ID_FILE, &bytes)
+    replace(dir, CONFIGURED_ID_FILE, &bytes)
 }
 
 /// Returns the configured `node_id` with which the node joined. Returns `None` if the node did not
 /// join, if an earlier release did not store the value, or if the file is corrupt.
-pub fn load_configured_id(dir: &Path) -> io::Result<Option<NodeId>> {
-    let Some(bytes) = if_exists(std::fs::read(dir.join(CONFIGURED_ID_FILE)))? else {
+pub fn load_configured_id(dir: &dyn Files) -> io::Result<Option<NodeId>> {
+    let Some(bytes) = read(dir, CONFIGURED_ID_FILE)? else {
         return Ok(None);
     };
     let frame = codec::parse(&bytes, 0).ok().filter(|frame| frame.kind == KIND_CONFIGURED_ID);
@@ -97,25 +95,28 @@ pub fn load_configured_id(dir: &Path) -> io::Result<Option<NodeId>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::Disk;
 
     #[test]
     fn corrupt_configured_id_is_treated_as_missing() {
         let dir = tempfile::tempdir().expect("directory");
-        assert_eq!(load_configured_id(dir.path()).expect("load"), None);
-        save_configured_id(2, dir.path()).expect("save");
-        assert_eq!(load_configured_id(dir.path()).expect("load"), Some(2));
+        let files = Disk::open(dir.path()).expect("directory");
+        assert_eq!(load_configured_id(&files).expect("load"), None);
+        save_configured_id(2, &files).expect("save");
+        assert_eq!(load_configured_id(&files).expect("load"), Some(2));
         let path = dir.path().join(CONFIGURED_ID_FILE);
         let mut bytes = std::fs::read(&path).expect("read");
         assert_eq!(bytes[..7], [1, KIND_CONFIGURED_ID, 1, 0, 0, 0, 2], "other builds read them");
         bytes[6] = 3;
         std::fs::write(&path, bytes).expect("write");
-        assert_eq!(load_configured_id(dir.path()).expect("load"), None);
+        assert_eq!(load_configured_id(&files).expect("load"), None);
     }
 
     #[test]
     fn corrupt_or_truncated_identity_is_rejected() {
         let dir = tempfile::tempdir().expect("directory");
-        assert!(Identity::load(dir.path()).expect("load").is_none());
+        let files = Disk::open(dir.path()).expect("directory");
+        assert!(Identity::load(&files).expect("load").is_none());
         let member = Member { instance_id: 9 << 90, ..Member::default() };
         let identity = Identity {
             cluster_id: 7,
@@ -123,24 +124,24 @@ mod tests {
             members: vec![(3, member)],
             ..Identity::default()
         };
-        identity.save(dir.path()).expect("save");
-        assert_eq!(Identity::load(dir.path()).expect("load"), Some(identity.clone()));
+        identity.save(&files).expect("save");
+        assert_eq!(Identity::load(&files).expect("load"), Some(identity.clone()));
         let invited = Identity { invited: true, ..identity };
         assert!(invited.is_pending());
-        invited.save(dir.path()).expect("save");
-        assert_eq!(Identity::load(dir.path()).expect("load"), Some(invited));
+        invited.save(&files).expect("save");
+        assert_eq!(Identity::load(&files).expect("load"), Some(invited));
         let path = dir.path().join(FILE_NAME);
         let good = std::fs::read(&path).expect("read");
         for bit in 0..good.len() * 8 {
             let mut bad = good.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
             std::fs::write(&path, &bad).expect("write");
-            let error = Identity::load(dir.path()).expect_err("refused");
+            let error = Identity::load(&files).expect_err("refused");
             assert!(error.to_string().contains("under a new ID"), "bit {bit}: {error}");
         }
         for length in 0..good.len() {
             std::fs::write(&path, &good[..length]).expect("write");
-            assert!(Identity::load(dir.path()).is_err(), "{length} bytes");
+            assert!(Identity::load(&files).is_err(), "{length} bytes");
         }
     }
 }

@@ -16,10 +16,10 @@ use oarlock_service::rpc::messages::{KnownMember, MembershipRequest, RpcRequest}
 use oarlock_storage::identity::Identity;
 use oarlock_storage::types::Member;
 
-use self::host::{Host, PeerList, member};
+use self::host::{Host, PeerList};
 use crate::fault_coverage::FaultCoverage;
 use crate::net::Net;
-use crate::node::{Common, Process};
+use crate::node::{Common, RunningNode, member_at};
 use crate::oracle::Oracle;
 use crate::panics;
 use crate::random::Random;
@@ -71,7 +71,6 @@ impl World {
             oracle: Oracle::new(now.clone(), trace.clone(), &coverage),
             trace,
             coverage,
-            forwarded: Arc::default(),
             snapshot_log_entries: 200,
             segment_bytes: 64 * 1024,
             builds: Arc::default(),
@@ -115,11 +114,9 @@ impl World {
                 let oracle = Oracle::new(self.now.clone(), trace, coverage);
                 host.start(&Common { oracle, ..self.common.clone() }, &mut self.random);
             }
-            if host.tick(now, 1) {
-                // A node that has just bootstrapped continues immediately.
-                let again_ms = if host.ended.is_some() { AGAIN_MS } else { 0 };
+            if host.tick() {
                 host.stop(&self.common);
-                self.starts.insert(*id, now + again_ms);
+                self.starts.insert(*id, now + AGAIN_MS);
             }
         }
         self.check(now);
@@ -167,7 +164,7 @@ impl World {
         })
     }
 
-    fn leader(&self) -> Option<(u64, &Process)> {
+    fn leader(&self) -> Option<(u64, &RunningNode)> {
         let running = self.hosts.iter().filter_map(|(id, host)| Some((*id, host.process()?)));
         running.into_iter().find(|(_, process)| process.serves())
     }
@@ -188,7 +185,7 @@ impl World {
             }
             if let Some((_, process)) = self.leader() {
                 let (service, call) = (Arc::clone(&process.service), call.clone());
-                process.handle().spawn(async move {
+                process.handle.spawn(async move {
                     service.call(RpcRequest::Members(call), Duration::from_secs(5)).await.is_ok()
                 });
             }
@@ -202,7 +199,7 @@ impl World {
         let cluster_id = process.local.identity()?.cluster_id;
         let status = process.replicator.status();
         let id = self.hosts.keys().last()? + 1;
-        let own = Member { instance_id: self.random.next_u128(), ..member(id) };
+        let own = Member { instance_id: self.random.next_u128(), ..member_at(id) };
         let known = status.members.iter().map(|it| {
             let (peer_address, api_address) = (it.peer_address.clone(), it.api_address.clone());
             (it.id, Member { peer_address, api_address, instance_id: it.instance_id })
@@ -217,7 +214,7 @@ impl World {
             self.hosts.values_mut().for_each(|host| host.listed.clone_from(&listed));
         }
         let host = Host::new(id, &listed, &self.common);
-        *crate::trace::lock(&host.identity) = Some(identity);
+        identity.save(&host.hardware.root).expect("the disk works");
         self.hosts.insert(id, host);
         self.starts.insert(id, 0);
         let Member { peer_address, api_address, instance_id } = own;
@@ -230,7 +227,7 @@ impl World {
                 let replicator = Arc::clone(&process.replicator);
                 let change = MemberChange::Add(added.clone());
                 process
-                    .handle()
+                    .handle
                     .spawn(async move { replicator.change_members(change).await.is_ok() });
             }
             self.run(RETRY_MS);
@@ -398,7 +395,10 @@ fn initial_member_recovers_from_kill_during_bootstrap() {
     panics::watch();
     for after_ms in 0..12 {
         let mut world = World::new(SHORT[0]);
-        assert!(world.runs_until(|world| world.hosts[&1].process().is_some()), "it is born");
+        assert!(
+            world.runs_until(|world| world.hosts[&1].hardware.identity().is_some()),
+            "it is born"
+        );
         world.run(after_ms);
         world.restart(&[1], false, 1);
         let takes_part = |world: &World| {

@@ -14,6 +14,9 @@ const COPY: u64 = 30;
 /// Time for the surviving nodes to elect a leader and write.
 const SETTLED_MS: u64 = 4_000;
 
+/// Time for a node to start while it cannot reach some of its peers.
+const STARTUP_MS: u64 = 1_500;
+
 /// The seeds from 1 to `OARLOCK_IMAGES`, or to `short` by default.
 fn seeds(short: u64) -> std::ops::RangeInclusive<u64> {
     let count = std::env::var("OARLOCK_IMAGES").map(|text| text.parse().expect("a number"));
@@ -26,15 +29,11 @@ fn started(seed: u64) -> Fixture {
     fixture
 }
 
-/// Runs for `ms`, stopping the processes that peers reject. Returns their ids.
+/// Runs for `ms`. Returns the copies that have exited after a rejection.
 fn run(fixture: &mut Fixture, ms: u64) -> Vec<u64> {
-    let mut ended = Vec::new();
-    for _ in 0..ms {
-        fixture.runs_until(1, |_| false);
-        ended.extend(fixture.cluster.stop_rejected());
-    }
+    fixture.runs_until(ms, |_| false);
     assert_eq!(fixture.violation(), None);
-    ended
+    fixture.cluster.take_rejected()
 }
 
 fn stop(fixture: &mut Fixture, node: u64) {
@@ -211,7 +210,7 @@ fn meet_majority_of_clones(seed: u64, production: Production) {
         stop(&mut fixture, *node);
     }
     fixture.cluster.start_drill(&clones);
-    idle(&mut fixture, 5_000, &places);
+    idle(&mut fixture, STARTUP_MS + 5_000, &places);
     assert!(places.iter().any(|it| fixture.cluster.process(*it).serves()), "{case}: no drill");
 
     fixture.cluster.step(HEALING, &Step::Heal(firewall));
@@ -230,7 +229,7 @@ fn meet_majority_of_clones(seed: u64, production: Production) {
 fn idle(fixture: &mut Fixture, ms: u64, writers: &[u64]) {
     for step in 0..ms {
         fixture.cluster.tick();
-        for writer in writers.iter().filter(|_| step % 10 == 9) {
+        for writer in writers.iter().filter(|_| step >= STARTUP_MS && step % 10 == 9) {
             fixture.cluster.process(*writer).propose();
         }
     }

@@ -25,7 +25,7 @@ pub(crate) const REACHED: [&str; 28] = [
     "a late piece of an old connection",
     "an old request answered again",
     "a request over two nodes at once",
-    "a forward that arrived twice",
+    "a forward that was sent twice",
     "a request repeated by its client",
     "an unsynced write lost",
     "a vote granted",

@@ -46,7 +46,9 @@ fn feature_level_rises_after_last_upgrade_and_halts_unsupported_node() {
 #[test]
 fn unreachable_member_blocks_feature_level_increase() {
     let mut fixture = Fixture::new(&[1, 2, 3].map(|node| (node, LEVEL + 1)));
-    // The partition starts before the other nodes have received the level of node 3.
+    // The partition starts after the bootstrap, whose connections do not announce a feature level.
+    let has_identity = |fixture: &Fixture| fixture.cluster.image(1).identity().is_some();
+    assert!(fixture.runs_until(TIMEOUT_MS, has_identity), "no bootstrap");
     fixture.cluster.step(HEALING, &Step::Cut(vec![(1, 3), (3, 1), (2, 3), (3, 2)]));
     let risen = fixture.runs_until(10_000, |fixture| fixture.violation().is_some());
     assert!(!risen, "{:?}", fixture.violation());

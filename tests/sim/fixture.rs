@@ -40,7 +40,6 @@ impl Fixture {
             trace,
             oracle: Arc::clone(&oracle),
             coverage,
-            forwarded: Arc::default(),
             snapshot_log_entries: 100,
             segment_bytes: 16 * 1024,
             builds: Arc::new(Mutex::new(builds.iter().copied().collect())),

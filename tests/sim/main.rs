@@ -1,6 +1,6 @@
 //! Deterministic simulation of whole clusters.
 //!
-//! Replication, the service, the state machine and the disk format are the production code. The
+//! Each node runs the production code from its first start on, on the simulated host of `host.rs`. The
 //! network, disks and clocks are simulated, and each run executes in one thread. A seed determines
 //! the entire run, down to every message, so any failure can be reproduced.
 //!
@@ -9,7 +9,7 @@
 //! invariants that are independent of the code under test.
 //!
 //! ```text
-//!  run ─ cluster ─ node: runtime, real parts ── net, disk
+//!  run ─ cluster ─ node: the real code ────── net, disk
 //!      ├ clients ──────────┘ └─ applied entries ─┐
 //!      └ faults    responses ────────────────────┴─> oracle ─> invariants
 //! ```
@@ -19,8 +19,7 @@
 //!
 //! `bootstrap.rs` has its own seeds, for clusters that form, grow, change addresses and lose disks,
 //! and so does `copied_disks.rs`, for cloned nodes and disk rollback. The other test modules run
-//! fixed scenarios. sled and the HTTP API are not simulated: a node starts from its snapshot and
-//! log, and other tests cover both.
+//! fixed scenarios. `docs/internals/testing.md` lists what differs from production.
 
 #![expect(
     clippy::cast_possible_truncation,
@@ -45,6 +44,7 @@ mod fault_coverage;
 mod faults;
 mod feature_levels;
 mod fixture;
+mod host;
 mod invariants;
 mod net;
 mod node;

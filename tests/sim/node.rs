@@ -1,58 +1,40 @@
-//! One simulated node: the components that `src/node/server.rs` assembles, on the simulated network
-//! and disk. Each node has its own runtime, whose clock the simulation advances. Dropping the
-//! runtime kills the process, and not advancing it pauses the process.
+//! One simulated process, which runs `oarlock_node::Node` on a simulated host. Each process has its
+//! own runtime, whose clock the simulation advances. Dropping the runtime kills the process, and not
+//! advancing it pauses the process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use oarlock_core::command::{Command, RecordPrecondition};
-use oarlock_core::ids::{LeaseId, RecordKey, RecordValue};
-use oarlock_raft::replicator::{RaftReplicator, ReplicatorParams};
-use oarlock_raft::settings::{self, Timing};
-use oarlock_raft::startup::peer_check;
+use oarlock_core::ids::{RecordKey, RecordValue};
+use oarlock_node::config::{Config, MemberConfig};
+use oarlock_node::{FirstStart, Node, NodeError, NodeParts, StartParams};
+use oarlock_observe::metrics::Metrics;
+use oarlock_raft::replicator::RaftReplicator;
 use oarlock_raft::transport::local_node::LocalNode;
-use oarlock_raft::transport::raft_peer::LocalRaft;
-use oarlock_raft::transport::server::{self, Handlers};
-use oarlock_raft::transport::{NetworkFactory, Peers};
-use oarlock_service::replicator::{ReplicationCallbacks, Replicator};
-use oarlock_service::rpc::messages::{KnownMember, RpcRequest};
-use oarlock_service::telemetry::observer::NoopObserver;
-use oarlock_service::{Options, Service};
+use oarlock_service::Service;
+use oarlock_service::replicator::Replicator;
+use oarlock_service::telemetry::traces::Traces;
 use oarlock_storage::blocking::work_in_place;
-use oarlock_storage::identity::Identity;
-use oarlock_storage::incarnation::IncarnationLog;
-use oarlock_storage::log::manual_writer;
 use oarlock_storage::log::manual_writer::ManualLogWriter;
-use oarlock_storage::log::{Fatal, LogOptions, LogStore, SyncWaitFn};
-use oarlock_storage::rejection;
-use oarlock_storage::state_machine::recovery::LogFacts;
-use oarlock_storage::state_machine::{MachineHandle, StateMachine};
-use oarlock_storage::testing::manual_flusher::{self, ManualFlusher};
-use oarlock_storage::types::{Member, Vote};
+use oarlock_storage::state_machine::MachineHandle;
+use oarlock_storage::testing::manual_flusher::ManualFlusher;
+use oarlock_storage::types::Member;
 use openraft::async_runtime::WatchReceiver;
-use openraft::storage::RaftLogReader;
 use tokio::runtime::{Builder, Handle, RngSeed, Runtime};
+use tokio_util::sync::CancellationToken;
 
-use crate::disk::SimDisk;
-use crate::fault_coverage::{FaultCoverage, HEALING};
+use crate::fault_coverage::FaultCoverage;
+use crate::host::{Machine, SimHost};
 use crate::net::Net;
 use crate::oracle::{Oracle, sum_of};
 use crate::random::Random;
 use crate::trace::{Trace, lock};
 
-pub(crate) const CLUSTER_ID: u128 = 0x0a71;
 /// The maximum election timeout, which is also the leader lease.
 pub(crate) const ELECTION_MAX_MS: u64 = 1_000;
-
-/// The values of the sample configuration.
-const TIMING: Timing = Timing {
-    heartbeat_interval_ms: 100,
-    election_timeout_min_ms: 500,
-    election_timeout_max_ms: ELECTION_MAX_MS,
-};
 
 /// What all nodes share.
 #[derive(Clone)]
@@ -62,193 +44,186 @@ pub(crate) struct Common {
     pub(crate) trace: Trace,
     pub(crate) oracle: Arc<Mutex<Oracle>>,
     pub(crate) coverage: FaultCoverage,
-    /// Lease ids of forwarded acquires, to detect duplicate forwards. A client's retry has a new
-    /// lease id; a node's retry does not.
-    pub(crate) forwarded: Arc<Mutex<BTreeSet<LeaseId>>>,
     pub(crate) snapshot_log_entries: u64,
     pub(crate) segment_bytes: u64,
     /// Overrides of the feature level that nodes advertise, by node id.
     pub(crate) builds: Arc<Mutex<BTreeMap<u64, u16>>>,
 }
 
-/// The identity and configuration with which a node starts.
+/// The part of a node's configuration that differs between the nodes of a run.
+#[derive(Clone)]
 pub(crate) struct StartConfig {
-    pub(crate) identity: Identity,
-    /// Number in its peer address.
+    pub(crate) node_id: u64,
+    /// The number in its addresses.
     pub(crate) place: u64,
-    /// The members in its configuration, each with its peer address.
-    pub(crate) listed: Vec<(u64, String)>,
-    /// Whether it initialises the cluster, unless that was done before.
-    pub(crate) begins: bool,
+    /// The members in its configuration: each node id, and the number in its addresses.
+    pub(crate) listed: BTreeMap<u64, u64>,
+    /// The flag `--new-cluster`, with which a bootstrap does not wait for an older cluster.
+    pub(crate) new_cluster: bool,
+    /// Whether the node runs from a clone or an old image of a member's disks.
+    pub(crate) is_copy: bool,
 }
 
 impl StartConfig {
-    /// The configuration of a member at its default address, in a cluster that skips bootstrap.
-    pub(crate) fn of(id: u64, common: &Common) -> Self {
-        Self {
-            identity: identity(id, common),
-            place: id,
-            listed: common.members.iter().map(|id| (*id, member(*id).peer_address)).collect(),
-            begins: common.members.first() == Some(&id),
+    /// The configuration of a member at its default address.
+    pub(crate) fn of(node_id: u64, common: &Common) -> Self {
+        let listed = common.members.iter().map(|id| (*id, *id)).collect();
+        Self { node_id, place: node_id, listed, new_cluster: true, is_copy: false }
+    }
+
+    fn to_config(&self, common: &Common) -> Config {
+        let members = self.listed.iter().map(|(id, place)| {
+            let Member { peer_address, api_address, .. } = member_at(*place);
+            MemberConfig { id: *id, peer_address, api_address }
+        });
+        let Member { peer_address, api_address, .. } = member_at(self.place);
+        Config {
+            node_id: self.node_id,
+            peer_address,
+            api_address,
+            members: members.collect(),
+            election_timeout_min_ms: ELECTION_MAX_MS / 2,
+            election_timeout_max_ms: ELECTION_MAX_MS,
+            snapshot_log_entries: common.snapshot_log_entries,
+            ..Config::default()
         }
     }
 }
 
-/// The disks of a host, which outlive its process.
-pub(crate) struct Machine {
-    pub(crate) log: SimDisk,
-    pub(crate) snapshots: SimDisk,
-    pub(crate) views: SimDisk,
-    /// The fault that leaves only the reserve free, or [`HEALING`].
-    pub(crate) low_of: Arc<AtomicUsize>,
-}
-
-impl Machine {
-    pub(crate) fn new(id: u64, common: &Common) -> Self {
-        let disk = |id| SimDisk::new(id, common.trace.clone(), common.coverage.clone());
-        let (log, snapshots, views) = (disk(id), disk(id + 100), disk(id + 200));
-        Self { log, snapshots, views, low_of: Arc::default() }
-    }
-
-    /// Returns another machine with a copy of the disks.
-    pub(crate) fn copied(&self, id: u64) -> Self {
-        Self {
-            log: self.log.copied(id),
-            snapshots: self.snapshots.copied(id + 100),
-            views: self.views.copied(id + 200),
-            low_of: Arc::default(),
-        }
-    }
-
-    pub(crate) fn has_room(&self) -> bool {
-        self.low_of.load(Ordering::Relaxed) == HEALING
-    }
-}
-
-/// A running process.
-pub(crate) struct Process {
-    // Dropped first, because its tasks use the fields below.
-    runtime: Runtime,
-    pub(crate) service: Arc<Service<RaftReplicator>>,
-    pub(crate) replicator: Arc<RaftReplicator>,
-    pub(crate) local: Arc<LocalNode>,
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) machine: MachineHandle,
-    pub(crate) writer: ManualLogWriter,
-    /// Waits until the log writer has synced.
-    pub(crate) synced: SyncWaitFn,
-    pub(crate) flusher: ManualFlusher,
-    /// The vote on its disk at the start.
-    pub(crate) vote_at_start: Option<Vote>,
-    /// The reason why the process exited.
-    pub(crate) fatal: Arc<Mutex<Option<String>>>,
+/// Returns the addresses with this number, without an instance id.
+pub(crate) fn member_at(place: u64) -> Member {
+    let (peer_address, api_address) = (format!("node-{place}:1"), format!("node-{place}:2"));
+    Member { peer_address, api_address, instance_id: 0 }
 }
 
 /// Creates a single-threaded runtime with a paused clock, whose random choices all derive from the
 /// seed.
 pub(crate) fn runtime(random: &mut Random) -> Runtime {
-    work_in_place();
     let seed = RngSeed::from_bytes(&random.next().to_le_bytes());
     let mut builder = Builder::new_current_thread();
     builder.enable_time().start_paused(true).rng_seed(seed);
     builder.build().expect("a runtime")
 }
 
-/// A constant: no decision depends on the wall clock.
-fn wall_ms() -> u64 {
-    1_800_000_000_000
+/// A process, from its start until the simulation removes it.
+pub(crate) struct Process {
+    // Dropped first, because its tasks use the fields below.
+    runtime: Runtime,
+    host: Arc<SimHost>,
+    /// Set when the startup has finished.
+    node: Arc<OnceLock<RunningNode>>,
+    /// Set when the node has shut itself down.
+    error: Arc<Mutex<Option<NodeError>>>,
 }
 
-fn member(id: u64) -> Member {
-    Member {
-        peer_address: format!("node-{id}:1"),
-        api_address: format!("node-{id}:2"),
-        instance_id: 0x1000 + u128::from(id),
-    }
-}
-
-/// The member record of a joining host.
-pub(crate) fn known_member(node_id: u64) -> KnownMember {
-    let Member { peer_address, api_address, instance_id } = member(node_id);
-    KnownMember { node_id, peer_address, api_address, instance_id }
-}
-
-/// The identity file of an initial member, or of a node that has joined.
-fn identity(node_id: u64, common: &Common) -> Identity {
-    let others = common.members.iter().filter(|id| **id != node_id);
-    let members = others.chain([&node_id]).map(|id| (*id, member(*id))).collect();
-    Identity { cluster_id: CLUSTER_ID, node_id, members, joined: true, ..Identity::default() }
+/// The components of a process that has finished its startup.
+pub(crate) struct RunningNode {
+    pub(crate) handle: Handle,
+    pub(crate) service: Arc<Service<RaftReplicator>>,
+    pub(crate) replicator: Arc<RaftReplicator>,
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) machine: MachineHandle,
 }
 
 impl Process {
-    /// Starts a process from the machine's disks.
-    pub(crate) fn start_at(
-        home: StartConfig,
+    /// Starts a process on the machine's disks. It runs only while it is ticked.
+    pub(crate) fn start(
+        start: StartConfig,
         common: &Common,
         hardware: &Machine,
         mut random: Random,
-    ) -> io::Result<Self> {
-        if let Some(why) = rejection::load(&hardware.log)? {
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
-        }
+    ) -> Self {
         let runtime = runtime(&mut random);
-        let fatal: Arc<Mutex<Option<String>>> = Arc::default();
-        let noted = Arc::clone(&fatal);
-        let end: Fatal = Arc::new(move |why: &str| {
-            lock(&noted).get_or_insert_with(|| why.to_owned());
+        let config = start.to_config(common);
+        let first_start = FirstStart { join_token: None, new_cluster: start.new_cluster };
+        let host = Arc::new(SimHost::new(start, common.clone(), hardware.clone(), random));
+        let params = StartParams {
+            config,
+            host: host.clone(),
+            metrics: Metrics::new(),
+            traces: Traces::default(),
+            stop: CancellationToken::new(),
+        };
+
+        let process = Self { runtime, host, node: Arc::default(), error: Arc::default() };
+        let (node, error) = (Arc::clone(&process.node), Arc::clone(&process.error));
+        process.runtime.spawn(async move {
+            let result = run_node(params, first_start, &node).await;
+            *lock(&error) = Some(result.expect_err("the simulation never asks a node to stop"));
         });
-        let options = LogOptions { segment_bytes: common.segment_bytes, cache_bytes: 16 * 1024 };
-        let files = Arc::new(hardware.log.clone());
-        let (mut log, writer) = manual_writer::open(files, options, Arc::clone(&end))?;
-        let (vote_at_start, synced) = (runtime.block_on(log.read_vote())?, log.synced());
-        let cluster_id = home.identity.cluster_id;
-        let snapshots = Arc::new(hardware.snapshots.clone());
-        let views = Arc::new(hardware.views.clone());
-        let facts = LogFacts { has: &|id| log.has(id), last_purged: log.bounds().1 };
-        let (state, machine, flusher) =
-            manual_flusher::open(snapshots, views, cluster_id, &facts, end)?;
-        let starts = IncarnationLog::begin(&hardware.log, random.next())?;
-        let low = Arc::clone(&hardware.low_of);
-        let plan = Plan { home, common, low, ended: &fatal, starts };
-        let parts = (log, state, machine.clone());
-        let assembled = runtime.block_on(plan.assemble(parts, &mut random))?;
-        let NodeParts { service, replicator, peers } = assembled;
-        let disk = hardware.log.clone();
-        // The simulated disk may be full or without power.
-        peers.local.rejection.set_store(move |why| drop(rejection::save(&disk, why)));
-        Ok(Self {
-            runtime,
-            service,
-            replicator,
-            local: Arc::clone(&peers.local),
-            peers,
-            machine,
-            writer,
-            synced,
-            flusher,
-            vote_at_start,
-            fatal,
-        })
+        process
     }
 
-    /// Advances the node's clock by `ms` and runs all tasks that become ready.
-    pub(crate) fn tick(&self, ms: u64) {
+    /// Returns the components, once the startup has finished.
+    pub(crate) fn node(&self) -> Option<&RunningNode> {
+        self.node.get()
+    }
+
+    /// Returns the error with which the process has exited, if it has.
+    pub(crate) fn take_exit(&self) -> Option<NodeError> {
+        let fatal = lock(&self.host.fatal).take().map(NodeError::Failed);
+        fatal.or_else(|| lock(&self.error).take())
+    }
+
+    /// Advances the node's clock by `ms` and runs all tasks that become ready. Disk operations
+    /// outside the log and the flusher, such as storing a received snapshot, take `disk_delay`.
+    pub(crate) fn tick(&self, ms: u64, disk_delay: Duration) {
+        work_in_place(disk_delay);
         self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(ms)).await });
     }
 
     /// Advances the clock without running tasks in between, as after a process pause.
-    pub(crate) fn skip(&self, ms: u64) {
+    pub(crate) fn skip(&self, ms: u64, disk_delay: Duration) {
+        work_in_place(disk_delay);
         self.runtime.block_on(async { tokio::time::advance(Duration::from_millis(ms)).await });
     }
 
+    /// Starts to write the queued log records. Returns false if there are none.
+    pub(crate) fn begin_log_write(&self) -> bool {
+        lock(&self.host.writer).as_mut().is_some_and(ManualLogWriter::begin)
+    }
+
+    /// Makes the records of the last [`Self::begin_log_write`] durable.
+    pub(crate) fn finish_log_write(&self) {
+        let _inside = self.runtime.enter();
+        if let Some(writer) = &mut *lock(&self.host.writer) {
+            writer.finish();
+        }
+    }
+
+    pub(crate) fn has_state_to_flush(&self) -> bool {
+        lock(&self.host.flusher).as_ref().is_some_and(ManualFlusher::has_work)
+    }
+
+    /// Performs the flusher's next task, if it has one.
+    pub(crate) fn flush_state(&self) {
+        let _inside = self.runtime.enter();
+        if let Some(flusher) = &mut *lock(&self.host.flusher) {
+            flusher.work();
+        }
+    }
+}
+
+/// Runs a node until it stops itself. Simulated clients call its service directly, so there are no
+/// connections to drain.
+async fn run_node(
+    params: StartParams,
+    first_start: FirstStart,
+    running: &OnceLock<RunningNode>,
+) -> Result<(), NodeError> {
+    let stop = params.stop.clone();
+    let Some(node) = Node::start(params, first_start).await? else { return Ok(()) };
+    let NodeParts { service, replicator, machine, peers } = node.parts.clone();
+    let (handle, local) = (Handle::current(), Arc::clone(&peers.local));
+    running.get_or_init(|| RunningNode { handle, service, replicator, local, machine });
+    node.serve(stop.cancelled()).await
+}
+
+impl RunningNode {
     /// Starts a leadership transfer, even if the target has just crashed.
     pub(crate) fn hand_over(&self, to: u64) {
         let replicator = Arc::clone(&self.replicator);
-        self.runtime.spawn(async move { replicator.trigger_transfer(to).await.is_ok() });
-    }
-
-    pub(crate) fn handle(&self) -> Handle {
-        self.runtime.handle().clone()
+        self.handle.spawn(async move { replicator.trigger_transfer(to).await.is_ok() });
     }
 
     pub(crate) fn serves(&self) -> bool {
@@ -258,7 +233,7 @@ impl Process {
     /// Proposes a command that changes no lock.
     pub(crate) fn propose(&self) {
         let replicator = Arc::clone(&self.replicator);
-        self.runtime.spawn(async move { replicator.propose(Command::Advance).await.is_ok() });
+        self.handle.spawn(async move { replicator.propose(Command::Advance).await.is_ok() });
     }
 
     /// Proposes a command that does not fit into one packet.
@@ -267,29 +242,19 @@ impl Process {
         let value = Some(RecordValue::new(&[b'x'; 2_000]).expect("a value"));
         let command = Command::PutRecord { key, value, expected: RecordPrecondition::Anything };
         let replicator = Arc::clone(&self.replicator);
-        self.runtime.spawn(async move { replicator.propose(command).await.is_ok() });
+        self.handle.spawn(async move { replicator.propose(command).await.is_ok() });
     }
 
     /// Lease time now. Only a serving leader's lease clock runs.
     pub(crate) fn lease_now_us(&self) -> u64 {
-        let _inside = self.runtime.enter();
+        let _inside = self.handle.enter();
         self.replicator.lease_now().0
-    }
-
-    /// The reason why a peer permanently rejected this node, if one did.
-    pub(crate) fn refusal(&self) -> Option<String> {
-        self.local.rejection.reason()
     }
 
     /// Returns the members for which this node has detected a clone.
     pub(crate) fn conflicting_peers(&self) -> Vec<u64> {
-        let _inside = self.runtime.enter();
+        let _inside = self.handle.enter();
         self.local.admission.conflicting_peers()
-    }
-
-    /// Whether a peer reported that the node is no longer a member.
-    pub(crate) fn was_removed(&self) -> bool {
-        self.refusal().is_some_and(|why| why.contains("was removed"))
     }
 
     /// The node's voter sets: two during a joint configuration, otherwise one.
@@ -319,147 +284,5 @@ impl Process {
 
     pub(crate) fn applied_index(&self) -> u64 {
         self.machine.with_position(|_, position| position.last_log_id.map_or(0, |id| id.index))
-    }
-}
-
-/// The running parts of a node.
-struct NodeParts {
-    service: Arc<Service<RaftReplicator>>,
-    replicator: Arc<RaftReplicator>,
-    peers: Arc<Peers>,
-}
-
-/// Inputs of [`Plan::assemble`].
-struct Plan<'a> {
-    home: StartConfig,
-    common: &'a Common,
-    low: Arc<AtomicUsize>,
-    ended: &'a Arc<Mutex<Option<String>>>,
-    starts: IncarnationLog,
-}
-
-impl Plan<'_> {
-    async fn assemble(
-        self,
-        (log, state, machine): (LogStore, StateMachine, MachineHandle),
-        random: &mut Random,
-    ) -> io::Result<NodeParts> {
-        let (StartConfig { identity, place, listed, begins }, common) = (self.home, self.common);
-        let (id, members) = (identity.node_id, identity.members.clone());
-        let local = LocalNode::new(id, listed, Some(identity));
-        if let Some(level) = lock(&common.builds).get(&id) {
-            local.levels.pretend(*level);
-        }
-        let peers = Peers::new(Arc::clone(&local), common.net.connector(place));
-        let seed = random.next();
-        peer_check::register_disk(&log, Some(machine.snapshots()), &local, self.starts);
-        let (observer, log_bytes) = (log.observer(), log.bytes());
-        let is_saving_vote = log.is_saving_vote();
-        let handlers = Arc::new(Handlers::default());
-        let inbound = (Arc::clone(&local), Arc::clone(&handlers));
-        tokio::spawn(server::listen(common.net.listen(place), inbound.0, inbound.1));
-        let network = NetworkFactory::new(Arc::clone(&peers), log.newest());
-        let every = common.snapshot_log_entries;
-        let raft = settings::build(id, seed, TIMING, every, network, log, state).await;
-        let raft = raft.map_err(io::Error::other)?;
-        let (low, coverage) = (self.low, common.coverage.clone());
-        let disk_is_low = move || {
-            let fault = low.load(Ordering::Relaxed);
-            coverage.mark_triggered(fault);
-            fault != HEALING
-        };
-        let replicator = RaftReplicator::new(ReplicatorParams {
-            raft: raft.clone(),
-            machine: machine.clone(),
-            peers: Arc::clone(&peers),
-            is_saving_vote,
-            heartbeat_interval: Duration::from_millis(TIMING.heartbeat_interval_ms),
-            election_timeout_min: Duration::from_millis(TIMING.election_timeout_min_ms),
-            election_timeout_max: Duration::from_millis(ELECTION_MAX_MS),
-            disk_is_low: Box::new(disk_is_low),
-            wall_ms,
-            observe_commit: Box::new(|_, _| {}),
-        });
-        let ids = Mutex::new(random.fork());
-        let ids = Box::new(move || lock(&ids).next_u128());
-        let options = Options::default();
-        let service = Service::new(Arc::clone(&replicator), Arc::new(NoopObserver), ids, options);
-        wire(id, common, &machine, &service, &replicator, &handlers);
-        let _first = handlers.raft.set(Arc::new(LocalRaft::new(
-            raft.clone(),
-            machine.snapshots(),
-            observer,
-        )));
-        settings::run(&raft, random.next(), machine.snapshots(), log_bytes).await;
-        if begins {
-            let members: BTreeMap<u64, Member> = members.into_iter().collect();
-            // Rejected if the cluster was initialized before.
-            tokio::spawn(async move { raft.initialize(members).await.is_ok() });
-        }
-        let (running, ended) = (Arc::clone(&replicator), Arc::clone(self.ended));
-        tokio::spawn(async move {
-            running.run().await;
-            lock(&ended).get_or_insert_with(|| "Raft ended by itself".to_owned());
-        });
-        let expires = Arc::clone(&service);
-        tokio::spawn(async move { expires.expire().await });
-        Ok(NodeParts { service, replicator, peers })
-    }
-}
-
-fn wire(
-    id: u64,
-    common: &Common,
-    machine: &MachineHandle,
-    service: &Arc<Service<RaftReplicator>>,
-    replicator: &Arc<RaftReplicator>,
-    handlers: &Handlers,
-) {
-    let upcalls = Arc::clone(service);
-    let (oracle, looks) = (Arc::clone(&common.oracle), machine.clone());
-    machine.on_events(Box::new(move |events, outcomes| {
-        lock(&oracle).applied(id, &looks, &events, outcomes);
-        upcalls.applied(events, outcomes);
-    }));
-    let upcalls = Arc::clone(service);
-    let (coverage, forwarded) = (common.coverage.clone(), Arc::clone(&common.forwarded));
-    let answer = move |by: Option<String>, call: RpcRequest| {
-        if lease_of(&call).is_some_and(|lease| !lock(&forwarded).insert(lease)) {
-            coverage.reach("a forward that arrived twice");
-        }
-        ReplicationCallbacks::call(&*upcalls, by, call)
-    };
-    let _first = handlers.call.set(Box::new(answer));
-    let asks = Arc::clone(service);
-    let _first = handlers.join.set(Box::new(move |join| {
-        let asks = Arc::clone(&asks);
-        Box::pin(async move { asks.forward_join(join).await.map_err(|error| error.to_string()) })
-    }));
-    let hears = Arc::clone(replicator);
-    let _first = handlers.beacon.set(Box::new(move |beacon| hears.receive_beacon(beacon)));
-}
-
-/// The first lease id of an acquire request.
-fn lease_of(call: &RpcRequest) -> Option<LeaseId> {
-    match call {
-        RpcRequest::Propose(Command::Acquire(acquire)) => Some(acquire.lease_id),
-        RpcRequest::Propose(Command::AcquireMany(many)) => {
-            many.claims.first().map(|it| it.lease_id)
-        }
-        RpcRequest::Propose(_)
-        | RpcRequest::ProposeAll(_)
-        | RpcRequest::Read(_)
-        | RpcRequest::Position
-        | RpcRequest::Alarms
-        | RpcRequest::MeterReadings(_)
-        | RpcRequest::WallClock
-        | RpcRequest::FetchKeys(_)
-        | RpcRequest::LatchedTxn { .. }
-        | RpcRequest::TransferLeader(_)
-        | RpcRequest::Members(_)
-        | RpcRequest::StateHashes
-        | RpcRequest::ClientQuery(_)
-        | RpcRequest::Tokens(_)
-        | RpcRequest::Schedules(_) => None,
     }
 }

@@ -149,7 +149,6 @@ pub(crate) fn run(seed: u64, length: Length) -> Report {
         trace: trace.clone(),
         oracle: Arc::clone(&oracle),
         coverage: coverage.clone(),
-        forwarded: Arc::default(),
         snapshot_log_entries,
         segment_bytes: random.within(4, 32) * 1024,
         builds: Arc::default(),

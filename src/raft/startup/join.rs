@@ -11,7 +11,6 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,13 +19,13 @@ use oarlock_service::rpc::messages::{
     JoinRequest, JoinToken, JoinTokenError, MembershipError, MembershipResponse, NodeId,
 };
 use oarlock_storage::blocking::blocking;
+use oarlock_storage::disk::Files;
 use oarlock_storage::identity::{Identity, save_configured_id};
 use oarlock_storage::log::SyncWaitFn;
 use oarlock_storage::state_machine::RaftHandle;
 use oarlock_storage::types::Member;
 
 use crate::convert::to_raft_member;
-use crate::random::random_u128;
 use crate::startup::bootstrap::{self, BootstrapParams};
 use crate::startup::peer_check::{self, JOIN_HINT, NodeRejectedError};
 use crate::startup::replaced_members;
@@ -39,7 +38,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The inputs from which a starting node decides whether to restart, join or bootstrap.
 pub struct StartingNode<'a> {
-    pub dir: &'a Path,
+    /// The data directory.
+    pub dir: Arc<dyn Files>,
     /// The initial members from the configuration.
     pub first_members: BTreeMap<NodeId, Member>,
     pub token: Option<JoinToken>,
@@ -50,6 +50,8 @@ pub struct StartingNode<'a> {
     pub leader_lease: Duration,
     /// The addresses that this node advertises, or the reason why they are unusable.
     pub address: Result<Member, String>,
+    /// Returns 128 random bits.
+    pub random: &'a (dyn Fn() -> u128 + Send + Sync),
 }
 
 impl StartingNode<'_> {
@@ -67,25 +69,27 @@ impl StartingNode<'_> {
             (None, Some(token)) => {
                 let address = self.address.map_err(NodeRejectedError)?;
                 check_address_not_taken(peers, self.number, &self.first_members).await?;
-                let identity = save_pending_identity(self.dir, &token, &address, self.number)?;
-                await_admission(self.dir, peers, &token, &address, identity).await
+                let dir = &*self.dir;
+                let identity =
+                    save_pending_identity(dir, &token, &address, self.number, self.random)?;
+                await_admission(dir, peers, &token, &address, identity).await
             }
             (None, None) if !self.first_members.contains_key(&node_id) => Err(rejected(format!(
                 "node {node_id} is not one of the initial members in `members`; to join a running \
                  cluster, start it {JOIN_HINT}"
             ))),
             (None, None) => {
-                let dir = self.dir.to_owned();
+                let dir = self.dir;
                 let save = move |identity: Identity| -> BoxFuture<io::Result<()>> {
-                    let dir = dir.clone();
-                    Box::pin(blocking(move || identity.save(&dir)))
+                    let dir = Arc::clone(&dir);
+                    Box::pin(blocking(move || identity.save(&*dir)))
                 };
                 let params = BootstrapParams {
                     first_members: &self.first_members,
                     is_forced: self.force_new_cluster,
                     leader_lease: self.leader_lease,
                     save: &save,
-                    random: &random_u128,
+                    random: self.random,
                 };
                 bootstrap::bootstrap_cluster(&params, peers, handlers).await
             }
@@ -123,7 +127,7 @@ async fn check_address_not_taken(
 
 /// Sends join requests until the cluster adds this node or rejects it permanently.
 async fn await_admission(
-    dir: &Path,
+    dir: &dyn Files,
     peers: &Peers,
     token: &JoinToken,
     address: &Member,
@@ -184,14 +188,15 @@ async fn await_admission(
 /// Persists the identity with which the node requests to join. The instance id of an earlier
 /// attempt with the same token is reused.
 fn save_pending_identity(
-    dir: &Path,
+    dir: &dyn Files,
     token: &JoinToken,
     address: &Member,
     number: NodeId,
+    random: &dyn Fn() -> u128,
 ) -> io::Result<Identity> {
     let begun = Identity::load(dir)?;
     let same = |it: &Identity| it.cluster_id == token.cluster_id && it.node_id == token.node_id;
-    let instance_id = begun.filter(same).map_or_else(random_u128, |it| it.instance_id());
+    let instance_id = begun.filter(same).map_or_else(random, |it| it.instance_id());
     let own = Member { instance_id, ..address.clone() };
     let identity = Identity {
         cluster_id: token.cluster_id,
@@ -206,7 +211,11 @@ fn save_pending_identity(
 }
 
 /// Persists that this node's log is in use, and returns the updated identity.
-pub fn save_joined(identity: &Identity, dir: &Path, local: &LocalNode) -> io::Result<Identity> {
+pub fn save_joined(
+    identity: &Identity,
+    dir: &dyn Files,
+    local: &LocalNode,
+) -> io::Result<Identity> {
     local.adopt(Identity { joined: true, ..identity.clone() }, dir)
 }
 

@@ -37,7 +37,7 @@ const YIELDING_AGE_MAX: LeaseTime = LeaseTime(15 * 60 * 1_000_000);
 /// The log and the snapshots of this node, as the handshake reads them.
 struct LogAndSnapshots {
     log: LogObserver,
-    snapshots: Option<Arc<Snapshots>>,
+    snapshots: Arc<Snapshots>,
 }
 
 impl OwnDisk for LogAndSnapshots {
@@ -45,7 +45,7 @@ impl OwnDisk for LogAndSnapshots {
     /// snapshot can be ahead of the log.
     fn durable(&self) -> DurableState {
         let DurableState { vote, last, committed } = self.log.durable();
-        let snapshot = self.snapshots.as_ref().and_then(|all| all.current()?.meta().last_log_id);
+        let snapshot = self.snapshots.current().and_then(|file| file.meta().last_log_id);
         DurableState { vote, last: last.max(snapshot), committed: committed.max(snapshot) }
     }
 
@@ -54,11 +54,11 @@ impl OwnDisk for LogAndSnapshots {
     }
 }
 
-/// Gives the handshake access to this node's disk. Call it before the peer listener starts.
-/// `snapshots` is `None` for a node that is not a member yet.
+/// Gives the handshake access to this node's disk. Until then, the peer listener accepts only
+/// bootstrap connections.
 pub fn register_disk(
     log: &LogStore,
-    snapshots: Option<Arc<Snapshots>>,
+    snapshots: Arc<Snapshots>,
     local: &LocalNode,
     incarnations: IncarnationLog,
 ) {
@@ -152,8 +152,9 @@ pub fn explain_rejection(why: &str, has_data: bool) -> NodeRejectedError {
             "a restore has replaced this node's cluster{cluster}, and both clusters would grant \
              the same locks. To add this host to the restored cluster, empty its data directory \
              and rejoin under a new ID, with a join token from `oarlock members add`. If the \
-             restore was a mistake, stop the restored cluster and delete the file `rejected` in \
-             this node's data directory"
+             restore was a mistake and no client has used the restored cluster, stop that cluster \
+             and delete the file `rejected` in this node's data directory. After any such use, \
+             this node's cluster lacks the new locks and would issue lower fencing tokens"
         )
     } else if is_removal(why) && !has_data {
         format!(

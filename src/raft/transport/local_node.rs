@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use oarlock_service::rpc::messages::NodeId;
+use oarlock_storage::disk::Files;
 use oarlock_storage::identity::Identity;
 use oarlock_storage::mutex::lock;
 use oarlock_storage::types::Member;
@@ -97,7 +97,7 @@ impl LocalNode {
     }
 
     /// Persists the identity, and presents it to peers from then on. Blocks on the disk.
-    pub fn adopt(&self, identity: Identity, dir: &Path) -> io::Result<Identity> {
+    pub fn adopt(&self, identity: Identity, dir: &dyn Files) -> io::Result<Identity> {
         identity.save(dir)?;
         self.set_identity(identity.clone());
         Ok(identity)

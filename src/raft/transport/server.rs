@@ -185,10 +185,15 @@ async fn serve(
         }
         Err(error) => return Err(error.into()),
     };
+    // A starting node has not loaded what it needs to check a member. This is read first, because
+    // the welcome of such a node may lack the state of its disk.
+    let is_running = handlers.raft.get().is_some();
+    let is_starting = |hello: &Hello| !is_running && hello.purpose != Purpose::Bootstrap;
     let welcome = local.welcome();
     let reports = admitted.as_ref().is_ok_and(|hello| handshake::has_reports(hello, &welcome));
     let accepted_hello = match admitted {
         Ok(hello) if reports => Ok((hello, None)),
+        Ok(hello) if is_starting(&hello) => Err(STARTING.to_owned()),
         Ok(hello) => {
             let guard = handshake::admit_legacy(&local, hello.from, hello.mark).await;
             guard.map(|guard| (hello, guard.map(InboundPeer::legacy)))
@@ -197,10 +202,10 @@ async fn serve(
     };
     let reply: HelloReply = accepted_hello.as_ref().map(|_| welcome).map_err(Clone::clone);
     frame::write_all(&mut writer, &wire::frame(KIND_WELCOME, 0, &reply)).await?;
-    let (Hello { purpose, from, .. }, mut peer) =
-        accepted_hello.map_err(ConnectionEnd::Rejected)?;
+    let (hello, mut peer) = accepted_hello.map_err(ConnectionEnd::Rejected)?;
+    let Hello { purpose, from, .. } = hello;
     if reports {
-        let is_starting = purpose != Purpose::Bootstrap && handlers.raft.get().is_none();
+        let is_starting = is_starting(&hello);
         let accepted = handshake::accept(&local, from, is_starting, &mut reader, &mut writer);
         peer = Some(accepted.await?.map_err(ConnectionEnd::Rejected)?);
     }
@@ -266,7 +271,7 @@ impl PeerSession {
         ordered: mpsc::Sender<(u64, Request)>,
     ) -> io::Result<()> {
         let mut tasks = JoinSet::new();
-        let mut unconfirmed = self.peer.as_ref();
+        let mut unconfirmed = self.peer.as_deref();
         loop {
             let (id, request) = tokio::select! {
                 biased;
@@ -279,13 +284,7 @@ impl PeerSession {
             };
             match (self.purpose, request) {
                 (_, Request::Ping) => {
-                    // The node id on a bootstrap connection is not verified.
-                    if self.purpose != Purpose::Bootstrap {
-                        self.local.reachability.note_activity(self.from);
-                        if let Some(peer) = unconfirmed.take() {
-                            peer.confirm(&self.local, self.from);
-                        }
-                    }
+                    self.note_ping(unconfirmed.take());
                     self.send_response(id, &Response::Pong).await;
                 }
                 (Purpose::Append, request @ Request::Append(_))
@@ -331,6 +330,18 @@ impl PeerSession {
                     return Err(io::Error::other("request not allowed on this peer connection"));
                 }
             }
+        }
+    }
+
+    /// Records that the peer is alive. The first ping shows that it has accepted this node.
+    fn note_ping(&self, unconfirmed: Option<&InboundPeer>) {
+        // The node id on a bootstrap connection is not verified.
+        if self.purpose == Purpose::Bootstrap {
+            return;
+        }
+        self.local.reachability.note_activity(self.from);
+        if let Some(peer) = unconfirmed {
+            peer.confirm(&self.local, self.from);
         }
     }
 

@@ -192,7 +192,7 @@ impl Files for Disk {
 
 /// A real directory that rejects all modifications. Used to read the data of a stopped node, which
 /// may be on a read-only mount.
-pub(crate) struct ReadOnly(pub(crate) PathBuf);
+pub struct ReadOnly(pub PathBuf);
 
 impl ReadOnly {
     fn read_only_error<T>(&self) -> io::Result<T> {

@@ -55,7 +55,7 @@ pub(crate) fn read(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<Stoppe
 fn read_all(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> {
     let _directory_lock = DirectoryLock::take_shared(dir)?;
     let identity =
-        Identity::load(dir).map_err(|error| match error.kind() {
+        Identity::load(&ReadOnly(dir.to_owned())).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => invalid("the file `identity` is corrupt"),
             _ => error,
         })?;

@@ -32,6 +32,17 @@ pub fn open(
     fatal: Fatal,
 ) -> io::Result<(StateMachine, MachineHandle, ManualFlusher)> {
     let snapshots = Arc::new(Snapshots::open_in(snapshots, cluster_id, log.last_purged)?);
+    open_with_snapshots(snapshots, stores, cluster_id, log, fatal)
+}
+
+/// Like [`open`], with snapshots that are already open.
+pub fn open_with_snapshots(
+    snapshots: Arc<Snapshots>,
+    stores: Arc<dyn Files>,
+    cluster_id: u128,
+    log: &LogFacts<'_>,
+    fatal: Fatal,
+) -> io::Result<(StateMachine, MachineHandle, ManualFlusher)> {
     let backend = Box::new(FileBackend(stores));
     // A zero interval disables throttling. Small batches make most checkpoints span multiple
     // batches.

@@ -195,8 +195,7 @@ fn cloned_node_exits_and_original_continues() {
     cluster.restart(follower);
     cluster.wait_ready(follower);
     cluster.restart(twin);
-    // No client writes here. The leader must write an entry itself to find out which of the two
-    // nodes is behind.
+    // No client writes here, but the leader has recorded the restart of the original.
     assert_eq!(cluster.wait_exit(twin), 2);
     let log = cluster.log(twin);
     assert!(log.contains("it is a copy") && log.contains("new ID"), "{log}");

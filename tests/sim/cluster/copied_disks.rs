@@ -1,15 +1,18 @@
 //! Cluster operations that clone a node's data or roll its disk back.
 
+use std::collections::BTreeMap;
+
 use super::{Cluster, Node};
 use crate::disk::Survival;
 use crate::fault_coverage::HEALING;
-use crate::node::{Common, Machine, Process};
+use crate::host::Machine;
+use crate::node::Common;
 use crate::oracle::Oracle;
 
 /// The configuration and the oracle of a cluster of clones.
 #[derive(Clone)]
 pub(super) struct Drill {
-    pub(super) listed: Vec<(u64, String)>,
+    pub(super) listed: BTreeMap<u64, u64>,
     pub(super) common: Common,
 }
 
@@ -24,6 +27,7 @@ impl Cluster {
         let mut node = Node::new(image.copied(place), Some(self.now.ms() + 1));
         node.image_of = Some(of);
         self.nodes.insert(place, node);
+        self.copied_members.insert(of);
     }
 
     /// Starts clones that list each other as members. Each item has the member, the clone's address
@@ -31,7 +35,7 @@ impl Cluster {
     pub(crate) fn start_drill(&mut self, clones: &[(u64, u64, Machine)]) {
         let place = |id: u64| clones.iter().find(|it| it.0 == id).map_or(id, |it| it.1);
         let members = self.common.members.iter();
-        let listed = members.map(|id| (*id, format!("node-{}:1", place(*id)))).collect();
+        let listed = members.map(|id| (*id, place(*id))).collect();
         // Clones commit their own entries, which the oracle of production must not see.
         let oracle =
             Oracle::new(self.now.clone(), self.common.trace.clone(), &self.common.coverage);
@@ -45,26 +49,12 @@ impl Cluster {
     /// Restarts a node from an earlier image of its disks.
     pub(crate) fn roll_back_disk(&mut self, id: u64, image: &Machine) {
         self.crash(id, Survival::Everything, HEALING);
-        let mut node = Node::new(image.copied(id), Some(self.now.ms() + 1));
-        node.image_of = Some(id);
-        self.nodes.insert(id, node);
+        self.start_copy(id, id, image);
     }
 
-    pub(super) fn has_images(&self) -> bool {
-        self.nodes.values().any(|node| node.image_of.is_some())
-    }
-
-    /// Stops the processes that a peer has permanently rejected, as a real node would exit. Returns
-    /// their ids.
-    pub(crate) fn stop_rejected(&mut self) -> Vec<u64> {
-        let is_refused = |process: &Process| process.refusal().is_some();
-        let refused =
-            self.nodes.iter().filter(|(_, it)| it.process.as_ref().is_some_and(is_refused));
-        let refused: Vec<u64> = refused.map(|(id, _)| *id).collect();
-        for id in &refused {
-            self.crash(*id, Survival::Everything, HEALING);
-        }
-        refused
+    /// Returns the copies that have exited after a rejection, since the last call.
+    pub(crate) fn take_rejected(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.rejected)
     }
 
     pub(crate) fn runs(&self, id: u64) -> bool {

@@ -6,14 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use oarlock_service::members::{REMOVED, removed_id};
 use oarlock_service::replicator::{MemberChange, MemberStatus, Replicator};
-use oarlock_service::rpc::messages::{MembershipRequest, RpcRequest};
+use oarlock_service::rpc::messages::{KnownMember, MembershipRequest, RpcRequest};
 use oarlock_service::{REQUEST_DEADLINE, Service};
+use oarlock_storage::identity::Identity;
+use oarlock_storage::types::Member;
 
-use super::Cluster;
-use crate::disk::Survival;
+use super::{Cluster, Node};
 use crate::fault_coverage::{FaultId, HEALING};
 use crate::faults::Step;
-use crate::node::{Process, known_member};
+use crate::node::{RunningNode, member_at};
 use crate::trace::lock;
 
 /// Backoff between attempts of a change.
@@ -103,14 +104,26 @@ impl Roster {
     }
 }
 
+/// Returns the member record of a spare host.
+fn spare_member(id: u64) -> Member {
+    Member { instance_id: 0x1000 + u128::from(id), ..member_at(id) }
+}
+
 impl Cluster {
-    /// Starts the next spare host with an empty disk, and schedules its addition.
+    /// Starts the next spare host, and schedules its addition. The host has an empty log, and the
+    /// identity file that an accepted join request leaves.
     pub(super) fn join(&mut self, fault: FaultId, now: u64) {
         if self.roster.spares.is_empty() {
             return;
         }
         self.roster.began = true;
         let spare = self.roster.spares.remove(0);
+        let mut identities = self.nodes.values().filter_map(|node| node.hardware.identity());
+        let Identity { cluster_id, mut members, .. } = identities.next().expect("a cluster");
+        members.push((spare, spare_member(spare)));
+        let identity =
+            Identity { cluster_id, node_id: spare, members, joined: false, invited: true };
+        identity.save(&self.nodes[&spare].hardware.root).expect("the disk of a spare works");
         self.roster.joining.insert(spare, fault);
         self.start_at(spare, now);
     }
@@ -130,8 +143,7 @@ impl Cluster {
     }
 
     pub(super) fn move_members(&mut self, now: u64) {
-        self.check_rejections();
-        self.end_removed();
+        self.check_conflicts();
         if !self.roster.began {
             return;
         }
@@ -139,7 +151,7 @@ impl Cluster {
             self.stable_since = now;
         }
         let Some(leader) = self.serving() else { return };
-        let Some(process) = self.nodes.get(&leader).and_then(|node| node.process.as_ref()) else {
+        let Some(process) = self.nodes.get(&leader).and_then(Node::running) else {
             return;
         };
         let members = process.replicator.status().members;
@@ -195,11 +207,17 @@ impl Cluster {
     }
 
     fn add(&self, leader: u64, node: u64) {
-        let process = self.nodes.get(&leader).and_then(|node| node.process.as_ref());
+        let process = self.nodes.get(&leader).and_then(Node::running);
         let Some(process) = process else { return };
         let replicator = process.replicator.clone();
-        let change = MemberChange::Add(known_member(node));
-        process.handle().spawn(async move { replicator.change_members(change).await.is_ok() });
+        let Member { peer_address, api_address, instance_id } = spare_member(node);
+        let change = MemberChange::Add(KnownMember {
+            node_id: node,
+            peer_address,
+            api_address,
+            instance_id,
+        });
+        process.handle.spawn(async move { replicator.change_members(change).await.is_ok() });
     }
 
     /// Sends the request to a random running member.
@@ -222,52 +240,33 @@ impl Cluster {
         }
     }
 
-    /// Peers reject a node whose disk has lost durable data. Unless the test uses disk images, no
-    /// disk does that, so any rejection is a bug.
-    fn check_rejections(&self) {
-        if self.has_images() {
-            return;
-        }
-        let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
-        for process in processes.filter(|process| !process.was_removed()) {
-            if let Some(why) = process.refusal() {
-                lock(&self.common.oracle)
-                    .report_violation(format!("marks: a node was refused: {why}"));
-            }
-            if let [peer, ..] = process.conflicting_peers()[..] {
+    /// Checks that no member reports a conflict with a member that was never copied.
+    fn check_conflicts(&self) {
+        let originals = self.nodes.values().filter(|node| node.image_of.is_none());
+        for node in originals.filter_map(Node::running) {
+            let mut conflicting = node.conflicting_peers().into_iter();
+            if let Some(peer) = conflicting.find(|peer| !self.copied_members.contains(peer)) {
                 lock(&self.common.oracle)
                     .report_violation(format!("marks: node {peer} counts as a copy"));
             }
         }
     }
 
-    /// Permanently stops the nodes that were notified of their removal.
-    fn end_removed(&mut self) {
-        let observed = |process: &Process| process.was_removed();
-        let observed: Vec<u64> = self
-            .nodes
-            .iter()
-            .filter(|(_, node)| {
-                node.paused_at.is_none() && node.process.as_ref().is_some_and(observed)
-            })
-            .map(|(id, _)| *id)
-            .collect();
-        for node in observed {
-            if !self.roster.gone.contains_key(&node) && !self.roster.leaving.contains_key(&node) {
-                let why = format!("members: node {node} was told to stop and is a member");
-                lock(&self.common.oracle).report_violation(why);
-            }
-            self.roster.ended.insert(node);
-            self.crash(node, Survival::Everything, HEALING);
+    /// Records that a node has exited permanently, because it was notified of its removal.
+    pub(super) fn record_removal(&mut self, node: u64) {
+        if !self.roster.gone.contains_key(&node) && !self.roster.leaving.contains_key(&node) {
+            let why = format!("members: node {node} was told to stop and is a member");
+            lock(&self.common.oracle).report_violation(why);
         }
+        self.roster.ended.insert(node);
     }
 
     /// The voter sets in the configurations of all running members.
     pub(super) fn voters_known(&self) -> BTreeSet<BTreeSet<u64>> {
         let counts = self.nodes.iter().filter(|(id, _)| !self.roster.is_out(**id));
-        let processes = counts.filter_map(|(_, node)| node.process.as_ref());
+        let processes = counts.filter_map(|(_, node)| node.running());
         let mut sets: BTreeSet<BTreeSet<u64>> =
-            processes.flat_map(Process::voters).filter(|voters| !voters.is_empty()).collect();
+            processes.flat_map(RunningNode::voters).filter(|voters| !voters.is_empty()).collect();
         if sets.is_empty() {
             sets.insert(self.common.members.iter().copied().collect());
         }

@@ -7,15 +7,18 @@ mod progress;
 mod stable_periods;
 mod steps;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use oarlock_node::NodeError;
 use oarlock_storage::state_machine::MachineHandle;
 
 use crate::clients::Listeners;
 use crate::disk::Survival;
 use crate::fault_coverage::{FaultId, HEALING};
 use crate::faults::{HEALTHY_SYNC_MS, Step};
-use crate::node::{Common, Machine, Process, StartConfig};
+use crate::host::Machine;
+use crate::node::{Common, Process, RunningNode, StartConfig};
 use crate::random::Random;
 use crate::trace::{Now, lock};
 
@@ -28,6 +31,8 @@ const PAUSE_MS_MIN: u64 = 100;
 struct Node {
     hardware: Machine,
     process: Option<Process>,
+    /// Whether the process has finished its startup and accepts clients.
+    is_listening: bool,
     starts_at: Option<u64>,
     paused_at: Option<u64>,
     pause_of: FaultId,
@@ -53,6 +58,7 @@ impl Node {
         Self {
             hardware,
             process: None,
+            is_listening: false,
             starts_at,
             paused_at: None,
             pause_of: HEALING,
@@ -67,6 +73,16 @@ impl Node {
             image_of: None,
             drill: None,
         }
+    }
+
+    /// Returns the components of the process, if it has finished its startup.
+    fn running(&self) -> Option<&RunningNode> {
+        self.process.as_ref()?.node()
+    }
+
+    /// Returns the duration of a disk operation outside the log and the flusher.
+    fn disk_delay(&self) -> Duration {
+        Duration::from_millis(self.sync_ms.0)
     }
 }
 
@@ -89,6 +105,10 @@ pub(crate) struct Cluster {
     voter_crash: Option<(FaultId, u64)>,
     /// Steps that wait for a snapshot.
     later: Vec<(FaultId, Step)>,
+    /// The members whose disks were cloned or reverted in this run.
+    copied_members: BTreeSet<u64>,
+    /// The copies that have exited after a rejection, since [`Self::take_rejected`].
+    rejected: Vec<u64>,
     pub(crate) crashes: u64,
     pub(crate) leaders: u64,
     pub(crate) slowest_recovery_ms: u64,
@@ -116,6 +136,8 @@ impl Cluster {
             transfer: None,
             voter_crash: None,
             later: Vec::new(),
+            copied_members: BTreeSet::new(),
+            rejected: Vec::new(),
             crashes: 0,
             leaders: 0,
             slowest_recovery_ms: 0,
@@ -145,49 +167,20 @@ impl Cluster {
             return;
         }
         node.starts_at = None;
-        let mut home = match node.image_of {
-            Some(member) => {
-                StartConfig { place: id, begins: false, ..StartConfig::of(member, &self.common) }
-            }
-            None => StartConfig::of(id, &self.common),
-        };
+        let mut config = StartConfig::of(node.image_of.unwrap_or(id), &self.common);
+        config.place = id;
+        config.is_copy = node.image_of.is_some();
         let mut common = &self.common;
         if let Some(drill) = &node.drill {
-            (home.listed, common) = (drill.listed.clone(), &drill.common);
+            (config.listed, common) = (drill.listed.clone(), &drill.common);
         }
-        match Process::start_at(home, common, &node.hardware, self.random.fork()) {
-            Ok(process) => {
-                self.listeners.open(id, process.handle(), process.service.clone());
-                self.common.trace.note("start", &[id], 0);
-                let index = process.applied_index();
-                let mut oracle = lock(&common.oracle);
-                if node.image_of.is_none() {
-                    oracle.restarted(id, process.vote_at_start);
-                }
-                oracle.check_full_state(id, index, &process.machine);
-                if index > 0 {
-                    self.common.coverage.reach("a restart compared with the log");
-                }
-                node.process = Some(process);
-            }
-            // A full disk may prevent the start. Any other error is a defect.
-            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {
-                node.starts_at = Some(now + self.random.within(SUPERVISOR_MS.0, SUPERVISOR_MS.1));
-            }
-            // A rejected copy stays down.
-            Err(error)
-                if error.kind() == std::io::ErrorKind::PermissionDenied
-                    && node.image_of.is_some() => {}
-            Err(error) => {
-                let why = format!("start: node {id} refuses its own disk: {error}");
-                lock(&self.common.oracle).report_violation(why);
-            }
-        }
+        self.common.trace.note("start", &[id], 0);
+        node.process = Some(Process::start(config, common, &node.hardware, self.random.fork()));
     }
 
     fn move_node(&mut self, id: u64, now: u64) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let Some(process) = &mut node.process else { return };
+        let Some(process) = &node.process else { return };
         let coverage = self.common.coverage.clone();
         if let Some(at) = node.paused_at {
             if now - at >= PAUSE_MS_MIN {
@@ -202,67 +195,80 @@ impl Cluster {
             coverage.mark_triggered(node.clock_of);
         }
         if ms > 0 {
-            process.tick(ms);
+            process.tick(ms, node.disk_delay());
+        }
+        if let Some(running) = process.node()
+            && !std::mem::replace(&mut node.is_listening, true)
+            && node.image_of.is_none()
+        {
+            self.listeners.open(id, running.handle.clone(), running.service.clone());
         }
         self.move_disk(id, now);
-        self.end_if_fatal(id, now);
+        self.handle_exit(id, now);
     }
 
     fn move_disk(&mut self, id: u64, now: u64) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let Some(process) = &mut node.process else { return };
-        let handle = process.handle();
-        let _inside = handle.enter();
+        let Some(process) = &node.process else { return };
         if node.written_at.is_some_and(|at| at <= now) {
-            process.writer.finish();
+            process.finish_log_write();
             node.written_at = None;
         }
-        if node.written_at.is_none() && process.writer.begin() {
+        if node.written_at.is_none() && process.begin_log_write() {
             let took = self.random.within(node.sync_ms.0, node.sync_ms.1 + 1);
             if took > HEALTHY_SYNC_MS.1 {
                 self.common.coverage.mark_triggered(node.pace_of);
             }
             node.written_at = Some(now + took);
         }
+        let Some(running) = process.node() else { return };
         // Local snapshots are created below, so a new one at this point was installed by the
         // leader.
         let common = node.drill.as_ref().map_or(&self.common, |drill| &drill.common);
-        let installed = process.compare_snapshot(id, node.snapshot_at, common);
+        let installed = running.compare_snapshot(id, node.snapshot_at, common);
         if installed > node.snapshot_at {
             self.common.coverage.reach("a snapshot installed");
             node.snapshot_at = installed;
         }
         if node.kept_at.is_some_and(|at| at <= now) {
-            process.flusher.work();
+            process.flush_state();
             node.kept_at = None;
-            node.snapshot_at = process.compare_snapshot(id, node.snapshot_at, common);
-        } else if node.kept_at.is_none() && process.flusher.has_work() {
+            node.snapshot_at = running.compare_snapshot(id, node.snapshot_at, common);
+        } else if node.kept_at.is_none() && process.has_state_to_flush() {
             node.kept_at = Some(now + self.random.within(1, 30));
         }
     }
 
-    fn end_if_fatal(&mut self, id: u64, now: u64) {
-        let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
-        let Some(why) = process.and_then(|process| lock(&process.fatal).clone()) else { return };
-        self.common.trace.note("fatal", &[id], crate::trace::hash(why.as_bytes()));
-        let full = why.contains("no storage space") || why.contains("the power is gone");
-        if !full {
-            let why = format!("fatal: node {id} ended itself: {why}");
-            lock(&self.common.oracle).report_violation(why);
-        }
+    /// Removes a process that has exited, and restarts it as a supervisor would.
+    fn handle_exit(&mut self, id: u64, now: u64) {
+        let Some(node) = self.nodes.get(&id) else { return };
+        let Some(error) = node.process.as_ref().and_then(Process::take_exit) else { return };
+        let is_copy = node.image_of.is_some();
+        self.common.trace.note("exit", &[id], crate::trace::hash(error.to_string().as_bytes()));
         self.crash(id, Survival::Everything, HEALING);
-        let again = now + self.random.within(SUPERVISOR_MS.0, SUPERVISOR_MS.1);
-        self.nodes.entry(id).and_modify(|node| node.starts_at = Some(again));
+
+        match error {
+            NodeError::Failed(why) if why.contains("no storage space") => {
+                let delay_ms = self.random.within(SUPERVISOR_MS.0, SUPERVISOR_MS.1);
+                self.start_at(id, now + delay_ms);
+            }
+            NodeError::Refused(_) if is_copy => self.rejected.push(id),
+            NodeError::Refused(why) if why.contains("was removed") => self.record_removal(id),
+            NodeError::Failed(why) | NodeError::Refused(why) => {
+                lock(&self.common.oracle).report_violation(format!("exit: node {id}: {why}"));
+            }
+        }
     }
 
     /// Stops a process because of a fault or its own exit.
     fn crash(&mut self, id: u64, survival: Survival, fault: FaultId) {
         let now = self.now.ms();
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let Some(mut process) = node.process.take() else { return };
+        let Some(process) = node.process.take() else { return };
         self.crashes += 1;
         self.stable_since = now;
-        self.progress.ended(id, now, process.serves());
+        self.progress.ended(id, now, process.node().is_some_and(RunningNode::serves));
+        node.is_listening = false;
         self.common.trace.note("crash", &[id], 0);
         self.listeners.close(id);
         let power = survival != Survival::Everything;
@@ -271,17 +277,15 @@ impl Cluster {
         if node.written_at.take().is_some() {
             // The crash happens before, during or after the write in progress.
             node.hardware.log.fail_after(self.random.within(0, 3));
-            let handle = process.handle();
-            let _inside = handle.enter();
-            process.writer.finish();
+            process.finish_log_write();
         }
-        node.hardware.log.fail_after(0);
-        node.hardware.snapshots.fail_after(0);
-        node.hardware.views.fail_after(0);
+        for disk in node.hardware.disks() {
+            disk.fail_after(0);
+        }
         drop(process);
-        lost |= node.hardware.log.crash(survival);
-        lost |= node.hardware.snapshots.crash(survival);
-        lost |= node.hardware.views.crash(survival);
+        for disk in node.hardware.disks() {
+            lost |= disk.crash(survival);
+        }
         (node.paused_at, node.kept_at) = (None, None);
         // A power cut that lost no unsynced data is equivalent to a kill, and does not count as
         // triggered.
@@ -293,8 +297,7 @@ impl Cluster {
     /// Whether all members run, one serves, and all have applied the same entries.
     pub(crate) fn agrees(&self) -> bool {
         let counts = || self.nodes.iter().filter(|(id, _)| !self.roster.is_out(**id));
-        let running: Vec<&Process> =
-            counts().filter_map(|(_, node)| node.process.as_ref()).collect();
+        let running: Vec<&RunningNode> = counts().filter_map(|(_, node)| node.running()).collect();
         let applied: Vec<u64> = running.iter().map(|process| process.applied_index()).collect();
         self.roster.rests()
             && running.len() == counts().count()
@@ -304,7 +307,7 @@ impl Cluster {
 
     /// Makes the serving leader append an entry.
     pub(crate) fn propose(&self) {
-        let serving = self.serving().and_then(|id| self.nodes.get(&id)?.process.as_ref());
+        let serving = self.serving().and_then(|id| self.nodes.get(&id)?.running());
         if let Some(process) = serving {
             process.propose();
         }
@@ -318,30 +321,29 @@ impl Cluster {
     /// Returns the `/readyz` result of a running node.
     pub(crate) fn readiness(&self, id: u64) -> Result<(), &'static str> {
         let process = self.process(id);
-        let handle = process.handle();
-        let _inside = handle.enter();
+        let _inside = process.handle.enter();
         process.service.readiness()
     }
 
-    pub(crate) fn process(&self, id: u64) -> &Process {
-        self.nodes[&id].process.as_ref().expect("the node runs")
+    pub(crate) fn process(&self, id: u64) -> &RunningNode {
+        self.nodes[&id].running().expect("the node runs")
     }
 
     /// The state machine of each running node.
     pub(crate) fn machines(&self) -> impl Iterator<Item = &MachineHandle> {
-        let running = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let running = self.nodes.values().filter_map(Node::running);
         running.map(|process| &process.machine)
     }
 
     /// Index of the last entry that any node has applied.
     pub(crate) fn newest_index(&self) -> u64 {
-        let running = self.nodes.values().filter_map(|node| node.process.as_ref());
-        running.map(Process::applied_index).max().unwrap_or(0)
+        let running = self.nodes.values().filter_map(Node::running);
+        running.map(RunningNode::applied_index).max().unwrap_or(0)
     }
 
     /// The latest revision on any running node.
     pub(crate) fn newest_revision(&self) -> u64 {
-        let running = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let running = self.nodes.values().filter_map(Node::running);
         let revisions = running.map(|process| process.machine.with(|it| it.revision().0));
         revisions.max().unwrap_or(0)
     }
@@ -354,7 +356,7 @@ impl Cluster {
     /// Checks the current state of each node against the oracle's hash for its index.
     pub(crate) fn compare(&self) {
         for (id, node) in &self.nodes {
-            if let Some(process) = &node.process {
+            if let Some(process) = node.running() {
                 let index = process.applied_index();
                 lock(&self.common.oracle).check_full_state(*id, index, &process.machine);
             }

@@ -4,7 +4,7 @@
 use oarlock_core::machine::Machine as LockMachine;
 
 use super::{Cluster, Node};
-use crate::node::ELECTION_MAX_MS;
+use crate::node::{ELECTION_MAX_MS, Process};
 use crate::trace::lock;
 
 /// Maximum delay between a deadline and its processing in a stable cluster (P4).
@@ -80,8 +80,7 @@ impl Cluster {
         if !self.common.net.is_healthy() || !counted().all(|(_, node)| node.is_healthy()) {
             self.stable_since = now;
         }
-        let mut running =
-            self.nodes.iter().filter_map(|(id, node)| Some((id, node.process.as_ref()?)));
+        let mut running = self.nodes.iter().filter_map(|(id, node)| Some((id, node.running()?)));
         let Some((id, leader)) = running.find(|(_, process)| process.serves()) else {
             return;
         };
@@ -138,8 +137,7 @@ impl Cluster {
     /// snapshot.
     pub(super) fn record_activity(&mut self, now: u64) {
         let keeps = |node: &Node| {
-            node.kept_at.is_some()
-                || node.process.as_ref().is_some_and(|process| process.flusher.has_work())
+            node.kept_at.is_some() || node.process.as_ref().is_some_and(Process::has_state_to_flush)
         };
         let snapshot = self.common.net.carries_snapshot() || self.nodes.values().any(keeps);
         let (waiter, expiry) = {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::{Cluster, Node};
 use crate::faults::HEALTHY_SYNC_MS;
-use crate::node::Process;
+use crate::node::RunningNode;
 use crate::trace::lock;
 
 /// Recovery time after any fault. P4 allows this much for a leader change. After other faults it
@@ -22,7 +22,7 @@ pub(super) struct StablePeriod {
 impl Node {
     /// Whether the node is running, and its disk is fast and has free space.
     pub(super) fn is_healthy(&self) -> bool {
-        self.process.is_some()
+        self.running().is_some()
             && self.paused_at.is_none()
             && self.sync_ms == HEALTHY_SYNC_MS
             && self.hardware.has_room()
@@ -62,7 +62,7 @@ impl Cluster {
     /// The serving leader, if its host is healthy, it reaches a quorum, and no fault affects all
     /// links.
     fn leads_well(&self) -> Option<u64> {
-        let serves = |node: &Node| node.process.as_ref().is_some_and(Process::serves);
+        let serves = |node: &Node| node.running().is_some_and(RunningNode::serves);
         let reaches_most = |id: u64| {
             let linked = |other: &&u64| **other == id || self.common.net.linked(id, **other);
             let members = self.nodes.keys().filter(|id| !self.roster.is_out(**id));

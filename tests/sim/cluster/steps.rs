@@ -7,7 +7,7 @@ use crate::disk::Survival;
 use crate::fault_coverage::{FaultId, HEALING};
 use crate::faults::{HEALTHY_SYNC_MS, Step};
 use crate::net::HEALTHY_LINKS;
-use crate::node::Process;
+use crate::node::RunningNode;
 use crate::trace::lock;
 
 impl Cluster {
@@ -56,7 +56,7 @@ impl Cluster {
                 if let Some(node) = self.nodes.get_mut(node)
                     && let (Some(process), Some(at)) = (&node.process, node.paused_at.take())
                 {
-                    process.skip(now - at);
+                    process.skip(now - at, node.disk_delay());
                 }
             }
             Step::DiskPace { node, sync_ms } => {
@@ -67,14 +67,14 @@ impl Cluster {
                 if let Some(node) = self.nodes.get(node) {
                     let low_of = if *low { fault } else { HEALING };
                     node.hardware.low_of.store(low_of, Ordering::Relaxed);
-                    node.hardware.log.set_full(*full, fault);
-                    node.hardware.snapshots.set_full(*full, fault);
-                    node.hardware.views.set_full(*full, fault);
+                    for disk in node.hardware.disks() {
+                        disk.set_full(*full, fault);
+                    }
                 }
             }
             Step::Transfer { to } => {
                 let leader = self.serving().filter(|leader| leader != to);
-                let process = leader.and_then(|id| self.nodes.get(&id)?.process.as_ref());
+                let process = leader.and_then(|id| self.nodes.get(&id)?.running());
                 if let Some(process) = process {
                     process.hand_over(*to);
                     self.stable.ends();
@@ -124,7 +124,7 @@ impl Cluster {
     /// The serving leader, unless its process is paused.
     pub(crate) fn serving(&self) -> Option<u64> {
         let serves = |node: &Node| {
-            node.paused_at.is_none() && node.process.as_ref().is_some_and(Process::serves)
+            node.paused_at.is_none() && node.running().is_some_and(RunningNode::serves)
         };
         self.nodes.iter().find(|(_, node)| serves(node)).map(|(id, _)| *id)
     }

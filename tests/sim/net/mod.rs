@@ -17,13 +17,14 @@ mod ends;
 mod pipes;
 mod tap;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
 pub(crate) use ends::SimAcceptor;
 use ends::{PipeEnd, Reader, SimConnector, Writer};
+use oarlock_core::ids::LeaseId;
 use oarlock_raft::transport::stream::{Connector, Stream};
 use oarlock_storage::types::Vote;
 use pipes::Pipe;
@@ -94,6 +95,8 @@ struct State {
     recorded: VecDeque<RecordedStream>,
     /// Votes that nodes granted since the last [`Net::take_granted`].
     granted: Vec<(u64, Vote)>,
+    /// Lease ids of forwarded acquires. A client's retry has a new lease id; a node's retry does not.
+    forwarded: BTreeSet<LeaseId>,
 }
 
 /// The whole network. Clones share it.
@@ -121,6 +124,7 @@ impl Net {
             newest: BTreeMap::new(),
             recorded: VecDeque::new(),
             granted: Vec::new(),
+            forwarded: BTreeSet::new(),
         };
         Self { now, trace, state: Arc::new(Mutex::new(state)) }
     }

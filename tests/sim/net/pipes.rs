@@ -119,7 +119,13 @@ impl State {
     fn listen_in(&mut self, id: u64, bytes: &[u8]) {
         let Some(pipe) = self.pipes.get_mut(&id) else { return };
         let (node, other) = (pipe.from, pipe.other);
-        for answer in pipe.tap.hear(bytes) {
+        let answers = pipe.tap.hear(bytes);
+        for lease_id in pipe.tap.forwarded.drain(..) {
+            if !self.forwarded.insert(lease_id) {
+                self.coverage.reach("a forward that was sent twice");
+            }
+        }
+        for answer in answers {
             let Some(asked) = self.pipes.get_mut(&other) else { return };
             let is_vote = asked.tap.asks.remove(&answer.number);
             if let Some(fault) = asked.replay_fault {

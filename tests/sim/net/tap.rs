@@ -3,9 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use oarlock_core::command::Command;
+use oarlock_core::ids::LeaseId;
 use oarlock_raft::transport::wire::{
     Hello, KIND_HELLO, KIND_REQUEST, KIND_RESPONSE, Purpose, Request, Response,
 };
+use oarlock_service::rpc::messages::RpcRequest;
 use oarlock_storage::codec;
 use oarlock_storage::types::Vote;
 
@@ -25,6 +28,8 @@ pub(super) struct Tap {
     pub(super) purpose: Option<Purpose>,
     /// Numbers of requests for a vote. Their replies arrive in the other direction.
     pub(super) asks: BTreeSet<u64>,
+    /// Lease ids of the acquires that were forwarded since the network last took them.
+    pub(super) forwarded: Vec<LeaseId>,
     kept: Vec<Vec<u8>>,
     kept_bytes: usize,
 }
@@ -65,6 +70,9 @@ impl Tap {
                 self.keep(whole);
             }
             Ok(Request::Append(_) | Request::PreVote(_) | Request::Transfer(_)) => self.keep(whole),
+            Ok(Request::Call(RpcRequest::Propose(Command::Acquire(acquire)))) => {
+                self.forwarded.push(acquire.lease_id);
+            }
             _ => {}
         }
     }

@@ -121,7 +121,7 @@ impl Node {
         first: BTreeMap<NodeId, Member>,
         dir: tempfile::TempDir,
     ) -> Self {
-        let identity = Identity::load(dir.path()).expect("readable");
+        let identity = Identity::load(&files(dir.path())).expect("readable");
         let local = LocalNode::new(id, addresses(&first), identity);
         let handlers = Arc::new(Handlers::default());
         let (sender, receiver) = mpsc::channel(16);
@@ -152,7 +152,7 @@ impl Node {
             let dir = dir.clone();
             Box::pin(async move {
                 tokio::time::sleep(sync).await;
-                identity.save(&dir)
+                identity.save(&files(&dir))
             })
         };
         let (save, random, leader_lease) = (&save, &random_u128, LEASE);
@@ -165,14 +165,14 @@ impl Node {
     }
 
     fn on_disk(&self) -> Option<Identity> {
-        Identity::load(self.dir.path()).expect("readable")
+        Identity::load(&files(self.dir.path())).expect("readable")
     }
 }
 
 /// Marks a node as a member of a running cluster.
 fn join(node: &Node, identity: &Identity) {
     let joined = Identity { joined: true, ..identity.clone() };
-    joined.save(node.dir.path()).expect("saved");
+    joined.save(&files(node.dir.path())).expect("saved");
     node.local.set_identity(joined);
 }
 
@@ -464,4 +464,8 @@ async fn concurrent_offer_does_not_replace_identity() {
 fn unreachable_members_are_logged_immediately_and_then_with_backoff() {
     let logged: Vec<u32> = (0..300).filter(|round| is_wait_logged(*round)).collect();
     assert_eq!(logged, [0, 64, 128, 256]);
+}
+
+fn files(dir: &std::path::Path) -> oarlock_storage::disk::Disk {
+    oarlock_storage::disk::Disk::open(dir).expect("a directory")
 }

@@ -127,7 +127,7 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Sets this node's incarnations and disk. Call it before the peer listener starts.
+    /// Sets this node's incarnations and disk. Call it before the node dials a member.
     pub fn set_own(&self, incarnations: IncarnationLog, disk: impl OwnDisk + 'static) {
         let _ = self.own.set((incarnations, Box::new(disk)));
     }

@@ -45,6 +45,10 @@ fn open_log(dir: &tempfile::TempDir) -> LogStore {
     LogStore::open(files, LogOptions::default(), Box::new(|_, _| {}), fatal).expect("a log")
 }
 
+fn open_snapshots(dir: &tempfile::TempDir) -> Arc<Snapshots> {
+    Arc::new(Snapshots::open(&dir.path().join("snapshots"), 7, None).expect("a directory"))
+}
+
 #[test]
 fn node_with_less_than_it_acknowledged_is_rolled_back() {
     let peer = node(vote(5), entry(4, 12));
@@ -142,7 +146,7 @@ async fn longer_log_detects_divergence_by_looking_up_the_peers_commit_position()
     }
     log.synced()().await.expect("synced");
     let local = LocalNode::new(2, Vec::new(), None);
-    peer_check::register_disk(&log, None, &local, IncarnationLog::default());
+    peer_check::register_disk(&log, open_snapshots(&dir), &local, IncarnationLog::default());
     let is_diverged = |last| local.admission.check_report(2, &node(None, last).report(2)).is_err();
     assert!(is_diverged(entry(1, 2)) && is_diverged(entry(2, 3)));
     assert!(!is_diverged(entry(1, 1)) && !is_diverged(entry(3, 3)));
@@ -170,8 +174,7 @@ fn legacy_peer_is_checked_by_the_first_hello_of_each_process() {
 fn snapshot_ahead_of_the_log_is_not_a_rollback() {
     let dir = tempfile::tempdir().expect("a directory");
     let log = open_log(&dir);
-    let snapshots = Snapshots::open(&dir.path().join("snapshots"), 7, None);
-    let snapshots = Arc::new(snapshots.expect("a directory"));
+    let snapshots = open_snapshots(&dir);
     let installed = entry(3, 40);
     let meta = SnapshotMeta { last_log_id: installed, ..SnapshotMeta::default() };
     let file = snapshots.begin(meta, 0).and_then(|file| file.finish(0)).expect("a snapshot");
@@ -180,6 +183,6 @@ fn snapshot_ahead_of_the_log_is_not_a_rollback() {
     let leader = node(None, installed);
     leader.memory.raise(2, leader.durable_mark());
     let local = LocalNode::new(2, Vec::new(), None);
-    peer_check::register_disk(&log, Some(snapshots), &local, IncarnationLog::default());
+    peer_check::register_disk(&log, snapshots, &local, IncarnationLog::default());
     assert_eq!(local.admission.check_report(2, &leader.report(2)), Ok(()));
 }

@@ -263,7 +263,7 @@ async fn other_protocol_is_rejected_with_reason() {
     ] {
         let mut stream = TcpStream::connect(&node.address).await.expect("connect");
         stream.write_all(&bytes).await.expect("write");
-        let mut reader = FrameReader::new(stream, 1024, std::time::Duration::from_secs(5));
+        let mut reader = FrameReader::new(stream, 1024, Duration::from_secs(5));
         let (_, reply) = reader.next::<HelloReply>(KIND_WELCOME).await.expect("a reply");
         let why = reply.expect_err("a refusal");
         assert!(why.contains(expected), "{why}");

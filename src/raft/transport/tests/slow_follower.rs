@@ -67,7 +67,7 @@ fn install(peer: &LocalRaft, file: SnapshotFile) -> JoinHandle<Vote> {
 
 #[tokio::test]
 async fn snapshot_is_installed_while_append_responses_wait_for_the_disk() {
-    work_in_place();
+    work_in_place(Duration::ZERO);
     let (mut node, peer) = follower().await;
     let entries = tokio::spawn(peer.respond(append(1..5, None)));
     let heartbeat = tokio::spawn(peer.respond(append(5..5, None)));
@@ -87,7 +87,7 @@ async fn snapshot_is_installed_while_append_responses_wait_for_the_disk() {
 /// failure, replication to it would never recover.
 #[tokio::test]
 async fn unneeded_snapshot_is_acknowledged_only_after_log_sync() {
-    work_in_place();
+    work_in_place(Duration::ZERO);
     let (mut node, peer) = follower().await;
     tokio::spawn(peer.respond(append(1..10, Some(9))));
     settle().await;

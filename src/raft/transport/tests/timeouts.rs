@@ -375,7 +375,9 @@ impl Acceptor for Ends {
 fn listener() -> (mpsc::Sender<DuplexStream>, tokio::task::JoinHandle<()>) {
     let (sender, receiver) = mpsc::channel(16);
     let local = LocalNode::new(2, vec![], Some(identity(2, CLUSTER)));
-    let serving = listen(Ends(receiver), local, Arc::new(Handlers::default()));
+    let handlers = Handlers::default();
+    assert!(handlers.raft.set(Arc::new(FakeRaft::new(BTreeMap::new()))).is_ok());
+    let serving = listen(Ends(receiver), local, Arc::new(handlers));
     (sender, tokio::spawn(serving))
 }
 

@@ -305,7 +305,7 @@ fn current_and_identity_file_encodings_are_stable() {
         position().last_membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
     let identity =
         Identity { cluster_id: CLUSTER, node_id: 2, members, joined: true, invited: false };
-    identity.save(dir.path()).expect("save");
+    identity.save(&Disk::open(dir.path()).expect("a directory")).expect("save");
     let written = std::fs::read(dir.path().join("identity")).expect("read");
     assert_eq!(
         hex(&written),
@@ -314,7 +314,7 @@ fn current_and_identity_file_encodings_are_stable() {
          b435"
     );
     let invited = Identity { invited: true, ..identity };
-    invited.save(dir.path()).expect("save");
+    invited.save(&Disk::open(dir.path()).expect("a directory")).expect("save");
     let written = std::fs::read(dir.path().join("identity")).expect("read");
     assert!(hex(&written).starts_with("014a48000000fe00"), "{}", hex(&written));
 }

@@ -16,7 +16,7 @@ use crate::types::Vote;
 async fn write_log(dir: &Path, last: u64, purged: Option<u64>) {
     let identity =
         Identity { cluster_id: CLUSTER, node_id: 3, joined: true, ..Identity::default() };
-    identity.save(dir).expect("saved");
+    identity.save(&Disk::open(dir).expect("a directory")).expect("saved");
     let files = Arc::new(Disk::open(&dir.join("log")).expect("a directory"));
     let options = LogOptions { segment_bytes: 4_096, ..LogOptions::default() };
     let fatal = Arc::new(|why: &str| panic!("{why}"));

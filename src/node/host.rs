@@ -1,0 +1,84 @@
+//! The interface between a node and the computer on which it runs.
+//!
+//! [`Node::start`](crate::Node::start) reaches disks, peers, the wall clock and randomness only
+//! through [`Host`]. The simulation implements the trait too, so it tests the same startup sequence
+//! and the same wiring as production. A host only provides resources; it must not connect
+//! components to each other.
+
+use std::io;
+use std::sync::Arc;
+
+use oarlock_raft::transport::local_node::LocalNode;
+use oarlock_raft::transport::server::Handlers;
+use oarlock_raft::transport::stream::Connector;
+use oarlock_service::replicator::BoxFuture;
+use oarlock_service::rpc::messages::NodeId;
+use oarlock_storage::disk::Files;
+use oarlock_storage::disk::reserve::DiskState;
+use oarlock_storage::identity::Identity;
+use oarlock_storage::log::{LogStore, SyncObserver};
+use oarlock_storage::snapshot::Snapshots;
+use oarlock_storage::state_machine::recovery::LogFacts;
+use oarlock_storage::state_machine::{MachineHandle, StateMachine};
+
+use crate::error::NodeError;
+
+/// The disks, the peer network, the wall clock and the randomness of one node. The methods that
+/// access a disk block.
+pub trait Host: Send + Sync + 'static {
+    /// Opens the top level of the data directory, which has the files `identity`, `starts` and
+    /// `rejected`.
+    fn open_data_directory(&self) -> io::Result<Arc<dyn Files>>;
+
+    fn open_snapshot_directory(&self) -> io::Result<Arc<dyn Files>>;
+
+    /// Recovers the log, and starts its writer.
+    fn open_log(&self, observe: SyncObserver) -> io::Result<LogStore>;
+
+    /// Loads the state machine, and starts its flusher.
+    fn open_state(
+        &self,
+        cluster_id: u128,
+        snapshots: Arc<Snapshots>,
+        log: &LogFacts<'_>,
+    ) -> io::Result<(StateMachine, MachineHandle)>;
+
+    /// Returns whether a restored state waits for the first start. `has_joined` says whether the
+    /// node's log was ever in use.
+    fn has_restored_state(&self, has_joined: bool) -> io::Result<bool>;
+
+    /// Installs the restored state, and returns the updated identity.
+    fn install_restored_state(
+        &self,
+        identity: Identity,
+        log: LogStore,
+        local: Arc<LocalNode>,
+    ) -> BoxFuture<Result<Identity, NodeError>>;
+
+    /// Allocates the disk reserve, unless it exists.
+    fn allocate_reserve(&self) -> io::Result<()>;
+
+    /// Measures the free disk space, and releases the reserve if the space is low.
+    fn check_disk_space(&self) -> io::Result<DiskState>;
+
+    /// Returns whether the disk was nearly full when it was last used or checked. Does not block.
+    fn is_disk_low(&self) -> bool;
+
+    /// Returns the connector for outbound peer connections. Fails if peers would never accept a
+    /// connection of a node with this id.
+    fn connector(&self, node_id: NodeId, is_member: bool) -> Result<Arc<dyn Connector>, NodeError>;
+
+    /// Returns the task that serves inbound peer connections. It is called once.
+    fn listen_to_peers(&self, local: Arc<LocalNode>, handlers: Arc<Handlers>) -> BoxFuture<()>;
+
+    /// Returns the function that reads the wall clock, in Unix milliseconds.
+    fn wall_clock(&self) -> fn() -> u64;
+
+    /// Returns 128 random bits, for an id.
+    fn random_u128(&self) -> u128;
+
+    /// Returns 64 random bits, for a seed or the id of an incarnation.
+    fn random_u64(&self) -> u64 {
+        u64::try_from(self.random_u128() >> 64).unwrap_or_default()
+    }
+}
