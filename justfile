@@ -127,7 +127,7 @@ bench-jwt:
     OARLOCK_BIN=target/dist/oarlock python3 -B tests/workloads/throughput.py
 
 # Do a rolling upgrade from an earlier release under load, including the rollback of one node.
-upgrade from="4e98346" clients="32":
+upgrade from="90e2901" clients="32":
     test -d target/released/{{from}} || git worktree add --detach target/released/{{from}} {{from}}
     cd target/released/{{from}} && CARGO_TARGET_DIR=target cargo build --release --locked --bin oarlock
     cargo build --release --locked --bin oarlock --bin oarlock-jepsen

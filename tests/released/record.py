@@ -16,7 +16,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, TypeVar
@@ -33,6 +33,17 @@ LEVEL_QUOTAS = 4
 LEVEL_FREEZES_AND_BUILDS = 5
 LEVEL_NAMED_HOLDERS = 6
 LEVEL_INCARNATIONS = 6
+LEVEL_TICKS_AND_HOLDER_REQUESTS = 7
+LEVEL_IDENTITIES = 7
+
+# The public key of the recorded JWT issuer.
+ISSUER_KEY = {
+    "kid": "key-1",
+    "kty": "EC",
+    "crv": "P-256",
+    "x": "TvgL1l_D53zrDhWv6XdxWNbhKibepdKghQ1f8CJcZkY",
+    "y": "PLK_ziPSRA5UWAzX_7XfIi8GYwWb9wNRP6gCakosWQI",
+}
 
 
 class NotReadyError(Exception):
@@ -101,20 +112,31 @@ class Cluster:
 
     def send(self, method: str, path: str, body: object = None, node: int = 1) -> bytes:
         """Sends one HTTP request, and returns the body of a successful response."""
+        return self.send_concurrently(method, [path], body, node)[0]
+
+    def send_concurrently(self, method: str, paths: list[str], body: object = None, node: int = 1) -> list[bytes]:
+        """Like `send` for each path, but sends all requests before it reads the first response."""
         headers = {"Content-Type": "application/json"}
         if self.access_token:
             headers["Authorization"] = f"Bearer {self.access_token}"
-        connection = HTTPConnection(self.address(node, "api"), timeout=TIMEOUT_SECONDS)
-        try:
-            connection.request(method, path, None if body is None else json.dumps(body), headers)
-            response = connection.getresponse()
-            content = response.read()
-        finally:
-            connection.close()
-        if response.status >= 300:
-            error = NotReadyError if response.status == 503 else RuntimeError
-            raise error(f"{method} {path}: {response.status} {content!r}")
-        return content
+        address = self.address(node, "api")
+        contents = []
+        with ExitStack() as stack:
+            connections = {
+                path: stack.enter_context(closing(HTTPConnection(address, timeout=TIMEOUT_SECONDS))) for path in paths
+            }
+            for connection in connections.values():
+                connection.connect()
+            for path, connection in connections.items():
+                connection.request(method, path, None if body is None else json.dumps(body), headers)
+            for path, connection in connections.items():
+                response = connection.getresponse()
+                content = response.read()
+                if response.status >= 300:
+                    error = NotReadyError if response.status == 503 else RuntimeError
+                    raise error(f"{method} {path}: {response.status} {content!r}")
+                contents.append(content)
+        return contents
 
     def request(self, method: str, path: str, body: object = None, node: int = 1) -> dict[str, Any]:
         response: dict[str, Any] = json.loads(retry(lambda: self.send(method, path, body, node)))
@@ -173,7 +195,7 @@ def write_basic_state(cluster: Cluster) -> str:
 
 
 def write_payloads(cluster: Cluster) -> list[str]:
-    """Writes two Redis keys. Like the next two functions, returns the GET paths that show the result."""
+    """Writes two Redis keys. Like the next three functions, returns the GET paths that show the result."""
     retry(lambda: cluster.redis_set(b"binary", b"\x00\xff\r\n"))
     retry(lambda: cluster.redis_set(b"expiring", b"worker-7", b"PX", b"%d" % DAY_MS))
     return ["/v1/locks?prefix=redis/"]
@@ -196,6 +218,18 @@ def write_named_holders(cluster: Cluster) -> list[str]:
     return ["/v1/holders?as=run-17", "/v1/holders?as=run-18", "/v1/locks/pipeline/prod"]
 
 
+def write_ticks_and_holder_requests(cluster: Cluster) -> list[str]:
+    """Runs a scheduled job, and releases a lock by name with a request ID."""
+    lease_id = cluster.acquire("cron/nightly", owner="host-1", ttl_ms=DAY_MS, once={"period_ms": DAY_MS})["lease_id"]
+    cluster.request("DELETE", f"/v1/leases/{lease_id}")
+    holder = {"as": "run-19", "ttl_ms": DAY_MS}
+    cluster.request("POST", "/v1/locks/pipeline/test", holder)
+    cluster.request("POST", "/v1/holders/release", {"as": "run-19", "request_id": "0123456789abcdef" * 2})
+    # A retry of the release must not end this second lease.
+    cluster.request("POST", "/v1/locks/pipeline/test", holder)
+    return ["/v1/locks/cron/nightly", "/v1/holders?as=run-19"]
+
+
 def write_access_tokens(cluster: Cluster, level: int) -> None:
     """Creates two access tokens, which turns authentication on."""
     admin = cluster.access_token = cluster.request("POST", "/v1/tokens/init", {"name": "admin"})["access_token"]
@@ -206,6 +240,38 @@ def write_access_tokens(cluster: Cluster, level: int) -> None:
     cluster.acquire("kept/charged", owner="ci", ttl_ms=None)
     cluster.request("POST", "/v1/sessions", {"owner": "ci", "ttl_ms": DAY_MS})
     cluster.access_token = admin
+
+
+def write_identities(cluster: Cluster) -> list[str]:
+    """Writes an issuer, two identities, and state that is charged to the account of one of them."""
+    issuer = {"name": "k8s", "url": "https://issuer.example", "keys": {"keys": [ISSUER_KEY]}}
+    cluster.request("POST", "/v1/issuers", issuer)
+    jwt = {"issuer": "k8s", "audience": "oarlock:locks/mail", "claims": {"/kubernetes.io/namespace": "mail"}}
+    quotas = {"locks": 30, "connections": 20, "cpu_ms_per_second": 100, "payload_bytes": 4096, "freezes": 2}
+    identities = [
+        {"name": "mail", "rights": ["acquire:mail/"], "jwt": jwt},
+        {"name": "search", "rights": ["acquire:search/", "inspect:search/"], "quotas": quotas},
+    ]
+    cluster.request("POST", "/v1/identities", {"identities": identities})
+
+    admin = cluster.access_token
+    cluster.access_token = cluster.request("POST", "/v1/tokens", {"name": "search"})["access_token"]
+    cluster.acquire("search/deploy", owner="ci", ttl_ms=None, build=7)
+    cluster.acquire("search/reindex", owner="host-1", ttl_ms=DAY_MS, once={"period_ms": DAY_MS})
+    write_compact_entry(cluster)
+    cluster.access_token = admin
+    return ["/v1/issuers", "/v1/identities"]
+
+
+def write_compact_entry(cluster: Cluster) -> None:
+    """Sends concurrent acquires with equal metadata, which the leader batches into a compact entry."""
+    subject = "repo:acme/search:ref:refs/heads/main"
+    paths = [f"/v1/locks/search/shard-{number}" for number in range(6)]
+    cluster.send_concurrently("POST", paths, {"owner": "indexer", "ttl_ms": None, "metadata": {"subject": subject}})
+    cluster.wait_for_replication()
+    log = b"".join(segment.read_bytes() for segment in cluster.directory.glob("node1/log/*.seg"))
+    if not 0 < log.count(subject.encode()) < len(paths):
+        raise RuntimeError("the leader did not batch the acquires into a compact entry; record again")
 
 
 def copy_trimmed(source: Path, target: Path) -> None:
@@ -236,10 +302,13 @@ def record(cluster: Cluster, output: Path) -> None:
         LEVEL_PAYLOADS: write_payloads,
         LEVEL_FREEZES_AND_BUILDS: write_freezes_and_builds,
         LEVEL_NAMED_HOLDERS: write_named_holders,
+        LEVEL_TICKS_AND_HOLDER_REQUESTS: write_ticks_and_holder_requests,
     }
     paths = [path for since, write in writers.items() if level >= since for path in write(cluster)]
     features = {path: cluster.request("GET", path) for path in paths}
     write_access_tokens(cluster, level)
+    if level >= LEVEL_IDENTITIES:
+        features |= {path: cluster.request("GET", path) for path in write_identities(cluster)}
 
     responses = {
         "features": features,
@@ -249,6 +318,8 @@ def record(cluster: Cluster, output: Path) -> None:
         "session": cluster.request("GET", f"/v1/sessions/{session_id}"),
         "tokens": cluster.request("GET", "/v1/tokens"),
     }
+    if level >= LEVEL_IDENTITIES:
+        responses["usage"] = cluster.request("GET", "/v1/usage")
     cluster.wait_for_replication()
     cluster.back_up(cluster.directory / "backup.oarlock")
     cluster.stop(*NODES)

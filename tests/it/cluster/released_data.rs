@@ -6,7 +6,7 @@
 //! with the recorded responses. A restore discards the addresses, so the restore tests start real
 //! clusters and query their API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,13 +36,20 @@ use serde_json::{Map, Value, json};
 use crate::cluster::backups::{restored, restored_with};
 
 /// Each released commit, with the feature level of its recording.
-const RELEASES: [(&str, u16); 4] = [("7118416", 1), ("4e98346", 4), ("31b3107", 5), ("0a61229", 6)];
+const RELEASES: [(&str, u16); 5] =
+    [("7118416", 1), ("4e98346", 4), ("31b3107", 5), ("0a61229", 6), ("90e2901", 7)];
 
 /// Recordings from this feature level on contain Redis keys and `features.json`.
 const LEVEL_OF_PAYLOADS: u16 = 3;
 
 /// Recordings from this feature level on contain the file `starts`.
 const LEVEL_OF_INCARNATIONS: u16 = 6;
+
+/// Recordings from this feature level on contain identities and `usage.json`.
+const LEVEL_OF_IDENTITIES: u16 = 7;
+
+/// Recordings from this feature level on contain a release by name that has a request id.
+const LEVEL_OF_HOLDER_REQUESTS: u16 = 7;
 
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 
@@ -93,6 +100,25 @@ impl Recording {
         locks
     }
 
+    /// Returns the recorded credentials. The list of tokens omits the quotas that only an identity
+    /// can set, so this adds them from the list of identities.
+    fn credentials(&self) -> Value {
+        let mut tokens = self.response("tokens.json")["tokens"].take();
+        if self.level < LEVEL_OF_IDENTITIES {
+            return tokens;
+        }
+        let identities = self.response("features.json")["/v1/identities"]["identities"].take();
+        for identity in identities.as_array().expect("a list of identities") {
+            let quotas = identity["quotas"].as_object().expect("an object");
+            for token in tokens.as_array_mut().expect("a list of tokens") {
+                if token["name"] == identity["name"] {
+                    token.as_object_mut().expect("an object").extend(quotas.clone());
+                }
+            }
+        }
+        tokens
+    }
+
     /// Returns a writable copy of a node's data directory.
     fn copy_node(&self, node: &str) -> tempfile::TempDir {
         let dir = tempfile::tempdir().expect("a temporary directory");
@@ -132,7 +158,7 @@ struct NodeData {
 impl NodeData {
     async fn open(recording: &Recording, node: &str) -> Self {
         let dir = recording.copy_node(node);
-        let identity = Identity::load(dir.path()).expect("readable").expect("an identity");
+        let identity = Identity::load(&oarlock_storage::disk::ReadOnly(dir.path().to_owned())).expect("readable").expect("an identity");
         let fatal: Fatal = Arc::new(|why| panic!("{why}"));
         let files = Disk::open(&dir.path().join("log")).expect("the log directory");
         let observe = Box::new(|_, _| {});
@@ -250,6 +276,9 @@ fn access_token_json(credential: &Credential) -> Value {
     object["certificate"] = json!(credential.proof == AuthMethod::Certificate);
     object["rights"] = credential.rights.iter().map(ToString::to_string).collect();
     object["expires_in_ms"] = Value::Null;
+    if let Some(conditions) = credential.jwt_conditions() {
+        object["jwt"] = json!(conditions);
+    }
     object
 }
 
@@ -292,7 +321,7 @@ fn assert_matches_recording(machine: &Machine, recording: &Recording) {
     let credentials =
         CredentialIndex::read(records.map(|(key, it)| (key.as_str(), it.value.as_bytes())));
     let tokens: Value = credentials.all().map(|it| access_token_json(it)).collect();
-    assert_eq!(tokens, recording.response("tokens.json")["tokens"], "{commit}");
+    assert_eq!(tokens, recording.credentials(), "{commit}");
 
     if recording.level >= LEVEL_OF_PAYLOADS {
         // The HTTP API does not show payloads, so these values repeat those of `record.py`. The
@@ -300,6 +329,28 @@ fn assert_matches_recording(machine: &Machine, recording: &Recording) {
         assert_payload(machine, "redis/0/binary", b"s\x00\xff\r\n");
         assert_payload(machine, "redis/0/expiring", b"sworker-7");
     }
+    if recording.level >= LEVEL_OF_IDENTITIES {
+        assert_account_usage(machine, recording);
+    }
+}
+
+/// Compares the accounts with the recorded usage report. The state machine knows an account only by
+/// a hash, so the comparison ignores names. The identities of `record.py` differ in their usage.
+fn assert_account_usage(machine: &Machine, recording: &Recording) {
+    let mut actual = BTreeSet::new();
+    for account_id in machine.account_ids() {
+        let usage = machine.account_usage(account_id);
+        actual.insert([usage.locks, usage.sessions, usage.values, usage.builds]);
+    }
+
+    let mut recorded = BTreeSet::new();
+    for identity in recording.response("usage.json")["identities"].as_array().expect("a list") {
+        let used = |resource| identity["usage"][resource]["used"].as_u64().expect("an amount");
+        recorded.insert(["locks", "sessions", "values", "builds"].map(used));
+    }
+    // The state machine has no account for an identity that uses nothing.
+    recorded.remove(&[0; 4]);
+    assert_eq!(actual, recorded, "{}", recording.commit);
 }
 
 fn assert_payload(machine: &Machine, lock: &str, expected: &[u8]) {
@@ -416,6 +467,24 @@ async fn released_log_replays_to_stored_state_and_backup() {
         let mut machine = Machine::new();
         NodeData::open(&recording, "node1").await.apply(&mut machine, ..=last_index);
         assert!(machine.rows().eq(rows), "{commit}: the state of the backup differs");
+    }
+}
+
+#[tokio::test]
+async fn released_request_id_deduplicates_release_by_name() {
+    for recording in Recording::all().filter(|each| each.level >= LEVEL_OF_HOLDER_REQUESTS) {
+        let data = NodeData::open(&recording, "node1").await;
+        let mut machine = data.stored.clone();
+        data.apply(&mut machine, data.applied + 1..);
+        let mut logged = data.log.iter().flat_map(|(_, entry)| &entry.commands);
+        let release = logged.find(|(_, command)| matches!(command, Command::HolderRequest(_)));
+        let commands = vec![(machine.now(), release.expect("a release by name").1.clone())];
+
+        let retry = Entry { level: recording.level, wall_ms: 0, commands };
+        let outcomes = machine.apply(&retry).expect("a known level").outcomes;
+        assert!(matches!(&outcomes[0], Outcome::HolderReleased { ended, .. } if ended.len() == 1));
+        // The holder has acquired the lock again since the release, and must still hold it.
+        assert_matches_recording(&machine, &recording);
     }
 }
 
