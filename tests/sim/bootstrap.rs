@@ -103,7 +103,7 @@ impl World {
 
     /// Advances the simulation by one millisecond.
     fn tick(&mut self) {
-        let now = self.now.tick();
+        let now = self.now.advance(1);
         self.common.net.advance();
         for (id, host) in &mut self.hosts {
             if !host.is_up() && self.starts.get(id).is_some_and(|at| *at <= now) {

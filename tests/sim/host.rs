@@ -23,7 +23,7 @@ use oarlock_storage::state_machine::{MachineHandle, StateMachine};
 use oarlock_storage::testing::manual_flusher::{self, ManualFlusher};
 
 use crate::disk::SimDisk;
-use crate::fault_coverage::HEALING;
+use crate::fault_coverage::{FaultId, HEALING};
 use crate::node::{Common, StartConfig};
 use crate::random::Random;
 use crate::trace::lock;
@@ -60,6 +60,14 @@ impl Machine {
 
     pub(crate) fn disks(&self) -> [&SimDisk; 4] {
         [&self.root, &self.log, &self.snapshots, &self.views]
+    }
+
+    /// Sets the fault that leaves only the reserve free, and whether `fault` leaves no space at all.
+    pub(crate) fn set_room(&self, low_of: FaultId, is_full: bool, fault: FaultId) {
+        self.low_of.store(low_of, Ordering::Relaxed);
+        for disk in self.disks() {
+            disk.set_full(is_full, fault);
+        }
     }
 
     pub(crate) fn has_room(&self) -> bool {

@@ -54,6 +54,7 @@ mod random;
 mod run;
 mod seeds;
 mod slow_commits;
+mod stalls;
 mod trace;
 mod transfers;
 

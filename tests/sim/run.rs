@@ -10,6 +10,7 @@ use crate::clients::{Client, ClientEnv, Watcher, probe, probe_by_name};
 use crate::cluster::Cluster;
 use crate::fault_coverage::{FaultCoverage, Tally};
 use crate::faults;
+use crate::faults::outages::{self, Outage};
 use crate::net::Net;
 use crate::node::{Common, runtime};
 use crate::oracle::{Counts, Oracle};
@@ -20,6 +21,9 @@ use crate::trace::{Now, Trace, lock};
 /// Time after healing within which all requests must finish, all locks must be acquirable, and all
 /// nodes must agree.
 const REST_MS_MAX: u64 = 60_000;
+
+/// Time for which the clients keep working in an outage.
+const OUTAGE_WORK_MS: u64 = 10_000;
 
 /// Number of clients that act as named holders.
 const JOBS: u64 = 4;
@@ -42,6 +46,7 @@ pub(crate) struct Report {
     pub(crate) leaders: u64,
     pub(crate) held_up: u64,
     pub(crate) slowest_recovery_ms: u64,
+    pub(crate) slowest_healing_ms: u64,
 }
 
 impl fmt::Display for Report {
@@ -79,6 +84,13 @@ pub(crate) struct Length {
     pub(crate) keeps_lines: bool,
 }
 
+impl Length {
+    /// Returns the longest outage. Runs with a short fault phase have to stay quick.
+    fn outage_ms_max(self) -> u64 {
+        if self.busy_ms < 20_000 { 70_000 } else { 3_600_000 }
+    }
+}
+
 /// The clients, in a runtime of their own.
 struct Workload {
     runtime: tokio::runtime::Runtime,
@@ -114,9 +126,9 @@ impl Workload {
         Self { runtime, tasks, stop, watchers }
     }
 
-    fn tick(&mut self) {
+    fn tick(&mut self, ms: u64) {
         self.watchers.iter_mut().for_each(Watcher::tick);
-        self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
+        self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(ms)).await });
     }
 
     fn is_done(&self) -> bool {
@@ -157,6 +169,7 @@ pub(crate) fn run(seed: u64, length: Length) -> Report {
     let mut cluster = Cluster::new(common, &spares, now.clone(), random.fork());
     let busy_ms = random.within(length.busy_ms, length.busy_ms_max);
     let plan = faults::plan(&mut random.fork(), &members, busy_ms, &coverage);
+    let outage = outages::plan(&mut random.fork(), &members, length.outage_ms_max(), &coverage);
     let env = ClientEnv {
         now: now.clone(),
         listeners: cluster.listeners.clone(),
@@ -175,8 +188,11 @@ pub(crate) fn run(seed: u64, length: Length) -> Report {
             cluster.step(*fault, step);
         }
         cluster.tick();
-        workload.tick();
+        workload.tick(1);
         report_panics(&oracle);
+    }
+    if let Some(outage) = outage {
+        run_outage(&outage, &mut cluster, &mut workload, &oracle);
     }
     cluster.heal();
     workload.stop.store(true, Ordering::Relaxed);
@@ -199,6 +215,33 @@ pub(crate) fn run(seed: u64, length: Length) -> Report {
         leaders: cluster.leaders,
         held_up: cluster.common.net.held_up(),
         slowest_recovery_ms: cluster.slowest_recovery_ms,
+        slowest_healing_ms: cluster.slowest_healing_ms,
+    }
+}
+
+/// Runs an outage. The clients stop after some seconds, and the rest passes in longer ticks.
+fn run_outage(
+    outage: &Outage,
+    cluster: &mut Cluster,
+    workload: &mut Workload,
+    oracle: &Mutex<Oracle>,
+) {
+    for step in &outage.steps {
+        cluster.step(outage.fault, step);
+    }
+    let mut elapsed_ms = 0;
+    while elapsed_ms < outage.duration_ms && lock(oracle).violation().is_none() {
+        let has_stopped = elapsed_ms >= OUTAGE_WORK_MS;
+        workload.stop.store(has_stopped, Ordering::Relaxed);
+        let mut tick_ms = 1;
+        if has_stopped {
+            tick_ms = cluster.tick_in_outage();
+        } else {
+            cluster.tick();
+        }
+        workload.tick(tick_ms);
+        report_panics(oracle);
+        elapsed_ms += tick_ms;
     }
 }
 
@@ -215,9 +258,9 @@ fn quiesce(
     let mut probed = false;
     while lock(&env.oracle).violation().is_none() {
         cluster.tick();
-        workload.tick();
+        workload.tick(1);
         report_panics(&env.oracle);
-        let rests = workload.is_done() && cluster.agrees();
+        let rests = workload.is_done() && cluster.has_recovered() && cluster.agrees();
         if rests && !probed {
             probed = true;
             for number in 0..locks {

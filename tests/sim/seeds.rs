@@ -38,6 +38,7 @@ struct Sum {
     crashes: u64,
     leaders: u64,
     slowest_recovery_ms: u64,
+    slowest_healing_ms: u64,
     tally: Tally,
     failures: Vec<(u64, String)>,
 }
@@ -52,6 +53,7 @@ impl Sum {
         self.crashes += report.crashes;
         self.leaders += report.leaders;
         self.slowest_recovery_ms = self.slowest_recovery_ms.max(report.slowest_recovery_ms);
+        self.slowest_healing_ms = self.slowest_healing_ms.max(report.slowest_healing_ms);
         self.tally.add(&report.tally);
         if let Some(violation) = &report.violation {
             self.failures.push((report.seed, violation.clone()));
@@ -61,7 +63,8 @@ impl Sum {
     fn text(&self) -> String {
         format!(
             "{} seeds, {} failed: {} simulated seconds, {} answers, {} grants, {} expiries, {} \
-             snapshots, {} crashes, {} leaders, the slowest of them after {} ms",
+             snapshots, {} crashes, {} leaders, the slowest of them after {} ms; the slowest \
+             recovery after the last fault took {} ms",
             self.runs,
             self.failures.len(),
             self.simulated_ms / 1_000,
@@ -71,7 +74,8 @@ impl Sum {
             self.snapshots,
             self.crashes,
             self.leaders,
-            self.slowest_recovery_ms
+            self.slowest_recovery_ms,
+            self.slowest_healing_ms
         )
     }
 }

@@ -14,8 +14,9 @@ impl Now {
         self.0.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn tick(&self) -> u64 {
-        self.0.fetch_add(1, Ordering::Relaxed) + 1
+    /// Advances the time, and returns the new time.
+    pub(crate) fn advance(&self, ms: u64) -> u64 {
+        self.0.fetch_add(ms, Ordering::Relaxed) + ms
     }
 }
 

@@ -11,6 +11,7 @@ use oarlock_service::{REQUEST_DEADLINE, Service};
 use oarlock_storage::identity::Identity;
 use oarlock_storage::types::Member;
 
+use super::copy_faults::FIRST_CLONE_PLACE;
 use super::{Cluster, Node};
 use crate::fault_coverage::{FaultId, HEALING};
 use crate::faults::Step;
@@ -56,9 +57,9 @@ impl Roster {
         !self.began
     }
 
-    /// Whether the node is a spare or was removed, and so does not count towards a quorum.
+    /// Whether the node is a spare, a clone or removed, and so does not count towards a quorum.
     pub(super) fn is_out(&self, node: u64) -> bool {
-        self.spares.contains(&node) || self.gone.contains_key(&node)
+        self.spares.contains(&node) || self.gone.contains_key(&node) || node >= FIRST_CLONE_PLACE
     }
 
     pub(super) fn may_start(&self, node: u64) -> bool {
@@ -90,6 +91,7 @@ impl Roster {
             | Step::Pause { node }
             | Step::Resume { node }
             | Step::DiskPace { node, .. }
+            | Step::DiskStall { node, .. }
             | Step::DiskRoom { node, .. }
             | Step::ClockRate { node, .. } => *node = other(*node)?,
             Step::Transfer { to } | Step::Replay { to } => *to = other(*to)?,
@@ -97,6 +99,10 @@ impl Roster {
             | Step::WhenSnapshot(_)
             | Step::CrashLeader { .. }
             | Step::CrashNextVoter { .. }
+            | Step::TakeImage { .. }
+            | Step::StartClone { .. }
+            | Step::Revert { .. }
+            | Step::EndCopies { .. }
             | Step::Join
             | Step::Leave { .. } => return None,
         }
@@ -263,12 +269,16 @@ impl Cluster {
 
     /// The voter sets in the configurations of all running members.
     pub(super) fn voters_known(&self) -> BTreeSet<BTreeSet<u64>> {
+        let initial = || self.common.members.iter().copied().collect();
+        if self.roster.is_original() {
+            return [initial()].into();
+        }
         let counts = self.nodes.iter().filter(|(id, _)| !self.roster.is_out(**id));
         let processes = counts.filter_map(|(_, node)| node.running());
         let mut sets: BTreeSet<BTreeSet<u64>> =
             processes.flat_map(RunningNode::voters).filter(|voters| !voters.is_empty()).collect();
         if sets.is_empty() {
-            sets.insert(self.common.members.iter().copied().collect());
+            sets.insert(initial());
         }
         sets
     }

@@ -2,8 +2,10 @@
 //! first, and then each node and its disk run in turn.
 
 mod copied_disks;
+mod copy_faults;
 mod members;
 mod progress;
+mod recovery;
 mod stable_periods;
 mod steps;
 
@@ -25,6 +27,10 @@ use crate::trace::{Now, lock};
 /// Range of the delay before the supervisor restarts a process that exited.
 const SUPERVISOR_MS: (u64, u64) = (200, 2_000);
 
+/// The length of a tick in a long outage. It is short enough for heartbeats and elections, but too
+/// coarse for the checks of expiry times.
+const OUTAGE_TICK_MS: u64 = 20;
+
 /// A shorter pause does not count as a fault.
 const PAUSE_MS_MIN: u64 = 100;
 
@@ -42,6 +48,8 @@ struct Node {
     debt: i64,
     sync_ms: (u64, u64),
     pace_of: FaultId,
+    /// The fault that stalls the disk.
+    stall_of: Option<FaultId>,
     /// When the write in progress becomes durable.
     written_at: Option<u64>,
     kept_at: Option<u64>,
@@ -49,6 +57,8 @@ struct Node {
     snapshot_at: u64,
     /// The member whose data this node has, if it runs from a clone or an old image.
     image_of: Option<u64>,
+    /// Whether that copy has exited after a rejection.
+    is_rejected: bool,
     /// Set for the nodes of a cluster of clones, which has its own history and configuration.
     drill: Option<copied_disks::Drill>,
 }
@@ -67,10 +77,12 @@ impl Node {
             debt: 0,
             sync_ms: HEALTHY_SYNC_MS,
             pace_of: HEALING,
+            stall_of: None,
             written_at: None,
             kept_at: None,
             snapshot_at: 0,
             image_of: None,
+            is_rejected: false,
             drill: None,
         }
     }
@@ -82,7 +94,9 @@ impl Node {
 
     /// Returns the duration of a disk operation outside the log and the flusher.
     fn disk_delay(&self) -> Duration {
-        Duration::from_millis(self.sync_ms.0)
+        // About every second operation includes a sync.
+        let delay = Duration::from_millis(self.sync_ms.0 / 2);
+        if self.stall_of.is_some() { Duration::MAX } else { delay }
     }
 }
 
@@ -105,6 +119,8 @@ pub(crate) struct Cluster {
     voter_crash: Option<(FaultId, u64)>,
     /// Steps that wait for a snapshot.
     later: Vec<(FaultId, Step)>,
+    copy_faults: copy_faults::CopyFaults,
+    recovery: Option<recovery::RecoveryCheck>,
     /// The members whose disks were cloned or reverted in this run.
     copied_members: BTreeSet<u64>,
     /// The copies that have exited after a rejection, since [`Self::take_rejected`].
@@ -112,6 +128,8 @@ pub(crate) struct Cluster {
     pub(crate) crashes: u64,
     pub(crate) leaders: u64,
     pub(crate) slowest_recovery_ms: u64,
+    /// The longest time from the end of all faults until every member served a write.
+    pub(crate) slowest_healing_ms: u64,
     leader: Option<u64>,
 }
 
@@ -136,29 +154,53 @@ impl Cluster {
             transfer: None,
             voter_crash: None,
             later: Vec::new(),
+            copy_faults: copy_faults::CopyFaults::default(),
+            recovery: None,
             copied_members: BTreeSet::new(),
             rejected: Vec::new(),
             crashes: 0,
             leaders: 0,
             slowest_recovery_ms: 0,
+            slowest_healing_ms: 0,
             leader: None,
         }
     }
 
     /// Advances the cluster by one millisecond.
     pub(crate) fn tick(&mut self) {
-        let now = self.now.tick();
+        let now = self.advance(1);
+        self.look(now);
+        self.count_stable_time(now);
+        self.check_recovery_after_healing(now);
+    }
+
+    /// Advances the cluster by a longer tick during an outage, and returns its length. The leader
+    /// appends an entry now and then.
+    pub(crate) fn tick_in_outage(&mut self) -> u64 {
+        let now = self.advance(OUTAGE_TICK_MS);
+        self.stable_since = now;
+        self.stable.ends();
+        self.progress = progress::Progress::default();
+        if now % 2_000 < OUTAGE_TICK_MS {
+            self.propose();
+        }
+        OUTAGE_TICK_MS
+    }
+
+    /// Runs the network and all nodes for `ms`, and returns the new time.
+    fn advance(&mut self, ms: u64) -> u64 {
+        let now = self.now.advance(ms);
+        self.move_copies(now);
         self.common.net.advance();
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.start_if_due(id, now);
-            self.move_node(id, now);
+            self.move_node(id, now, ms);
             self.process_votes(now);
         }
         self.move_members(now);
         self.note_outage(now);
-        self.look(now);
-        self.count_stable_time(now);
         self.record_activity(now);
+        now
     }
 
     fn start_if_due(&mut self, id: u64, now: u64) {
@@ -178,7 +220,7 @@ impl Cluster {
         node.process = Some(Process::start(config, common, &node.hardware, self.random.fork()));
     }
 
-    fn move_node(&mut self, id: u64, now: u64) {
+    fn move_node(&mut self, id: u64, now: u64, tick_ms: u64) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let Some(process) = &node.process else { return };
         let coverage = self.common.coverage.clone();
@@ -188,10 +230,10 @@ impl Cluster {
             }
             return;
         }
-        node.debt += 1_000_000 + node.ppm;
+        node.debt += (1_000_000 + node.ppm) * tick_ms as i64;
         let ms = u64::try_from(node.debt / 1_000_000).unwrap_or(0);
         node.debt %= 1_000_000;
-        if ms != 1 {
+        if ms != tick_ms {
             coverage.mark_triggered(node.clock_of);
         }
         if ms > 0 {
@@ -210,6 +252,13 @@ impl Cluster {
     fn move_disk(&mut self, id: u64, now: u64) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let Some(process) = &node.process else { return };
+        if let Some(fault) = node.stall_of {
+            if node.written_at.is_some() || process.begin_log_write() {
+                node.written_at = Some(now);
+                self.common.coverage.mark_triggered(fault);
+            }
+            return;
+        }
         if node.written_at.is_some_and(|at| at <= now) {
             process.finish_log_write();
             node.written_at = None;
@@ -252,7 +301,10 @@ impl Cluster {
                 let delay_ms = self.random.within(SUPERVISOR_MS.0, SUPERVISOR_MS.1);
                 self.start_at(id, now + delay_ms);
             }
-            NodeError::Refused(_) if is_copy => self.rejected.push(id),
+            NodeError::Refused(_) if is_copy => {
+                self.nodes.entry(id).and_modify(|node| node.is_rejected = true);
+                self.rejected.push(id);
+            }
             NodeError::Refused(why) if why.contains("was removed") => self.record_removal(id),
             NodeError::Failed(why) | NodeError::Refused(why) => {
                 lock(&self.common.oracle).report_violation(format!("exit: node {id}: {why}"));

@@ -20,10 +20,16 @@ pub(super) struct StablePeriod {
 }
 
 impl Node {
-    /// Whether the node is running, and its disk is fast and has free space.
+    /// Whether the node has started on its own disks, and [`Self::is_working`] holds.
     pub(super) fn is_healthy(&self) -> bool {
-        self.running().is_some()
+        self.running().is_some() && self.image_of.is_none() && self.is_working()
+    }
+
+    /// Whether the node has a process that is not paused, and its disk is fast and has free space.
+    pub(super) fn is_working(&self) -> bool {
+        self.process.is_some()
             && self.paused_at.is_none()
+            && self.stall_of.is_none()
             && self.sync_ms == HEALTHY_SYNC_MS
             && self.hardware.has_room()
     }

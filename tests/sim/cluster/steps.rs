@@ -1,7 +1,6 @@
 //! Applies the steps of the fault plan to nodes and network.
 
-use std::sync::atomic::Ordering;
-
+use super::recovery::RecoveryCheck;
 use super::{Cluster, Node};
 use crate::disk::Survival;
 use crate::fault_coverage::{FaultId, HEALING};
@@ -22,6 +21,7 @@ impl Cluster {
     fn step_one(&mut self, fault: FaultId, step: &Step) {
         let now = self.now.ms();
         self.stable_since = now;
+        self.recovery = None;
         self.common.trace.note_text("fault", &format!("{step:?}"));
         match step {
             Step::Cut(links) => self.common.net.block(links, fault),
@@ -60,18 +60,24 @@ impl Cluster {
                 }
             }
             Step::DiskPace { node, sync_ms } => {
-                let set = |node: &mut Node| (node.sync_ms, node.pace_of) = (*sync_ms, fault);
-                self.nodes.entry(*node).and_modify(set);
+                self.nodes.entry(*node).and_modify(|node| {
+                    (node.sync_ms, node.pace_of) = (*sync_ms, fault);
+                    node.written_at = node.written_at.map(|at| at.min(now + sync_ms.1));
+                });
+            }
+            Step::DiskStall { node, is_stalled } => {
+                self.nodes
+                    .entry(*node)
+                    .and_modify(|node| node.stall_of = is_stalled.then_some(fault));
             }
             Step::DiskRoom { node, low, full } => {
-                if let Some(node) = self.nodes.get(node) {
-                    let low_of = if *low { fault } else { HEALING };
-                    node.hardware.low_of.store(low_of, Ordering::Relaxed);
-                    for disk in node.hardware.disks() {
-                        disk.set_full(*full, fault);
-                    }
-                }
+                let low_of = if *low { fault } else { HEALING };
+                self.nodes[node].hardware.set_room(low_of, *full, fault);
             }
+            Step::TakeImage { node } => self.take_image(*node),
+            Step::StartClone { node } => self.start_clone(*node, fault),
+            Step::Revert { node } => self.plan_revert(*node, fault),
+            Step::EndCopies { node } => self.end_copies(*node),
             Step::Transfer { to } => {
                 let leader = self.serving().filter(|leader| leader != to);
                 let process = leader.and_then(|id| self.nodes.get(&id)?.running());
@@ -90,13 +96,17 @@ impl Cluster {
         }
     }
 
-    /// Ends every fault.
+    /// Ends every fault, and starts to check that the cluster recovers in time.
     pub(crate) fn heal(&mut self) {
+        for member in self.common.members.clone() {
+            self.end_copies(member);
+        }
         let members: Vec<u64> = self.nodes.keys().copied().collect();
         let all = members.iter().flat_map(|a| members.iter().map(move |b| (*a, *b)));
         let mut steps = vec![Step::Heal(all.collect()), Step::LinkQuality(HEALTHY_LINKS)];
         for node in members {
             steps.push(Step::DiskPace { node, sync_ms: HEALTHY_SYNC_MS });
+            steps.push(Step::DiskStall { node, is_stalled: false });
             steps.push(Step::DiskRoom { node, low: false, full: false });
             steps.push(Step::Mtu { node, bytes: None });
             steps.push(Step::Resume { node });
@@ -108,6 +118,7 @@ impl Cluster {
         self.voter_crash = None;
         self.later.clear();
         self.settle_members();
+        self.recovery = Some(RecoveryCheck::new(self.now.ms()));
     }
 
     /// Schedules a start. If one is already scheduled, the earlier time wins.

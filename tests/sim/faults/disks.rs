@@ -1,4 +1,4 @@
-//! Disks with slow syncs.
+//! Disks with slow syncs, and disks that complete nothing for a while.
 
 use super::{HEALTHY_SYNC_MS, Step, TimedStep, pick_minority};
 use crate::random::Random;
@@ -11,4 +11,15 @@ pub(super) fn plan(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep
     let slow = some.iter().map(|node| (at, pace(*node, (slowest / 2, slowest))));
     let stable = some.iter().map(|node| (until, pace(*node, HEALTHY_SYNC_MS)));
     slow.chain(stable).collect()
+}
+
+/// Stalls the disks of any set of nodes, as shared storage does.
+pub(super) fn stall(random: &mut Random, nodes: &[u64], at: u64) -> Vec<TimedStep> {
+    let until = at + random.within(500, 14_000);
+    let mut steps = Vec::new();
+    for node in random.some_of(nodes) {
+        steps.push((at, Step::DiskStall { node, is_stalled: true }));
+        steps.push((until, Step::DiskStall { node, is_stalled: false }));
+    }
+    steps
 }

@@ -5,6 +5,7 @@
 //! in `fault_coverage.rs`.
 
 mod clocks;
+mod copies;
 mod crashes;
 mod disks;
 mod full_disks;
@@ -13,6 +14,7 @@ mod links;
 mod lossy_network;
 mod members;
 mod mtu;
+pub(crate) mod outages;
 mod partitions;
 mod pauses;
 mod replays;
@@ -74,6 +76,27 @@ pub(crate) enum Step {
         node: u64,
         sync_ms: (u64, u64),
     },
+    /// Starts or ends a stall, during which the disk completes no operation.
+    DiskStall {
+        node: u64,
+        is_stalled: bool,
+    },
+    /// Copies the disks of a running node, for a later clone or revert.
+    TakeImage {
+        node: u64,
+    },
+    /// Starts a second process from the node's image, at another address.
+    StartClone {
+        node: u64,
+    },
+    /// Restarts the node from its image, as soon as a peer can witness the loss.
+    Revert {
+        node: u64,
+    },
+    /// Stops the node's clones, and puts its latest disks back.
+    EndCopies {
+        node: u64,
+    },
     /// `low` leaves only the reserve free; `full` leaves no space.
     DiskRoom {
         node: u64,
@@ -117,6 +140,7 @@ const KINDS: &[(&str, Kind)] = &[
     ("power of all", crashes::power_of_all),
     ("pause", pauses::plan),
     ("slow disk", disks::plan),
+    ("stall", disks::stall),
     ("full disk", full_disks::plan),
     ("clock", clocks::plan),
     ("transfer", transfers::plan),
@@ -125,10 +149,12 @@ const KINDS: &[(&str, Kind)] = &[
     ("replay", replays::plan),
     ("members", members::plan),
     ("mtu", mtu::plan),
+    ("clone", copies::clone),
+    ("revert", copies::revert),
 ];
 
 pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
-    KINDS.iter().map(|(name, _)| *name)
+    KINDS.iter().map(|(name, _)| *name).chain(outages::KINDS)
 }
 
 /// All faults of a run.

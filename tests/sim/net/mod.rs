@@ -83,6 +83,8 @@ struct State {
     link_quality_fault: FaultId,
     /// Links that are cut in one direction, each with its fault.
     blocked: BTreeMap<(u64, u64), FaultId>,
+    /// The nodes behind a firewall, each with the peers with which it can still communicate.
+    firewalls: BTreeMap<u64, BTreeSet<u64>>,
     /// The largest packet that a node can send, and the fault that limits it.
     mtus: BTreeMap<u64, (usize, FaultId)>,
     listeners: BTreeMap<u64, Listener>,
@@ -97,6 +99,16 @@ struct State {
     granted: Vec<(u64, Vote)>,
     /// Lease ids of forwarded acquires. A client's retry has a new lease id; a node's retry does not.
     forwarded: BTreeSet<LeaseId>,
+}
+
+impl State {
+    /// Returns the fault that stops the packets from one node to another, if there is one.
+    fn cut_by(&self, from: u64, to: u64) -> Option<FaultId> {
+        let excludes =
+            |node, peer| self.firewalls.get(&node).is_some_and(|peers| !peers.contains(&peer));
+        let by_firewall = (excludes(from, to) || excludes(to, from)).then_some(HEALING);
+        self.blocked.get(&(from, to)).copied().or(by_firewall)
+    }
 }
 
 /// The whole network. Clones share it.
@@ -115,6 +127,7 @@ impl Net {
             link_quality: HEALTHY_LINKS,
             link_quality_fault: HEALING,
             blocked: BTreeMap::new(),
+            firewalls: BTreeMap::new(),
             mtus: BTreeMap::new(),
             listeners: BTreeMap::new(),
             pending_connects: Vec::new(),
@@ -131,14 +144,19 @@ impl Net {
 
     /// Starts listening for a node's new process, and resets the streams of its previous one.
     pub(crate) fn listen(&self, node: u64) -> SimAcceptor {
+        self.disconnect(node);
         let mut state = lock(&self.state);
-        let ids = state.pipes_of(node);
-        for id in ids {
-            state.break_pipe(id);
-        }
         let listener = Listener { powered: true, listening: true, ..Listener::default() };
         state.listeners.insert(node, listener);
         SimAcceptor { net: self.clone(), node }
+    }
+
+    /// Resets all streams of a node, and drops their packets.
+    pub(crate) fn disconnect(&self, node: u64) {
+        let mut state = lock(&self.state);
+        for id in state.pipes_of(node) {
+            state.break_pipe(id);
+        }
     }
 
     pub(crate) fn connector(&self, node: u64) -> Arc<dyn Connector> {
@@ -189,10 +207,17 @@ impl Net {
         }
     }
 
+    /// Lets a node communicate only with these peers, or with all peers for `None`.
+    pub(crate) fn set_firewall(&self, node: u64, peers: Option<BTreeSet<u64>>) {
+        let mut state = lock(&self.state);
+        state.firewalls.remove(&node);
+        state.firewalls.extend(peers.map(|peers| (node, peers)));
+    }
+
     /// Whether the link works in both directions.
     pub(crate) fn linked(&self, a: u64, b: u64) -> bool {
         let state = lock(&self.state);
-        !state.blocked.contains_key(&(a, b)) && !state.blocked.contains_key(&(b, a))
+        state.cut_by(a, b).is_none() && state.cut_by(b, a).is_none()
     }
 
     pub(crate) fn is_whole(&self) -> bool {
@@ -297,8 +322,7 @@ impl Net {
                 later.push(pending);
                 continue;
             }
-            let ways = [(from, to), (to, from)];
-            let cut = ways.iter().find_map(|way| state.blocked.get(way)).copied();
+            let cut = state.cut_by(from, to).or(state.cut_by(to, from));
             let listener = state.listeners.get(&to);
             if cut.is_some() || !listener.is_some_and(|listener| listener.powered) {
                 state.held_up += 1;

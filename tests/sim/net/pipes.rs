@@ -197,7 +197,9 @@ impl State {
             let (from, to, other) = (pipe.from, pipe.to, pipe.other);
             let size = pipe.flying.front().map_or(0, |(_, bytes)| bytes.len());
             let too_large = self.mtus.get(&from).filter(|(mtu, _)| size > *mtu).map(|(_, it)| it);
-            let cut = self.blocked.get(&(from, to)).or(too_large).copied();
+            let too_large = too_large.copied();
+            let cut = self.cut_by(from, to).or(too_large);
+            let Some(pipe) = self.pipes.get_mut(&id) else { return };
             let held = cut.is_some() || pipe.silent;
             if held || self.random.per_mille(link_quality.lost_per_mille) {
                 self.held_up += 1;
