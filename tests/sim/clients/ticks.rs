@@ -36,6 +36,10 @@ impl Client {
             Some(Outcome::Rejected(Rejection::TickTaken { run, .. })) => {
                 Observation::TickTaken { tick, token: run.token }
             }
+            // The lease expired before the response, because the commit was slow.
+            Some(Outcome::Rejected(Rejection::LeaseGone(ended))) => {
+                Observation::Gone { lease_id: ended.lease_id }
+            }
             other => Observation::Refused(format!("{other:?}")),
         };
         self.send_request(RpcRequest::Propose(command), REQUEST_TIMEOUT, conclude).await;
