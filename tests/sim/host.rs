@@ -21,6 +21,7 @@ use oarlock_storage::snapshot::Snapshots;
 use oarlock_storage::state_machine::recovery::LogFacts;
 use oarlock_storage::state_machine::{MachineHandle, StateMachine};
 use oarlock_storage::testing::manual_flusher::{self, ManualFlusher};
+use openraft::EntryPayload;
 
 use crate::disk::SimDisk;
 use crate::fault_coverage::{FaultId, HEALING};
@@ -128,9 +129,9 @@ impl SimHost {
         }
 
         let (oracle, observed) = (Arc::clone(&self.common.oracle), machine.clone());
-        machine.on_entries(Box::new(move |_, applied| {
-            if !applied.outcomes.is_empty() {
-                lock(&oracle).applied(place, &observed, &applied.events, &applied.outcomes);
+        machine.on_entries(Box::new(move |entry, applied| {
+            if let EntryPayload::Normal(proposal) = &entry.payload {
+                lock(&oracle).applied(place, &observed, &proposal.entry().commands, applied);
             }
         }));
     }

@@ -7,9 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use oarlock_core::command::Command;
 use oarlock_core::event::Event;
-use oarlock_core::outcome::Outcome;
+use oarlock_core::machine::ApplyResult;
 use oarlock_core::snapshot::{Row, RowKey};
+use oarlock_core::time::LeaseTime;
 use oarlock_storage::codec;
 use oarlock_storage::state_machine::MachineHandle;
 use oarlock_storage::types::Vote;
@@ -99,9 +101,10 @@ impl Oracle {
         &mut self,
         node: u64,
         machine: &MachineHandle,
-        events: &[Event],
-        outcomes: &[Outcome],
+        commands: &[(LeaseTime, Command)],
+        applied: &ApplyResult,
     ) {
+        let (events, outcomes) = (&applied.events[..], &applied.outcomes[..]);
         let index = machine.with_position(|_, at| at.last_log_id.map_or(0, |id| id.index));
         let effect = hash(&codec::encode(&(events, outcomes)));
         let shown = || format!("[{node}, {index}] {effect:x} {events:?}");
@@ -127,7 +130,7 @@ impl Oracle {
             self.counts.entries += 1;
             self.counts.events += events.len() as u64;
             let (at_ms, stable_ms) = (self.now.ms(), self.stable_ms);
-            let entry = Entry { index, at_ms, stable_ms, events, outcomes };
+            let entry = Entry { index, at_ms, stable_ms, events, commands, outcomes };
             self.counts.grants += entry.grants().count() as u64;
             self.counts.expiries += entry.expiries().count() as u64;
             let others: Vec<Event> =

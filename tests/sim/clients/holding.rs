@@ -8,7 +8,7 @@ use oarlock_core::command::{
     AcquireMany, AcquireWithOptions, Claim, Command, ForceTarget, HandOver, LeaseLifetime, Mode,
 };
 use oarlock_core::ids::{LeaseId, LockName, Owner, Reason, RequestId, Value};
-use oarlock_core::outcome::{Grant, Outcome};
+use oarlock_core::outcome::{Grant, Outcome, Rejection};
 use oarlock_core::time::{Grace, LockDelay, MaxHold, Ttl, Wait};
 use oarlock_service::rpc::messages::{Query, ResponseBody, RpcRequest, RpcResponse};
 use tokio::time::sleep;
@@ -220,7 +220,10 @@ impl Client {
         let terms = AcquireOptions { max_hold: Some(max_hold), ..AcquireOptions::default() };
         let command = Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, terms }));
         let conclude = |reply: &RpcResponse| match outcome(reply) {
-            Some(Outcome::Granted(_)) => Observation::Unknown("it ends by itself".to_owned()),
+            // After a slow commit, the freeze may have ended before the response.
+            Some(Outcome::Granted(_) | Outcome::Rejected(Rejection::LeaseGone(_))) => {
+                Observation::Unknown("it ends by itself".to_owned())
+            }
             other => Observation::Refused(format!("{other:?}")),
         };
         self.send_request(RpcRequest::Propose(command), REQUEST_TIMEOUT, conclude).await;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use oarlock_core::command::Command;
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::{LockName, Token};
 use oarlock_core::outcome::{EndReason, LeaseEnd, Outcome};
@@ -33,6 +34,19 @@ pub(super) struct Delay {
 impl Delay {
     pub(super) fn new(coverage: FaultCoverage) -> Self {
         Self { coverage, held: BTreeMap::new(), closed: BTreeMap::new(), handed_over: None }
+    }
+
+    /// A force-release that finds no holder can replace the running lock-delay with its own. No
+    /// event reports that.
+    fn note_replaced_delays(&mut self, entry: &Entry<'_>) {
+        for ((at, command), outcome) in entry.commands.iter().zip(entry.outcomes) {
+            if let Command::ForceRelease { name, lock_delay: Some(delay), .. } = command
+                && matches!(outcome, Outcome::ForceReleased(ended) if ended.is_empty())
+                && let Some(until) = self.closed.get_mut(name)
+            {
+                *until = at.plus_ms(delay.ms()).min(*until);
+            }
+        }
     }
 
     fn ended(&mut self, ended: &LeaseEnd, reason: Option<&str>) {
@@ -100,6 +114,7 @@ impl Invariant for Delay {
                 | EventKind::Published(_) => {}
             }
         }
+        self.note_replaced_delays(entry);
         for outcome in entry.outcomes {
             let claimed = match outcome {
                 Outcome::Granted(grant) | Outcome::Renewed(grant) => std::slice::from_ref(&**grant),

@@ -38,6 +38,7 @@ use oarlock_core::event::{Event, EventKind};
 use oarlock_core::ids::{LeaseId, LockName, SessionId, Token};
 use oarlock_core::outcome::{EndReason, Grant, LeaseEnd, Outcome, ValueInfo};
 use oarlock_core::query::LockView;
+use oarlock_core::time::LeaseTime;
 use oarlock_service::rpc::messages::RpcRequest;
 use oarlock_storage::types::Vote;
 
@@ -50,6 +51,8 @@ pub(crate) struct Entry<'a> {
     /// The stable time before the entry; see [`Invariant::stable_time_elapsed`].
     pub(crate) stable_ms: u64,
     pub(crate) events: &'a [Event],
+    /// The commands with their lease times, in the order of the outcomes.
+    pub(crate) commands: &'a [(LeaseTime, Command)],
     pub(crate) outcomes: &'a [Outcome],
 }
 
