@@ -261,11 +261,11 @@ fn unsafe_restore_is_rejected_with_advice() {
     );
 }
 
-/// Runs `oarlock restore` into the new directory `data`, with a clock that shows `date`.
-fn restore_at(date: &str, cluster: &Cluster, data: &Path, arguments: &[&str]) -> Output {
+/// Runs `oarlock restore` into the new directory `dir`, with a clock that shows `date`.
+fn restore_at(date: &str, cluster: &Cluster, dir: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new("faketime");
     command.env("TZ", "UTC").env("DONT_FAKE_MONOTONIC", "1").env("NO_FAKE_STAT", "1");
-    command.args([date, env!("CARGO_BIN_EXE_oarlock"), "restore", "--data-dir", path(data)]);
+    command.args([date, env!("CARGO_BIN_EXE_oarlock"), "restore", "--data-dir", path(dir)]);
     command.args(["--config", path(&cluster.config(1))]).args(arguments);
     command.output().expect("it runs")
 }

@@ -23,7 +23,7 @@ use oarlock_core::query::{KeyView, LockView, SessionView, WaiterView};
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
 use oarlock_service::auth::credential::{AuthMethod, Credential, RECORDS};
 use oarlock_service::auth::index::CredentialIndex;
-use oarlock_storage::disk::Disk;
+use oarlock_storage::disk::{Disk, ReadOnly};
 use oarlock_storage::identity::Identity;
 use oarlock_storage::incarnation::IncarnationLog;
 use oarlock_storage::log::{Fatal, LogOptions, LogStore};
@@ -158,7 +158,8 @@ struct NodeData {
 impl NodeData {
     async fn open(recording: &Recording, node: &str) -> Self {
         let dir = recording.copy_node(node);
-        let identity = Identity::load(&oarlock_storage::disk::ReadOnly(dir.path().to_owned())).expect("readable").expect("an identity");
+        let root = ReadOnly(dir.path().to_owned());
+        let identity = Identity::load(&root).expect("readable").expect("an identity");
         let fatal: Fatal = Arc::new(|why| panic!("{why}"));
         let files = Disk::open(&dir.path().join("log")).expect("the log directory");
         let observe = Box::new(|_, _| {});
