@@ -10,23 +10,16 @@
 //! unresponsive, and does not count on it for a membership change or a leadership transfer.
 
 use std::io;
-use std::sync::Mutex;
 use std::time::Duration;
 
-use oarlock_storage::mutex::lock;
-use oarlock_storage::types::LogId;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use crate::clock;
 use crate::transport::raft_messages::{AppendRequest, AppendResponse};
 use crate::transport::raft_peer::RaftPeer;
 use crate::transport::wire::{Request, Response};
 
 /// Time that a heartbeat waits for openraft's own response. A healthy disk needs less.
 const SYNC_WAIT: Duration = Duration::from_millis(10);
-
-/// A disk counts as hung if entries wait for it, and no sync completes for this long.
-const HUNG_AFTER: Duration = Duration::from_secs(10);
 
 /// Passes a heartbeat to Raft and returns the response. Raft receives it even if the disk is hung,
 /// so that this node does not campaign.
@@ -46,24 +39,4 @@ pub(super) async fn respond(raft: &dyn RaftPeer, heartbeat: AppendRequest) -> io
         return Err(io::Error::other("the disk of this node has stopped completing syncs"));
     }
     Ok(response)
-}
-
-/// Tracks the last synced entry while further entries wait for the disk, and since when they wait.
-#[derive(Default)]
-pub(super) struct HungDiskDetector(Mutex<Option<(Option<LogId>, Instant)>>);
-
-impl HungDiskDetector {
-    /// Takes a sample of the last submitted and the last synced entry. Call it at each heartbeat.
-    pub(super) fn is_hung(&self, submitted: Option<LogId>, synced: Option<LogId>) -> bool {
-        let mut waiting = lock(&self.0);
-        if submitted == synced {
-            *waiting = None;
-            return false;
-        }
-
-        let now = clock::timer_now();
-        waiting.take_if(|(synced_before, _)| *synced_before != synced);
-        let (_, since) = waiting.get_or_insert((synced, now));
-        now - *since >= HUNG_AFTER
-    }
 }

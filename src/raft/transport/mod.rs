@@ -37,6 +37,7 @@ mod forward_batch;
 mod frame;
 mod handshake;
 mod heartbeat;
+mod hung_disk;
 pub mod local_node;
 pub mod network;
 pub mod peers;

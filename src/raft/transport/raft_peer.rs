@@ -15,7 +15,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::SnapshotResponse;
 use openraft::type_config::alias::SnapshotOf;
 
-use crate::transport::heartbeat::HungDiskDetector;
+use crate::transport::hung_disk::HungDiskDetector;
 use crate::transport::raft_messages::VoteRequest;
 use crate::transport::wire::{Request, Response, misplaced};
 

@@ -185,11 +185,14 @@ async fn node_without_identity_serves_only_bootstrap_requests() {
 }
 
 #[tokio::test]
-async fn channel_works_once_peer_has_identity() {
+async fn channel_works_once_peer_has_identity_and_has_started() {
     let node = Node::start_as(2, None, "127.0.0.1:0").await;
     let peers = peers(&node);
     rejection_reason(&peers).await;
     node.local.set_identity(identity(2, CLUSTER));
+    let why = rejection_reason(&peers).await;
+    assert!(why.contains("this node is starting"), "it cannot check its peers yet: {why}");
+    node.run_raft();
     let sent = peers.forward(2, None, call()).await;
     assert!(matches!(sent, Err(ForwardError::Remote(_))), "{sent:?}");
 }

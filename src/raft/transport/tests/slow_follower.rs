@@ -14,8 +14,10 @@ use oarlock_storage::types::{
 use openraft::vote::RaftLeaderIdExt;
 use openraft::{EntryPayload, Membership};
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use crate::test_raft::{CLUSTER, TestRaft, settle};
+use crate::transport::heartbeat;
 use crate::transport::raft_messages::AppendRequest;
 use crate::transport::raft_peer::{LocalRaft, RaftPeer};
 use crate::transport::wire::Request;
@@ -100,16 +102,26 @@ async fn unneeded_snapshot_is_acknowledged_only_after_log_sync() {
     assert!(node.machine.snapshots().current().is_none(), "the snapshot was not needed");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn heartbeat_does_not_wait_for_a_slow_disk_which_counts_as_hung_after_ten_seconds() {
+    work_in_place(Duration::ZERO);
     let (mut node, peer) = follower().await;
     let entries = tokio::spawn(peer.respond(append(1..5, None)));
     settle().await;
 
-    peer.respond(append(1..1, None)).await.expect("a response to the heartbeat");
-    assert!(!peer.is_disk_hung());
+    let send_heartbeat = async || {
+        let Request::Append(request) = append(1..1, None) else { unreachable!() };
+        let response = timeout(Duration::from_millis(100), heartbeat::respond(&peer, request));
+        response.await.expect("a response within one heartbeat interval")
+    };
+    tokio::time::pause();
+    send_heartbeat().await.expect("a slow disk");
     tokio::time::advance(Duration::from_secs(10)).await;
-    assert!(peer.is_disk_hung());
+    send_heartbeat().await.expect_err("a hung disk");
+
+    // `drive` never lets the runtime idle, so a paused clock would not reach openraft's timers.
+    tokio::time::resume();
     node.drive(entries).await.expect("it is written");
-    assert!(!peer.is_disk_hung());
+    tokio::time::pause();
+    send_heartbeat().await.expect("the disk works again");
 }
