@@ -1,15 +1,23 @@
 //! P7 (reported as `once`): a request id takes effect once. Each label belongs to one request, so a
 //! label is granted each lock at most once, and all responses for it contain the same grants.
+//!
+//! The guarantee ends with the retention of the id. A node that was paused for longer can still
+//! forward its copy of the request, which then counts as a new one.
 
 use std::collections::BTreeMap;
 
 use oarlock_core::ids::{LeaseId, LockName, Token};
+use oarlock_core::time::LeaseTime;
 
 use super::{ClientResponse, Entry, Invariant, Observation};
+
+/// Lease time for which P7 promises to retain a request id after its lease has ended.
+const RETENTION_MS: u64 = 60_000;
 
 #[derive(Default)]
 pub(super) struct Dedup {
     granted: BTreeMap<(String, LockName), Token>,
+    ended_at: BTreeMap<(LockName, Token), LeaseTime>,
     observed: BTreeMap<String, Vec<(LeaseId, Token)>>,
 }
 
@@ -19,11 +27,20 @@ impl Invariant for Dedup {
     }
 
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
+        for ended in entry.ends() {
+            if let Some(token) = ended.token {
+                self.ended_at.insert((ended.name.clone(), token), ended.ended_at);
+            }
+        }
         for grant in entry.grants() {
             let claim = (grant.owner.as_str().to_owned(), grant.name.clone());
-            if let Some(first) = self.granted.insert(claim.clone(), grant.token) {
+            let Some(first) = self.granted.insert(claim.clone(), grant.token) else { continue };
+            let ended_at = self.ended_at.get(&(grant.name.clone(), first));
+            let is_retained = ended_at.is_none_or(|at| grant.granted_at < at.plus_ms(RETENTION_MS));
+            if is_retained {
                 return Err(format!("{claim:?} has {} and {}", first.0, grant.token.0));
             }
+            self.observed.remove(grant.owner.as_str());
         }
         Ok(())
     }
