@@ -1,7 +1,10 @@
 -- Rejects the fencing token of a client that has lost its lock. Requires SQLite 3.24 or later.
--- Install it once, or again to replace an earlier version:
+-- Install it with any driver that runs scripts, or with:
 --
---     sqlite3 app.db <sqlite.sql
+--     sqlite3 -bail -cmd '.timeout 10000' app.db <sqlite.sql
+--
+-- It is safe to run the script again, from many processes at once, and while the fence is in use.
+-- As for any access to a shared database, the connection needs a busy timeout.
 --
 -- Start every transaction under a lock, here `ledger`, by checking its token. This includes a
 -- transaction that only reads data for a later write, which must be committed too:
@@ -31,10 +34,10 @@ CREATE TABLE IF NOT EXISTS oarlock_fences (
 
 CREATE VIEW IF NOT EXISTS oarlock_fence AS SELECT lock, token FROM oarlock_fences;
 
--- While the trigger is absent, the view rejects every insert, so no stale token is accepted.
-DROP TRIGGER IF EXISTS oarlock_fence_check;
-
-CREATE TRIGGER IF NOT EXISTS oarlock_fence_check INSTEAD OF INSERT ON oarlock_fence
+-- SQLite cannot replace a trigger in one statement, and every check would fail between a DROP and a
+-- CREATE. Each version of the trigger therefore has its own name, and the previous one is dropped
+-- last. Running both in the meantime is harmless.
+CREATE TRIGGER IF NOT EXISTS oarlock_fence_check_v2 INSTEAD OF INSERT ON oarlock_fence
 BEGIN
     -- Before SQLite 3.47, RAISE accepts only a constant message.
     SELECT CASE
@@ -53,3 +56,5 @@ BEGIN
     INSERT INTO oarlock_fences (lock, token) VALUES (NEW.lock, CAST(NEW.token AS INTEGER))
         ON CONFLICT (lock) DO UPDATE SET token = excluded.token;
 END;
+
+DROP TRIGGER IF EXISTS oarlock_fence_check;
