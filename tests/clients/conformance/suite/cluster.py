@@ -16,6 +16,8 @@ from typing import Any, TypeVar
 from .api import Credentials, call, lock_path
 
 T = TypeVar("T")
+#: The value of a setting in a node's configuration file.
+Setting = str | int | list[str]
 
 #: The first and the longest interval between two polls of a condition, in seconds.
 POLL_MIN, POLL_MAX = 0.02, 0.5
@@ -24,11 +26,11 @@ PORTS = range(15_000, 31_000, 30)
 
 
 def _free_ports() -> Iterator[int]:
-    """Yields base ports for which the client and peer ports of all three nodes are free."""
+    """Yields base ports for which the client, peer and Redis ports of all three nodes are free."""
     start = os.getpid() * 7 % len(PORTS)
     for base in itertools.cycle([*PORTS[start:], *PORTS[:start]]):
         with contextlib.suppress(OSError):
-            for offset in (0, 1, 10, 11, 20, 21):
+            for offset in (0, 1, 2, 10, 11, 12, 20, 21, 22):
                 socket.create_server(("127.0.0.1", base + offset)).close()
             yield base
 
@@ -81,9 +83,9 @@ class Node:
         self.is_stopped = False
         self._signal(signal.SIGCONT)
 
-    async def kill(self) -> None:
-        """Kills the node."""
-        self._signal(signal.SIGKILL)
+    async def kill(self, number: signal.Signals = signal.SIGKILL) -> None:
+        """Kills the node, and waits until it has exited. SIGTERM is a planned stop."""
+        self._signal(number)
         if self._process is not None:
             await self._process.wait()
 
@@ -94,7 +96,7 @@ class Node:
 
 #: Long Raft timeouts, for clusters without node faults. They avoid elections on a busy host, and
 #: use less CPU.
-STABLE_TIMEOUTS: dict[str, str | int] = {
+STABLE_TIMEOUTS: dict[str, Setting] = {
     "heartbeat_interval_ms": 300,
     "election_timeout_min_ms": 1500,
     "election_timeout_max_ms": 3000,
@@ -102,38 +104,39 @@ STABLE_TIMEOUTS: dict[str, str | int] = {
 
 
 class Cluster:
-    """Three nodes, and the queries that the suite sends to them."""
+    """Up to three nodes, and the queries that the suite sends to them."""
 
-    def __init__(self, program: str, directory: Path) -> None:
+    def __init__(self, program: str, directory: Path, size: int = 3) -> None:
         self.program = program
         self.directory = directory
+        self.size = size
         self.credentials = Credentials()
         self.nodes = self.create_nodes()
 
     def create_nodes(self) -> list[Node]:
         """Chooses the ports of the nodes, and writes their configuration files."""
         base = next(_ports)
-        nodes = [Node(number, base + 10 * number - 10, self.directory) for number in (1, 2, 3)]
+        nodes = [Node(number, base + 10 * number - 10, self.directory) for number in range(1, self.size + 1)]
         members = ", ".join(
             f'{{ id = {node.number}, api_address = "{node.endpoint}", peer_address = "127.0.0.1:{node.port + 1}" }}'
             for node in nodes
         )
         for node in nodes:
-            settings = {
+            settings: dict[str, Setting] = {
                 "node_id": node.number,
                 "worker_threads": 1,
                 "data_dir": str(self.directory / f"node-{node.number}"),
                 "api_address": node.endpoint,
                 "peer_address": f"127.0.0.1:{node.port + 1}",
-                **self.settings(node.number),
+                **self.settings(node),
             }
-            # Strings and numbers have the same syntax in JSON and TOML.
+            # These values have the same syntax in JSON and TOML.
             lines = [f"{key} = {json.dumps(value)}" for key, value in settings.items()]
             lines.append(f"members = [{members}]")
             node.config.write_text("\n".join(lines) + "\n")
         return nodes
 
-    def settings(self, _number: int) -> dict[str, str | int]:
+    def settings(self, _node: Node) -> dict[str, Setting]:
         """Returns additional settings for a node."""
         return {}
 
@@ -213,6 +216,6 @@ async def until(condition: Callable[[], Awaitable[T | None]]) -> T:
 class StableCluster(Cluster):
     """A cluster for scenarios without node faults."""
 
-    def settings(self, _number: int) -> dict[str, str | int]:
+    def settings(self, _node: Node) -> dict[str, Setting]:
         """Returns Raft timeouts that tolerate a busy host."""
         return STABLE_TIMEOUTS

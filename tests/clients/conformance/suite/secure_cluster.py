@@ -8,7 +8,7 @@ import ssl
 from pathlib import Path
 
 from .api import Credentials
-from .cluster import STABLE_TIMEOUTS, Cluster
+from .cluster import STABLE_TIMEOUTS, Cluster, Node, Setting
 
 #: The names of a valid and an expired client certificate.
 GOOD, EXPIRED = "good", "expired"
@@ -33,12 +33,12 @@ class SecureCluster(Cluster):
         self._admin = directory / "admin.txt"
         super().__init__(program, directory)
 
-    def settings(self, number: int) -> dict[str, str | int]:
+    def settings(self, node: Node) -> dict[str, Setting]:
         """Returns the TLS settings of a node."""
         return {
             **STABLE_TIMEOUTS,
-            "tls_cert": str(self._pki / f"node-{number}.crt"),
-            "tls_key": str(self._pki / f"node-{number}.key"),
+            "tls_cert": str(self._pki / f"node-{node.number}.crt"),
+            "tls_key": str(self._pki / f"node-{node.number}.key"),
             "tls_client_ca": self.ca,
         }
 

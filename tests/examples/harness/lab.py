@@ -1,0 +1,220 @@
+"""The servers and files of one trial."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import itertools
+import os
+import re
+import signal
+import socket
+import ssl
+import tempfile
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from suite.api import Credentials
+from suite.cluster import STABLE_TIMEOUTS, Cluster, Node, Setting, until
+
+from .journal import Journal
+from .row import Access, Row
+from .sources import read, replace
+
+BINARY = os.environ["OARLOCK_BIN"]
+
+#: Ports for everything but nodes. They lie below the ports of nodes and the kernel's ephemeral ports.
+SPARE_PORTS = range(10_000, 15_000)
+
+
+def _free_ports() -> Iterator[int]:
+    # Concurrent runs start at different ports.
+    start = os.getpid() * 499 % len(SPARE_PORTS)
+    for port in itertools.cycle([*SPARE_PORTS[start:], *SPARE_PORTS[:start]]):
+        with contextlib.suppress(OSError):
+            socket.create_server(("127.0.0.1", port)).close()
+            yield port
+
+
+_ports = _free_ports()
+
+
+def free_port() -> int:
+    """Returns a port that is free on loopback."""
+    return next(_ports)
+
+
+async def run(*command: str | Path, **options: Any) -> str:  # noqa: ANN401
+    """Runs a program that must succeed, and returns its standard output."""
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe, **options)
+    output, errors = await process.communicate()
+    if process.returncode != 0:
+        raise OSError(f"{command} exited with {process.returncode}: {(output + errors).decode()}")
+    return output.decode()
+
+
+async def serve(
+    cleanup: contextlib.AsyncExitStack,
+    log_directory: Path,
+    command: Sequence[str | Path],
+    port: int,
+    stop_signal: signal.Signals = signal.SIGKILL,
+    **options: Any,  # noqa: ANN401
+) -> None:
+    """Starts a server that `cleanup` stops, and waits until it accepts connections."""
+    log_path = log_directory / f"server-{port}.log"
+    with log_path.open("wb") as log:
+        server = await asyncio.create_subprocess_exec(*command, stdout=log, stderr=log, **options)
+
+    async def stop() -> None:
+        with contextlib.suppress(ProcessLookupError):
+            server.send_signal(stop_signal)
+        await server.wait()
+
+    async def is_listening() -> bool:
+        if server.returncode is not None:
+            raise RuntimeError(f"{command[0]} has exited: {log_path.read_text()}")
+        socket.create_connection(("127.0.0.1", port)).close()
+        return True
+
+    cleanup.push_async_callback(stop)
+    await until(is_listening)
+
+
+#: Stops the servers that all trials share.
+RUN_CLEANUP = contextlib.AsyncExitStack()
+
+
+@functools.cache
+def _build_directory() -> tempfile.TemporaryDirectory[str]:
+    return tempfile.TemporaryDirectory(prefix="oarlock-examples-")
+
+
+_builds: dict[str, asyncio.Future[None]] = {}
+
+
+async def build_once(name: str, build: Callable[[Path], Awaitable[None]]) -> Path:
+    """Fills a directory once for all trials, for example with a compiled program, and returns it."""
+    directory = Path(_build_directory().name, name)
+    if name not in _builds:
+        directory.mkdir()
+        _builds[name] = asyncio.ensure_future(build(directory))
+    await asyncio.shield(_builds[name])
+    return directory
+
+
+async def _create_certificates(directory: Path) -> None:
+    await run(BINARY, "pki", "init", "--dir", directory)
+    for number in "123":
+        await run(BINARY, "pki", "node", number, "--host", "127.0.0.1", "--dir", directory)
+
+
+class TrialCluster(Cluster):
+    """A cluster with all protocols, and with TLS if it has a directory of certificates."""
+
+    def __init__(self, directory: Path, size: int, pki: Path | None, has_stable_timeouts: bool) -> None:
+        self._pki = pki
+        self._has_stable_timeouts = has_stable_timeouts
+        super().__init__(BINARY, directory, size)
+        if pki is not None:
+            self.credentials = Credentials(ssl.create_default_context(cafile=pki / "ca.crt"))
+
+    def settings(self, node: Node) -> dict[str, Setting]:
+        """Returns the settings of a node."""
+        settings: dict[str, Setting] = {
+            "redis_address": f"127.0.0.1:{node.port + 2}",
+            "surfaces": ["lockgate", "terraform", "tracker"],
+        }
+        if self._has_stable_timeouts:
+            settings |= STABLE_TIMEOUTS
+        if self._pki is not None:
+            settings["tls_cert"] = str(self._pki / f"node-{node.number}.crt")
+            settings["tls_key"] = str(self._pki / f"node-{node.number}.key")
+        return settings
+
+
+class Lab:
+    """One cluster, and whatever else a row starts. `cleanup` stops it all after the trial."""
+
+    cluster: TrialCluster
+    #: The ports for clients that have only one address: those of the load balancer, or of the first node.
+    http_port: int
+    redis_port: int
+
+    def __init__(self, row: Row, trial_name: str, directory: Path, cleanup: contextlib.AsyncExitStack) -> None:
+        self.row = row
+        self.trial_name = trial_name
+        self.directory = directory
+        self.cleanup = cleanup
+        self.journal = Journal(directory / "journal")
+        self.ca: Path | None = None
+        self.access_token: str | None = None
+        #: Whatever a row's `set_up` passes on to its other functions.
+        self.values: dict[str, Any] = {}
+
+    @property
+    def url(self) -> str:
+        """The URL for clients that have only one address."""
+        return f"{'https' if self.ca else 'http'}://127.0.0.1:{self.http_port}"
+
+    async def start(self, size: int) -> None:
+        """Starts the cluster, and the row's counterpart."""
+        pki = await build_once("pki", _create_certificates) if self.row.access is Access.TLS else None
+        self.ca = pki / "ca.crt" if pki else None
+        # The health check of the load balancer assumes the default duration of an election.
+        has_stable_timeouts = size > 1 and not self.row.uses_balancer
+        self.cluster = TrialCluster(self.directory, size, pki, has_stable_timeouts)
+        self.cleanup.push_async_callback(self.cluster.end)
+        await self.cluster.start()
+        self.http_port = self.cluster.nodes[0].port
+        self.redis_port = self.http_port + 2
+
+        if self.row.access is not Access.OPEN:
+            await self._create_access_tokens()
+        if self.row.uses_balancer:
+            await self._start_balancer()
+        if self.row.set_up is not None:
+            await self.row.set_up(self)
+
+    def operator_variables(self) -> dict[str, str]:
+        """Returns the variables with which the CLI acts as the operator."""
+        variables = {
+            "OARLOCK_ENDPOINTS": self.cluster.endpoints,
+            "OARLOCK_CA": self.ca,
+            "OARLOCK_ACCESS_TOKEN": self.cluster.credentials.token,
+        }
+        return {name: str(value) for name, value in variables.items() if value}
+
+    async def oarlock(self, *arguments: str) -> str:
+        """Runs a command of the CLI as the operator."""
+        return await run(BINARY, *arguments, env=self.operator_variables())
+
+    async def serve(self, *command: str | Path, port: int, **options: Any) -> None:  # noqa: ANN401
+        """Starts a server for the duration of the trial."""
+        await serve(self.cleanup, self.directory, command, port, **options)
+
+    async def _create_access_tokens(self) -> None:
+        admin_token = await run(BINARY, "tokens", "init", "--config", self.cluster.nodes[0].config)
+        self.cluster.credentials = Credentials(self.cluster.credentials.tls, admin_token.strip())
+        rights = [f"--right={right}" for right in self.row.rights]
+        self.access_token = (await self.oarlock("tokens", "create", "example", *rights)).strip()
+
+    async def _start_balancer(self) -> None:
+        self.http_port, self.redis_port = free_port(), free_port()
+        config = replace(read("cluster/haproxy.cfg"), "bind :7400", f"bind 127.0.0.1:{self.http_port}")
+        config = replace(config, "bind :7402", f"bind 127.0.0.1:{self.redis_port}")
+        for node in self.cluster.nodes:
+            address = f"10.0.0.{node.number}"
+            config = replace(config, f"{address}:7400", node.endpoint)
+            config = replace(config, f"{address}:7402 port 7400", f"127.0.0.1:{node.port + 2} port {node.port}")
+        # A cluster of one node has no use for the other lines.
+        config = re.sub(r"(?m)^ *server \S+ 10\..*\n", "", config)
+        if self.ca is not None:
+            config = replace(config, "default-server check", f"default-server check check-ssl ca-file {self.ca}")
+
+        path = self.directory / "haproxy.cfg"
+        path.write_text(config)
+        await self.serve("haproxy", "-f", path, port=self.http_port)

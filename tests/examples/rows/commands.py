@@ -1,0 +1,240 @@
+"""The commands of the README, the introduction, the guides and the reference."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import shlex
+from pathlib import Path
+
+from harness import postgres
+from harness.host import WORK, Host
+from harness.lab import Lab, build_once, free_port, run
+from harness.row import Access, Check, Command, ExpectedFailure, Freed, OnResume, Quote, Rival, Row, WithoutTrials
+from harness.sources import block, blocks_by_section, read, replace
+
+PAUSE_WARNING = Quote("docs/concepts.md", "If a holder is paused for longer than its TTL")
+PRINTS_LEASE_ID = ExpectedFailure(Check.SECRET, "`oarlock acquire` prints the lease ID of a named holder")
+
+MIGRATION = "docs/reference/run.md#Database migrations"
+REBOOT = "docs/reference/named-holders.md#Reboot one machine at a time"
+ROLLBACK = "docs/reference/freezes.md#Roll back a release"
+
+
+def typed(section: str, containing: str) -> Command:
+    """Runs a line of a `console` block, with the work in place of the command that only prints."""
+
+    async def command(_host: Host) -> list[str]:
+        page, heading = section.split("#")
+        lines = "".join(blocks_by_section(page)[heading]).splitlines()
+        line = next(line for line in lines if line.startswith("$ ") and containing in line)
+        options, _placeholder = line.removeprefix("$ ").split(" -- ", 1)
+        return ["bash", "-c", f"{options} -- work"]
+
+    return command
+
+
+def script(section: str, *placeholders: str) -> Command:
+    """Runs the only code block of a section, whose placeholders are programs."""
+
+    async def command(host: Host) -> list[str]:
+        host.install_work(*placeholders)
+        return ["bash", "-c", block(section)]
+
+    return command
+
+
+def demonstration(name: str, section: str, containing: str, lock: str, rival: Rival = Rival.EXITS) -> Row:
+    """Returns the row of a command that a reader types to try oarlock."""
+    return Row(
+        name=name,
+        sources=(section,),
+        command=typed(section, containing),
+        lock=lock,
+        ttl_s=30,
+        pause_warning=PAUSE_WARNING,
+        rival=rival,
+        skip_message="the command did not run" if rival is Rival.SKIPS_TICK else None,
+    )
+
+
+async def start_database(lab: Lab) -> None:
+    lab.values["database"] = await postgres.start(lab)
+
+
+async def migration(host: Host) -> list[str]:
+    """The database server does the work, in statements that outlive their client by up to five seconds."""
+    host.variables |= host.lab.values["database"]
+    variables = [f"{name}={value}" for name, value in host.variables.items() if name.startswith("TRIAL_")]
+    work = host.write("statement", (WORK / "work.sh").read_text())
+    host.write(
+        "migrate.sql",
+        f"""\\set work '{" ".join(variables)} WORK_STEPS=25 OARLOCK_TOKEN=':token' {work}'
+            COPY (SELECT WHERE false) TO PROGRAM :'work';
+            SELECT pg_read_file('{host.lab.journal.path}') NOT LIKE '%{host.name} done%' AS has_more \\gset
+            \\if :has_more
+                \\include migrate.sql
+            \\endif
+        """,
+    )
+    return ["bash", "-c", replace(block(MIGRATION), "--lock-delay 10m", "--lock-delay 20s")]
+
+
+async def freeze_for_rollback(lab: Lab) -> None:
+    output = await lab.oarlock(*shlex.split(block(ROLLBACK).splitlines()[0])[1:])
+    lab.values["freeze"] = re.findall(r"--under (\w+)", output)[0]
+
+
+async def rollback(host: Host) -> list[str]:
+    host.install_work("deploy.sh")
+    return ["bash", "-c", replace(block(ROLLBACK).splitlines()[1], "LEASE", host.lab.values["freeze"])]
+
+
+async def reboot(host: Host) -> list[str]:
+    """The work is the time from the reboot until the machine is healthy."""
+    host.install_work("wait-until-healthy.sh")
+    host.write("uname", f"#!/bin/sh\necho {host.name}\n")
+    host.write("systemctl", f"#!/bin/sh\n{block(REBOOT, 'oarlock release')}")
+    return ["bash", "-c", replace(block(REBOOT, "oarlock acquire"), "--ttl 30m", "--ttl 40s")]
+
+
+async def with_sudo(host: Host) -> list[str]:
+    host.install_work("deploy.sh")
+    host.variables["OARLOCK_ACCESS_TOKEN"] = str(host.lab.access_token)
+    # sudo has a PATH of its own, and removes the variables that the work needs.
+    line = replace(block("docs/reference/run.md#Child processes"), " oarlock run", " ./oarlock run")
+    return ["bash", "-c", replace(line, "--preserve-env=", "--preserve-env=TRIAL_COPY,TRIAL_JOURNAL,TRIAL_ORDER,")]
+
+
+async def start_etcd(lab: Lab) -> None:
+    port = free_port()
+    url, peer_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{free_port()}"
+    addresses = [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--listen-peer-urls={peer_url}"]
+    await lab.serve("etcd", "--unsafe-no-fsync", *addresses, port=port, cwd=lab.directory)
+    lab.values["etcd"] = url
+
+
+async def inside_etcd_lock(host: Host) -> list[str]:
+    host.install_work("deploy.sh")
+    host.variables["ETCDCTL_ENDPOINTS"] = host.lab.values["etcd"]
+    return ["bash", "-c", block("docs/guides/migration.md#Switch without an overlap")]
+
+
+async def hold_program(host: Host) -> list[str]:
+    async def build(directory: Path) -> None:
+        placeholder = 'System.out.println("writing the report with fencing token " + token);'
+        code = replace(read("docs/recipes/hold/Hold.java"), placeholder, "Work.run(Long.toString(token));")
+        (directory / "Hold.java").write_text(code)
+        await run("javac", "--release", "11", "-d", directory, directory / "Hold.java", WORK / "Work.java")
+
+    host.variables["NODE"] = host.lab.url
+    return ["java", "-XX:TieredStopAtLevel=1", "-cp", str(await build_once("hold", build)), "Hold"]
+
+
+ROWS = [
+    demonstration("readme", "README.md#Your first lock", "$OARLOCK_TOKEN", "deploy/prod"),
+    demonstration("tour-hold", "docs/tour.md#Hold a lock", "Anna works", "report"),
+    demonstration("tour-wait", "docs/tour.md#Wait in the queue", "Ben works", "report", Rival.QUEUES),
+    demonstration("tour-lose", "docs/tour.md#Lose a lock", "sleep 600", "report"),
+    demonstration("concepts", "docs/concepts.md#Lock", "echo", "shop/db"),
+    demonstration("try-run", "docs/guides/run.md#Try it locally", "echo", "deploy/web", Rival.QUEUES),
+    demonstration("try-cron", "docs/guides/cron.md#Try it locally", "echo", "nightly/report", Rival.SKIPS_TICK),
+    demonstration("rerun-cron", "docs/guides/cron.md#Rerun the job by hand", "echo", "nightly/report"),
+    dataclasses.replace(
+        demonstration("override", "docs/guides/deployments.md#Deploy an urgent fix", "echo", "deploy/web"),
+        rights=("acquire", "inspect", "force"),
+    ),
+    Row(
+        name="migration",
+        sources=(MIGRATION,),
+        command=migration,
+        set_up=start_database,
+        needs=postgres.NEEDS,
+        lock="db/schema",
+        ttl_s=50,
+        pause_warning=Quote("docs/reference/run.md", "Until then, only fencing protects the resource"),
+        expected_failures=(
+            ExpectedFailure(Check.OVERLAP, "a canceled `oarlock run` skips its lock-delay", ("sigterm",)),
+        ),
+    ),
+    Row(
+        name="migration-alone",
+        sources=("docs/reference/freezes.md#Run a migration alone",),
+        command=script("docs/reference/freezes.md#Run a migration alone", "migrate.sh"),
+        lock="migration",
+        ttl_s=30,
+        pause_warning=PAUSE_WARNING,
+        rights=("acquire:migration", "acquire:prod/", "inspect:prod/"),
+    ),
+    Row(
+        name="rollback",
+        sources=(ROLLBACK,),
+        command=rollback,
+        set_up=freeze_for_rollback,
+        lock="prod/web",
+        ttl_s=30,
+        pause_warning=PAUSE_WARNING,
+        rival=Rival.EXITS,
+    ),
+    Row(
+        name="reboot",
+        sources=(REBOOT,),
+        command=reboot,
+        lock="reboot",
+        ttl_s=40,
+        is_renewed=False,
+        pause_warning=Quote("docs/reference/named-holders.md", "the next one reboots anyway"),
+        on_resume=OnResume.DOES_NOT_NOTICE,
+        after_sigterm=Freed.BY_EXPIRY,
+        after_failure=Freed.BY_EXPIRY,
+        sigterm_to_group=True,
+        expected_failures=(dataclasses.replace(PRINTS_LEASE_ID, is_intermittent=True),),
+    ),
+    Row(
+        name="sudo",
+        sources=("docs/reference/run.md#Child processes",),
+        command=with_sudo,
+        needs=("sudo",),
+        lock="deploy/prod",
+        ttl_s=30,
+        pause_warning=PAUSE_WARNING,
+        rival=Rival.EXITS,
+    ),
+    Row(
+        name="etcdctl",
+        sources=("docs/guides/migration.md#Switch without an overlap",),
+        command=inside_etcd_lock,
+        set_up=start_etcd,
+        needs=("etcd", "etcdctl"),
+        lock="deploy/prod",
+        ttl_s=30,
+        pause_warning=PAUSE_WARNING,
+        rival=Rival.POLLS,
+        finishes_after_sigterm=True,
+    ),
+    Row(
+        name="hold-java",
+        sources=("docs/recipes/hold/Hold.java",),
+        command=hold_program,
+        needs=("java", "javac"),
+        access=Access.OPEN,
+        lock="reports/daily",
+        ttl_s=30,
+        on_resume=OnResume.STILL_HOLDS,
+        after_sigterm=Freed.BY_EXPIRY,
+        failover_warning=Quote("docs/guides/clients.md", "gives up when that node stops"),
+    ),
+]
+
+WITHOUT_TRIALS = [
+    WithoutTrials("docs/concepts.md#Lease", "acquires a lease to show it"),
+    WithoutTrials("docs/concepts.md#Queue", "shows a wait that times out"),
+    WithoutTrials("docs/concepts.md#Fencing token", "prints two tokens"),
+    WithoutTrials("docs/concepts.md#Freeze", "shows a rejection"),
+    WithoutTrials("docs/guides/deployments.md#Freeze now", "shows a rejection"),
+    WithoutTrials("docs/reference/named-holders.md#Reserve an environment for yourself", "a person does the work"),
+    WithoutTrials("docs/protocols/lockgate.md#lockgate and werf", "shows one request of a client"),
+    WithoutTrials("docs/protocols/tracker.md#Tracker", "shows two requests, with no work between them"),
+    WithoutTrials("docs/recipes/jobs/access.toml", "a configuration file, which tests/it applies"),
+    WithoutTrials("docs/recipes/jobs/freezes.toml", "a configuration file, which tests/it applies"),
+]
