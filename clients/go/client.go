@@ -10,6 +10,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"oarlock/internal/validate"
 )
 
 // Client is a client for one cluster. It is safe for concurrent use, and all goroutines share its
@@ -160,11 +162,17 @@ func (c *Client) Inspect(ctx context.Context, name string) (*LockState, error) {
 		return nil, err
 	}
 	state := &LockState{}
+	if problem := validate.Name(name); problem != nil {
+		return state, rejectionOf(problem)
+	}
 	return state, c.call(ctx, newRequest("GET", lockPath(name), "lock", nil), state)
 }
 
 // List returns the locks whose names start with prefix.
 func (c *Client) List(ctx context.Context, prefix string) ([]LockState, error) {
+	if problem := validate.Prefix(prefix); problem != nil {
+		return nil, rejectionOf(problem)
+	}
 	var all []LockState
 	query := url.Values{"prefix": {prefix}, "limit": {"1000"}}
 	for {
@@ -205,6 +213,12 @@ func (c *Client) ForceRelease(ctx context.Context, name string, force Force) ([]
 	}
 	if (force.Token == 0) != force.All {
 		return nil, errorf(ErrSettings, "force release of lock `%s` needs either Token, to select one holder, or All", name)
+	}
+	if problem := validate.Name(name); problem != nil {
+		return nil, rejectionOf(problem)
+	}
+	if problem := validate.Reason(force.Reason); problem != nil {
+		return nil, rejectionOf(problem)
 	}
 	query := url.Values{"reason": {force.Reason}}
 	if force.All {

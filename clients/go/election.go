@@ -29,9 +29,15 @@ type Observer struct {
 	watcher *Watcher
 	// isCurrent is false if the leader may have changed since the lock was last read.
 	isCurrent bool
-	// term is the fencing token of the last result of Next, or 0 for no leader. It is nil before
-	// the first result.
-	term *uint64
+	// term identifies the last result of Next. It is nil before the first result.
+	term *leaderTerm
+}
+
+// leaderTerm identifies a leader, and is zero if there is none. It includes the owner because a
+// cluster that was recreated repeats its fencing tokens.
+type leaderTerm struct {
+	token uint64
+	owner string
 }
 
 // Observe follows an election until ctx is done or the observer is closed.
@@ -54,16 +60,18 @@ func (o *Observer) Next() (*Holder, error) {
 			if err != nil {
 				return nil, err
 			}
-			term, previous := uint64(0), o.term
+			term, previous := leaderTerm{}, o.term
 			if leader != nil {
-				term = leader.Token
+				term = leaderTerm{leader.Token, leader.Owner}
 			}
 			o.isCurrent, o.term = true, &term
 			if previous == nil || *previous != term {
 				return leader, nil
 			}
 		}
-		event, err := o.watcher.Next()
+		// The lock is also read after a reconnect. A cluster that was recreated meanwhile may resume
+		// the watch without a gap, although it has another leader.
+		event, err := o.watcher.next()
 		if err != nil {
 			return nil, err
 		}

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"net/http"
 	"strings"
+
+	"oarlock/internal/validate"
 )
 
 // Sentinel errors for errors.Is. An error has a separate sentinel only if a caller would handle it
@@ -123,6 +125,13 @@ func parseRejection(body []byte) *Refused {
 	_ = json.Unmarshal(body, rejection)
 	_ = json.Unmarshal(body, &rejection.Fields)
 	return rejection
+}
+
+// rejectionOf returns the error for invalid input. It is the same as if a node had rejected it.
+func rejectionOf(problem *validate.Problem) error {
+	// A Problem has only strings and numbers, so encoding cannot fail.
+	body, _ := json.Marshal(problem)
+	return parseRejection(body)
 }
 
 const reentrancyAdvice = "locks are not reentrant, so pass the *Lock to nested code, or Wait for the " +

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"time"
 	"unicode/utf8"
+
+	"oarlock/internal/validate"
 )
 
 const (
@@ -140,7 +142,20 @@ func newLockSpec(requester requester, claims []Claim, isMulti bool, options []Lo
 	if spec.acquireOptions.Under != nil && spec.acquireOptions.Override != nil {
 		return nil, errorf(ErrSettings, "Under and Override cannot be combined; Under bypasses one freeze, Override all")
 	}
+	if problem := spec.validate(); problem != nil {
+		return nil, rejectionOf(problem)
+	}
 	return spec, nil
+}
+
+// validate applies the cluster's rules for names and sizes, in the order in which a node does.
+func (s *lockSpec) validate() *validate.Problem {
+	for _, claim := range s.claims {
+		if problem := validate.Claim(claim.Name, claim.Limit); problem != nil {
+			return problem
+		}
+	}
+	return validate.Requester(s.owner, s.metadata)
 }
 
 // checkTTL validates the TTL, and raises it if it is too short for background renewals.

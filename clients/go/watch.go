@@ -10,6 +10,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+
+	"oarlock/internal/validate"
 )
 
 // reopenDelayMax is the pause before a broken stream is reopened. It prevents a busy loop if a node
@@ -37,6 +39,9 @@ const (
 	// EventGap means that events were missed. Read the locks again; the watch continues.
 	EventGap EventType = "gap"
 )
+
+// eventReconnected tells an Observer that its watcher has resumed on a new stream. No node sends it.
+const eventReconnected EventType = "(reconnected)"
 
 // Event is a change to a lock. Fields that do not apply to its type are zero.
 type Event struct {
@@ -101,6 +106,9 @@ func (c *Client) WatchPrefix(ctx context.Context, prefix string, options ...Watc
 }
 
 func (c *Client) watch(ctx context.Context, w *Watcher, options []WatchOption) (*Watcher, error) {
+	if problem := validate.Prefix(w.prefix); problem != nil {
+		return nil, rejectionOf(problem)
+	}
 	for _, option := range options {
 		option(w)
 	}
@@ -137,8 +145,19 @@ func (w *Watcher) Close() { w.cancel() }
 // watcher is closed. It returns an ErrUnreachable if the stream broke and no node responded within
 // the client's timeout; calling it again then resumes the watch.
 func (w *Watcher) Next() (Event, error) {
+	for {
+		event, err := w.next()
+		if err != nil || event.Type != eventReconnected {
+			return event, err
+		}
+	}
+}
+
+// next is like Next, and also returns an eventReconnected.
+func (w *Watcher) next() (Event, error) {
 	for w.ctx.Err() == nil {
-		if w.stream == nil {
+		isReconnecting := w.stream == nil
+		if isReconnecting {
 			if err := w.open(); err != nil {
 				return Event{}, err
 			}
@@ -148,6 +167,9 @@ func (w *Watcher) Next() (Event, error) {
 		if w.hasGap {
 			w.hasGap = false
 			return Event{Type: EventGap}, nil
+		}
+		if isReconnecting {
+			return Event{Type: eventReconnected}, nil
 		}
 		if event, ok := w.read(); ok && w.covers(event) {
 			return event, nil

@@ -110,6 +110,45 @@ func TestObserverRereadsTheLockAfterAGap(t *testing.T) {
 	}
 }
 
+// A cluster that was recreated resumes a watch at any revision that it has reached, without a gap.
+// Its fencing tokens start again too, so the new leader may have the token of the old one.
+func TestObserverRereadsTheLockAfterAReconnect(t *testing.T) {
+	var isRecreated atomic.Bool
+	hasReadOldLeader := make(chan struct{})
+	node := newNode(t, healthy)
+	node.set(func(request *received) responder {
+		if !request.isStream() {
+			owner := "old"
+			if isRecreated.Load() {
+				owner = "new"
+			}
+			return sends(200, "application/json", fields{"lock": "a", "holders": []fields{{"token": 1, "owner": owner}}})
+		}
+		return func(response http.ResponseWriter, request *http.Request) {
+			sends(200, eventStreamType, "id: 7\n: ping\n\n")(response, request)
+			response.(http.Flusher).Flush()
+			select {
+			case <-hasReadOldLeader:
+			case <-request.Context().Done():
+			}
+		}
+	})
+	limited, cancel := context.WithTimeout(ctx, 30*time.Second)
+	defer cancel()
+	observer, err := newClient(t, node.endpoint).Observe(limited, "a")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := observer.Next(); err != nil {
+		t.Fatal(err)
+	}
+	isRecreated.Store(true)
+	close(hasReadOldLeader)
+	if leader, err := observer.Next(); err != nil || leader.Owner != "new" {
+		t.Fatal(leader, err)
+	}
+}
+
 func TestWatchBeyondTheBudgetIsRejected(t *testing.T) {
 	client := newClient(t, watchesFrom(t, true, map[string]string{"": ""}).endpoint)
 	others := int64(watchesMax()) - 1 - processWatches.Load()

@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"oarlock/internal/validate"
 )
 
 // heartbeatInterval is the time between two writes to an idle event stream.
@@ -23,7 +25,8 @@ var fakeCount atomic.Int64
 // It supports exclusive and shared locks, permits, multi-lock acquires, FIFO waits, renewal, release,
 // expiry, lock-delay, Inspect, List, Status, ForceRelease, Once, watches and elections. It rejects
 // everything else, such as named holders and build numbers, with a *oarlock.Refused of the type
-// "unsupported"; use Start for those. It does not apply the Unicode rules for lock names.
+// "unsupported"; use Start for those. It checks names and sizes as a node does, except for some rare
+// Unicode rules for lock names.
 func NewFake(t testing.TB) *Cluster {
 	t.Helper()
 	endpoint := fmt.Sprintf("fake-%d.invalid:7400", fakeCount.Add(1))
@@ -50,6 +53,10 @@ func problem(status int, kind, format string, values ...any) *response {
 	return &response{status, object{
 		"type": kind, "title": kind, "status": status, "outcome": "not_done", "detail": fmt.Sprintf(format, values...),
 	}}
+}
+
+func invalid(flaw *validate.Problem) *response {
+	return problem(flaw.Status, flaw.Type, "%s", flaw.Detail)
 }
 
 func unsupported(what string) *response {
@@ -89,8 +96,8 @@ func (f *fake) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // route handles the requests that never block.
 func (f *fake) route(r *http.Request) *response {
 	resource, name, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/v1/"), "/")
-	if resource == "locks" && name != "" && checkName(name) != nil {
-		return checkName(name)
+	if flaw := validate.Name(name); resource == "locks" && name != "" && flaw != nil {
+		return invalid(flaw)
 	}
 	switch route := r.Method + " " + resource; {
 	case route == "GET cluster" && name == "":

@@ -5,10 +5,9 @@ import (
 	"net/http"
 	"strings"
 	"time"
-	"unicode"
-)
 
-const nameBytesMax = 512
+	"oarlock/internal/validate"
+)
 
 // claim is one requested lock with its mode, as the fake server for unit tests parses it from an
 // acquire request.
@@ -51,8 +50,8 @@ func parseAcquire(r *http.Request) (*acquireSpec, *response) {
 	}
 	seen := map[string]bool{}
 	for i, claim := range spec.Locks {
-		if rejection := checkName(claim.Name); rejection != nil {
-			return nil, rejection
+		if flaw := validate.Claim(claim.Name, claim.Limit); flaw != nil {
+			return nil, invalid(flaw)
 		}
 		if seen[claim.Name] {
 			return nil, problem(http.StatusBadRequest, "bad-request", "lock `%s` is listed twice", claim.Name)
@@ -62,19 +61,11 @@ func parseAcquire(r *http.Request) (*acquireSpec, *response) {
 			spec.Locks[i].Mode = "exclusive"
 		}
 	}
+	// Cluster.Hold and other processes reach the fake without the client's validation.
+	if flaw := validate.Requester(spec.Owner, spec.Metadata); flaw != nil {
+		return nil, invalid(flaw)
+	}
 	return spec, nil
-}
-
-func checkName(name string) *response {
-	isValid := len(name) <= nameBytesMax && strings.IndexFunc(name, unicode.IsControl) < 0
-	for _, segment := range strings.Split(name, "/") {
-		isValid = isValid && segment != "" && segment != "." && segment != ".." && segment == strings.TrimSpace(segment)
-	}
-	if isValid {
-		return nil
-	}
-	return problem(http.StatusBadRequest, "bad-name", "lock name %q is invalid: it must have at most %d bytes and no "+
-		"control characters, and no segment may be empty, `.` or `..`, or start or end with a space", name, nameBytesMax)
 }
 
 // tick is the period and start time of a scheduled job, as the fake server parses them from an
