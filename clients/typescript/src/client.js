@@ -8,6 +8,7 @@ const { acquire, placeOf } = require("./locking.js");
 const { Nodes } = require("./nodes.js");
 const {
   checkFields,
+  checkNotGenerator,
   claimsOf,
   forceRelease,
   holderName,
@@ -138,7 +139,12 @@ class Client {
       }
       throw error;
     }
-    await within(lock, run);
+    const result = await within(lock, run);
+    if (/^(Async)?Generator$/.test(Object(result)[Symbol.toStringTag])) {
+      throw new TypeError(
+        "work returned a generator, so the job did not run; iterate over it in work",
+      );
+    }
     return true;
   }
 
@@ -247,6 +253,7 @@ function workOf(options, work) {
   if (typeof run !== "function") {
     throw new TypeError("work must be a function; use acquire() to hold a lock without a callback");
   }
+  checkNotGenerator(run);
   return [/** @type {O | undefined} */ (terms), /** @type {(lock: Lock) => T} */ (run)];
 }
 

@@ -2,7 +2,7 @@
 //
 // An error has a separate class only if a caller would handle it differently. Every message
 // suggests a next step. Invalid arguments throw `TypeError` or `RangeError` before any request is
-// sent.
+// sent, except that a name or size which a node would reject throws that node's `Refused`.
 
 "use strict";
 

@@ -4,7 +4,7 @@
  *     import { Client } from "oarlock";
  *
  *     await new Client().lock("reports/daily", { wait: "5m" }, async (lock) => {
- *       await writeReport({ token: lock.token, signal: lock.signal });
+ *       await writeReport({ token: lock.token, signal: lock.ended });
  *     });
  *
  * A duration is a number of SECONDS, not milliseconds, or a string with a unit such as "500ms".
@@ -407,6 +407,12 @@ export interface Lock {
    */
   readonly signal: AbortSignal;
   /**
+   * Aborted when the lock is no longer held, for whatever reason. Use it to stop work that may
+   * outlive a release, such as a leader's. After a loss, its reason is the `LockLost`. A release
+   * aborts it with an `AbortError`, before the request is sent.
+   */
+  readonly ended: AbortSignal;
+  /**
    * The fencing token. Send it with every write, and have the resource reject tokens smaller than
    * the largest it has seen.
    */
@@ -702,6 +708,28 @@ export function sqlFence<R>(
   lock: string,
   token: number | string,
 ): R extends PromiseLike<unknown> ? Promise<void> : void;
+
+/** The part of a connection from a `pg.Pool` that `fencedTransaction` uses. */
+export interface PooledConnection {
+  query(sql: string, parameters?: any[]): Promise<any>;
+  release(destroy?: boolean): void;
+  on(event: "error", listener: () => void): unknown;
+  off(event: "error", listener: () => void): unknown;
+}
+
+/**
+ * Runs `work` in one PostgreSQL transaction, on one connection of a `pg.Pool`, and returns its
+ * result after the commit. The transaction starts with the check of `sqlFence`, and is rolled back if
+ * that or `work` throws. `work` must send its statements through `connection`, and not the pool.
+ *
+ * To get all methods of the connection in TypeScript, annotate it: `(connection: PoolClient) => …`.
+ */
+export function fencedTransaction<T, C extends PooledConnection = PooledConnection>(
+  pool: { connect(): Promise<C> },
+  lock: string,
+  token: number | string,
+  work: (connection: C) => Promise<T> | T,
+): Promise<T>;
 
 /**
  * Returns `prefix`, unchanged, followed by one valid name segment made from arbitrary text such as a

@@ -19,13 +19,14 @@ const {
 } = require("./errors.js");
 const { fenced, Fences, TokenRefused } = require("./fence.js");
 const { lockName } = require("./names.js");
-const { sqlFence } = require("./sql.js");
+const { fencedTransaction, sqlFence } = require("./sql.js");
 
 const version = "0.4.0";
 
 module.exports = {
   Client,
   fenced,
+  fencedTransaction,
   Fences,
   LockHeld,
   LockLost,

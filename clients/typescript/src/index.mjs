@@ -3,6 +3,7 @@
 export {
   Client,
   fenced,
+  fencedTransaction,
   Fences,
   LockHeld,
   LockLost,

@@ -26,6 +26,10 @@ class Lock {
     return this.#holding.signal;
   }
 
+  get ended() {
+    return this.#holding.ended;
+  }
+
   get token() {
     return this.#only("token", "use `tokens`").token;
   }
@@ -60,10 +64,14 @@ class Lock {
   async release() {
     if (this.#ending !== undefined) {
       // Only the first call reports an error.
-      return await this.#ending.catch(() => {});
+      return await this.#ending;
     }
-    this.#ending = release(this.#holding, this.#timeout);
-    return await this.#ending;
+    // The release runs the listeners of `ended`, which may call this method again.
+    let finish = () => {};
+    this.#ending = new Promise((resolve) => {
+      finish = () => resolve(undefined);
+    });
+    await release(this.#holding, this.#timeout).finally(finish);
   }
 
   async [Symbol.asyncDispose]() {

@@ -111,7 +111,9 @@ class HeldLeases {
 
   /** @type {"held" | "lost" | "released"} */
   #state = "held";
-  /** Aborted when the leases are lost or released. It stops the renewals. */
+  /** Stops the renewals. Unlike the program's signals, it does not check the deadline when read. */
+  #stopRenewals = new AbortController();
+  /** Aborted when the leases are lost or released. The program sees its signal. */
   #ended = new AbortController();
   /** Aborted when the leases are lost. The program sees its signal. */
   #lost = new AbortController();
@@ -125,6 +127,9 @@ class HeldLeases {
     this.nodes = nodes;
     this.leases = leases;
     checkOnRead(this.#lost.signal, () => this.#check());
+    checkOnRead(this.#ended.signal, () => this.#check());
+    // This listener runs first, so the program's listeners find both signals aborted.
+    this.#lost.signal.addEventListener("abort", () => this.#ended.abort(this.#lost.signal.reason));
     this.names = leases.map((lease) => `\`${lease.name}\``).join(", ");
     this.#ttl = Math.min(ttl, maxHold ?? ttl);
     /** Milliseconds to wait for one node before a renewal is also sent to the next. */
@@ -149,6 +154,12 @@ class HeldLeases {
   get signal() {
     this.#check();
     return this.#lost.signal;
+  }
+
+  /** Aborted when the locks are lost or released. */
+  get ended() {
+    this.#check();
+    return this.#ended.signal;
   }
 
   /** Returns the milliseconds until the leases are considered lost, unless they are renewed. */
@@ -193,6 +204,7 @@ class HeldLeases {
     if (isHeld) {
       this.#state = "released";
       unregister(this);
+      this.#stopRenewals.abort();
       this.#ended.abort();
     }
     return isHeld;
@@ -218,7 +230,7 @@ class HeldLeases {
   #lose(why, reason) {
     this.#state = "lost";
     unregister(this);
-    this.#ended.abort();
+    this.#stopRenewals.abort();
     const error = new LockLost(
       `lock ${this.names} was lost: ${why}; another client may hold it now, so stop the work and ` +
         "check its recent writes",
@@ -244,7 +256,7 @@ class HeldLeases {
 
   /** Renews each lease with a separate request, until it succeeds or the locks are lost. */
   async renew() {
-    const { signal } = this.#ended;
+    const { signal } = this.#stopRenewals;
     try {
       await (this.state !== "held" || this.#renewAll(this.remaining()));
     } catch (error) {
@@ -319,11 +331,11 @@ class HeldLeases {
         if (isRejection) {
           this.#lastRejection = error.message;
         }
-        if (!mayPass || clock.now() >= ends || this.#ended.signal.aborted) {
+        if (!mayPass || clock.now() >= ends || this.#stopRenewals.signal.aborted) {
           throw error;
         }
         warn(`renewal of lock \`${lease.name}\` failed, retrying: ${error.message}`);
-        await sleep(hedgeDelay, { signal: this.#ended.signal, ref: !isBackground });
+        await sleep(hedgeDelay, { signal: this.#stopRenewals.signal, ref: !isBackground });
       }
     }
   }

@@ -6,6 +6,9 @@ const { randomUUID } = require("./builtins.js").crypto;
 
 const { identityFields } = require("./identity.js");
 const { maskJwts } = require("./jwt.js");
+const { validateAcquire, validateName, validatePrefix, validateReason } = require(
+  "./validation.js",
+);
 
 /** @typedef {import("./index.js").AcquireOptions} AcquireOptions */
 /** @typedef {import("./index.js").Claim} Claim */
@@ -151,6 +154,18 @@ function text(value, what) {
     );
   }
   return value;
+}
+
+/**
+ * Calling a generator function runs none of its body, so the work would run unprotected or not at all.
+ * @param {unknown} work
+ */
+function checkNotGenerator(work) {
+  if (/GeneratorFunction$/.test(Object(work)[Symbol.toStringTag])) {
+    throw new TypeError(
+      "work must not be a generator function; iterate over it in an async function",
+    );
+  }
 }
 
 /** @param {unknown} signal */
@@ -341,6 +356,7 @@ function singleLockSpec(name, options, defaults = {}) {
     expects: "lease_id",
     body: { ...body, ...claimFields(options) },
   };
+  validateAcquire([{ name, limit: options.limit }], body);
   return { names: `\`${name}\``, locks: [name], ...rest, request };
 }
 
@@ -381,6 +397,7 @@ function multiLockSpec(names, options, defaults) {
     expects: "leases",
     body: { ...body, locks },
   };
+  validateAcquire(locks, body);
   const shownNames = locks.map((lock) => `\`${lock.name}\``).join(", ");
   return { names: shownNames, locks: locks.map(({ name }) => name), ...rest, request };
 }
@@ -478,7 +495,8 @@ function lockPath(name) {
 function inspection(name, options) {
   checkFields(options, ["stale"], "inspect options");
   const query = options.stale ? "?consistency=stale" : "";
-  return { method: "GET", path: lockPath(checkName(name)) + query, expects: "lock" };
+  validateName(checkName(name));
+  return { method: "GET", path: lockPath(name) + query, expects: "lock" };
 }
 
 /**
@@ -488,7 +506,8 @@ function inspection(name, options) {
  * @returns {Request}
  */
 function page(prefix, cursor) {
-  const query = { prefix: text(prefix, "prefix"), limit: "1000", ...(cursor ? { cursor } : {}) };
+  validatePrefix(text(prefix, "prefix"));
+  const query = { prefix, limit: "1000", ...(cursor ? { cursor } : {}) };
   return { method: "GET", path: `/v1/locks?${encoded(query)}`, expects: "locks" };
 }
 
@@ -519,6 +538,7 @@ function watchSpec(name, options) {
  * @returns {Request}
  */
 function watchRequest(prefix, revision) {
+  validatePrefix(prefix);
   const query = encoded({ prefix, ...(revision === undefined ? {} : { from_revision: revision }) });
   return { method: "GET", path: `/v1/watch?${query}`, expects: "", isStream: true };
 }
@@ -543,7 +563,9 @@ function forceRelease(name, options) {
     reason: text(options.reason, "reason"),
     ...lockDelayField(options.lockDelay),
   });
-  const path = `${lockPath(checkName(name))}?${query}`;
+  validateName(checkName(name));
+  validateReason(options.reason);
+  const path = `${lockPath(name)}?${query}`;
   // Without a token, a retry could revoke the lease of a holder that acquired the lock meanwhile.
   return { method: "DELETE", path, expects: "released", isAtMostOnce: token === undefined };
 }
@@ -559,6 +581,7 @@ function encoded(fields) {
 
 module.exports = {
   checkFields,
+  checkNotGenerator,
   claimsOf,
   forceRelease,
   holderName,

@@ -3,7 +3,7 @@
 "use strict";
 
 const { parseToken, TokenRefused } = require("./fence.js");
-const { text } = require("./requests.js");
+const { checkNotGenerator, text } = require("./requests.js");
 
 /** The token is passed as text, because some SQLite drivers bind every number as a float. */
 const STATEMENTS = {
@@ -46,6 +46,53 @@ function sqlFence(database, execute, lock, token) {
 }
 
 /**
+ * A pool may send each statement through another connection, where it would commit or roll back the
+ * transaction of another caller. This function therefore checks out one connection for all of them.
+ * @template T
+ * @template {import("./index.js").PooledConnection} C
+ * @param {{ connect(): Promise<C> }} pool
+ * @param {string} lock
+ * @param {number | string} token
+ * @param {(connection: C) => Promise<T> | T} work
+ * @returns {Promise<T>}
+ */
+async function fencedTransaction(pool, lock, token, work) {
+  checkNotGenerator(work);
+  const connection = await pool.connect();
+  // If the server closes the connection, `pg` emits an error, which without a listener would end
+  // the process. The next statement reports the failure.
+  const ignore = () => {};
+  connection.on("error", ignore);
+  let isBroken = false;
+  try {
+    await connection.query("BEGIN");
+    await sqlFence("postgresql", (sql, values) => connection.query(sql, values), lock, token);
+    const result = await work(connection);
+    await commit(connection);
+    return result;
+  } catch (error) {
+    // The original error is more useful than that of the rollback.
+    isBroken = await connection.query("ROLLBACK").then(() => false, () => true);
+    throw error;
+  } finally {
+    connection.release(isBroken);
+    connection.off("error", ignore);
+  }
+}
+
+/** @param {import("./index.js").PooledConnection} connection */
+async function commit(connection) {
+  // After a failed statement, PostgreSQL turns COMMIT into ROLLBACK and reports no error.
+  const { command } = await connection.query("COMMIT");
+  if (command === "ROLLBACK") {
+    throw new Error(
+      "the transaction was rolled back, because one of its statements failed; let that error " +
+        "propagate from work, or use a savepoint",
+    );
+  }
+}
+
+/**
  * Returns a `TokenRefused` if the error of a driver reports a stale token.
  * @param {any} error
  * @param {string} lock
@@ -63,4 +110,4 @@ function staleTokenError(error, lock, token) {
   return undefined;
 }
 
-module.exports = { sqlFence };
+module.exports = { fencedTransaction, sqlFence };

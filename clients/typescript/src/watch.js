@@ -46,16 +46,18 @@ async function* watch(nodes, spec, timeout) {
  * @returns {AsyncGenerator<Leader | null, void, undefined>}
  */
 async function* observe(nodes, spec, timeout) {
-  /** @type {number | undefined} The fencing token that was yielded last, or 0 for no leader. */
-  let term;
+  /** @type {Leader | null | undefined} */
+  let previous;
   // The lock is read only while the stream is open, so that no change falls between the two.
   for await (const event of follow(nodes, spec, timeout)) {
     if (event?.type === "queued" || event?.type === "left-queue") {
       continue;
     }
     const current = await unlessAborted(leader(nodes, spec.name, timeout), spec.signal);
-    if (term !== (current?.token ?? 0)) {
-      term = current?.token ?? 0;
+    // A cluster that was recreated repeats its fencing tokens, so the owner is compared too.
+    const isSame = current?.token === previous?.token && current?.owner === previous?.owner;
+    if (previous === undefined || !isSame) {
+      previous = current && { ...current };
       yield current;
     }
   }

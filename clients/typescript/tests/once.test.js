@@ -64,3 +64,21 @@ test("invalid arguments of once do not consume the tick", async (t) => {
   );
   assert.deepEqual(node.received, []);
 });
+
+test("generator function is rejected before the lock is acquired", async (t) => {
+  const node = await start(t);
+  const client = new Client({ endpoints: node.endpoint });
+  const error = { name: "TypeError", message: /generator/ };
+  for (const work of [function* () {}, async function* () {}, async function* () {}.bind(null)]) {
+    await assert.rejects(client.once("a", 600, work), error);
+    await assert.rejects(client.lock("a", work), error);
+    await assert.rejects(client.locks(["a"], work), error);
+  }
+  assert.deepEqual(node.received, []);
+});
+
+test("once fails if the work only returns a generator", async (t) => {
+  const client = new Client({ endpoints: (await start(t)).endpoint });
+  async function* job() {}
+  await assert.rejects(client.once("a", 600, () => job()), /generator/);
+});

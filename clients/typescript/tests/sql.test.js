@@ -2,13 +2,14 @@
 
 import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
+import { EventEmitter } from "node:events";
 import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
 
-import { sqlFence } from "../src/index.mjs";
+import { fencedTransaction, sqlFence } from "../src/index.mjs";
 
 const DRIVER = `
 import sqlite3, sys
@@ -48,4 +49,54 @@ test("errors of drivers, ORMs and released scripts are recognized", async () => 
   }
   const other = Object.assign(new Error("could not serialize access"), { code: "40001" });
   await assert.rejects(sqlFence("postgresql", () => Promise.reject(other), "ledger", 7), other);
+});
+
+/**
+ * Returns a pool with one connection, which records the first word of each statement and its release.
+ * The trials in tests/examples use the real `pg` and PostgreSQL.
+ */
+function recordingPool(respond = {}) {
+  const calls = [];
+  const connection = Object.assign(new EventEmitter(), {
+    async query(sql) {
+      const [command] = sql.split(" ");
+      calls.push(command);
+      return await respond[command]?.() ?? { command };
+    },
+    release: (destroy) => calls.push(destroy ? "destroy" : "release"),
+  });
+  return { calls, connect: () => Promise.resolve(connection) };
+}
+
+test("fenced transaction commits before it returns the result", async () => {
+  const pool = recordingPool();
+  const result = await fencedTransaction(
+    pool,
+    "ledger",
+    7,
+    (connection) => connection.query("INSERT"),
+  );
+  assert.deepEqual(result, { command: "INSERT" });
+  assert.deepEqual(pool.calls, ["BEGIN", "SELECT", "INSERT", "COMMIT", "release"]);
+});
+
+test("fenced transaction with a stale token runs no work", async () => {
+  const stale = Object.assign(new Error("stale"), { code: "OL001" });
+  const pool = recordingPool({ SELECT: () => Promise.reject(stale) });
+  await assert.rejects(fencedTransaction(pool, "ledger", 7, assert.fail), STALE);
+  assert.deepEqual(pool.calls, ["BEGIN", "SELECT", "ROLLBACK", "release"]);
+});
+
+test("fenced transaction fails if its commit becomes a rollback", async () => {
+  const pool = recordingPool({ COMMIT: () => ({ command: "ROLLBACK" }) });
+  await assert.rejects(fencedTransaction(pool, "ledger", 7, () => {}), /was rolled back/);
+});
+
+test("fenced transaction discards a connection that the server has closed", async () => {
+  const closed = new Error("not queryable");
+  const fail = () => Promise.reject(closed);
+  const pool = recordingPool({ COMMIT: fail, ROLLBACK: fail });
+  const work = (connection) => connection.emit("error", new Error("idle-in-transaction timeout"));
+  await assert.rejects(fencedTransaction(pool, "ledger", 7, work), closed);
+  assert.equal(pool.calls.at(-1), "destroy");
 });

@@ -49,14 +49,16 @@ test("watch reports missed events as a gap", async (t) => {
 });
 
 test("observer reads the lock again after a stream broke", async (t) => {
-  const holders = [[], [{ owner: "b", token: 9, metadata: {} }]];
+  // The last leader is that of a recreated cluster, which repeats the fencing token.
+  const leaders = ["b", "c"].map((owner) => ({ owner, token: 9, metadata: {} }));
+  const holders = [[], [leaders[0]], [leaders[0]], [leaders[1]]];
   const node = await start(t, ({ path }) => {
     return path.startsWith("/v1/watch")
       ? stream("id: 1\n: ping\n\n", "cut")
       : { status: 200, body: { lock: "a", holders: holders.shift() } };
   });
-  const seen = await take(new Client({ endpoints: node.endpoint }).observe("a"), 2);
-  assert.deepEqual(seen, [null, { owner: "b", token: 9, metadata: {} }]);
+  const seen = await take(new Client({ endpoints: node.endpoint }).observe("a"), 3);
+  assert.deepEqual(seen, [null, ...leaders]);
 });
 
 test("rejected watch throws", async (t) => {

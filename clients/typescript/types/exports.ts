@@ -6,12 +6,13 @@ import { Client } from "../src/client.js";
 import * as errors from "../src/errors.js";
 import { fenced, Fences, TokenRefused } from "../src/fence.js";
 import { lockName } from "../src/names.js";
-import { sqlFence } from "../src/sql.js";
+import { fencedTransaction, sqlFence } from "../src/sql.js";
 
 export const checked: Omit<typeof declared, "version"> = {
   ...errors,
   Client,
   fenced,
+  fencedTransaction,
   Fences,
   lockName,
   sqlFence,

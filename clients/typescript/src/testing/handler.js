@@ -4,6 +4,8 @@
 "use strict";
 
 const { performance, setTimeout } = require("../builtins.js");
+const { Refused } = require("../errors.js");
+const { validateAcquire } = require("../validation.js");
 const { describe, leaseGone, LockTable, Rejection, remaining } = require("./table.js");
 
 /** @typedef {import("node:http").IncomingMessage} Request */
@@ -42,8 +44,7 @@ class FakeServer {
         finish(response, result);
       }
     } catch (error) {
-      const isRejection = error instanceof Rejection;
-      finish(response, isRejection ? error : new Rejection(400, "bad-request", String(error)));
+      finish(response, rejectionOf(error));
     }
     this.#armTimer();
   }
@@ -75,11 +76,11 @@ class FakeServer {
       case "POST /v1/locks":
         return this.#acquire(route === "/v1/locks" ? undefined : name, body, response, isStream);
       case "GET /v1/locks/*":
-        return this.#table.state(checkName(name));
+        return this.#table.state(name);
       case "GET /v1/locks":
         return this.#list(query.get("prefix") ?? "");
       case "DELETE /v1/locks/*":
-        return this.#forceRelease(checkName(name), query);
+        return this.#forceRelease(name, query);
       case "POST /v1/leases/*/renew":
         return this.#renew(this.#lease(id));
       case "DELETE /v1/leases/*":
@@ -106,11 +107,12 @@ class FakeServer {
     /** @type {import("./table.js").Claim[]} */
     const claims = (body.locks ?? [{ ...body, name }]).map((/** @type {any} */ claim) => {
       const { mode = "exclusive", permits, limit, lock_delay_ms } = claim;
-      return { name: checkName(claim.name), mode, permits, limit, lock_delay_ms };
+      return { name: claim.name, mode, permits, limit, lock_delay_ms };
     });
     if (new Set(claims.map((claim) => claim.name)).size < claims.length) {
       throw new Rejection(400, "bad-request", "a lock is listed twice; list each lock once");
     }
+    validateAcquire(claims, { owner: body.owner, metadata: body.metadata ?? {} });
     this.#attach(this.#table.acquire(body, claims), response, isStream);
     return undefined;
   }
@@ -318,16 +320,12 @@ function frame(kind, data) {
   return `event: ${kind}\ndata: ${JSON.stringify(data)}\n\n`;
 }
 
-/**
- * Applies the cluster's main rules for names. The cluster also rejects some invisible characters.
- * @param {string} name
- */
-function checkName(name) {
-  const isValid = name.split("/").every((it) => it === it.trim() && !/^\.{0,2}$|\p{Cc}/u.test(it));
-  if (!isValid || Buffer.byteLength(name) > 512 || name !== name.normalize("NFC")) {
-    throw new Rejection(400, "bad-name", `invalid lock name \`${name}\`; build it with lockName()`);
+/** @param {unknown} error Thrown while a request was handled. */
+function rejectionOf(error) {
+  if (error instanceof Refused) {
+    return new Rejection(Number(error.problem.status), error.type, error.message);
   }
-  return name;
+  return error instanceof Rejection ? error : new Rejection(400, "bad-request", String(error));
 }
 
 /** @param {string} what */
