@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sqlite3
+import sys
 import unittest
 from unittest import mock
 
@@ -36,6 +38,39 @@ class Sqlite(unittest.TestCase):
     def test_other_errors_are_not_translated(self) -> None:
         self.db.execute("DROP VIEW oarlock_fence")
         self.assertRaises(sqlite3.OperationalError, SQLITE.check, self.db, "a", 1)
+
+
+class SqliteTransactions(unittest.TestCase):
+    """tests/clients/hosts/test_databases.py tests PostgreSQL and other drivers."""
+
+    def connections(self):
+        """Yields a new database in each transaction mode of sqlite3."""
+        modes = [{}, {"isolation_level": None}]
+        if sys.version_info >= (3, 12):
+            modes += [{"autocommit": True}, {"autocommit": False}]
+        for mode in modes:
+            with contextlib.closing(sqlite3.connect(":memory:", **mode)) as db:
+                db.executescript(SQLITE.script + "CREATE TABLE entries (token);")
+                db.commit()
+                yield db
+
+    def test_transaction_commits_only_a_complete_block_with_a_current_token(self) -> None:
+        for db in self.connections():
+            with SQLITE.transaction(db, "a", 7):
+                db.execute("INSERT INTO entries VALUES (7)")
+            with self.assertRaises(StaleToken), SQLITE.transaction(db, "a", 6):
+                self.fail("the block ran")
+            with self.assertRaises(KeyboardInterrupt), SQLITE.transaction(db, "a", 8):
+                db.execute("INSERT INTO entries VALUES (8)")
+                raise KeyboardInterrupt
+            self.assertEqual(db.execute("SELECT token FROM entries").fetchall(), [(7,)])
+            self.assertEqual(db.execute("SELECT token FROM oarlock_fences").fetchall(), [(7,)])
+
+    def test_commit_within_the_block_is_reported(self) -> None:
+        for db in self.connections():
+            with self.assertRaisesRegex(sqlite3.OperationalError, "savepoint"):
+                with SQLITE.transaction(db, "a", 7):
+                    db.execute("COMMIT")
 
 
 class Drivers(unittest.TestCase):

@@ -9,7 +9,8 @@ token that is smaller than the highest it has seen:
 
 A SQL database checks the token inside the transaction that writes:
 
-    POSTGRESQL.check(connection, "ledger", lock.token)
+    with POSTGRESQL.transaction(connection, "ledger", lock.token):
+        connection.execute("INSERT INTO entries VALUES (100)")
 
 This works only for exclusive locks. Shared holders and holders of permits work concurrently with
 different tokens.
@@ -27,11 +28,12 @@ import contextlib
 import json
 import os
 import re
-from collections.abc import Awaitable, Iterable, Iterator, MutableMapping
+from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator, MutableMapping
 from http import HTTPStatus
 from importlib import resources
 from typing import Any, Callable
 
+from . import _transactions
 from ._errors import OarlockError
 from ._requests import check_name
 from ._token_store import FileStore, MemoryStore, TokenStore
@@ -171,29 +173,49 @@ class Database:
         """The SQL that installs the check. Run it once, for example in a migration."""
         return (resources.files("oarlock") / "sql" / self._file).read_text(encoding="utf-8")
 
-    def check(self, connection: Any, lock: str, token: str | int | None) -> None:  # noqa: ANN401
-        """Checks and records a token, as the first statement of a transaction.
+    @contextlib.contextmanager
+    def transaction(self, connection: Any, lock: str, token: str | int | None) -> Iterator[None]:  # noqa: ANN401
+        """Runs a block in a transaction that starts by checking a token, even in autocommit mode.
 
-        `connection` is a DB-API connection or cursor, or a connection of Django or SQLAlchemy.
-        Raises `StaleToken`, or `TokenRefused` for an invalid token; roll back in both cases. Other
-        errors of the driver are not changed.
+        Commits at the end of the block, and rolls back after an exception. For a stale token, it
+        raises `StaleToken` and does not run the block. The block must use the same connection, and
+        must not commit.
+
+        `connection` is a DB-API connection, or a connection of Django or SQLAlchemy. It must have
+        no open transaction; only Django's `atomic` may enclose the block.
+        """
+        with _transactions.transaction(connection):
+            self.check(connection, lock, token)
+            yield
+
+    @contextlib.asynccontextmanager
+    async def transaction_async(
+        self,
+        connection: Any,  # noqa: ANN401
+        lock: str,
+        token: str | int | None,
+    ) -> AsyncIterator[None]:
+        """Like `transaction`, for an asynchronous connection of psycopg, asyncpg or SQLAlchemy."""
+        async with _transactions.transaction_async(connection):
+            await self.check_async(connection, lock, token)
+            yield
+
+    def check(self, connection: Any, lock: str, token: str | int | None) -> None:  # noqa: ANN401
+        """Checks and records a token, as the first statement of a transaction that you manage.
+
+        In autocommit mode, the check protects no other statement. Prefer `transaction`.
+
+        `connection` is a DB-API connection or cursor, or a connection of Django or SQLAlchemy, such
+        as `session.connection()`. Raises `StaleToken`, or `TokenRefused` for an invalid token; roll
+        back in both cases. Other errors of the driver are not changed.
         """
         with self._checking(lock, token) as statement:
-            if hasattr(connection, "exec_driver_sql"):
-                result = connection.exec_driver_sql(statement)
-            elif hasattr(connection, "execute"):
-                result = connection.execute(statement)
-            else:
-                with contextlib.closing(connection.cursor()) as cursor:
-                    result = cursor.execute(statement)
-            if hasattr(result, "__await__"):
-                getattr(result, "close", bool)()
-                raise TypeError("the connection is asynchronous; use `await check_async(...)`")
+            _transactions.execute(connection, statement)
 
     async def check_async(self, connection: Any, lock: str, token: str | int | None) -> None:  # noqa: ANN401
         """Like `check`, for a connection with an awaitable `execute`, such as one of psycopg."""
         with self._checking(lock, token) as statement:
-            await (getattr(connection, "exec_driver_sql", None) or connection.execute)(statement)
+            await _transactions.execute_async(connection, statement)
 
     @contextlib.contextmanager
     def _checking(self, lock: str, token: str | int | None) -> Iterator[str]:
