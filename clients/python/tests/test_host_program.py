@@ -139,6 +139,7 @@ class Background(WithNodes):
         notified = threading.Event()
         lock = Client(self.node().endpoint).lock("a", ttl=ttl, on_lost=notified.set).acquire()
         self.stop_renewals()
+        self.assertTrue(lock.ended.wait(30))
         self.assertTrue(lock.lost.wait(30))
         self.assertTrue(notified.wait(30))
         with self.assertRaises(LockLost):
@@ -253,6 +254,7 @@ class Processes(WithNodes):
                 code = 1
                 try:
                     seen = (bool(lock.lost), lock.lost.wait(), lock.remaining(), notified.is_set())
+                    assert lock.ended and lock.ended.wait()
                     try:
                         lock.raise_if_lost()
                     except LockLost as error:

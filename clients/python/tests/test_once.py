@@ -92,6 +92,26 @@ class Requests(unittest.TestCase):
             TypeError, "did not run", self.client.once, "a", 600, lambda _: work()
         )
 
+    def test_generator_is_not_reported_as_work_that_ran(self) -> None:
+        def work(*_: object):
+            yield
+
+        async def async_work(*_: object):
+            yield
+
+        class Work:
+            __call__ = work
+
+        def async_once(*arguments: object) -> None:
+            asyncio.run(AsyncClient(self.node.endpoint).once(*arguments))
+
+        for once in (self.client.once, async_once):
+            for function in (work, async_work, partial(work), Work()):
+                self.assertRaisesRegex(TypeError, "generator function", once, "a", 600, function)
+        self.assertEqual(self.node.received, [])
+        for once in (self.client.once, async_once):
+            self.assertRaisesRegex(TypeError, "did not run", once, "a", 600, lambda _: work())
+
     def test_invalid_arguments_do_not_consume_the_tick(self) -> None:
         self.assertRaises(TypeError, self.client.once, "a", 600, None)
         self.assertRaises(ValueError, self.client.once, "a", 0, bool)

@@ -112,6 +112,36 @@ class CommonTests:
         with self.client.watch(self.name, from_revision=granted.revision + 1) as later:
             self.assertEqual(later.next(TEST_TIMEOUT), forced)
 
+    def test_next_without_a_wait_returns_what_has_arrived(self) -> None:
+        with self.client.watch(self.name) as events, self.client.observe(self.name) as leaders:
+            self.assertIsNone(leaders.next(0))
+            self.assertRaises(TimeoutError, leaders.next, 0)
+            self.cluster.hold(self.name, "anna")()
+            self.cluster.hold(self.name, "ben")
+            # Any call of `next` could start a read, so the test looks at the buffers instead.
+            eventually("all events have arrived", lambda: len(events._feed.source.items) == 3)
+            source = leaders._feed.source
+            eventually("ben was read", lambda: source._latest and source._latest.owner == "ben")
+            kinds = [events.next(0).kind for _ in range(3)]
+            self.assertEqual(kinds, ["granted", "released", "granted"])
+            self.assertEqual(leaders.next(0).owner, "ben", "an observer skips former leaders")
+            for watch in (events, leaders):
+                self.assertRaises(TimeoutError, watch.next, 0)
+
+    def test_async_next_without_a_wait_returns_what_has_arrived(self) -> None:
+        async def run() -> None:
+            client = self.async_client
+            async with client.watch(self.name) as events, client.observe(self.name) as leaders:
+                self.assertIsNone(await leaders.next(0))
+                self.cluster.hold(self.name, "anna")
+                for watch in (events, leaders):
+                    eventually("the grant has arrived", lambda feed=watch._feed: feed.is_ready)
+                    self.assertEqual((await watch.next(0)).owner, "anna")
+                    with self.assertRaises(TimeoutError):
+                        await watch.next(0)
+
+        asyncio.run(run())
+
     def test_close_ends_the_iteration_of_another_thread(self) -> None:
         seen: queue.Queue[object] = queue.Queue()
         leaders = self.client.observe(self.name)

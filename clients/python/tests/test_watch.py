@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 
-from mock_node import HANG, TEST_TIMEOUT, Reply, problem, refusing, with_escalation
+from mock_node import HANG, TEST_TIMEOUT, Reply, eventually, problem, refusing, with_escalation
 from test_faults import WithNodes
 
 from oarlock import Client, Refused, Unreachable
+from oarlock._watch import BUFFERED_EVENTS_MAX
 
 
 def stream(*frames: str, then: str = "cut") -> Reply:
@@ -71,6 +72,35 @@ class Watches(WithNodes):
         with self.client(node).observe("a") as leaders:
             self.assertEqual([leaders.next(TEST_TIMEOUT).owner for _ in "12"], ["anna", "ben"])
         self.assertIn("/v1/watch", node.received[0].path, "the watch precedes the first read")
+
+    def test_observer_reads_the_lock_again_after_a_reconnect(self) -> None:
+        # A recreated cluster accepts the old revision, reports no gap, and reuses the token.
+        streams = iter([stream(heartbeat(1)), stream(heartbeat(9), then="hang")])
+        reads = iter([held_by("anna", 1), held_by("ben", 1)])
+        node = self.node(lambda request: next(streams if "watch" in request.path else reads, HANG))
+        with self.client(node).observe("a") as leaders:
+            self.assertEqual([leaders.next(TEST_TIMEOUT).owner for _ in "12"], ["anna", "ben"])
+
+    def test_watch_reports_an_error_after_its_events_and_then_resumes(self) -> None:
+        replies = iter([stream(event(1))])
+        node = self.node(lambda _: next(replies, problem("forbidden", 403)))
+        with self.client(node).watch("a") as events:
+            eventually("the watch was rejected", lambda: events._feed.source._error)
+            self.assertEqual(events.next(0).revision, 1)
+            self.assertRaisesRegex(Refused, "forbidden", events.next, 0)
+            node.handler = lambda _: stream(event(2), then="hang")
+            eventually("the watch has resumed", lambda: events._feed.source.items)
+            self.assertEqual(events.next(0).revision, 2)
+
+    def test_watch_stops_reading_while_its_buffer_is_full(self) -> None:
+        backlog = map(event, range(1, BUFFERED_EVENTS_MAX + 1))
+        last = BUFFERED_EVENTS_MAX + 1
+        node = self.scripted(stream(*backlog), stream(event(last), then="hang"))
+        with self.client(node).watch("a") as events:
+            eventually("the watch has stopped", lambda: not events._feed.source.is_reading)
+            self.assertEqual(len(node.received), 1)
+            revisions = [events.next(TEST_TIMEOUT).revision for _ in range(last)]
+        self.assertEqual(revisions, list(range(1, last + 1)))
 
     def test_watch_raises_if_it_cannot_start(self) -> None:
         self.assertRaises(Unreachable, Client(refusing(self), timeout=0.1).watch, "a")

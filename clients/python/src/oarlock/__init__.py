@@ -6,8 +6,8 @@ with Client().lock("reports/daily", ttl=30, wait=300) as lock:
     write_report(token=lock.token)
 """
 
-from ._async import AsyncClient, AsyncLock, AsyncLost, AsyncNamedHolder, AsyncWatch
-from ._client import Client, Lock, Lost, NamedHolder, Watch
+from ._async import AsyncClient, AsyncEnded, AsyncLock, AsyncLost, AsyncNamedHolder, AsyncWatch
+from ._client import Client, Ended, Lock, Lost, NamedHolder, Watch
 from ._errors import (
     LockHeld,
     LockLost,
@@ -42,6 +42,7 @@ __version__ = "0.4.0"
 
 __all__ = [
     "AsyncClient",
+    "AsyncEnded",
     "AsyncLock",
     "AsyncLost",
     "AsyncNamedHolder",
@@ -49,6 +50,7 @@ __all__ = [
     "Claim",
     "Client",
     "ClusterState",
+    "Ended",
     "Event",
     "Grant",
     "Holder",

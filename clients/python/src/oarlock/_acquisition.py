@@ -83,6 +83,20 @@ class Acquisition:
         """The granted leases, even if they were released or lost."""
         return self.acquiring.result() if self.acquiring.succeeded else None
 
+    @property
+    def is_lost(self) -> bool:
+        """Whether the locks were granted and then lost."""
+        holding = self.holding
+        return holding is not None and holding.state == "lost"
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the locks were lost or released, or will not be granted to this process."""
+        if not self.acquiring.ended.is_set:
+            return self._process != os.getpid()
+        holding = self.holding
+        return holding is None or holding.state != "held"
+
     def granted(self) -> HeldLeases:
         """Returns the leases of a finished acquire, or raises its error."""
         if self.acquiring.was_cancelled or (self._ending is not None and self.acquiring.succeeded):

@@ -14,7 +14,7 @@ from typing import Any, Callable, Generic, Literal, TypeVar, cast
 
 from . import _clock, _holders, _requests
 from ._acquisition import Acquisition
-from ._base import BaseClient, BaseLock, BaseLost, Feed, check_work, claims_of
+from ._base import BaseClient, BaseLock, Feed, check_not_generator, check_work, claims_of
 from ._durations import Duration, seconds
 from ._engine import Watchdog
 from ._errors import LockLost, OarlockError
@@ -23,6 +23,7 @@ from ._keepalive import CHECK_INTERVAL
 from ._locking import lost
 from ._renewal import HeldLeases
 from ._requests import AcquireSpec, Claim
+from ._signals import BaseEnded, BaseLost, SignalState, SignalWait
 from ._terms import Terms
 from ._ticks import TickTakenError
 from ._types import ClusterState, Event, Grant, HolderState, Leader, LockState, Place
@@ -117,8 +118,8 @@ class AsyncClient(BaseClient):
         """Returns a lock object; `async with` or `acquire()` acquires it. See `Client.lock`.
 
         `on_lost` and `on_wait` may be functions or coroutine functions. They run on the caller's
-        event loop. With `cancel_on_loss`, a loss cancels the body of the `async with` statement,
-        which then raises `LockLost`.
+        event loop. With `cancel_on_loss`, a loss or a release by another task cancels the body of
+        the `async with` statement, which then raises `LockLost`.
         """
         claim = Claim(name, shared, permits, limit, lock_delay)
         identity = self._identity(owner, holder, held)
@@ -174,7 +175,8 @@ class AsyncClient(BaseClient):
                 return False
             result = work(lock)
             if inspect.isawaitable(result):
-                await result
+                result = await result
+            check_not_generator(result)
         return True
 
     def campaign(
@@ -270,12 +272,13 @@ class AsyncWatch(Generic[T]):
     async def next(self, timeout: Duration = math.inf) -> T:
         """Returns the next item, or raises `TimeoutError`. Cancelling the call loses no item."""
         ends = _clock.monotonic() + seconds(timeout, "timeout", 0, math.inf)
-        if self._feed.must_wait:
+        while not self._feed.is_closed:
+            if items := self._feed.take():
+                return items[0]
             with self._feed.fill() as call:
                 await _wait(call, ends)
-        if self._feed.is_closed:
-            raise StopAsyncIteration
-        return self._feed.pop()
+            self._feed.check_deadline(ends)
+        raise StopAsyncIteration
 
     def close(self) -> None:
         """Ends the iteration, also in another task that is waiting for the next item."""
@@ -385,8 +388,9 @@ class AsyncLock(BaseLock):
             self._begin(acquisition)
             await _wait(acquisition.watchdog)
             holding = acquisition.granted()
+            self._signals.follow(acquisition)
             if self._on_lost is not None:
-                _LossNotifier(holding, self._on_lost).check()
+                _EndNotifier(holding, self._on_lost, ("lost",)).check()
             return acquisition
         except BaseException as error:
             self._finished(acquisition)
@@ -406,6 +410,8 @@ class AsyncLock(BaseLock):
         """
         if acquisition := self._to_end():
             try:
+                if self._scope is not None:
+                    self._scope.before_release()
                 self._finished(acquisition)
                 work = acquisition.end(self._finalizers)
                 await _wait_for_event(work.ended, acquisition.end_seconds_max())
@@ -424,7 +430,7 @@ class AsyncLock(BaseLock):
         holding = (await self._take()).granted()
         if self._cancel_on_loss:
             self._scope = _CancelScope()
-            _LossNotifier(holding, self._scope.cancel).check()
+            _EndNotifier(holding, self._scope.cancel, ("lost", "released")).check()
         return self
 
     async def __aexit__(
@@ -435,11 +441,16 @@ class AsyncLock(BaseLock):
     ) -> None:
         scope, self._scope = self._scope, None
         if scope is not None and scope.close() and isinstance(error, asyncio.CancelledError):
-            # The loss caused the cancellation, so the caller gets `LockLost` in its place.
+            # The end of the lock caused the cancellation, so the caller gets `LockLost` instead.
             holding = self._granted()
             with contextlib.suppress(LockLost):
                 await self.release()
-            raise lost(holding) from None
+            if holding.state == "lost":
+                raise lost(holding) from None
+            message = (
+                f"lock {holding.names} was released by another task, which cancelled the block"
+            )
+            raise LockLost(message, how="released") from None
         try:
             await self.release()
         except LockLost:
@@ -448,21 +459,41 @@ class AsyncLock(BaseLock):
                 raise
 
     @property
+    def ended(self) -> AsyncEnded:
+        """The signal to stop working: it is set when the lock is lost or released.
+
+        It may be read before the acquire, and stays set until this object is granted again.
+        """
+        return AsyncEnded(self._signals)
+
+    @property
     def lost(self) -> AsyncLost:
-        """The loss signal of this lock. It can be tested with `if` or awaited with `wait()`."""
-        return AsyncLost(self._last)
+        """Like `ended`, but not set when this program releases the lock."""
+        return AsyncLost(self._signals)
+
+
+class AsyncEnded(BaseEnded):
+    """Set when a lock is no longer held: test `if lock.ended:`, or `await lock.ended.wait()`."""
+
+    async def wait(self, timeout: float | None = None) -> bool:
+        """Waits until the lock is lost or released. Returns `False` only after `timeout`."""
+        return self._is_set_for(await _wait_for_end(self._state, timeout))
 
 
 class AsyncLost(BaseLost):
     """The loss signal of a lock: test it with `if lock.lost:` or `await lock.lost.wait()`."""
 
-    async def wait(self) -> bool:
+    async def wait(self, timeout: float | None = None) -> bool:
         """Waits until the lock is lost or released, and returns whether it was lost."""
-        holding = self._holding
-        while holding is not None and holding.state == "held":
-            # Wake up at the lease deadline too, in case the renewal thread is stuck.
-            await _wait_for_event(holding.ended, min(holding.remaining() + 0.001, CHECK_INTERVAL))
-        return self.is_set()
+        return self._is_set_for(await _wait_for_end(self._state, timeout))
+
+
+async def _wait_for_end(state: SignalState, timeout: float | None) -> Acquisition | None:
+    """Waits until the lock has ended or `timeout` has passed, and returns its acquisition."""
+    wait = SignalWait(state, timeout)
+    for event, sleep_seconds in wait.sleeps():
+        await _wait_for_event(event, sleep_seconds)
+    return wait.acquisition
 
 
 class _CancelScope:
@@ -476,13 +507,21 @@ class _CancelScope:
         self._earlier: int | None = getattr(self._task, "cancelling", lambda: None)()
 
     def cancel(self) -> None:
-        """Cancels the task unless it has left the body."""
-        if self._is_open:
+        """Cancels the task once, unless it has left the body."""
+        if self._is_open and not self._has_cancelled:
             # Inside the task itself, the cancellation could hit an `await` after the body.
             if asyncio.current_task() is self._task:
                 asyncio.get_running_loop().call_soon(self.cancel)
             else:
                 self._has_cancelled = self._task.cancel()
+
+    def before_release(self) -> None:
+        """Cancels the task before the release is sent, unless the task itself releases the lock."""
+        if asyncio.current_task() is self._task:
+            self._is_open = False
+        elif asyncio.get_running_loop() is self._task.get_loop():
+            # `Task.cancel` is not thread-safe. `_EndNotifier` handles a release on another loop.
+            self.cancel()
 
     def close(self) -> bool:
         """Ends the scope, and returns whether this scope, and nothing else, cancelled the task."""
@@ -492,23 +531,26 @@ class _CancelScope:
         return bool(self._task.uncancel() <= self._earlier)
 
 
-class _LossNotifier:
-    """Calls `on_lost` on the application's event loop when the lock is lost.
+class _EndNotifier:
+    """Calls a function on the application's event loop when the lock ends in one of `states`.
 
     It uses timers instead of a task, because a task would block programs that wait for all of their
     tasks. It has no reference to the lock object, which would prevent garbage collection.
     """
 
-    def __init__(self, holding: HeldLeases, on_lost: Callable[[], object]) -> None:
+    def __init__(
+        self, holding: HeldLeases, on_end: Callable[[], object], states: tuple[str, ...]
+    ) -> None:
         self._holding = holding
-        self._on_lost = on_lost
+        self._on_end = on_end
+        self._states = states
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._has_notified = False
         holding.ended.listen(lambda: _call_in_loop(self._loop, self.check))
 
     def check(self) -> None:
-        """Calls `on_lost` if the lock is lost. Schedules the next check if it is still held."""
+        """Calls the function if the lock has ended, and otherwise schedules the next check."""
         if self._timer is not None:
             self._timer.cancel()
         state = self._holding.state
@@ -516,9 +558,9 @@ class _LossNotifier:
             # Wake up at the lease deadline too, in case the renewal thread is stuck.
             left = min(self._holding.remaining() + 0.001, CHECK_INTERVAL)
             self._timer = self._loop.call_later(left, self.check)
-        elif state == "lost" and not self._has_notified and not self._holding.is_inherited:
+        elif state in self._states and not self._has_notified and not self._holding.is_inherited:
             self._has_notified = True
-            _call(self._on_lost)
+            _call(self._on_end)
 
 
 def _queue_listener(on_wait: Callable[[Place], object] | None) -> Callable[[dict[str, Any]], None]:

@@ -12,7 +12,7 @@ from collections.abc import Coroutine, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Callable, Generic, Literal, TypeVar
 
-from . import _holders, _legacy, _requests
+from . import _clock, _holders, _legacy, _requests
 from ._acquisition import Acquisition, Finalizer
 from ._attempt import Reply
 from ._durations import Duration, seconds
@@ -24,6 +24,7 @@ from ._nodes import Nodes
 from ._renewal import HeldLeases
 from ._requests import AcquireSpec, Claim, Request
 from ._settings import PathLike, clean, read_settings
+from ._signals import SignalState
 from ._terms import Terms
 from ._types import ClusterState, Event, Grant, Leader, Wanted
 from ._watch import EventSource, LeaderSource, Source
@@ -180,29 +181,35 @@ class Feed(Generic[T]):
         return Watchdog(work, self._what, self._timeout, is_write=False)
 
     @property
-    def must_wait(self) -> bool:
-        """Whether the watch is open and has no buffered item."""
-        return not self.source.items and not self.is_closed
+    def is_ready(self) -> bool:
+        """Whether there is something to report: an item, an error, or that the watch is closed."""
+        return self.source.is_ready or self.is_closed
 
     @contextlib.contextmanager
     def fill(self) -> Iterator[Watchdog[None]]:
-        """Provides the call that waits for the next item.
-
-        On exit, raises the call's error if it has failed, and cancels it if it is still running.
-        """
+        """Provides the call that waits until the watch is ready, and cancels it on exit."""
         work = Work(self._engine, self.source.fill)
         try:
             yield Watchdog(work, self._what, self._timeout, math.inf, is_write=False)
-            if work.ended.is_set:
-                work.result()
         finally:
             work.cancel()
 
-    def pop(self) -> T:
-        """Removes and returns the oldest buffered item. Raises `TimeoutError` if there is none."""
-        if not self.source.items:
+    def take(self) -> list[T]:
+        """Removes the next item and returns it in a list, which is empty if none has arrived.
+
+        If there is no item and the last read has failed, raises its error.
+        """
+        items = self.source.take()
+        if not self.source.is_reading:
+            self._engine.call(self.source.read_ahead)
+        if not items:
+            self.source.raise_error()
+        return items
+
+    def check_deadline(self, ends: float) -> None:
+        """Raises `TimeoutError` if the watch is not ready at `ends` on the monotonic clock."""
+        if _clock.monotonic() >= ends and not self.is_ready:
             raise TimeoutError("the watch received nothing before the timeout")
-        return self.source.items.popleft()
 
     @property
     def is_closed(self) -> bool:
@@ -224,22 +231,38 @@ def claims_of(names: Iterable[str | Claim]) -> list[Claim]:
 
 
 def check_work(work: object) -> None:
-    """Raises unless `work` is callable. The check precedes the acquire, which consumes the tick."""
+    """Raises unless a call runs `work`. The check precedes the acquire, which consumes the tick."""
     if not callable(work):
         raise TypeError(f"work must be a function that takes the lock, not {quoted(work)}")
+    for function in _functions_of(work):
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError(
+                "work is a generator function, whose body would not run; remove `yield`"
+            )
 
 
 def check_blocking(function: object, what: str) -> None:
     """Raises for a coroutine function, which the blocking API would call but never await."""
-    while isinstance(function, functools.partial):
-        function = function.func
-    # A callable object, such as the result of Django's `sync_to_async`, has the coroutine function
-    # as its `__call__`.
-    for candidate in (function, inspect.getattr_static(type(function), "__call__", None)):
+    for candidate in _functions_of(function):
         if inspect.iscoroutinefunction(candidate) or inspect.isasyncgenfunction(candidate):
             raise TypeError(
                 f"{what} is a coroutine function, which Client cannot run; use AsyncClient"
             )
+
+
+def _functions_of(callback: object) -> tuple[object, object]:
+    """Returns the functions that a call of `callback` may run."""
+    while isinstance(callback, functools.partial):
+        callback = callback.func
+    # A callable object, such as the result of Django's `sync_to_async`, has the function as its
+    # `__call__`.
+    return callback, inspect.getattr_static(type(callback), "__call__", None)
+
+
+def check_not_generator(result: object) -> None:
+    """Raises if `work`, for example a lambda, has returned a generator that it did not run."""
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError("work returned a generator, which did not run; iterate over it in work")
 
 
 def check_not_awaitable(result: object, what: str) -> None:
@@ -247,26 +270,6 @@ def check_not_awaitable(result: object, what: str) -> None:
     if inspect.iscoroutine(result):
         result.close()
         raise TypeError(f"{what} returned a coroutine, which did not run; use AsyncClient")
-
-
-class BaseLost:
-    """The loss signal of a lock, which behaves like a `bool`."""
-
-    def __init__(self, holding: HeldLeases | None) -> None:
-        self._holding = holding
-
-    def is_set(self) -> bool:
-        """Returns whether the lock was lost."""
-        return self._holding is not None and self._holding.state == "lost"
-
-    __bool__ = is_set
-    __hash__ = object.__hash__
-
-    def __eq__(self, other: object) -> bool:
-        return self.is_set() == other if isinstance(other, bool) else NotImplemented
-
-    def __repr__(self) -> str:
-        return repr(self.is_set())
 
 
 class BaseLock:
@@ -288,6 +291,7 @@ class BaseLock:
         #: Finalizers that release the lock when this object is garbage-collected. This must be the
         #: only reference to them.
         self._finalizers: dict[Acquisition, Finalizer] = {}
+        self._signals = SignalState()
 
     def __repr__(self) -> str:
         state = "not held" if self._last is None else self._last.state
@@ -302,6 +306,9 @@ class BaseLock:
             )
         self._acquisition = acquisition
         self._finalizers[acquisition] = Finalizer(acquisition)
+        # The signals switch to a later acquisition only when it is granted.
+        if self._signals.acquisition is None:
+            self._signals.follow(acquisition)
 
     def _finished(self, acquisition: Acquisition) -> None:
         """Marks this object as available for another acquisition."""

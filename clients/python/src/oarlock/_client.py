@@ -15,10 +15,10 @@ from ._acquisition import Acquisition
 from ._base import (
     BaseClient,
     BaseLock,
-    BaseLost,
     Feed,
     check_blocking,
     check_not_awaitable,
+    check_not_generator,
     check_work,
     claims_of,
 )
@@ -27,10 +27,9 @@ from ._engine import Watchdog
 from ._errors import LockLost, OarlockError
 from ._event import Mailbox
 from ._green import are_threads_patched, current_hub
-from ._keepalive import CHECK_INTERVAL
 from ._native import start_thread
-from ._renewal import HeldLeases
 from ._requests import AcquireSpec, Claim
+from ._signals import BaseEnded, BaseLost, SignalState, SignalWait
 from ._terms import Terms
 from ._ticks import TickTakenError
 from ._types import ClusterState, Event, Grant, HolderState, Leader, LockState, Place
@@ -188,7 +187,9 @@ class Client(BaseClient):
                 lock = stack.enter_context(Lock(self, spec, on_lost, None))
             except TickTakenError:
                 return False
-            check_not_awaitable(work(lock), "work")
+            result = work(lock)
+            check_not_awaitable(result, "work")
+            check_not_generator(result)
         return True
 
     def campaign(
@@ -302,14 +303,18 @@ class Watch(Generic[T]):
             raise
 
     def next(self, timeout: Duration = math.inf) -> T:
-        """Returns the next item. Raises `TimeoutError` if none arrives within `timeout` seconds."""
+        """Returns the next item. Raises `TimeoutError` if none arrives within `timeout` seconds.
+
+        A timeout of 0 returns an item that has already arrived.
+        """
         ends = _clock.monotonic() + seconds(timeout, "timeout", 0, math.inf)
-        if self._feed.must_wait:
+        while not self._feed.is_closed:
+            if items := self._feed.take():
+                return items[0]
             with self._feed.fill() as call:
                 _wait(call, Mailbox(), ends=ends)
-        if self._feed.is_closed:
-            raise StopIteration
-        return self._feed.pop()
+            self._feed.check_deadline(ends)
+        raise StopIteration
 
     def close(self) -> None:
         """Ends the iteration, also in another thread that is waiting for the next item."""
@@ -433,10 +438,11 @@ class Lock(BaseLock):
         try:
             self._begin(acquisition)
             _wait(acquisition.watchdog, places, self._on_wait)
-            holding = acquisition.granted()
+            acquisition.granted()
+            self._signals.follow(acquisition)
             if self._on_lost is not None:
                 # Start the thread now: by the time of the loss, the system may be out of threads.
-                _start_watcher(partial(_call_on_loss, holding, self._on_lost))
+                _start_watcher(partial(_call_on_loss, acquisition, self._on_lost))
             return acquisition
         except BaseException:
             self._finished(acquisition)
@@ -483,9 +489,25 @@ class Lock(BaseLock):
                 raise
 
     @property
+    def ended(self) -> Ended:
+        """The signal to stop working: it is set when the lock is lost or released.
+
+        It may be read before the acquire, and stays set until this object is granted again.
+        """
+        return Ended(self._signals)
+
+    @property
     def lost(self) -> Lost:
-        """The loss signal of this lock. It can be tested with `if` or awaited with `wait()`."""
-        return Lost(self._last)
+        """Like `ended`, but not set when this program releases the lock."""
+        return Lost(self._signals)
+
+
+class Ended(BaseEnded):
+    """Set when a lock is no longer held: test `if lock.ended:`, or block on `lock.ended.wait()`."""
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Waits until the lock is lost or released. Returns `False` only after `timeout`."""
+        return self._is_set_for(_wait_for_end(self._state, timeout))
 
 
 class Lost(BaseLost):
@@ -493,17 +515,15 @@ class Lost(BaseLost):
 
     def wait(self, timeout: float | None = None) -> bool:
         """Waits until the lock is lost or released, and returns whether it was lost."""
-        ends = None if timeout is None else _clock.monotonic() + timeout
-        holding = self._holding
-        while holding is not None and holding.state == "held":
-            # Wake up at the lease deadline too, in case the renewal thread is stuck.
-            left = min(holding.remaining() + 0.001, CHECK_INTERVAL)
-            if ends is not None:
-                left = min(left, ends - _clock.monotonic())
-                if left <= 0:
-                    break
-            holding.ended.wait(left)
-        return self.is_set()
+        return self._is_set_for(_wait_for_end(self._state, timeout))
+
+
+def _wait_for_end(state: SignalState, timeout: float | None) -> Acquisition | None:
+    """Blocks until the lock has ended or `timeout` has passed, and returns its acquisition."""
+    wait = SignalWait(state, timeout)
+    for event, sleep_seconds in wait.sleeps():
+        event.wait(sleep_seconds)
+    return wait.acquisition
 
 
 def _start_watcher(function: Callable[[], object]) -> None:
@@ -519,7 +539,12 @@ def _start_watcher(function: Callable[[], object]) -> None:
         start_thread(function)
 
 
-def _call_on_loss(holding: HeldLeases, on_lost: Callable[[], object]) -> None:
+def _call_on_loss(acquisition: Acquisition, on_lost: Callable[[], object]) -> None:
+    # The lock object may have been acquired again before this thread started.
+    state = SignalState()
+    state.follow(acquisition)
+    holding = acquisition.holding
+    assert holding is not None, "the watcher starts after the grant"
     # A greenlet survives a fork, but the lock of the parent is not the child's to lose.
-    if Lost(holding).wait() and not holding.is_inherited:
+    if Lost(state).wait() and not holding.is_inherited:
         check_not_awaitable(on_lost(), "on_lost")

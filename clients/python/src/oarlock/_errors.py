@@ -35,7 +35,10 @@ class UnknownOutcome(OarlockError):
 
 
 class LockLost(OarlockError):
-    """The lock is no longer held, although this program did not release it."""
+    """The lock ended before the work did.
+
+    A release by this program raises it only in a block that `cancel_on_loss` has cancelled.
+    """
 
     def __init__(
         self, *args: object, how: str | None = None, reason: str | None = None, **kwargs: object
@@ -53,7 +56,7 @@ class WaitEnded(OarlockError):
 
 
 class Refused(OarlockError):
-    """The cluster rejected the request. Nothing changed."""
+    """The cluster rejected the request, or would have for a name or a size. Nothing changed."""
 
     #: Whether this process itself holds a requested lock. Locks are not reentrant.
     held_by_caller = False

@@ -249,7 +249,7 @@ def lost(holding: HeldLeases) -> LockLost:
     if holding.is_inherited:
         return LockLost(
             f"lock {holding.names} belongs to the parent process, and a forked child does not "
-            "inherit locks; acquire a lock in the child, or let the parent stop it in on_lost"
+            "inherit locks; acquire the lock in the child"
         )
     return LockLost(
         f"lock {holding.names} was lost: {holding.reason}; another client may hold it now, so stop "

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 from urllib.parse import quote, urlencode
 
+from . import _limits
 from ._durations import Duration, milliseconds, seconds
 from ._identity import Identity
 from ._jwt import quoted
@@ -137,6 +138,7 @@ class AcquireSpec:
     def request(self, wait: float, request_id: str) -> Request:
         """Builds an acquire request. The request id makes its retries idempotent."""
         body = self.identity.fields(self.metadata)
+        check_acquire(self.claims, body.get("owner"), body["metadata"])
         body.update(request_id=request_id, ttl_ms=ttl_field(self.ttl))
         if self.terms is not None:
             body.update(self.terms.fields())
@@ -151,6 +153,17 @@ class AcquireSpec:
         only = self.claims[0]
         body.update(only.fields())
         return Request("POST", lock_path(only.name), "lease_id", body, has_fallback=is_new)
+
+
+def check_acquire(claims: Iterable[Claim], owner: str | None, metadata: Mapping[str, str]) -> None:
+    """Raises `Refused` if a node would reject an acquire for a name or a size."""
+    for claim in claims:
+        _limits.check_new_name(claim.name)
+        if claim.limit is not None:
+            _limits.check_number(claim.limit, "limit", _limits.PERMITS_MAX)
+    _limits.check_metadata(metadata)
+    if owner is not None:
+        _limits.check_text(owner, "an owner", _limits.OWNER_BYTES_MAX)
 
 
 def new_request_id() -> str:
@@ -247,7 +260,7 @@ def ttl_field(ttl: float) -> int | None:
 
 
 def check_name(name: str) -> None:
-    """Raises unless the lock name is a non-empty, encodable string. The server checks the rest."""
+    """Raises unless the lock name is a non-empty, encodable string. `_limits` has the rest."""
     _text(name, "the lock name")
     if not name:
         raise ValueError("the lock name must not be empty")
@@ -270,6 +283,7 @@ def lock_path(name: str) -> str:
 def inspect(name: str, stale: bool) -> Request:
     """Builds the request for the state of a lock."""
     check_name(name)
+    _limits.check_existing_name(name)
     return Request("GET", lock_path(name) + ("?consistency=stale" if stale else ""), "lock")
 
 
@@ -281,6 +295,7 @@ def holder_state(name: str) -> Request:
 def page(prefix: str, cursor: str | None) -> Request:
     """Builds the request for one page of the locks whose names start with `prefix`."""
     _text(prefix, "prefix")
+    _limits.check_prefix(prefix)
     query = {"prefix": prefix, "limit": "1000", **({"cursor": cursor} if cursor else {})}
     return Request("GET", "/v1/locks?" + urlencode(query, quote_via=quote), "locks")
 
@@ -315,6 +330,9 @@ def force_release(
     if lock_delay is not None:
         delay = seconds(lock_delay, "lock_delay", 0, LOCK_DELAY_MAX)
         query["lock_delay_ms"] = str(milliseconds(delay))
+    _limits.check_existing_name(name)
+    _limits.check_number(token or 0, "token", _limits.TOKEN_MAX)
+    _limits.check_text(reason, "a reason", _limits.REASON_BYTES_MAX)
     path = f"{lock_path(name)}?{urlencode(query, quote_via=quote)}"
     # Without a token, a retry could revoke the lease of a holder that acquired the lock meanwhile.
     return Request("DELETE", path, "released", idempotent=token is not None)

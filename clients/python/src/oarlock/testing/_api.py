@@ -1,11 +1,13 @@
-"""The HTTP API of the fake cluster. It rejects what it does not implement as `unsupported`."""
+"""The HTTP API of the fake cluster. It rejects what it does not implement as `unsupported`.
+
+It does not validate names and sizes, because the client has done that: see `_limits.py`.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import json
-import unicodedata
 from collections.abc import AsyncGenerator, Iterable
 from typing import Union
 from urllib.parse import parse_qsl, unquote
@@ -18,7 +20,6 @@ Result = Union[Json, AsyncGenerator[str, None]]
 
 #: Seconds between the heartbeats of an idle event stream.
 HEARTBEAT_SECONDS = 5.0
-NAME_BYTES_MAX = 512
 
 _CLAIM_FIELDS = {"name", "mode", "permits", "limit", "lock_delay_ms"}
 _ACQUIRE_FIELDS = {
@@ -54,14 +55,14 @@ class FakeApi:
                 pass
             return _outcome(request)
         if route == ("GET", "locks", True):
-            return self.table.inspect(_valid_name(unquote(rest)))
+            return self.table.inspect(unquote(rest))
         if route == ("GET", "locks", False):
             locks, prefix = self.table.locks, query.get("prefix", "")
             names = [name for name, it in locks.items() if it.holders or it.queue or it.delay]
             states = [self.table.inspect(it) for it in sorted(names) if it.startswith(prefix)]
             return {"locks": states, "cursor": None}
         if route == ("DELETE", "locks", True):
-            return self._force_release(_valid_name(unquote(rest)), query)
+            return self._force_release(unquote(rest), query)
         if route == ("POST", "leases", True) and rest.endswith("/renew"):
             return self._renew(self._lease(rest.removesuffix("/renew")))
         if route == ("DELETE", "leases", True):
@@ -81,7 +82,7 @@ class FakeApi:
         if unknown := body.keys() - _ACQUIRE_FIELDS - _CLAIM_FIELDS:
             raise _unsupported(f"the options {', '.join(sorted(unknown))}")
         listed = body.get("locks") or [{**body, "name": name}]
-        claims = {_valid_name(claim["name"]): claim for claim in listed}
+        claims = {claim["name"]: claim for claim in listed}
         if len(claims) < len(listed):
             raise ProblemError(400, "bad-request", "`locks` lists a lock more than once")
         request = Acquire(body, claims)
@@ -207,18 +208,6 @@ def _is_new_tick(last_ms: int, started_ms: int, period_ms: int) -> bool:
         return elapsed >= period_ms / (10 if is_punctual else 2)
     daylight_saving_ms = min(65 * 60_000, period_ms / 2) if period_ms >= 2 * 3_600_000 else 0
     return elapsed >= period_ms - max(period_ms / 10, daylight_saving_ms)
-
-
-def _valid_name(name: str) -> str:
-    """Rejects the common kinds of invalid lock names. A real node checks more characters."""
-    if (
-        len(name.encode()) > NAME_BYTES_MAX
-        or any(part in ("", ".", "..") or part != part.strip() for part in name.split("/"))
-        or any(unicodedata.category(character) == "Cc" for character in name)
-        or not unicodedata.is_normalized("NFC", name)
-    ):
-        raise ProblemError(400, "bad-name", f"invalid lock name {name!r}; see oarlock.lock_name")
-    return name
 
 
 def _unsupported(what: str) -> ProblemError:

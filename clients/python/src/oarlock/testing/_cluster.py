@@ -9,7 +9,7 @@ from .._async import AsyncClient
 from .._base import BaseClient
 from .._client import Client, finish
 from .._engine import Watchdog, Work, engine
-from .._requests import Request, check_name, lock_path, new_request_id
+from .._requests import Claim, Request, check_acquire, lock_path, new_request_id
 
 C = TypeVar("C", bound="Cluster")
 
@@ -50,7 +50,7 @@ class Cluster:
 
     def hold(self, name: str, owner: str = "another process") -> Callable[[], None]:
         """Makes someone else hold a free lock. Returns a function that releases it."""
-        check_name(name)
+        check_acquire([Claim(name)], owner, {})
         body = {"owner": owner, "ttl_ms": None, "request_id": new_request_id()}
         grant = finish(self._client._send(Request("POST", lock_path(name), "lease_id", body)))
         request = Request("DELETE", f"/v1/leases/{grant.data['lease_id']}", "released")
