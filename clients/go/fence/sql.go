@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-// Database checks fencing tokens in one kind of SQL database. Call Install once, or add Script to
+// Database checks fencing tokens in one kind of SQL database. Call Install, or add Script to
 // the application's migrations.
 type Database struct{ show, script string }
 
@@ -27,11 +27,11 @@ var (
 )
 
 // Script returns the SQL statements that create the table of fencing tokens and its check. Running
-// them again is harmless, and upgrades an earlier version.
+// them again is harmless, also from several replicas at once, and upgrades an earlier version.
 func (d Database) Script() string { return d.script }
 
-// Install runs Script. The driver must support multiple statements in one call, as the common
-// drivers for both databases do.
+// Install runs Script. For SQLite, the driver must support multiple statements in one call, as the
+// common drivers do.
 func (d Database) Install(ctx context.Context, db *sql.DB) error {
 	if _, err := db.ExecContext(ctx, d.script); err != nil {
 		return fmt.Errorf("fence: cannot install the SQL script: %w", err)
