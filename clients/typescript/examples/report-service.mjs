@@ -36,8 +36,8 @@ export function createService(client, buildReport) {
   });
 }
 
-async function buildReport(customer, { signal, token }) {
-  await sleep(500, null, { signal }); // Real work passes the fencing token to its database.
+async function buildReport(customer, { ended, token }) {
+  await sleep(500, null, { signal: ended }); // Real work passes the fencing token to its database.
   return `built the report of ${customer} with fencing token ${token}`;
 }
 
