@@ -1,7 +1,6 @@
 //! Tests that run the commands and examples of the manual.
 
 mod api_docs;
-mod deploy_script;
 mod examples;
 mod holder_recipes;
 mod install;

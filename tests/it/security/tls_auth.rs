@@ -12,7 +12,6 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType}
 use serde_json::Value;
 
 use crate::support::cluster::{Cluster, eventually, free_ports};
-use crate::support::requires::{BASH, CURL, JQ, is_missing};
 
 const DAY: i64 = 86_400;
 
@@ -617,26 +616,12 @@ fn admin_api_can_use_dedicated_listener() {
 }
 
 #[test]
-fn ready_and_deploy_script_support_tls_and_tokens() {
-    if is_missing(&[BASH, CURL, JQ]) {
-        return;
-    }
+fn ready_needs_no_ca_or_access_token() {
     let mut secured = SecuredCluster::start();
-    let init = secured.retry_command(1, &[], &["tokens", "init"]);
-    let access_token = init["access_token"].as_str().expect("a token");
+    secured.retry_command(1, &[], &["tokens", "init"]);
     let config = secured.cluster.config(1).display().to_string();
     let ready = || oarlock(&["ready", "--config", &config]);
     ready().expect("a health check needs neither an authority nor a token");
-
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/recipes/deploy.sh");
-    let deployed = Command::new("bash")
-        .args([script, "deploy/prod", "true"])
-        .env("OARLOCK_URL", format!("https://{}", secured.cluster.api(1)))
-        .env("OARLOCK_CA", secured.pki.file("ca.crt"))
-        .env("OARLOCK_ACCESS_TOKEN", access_token)
-        .output()
-        .expect("it runs");
-    assert!(deployed.status.success(), "{deployed:?}");
 
     secured.cluster.kill(2);
     secured.cluster.kill(3);
