@@ -24,7 +24,10 @@ jobs:
           audience: oarlock:locks/shop
           lock: deploy/prod
           options: --at-most 1h
-          run: ./deploy.sh
+          # The test runs under the lock too. Otherwise, it could test the deployment of the next build.
+          run: |
+            ./deploy.sh
+            ./smoke-test.sh
       # If a newer build replaced this one, the previous step succeeds without deploying.
       - if: steps.deploy.outputs.ran == 'true'
-        run: ./smoke-test.sh
+        run: echo "deployed $GITHUB_SHA"

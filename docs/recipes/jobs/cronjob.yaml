@@ -10,6 +10,7 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
+      # A second pod would be skipped and exit with 0, which turns a failed job green. Retry inside the command.
       backoffLimit: 0
       template:
         metadata:

@@ -12,6 +12,7 @@ concurrency: review-${{ github.event.pull_request.number }}
 permissions:
   contents: read
   id-token: write
+  pull-requests: read
 env:
   OARLOCK_ENDPOINTS: ${{ vars.OARLOCK_ENDPOINTS }}
   OARLOCK_CA: ${{ vars.OARLOCK_CA }}
@@ -25,8 +26,14 @@ env:
 jobs:
   deploy:
     if: github.event_name == 'pull_request' && github.event.pull_request.head.repo.full_name == github.repository
+    # Self-hosted runners that have oarlock and the GitHub CLI, and can reach the cluster.
     runs-on: [self-hosted, oarlock]
     steps:
+      # A rerun after the pull request was closed would reserve the environment, and nothing would release it.
+      - run: test "$(gh api "repos/$GITHUB_REPOSITORY/pulls/$NUMBER" --jq .state)" = open
+        env:
+          GH_TOKEN: ${{ github.token }}
+          NUMBER: ${{ github.event.pull_request.number }}
       - uses: actions/checkout@v6
       - run: oarlock acquire review/web --ttl 7d --reason="$TITLE"
       - run: exec oarlock run review/web --held -- ./deploy.sh

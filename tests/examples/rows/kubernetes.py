@@ -102,7 +102,7 @@ async def install_first_release(lab: Lab) -> None:
     installer = Host(lab, "installer", 0)
     prepare(installer)
     variables = installer.variables | {"TRIAL_JOURNAL": str(installer.directory / "no-journal")}
-    script = replace(block(f"{FENCING}#Helm", "oarlock run"), "--namespace shop", f"--namespace {lab.values['namespace']}")
+    script = replace(block(f"{FENCING}#Helm", "oarlock run prod/"), "--namespace shop", f"--namespace {lab.values['namespace']}")
     await run("bash", "-c", script, cwd=installer.directory, env=variables)
 
 
@@ -127,7 +127,7 @@ def deployment(section: str) -> Command:
     async def command(host: Host) -> list[str]:
         prepare(host)
         namespace = host.lab.values["namespace"]
-        script = replace(block(section, "oarlock run"), "--namespace shop", f"--namespace {namespace}")
+        script = replace(block(section, "oarlock run prod/"), "--namespace shop", f"--namespace {namespace}")
         return ["bash", "-c", script.replace("wait-for-gate shop", f"wait-for-gate {namespace}")]
 
     return command

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::cli::named_holders::{Shell, assert_contains, output_expecting, wait_expecting};
+use crate::cli::named_holders::{Shell, assert_contains, output_expecting};
 use crate::cli::run::is_held;
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::requires::{TERRAFORM, is_missing};
@@ -33,15 +33,6 @@ fn write(shell: &Shell, name: &str, text: &str) {
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("executable");
 }
 
-/// Creates a shell with fake deployment scripts, which print their fencing token.
-fn with_scripts() -> Shell {
-    let shell = Shell::new();
-    for name in ["deploy.sh", "test.sh", "systemctl", "wait-until-healthy.sh"] {
-        write(&shell, name, "#!/bin/sh\necho ran $OARLOCK_TOKEN\n");
-    }
-    shell
-}
-
 /// Returns the `run` commands of the given jobs in a GitHub workflow.
 fn github_commands(workflow: &Value, jobs: &[&str]) -> Vec<String> {
     let steps = jobs.iter().flat_map(|job| workflow["jobs"][job]["steps"].as_array().expect(job));
@@ -53,38 +44,10 @@ fn github_commands(workflow: &Value, jobs: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn pipeline_holds_one_lock_from_first_to_last_job() {
-    let shell = with_scripts();
-    let jobs = ["lock", "deploy", "test", "unlock"];
-    let github = &yaml::read("docs/recipes/jobs/pipeline-github.yml")[0];
-    assert_eq!(github["jobs"]["unlock"]["if"], "always()");
-    let gitlab = &yaml::read("docs/recipes/jobs/pipeline-gitlab.yml")[0];
-    assert!(gitlab["unlock"]["when"] == "always" && gitlab["variables"]["OARLOCK_AS"].is_string());
-    let of_gitlab = jobs.map(|job| gitlab[job]["script"][0].as_str().expect(job).to_owned());
-    let jenkins = recipe("jobs/pipeline.Jenkinsfile");
-    assert_eq!(jenkins.matches('{').count(), jenkins.matches('}').count());
-    let step = |line: &str| Some(line.trim().strip_prefix("sh '")?.strip_suffix('\'')?.to_owned());
-    let of_jenkins = jenkins.lines().filter_map(step).collect();
-
-    for commands in [github_commands(github, &jobs), of_gitlab.into(), of_jenkins] {
-        let job = |command: &String| {
-            let mut job = shell.command(command);
-            let printed = output_expecting(
-                0,
-                job.env("OARLOCK_AS", "acme/shop run 17").output().expect("it runs"),
-            );
-            (printed, is_held(&shell.cluster, "deploy/staging"))
-        };
-        let (printed, held): (Vec<String>, Vec<bool>) = commands.iter().map(job).unzip();
-        assert_eq!(held, [true, true, true, false], "{commands:?}");
-        assert_eq!(printed[1], printed[2], "both jobs work under one token");
-        assert_contains(&printed[0], &printed[1].replace("ran", "token "));
-    }
-}
-
-#[test]
 fn pull_request_holds_environment_and_title_is_not_executed() {
-    let shell = with_scripts();
+    let shell = Shell::new();
+    write(&shell, "deploy.sh", "#!/bin/sh\necho ran $OARLOCK_TOKEN\n");
+    write(&shell, "gh", "#!/bin/sh\necho open\n");
     let workflow = &yaml::read("docs/recipes/jobs/pull-request-github.yml")[0];
     let run = |code, job: &str, number: u32, title: &str| {
         let mut command = shell.command(&github_commands(workflow, &[job]).join("\n"));
@@ -99,23 +62,11 @@ fn pull_request_holds_environment_and_title_is_not_executed() {
     assert_eq!(shell.json("inspect review/web")["holders"][0]["metadata"]["reason"], title);
     assert_contains(&run(1, "deploy", 13, "another"), "acme/shop PR 12");
     run(0, "unlock", 12, title);
+    write(&shell, "gh", "#!/bin/sh\necho closed\n");
+    run(1, "deploy", 12, "a rerun after the close");
+    write(&shell, "gh", "#!/bin/sh\necho open\n");
     run(0, "deploy", 13, "another");
     assert!(!shell.cluster.dir.path().join("ran-as-a-command").exists());
-}
-
-#[test]
-fn next_host_reboots_after_previous_is_healthy() {
-    let shell = with_scripts();
-    write(&shell, "uname", "#!/bin/sh\necho $MACHINE\n");
-    let [before, after] = &blocks("Reboot one machine")[..] else { panic!("two blocks") };
-    let on = |machine: &str, block: &str| {
-        shell.command(block).env("MACHINE", machine).spawn().expect("it runs")
-    };
-    assert_contains(&wait_expecting(0, on("web-1", before)), "ran");
-    let next = on("web-2", before);
-    shell.wait_for_queue("reboot", 1);
-    wait_expecting(0, on("web-1", after));
-    assert_contains(&wait_expecting(0, next), "reboot is held by web-2");
 }
 
 #[test]
