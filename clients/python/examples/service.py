@@ -7,7 +7,7 @@ Start `oarlock dev`, and then in this directory:
     curl localhost:8000/leader
     curl -X POST localhost:8000/reports/sales/2026
 
-The job moves to another worker when its worker stops.
+The job moves to another worker when it fails, or when its worker stops.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator
 
 from fastapi import FastAPI, HTTPException, Request
 
-from oarlock import AsyncClient, LockHeld, OarlockError, lock_name
+from oarlock import AsyncClient, LockHeld, lock_name
 
 ELECTION = "report-service/leader"
 
@@ -37,10 +37,12 @@ async def lead(client: AsyncClient) -> None:
     """Runs the job whenever this worker is the leader."""
     while True:
         try:
+            # The job is cancelled as soon as the lock is no longer held.
             async with client.campaign(ELECTION, cancel_on_loss=True) as leadership:
                 await clean_up_reports(leadership.token)
-        except OarlockError as error:
-            log.warning("not the leader: %s", error)
+        except Exception:
+            # This includes the errors of the job, or the worker would never lead again.
+            log.exception("not the leader; campaigning again")
             await asyncio.sleep(1)
 
 
