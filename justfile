@@ -182,6 +182,12 @@ conformance *drivers:
     cargo build --locked --bin oarlock
     OARLOCK_BIN=target/debug/oarlock tests/clients/conformance/run full {{drivers}}
 
+# Arguments are passed to tests/examples/run, as in `just examples --faults`.
+# Put every example through five trials: two copies, a pause, signals, failing work and a failover.
+examples *arguments:
+    cargo test --workspace --locked --no-run
+    OARLOCK_BIN=target/debug/oarlock tests/examples/run {{arguments}}
+
 # Install the Rust client outside the checkout, from its package and from git, and run its example.
 rust-package:
     cargo build --locked --bin oarlock

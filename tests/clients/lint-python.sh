@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Lints all Python in this repository, and type-checks the client, the conformance suite and the
-# scripts in cluster/package, tests/package, tests/released and tests/noisy_neighbour.
+# Lints all Python in this repository, and type-checks the client, the conformance suite, the harness of
+# the examples, and the scripts in cluster/package, tests/package, tests/released and tests/noisy_neighbour.
 # Missing tools are installed into the target directory.
 set -euo pipefail
 exec </dev/null
@@ -23,8 +23,8 @@ if [ "$(cat "$tools/versions" 2>/dev/null)" != "$ruff $mypy $pytest" ]; then
 fi
 
 export RUFF_NO_CACHE=true
-"$tools/bin/ruff" check --quiet clients/python tests/clients tests/it/api/clients tests/package tests/kubernetes tests/systemd tests/released tests/noisy_neighbour tests/workloads cluster/package docs/site jepsen
-"$tools/bin/ruff" format --quiet --check clients/python tests/clients/conformance tests/clients/hosts tests/package tests/kubernetes tests/systemd tests/released tests/noisy_neighbour tests/workloads cluster/package docs/site jepsen
-for project in clients/python tests/clients/conformance tests/package tests/released tests/noisy_neighbour cluster/package docs/site; do
+"$tools/bin/ruff" check --quiet clients/python tests/clients tests/it/api/clients tests/package tests/kubernetes tests/systemd tests/released tests/noisy_neighbour tests/workloads tests/examples cluster/package docs/site jepsen
+"$tools/bin/ruff" format --quiet --check clients/python tests/clients/conformance tests/clients/hosts tests/package tests/kubernetes tests/systemd tests/released tests/noisy_neighbour tests/workloads tests/examples cluster/package docs/site jepsen
+for project in clients/python tests/clients/conformance tests/package tests/released tests/noisy_neighbour tests/examples cluster/package docs/site; do
     (cd "$project" && "$tools/bin/mypy" --cache-dir="$tools/mypy-cache")
 done

@@ -141,7 +141,8 @@ class Host:
         signaled: set[int] = set()
         # A process can fork between the search and the signal.
         while remaining := self._process_ids() - signaled:
-            for process_id in sorted(remaining):
+            # Parents stop first and resume last. Some, such as sudo, stop themselves if they see a stopped child.
+            for process_id in sorted(remaining, reverse=number == signal.SIGCONT):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(process_id, number)
             signaled |= remaining

@@ -62,6 +62,8 @@ def check_exclusion(entries: list[Entry], excused: str | None = None) -> None:
             working = [copy for copy in working if copy != entry.copy]
             continue
 
+        if entry.token is None and entry.copy in copy_by_token.values():
+            raise Violation(Check.OVERLAP, f"{entry.copy} did a part of its work outside the lock")
         if entry.token is not None and copy_by_token.setdefault(entry.token, entry.copy) != entry.copy:
             detail = f"{copy_by_token[entry.token]} and {entry.copy} both worked with token {entry.token}"
             raise Violation(Check.OVERLAP, detail)

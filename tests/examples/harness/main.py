@@ -153,7 +153,10 @@ async def run_faults(rows: list[Row], options: argparse.Namespace) -> list[Resul
         return report(Result.FAILED, f"{fault.patch.stem} is not caught", trial_report)
 
     names = {row.name for row in rows}
-    return await asyncio.gather(*(run_one(fault) for fault in faults.load() if fault.row in names))
+    selected = [fault for fault in faults.load() if fault.row in names]
+    if options.trial:
+        selected = [fault for fault in selected if fault.trial in options.trial]
+    return await asyncio.gather(*(run_one(fault) for fault in selected))
 
 
 def parse_options() -> argparse.Namespace:

@@ -66,18 +66,13 @@ async def pause(stage: Stage) -> None:
         latest_copies = [entry.copy for entry in stage.journal.entries()[resumed_at:]][-3 * QUIET_STEPS :]
         return latest_copies == [successor.name] * 3 * QUIET_STEPS
 
-    if stage.row.is_service:
-        await stage.wait(f"{holder.name} stops working", has_stopped_working, Check.OVERLAP)
-    else:
+    if not stage.row.is_service:
         await stage.wait(f"{holder.name} exits", lambda: holder.exit_code is not None, Check.OVERLAP)
         if holder.exit_code == 0 and stage.row.on_resume is not OnResume.DOES_NOT_NOTICE:
             raise Violation(Check.FALSE_SUCCESS, f"{holder.name} exited with 0 after it had lost its lock")
+    await stage.wait(f"{holder.name} stops working", has_stopped_working, Check.OVERLAP)
 
-    # The former holder stays away, and its cleanup does not release the lock of its successor.
-    steps_of_holder = stage.journal.count(holder.name)
-    await stage.wait_for_steps(successor, QUIET_STEPS)
-    if stage.journal.count(holder.name) > steps_of_holder:
-        raise Violation(Check.OVERLAP, f"{holder.name} left work running beside {successor.name}")
+    # The cleanup of the former holder must not have released the lock of its successor.
     if await stage.current_token(successor) != successor_token:
         raise Violation(Check.OVERLAP, f"{successor.name} lost its lock when {holder.name} resumed")
     await stage.finish(successor)

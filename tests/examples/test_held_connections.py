@@ -1,0 +1,59 @@
+"""Tests the examples for a lock that is held by a connection, when the other end goes silent."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import dataclasses
+import socket
+import struct
+import tempfile
+import unittest
+from pathlib import Path
+
+from harness.lab import Lab
+from harness.row import Check, Row
+from harness.stage import Stage
+from rows.commands import ROWS
+
+(HOLD_JAVA,) = [row for row in ROWS if row.name == "hold-java"]
+
+SO_ATTACH_FILTER = 26
+#: The BPF program `ret #0`, which drops every packet.
+DROP_ALL = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
+
+
+class HeldConnectionTest(unittest.IsolatedAsyncioTestCase):
+    async def start(self, row: Row) -> Stage:
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        cleanup = await self.enterAsyncContext(contextlib.AsyncExitStack())
+        lab = Lab(row, self.id(), directory, cleanup)
+        await lab.start(1)
+        return Stage(lab, is_short=True)
+
+    async def test_program_stops_when_its_node_hangs(self) -> None:
+        stage = await self.start(HOLD_JAVA)
+        (holder,) = await stage.start_copies(1)
+        await stage.wait_for_steps(holder, 1)
+
+        stage.lab.cluster.nodes[0].hang()
+        await stage.wait_for_exit(holder)
+        self.assertEqual(holder.exit_code, 1)
+        self.assertIn("the lock is lost", holder.output)
+
+    async def test_balancer_frees_the_lock_of_a_dead_machine(self) -> None:
+        stage = await self.start(dataclasses.replace(HOLD_JAVA, uses_balancer=True))
+        client = self.enterContext(socket.create_connection(("127.0.0.1", stage.lab.http_port)))
+        client.sendall(b"GET /v1/hold/reports/daily?owner=a&grace_ms=3000 HTTP/1.1\r\n")
+        client.sendall(b"Host: 127.0.0.1\r\nAccept: text/plain\r\n\r\n")
+
+        async def is_held() -> bool:
+            return bool((await stage.lock())["holders"])
+
+        async def is_free() -> bool:
+            return not await is_held()
+
+        await stage.wait("the lock is granted", is_held)
+        # Like a machine without power, the client neither acknowledges nor closes.
+        client.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(DROP_ALL)))
+        await stage.wait("the lock is free", is_free, Check.NOT_FREED)
