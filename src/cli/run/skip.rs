@@ -49,8 +49,10 @@ pub(super) fn tick_of(rejection: &Problem, tick: &Tick) -> String {
     } else if tick.running {
         format!("{owner} started this scheduled run of {lock} at {started}, and is still running")
     } else {
+        // A command that fails releases its lock like one that succeeds.
         format!(
-            "{owner} already did this scheduled run of {lock} at {started}; to rerun it, omit --once-per"
+            "{owner} started this scheduled run of {lock} at {started}, and has exited with an \
+             unknown result; to rerun it, omit --once-per"
         )
     }
 }
