@@ -5,7 +5,7 @@
 //! must fail.
 
 mod databases;
-mod store;
+mod google;
 
 use std::fs;
 use std::net::TcpListener;

@@ -14,6 +14,11 @@ use crate::support::requires::{POSTGRESQL, PYTHON, SQLITE3, is_missing};
 
 const SQL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/sql");
 
+/// A statement that keeps its transaction open until another session has to wait for a lock.
+const WAIT_FOR_BLOCKED_SESSION: &str = "DO $$ BEGIN \
+    WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted) LOOP PERFORM pg_sleep(0.05); END LOOP; \
+    END $$";
+
 /// A dedicated database server that listens on a Unix socket in a temporary directory.
 struct Postgres {
     directory: tempfile::TempDir,
@@ -86,6 +91,12 @@ impl Postgres {
     fn query(&self, statement: &str) -> Output {
         run(&self.line(&[statement]))
     }
+
+    /// Waits until exactly one session meets a condition on `pg_stat_activity`.
+    fn wait_for_session(&self, condition: &str) {
+        let query = format!("SELECT 1 FROM pg_stat_activity WHERE {condition}");
+        eventually(condition, || (self.query(&query).stdout == b"1\n").then_some(()));
+    }
 }
 
 impl Drop for Postgres {
@@ -126,6 +137,33 @@ fn postgresql_rejects_paused_holder() {
     }
 }
 
+#[test]
+fn postgresql_installation_waits_for_concurrent_installation() {
+    if is_missing(&[POSTGRESQL]) {
+        return;
+    }
+    let database = Postgres::start();
+    let path = format!("{SQL}/postgresql.sql");
+    let install = |then: &[&str]| {
+        let mut line = database.line(&[]);
+        line.extend(words(&["-v", "QUIET=off", "-f", &path]));
+        line.extend(words(then));
+        run(&line)
+    };
+
+    // The first round creates the table and the functions, and the second replaces the functions.
+    for _ in 0..2 {
+        std::thread::scope(|scope| {
+            let first = scope.spawn(|| install(&["-c", WAIT_FOR_BLOCKED_SESSION]));
+            database.wait_for_session("wait_event = 'PgSleep'");
+            let second = install(&[]);
+            assert!(second.status.success(), "{}", combined_output(&second));
+            assert_eq!(second.stdout, b"DO\n", "some drivers accept only one statement");
+            assert!(first.join().expect("no panic").status.success());
+        });
+    }
+}
+
 /// Two transactions must not both pass the fencing check and then write in the wrong order.
 #[test]
 fn postgresql_newer_holder_waits_for_older_transaction() {
@@ -140,11 +178,8 @@ fn postgresql_newer_holder_waits_for_older_transaction() {
         database.line(&[&fence, between, &format!("UPDATE ledger SET writer = {token}")])
     };
     std::thread::scope(|scope| {
-        let former = scope.spawn(|| run(&writes(1, "SELECT pg_sleep(1)")));
-        eventually("the former holder is inside", || {
-            let inside = "SELECT 1 FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(1)'";
-            (combined_output(&database.query(inside)) == "1\n").then_some(())
-        });
+        let former = scope.spawn(|| run(&writes(1, WAIT_FOR_BLOCKED_SESSION)));
+        database.wait_for_session("wait_event = 'PgSleep'");
         assert!(run(&writes(2, "SELECT 1")).status.success());
         assert!(former.join().expect("no panic").status.success());
     });
@@ -168,11 +203,8 @@ fn postgresql_newer_holder_gets_retryable_error_under_strict_isolation() {
             database.line(&[&level, &fence, then])
         };
         std::thread::scope(|scope| {
-            let inside = scope.spawn(|| run(&present(former, "SELECT pg_sleep(1)")));
-            eventually("the former holder is inside", || {
-                let inside = "SELECT 1 FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(1)'";
-                (combined_output(&database.query(inside)) == "1\n").then_some(())
-            });
+            let inside = scope.spawn(|| run(&present(former, WAIT_FOR_BLOCKED_SESSION)));
+            database.wait_for_session("wait_event = 'PgSleep'");
             let newer = run(&present(former + 1, "SELECT 1"));
             assert!(combined_output(&newer).contains("40001"), "{}", combined_output(&newer));
             assert!(inside.join().expect("no panic").status.success());
@@ -258,6 +290,27 @@ fn sqlite_rejects_paused_holder() {
         let problem = if matches!(bad, "null" | "\"\"") { "missing" } else { "malformed" };
         assert!(why.contains(&format!("oarlock: {problem} fencing token")), "{why}");
     }
+}
+
+/// A replica that starts must not disturb the others, for example by dropping the trigger.
+#[test]
+fn sqlite_reinstallation_succeeds_during_fenced_transaction() {
+    const SCRIPT: &str = "\
+import sqlite3, sys
+holder, replica = (sqlite3.connect(sys.argv[1], timeout=0) for _ in range(2))
+holder.executescript(sys.argv[2])
+holder.execute('INSERT INTO oarlock_fence VALUES (?, ?)', ('ledger', 1))
+replica.executescript(sys.argv[2])
+holder.commit()
+";
+    if is_missing(&[PYTHON]) {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("app.db").display().to_string();
+    let definition = fs::read_to_string(Path::new(SQL).join("sqlite.sql")).expect("a file");
+    let installed = run(&words(&["python3", "-c", SCRIPT, &path, &definition]));
+    assert!(installed.status.success(), "{}", combined_output(&installed));
 }
 
 /// The `sqlite3` shell continues after an error by default, so a script must pass `-bail` to
