@@ -48,9 +48,9 @@ echo "'$TRIAL_COPY'"
 """
 #: The work as statements of a transaction, so that the session is idle only while its client is paused.
 POSTGRESQL_STEP = """\\set order `step`
-SELECT :'order' = 'finish' AS is_done, 1 / (:'order' <> 'fail')::int AS succeeds \\gset
-\\if :is_done
-\\else
+SELECT 1 / (:'order' <> 'fail')::int AS succeeds \\gset
+\\set continues `test -z :'order' && echo on || echo off`
+\\if :continues
 \\i step.sql
 \\endif
 """
