@@ -16,6 +16,7 @@ use crate::held::note_self_conflict;
 use crate::local_wait::AcquireCall;
 use crate::retry::{HttpCall, RetryPolicy, encode, read};
 use crate::time::{Trust, since_boot};
+use crate::validation::check_acquire;
 use crate::wait::{GRACE_MS, Queued};
 use crate::wire::{
     AcquireRequest, Cluster, DryRun, EditLeaseRequest, ForceReleased, InspectedLock, Leader,
@@ -85,6 +86,7 @@ impl Client {
         id_source: IdSource,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Lease, Trust), AcquireError> {
+        check_acquire(name, request).map_err(ClientError::Refused)?;
         let wait = Duration::from_millis(request.wait_ms.unwrap_or(0));
         let path = lock_path(name);
         let key = self.lock_key([name]);

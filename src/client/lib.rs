@@ -50,6 +50,7 @@ mod time;
 mod timer;
 mod tls;
 mod tokens;
+mod validation;
 mod wait;
 mod wait_queue;
 mod watch;

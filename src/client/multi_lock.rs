@@ -13,6 +13,7 @@ use crate::held::note_self_conflict;
 use crate::local_wait::AcquireCall;
 use crate::retry::{RetryPolicy, encode, read};
 use crate::time::{Trust, since_boot};
+use crate::validation::check_acquire_many;
 use crate::wait::{GRACE_MS, Queued};
 use crate::wire::{AcquireManyRequest, HandOverRequest, Lease, Leases, Terms, WithTerms};
 
@@ -94,6 +95,7 @@ impl Client {
         id_source: IdSource,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), AcquireError> {
+        check_acquire_many(&request.request).map_err(ClientError::Refused)?;
         let wait = Duration::from_millis(request.request.wait_ms.unwrap_or(0));
         let key = self.lock_key(request.request.locks.iter().map(|claim| claim.name.as_str()));
         let call = AcquireCall { path: "/v1/locks", body: encode(request)?, wait, id_source, key };

@@ -1,4 +1,4 @@
-//! Lenient parsing of user-supplied text, and formatting of durations.
+//! Lenient parsing of user-supplied text, the rules for lock names, and formatting of durations.
 //!
 //! This crate is internal to oarlock. Its API may change in any release; applications should depend
 //! on `oarlock-client` instead.
@@ -13,5 +13,6 @@
 pub mod duration;
 pub mod invisible;
 pub mod jwt;
+pub mod name_validation;
 pub mod pem;
 pub mod text;

@@ -19,8 +19,8 @@ use jiff::{SignedDuration, Timestamp};
 use oarlock_client::wire::{FreezeRequest, TtlMs};
 use oarlock_core::ids::{LockName, Reason};
 use oarlock_core::limits::{EXCEPTIONS_MAX, MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN, RECORD_BYTES_MAX};
-use oarlock_protocols::net::name_validation;
 use oarlock_service::schedule::zone::zone as time_zone;
+use oarlock_text::name_validation;
 use serde::Deserialize;
 use toml::Value;
 
@@ -126,7 +126,8 @@ fn parse(text: &str, now: Timestamp) -> Result<FreezeFile, String> {
 /// Parses the scope of a freeze or an exception by the rules that nodes apply to new names.
 fn new_scope(given: &str) -> Result<String, String> {
     let scope = covered(given)?;
-    LockName::new(&scope).and_then(|_| name_validation::check(&scope)).map_err(|it| it.0)?;
+    LockName::new(&scope).map_err(|invalid| invalid.0)?;
+    name_validation::check(&scope)?;
     Ok(scope)
 }
 

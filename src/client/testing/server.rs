@@ -15,6 +15,9 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use oarlock_core::ids::Reason;
+use oarlock_core::limits::NAME_BYTES_MAX;
+use oarlock_core::time::LockDelay;
 use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -26,10 +29,13 @@ use super::table::{Outcome, Progress, Table, problem};
 use crate::acquire::to_multi_lock;
 use crate::connection::EVENT_STREAM;
 use crate::time::{ms, since_boot};
+use crate::validation::{self, check, check_name};
 use crate::wire::{AcquireManyRequest, AcquireRequest, Lease, Problem, Terms, WithTerms};
 
 /// Interval at which a stream checks for expired leases and sends a heartbeat.
 const TICK: Duration = Duration::from_millis(100);
+/// The largest page of a listing that a node returns.
+const PAGE_LOCKS_MAX: u64 = 1_000;
 
 type Reply = Response<Either<Full<Bytes>, EventBody>>;
 type Query = BTreeMap<String, String>;
@@ -84,6 +90,12 @@ impl FakeNode {
         let wants_stream = head.headers.get(ACCEPT).is_some_and(|it| it == EVENT_STREAM);
         let path = decode(head.uri.path());
         let segments: Vec<&str> = path.splitn(4, '/').skip(1).collect();
+        if let ["v1", "locks", name] = segments.as_slice() {
+            check_name(name)?;
+        }
+        if prefix.len() > NAME_BYTES_MAX {
+            return Err(bad_request("`prefix` exceeds the maximum length of a lock name"));
+        }
         let value = match (head.method.as_str(), segments.as_slice()) {
             ("GET", ["livez"]) => json!({}),
             ("POST", ["v1", "locks"]) => {
@@ -95,12 +107,16 @@ impl FakeNode {
                 return self.acquire(request, true, wants_stream).await;
             }
             ("GET", ["v1", "locks", name]) => json!(self.with_table(|table| table.inspect(name))),
-            ("GET", ["v1", "locks"]) => self.list(&prefix, query.get("cursor"), number("limit")?),
+            ("GET", ["v1", "locks"]) => {
+                self.list(&prefix, query.get("cursor"), number("limit")?)?
+            }
             ("DELETE", ["v1", "locks", name]) => {
                 let reason =
                     query.get("reason").ok_or_else(|| bad_request("`reason` is required"))?;
                 let token = number("token")?;
                 let delay_ms = number("lock_delay_ms")?;
+                check(LockDelay::new(delay_ms.unwrap_or(0)))?;
+                check(Reason::new(reason))?;
                 let released =
                     self.with_table(|table| table.force_release(name, token, reason, delay_ms));
                 json!({ "lock": name, "released": released })
@@ -120,7 +136,10 @@ impl FakeNode {
         Ok(json_reply(200, &value))
     }
 
-    fn list(&self, prefix: &str, cursor: Option<&String>, limit: Option<u64>) -> Value {
+    fn list(&self, prefix: &str, cursor: Option<&String>, limit: Option<u64>) -> Outcome<Value> {
+        if limit.is_some_and(|limit| !(1..=PAGE_LOCKS_MAX).contains(&limit)) {
+            return Err(bad_request(format!("`limit` must be 1 to {PAGE_LOCKS_MAX}")));
+        }
         let limit = limit.and_then(|it| usize::try_from(it).ok()).unwrap_or(usize::MAX);
         self.with_table(|table| {
             let is_wanted = |name: &&str| {
@@ -129,7 +148,7 @@ impl FakeNode {
             let names: Vec<&str> = table.names().into_iter().filter(is_wanted).collect();
             let locks: Vec<_> = names.iter().take(limit).map(|name| table.inspect(name)).collect();
             let next = if names.len() > limit { locks.last().map(|it| &it.lock) } else { None };
-            json!({ "cursor": next, "locks": locks })
+            Ok(json!({ "cursor": next, "locks": locks }))
         })
     }
 
@@ -211,7 +230,7 @@ impl FakeNode {
 }
 
 fn bad_request(error: impl std::fmt::Display) -> Box<Problem> {
-    problem("bad-request", 400, error.to_string())
+    validation::bad_request(error.to_string())
 }
 
 fn unsupported(what: &str) -> Box<Problem> {

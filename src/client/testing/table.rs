@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oarlock_core::ids::LockName;
-use oarlock_core::limits::{GRACE_MS_DEFAULT, LOCKS_PER_ACQUIRE_MAX, TTL_MS_MAX, TTL_MS_MIN};
+use oarlock_core::limits::GRACE_MS_DEFAULT;
+use oarlock_core::time::{Grace, LockDelay, Period, Ttl, Wait};
 
 use crate::client::request_id;
 use crate::error::forced_detail;
 use crate::stream::{Place, WatchEvent};
+use crate::validation::{bad_request, check, check_acquire_many};
 use crate::wire::{
     AcquireManyRequest, Cause, ClaimRequest, Holder, Lease, Lock, Mode, ONCE_KEY, Once, Problem,
     Released, Taken, TtlMs, Waiter, Why,
@@ -120,7 +121,7 @@ impl Table {
         if self.requests.contains_key(&id) {
             return Ok(id);
         }
-        validate(&request)?;
+        validate(&request, once)?;
         if once.is_some() {
             request.metadata.get_or_insert_default().insert(ONCE_KEY.into(), "true".into());
         }
@@ -450,29 +451,33 @@ impl Table {
 }
 
 /// Rejects the requests that a node would reject as invalid.
-fn validate(request: &AcquireManyRequest) -> Outcome<()> {
+fn validate(request: &AcquireManyRequest, once: Option<Once>) -> Outcome<()> {
     let require = |holds: bool, rule: &str| {
-        if holds { Ok(()) } else { Err(problem("bad-request", 400, rule.to_owned())) }
+        if holds { Ok(()) } else { Err(bad_request(rule.to_owned())) }
     };
+    check_acquire_many(request)?;
     for claim in &request.locks {
-        LockName::new(&claim.name).map_err(|error| problem("bad-name", 400, error.to_string()))?;
-        if claim.name.split('/').any(|segment| matches!(segment, "" | "." | "..")) {
-            let detail = format!("lock name `{}` has an empty, `.` or `..` segment", claim.name);
-            return Err(problem("bad-name", 400, detail));
-        }
-        let has_valid_permits = match (claim.mode, claim.limit) {
-            (Some(Mode::Permits), Some(limit)) => (1..=limit).contains(&claim.permits.unwrap_or(1)),
-            (mode, limit) => mode != Some(Mode::Permits) && limit.or(claim.permits).is_none(),
+        let has_valid_permits = if claim.mode == Some(Mode::Permits) {
+            claim.limit.is_some()
+        } else {
+            claim.limit.or(claim.permits).is_none()
         };
-        require(has_valid_permits, "mode `permits` requires 1 <= `permits` <= `limit`")?;
+        require(
+            has_valid_permits,
+            "mode `permits` requires `limit`, and other modes have neither",
+        )?;
+        check(LockDelay::new(claim.lock_delay_ms.unwrap_or(0)))?;
     }
     let names: BTreeSet<_> = request.locks.iter().map(|claim| &claim.name).collect();
     require(names.len() == request.locks.len(), "a lock is requested twice")?;
-    require((1..=LOCKS_PER_ACQUIRE_MAX).contains(&names.len()), "request 1 to 64 locks")?;
     require(request.owner.is_some(), "`owner` is required")?;
-    let has_valid_ttl = match request.ttl_ms {
-        TtlMs::Ms(ms) => (TTL_MS_MIN..=TTL_MS_MAX).contains(&ms),
-        other => other == TtlMs::Forever,
-    };
-    require(has_valid_ttl, "`ttl_ms` must be between 100 ms and one day, or null")
+    require(request.ttl_ms != TtlMs::Absent, "`ttl_ms` is required")?;
+    if let TtlMs::Ms(ttl_ms) = request.ttl_ms {
+        check(Ttl::new(ttl_ms))?;
+    }
+    if let Some(once) = once {
+        check(Period::new(once.period_ms))?;
+    }
+    check(Wait::new(request.wait_ms.unwrap_or(0)))?;
+    check(Grace::new(request.grace_ms.unwrap_or(GRACE_MS_DEFAULT)))
 }

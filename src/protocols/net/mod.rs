@@ -30,7 +30,6 @@
 //! - `credentials` extracts the access token or the client certificate.
 //! - [`csrf`] rejects requests that another website makes a browser send.
 //! - `names` converts URL paths and the keys of other protocols to lock names.
-//! - `name_validation` rejects new lock names that look like other names.
 //! - `owner` builds the owner string for clients of other protocols.
 
 pub mod connections;
@@ -39,7 +38,6 @@ pub mod csrf;
 pub(crate) mod disconnect;
 pub mod http;
 pub mod listener;
-pub mod name_validation;
 pub(crate) mod names;
 pub(crate) mod owner;
 pub mod protocol;

@@ -8,10 +8,9 @@
 //! such keys, and distinct keys always get distinct names.
 
 use oarlock_core::ids::{LockName, ValidationError};
+use oarlock_text::name_validation;
 use percent_encoding::{percent_decode, percent_decode_str};
 use smallvec::SmallVec;
-
-use super::name_validation;
 
 /// Parses the lock name at the end of a path. It is percent-decoded exactly once, and `+` is not a
 /// space.

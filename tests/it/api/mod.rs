@@ -5,5 +5,6 @@ pub(crate) mod disconnects;
 mod fencing;
 mod load_balancer;
 mod python;
+mod rust_fake;
 mod streams;
 mod waits;

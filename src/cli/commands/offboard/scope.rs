@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use oarlock_client::wire::WhoAmI;
 use oarlock_client::{Client, ClientError};
-use oarlock_protocols::net::name_validation;
 use oarlock_service::auth::permission::{self, Action, Permission, allow};
+use oarlock_text::name_validation;
 
 use crate::cli::CliError;
 use crate::cli::flags::checks::covered;
@@ -32,7 +32,7 @@ pub(super) fn prefix(given: &str) -> Result<String, String> {
                     its own, such as `shop/ redis/3/`"
             .to_owned());
     }
-    name_validation::check(name).map_err(|invalid| invalid.0)?;
+    name_validation::check(name)?;
     let prefix = covered(&format!("{name}/"))?;
     // `redis/` covers the common prefixes, and `terraform/` the locks of all teams.
     let is_common = |it: &&str| it.starts_with(&prefix) || prefix.starts_with(it);

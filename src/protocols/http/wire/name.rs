@@ -1,11 +1,11 @@
 //! Parses and validates the lock names and ids in paths and bodies.
 
 use oarlock_core::ids::{LeaseId, LockName, RequestId, SessionId, ValidationError};
-use oarlock_text::text;
+use oarlock_text::{name_validation, text};
 
 use super::error::ApiError;
 use super::problems;
-use crate::net::{name_validation, names};
+use crate::net::names;
 
 /// Percent-decodes and validates the lock name at the end of a path.
 pub(crate) fn from_path(raw: &str) -> Result<LockName, ApiError> {
@@ -20,7 +20,7 @@ pub(crate) fn checked(name: &str) -> Result<LockName, ApiError> {
 /// Rejects a name that users could confuse with another one, e.g. because of an invisible
 /// character. This applies to new acquires and freezes only, so existing locks stay usable.
 pub(crate) fn check_new(name: &str) -> Result<(), ApiError> {
-    name_validation::check(name).map_err(|invalid| bad_name(&invalid))
+    name_validation::check(name).map_err(|why| bad_name(&ValidationError(why)))
 }
 
 fn bad_name(invalid: &ValidationError) -> ApiError {

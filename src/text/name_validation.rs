@@ -8,7 +8,6 @@
 //! inspected, watched, renewed and released. Similar letters from different scripts (homoglyphs)
 //! are not detected.
 
-use oarlock_core::ids::ValidationError;
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_normalization::char::canonical_combining_class;
 
@@ -64,8 +63,8 @@ const SYMBOLS: &str = "\
     ✂✈✉✌✍✏✒✔✖✝✡✳✴❄❇❣❤➡⤴⤵⬅⬆⬇〰〽㊗㊙🅰🅱🅾🅿🈂🈷🌡🌤🌥🌦🌧🌨🌩🌪🌫🌬🌶🍽🎖🎗🎙🎚🎛🎞🎟🏋🏌🏍🏎🏔🏕🏖🏗🏘🏙🏚🏛🏜🏝🏞🏟\
     🏳🏵🏷🐿👁📽🕉🕊🕯🕰🕳🕴🕵🕶🕷🕸🕹🖇🖊🖋🖌🖍🖐🖥🖨🖱🖲🖼🗂🗃🗄🗑🗒🗓🗜🗝🗞🗡🗣🗨🗯🗳🗺🛋🛍🛎🛏🛠🛡🛢🛣🛤🛥🛩🛰🛳";
 
-/// Rejects a name that a reader could mistake for another name.
-pub fn check(name: &str) -> Result<(), ValidationError> {
+/// Rejects a name that a reader could mistake for another name. The error is a message for users.
+pub fn check(name: &str) -> Result<(), String> {
     // Fast path: most names are printable ASCII without spaces.
     if name.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(());
@@ -75,9 +74,7 @@ pub fn check(name: &str) -> Result<(), ValidationError> {
         let position =
             format!("character {} of the lock name is U+{:04X}", at + 1, character as u32);
         if character == ' ' && is_at_segment_edge(&characters, at) {
-            return Err(ValidationError(format!(
-                "{position} SPACE at the start or end of a segment; remove it"
-            )));
+            return Err(format!("{position} SPACE at the start or end of a segment; remove it"));
         }
         let contains_character =
             |(first, last, _): &&(char, char, &str)| (*first..=*last).contains(&character);
@@ -89,7 +86,7 @@ pub fn check(name: &str) -> Result<(), ValidationError> {
             } else {
                 "it is invisible, so remove it"
             };
-            return Err(ValidationError(format!("{position} {unicode_name}; {advice}")));
+            return Err(format!("{position} {unicode_name}; {advice}"));
         }
     }
     check_nfc(&characters)
@@ -105,18 +102,18 @@ fn is_at_segment_edge(characters: &[char], at: usize) -> bool {
 
 /// Rejects a name that is not in NFC, the form that keyboards and most systems produce. A common
 /// source of other forms is macOS, which decomposes accented letters in file names.
-fn check_nfc(characters: &[char]) -> Result<(), ValidationError> {
+fn check_nfc(characters: &[char]) -> Result<(), String> {
     let mut composed = characters.iter().copied().nfc();
     for (at, character) in characters.iter().enumerate() {
         let expected = composed.next();
         if expected != Some(*character) {
             let expected = expected.map(|it| format!(" as U+{:04X} {it}", it as u32));
-            return Err(ValidationError(format!(
+            return Err(format!(
                 "the lock name is not in Unicode normalization form NFC, which encodes character \
                  {}{}; normalize the name to NFC",
                 at + 1,
                 expected.unwrap_or_default(),
-            )));
+            ));
         }
     }
     Ok(())
@@ -196,7 +193,7 @@ mod tests {
     use super::*;
 
     fn error_message(name: &str) -> String {
-        check(name).expect_err(&format!("{name:?} is refused")).0
+        check(name).expect_err(&format!("{name:?} is refused"))
     }
 
     #[test]
