@@ -34,8 +34,8 @@ impl Leadership {
         self.0.token()
     }
 
-    /// Completes when the application must stop acting as leader, before another leader can be
-    /// elected.
+    /// Completes when the application must stop acting as leader, for whatever reason: see
+    /// [`LockGuard::lost`]. That includes a resignation by another task.
     pub fn lost(&self) -> UntilLost {
         self.0.lost()
     }
@@ -59,8 +59,23 @@ pub struct Observer<'a> {
     watch: Watch<'a>,
     /// Whether something may have changed since the lock was last read.
     is_stale: bool,
-    /// The term that was returned last; 0 stands for no leader.
-    returned_term: Option<u64>,
+    /// The leader that was returned last, or `None` before the first call.
+    returned: Option<LeaderId>,
+}
+
+/// Identifies a leader. The term is not enough, because a cluster that was recreated empty issues
+/// the same fencing tokens again. The default stands for no leader.
+#[derive(Default, PartialEq, Eq)]
+struct LeaderId {
+    term: u64,
+    owner: String,
+    since: String,
+}
+
+impl LeaderId {
+    fn of(leader: &Holder) -> Self {
+        Self { term: leader.token, owner: leader.owner.clone(), since: leader.since.clone() }
+    }
 }
 
 impl fmt::Debug for Observer<'_> {
@@ -80,7 +95,7 @@ impl Client {
     pub fn observe(&self, name: impl Into<String>) -> Observer<'_> {
         let name = name.into();
         let watch = self.watch_lock(&name, None);
-        Observer { client: self, name, watch, is_stale: true, returned_term: None }
+        Observer { client: self, name, watch, is_stale: true, returned: None }
     }
 }
 
@@ -94,8 +109,9 @@ impl Observer<'_> {
             if self.is_stale && self.watch.is_open() {
                 let leader = self.client.leader(&self.name).await?;
                 self.is_stale = false;
-                let term = leader.as_ref().map_or(0, |leader| leader.token);
-                if self.returned_term.replace(term) != Some(term) {
+                let current = Some(leader.as_ref().map(LeaderId::of).unwrap_or_default());
+                if self.returned != current {
+                    self.returned = current;
                     return Ok(leader);
                 }
             }
@@ -103,6 +119,7 @@ impl Observer<'_> {
                 Ok(Some(event)) => {
                     self.is_stale |= event.kind == "gap" || event.data["lock"] == *self.name;
                 }
+                // A new stream may lead to another cluster, whose earlier events are never sent.
                 Ok(None) => self.is_stale = true,
                 Err(ClientError::Refused(problem)) if problem.kind == "revision-gone" => {
                     self.watch = self.client.watch_lock(&self.name, None);

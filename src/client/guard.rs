@@ -128,8 +128,9 @@ impl LockGuard {
     /// it; see [`LockBuilder::stop_before`](crate::LockBuilder::stop_before). Also completes when
     /// the lock is released, so that no task continues without it.
     ///
-    /// There is no advance warning after a force-release without a lock-delay, or when the host was
-    /// suspended. Only the fencing token protects the resource in those cases.
+    /// There is no advance warning when the host was suspended, or when the lease was ended without
+    /// this guard: by a release with its lease ID, or by a force-release without a lock-delay. The
+    /// next renewal detects those. Only the fencing token protects the resource until then.
     pub fn lost(&self) -> UntilLost {
         UntilLost { state: self.state.clone(), wait: Mutex::default() }
     }

@@ -11,9 +11,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional, duple
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 const LONG: Duration = Duration::from_mins(10);
+/// Generous time limit, even for a slow host.
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 fn kind<T>(result: &Result<T, ClientError>) -> &str {
     match result {
@@ -207,6 +210,55 @@ async fn observer_and_watch_report_only_their_lock() {
     for expected in ["granted", "released"] {
         let Ok(Change::Lock(event)) = watch.next_change().await else { panic!("no event") };
         assert_eq!((&*event.lock, &*event.kind), ("a", expected));
+    }
+}
+
+#[tokio::test]
+async fn observer_reports_leader_of_recreated_cluster_with_same_term() {
+    let cluster = watch::Sender::new(FakeNode::default());
+    let current = cluster.clone();
+    let address = listen(move |stream| {
+        let mut recreated = current.subscribe();
+        let node = recreated.borrow_and_update().clone();
+        async move {
+            tokio::select! {
+                biased;
+                _ = recreated.changed() => {}
+                () = node.serve(stream) => {}
+            }
+        }
+    });
+    let client = client(&address.await, Identity::default());
+    let old = client.lock("a").owner("ann").ttl(LONG).campaign().await.expect("free");
+    let mut observer = client.observe("a");
+    assert_eq!(observer.next().await.expect("a read").expect("a leader").owner, "ann");
+
+    cluster.send_replace(FakeNode::default());
+    let new = client.lock("a").owner("bob").ttl(LONG).wait(LONG).acquire().await.expect("free");
+    assert_eq!(new.token(), old.term());
+    let leader = timeout(TIMEOUT, observer.next()).await.expect("a change");
+    assert_eq!(leader.expect("a read").expect("a leader").owner, "bob");
+}
+
+#[tokio::test]
+async fn stop_signal_completes_however_leadership_is_given_up() {
+    let cluster = TestCluster::in_memory();
+    let client = cluster.client();
+    for how in ["resign", "drop", "lease-id"] {
+        let ttl = if how == "lease-id" { Duration::from_secs(3) } else { LONG };
+        let leadership = client.lock(how).ttl(ttl).campaign().await.expect("free");
+        let stopped = tokio::spawn(leadership.lost());
+        let unpolled = leadership.lost();
+        match how {
+            "resign" => leadership.resign().await.expect("resigned"),
+            "drop" => drop(leadership),
+            _ => {
+                cluster.release(&leadership.lock().leases()[0]).await;
+                timeout(TIMEOUT, leadership.lost()).await.expect("the next renewal detects it");
+            }
+        }
+        timeout(TIMEOUT, stopped).await.expect(how).expect("no panic");
+        timeout(TIMEOUT, unpolled).await.expect(how);
     }
 }
 
