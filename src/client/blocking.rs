@@ -3,14 +3,19 @@
 //! ```no_run
 //! use std::time::Duration;
 //!
-//! use oarlock_client::{Client, ClientError, Options, blocking};
+//! use oarlock_client::{Client, Options, blocking};
 //!
-//! fn main() -> Result<(), ClientError> {
+//! fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let client = Client::new(Options::default());
 //!     let lock = client.lock("examples/report").wait(Duration::from_secs(300)).acquire_blocking()?;
-//!     println!("working with fencing token {}", lock.token());
 //!     println!("held by {:?}", blocking::wait(client.inspect("examples/report", false))?.holders);
-//!     lock.release()
+//!     for page in 1..=10 {
+//!         if !lock.is_held() {
+//!             return Err("the lock was lost".into());
+//!         }
+//!         println!("writing page {page} with fencing token {}", lock.token());
+//!     }
+//!     Ok(lock.release()?)
 //! }
 //! ```
 //!

@@ -26,10 +26,13 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn clean_up(token: u64) {}
-    /// # async fn example(client: oarlock_client::Client) -> Result<(), oarlock_client::ClientError> {
+    /// # async fn example(client: oarlock_client::Client) -> Result<(), Box<dyn std::error::Error>> {
     /// if let Some(lock) = client.once("cron/cleanup", std::time::Duration::from_secs(600)).await? {
-    ///     clean_up(lock.token()).await;
-    ///     lock.release().await?;
+    ///     tokio::select! {
+    ///         biased;
+    ///         loss = lock.lost() => return Err(loss.into()),
+    ///         () = clean_up(lock.token()) => lock.release().await?,
+    ///     }
     /// }
     /// # Ok(())
     /// # }

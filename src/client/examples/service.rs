@@ -10,6 +10,7 @@
 
 use std::convert::Infallible;
 use std::error::Error;
+use std::io;
 use std::time::Duration;
 
 use hyper::server::conn::http1;
@@ -18,6 +19,7 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use oarlock_client::{Client, ClientError, Options, lock_name};
 use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -27,12 +29,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let client = Client::new(Options::from_env()?);
     let listener = TcpListener::bind("127.0.0.1:8080").await?;
     let mut connections = JoinSet::new();
-    let mut stop = std::pin::pin!(tokio::signal::ctrl_c());
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     loop {
         let (stream, _) = tokio::select! {
             accepted = listener.accept() => accepted?,
             Some(_) = connections.join_next() => continue,
-            _ = &mut stop => break,
+            _ = interrupt.recv() => break,
+            _ = terminate.recv() => break,
         };
         let client = client.clone();
         let handler = service_fn(move |request: Request<_>| {
@@ -46,7 +50,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         });
         connections.spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), handler));
     }
-    // Dropped guards release their locks in the background, so wait for that before exiting.
+    // This cancels the builds. Their guards release the locks in the background, so wait for that.
     connections.shutdown().await;
     let _ = timeout(Duration::from_secs(3), client.given_back()).await;
     Ok(())
@@ -54,9 +58,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 /// Simulates the application's work. A real service would send the fencing token with each write,
 /// so that its database can reject a replica that has lost the lock.
-async fn simulate_build(fencing_token: u64) -> String {
+async fn simulate_build(fencing_token: u64) -> io::Result<String> {
     sleep(Duration::from_secs(2)).await;
-    format!("simulated a build with fencing token {fencing_token}")
+    Ok(format!("simulated a build with fencing token {fencing_token}"))
 }
 
 /// Runs `build` under the report's lock and responds with its result. Cancels `build` if the lock
@@ -64,7 +68,7 @@ async fn simulate_build(fencing_token: u64) -> String {
 async fn report(
     client: &Client,
     path: &str,
-    build: impl AsyncFnOnce(u64) -> String,
+    build: impl AsyncFnOnce(u64) -> io::Result<String>,
 ) -> (StatusCode, String) {
     let name = lock_name("reports/", path.trim_start_matches('/'));
     let lock = match client.lock(name).reason("building the report").acquire().await {
@@ -75,8 +79,12 @@ async fn report(
         Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     };
     tokio::select! {
+        biased;
         loss = lock.lost() => (StatusCode::SERVICE_UNAVAILABLE, loss.to_string()),
-        text = build(lock.token()) => (StatusCode::OK, text),
+        result = build(lock.token()) => match result {
+            Ok(text) => (StatusCode::OK, text),
+            Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+        },
     }
 }
 
@@ -92,7 +100,7 @@ mod tests {
         let client = cluster.client();
         let build = async |_| {
             assert_eq!(cluster.held_locks().await, ["reports/sales"]);
-            "42 orders".to_owned()
+            Ok("42 orders".to_owned())
         };
         let response = report(&client, "/sales", build).await;
         assert_eq!(response, (StatusCode::OK, "42 orders".to_owned()));
