@@ -16,7 +16,7 @@ trap 'rm -rf "$work"' EXIT
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$root/Cargo.toml")
 (cd "$root" && cargo package --quiet --locked --allow-dirty --no-verify --exclude-lockfile \
     -p oarlock-core -p oarlock-crypto -p oarlock-text -p oarlock-client)
-for name in core text client; do
+for name in core crypto text client; do
     tar -xzf "$CARGO_TARGET_DIR/package/oarlock-$name-$version.crate" -C "$work"
 done
 package=$work/oarlock-client-$version
