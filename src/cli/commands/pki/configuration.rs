@@ -22,9 +22,10 @@ impl Member {
     }
 
     /// Returns the listen address. A host may resolve its own name to loopback, so a node with a
-    /// DNS name listens on all IPv6 and IPv4 addresses.
+    /// DNS name other than `localhost` listens on all IPv6 and IPv4 addresses.
     fn bound(&self, port: u16) -> String {
-        if self.host.parse::<IpAddr>().is_ok() { self.at(port) } else { format!("[::]:{port}") }
+        let is_literal = self.host == "localhost" || self.host.parse::<IpAddr>().is_ok();
+        if is_literal { self.at(port) } else { format!("[::]:{port}") }
     }
 
     fn line(&self) -> String {

@@ -126,11 +126,6 @@ fn next_steps(
             "Copy {dir}/node-{id}.crt over the old certificate on node {id}, usually \
              /etc/oarlock/node-{id}.crt. The node reloads it within five seconds."
         );
-    } else if hosts.iter().all(|host| ALWAYS.contains(&host.as_str())) && !hosts.is_empty() {
-        text.push_str(
-            "No configuration file was written, because other hosts cannot reach a loopback \
-             address.\n",
-        );
     } else if !hosts.is_empty() {
         if listed < 3 {
             let _ = writeln!(
@@ -163,7 +158,12 @@ fn hosts_of(dir: &Path, id: u64, cluster_name: &str) -> Result<Option<Vec<String
     let chain = certificates(&path, &text).map_err(|TlsFileError(why)| CliError::usage(why))?;
     let own = name::of_node(id, cluster_name);
     let mut hosts = chain.first().map(name::hosts_in).unwrap_or_default();
-    hosts.retain(|host| *host != own && !ALWAYS.contains(&host.as_str()));
+    // A name that was also given with `--host` occurs twice, so remove only its first occurrence.
+    for implied in [own.as_str()].into_iter().chain(ALWAYS) {
+        if let Some(position) = hosts.iter().position(|host| host == implied) {
+            hosts.remove(position);
+        }
+    }
     Ok(Some(hosts))
 }
 
@@ -176,7 +176,9 @@ fn configure(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, CliError> {
         let id = name.to_str().and_then(|it| it.strip_prefix("node-")?.strip_suffix(".key"));
         let Some(id) = id.and_then(|id| id.parse().ok()) else { continue };
         let hosts = hosts_of(dir, id, cluster_name)?.unwrap_or_default();
-        members.extend(hosts.into_iter().next().map(|host| Member { id, host }));
+        // Other machines cannot reach a loopback address, so prefer any other.
+        let host = hosts.into_iter().min_by_key(|host| ALWAYS.contains(&host.as_str()));
+        members.extend(host.map(|host| Member { id, host }));
     }
     // A host that lost its disk rejoins with a new id, so keep only the highest id per host.
     members.sort_unstable_by_key(|member| Reverse(member.id));
@@ -269,5 +271,21 @@ mod tests {
         assert!(!text.contains("10.0.0.2") && !dir.join("node-2.toml").exists(), "{text}");
         assert_eq!(configure(dir, "locks").expect("written"), [1, 3, 4]);
         forget(dir, 9).expect_err("there is no such node");
+    }
+
+    #[test]
+    fn loopback_host_gets_configuration_unless_node_has_another_host() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let dir = dir.path();
+        init(dir, "locks", 9).expect("an authority");
+        let hosts = [&["127.0.0.1"][..], &["localhost"], &["127.0.0.1", "10.0.0.3"]];
+        let expected = ["127.0.0.1:7400", "localhost:7400", "10.0.0.3:7400"];
+        for ((id, hosts), address) in (1..).zip(hosts).zip(expected) {
+            let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
+            node(dir, id, &hosts, 9).expect("made");
+            let text = fs::read_to_string(dir.join(format!("node-{id}.toml"))).expect("written");
+            let config = oarlock_node::config::Config::parse(&text, []).expect("valid");
+            assert_eq!(config.api_address, address);
+        }
     }
 }
