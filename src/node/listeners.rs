@@ -140,7 +140,7 @@ impl TlsConfig {
         }
         Err(NodeError::Failed(format!(
             "{why}. A host that lost its disk rejoins with a join token from `oarlock members \
-             add`, and needs a certificate for its new ID"
+             add`, and needs the certificate and the configuration file of its new ID"
         )))
     }
 

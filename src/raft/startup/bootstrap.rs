@@ -258,7 +258,7 @@ fn check_probe_reply(local: &LocalNode, reply: &ProbeReply) -> io::Result<()> {
         Some(Identity { joined: true, cluster_id, .. }) => {
             return Err(io::Error::other(format!(
                 "node {} already runs cluster {cluster_id:032x}, but this node has no data. To \
-                 join under a new ID, start this node {JOIN_HINT}; node_id can stay unchanged. If \
+                 join under a new ID, start this node {JOIN_HINT}. If \
                  this host was node {} and lost its disk, it also lost its stored vote, and must \
                  not vote under that ID again",
                 reply.node_id, local.node_id

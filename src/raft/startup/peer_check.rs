@@ -159,7 +159,7 @@ pub fn explain_rejection(why: &str, has_data: bool) -> NodeRejectedError {
     } else if is_removal(why) && !has_data {
         format!(
             "a peer rejected this node: {why}. This node has no data. To join under a new ID, \
-             start it {JOIN_HINT}; node_id can stay unchanged"
+             start it {JOIN_HINT}"
         )
     } else if is_removal(why) {
         format!(

@@ -11,5 +11,6 @@ mod members;
 mod name_churn;
 mod quorum_loss;
 mod released_data;
+mod replaced_disk;
 mod rolling_restart;
 pub(crate) mod soak;

@@ -1,0 +1,186 @@
+//! Follows "Replace a lost node" in docs/operations/membership.md on a cluster with the files of
+//! `oarlock pki`, and then restores a backup on the same hosts.
+//!
+//! A host is a directory and a loopback address. Shell functions replace `scp` and `systemctl`, and
+//! the test starts the nodes itself.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Command, Output};
+
+use oarlock_jepsen::machine::Machine;
+
+use crate::cli::named_holders::{assert_contains, output_expecting};
+use crate::support::cluster::{SMALL_RESERVE, eventually, free_ports};
+
+const PAGE: &str = include_str!("../../../docs/operations/membership.md");
+const BINARY: &str = env!("CARGO_BIN_EXE_oarlock");
+
+const FUNCTIONS: &str = r#"
+oarlock() { "$BINARY" "$@"; }
+systemctl() { :; }
+scp() { local host=${!#}; host=${host#root@}; cp "${@:1:$#-1}" "$HOSTS/${host%:}/"; }
+"#;
+
+/// The number of the operator's machine. The nodes are on the hosts 1 to 3.
+const WORKSTATION: usize = 0;
+
+struct Hosts {
+    // Declared before `dir`, so that the nodes are killed before their directory is deleted.
+    nodes: Vec<Machine>,
+    ports: Vec<u16>,
+    dir: tempfile::TempDir,
+}
+
+impl Hosts {
+    /// Installs and starts three nodes, as docs/operations/install.md does.
+    fn install() -> Self {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let nodes = (1..=3).map(|host| Machine::new(dir.path(), &format!("host{host}"))).collect();
+        let mut hosts = Self { nodes, ports: free_ports(2), dir };
+        for host in WORKSTATION..=3 {
+            fs::create_dir_all(hosts.home(host).join("etc")).expect("a directory");
+        }
+        hosts.run(
+            WORKSTATION,
+            "oarlock pki init --cluster-name locks
+             for n in 1 2 3; do oarlock pki node $n --host 10.0.0.$n; done
+             for n in 1 2 3; do scp pki/ca.crt pki/ca.crl pki/node-$n.* root@10.0.0.$n:; done",
+        );
+        for host in 1..=3 {
+            hosts.run(
+                host,
+                "cp node-*.toml etc/oarlock.toml; cp node-* ca.* etc; touch etc/environment",
+            );
+            hosts.start(host);
+        }
+        hosts.wait_until_ready();
+        let config = hosts.nodes[0].config();
+        hosts.run(WORKSTATION, &format!("oarlock tokens init --config {config:?} > admin.txt"));
+        hosts
+    }
+
+    fn home(&self, host: usize) -> PathBuf {
+        self.dir.path().join(format!("127.0.0.{host}"))
+    }
+
+    /// Replaces the addresses, paths and group of the manual with those of a host.
+    fn localize(&self, host: usize, text: &str) -> String {
+        let home = self.home(host).display().to_string();
+        text.replace("10.0.0.", "127.0.0.")
+            .replace(":7400", &format!(":{}", self.ports[0]))
+            .replace(":7401", &format!(":{}", self.ports[1]))
+            .replace("/etc/oarlock", &format!("{home}/etc"))
+            .replace("/var/lib/oarlock", &format!("{home}/data"))
+            .replace("/var/log/oarlock", &home)
+            .replace(" -g oarlock", "")
+    }
+
+    fn try_run(&self, host: usize, script: &str) -> Output {
+        let mut shell = Command::new("bash");
+        shell.arg("-ec").arg(FUNCTIONS.to_owned() + &self.localize(host, script));
+        shell.current_dir(self.home(host)).env("BINARY", BINARY).env("HOSTS", self.dir.path());
+        if host == WORKSTATION {
+            let endpoints = self.localize(host, "10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400");
+            shell.env("OARLOCK_ENDPOINTS", endpoints);
+            shell.env("OARLOCK_CA", "pki/ca.crt").env("OARLOCK_TOKEN_FILE", "admin.txt");
+        }
+        shell.output().expect("it runs")
+    }
+
+    fn run(&self, host: usize, script: &str) -> String {
+        output_expecting(0, self.try_run(host, script))
+    }
+
+    fn read(&self, host: usize, file: &str) -> String {
+        fs::read_to_string(self.home(host).join(file)).expect(file)
+    }
+
+    /// Writes the configuration with which the node runs: the installed one, localized.
+    fn configure(&self, host: usize) {
+        let installed = self.localize(host, &self.read(host, "etc/oarlock.toml"));
+        fs::write(self.nodes[host - 1].config(), installed + SMALL_RESERVE).expect("written");
+    }
+
+    /// Starts a node as its systemd unit does.
+    fn start(&mut self, host: usize) {
+        self.configure(host);
+        let mut program = Command::new(BINARY);
+        program.envs(
+            self.read(host, "etc/environment").lines().filter_map(|line| line.split_once('=')),
+        );
+        self.nodes[host - 1].start(program, &["--exit-with-stdin"]).expect("the node starts");
+    }
+
+    fn lose_disk(&mut self, host: usize) {
+        self.nodes[host - 1].kill().expect("it can be killed");
+        fs::remove_dir_all(self.home(host).join("data")).expect("removed");
+    }
+
+    fn wait_until_ready(&mut self) {
+        for host in 1..=3 {
+            let ready = format!("oarlock ready --config {:?}", self.nodes[host - 1].config());
+            eventually(&format!("host {host} is ready"), || {
+                let node = &mut self.nodes[host - 1];
+                assert!(node.runs(), "host {host} has exited: {}", node.log_since(0));
+                self.try_run(host, &ready).status.success().then_some(())
+            });
+        }
+    }
+}
+
+/// Returns the code blocks of the section, without their indentation.
+fn documented_blocks() -> Vec<String> {
+    let section = PAGE.split("\n## ").find(|section| section.starts_with("Replace a lost node"));
+    let fenced = section.expect("the section").split("```").skip(1).step_by(2);
+    let without_language = fenced.map(|block| block.split_once('\n').expect("a line").1);
+    let unindent = |line: &str| line.strip_prefix("   ").unwrap_or(line).to_owned();
+    without_language.map(|code| code.split_inclusive('\n').map(unindent).collect()).collect()
+}
+
+/// Returns the lines of the setting `members`.
+fn members_of(config: &str) -> &str {
+    let start = config.find("members = [").expect("the setting");
+    let length = config[start..].find("]\n").expect("its end") + 2;
+    &config[start..start + length]
+}
+
+#[test]
+fn documented_replacement_of_disk_works_with_tls_and_permits_later_restore() {
+    let blocks = documented_blocks();
+    let [prepare, join, replace, delete_token, members] = blocks.as_slice() else {
+        panic!("the page has other steps than this test: {blocks:?}");
+    };
+    let mut hosts = Hosts::install();
+    hosts.run(WORKSTATION, "oarlock lock survivor --until-unlocked --as anna");
+    hosts.lose_disk(2);
+    eventually("the others have a leader", || {
+        hosts.try_run(WORKSTATION, "oarlock inspect survivor").status.success().then_some(())
+    });
+
+    let prepared = hosts.run(WORKSTATION, prepare);
+    let join_token =
+        prepared.split_whitespace().find(|word| word.starts_with("OARLOCK_JOIN_TOKEN="));
+    hosts.run(2, &join.replace("OARLOCK_JOIN_TOKEN=…", join_token.expect("a join token")));
+    hosts.start(2);
+    hosts.wait_until_ready();
+    hosts.run(WORKSTATION, replace);
+    hosts.run(2, delete_token);
+    let members = members.replace("10.0.0.", "127.0.0.");
+    assert_eq!(members, members_of(&hosts.read(WORKSTATION, "pki/node-4.toml")));
+    for host in [1, 3] {
+        let config = hosts.read(host, "etc/oarlock.toml");
+        let updated = config.replace(members_of(&config), &members);
+        fs::write(hosts.home(host).join("etc/oarlock.toml"), updated).expect("written");
+    }
+
+    hosts.run(WORKSTATION, "oarlock backup locks.backup; scp locks.backup root@10.0.0.1:");
+    (1..=3).for_each(|host| hosts.lose_disk(host));
+    hosts.configure(1);
+    let config = hosts.nodes[0].config();
+    hosts.run(1, &format!("oarlock restore locks.backup --config {config:?} --first-restore"));
+    (1..=3).for_each(|host| hosts.start(host));
+    hosts.wait_until_ready();
+    assert_contains(&hosts.run(WORKSTATION, "oarlock inspect survivor"), "anna");
+    assert_contains(&hosts.run(WORKSTATION, "oarlock status"), "node 4  127.0.0.2:");
+}
