@@ -80,6 +80,12 @@ impl ProbeError {
         matches!(self, Self::NotListening(_) | Self::Unresponsive(_))
     }
 
+    /// Returns true if the node's host reported that nothing listens at the address. After any
+    /// other error, such as a failed DNS lookup, the node may be running.
+    pub(crate) fn is_connection_refused(&self) -> bool {
+        matches!(self, Self::NotListening(why) if why.contains("refused"))
+    }
+
     /// Formats an address for a list of unresponsive nodes. It points out a failed DNS lookup, which
     /// the user would otherwise mistake for a node that is down.
     pub(crate) fn label(&self, address: &str) -> String {

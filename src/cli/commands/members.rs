@@ -9,8 +9,11 @@ use futures_util::future::join_all;
 use oarlock_client::wire::{InvitationRequest, Members, MembersChanged};
 use oarlock_client::{Client, ClientError};
 use oarlock_service::members::{INVITATION_MS_MAX, INVITATION_MS_MIN};
+use tokio::time::timeout;
 
+use crate::cli::cluster::diagnosis::NODE_DEADLINE;
 use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::cluster::probe;
 use crate::cli::commands::{status, tables};
 use crate::cli::flags::time::{self, ms};
 use crate::cli::output::time_format::span_ms;
@@ -85,28 +88,20 @@ pub(crate) enum MembersCommand {
 pub(crate) async fn run(globals: &GlobalArgs, args: MembersCommand) -> Result<(), CliError> {
     let client = globals.client();
     match args {
-        MembersCommand::List => {
-            let mut members = members_from_leader(globals, &client).await?;
-            // A leader that has lost its quorum still reports itself as the leader.
-            if members.leader_id.is_some() && !has_quorum(globals, &client).await {
-                members.leader_id = None;
-            }
-            globals.draw(&members, tables::members, table);
-            if members.leader_id.is_none() {
-                note("no leader with a quorum, so this list may be stale; see `oarlock status`");
-            }
-        }
+        MembersCommand::List => list(globals, &client).await?,
         MembersCommand::Add { id, ttl } => {
             let request = InvitationRequest { node_id: id, ttl_ms: Some(ms(ttl)) };
             let invitation = client.invite(&request).await?;
             globals.show(&invitation, |it| {
                 format!(
-                    "node {} can join within {}. In its configuration, set node_id = {}, or keep \
-                     the old node_id if the host lost its disk. Then run on that host:\n\n  \
+                    "node {} can join within {}. In its configuration, set node_id = {}; with TLS, \
+                     install all files that `oarlock pki node {}` creates. Then run on that \
+                     host:\n\n  \
                      OARLOCK_JOIN_TOKEN={} oarlock serve --config node{}.toml\n\n\
                      This join token is shown only once, and admits one node. Keep it secret.\n",
                     it.node_id,
                     span_ms(it.expires_in_ms),
+                    it.node_id,
                     it.node_id,
                     it.join_token,
                     it.node_id
@@ -128,6 +123,30 @@ pub(crate) async fn run(globals: &GlobalArgs, args: MembersCommand) -> Result<()
             let replaced = retry_change(within, || client.replace_member(old, new)).await?;
             globals.show(&replaced, changed);
         }
+    }
+    Ok(())
+}
+
+async fn list(globals: &GlobalArgs, client: &Client) -> Result<(), CliError> {
+    let mut members = members_from_leader(globals, client).await?;
+    // A leader that has lost its quorum still reports itself as the leader.
+    let has_quorum = match members.leader_id {
+        Some(_) => has_quorum(globals, client).await,
+        None => Some(false),
+    };
+    if has_quorum == Some(false) {
+        members.leader_id = None;
+    }
+    globals.draw(&members, tables::members, table);
+    match has_quorum {
+        Some(true) => {}
+        Some(false) => {
+            note("no leader with a quorum, so this list may be stale; see `oarlock status`");
+        }
+        None => note(
+            "cannot check that this list is current; run `oarlock status`, which requires the \
+             `inspect` permission",
+        ),
     }
     Ok(())
 }
@@ -155,10 +174,35 @@ async fn members_from_leader(
     Ok(results.into_iter().find(is_the_leaders).unwrap_or(found))
 }
 
-/// Returns true if there is a leader with a quorum. One ready node proves that; otherwise all
-/// endpoints are queried.
-async fn has_quorum(globals: &GlobalArgs, client: &Client) -> bool {
-    client.cluster().await.is_ok_and(|cluster| cluster.ready) || status::has_leader(globals).await
+/// Returns whether there is a leader with a quorum, or `None` if no node has told. One ready node
+/// proves that; otherwise all endpoints are queried.
+async fn has_quorum(globals: &GlobalArgs, client: &Client) -> Option<bool> {
+    match client.cluster().await {
+        Ok(cluster) if cluster.ready => Some(true),
+        // The `admin` permission lists the members, but does not include the cluster status.
+        Err(ClientError::Refused(problem)) if problem.status == 403 => {
+            is_any_node_ready(globals).await
+        }
+        Ok(_) | Err(_) => status::has_leader(globals).await,
+    }
+}
+
+/// Probes `/readyz`, which needs no permission. Returns `None` if no node responds.
+async fn is_any_node_ready(globals: &GlobalArgs) -> Option<bool> {
+    if !globals.is_direct() {
+        return None;
+    }
+    let addresses = globals.addresses();
+    let probes = addresses.iter().map(async |address| {
+        let probe = probe::get_readiness(address, globals.uses_tls());
+        let response = timeout(NODE_DEADLINE, probe).await.ok()?.ok()?;
+        match response.split(' ').nth(1) {
+            Some("200") => Some(true),
+            Some("503") => Some(false),
+            _ => None,
+        }
+    });
+    join_all(probes).await.into_iter().flatten().max()
 }
 
 /// Suggests `--force` for a rejected removal, unless the member is the last voter, which cannot be
@@ -167,7 +211,7 @@ async fn may_be_forced(client: &Client, id: u64, force: bool, failure: CliError)
     if failure.kind() != Some("quorum-at-risk") {
         return failure;
     }
-    let members = client.members().await.map(|it| it.members).unwrap_or_default();
+    let Ok(Members { members, .. }) = client.members().await else { return failure };
     let is_left = members.iter().any(|member| member.voter && member.id != id);
     if force || !is_left {
         return failure
@@ -201,7 +245,7 @@ where
             }
         }
     };
-    match tokio::time::timeout(within, requests).await {
+    match timeout(within, requests).await {
         Ok(response) => Ok(response?),
         Err(_) if last_detail.is_empty() => Err(CliError::unknown(
             "timed out, and the change may have been applied; check with `oarlock members list`",

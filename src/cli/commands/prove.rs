@@ -361,6 +361,11 @@ async fn describe_nodes(probes: &BTreeMap<String, Client>) -> String {
     for (endpoint, response) in join_all(requests).await {
         match response {
             Ok(cluster) if cluster.ready => leader = leader.max(cluster.leader_id),
+            // A node that denies the request is running, and may well be ready.
+            Err(ClientError::Refused(problem)) if problem.status == 403 => {
+                return "the state of the nodes is unknown without the `inspect` permission"
+                    .to_owned();
+            }
             Ok(_) | Err(_) => unresponsive.push(endpoint.as_str()),
         }
     }

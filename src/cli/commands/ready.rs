@@ -32,7 +32,9 @@ pub(crate) struct ReadyArgs {
 }
 
 pub(crate) async fn run(ready: ReadyArgs) -> Result<(), CliError> {
-    let file = ready.config.as_deref().filter(|path| path.exists());
+    // A file that the caller may not access is an error. With the defaults in its place, the check
+    // would probe the wrong address.
+    let file = ready.config.as_deref().filter(|path| path.try_exists().unwrap_or(true));
     let config = Config::load(file)?;
     let address = local_address(&config.api_address);
     let response =

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use clap::Args;
-use oarlock_client::wire::{Cluster, Level, Stoppage};
+use oarlock_client::wire::{Cluster, Level, Member, Stoppage};
 use oarlock_service::rpc::error::ServiceError;
 use serde::Serialize;
 
@@ -70,6 +70,7 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
     let best = best(views.iter().map(|(_, cluster)| cluster.clone()).collect(), &missed);
     let Some(cluster) = best else { return Err(no_response(&missed)) };
     let serves = cluster.leader_id.is_some();
+    let unchecked = unchecked_majority(&cluster, &views, &missed);
     let reported = stoppages(globals, responding).await;
     if serves && let Err(why) = &reported {
         note(&format!("Cannot determine whether the leader grants locks: {why}."));
@@ -88,10 +89,47 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
     if serves {
         return Ok(());
     }
-    let text = "the cluster has no leader with a quorum. An election takes a few seconds; if this \
-         persists, start the nodes that are down. If they are lost permanently, see `oarlock \
-         restore --help`";
-    Err(CliError::unreachable(text).with_result())
+    Err(CliError::unreachable(no_leader(&unchecked)).with_result())
+}
+
+/// Returns the voters that neither reported their status nor are known to be down, if they are
+/// enough to form a quorum. The responding nodes may then merely be cut off from a healthy cluster.
+fn unchecked_majority(
+    cluster: &Cluster,
+    views: &[(String, Cluster)],
+    missed: &[(String, ProbeError)],
+) -> Vec<u64> {
+    let voters: Vec<&Member> = cluster.members.iter().filter(|member| member.voter).collect();
+    let mut unchecked = Vec::new();
+    for voter in &voters {
+        let has_responded = views.iter().any(|(_, view)| view.node_id == voter.id);
+        if !has_responded && !is_down(voter, missed) {
+            unchecked.push(voter.id);
+        }
+    }
+    if unchecked.len() > voters.len() / 2 { unchecked } else { Vec::new() }
+}
+
+fn is_down(member: &Member, missed: &[(String, ProbeError)]) -> bool {
+    missed
+        .iter()
+        .any(|(address, reason)| *address == member.api_address && reason.is_connection_refused())
+}
+
+/// Describes a status without a leader. `unchecked` are voters that may have a quorum.
+fn no_leader(unchecked: &[u64]) -> String {
+    if unchecked.is_empty() {
+        return "the cluster has no leader with a quorum. An election takes a few seconds; if this \
+                persists, start the nodes that are down. If they are lost permanently, see \
+                `oarlock restore --help`"
+            .to_owned();
+    }
+    let ids: Vec<String> = unchecked.iter().map(u64::to_string).collect();
+    format!(
+        "the responding nodes know no leader with a quorum, but nodes {} could not be checked and \
+         may have one. Run `oarlock ready` on their hosts, and start the nodes that are down",
+        ids.join(", ")
+    )
 }
 
 /// Returns the members that are not among the endpoints, and that a responding node cannot reach.
@@ -119,11 +157,12 @@ fn rank(view: &Cluster) -> (bool, bool) {
     (view.ready, view.ready && view.leader_id == Some(view.node_id))
 }
 
-/// Returns true if any responding node is in contact with a leader that has a quorum.
-pub(crate) async fn has_leader(globals: &GlobalArgs) -> bool {
+/// Returns whether any responding node is in contact with a leader that has a quorum, or `None` if
+/// no node returned its status.
+pub(crate) async fn has_leader(globals: &GlobalArgs) -> Option<bool> {
     let (views, missed) = views(globals).await;
     let views = views.into_iter().map(|(_, cluster)| cluster).collect();
-    best(views, &missed).is_some_and(|cluster| cluster.leader_id.is_some())
+    best(views, &missed).map(|cluster| cluster.leader_id.is_some())
 }
 
 /// Returns the status of each responding node, and the errors of the others.
@@ -146,13 +185,8 @@ async fn views(globals: &GlobalArgs) -> (Vec<(String, Cluster)>, Vec<(String, Pr
 /// if it is down itself, or if too many voters are down for a quorum.
 fn best(views: Vec<Cluster>, missed: &[(String, ProbeError)]) -> Option<Cluster> {
     let mut best = views.into_iter().max_by_key(rank)?;
-    let is_down = |address: &str| {
-        missed
-            .iter()
-            .any(|(at, reason)| at == address && matches!(reason, ProbeError::NotListening(_)))
-    };
     let voters = best.members.iter().filter(|member| member.voter);
-    let (down, up): (Vec<_>, Vec<_>) = voters.partition(|voter| is_down(&voter.api_address));
+    let (down, up): (Vec<_>, Vec<_>) = voters.partition(|voter| is_down(voter, missed));
     let leads = !down.iter().any(|voter| Some(voter.id) == best.leader_id);
     if !best.ready || !leads || up.len() <= down.len() {
         best.leader_id = None;
@@ -303,5 +337,26 @@ mod tests {
         let shown =
             text(&Status { cluster, unreachable: Vec::new(), behaviour: None, stoppages: None });
         assert!(shown.starts_with("no leader with a quorum, term 4"), "{shown}");
+    }
+
+    #[test]
+    fn leader_that_this_host_cannot_resolve_is_not_reported_as_down() {
+        let unresolved = ProbeError::NotListening("cannot resolve the host name".to_owned());
+        let cluster = best(vec![view(2, true)], &[("n1:1".to_owned(), unresolved)]);
+        assert_eq!(cluster.expect("a view").leader_id, Some(1));
+    }
+
+    #[test]
+    fn voters_that_could_not_be_checked_are_not_reported_as_lost() {
+        let isolated = view(1, false);
+        let views = [("n1:1".to_owned(), isolated.clone())];
+        let message = |reason: ProbeError| {
+            let missed = [("n2:1".to_owned(), reason.clone()), ("n3:1".to_owned(), reason)];
+            no_leader(&unchecked_majority(&isolated, &views, &missed))
+        };
+        let expired = message(ProbeError::BadCertificate("its certificate has expired".to_owned()));
+        assert!(expired.contains("nodes 2, 3 could not be checked"), "{expired}");
+        assert!(!expired.contains("restore"), "{expired}");
+        assert!(message(ProbeError::NotListening("refused".to_owned())).contains("restore"));
     }
 }

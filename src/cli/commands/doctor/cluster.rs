@@ -9,7 +9,7 @@ use oarlock_client::ClientError;
 use oarlock_client::wire::{Cluster, Stoppage, Usage};
 
 use super::metrics::number;
-use super::{Check, Finding, dates, fail, limits, pass, warn};
+use super::{Check, Finding, Verdict, dates, fail, limits, pass, warn};
 use crate::cli::cluster::diagnosis::{self, PLAINTEXT_ADVICE, ProbeError};
 use crate::cli::cluster::feature_level::{held, level_of};
 use crate::cli::cluster::global_args::{GlobalArgs, TOKEN_ADVICE};
@@ -86,12 +86,12 @@ pub(super) async fn examine(globals: &GlobalArgs) -> Vec<Check> {
         leader(&responses).named("leader"),
         quorum(&responses).named("quorum"),
         grants(&stoppages).named("grants"),
-        commits(&responses).named("commits"),
+        from_metrics(commits, &responses).named("commits"),
         members(&responses).named("members"),
-        copies(&responses).named("copies"),
-        states(&responses).named("states"),
-        disks(&responses).named("disks"),
-        snapshots(&responses).named("snapshots"),
+        from_metrics(copies, &responses).named("copies"),
+        from_metrics(states, &responses).named("states"),
+        from_metrics(disks, &responses).named("disks"),
+        from_metrics(snapshots, &responses).named("snapshots"),
         builds(&responses).named("builds"),
     ];
     checks.extend(level(globals, &responses).await.map(|it| it.named("level")));
@@ -111,6 +111,25 @@ async fn query(globals: &GlobalArgs, addresses: Vec<String>) -> Vec<NodeReport> 
         NodeReport { address, cluster, page: page.unwrap_or_default() }
     });
     join_all(requests).await
+}
+
+/// Runs a check that looks for a fault in the metrics. Finding none proves nothing about a node
+/// whose metrics could not be read, so the check then warns instead of passing.
+fn from_metrics(check: fn(&[NodeReport]) -> Finding, responses: &[NodeReport]) -> Finding {
+    let finding = check(responses);
+    let unread: Vec<&str> = responses
+        .iter()
+        .filter(|node| node.cluster.is_ok() && node.page.is_empty())
+        .map(|node| node.address.as_str())
+        .collect();
+    if finding.verdict != Verdict::Pass || unread.is_empty() {
+        return finding;
+    }
+    warn(
+        format!("not checked: cannot read the metrics of {}", unread.join(", ")),
+        "use the admin_address of each node as an endpoint, and an access token with the `inspect` \
+         permission",
+    )
 }
 
 /// Fetches the usage by identity. It is empty if no node reports it, as in an older release.
@@ -331,12 +350,12 @@ fn leader(responses: &[NodeReport]) -> Finding {
     match (ids.next(), ids.next()) {
         (Some(_), _) if none_is_ready => fail(
             format!(
-                "no node is in contact with a leader; last known leader: node {}",
+                "no responding node is in contact with a leader; last known leader: node {}",
                 comma_separated(&leaders)
             ),
             NO_LEADER_ADVICE,
         ),
-        (None, _) => fail("there is no leader", NO_LEADER_ADVICE),
+        (None, _) => fail("no responding node knows a leader", NO_LEADER_ADVICE),
         (Some(_), Some(_)) => warn(
             format!("the nodes report different leaders: {}", comma_separated(&leaders)),
             "an election may be in progress; run the doctor again, and check the network between \
@@ -355,7 +374,7 @@ fn quorum(responses: &[NodeReport]) -> Finding {
     let age = cluster_views(responses).filter_map(|it| it.quorum_age_ms).min();
     match age {
         None => fail(
-            "no node is in contact with a quorum",
+            "no responding node is in contact with a quorum",
             "without a quorum, no lock is granted and no lease expires; start the nodes that are \
              down",
         ),
@@ -439,7 +458,6 @@ fn builds(responses: &[NodeReport]) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::commands::doctor::Verdict;
 
     fn node(node_id: u64, change: impl FnOnce(&mut Cluster)) -> NodeReport {
         let member = |id: u64| oarlock_client::wire::Member {
