@@ -293,6 +293,9 @@ fn run(globals: GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         command if command.needs_cluster() => globals.with_credentials()?,
         _ => globals,
     };
+    if command.needs_cluster() || matches!(command, CliCommand::IdToken) {
+        globals.warn_of_ignored_token();
+    }
     dispatch(globals, command)
 }
 

@@ -18,6 +18,7 @@ use serde::Serialize;
 use crate::cli::cluster::probe;
 use crate::cli::flags::checks::trimmed_value;
 use crate::cli::flags::time;
+use crate::cli::flags::warning::warn;
 use crate::cli::output::escape::escape_json;
 use crate::cli::output::names::short;
 use crate::cli::output::screen::Screen;
@@ -249,6 +250,25 @@ impl GlobalArgs {
                  `oarkey1-`, as printed by `oarlock tokens create`, or a JWT",
                 path.display()
             ))),
+        }
+    }
+
+    /// Warns if `OARLOCK_TOKEN_FILE` overrides a different token in `OARLOCK_ACCESS_TOKEN`. The
+    /// command would otherwise run with permissions that its user does not expect.
+    pub(crate) fn warn_of_ignored_token(&self) {
+        // A flag is an explicit choice, and overrides both variables.
+        if self.token_file.is_some() || !matches!(self.audience(), Ok(None)) {
+            return;
+        }
+        if let Some(ignored) = variable("OARLOCK_ACCESS_TOKEN")
+            && variable("OARLOCK_TOKEN_FILE").is_some()
+            && let Ok(used) = self.token()
+            && used.as_deref() != text::access_token(&ignored)
+        {
+            warn(
+                "OARLOCK_ACCESS_TOKEN is ignored, because OARLOCK_TOKEN_FILE is also set; unset \
+                 one of them",
+            );
         }
     }
 

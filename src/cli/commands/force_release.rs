@@ -33,7 +33,7 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// last holder, this also ends a lock-delay or minimum hold time that is already running. If
 /// another client has acquired the lock in the meantime, nothing changes.
 ///
-/// Example: oarlock force-release deploy/prod --token 4711 --reason "runner 7 died" --lock-delay 0s
+/// Example: oarlock force-release deploy/prod --token 4711 --reason "runner 7 hangs"
 ///
 /// Example: oarlock force-release deploy/prod --waiter 9f3c0a7be214 --reason "stuck pipeline"
 #[derive(Debug, Args)]

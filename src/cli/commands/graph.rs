@@ -6,13 +6,14 @@
 use std::fmt::Write as _;
 
 use oarlock_client::Client;
-use oarlock_client::wire::{ListedLocks, Lock};
+use oarlock_client::wire::{InspectedLock, ListedLocks, Lock};
 use serde::Serialize;
 
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::output::escape::partial_view_note;
-use crate::cli::output::time_format::span_ms;
+use crate::cli::output::rejection::{DelayCause, frozen};
+use crate::cli::output::time_format::{Clock, span_ms};
 
 const PAGE: u32 = 1_000;
 /// Maximum number of contended locks to show.
@@ -28,6 +29,9 @@ struct Edge {
     position: u64,
     waiting_ms: u64,
     held_by: Vec<String>,
+    /// Why the lock is not granted although it has no holder. Only the text output shows it.
+    #[serde(skip)]
+    obstacle: String,
 }
 
 /// The wait-for graph that `oarlock list --graph` prints to help find a deadlock. Each edge leads
@@ -44,9 +48,9 @@ pub(crate) async fn show(globals: &GlobalArgs, prefix: &str) -> Result<(), CliEr
     let Queues { names, mut more, only } = queues(&client, prefix).await?;
     let mut edges = Vec::new();
     for name in names {
-        let lock = client.inspect(&name, false).await?;
-        more |= lock.queue_length > lock.waiters.len() as u64;
-        edges.extend(edges_of(globals, &lock));
+        let inspected = client.inspect_all(&name, false).await?;
+        more |= inspected.lock.queue_length > inspected.lock.waiters.len() as u64;
+        edges.extend(edges_of(globals, &inspected));
     }
     globals.show(&Graph { edges, more }, |graph| text(graph) + &partial_view_note(&only));
     Ok(())
@@ -90,7 +94,9 @@ async fn queues(client: &Client, prefix: &str) -> Result<Queues, CliError> {
     }
 }
 
-fn edges_of(globals: &GlobalArgs, lock: &Lock) -> impl Iterator<Item = Edge> {
+fn edges_of(globals: &GlobalArgs, inspected: &InspectedLock) -> impl Iterator<Item = Edge> {
+    let lock = &inspected.lock;
+    let obstacle = obstacle(inspected);
     let held_by: Vec<String> =
         lock.holders.iter().map(|it| globals.who(&it.owner, &it.metadata)).collect();
     lock.waiters.iter().map(move |waiter| Edge {
@@ -99,7 +105,23 @@ fn edges_of(globals: &GlobalArgs, lock: &Lock) -> impl Iterator<Item = Edge> {
         position: waiter.position,
         waiting_ms: waiter.waiting_ms,
         held_by: held_by.clone(),
+        obstacle: obstacle.clone(),
     })
+}
+
+/// Describes what keeps the waiters from a lock that has no holder.
+fn obstacle(inspected: &InspectedLock) -> String {
+    let mut causes = Vec::new();
+    if !inspected.freezes.is_empty() {
+        causes.push(format!("frozen: {}", frozen(&inspected.freezes, &Clock::local())));
+    }
+    if let Some(left_ms) = inspected.lock.why.as_ref().and_then(|why| why.reopens_in_ms) {
+        causes.push(DelayCause::of(inspected).describe(left_ms));
+    }
+    if causes.is_empty() {
+        return "its first waiter may also be waiting for other locks".to_owned();
+    }
+    causes.join("; ")
 }
 
 fn text(graph: &Graph) -> String {
@@ -112,9 +134,7 @@ fn text(graph: &Graph) -> String {
         if edge.waits_for != last {
             last = &edge.waits_for;
             let holders = match edge.held_by.as_slice() {
-                [] => "no client (its first waiter may also be waiting for other locks, or it is \
-                     frozen, in lock-delay or minimum hold time, or about to be granted)"
-                    .to_owned(),
+                [] => format!("no client ({})", edge.obstacle),
                 owners => owners.join(", "),
             };
             let _ = writeln!(text, "{last}  held by {holders}");
@@ -147,6 +167,7 @@ mod tests {
             position,
             waiting_ms: 2_000,
             held_by: vec!["ci-1".to_owned()],
+            obstacle: String::new(),
         };
         let graph = Graph { edges: vec![edge("ci-2", 1), edge("ci-3", 2)], more: false };
         let expected = "deploy  held by ci-1\n  <- 1. ci-2  for 2 s\n  <- 2. ci-3  for 2 s\n";

@@ -9,6 +9,7 @@ use oarlock_client::wire::{
     HOLDER_KEY, HolderReleased, Lock, NamedHolder, ReleasedLock, TtlMs, Waiter, who,
 };
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, TTL_MS_MIN};
+use tokio::time::timeout;
 
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
@@ -19,6 +20,9 @@ use crate::cli::flags::time::{self, ms};
 use crate::cli::output::escape::escape_line;
 use crate::cli::output::rejection::{held_by, release_advice};
 use crate::cli::output::time_format::span_ms;
+
+/// Maximum time by which reading a lock may delay a usage error.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Renew a lease, or all locks of a named holder
 ///
@@ -74,9 +78,13 @@ enum Subject {
 
 impl SubjectArgs {
     /// Interprets the argument. A lease id is treated as one even if a holder name is inherited, so
-    /// that a script behaves the same inside and outside a pipeline. `for_lock` returns the
-    /// command's own advice for a lock name without a holder name.
-    fn read(&self, for_lock: impl Fn(&str) -> String) -> Result<Subject, CliError> {
+    /// that a script behaves the same inside and outside a pipeline. `for_reservation` returns the
+    /// command's own advice for a lock that `oarlock lock` has reserved.
+    async fn read(
+        &self,
+        client: &Client,
+        for_reservation: impl Fn(&str) -> String,
+    ) -> Result<Subject, CliError> {
         let word = self.word.as_deref();
         if let (None, Some(Ok(id))) = (&self.holder.given, word.map(lease_id)) {
             return Ok(Subject::Lease(id));
@@ -86,22 +94,48 @@ impl SubjectArgs {
                 let lock = word.map(lock_name).transpose().map_err(CliError::usage)?;
                 Ok(Subject::Holder { name, lock })
             }
-            (None, Some(word)) => Err(CliError::usage(escape_line(&format!(
-                "`{word}` is not a lease ID: pass the lease ID that `oarlock acquire` printed (32 \
-                 hexadecimal digits), or add --as HOLDER for a lock that was acquired with --as. \
-                 {}. If the lease ID is lost, wait for the TTL or use `oarlock force-release`",
-                for_lock(&quoted(word))
-            )))),
+            (None, Some(word)) => {
+                let advice = advice_for_lock_name(client, word, for_reservation).await;
+                Err(CliError::usage(escape_line(&format!("`{word}` is not a lease ID: {advice}"))))
+            }
             (None, None) => Err(needed_by("without a lease ID, this command")),
         }
     }
 }
 
+/// Explains what to pass instead of a lock name. The commands that take a name have no effect on a
+/// lock from a plain `oarlock acquire`, so they are suggested only if the lock may be another kind.
+async fn advice_for_lock_name(
+    client: &Client,
+    name: &str,
+    for_reservation: impl Fn(&str) -> String,
+) -> String {
+    let by_lease_id = "pass the lease ID that `oarlock acquire` printed (32 hexadecimal digits)";
+    let if_lost = "If the lease ID is lost, wait for the TTL or use";
+    if let Ok(Ok(lock)) = timeout(LOOKUP_TIMEOUT, client.inspect(name, false)).await
+        && let [holder] = lock.holders.as_slice()
+        && !holder.metadata.contains_key(HOLDER_KEY)
+        && lock.waiters.iter().all(|waiter| !waiter.metadata.contains_key(HOLDER_KEY))
+    {
+        return format!(
+            "{by_lease_id}. The lock is held by {}. {if_lost} `oarlock force-release {} --token {} \
+             --reason TEXT`",
+            holder.owner,
+            quoted(name),
+            holder.token
+        );
+    }
+    format!(
+        "{by_lease_id}, or add --as HOLDER for a lock that was acquired with --as. If it was \
+         reserved with `oarlock lock`, use {}. {if_lost} `oarlock force-release`",
+        for_reservation(&quoted(name))
+    )
+}
+
 pub(crate) async fn renew(globals: &GlobalArgs, args: RenewArgs) -> Result<(), CliError> {
     let client = globals.client();
-    let for_lock =
-        |lock: &str| format!("To extend a reservation, use `oarlock lock {lock} --for TIME`");
-    match args.subject.read(for_lock)? {
+    let for_reservation = |lock: &str| format!("`oarlock lock {lock} --for TIME`");
+    match args.subject.read(&client, for_reservation).await? {
         Subject::Lease(_) if args.ttl.is_some() => {
             return Err(CliError::usage(
                 "--ttl applies only to a named holder (--as), not to a lease ID",
@@ -136,8 +170,8 @@ fn renewed(holder: &NamedHolder) -> String {
 
 pub(crate) async fn release(globals: &GlobalArgs, args: ReleaseArgs) -> Result<(), CliError> {
     let client = globals.client();
-    let for_lock = |lock: &str| format!("To release a reservation, use `oarlock unlock {lock}`");
-    match args.subject.read(for_lock)? {
+    let for_reservation = |lock: &str| format!("`oarlock unlock {lock}`");
+    match args.subject.read(&client, for_reservation).await? {
         Subject::Lease(id) => {
             globals.show(&client.release(&id).await?, |it| format!("{} is released\n", it.lock));
         }

@@ -54,7 +54,7 @@ pub(crate) enum TokensCommand {
     ///
     /// Example: oarlock tokens create ci --right acquire:deploy/ --ttl 90d
     ///
-    /// Example: oarlock tokens create shop > shop.token
+    /// Example: (umask 077; oarlock tokens create shop > shop.token)
     ///
     /// With --issuer, there is no secret. CI jobs or pods authenticate with a JWT from that issuer.
     ///

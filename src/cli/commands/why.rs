@@ -126,6 +126,7 @@ pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), C
         }
         if !globals.is_json() {
             add_delay_advice(&client, lock).await;
+            add_release_advice(&client, lock).await;
         }
     }
     let would_get = locks.iter().filter(|lock| lock.would_get).count() >= needed;
@@ -178,6 +179,16 @@ async fn add_delay_advice(client: &Client, found: &mut DryRun) {
             "; {when}: oarlock force-release {} --token {token} --lock-delay 0s --reason TEXT",
             quoted(&found.lock)
         );
+    }
+}
+
+/// Adds the command that releases a lock which a failed job has kept.
+async fn add_release_advice(client: &Client, found: &mut DryRun) {
+    if let Some(obstacle) = found.obstacles.iter_mut().find(|obstacle| obstacle.kind == "held")
+        && let Ok(lock) = client.inspect(&found.lock, false).await
+        && let Some(advice) = rejection::release_advice(&found.lock, &lock.holders)
+    {
+        let _ = write!(obstacle.text, "; {advice}");
     }
 }
 

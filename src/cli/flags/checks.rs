@@ -5,10 +5,20 @@ use std::convert::Infallible;
 use oarlock_core::ids::{LeaseId, LockName, SessionId};
 use oarlock_text::text;
 
+use crate::cli::flags::holder::quoted;
 use crate::cli::flags::warning::warn;
+
+const BAD_SEGMENT: &str = "a lock name must not have an empty, `.` or `..` segment between slashes";
 
 /// Parses a lock name.
 pub(crate) fn lock_name(given: &str) -> Result<String, String> {
+    if given.strip_suffix('/').is_some_and(|rest| valid_name(rest).is_ok()) {
+        return Err(format!(
+            "this is a prefix, but a lock name is required; `oarlock list {0}` shows the locks \
+             under it, and `oarlock freezes {0}` its freezes",
+            quoted(given)
+        ));
+    }
     let name = valid_name(given)?;
     if name.ends_with('*') {
         warn(&format!("`*` is not a wildcard, so `{name}` is one lock with exactly this name"));
@@ -16,12 +26,22 @@ pub(crate) fn lock_name(given: &str) -> Result<String, String> {
     Ok(name)
 }
 
-/// Validates a lock name. Nodes reject path segments that an HTTP proxy would normalize.
+/// Parses a lock name of `oarlock run`. A path such as `./deploy.sh` is probably the command.
+pub(crate) fn lock_name_before_command(given: &str) -> Result<String, String> {
+    if !given.ends_with('/') && has_bad_segment(given) {
+        return Err(format!("{BAD_SEGMENT}; if this is a command to run, put `--` before it"));
+    }
+    lock_name(given)
+}
+
+/// Nodes reject path segments that an HTTP proxy would normalize.
+fn has_bad_segment(name: &str) -> bool {
+    name.split('/').any(|segment| matches!(segment, "" | "." | ".."))
+}
+
 fn valid_name(given: &str) -> Result<String, String> {
-    if given.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        let text = "a lock name must not have an empty, `.` or `..` segment between slashes; if this is \
-             a command to run, put `--` before it";
-        return Err(text.to_owned());
+    if has_bad_segment(given) {
+        return Err(BAD_SEGMENT.to_owned());
     }
     LockName::new(given).map(|name| name.to_string()).map_err(|invalid| invalid.0)
 }

@@ -175,7 +175,7 @@ Exit codes:
 #[command(group(ArgGroup::new("about_the_command").multiple(true).requires("command").args(["at_least", "at_most", "covers", "give_way", "on_failure", "on_lost"])))]
 pub(super) struct RunArgs {
     /// Locks to acquire, such as deploy/prod
-    #[arg(required = true, value_name = "LOCK", value_parser = checks::lock_name)]
+    #[arg(required = true, value_name = "LOCK", value_parser = checks::lock_name_before_command)]
     names: Vec<String>,
     /// Command to run, and its arguments
     #[arg(required_unless_present = "probe", last = true, value_name = "COMMAND")]

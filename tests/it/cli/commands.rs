@@ -119,7 +119,7 @@ fn failed_commands_suggest_a_fix_with_the_right_exit_code() {
         (&["acquire", "free", "--session", nobody], 2, "session"),
         (&["acquire", "free", "--request-id", id], 2, "--request-id"),
         (&["release", "held"], 2, "`oarlock acquire`"),
-        (&["release", "held"], 2, "`oarlock unlock held`"),
+        (&["release", "free"], 2, "`oarlock unlock free`"),
         (&["renew", "held"], 2, "`oarlock acquire`"),
         (&["force-release", "held", "--reason", "test"], 2, "--all"),
         (&["members", "remove", "3"], 1, "--force"),

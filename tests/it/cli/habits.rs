@@ -38,6 +38,7 @@ fn release_or_renew_by_lock_name_asks_for_the_lease_id() {
     for command in ["release", "renew"] {
         let text = shell.run_expecting(2, &format!("oarlock {command} habits/plain"));
         assert_contains(&text, "pass the lease ID that `oarlock acquire` printed");
+        let text = shell.run_expecting(2, &format!("oarlock {command} habits/not-plain"));
         assert_contains(&text, "--as HOLDER");
     }
     assert!(is_held(&shell.cluster, "habits/plain"));

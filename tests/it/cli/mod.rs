@@ -8,6 +8,7 @@ mod credential_rotation;
 mod deployments;
 mod dev;
 mod doctor;
+mod first_use;
 mod force_release;
 mod habits;
 mod id_token;

@@ -104,8 +104,8 @@ fn redraw(screen: &Screen, head: &str, listing: &ListResult) {
     let available = screen.height.saturating_sub(2);
     let body = match listing {
         ListResult::Board(board) => board.draw(screen, &Clock::local(), available),
-        ListResult::Page(page) => {
-            lines(page).lines().map(|it| screen.paragraph(Style::Plain, it, 1)).collect()
+        ListResult::Page(page, delays) => {
+            lines(page, delays).lines().map(|it| screen.paragraph(Style::Plain, it, 1)).collect()
         }
     };
     let shown: Vec<&str> = head.lines().chain(body.lines().take(available)).collect();
@@ -119,6 +119,8 @@ fn redraw(screen: &Screen, head: &str, listing: &ListResult) {
 fn fingerprint(listing: &ListResult) -> Vec<String> {
     match listing {
         ListResult::Board(board) => board.fingerprint(),
-        ListResult::Page(listed) => listed.page.locks.iter().map(lock_fingerprint).collect(),
+        ListResult::Page(listed, delays) => {
+            listed.page.locks.iter().map(lock_fingerprint).chain(delays.keys().cloned()).collect()
+        }
     }
 }

@@ -3,6 +3,7 @@
 mod board;
 mod live;
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use clap::Args;
@@ -13,16 +14,22 @@ use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::graph;
 use crate::cli::flags::checks;
+use crate::cli::flags::warning::warn;
 use crate::cli::output::escape::partial_view_note;
+use crate::cli::output::rejection::DelayCause;
 use crate::cli::output::screen::Screen;
 use crate::cli::output::time_format::Clock;
 
 use board::Board;
 
+/// The largest page of an overview that a node returns.
+const OVERVIEW_LOCKS_MAX: u32 = 1_000;
+
 /// List locks with their holders, waiters and freezes
 ///
 /// On a terminal, prints a table with contended locks first. On a pipe, prints one line per lock,
-/// sorted by name, with its first holder and its queue length. For scripts, use `--output json`.
+/// sorted by name, with its first holder and its queue length. A lock-delay or minimum hold time
+/// follows at the end of the line. For scripts, use `--output json`.
 ///
 /// Example: oarlock list deploy/
 ///
@@ -72,8 +79,11 @@ pub(crate) async fn list(globals: &GlobalArgs, list: ListArgs) -> Result<(), Cli
 enum ListResult {
     Board(Box<Board>),
     /// A plain page of locks, for scripts and for nodes that do not support overviews.
-    Page(ListedLocks),
+    Page(ListedLocks, Delays),
 }
+
+/// The cause and the remaining milliseconds of each lock's delay, by lock name.
+type Delays = BTreeMap<String, (DelayCause, u64)>;
 
 impl ListResult {
     async fn read(
@@ -87,7 +97,12 @@ impl ListResult {
         {
             return Ok(Self::Board(Box::new(board)));
         }
-        Ok(Self::Page(client.list_visible(&list.prefix, list.limit, list.cursor.as_deref()).await?))
+        let listed = client.list_visible(&list.prefix, list.limit, list.cursor.as_deref()).await?;
+        let mut delays = Delays::new();
+        if !globals.is_json() && listed.page.locks.iter().any(|lock| !lock.held) {
+            delays = read_delays(client, &list.prefix).await;
+        }
+        Ok(Self::Page(listed, delays))
     }
 
     fn print(&self, globals: &GlobalArgs) {
@@ -96,17 +111,52 @@ impl ListResult {
                 let drawn = globals.screen().map(|it| board.draw(&it, &Clock::local(), usize::MAX));
                 Screen::print(&drawn.unwrap_or_default());
             }
-            Self::Page(page) => globals.show(page, lines),
+            Self::Page(page, delays) => globals.show(page, |page| lines(page, delays)),
         }
     }
 }
 
-/// Formats the plain text output, which scripts parse.
-fn lines(ListedLocks { page, only, .. }: &ListedLocks) -> String {
+/// Reads the delays from an overview, because a listing shows a delayed lock like a free one.
+async fn read_delays(client: &Client, prefix: &str) -> Delays {
+    let overview = match client.overview(prefix, 0, OVERVIEW_LOCKS_MAX).await {
+        Ok(overview) => overview,
+        Err(error) => {
+            warn(&format!("cannot check which locks are in lock-delay: {error}"));
+            return Delays::new();
+        }
+    };
+    // Locks with a queue come first, and then those with a delay.
+    let may_continue = overview
+        .locks
+        .last()
+        .is_some_and(|last| last.lock.queue_length > 0 || last.reopens_in_ms.is_some());
+    if may_continue && overview.found > overview.locks.len() as u64 {
+        warn("too many locks to mark all that are in lock-delay; specify a longer prefix");
+    }
+    let mut delays = Delays::new();
+    for listed in overview.locks {
+        if let (false, Some(left_ms)) = (listed.lock.held, listed.reopens_in_ms) {
+            let cause = if listed.in_shortest_hold {
+                DelayCause::MinimumHold
+            } else {
+                DelayCause::LockDelay
+            };
+            delays.insert(listed.lock.lock, (cause, left_ms));
+        }
+    }
+    delays
+}
+
+/// Formats the plain text output. Scripts parse it, so a delay follows after the last column.
+fn lines(ListedLocks { page, only, .. }: &ListedLocks, delays: &Delays) -> String {
     let mut text = String::new();
     for lock in &page.locks {
         let owner = lock.holders.first().map_or("-".into(), |it| who(&it.owner, &it.metadata));
-        let _ = writeln!(text, "{:<40} {:<24} {} waiting", lock.lock, owner, lock.queue_length);
+        let _ = write!(text, "{:<40} {:<24} {} waiting", lock.lock, owner, lock.queue_length);
+        if let (false, Some((cause, left_ms))) = (lock.held, delays.get(&lock.lock)) {
+            let _ = write!(text, "  {}", cause.describe(*left_ms));
+        }
+        text.push('\n');
     }
     if let Some(cursor) = &page.cursor {
         let _ = writeln!(text, "more: --cursor '{cursor}'");

@@ -1,0 +1,164 @@
+//! Tests the messages that a new user meets, and that a check which could not run is not reported
+//! as a result.
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::cli::named_holders::{Shell, assert_contains, output_expecting};
+use crate::support::cluster::{Cluster, eventually, free_ports};
+
+fn oarlock(cluster: &Cluster, token: &str, arguments: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    command.args(arguments.split(' ')).current_dir(&cluster.dir);
+    command.env("OARLOCK_ENDPOINTS", cluster.api(1)).env("OARLOCK_ACCESS_TOKEN", token);
+    command
+}
+
+/// Runs a command until it succeeds, and returns its combined output.
+fn output_of(mut command: Command) -> String {
+    let output = eventually(&format!("{command:?} succeeds"), || {
+        Some(command.output().expect("it runs")).filter(|output| output.status.success())
+    });
+    output_expecting(0, output)
+}
+
+/// Runs a subcommand of `oarlock tokens`, and returns the new access token.
+fn create_token(cluster: &Cluster, admin: &str, arguments: &str) -> String {
+    let output = output_of(oarlock(cluster, admin, &format!("tokens {arguments}")));
+    let token = output.split_whitespace().find(|word| word.starts_with("oarkey1-"));
+    token.expect("an access token").to_owned()
+}
+
+#[test]
+fn members_list_checks_quorum_without_inspect_permission() {
+    let mut cluster = Cluster::start();
+    let admin = create_token(&cluster, "", "init");
+    let operator = create_token(&cluster, &admin, "create operator --right admin");
+    eventually("the list has a leader and no warning", || {
+        let list = output_of(oarlock(&cluster, &operator, "members list"));
+        (list.contains(" leader ") && list.lines().count() == 4).then_some(())
+    });
+
+    cluster.kill(2);
+    cluster.kill(3);
+    eventually("the list reports the lost quorum", || {
+        let list = output_of(oarlock(&cluster, &operator, "members list"));
+        list.contains("no leader with a quorum").then_some(())
+    });
+}
+
+#[test]
+fn doctor_passes_no_check_whose_metrics_it_cannot_read() {
+    let settings = format!("admin_address = \"127.0.0.1:{}\"", free_ports(1)[0]);
+    let mut cluster = Cluster::of(1, 0, &settings);
+    cluster.start_all();
+    let report: Value = serde_json::from_str(&output_of(oarlock(&cluster, "", "doctor -o json")))
+        .expect("a report");
+    for check in ["commits", "copies", "states", "disks", "snapshots"] {
+        let findings = report["findings"].as_array().expect("findings");
+        let finding = findings.iter().find(|finding| finding["check"] == check).expect(check);
+        assert_eq!(finding["verdict"], "warn", "{finding}");
+    }
+}
+
+#[test]
+fn ready_reports_inaccessible_configuration_instead_of_using_defaults() {
+    let cluster = Cluster::of(1, 0, "");
+    // Root may read every directory, but nobody can use a file as a directory.
+    let mut ready = oarlock(&cluster, "", "ready --config node1.toml/oarlock.toml");
+    ready.env("OARLOCK_API_ADDRESS", cluster.api(1));
+    let message = output_expecting(2, ready.output().expect("it runs"));
+    assert_contains(&message, "node1.toml/oarlock.toml");
+}
+
+#[test]
+fn token_file_that_overrides_another_token_causes_warning() {
+    let mut cluster = Cluster::of(1, 0, "");
+    cluster.start_all();
+    let admin = create_token(&cluster, "", "init");
+    let team = create_token(&cluster, &admin, "create team --right acquire:team/");
+    fs::write(cluster.dir.path().join("admin.txt"), &admin).expect("written");
+    let with_file = |token: &str, arguments: &str| {
+        let mut command = oarlock(&cluster, token, arguments);
+        command.env("OARLOCK_TOKEN_FILE", "admin.txt");
+        output_of(command)
+    };
+
+    let whoami = with_file(&team, "whoami");
+    assert_contains(&whoami, "authenticated as admin");
+    assert_contains(&whoami, "OARLOCK_ACCESS_TOKEN is ignored");
+    assert!(!whoami.contains("oarkey1-"), "{whoami}");
+    assert_eq!(with_file(&team, "run a -- true").matches("is ignored").count(), 1);
+    assert!(!with_file(&admin, "whoami").contains("warning"));
+    assert!(!with_file(&team, "whoami --token-file admin.txt").contains("warning"));
+}
+
+#[test]
+fn why_shows_how_to_release_kept_lock() {
+    let shell = Shell::new();
+    shell.run_expecting(1, "oarlock run first-use/kept --on-failure keep -- false");
+    let why = shell.run_expecting(1, "oarlock why first-use/kept");
+    let command = why.split('`').find(|part| part.starts_with("oarlock release "));
+    shell.run_expecting(0, command.unwrap_or_else(|| panic!("{why}")));
+    shell.run_expecting(0, "oarlock why first-use/kept");
+}
+
+#[test]
+fn release_by_name_suggests_unlock_only_for_reservation() {
+    let shell = Shell::new();
+    let token = shell.json("acquire first-use/plain --ttl 1h")["token"].take();
+    let by_force = format!("`oarlock force-release first-use/plain --token {token} --reason TEXT`");
+    let advice = eventually("the lock is read in time", || {
+        let advice = shell.run_expecting(2, "oarlock release first-use/plain");
+        advice.contains(&by_force).then_some(advice)
+    });
+    assert!(!advice.contains("unlock"), "{advice}");
+
+    shell.run_expecting(0, "oarlock lock first-use/reserved --for 1h");
+    let advice = shell.run_expecting(2, "oarlock release first-use/reserved");
+    assert_contains(&advice, "`oarlock unlock first-use/reserved`");
+}
+
+#[test]
+fn prefix_in_place_of_lock_name_is_not_taken_for_command() {
+    let shell = Shell::new();
+    for command in ["oarlock why prod/", "oarlock run prod/ -- true"] {
+        let advice = shell.run_expecting(2, command);
+        assert!(advice.contains("`oarlock list prod/`") && !advice.contains("`--`"), "{advice}");
+    }
+    assert!(!shell.run_expecting(2, "oarlock why ./prod").contains("`--`"));
+    assert_contains(&shell.run_expecting(2, "oarlock run prod ./deploy.sh"), "put `--` before it");
+}
+
+#[test]
+fn graph_names_freeze_that_blocks_waiters() {
+    let shell = Shell::new();
+    shell.run_expecting(0, "oarlock freeze first-use/frozen/ --for 1h --reason audit");
+    shell.run_expecting(0, "oarlock acquire first-use/frozen/a --as first-use --background");
+    let graph = shell.run_expecting(0, "oarlock list --graph first-use/frozen/");
+    assert_contains(&graph, "held by no client (frozen: `first-use/frozen/` by ");
+    assert!(graph.contains("audit") && !graph.contains("lock-delay"), "{graph}");
+}
+
+#[test]
+fn piped_list_appends_delay_after_last_column() {
+    let shell = Shell::new();
+    shell.run_expecting(
+        0,
+        "oarlock acquire first-use/list/delayed --ttl 1h
+         oarlock force-release first-use/list/delayed --all --reason stuck
+         oarlock run first-use/list/free --build 3 -- true
+         oarlock run first-use/list/held-back --min-hold 1h -- true",
+    );
+    // The delays come from the node's own state, which may lag behind the leader.
+    let list = eventually("both delays are listed", || {
+        let list = shell.run_expecting(0, "oarlock list first-use/list/");
+        (list.matches(" more\n").count() == 2).then_some(list)
+    });
+    let columns = |name: &str| format!("first-use/list/{name:<25} {:<24} 0 waiting", "-");
+    assert_contains(&list, &(columns("delayed") + "  in lock-delay for "));
+    assert_contains(&list, &(columns("free") + "\n"));
+    assert_contains(&list, &(columns("held-back") + "  in minimum hold time for "));
+}
