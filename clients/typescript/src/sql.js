@@ -59,6 +59,9 @@ function sqlFence(database, execute, lock, token) {
 async function fencedTransaction(pool, lock, token, work) {
   checkNotGenerator(work);
   const connection = await pool.connect();
+  if (typeof connection?.release !== "function") {
+    throw new TypeError("pool must be a pg.Pool; with a single connection, use sqlFence");
+  }
   // If the server closes the connection, `pg` emits an error, which without a listener would end
   // the process. The next statement reports the failure.
   const ignore = () => {};
