@@ -11,7 +11,10 @@ import org.springframework.scheduling.annotation.Scheduled;
 
 /**
  * A Spring Boot application around the classes of the Java guide. It exits with 0 once the work is done
- * and its lock is released, and with 1 after the first exception.
+ * and its lock is released, and with 1 if the work or the release fails.
+ *
+ * <p>The guide warns that an acquire can fail, so the application tries again, as the next run of a
+ * scheduled job would. A planned restart must not be the cause, so that error also ends it with 1.
  *
  * <p>The work runs on Spring Boot's only scheduler thread, and blocks it as any long job does.
  */
@@ -19,6 +22,7 @@ import org.springframework.scheduling.annotation.Scheduled;
 @EnableScheduling
 public class TrialApplication {
     private static final CompletableFuture<Integer> exitCode = new CompletableFuture<>();
+    private static boolean hasWorkStarted;
     private static boolean isWorkDone;
 
     private final ApplicationContext context;
@@ -35,7 +39,8 @@ public class TrialApplication {
     /** Replaces the placeholder in the guide's classes. */
     static void work(String token) {
         // The scheduler can start a job again before the JVM has exited.
-        if (!isWorkDone && !exitCode.isDone()) {
+        if (!hasWorkStarted) {
+            hasWorkStarted = true;
             Work.run(token);
             isWorkDone = true;
         }
@@ -44,11 +49,15 @@ public class TrialApplication {
     @Bean
     static ThreadPoolTaskSchedulerCustomizer exitAfterError() {
         return scheduler -> scheduler.setErrorHandler(error -> {
-            // The report of a trial shows only the last lines, so a stack trace would hide the causes.
+            var isFromStoppingNode = false;
             for (var cause = error; cause != null; cause = cause.getCause()) {
+                // The report of a trial shows only the last lines, so a stack trace would hide the causes.
                 System.err.println(cause);
+                isFromStoppingNode |= cause.toString().contains("LOADING this node is shutting down");
             }
-            exitCode.complete(1);
+            if (hasWorkStarted || isFromStoppingNode) {
+                exitCode.complete(1);
+            }
         });
     }
 
