@@ -5,7 +5,6 @@ use std::convert::Infallible;
 use oarlock_core::ids::{LeaseId, LockName, SessionId};
 use oarlock_text::text;
 
-use crate::cli::flags::holder::quoted;
 use crate::cli::flags::warning::warn;
 
 const BAD_SEGMENT: &str = "a lock name must not have an empty, `.` or `..` segment between slashes";
@@ -14,9 +13,8 @@ const BAD_SEGMENT: &str = "a lock name must not have an empty, `.` or `..` segme
 pub(crate) fn lock_name(given: &str) -> Result<String, String> {
     if given.strip_suffix('/').is_some_and(|rest| valid_name(rest).is_ok()) {
         return Err(format!(
-            "this is a prefix, but a lock name is required; `oarlock list {0}` shows the locks \
-             under it, and `oarlock freezes {0}` its freezes",
-            quoted(given)
+            "this is a prefix, but a lock name is required; `oarlock list {given}` shows the locks \
+             under it, and `oarlock freezes {given}` its freezes"
         ));
     }
     let name = valid_name(given)?;
