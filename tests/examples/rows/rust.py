@@ -45,7 +45,7 @@ async def compile_example(name: str, code: str) -> str:
 
     async def build(directory: Path) -> None:
         source = directory / f"{name}.rs"
-        source.write_text(f'{code}\n#[path = "{WORK}/work.rs"]\nmod work;\n')
+        source.write_text(f'{code}\n#[path = "{WORK}/work.rs.in"]\nmod work;\n')
         externs = [f"--extern={crate}={path}" for crate, path in libraries().items()]
         options = ["--edition=2024", "-Cstrip=debuginfo", f"-Ldependency={LIBRARIES}", f"--out-dir={directory}"]
         # The directory selects the toolchain.
