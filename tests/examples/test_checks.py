@@ -24,7 +24,7 @@ def journal(text: str) -> list[Entry]:
 
 class ExclusionTest(unittest.TestCase):
     def test_copies_that_take_turns_pass(self) -> None:
-        for text in ["a1 a1 a. b2 b2 b.", "a1 a1 b2 b2", "a a b b", "a a. b b. a a", "a1 a. a1 a. b2"]:
+        for text in ["a1 a1 a. b2 b2 b.", "a1 a1 b2 b2", "a a b b", "a a. b b. a a", "a1 a. a1 a. b2", "a1 b2 a3 a3"]:
             with self.subTest(text):
                 check_exclusion(journal(text))
 

@@ -53,13 +53,13 @@ def check_exclusion(entries: list[Entry], excused: str | None = None) -> None:
     The copy `excused` was paused beyond its TTL, and its page warns that it can then work beside
     its successor. It must still have the lower token, so that a resource can reject it.
     """
-    # The copies that have started a piece of work and not ended it, in the order of their starts.
-    working: list[str] = []
+    # The first steps of the work that has started and not ended, in the order of the starts.
+    working: list[Entry] = []
     copy_by_token: dict[int, str] = {}
 
     for entry in entries:
         if entry.event != STEP:
-            working = [copy for copy in working if copy != entry.copy]
+            working = [first_step for first_step in working if first_step.copy != entry.copy]
             continue
 
         if entry.token is None and entry.copy in copy_by_token.values():
@@ -74,7 +74,7 @@ def check_exclusion(entries: list[Entry], excused: str | None = None) -> None:
             detail = f"{entry.copy} worked with token {entry.token} after token {max(copy_by_token)} was in use"
             raise Violation(Check.OVERLAP, detail)
         # A killed copy records no end, so only a further step shows that it was still working.
-        if entry.copy not in working:
-            working.append(entry.copy)
-        elif working[-1] != entry.copy:
-            raise Violation(Check.OVERLAP, f"{entry.copy} continued to work after {working[-1]} had started")
+        if entry not in working:
+            working.append(entry)
+        elif working[-1] != entry:
+            raise Violation(Check.OVERLAP, f"{entry.copy} continued to work after {working[-1].copy} had started")

@@ -5,19 +5,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import itertools
 import os
 import re
 import signal
 import socket
 import ssl
 import tempfile
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 from suite.api import Credentials
-from suite.cluster import STABLE_TIMEOUTS, Cluster, Node, Setting, until
+from suite.cluster import STABLE_TIMEOUTS, Cluster, Node, Setting, free_ports, until
 
 from .journal import Journal
 from .row import Access, Row
@@ -27,18 +26,7 @@ BINARY = os.environ["OARLOCK_BIN"]
 
 #: Ports for everything but nodes. They lie below the ports of nodes and the kernel's ephemeral ports.
 SPARE_PORTS = range(10_000, 15_000)
-
-
-def _free_ports() -> Iterator[int]:
-    # Concurrent runs start at different ports.
-    start = os.getpid() * 499 % len(SPARE_PORTS)
-    for port in itertools.cycle([*SPARE_PORTS[start:], *SPARE_PORTS[:start]]):
-        with contextlib.suppress(OSError):
-            socket.create_server(("127.0.0.1", port)).close()
-            yield port
-
-
-_ports = _free_ports()
+_ports = free_ports(SPARE_PORTS)
 
 
 def free_port() -> int:

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from . import coverage, faults
 from .lab import RUN_CLEANUP, Lab
-from .row import Freed, Row, Violation, WithoutTrials
+from .row import Check, Freed, Row, Violation, WithoutTrials
 from .sources import ROOT
 from .stage import Stage
 from .trials import TRIALS, Trial
@@ -36,6 +36,9 @@ class Result(Enum):
     EXPECTED_FAILURE = "failed as expected"
     FAILED = "FAILED"
     NOT_RUN = "not run"
+    #: Nothing unsafe happened, but a copy lost its lock or gave up, as it must on an overloaded machine.
+    #: The trial gets a second attempt while no other one runs.
+    STALLED = "stalled"
 
 
 def load_table() -> tuple[list[Row], list[WithoutTrials]]:
@@ -104,8 +107,9 @@ async def judge(row: Row, trial: Trial, is_short: bool) -> tuple[Result, str]:
 
     expected = [known for known in row.expected_failures if not known.trials or trial.name in known.trials]
     failed_checks = {violation.check for violation in violations}
-    if failed_checks - {known.check for known in expected}:
-        return Result.FAILED, "\n".join([*map(str, violations), description])
+    if unexpected := failed_checks - {known.check for known in expected}:
+        result = Result.STALLED if unexpected == {Check.NO_PROGRESS} else Result.FAILED
+        return result, "\n".join([*map(str, violations), description])
     for known in expected:
         if known.check not in failed_checks and not known.is_intermittent:
             return Result.FAILED, f"remove the expected failure, which did not occur: {known.reason}"
@@ -125,12 +129,19 @@ def report(result: Result, subject: str, detail: str = "") -> Result:
 async def run_trials(rows: list[Row], options: argparse.Namespace) -> list[Result]:
     """Runs the selected trials of the rows, several at a time."""
     slots = asyncio.Semaphore(options.jobs)
+    stalled: list[tuple[Row, Trial]] = []
+    results: list[Result] = []
 
-    async def run_one(row: Row, trial: Trial) -> Result:
+    async def run_one(row: Row, trial: Trial, may_retry: bool) -> None:
         async with slots:
             start = time.monotonic()
             result, detail = await judge(row, trial, options.short)
-            return report(result, f"{row.name} --trial {trial.name} ({time.monotonic() - start:.0f} s)", detail)
+        subject = f"{row.name} --trial {trial.name} ({time.monotonic() - start:.0f} s)"
+        if result is Result.STALLED and may_retry:
+            report(result, subject, detail)
+            stalled.append((row, trial))
+        else:
+            results.append(report(Result.FAILED if result is Result.STALLED else result, subject, detail))
 
     selected = [
         (row, trial)
@@ -138,7 +149,10 @@ async def run_trials(rows: list[Row], options: argparse.Namespace) -> list[Resul
         for row in rows
         if (not options.trial or trial.name in options.trial) and (not options.short or is_in_short_form(row, trial))
     ]
-    return await asyncio.gather(*(run_one(row, trial) for row, trial in selected))
+    await asyncio.gather(*(run_one(row, trial, may_retry=True) for row, trial in selected))
+    for row, trial in stalled:
+        await run_one(row, trial, may_retry=False)
+    return results
 
 
 async def run_faults(rows: list[Row], options: argparse.Namespace) -> list[Result]:
@@ -195,7 +209,7 @@ async def main() -> int:
             results += await run_trials(rows, options)
 
     counts = Counter(results)
-    print(", ".join(f"{counts[result]} {result.value.lower()}" for result in Result))
+    print(", ".join(f"{counts[result]} {result.value.lower()}" for result in Result if result in counts))
     return 1 if counts[Result.FAILED] or not results else 0
 
 

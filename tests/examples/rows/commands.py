@@ -227,6 +227,7 @@ ROWS = [
 ]
 
 WITHOUT_TRIALS = [
+    WithoutTrials("docs/tour.md#Fence a stale writer", "imitates a stale write; the row `fenced-file` has the command"),
     WithoutTrials("docs/concepts.md#Lease", "acquires a lease to show it"),
     WithoutTrials("docs/concepts.md#Queue", "shows a wait that times out"),
     WithoutTrials("docs/concepts.md#Fencing token", "prints two tokens"),

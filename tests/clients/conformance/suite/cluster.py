@@ -9,6 +9,7 @@ import json
 import os
 import signal
 import socket
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
@@ -23,19 +24,36 @@ Setting = str | int | list[str]
 POLL_MIN, POLL_MAX = 0.02, 0.5
 #: Below the kernel's range of ephemeral ports.
 PORTS = range(15_000, 31_000, 30)
+#: The sockets that reserve the latest ports of this process. The oldest is closed to make room.
+_reservations: deque[socket.socket] = deque()
+RESERVATIONS_MAX = 128
 
 
-def _free_ports() -> Iterator[int]:
-    """Yields base ports for which the client, peer and Redis ports of all three nodes are free."""
-    start = os.getpid() * 7 % len(PORTS)
-    for base in itertools.cycle([*PORTS[start:], *PORTS[:start]]):
-        with contextlib.suppress(OSError):
-            for offset in (0, 1, 2, 10, 11, 12, 20, 21, 22):
+def free_ports(candidates: range, offsets: tuple[int, ...] = (0,)) -> Iterator[int]:
+    """Yields candidates for which the ports at all offsets are free.
+
+    A port is also free before its server has started, and while it restarts. A socket that is named
+    after the port keeps concurrent test runs from choosing it then.
+    """
+    start = os.getpid() * 7 % len(candidates)
+    for base in itertools.cycle([*candidates[start:], *candidates[:start]]):
+        reservation = socket.socket(socket.AF_UNIX)
+        try:
+            reservation.bind(f"\0oarlock-test-port-{base}")
+            for offset in offsets:
                 socket.create_server(("127.0.0.1", base + offset)).close()
-            yield base
+        except OSError:
+            reservation.close()
+            continue
+
+        _reservations.append(reservation)
+        if len(_reservations) > RESERVATIONS_MAX:
+            _reservations.popleft().close()
+        yield base
 
 
-_ports = _free_ports()
+#: The client, peer and Redis ports of three nodes.
+_ports = free_ports(PORTS, (0, 1, 2, 10, 11, 12, 20, 21, 22))
 
 
 class Node:
