@@ -35,15 +35,9 @@ def load() -> list[Fault]:
     return faults
 
 
-async def problems() -> list[str]:
-    """Returns one line for each patch that no longer applies."""
-    found = []
-    for fault in load():
-        try:
-            await run("git", "apply", "--check", fault.patch, cwd=ROOT)
-        except OSError:
-            found.append(f"{fault.patch.relative_to(ROOT)} does not apply")
-    return found
+def problems(row_names: set[str]) -> list[str]:
+    """Returns one line for each patch whose row is gone. tests/tidy checks that the patches apply."""
+    return [f"{fault.patch.name} names the unknown row {fault.row}" for fault in load() if fault.row not in row_names]
 
 
 async def inject(fault: Fault) -> tuple[bool, str]:

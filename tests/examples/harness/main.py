@@ -197,7 +197,7 @@ async def main() -> int:
                 sys.exit(f"no row matches {pattern}; the rows are: {' '.join(row.name for row in rows)}")
         rows = [row for row in rows if any(fnmatch.fnmatch(row.name, pattern) for pattern in options.rows)]
     else:
-        problems = coverage.problems(rows, without_trials) + await faults.problems()
+        problems = coverage.problems(rows, without_trials) + faults.problems({row.name for row in rows})
         results.append(report(Result.FAILED if problems else Result.PASSED, "the table", "\n".join(problems)))
         results += [report(Result.NOT_RUN, row.name, row.only_on_request) for row in rows if row.only_on_request]
         rows = [row for row in rows if not row.only_on_request]

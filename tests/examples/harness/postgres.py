@@ -16,8 +16,8 @@ from .lab import Lab, free_port, run
 NEEDS = ("psql", "/usr/lib/postgresql")
 
 
-async def start(lab: Lab) -> dict[str, str]:
-    """Starts a server, and returns the variables with which clients reach it, such as `PGPORT`."""
+async def start(lab: Lab) -> None:
+    """Starts a server with an empty database, and waits until it accepts queries."""
     programs = max(Path("/usr/lib/postgresql").glob("*/bin"))
     directory = lab.directory / "postgresql"
     directory.mkdir()
@@ -28,10 +28,25 @@ async def start(lab: Lab) -> dict[str, str]:
         shutil.chown(directory, "nobody")
 
     port = free_port()
-    await run(programs / "initdb", "--no-sync", "--auth=trust", "--username=postgres", "--pgdata=data", **options)
+    await run(programs / "initdb", "--no-sync", "--auth=trust", "--username=trial", "--pgdata=data", **options)
     settings = [f"--port={port}", "--listen_addresses=127.0.0.1", "--unix_socket_directories=", "--fsync=off"]
     await lab.serve(programs / "postgres", "-D", "data", *settings, port=port, stop_signal=signal.SIGQUIT, **options)
 
-    variables = {"PGHOST": "127.0.0.1", "PGPORT": str(port), "PGUSER": "postgres", "PGDATABASE": "postgres"}
-    await until(lambda: run("psql", "--command", "SELECT 1", env=os.environ | variables))
-    return variables
+    lab.values["postgres_port"] = port
+    await until(lambda: query(lab, "SELECT 1"))
+
+
+def url(lab: Lab) -> str:
+    """Returns the URL of the database."""
+    return f"postgresql://trial@127.0.0.1:{lab.values['postgres_port']}/postgres"
+
+
+def variables(lab: Lab) -> dict[str, str]:
+    """Returns the variables with which `psql` and most drivers find the database."""
+    port = str(lab.values["postgres_port"])
+    return {"PGHOST": "127.0.0.1", "PGPORT": port, "PGUSER": "trial", "PGDATABASE": "postgres"}
+
+
+async def query(lab: Lab, statement: str) -> str:
+    """Runs SQL, and returns one line for each row."""
+    return await run("psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c", statement, url(lab))

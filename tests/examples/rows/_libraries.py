@@ -6,13 +6,12 @@ import asyncio
 import os
 import tempfile
 from pathlib import Path
-from urllib.parse import urlsplit
 
+from harness import postgres
 from harness.host import Host
 from harness.journal import DONE
 from harness.lab import Lab, run
 from harness.row import Check, Violation
-from rows import _postgresql
 
 #: The amount of a ledger entry is its fencing token times this number, plus a counter. A write with a stale
 #: token has the amount 0. Each copy lists the amounts whose commit succeeded in its file `acknowledged`.
@@ -53,26 +52,19 @@ async def debian_files(*packages: str) -> Path:
 
 async def start_database(lab: Lab) -> None:
     """Starts PostgreSQL with the application's table. The example installs the fence itself."""
-    await _postgresql.start(lab)
-    await _postgresql.query(lab, "CREATE TABLE entries (id bigserial, amount bigint)")
+    await postgres.start(lab)
+    await postgres.query(lab, "CREATE TABLE entries (id bigserial, amount bigint)")
 
 
 def connect_to_database(host: Host) -> None:
     """Sets the variables from which the drivers read the address of the database."""
-    url = urlsplit(_postgresql.url(host.lab))
-    host.variables |= {
-        "PGHOST": str(url.hostname),
-        "PGPORT": str(url.port),
-        "PGUSER": str(url.username),
-        "PGDATABASE": url.path.lstrip("/"),
-        "PGSSLMODE": "disable",
-    }
+    host.variables |= postgres.variables(host.lab) | {"PGSSLMODE": "disable"}
 
 
 async def check_database(lab: Lab) -> None:
     """Every acknowledged entry is stored, and no entry follows one with a higher token."""
     acknowledged = {int(line) for path in lab.directory.glob("*/acknowledged") for line in path.read_text().split()}
-    stored = [int(line) for line in (await _postgresql.query(lab, "SELECT amount FROM entries ORDER BY id")).split()]
+    stored = [int(line) for line in (await postgres.query(lab, "SELECT amount FROM entries ORDER BY id")).split()]
     if lost := acknowledged - set(stored):
         raise Violation(Check.STALE_WRITE, f"{len(lost)} of {len(acknowledged)} acknowledged entries were lost")
     _check_tokens(lab, [amount // AMOUNTS_PER_TOKEN for amount in stored])

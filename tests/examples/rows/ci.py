@@ -123,7 +123,9 @@ def github(name: str) -> Command:
             # A pull request is closed sooner or later, whatever has happened to its deployment.
             always = job.get("if") == "always()" or "pull_request_target" in job.get("if", "")
             for step in job["steps"]:
-                variables = expand_github({**workflow.get("env", {}), **job.get("env", {}), **step.get("env", {})}, context)
+                variables = expand_github(
+                    {**workflow.get("env", {}), **job.get("env", {}), **step.get("env", {})}, context
+                )
                 variables = with_stored_token(variables, "OARLOCK_AUDIENCE", "OARLOCK_ACCESS_TOKEN", host)
                 if "run" in step:
                     run.add("bash -e", step["run"], variables, "on_cancel_too" if always else "on_success")

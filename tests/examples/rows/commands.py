@@ -58,13 +58,9 @@ def demonstration(name: str, section: str, containing: str, lock: str, rival: Ri
     )
 
 
-async def start_database(lab: Lab) -> None:
-    lab.values["database"] = await postgres.start(lab)
-
-
 async def migration(host: Host) -> list[str]:
     """The database server does the work, in statements that outlive their client by up to five seconds."""
-    host.variables |= host.lab.values["database"]
+    host.variables |= postgres.variables(host.lab)
     variables = [f"{name}={value}" for name, value in host.variables.items() if name.startswith("TRIAL_")]
     work = host.write("statement", (WORK / "work.sh").read_text())
     host.write(
@@ -148,7 +144,7 @@ ROWS = [
         name="migration",
         sources=(MIGRATION,),
         command=migration,
-        set_up=start_database,
+        set_up=postgres.start,
         needs=postgres.NEEDS,
         lock="db/schema",
         ttl_s=50,

@@ -12,14 +12,13 @@ import contextlib
 import shlex
 import subprocess
 from collections.abc import Awaitable, Callable
-from urllib.parse import urlsplit
 
+from harness import postgres
 from harness.host import Host
 from harness.journal import DONE
 from harness.lab import Lab, run
 from harness.row import Check, Quote, Rival, Row, Violation
 from harness.sources import ROOT, SourceError, block, read, replace
-from rows import _postgresql
 from rows._s3 import Store
 from suite.cluster import until
 
@@ -203,22 +202,21 @@ def _update_ledger(host: Host, section: str, script: str) -> list[str]:
 async def _install_concurrently(lab: Lab) -> None:
     """Installs the fence twice. The first installation commits only after the second has had to wait for it."""
     script = ROOT / "clients/sql/postgresql.sql"
-    install = ["psql", "-v", "ON_ERROR_STOP=1", "-d", _postgresql.url(lab), "-f", str(script)]
+    install = ["psql", "-v", "ON_ERROR_STOP=1", "-d", postgres.url(lab), "-f", str(script)]
     first = asyncio.create_task(run(*install, "--single-transaction", "-c", WAIT_FOR_BLOCKED_SESSION))
-    await until(lambda: _postgresql.query(lab, "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"))
+    await until(lambda: postgres.query(lab, "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"))
     await asyncio.gather(first, run(*install))
 
 
 async def _start_postgresql(lab: Lab) -> None:
-    await _postgresql.start(lab)
+    await postgres.start(lab)
     await _install_concurrently(lab)
-    await _postgresql.query(lab, "CREATE TABLE payments (id serial, copy text)")
-    await _postgresql.query(lab, "INSERT INTO payments (copy) VALUES ('initial')")
+    await postgres.query(lab, "CREATE TABLE payments (id serial, copy text)")
+    await postgres.query(lab, "INSERT INTO payments (copy) VALUES ('initial')")
 
 
 async def _postgresql_command(host: Host) -> list[str]:
-    url = urlsplit(_postgresql.url(host.lab))
-    host.variables |= {"PGHOST": "127.0.0.1", "PGPORT": str(url.port), "PGUSER": "trial", "PGDATABASE": "postgres"}
+    host.variables |= postgres.variables(host.lab)
     host.write("step", STEP)
     host.write("step.sql", POSTGRESQL_STEP)
     work = "INSERT INTO payments (copy) VALUES ('$TRIAL_COPY');\n\\i step.sql"
@@ -226,7 +224,7 @@ async def _postgresql_command(host: Host) -> list[str]:
 
 
 async def _read_postgresql(lab: Lab) -> str:
-    return await _postgresql.query(lab, "SELECT copy FROM payments ORDER BY id")
+    return await postgres.query(lab, "SELECT copy FROM payments ORDER BY id")
 
 
 async def _create_sqlite(lab: Lab) -> None:
@@ -290,7 +288,7 @@ ROWS = [
         rival=Rival.EXITS,
         set_up=_start_postgresql,
         check_resource=_resource_check(_read_postgresql, _one_line_each),
-        needs=_postgresql.NEEDS,
+        needs=postgres.NEEDS,
     ),
     Row(
         name="fenced-sqlite",

@@ -8,11 +8,12 @@ import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from harness import postgres
 from harness.host import WORK, Host
 from harness.lab import Lab, build_once, free_port, run
 from harness.row import Freed, OnResume, Quote, Rival, Row, WithoutTrials
 from harness.sources import ROOT, block, read, replace
-from rows import _libraries, _postgresql
+from rows import _libraries
 
 README = "clients/go/README.md"
 SERVICE = "clients/go/examples/reports/main.go"
@@ -202,7 +203,7 @@ ROWS = [
         after_sigterm=Freed.BY_EXPIRY,
         set_up=_libraries.start_database,
         check_resource=_libraries.check_database,
-        needs=("go", "apt-get", *_postgresql.NEEDS),
+        needs=("go", "apt-get", *postgres.NEEDS),
     ),
     Row(
         name="go-http",

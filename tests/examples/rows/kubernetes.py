@@ -12,13 +12,12 @@ import secrets
 import shutil
 from pathlib import Path
 
-from suite.cluster import until
-
 from harness.host import Host
 from harness.journal import DONE
 from harness.lab import BINARY, RUN_CLEANUP, Lab, build_once, free_port, run, serve
 from harness.row import Check, Command, Quote, Rival, Row, Violation, WithoutTrials
 from harness.sources import ROOT, block, read, replace
+from suite.cluster import until
 
 FENCING = "docs/guides/kubernetes-fencing.md"
 FREEZES = "docs/guides/kubernetes-freezes.md"
@@ -102,7 +101,9 @@ async def install_first_release(lab: Lab) -> None:
     installer = Host(lab, "installer", 0)
     prepare(installer)
     variables = installer.variables | {"TRIAL_JOURNAL": str(installer.directory / "no-journal")}
-    script = replace(block(f"{FENCING}#Helm", "oarlock run prod/"), "--namespace shop", f"--namespace {lab.values['namespace']}")
+    script = replace(
+        block(f"{FENCING}#Helm", "oarlock run prod/"), "--namespace shop", f"--namespace {lab.values['namespace']}"
+    )
     await run("bash", "-c", script, cwd=installer.directory, env=variables)
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Awaitable, Callable
 
+from harness import postgres
 from harness.host import WORK, Host
 from harness.lab import Lab
 from harness.row import Check, ExpectedFailure, Freed, OnResume, Quote, Rival, Row, Violation, WithoutTrials
 from harness.sources import ROOT, block, read, replace
-from rows import _postgresql
 
 README = "clients/python/README.md"
 SERVICE = "clients/python/examples/service.py"
@@ -73,14 +73,14 @@ async def service_request(host: Host) -> list[str]:
 
 async def create_ledger(lab: Lab) -> None:
     """Starts PostgreSQL with the table of the example, but without the fence."""
-    await _postgresql.start(lab)
-    await _postgresql.query(lab, "CREATE TABLE entries (id serial, amount bigint)")
+    await postgres.start(lab)
+    await postgres.query(lab, "CREATE TABLE entries (id serial, amount bigint)")
 
 
 async def ledger(host: Host) -> list[str]:
     """Runs the SQL example. Each amount that it posts is its fencing token."""
     replacements = {
-        "dbname=ledger": _postgresql.url(host.lab),
+        "dbname=ledger": postgres.url(host.lab),
         "(100, -40)": "work.steps(lock.token)",
         "wait=60": "wait=600",
     }
@@ -89,7 +89,7 @@ async def ledger(host: Host) -> list[str]:
 
 async def check_ledger(lab: Lab) -> None:
     """No entry may follow an entry of a later holder."""
-    tokens = [int(token) for token in (await _postgresql.query(lab, "SELECT amount FROM entries ORDER BY id")).split()]
+    tokens = [int(token) for token in (await postgres.query(lab, "SELECT amount FROM entries ORDER BY id")).split()]
     if tokens != sorted(tokens):
         raise Violation(Check.STALE_WRITE, f"the entries have the tokens {tokens}")
     if lab.journal.entries() and not tokens:
@@ -210,7 +210,7 @@ ROWS = [
         after_sigterm=Freed.BY_EXPIRY,
         set_up=create_ledger,
         check_resource=check_ledger,
-        needs=_postgresql.NEEDS,
+        needs=postgres.NEEDS,
     ),
     Row(
         name="python-service",

@@ -162,4 +162,6 @@ ROWS = [
     ),
 ]
 
-WITHOUT_TRIALS = [WithoutTrials(f"{JOBS}/nightly.timer", "only starts nightly.service; tests/it verifies and enables it")]
+WITHOUT_TRIALS = [
+    WithoutTrials(f"{JOBS}/nightly.timer", "only starts nightly.service; tests/it verifies and enables it")
+]

@@ -6,11 +6,12 @@ import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from harness import postgres
 from harness.host import WORK, Host
 from harness.lab import Lab, build_once, free_port
 from harness.row import Freed, OnResume, Quote, Rival, Row, WithoutTrials
 from harness.sources import ROOT, block, read, replace
-from rows import _libraries, _postgresql
+from rows import _libraries
 
 README = "clients/typescript/README.md"
 SERVICE = "clients/typescript/examples/report-service.mjs"
@@ -144,7 +145,7 @@ ROWS = [
         after_sigterm=Freed.BY_EXPIRY,
         set_up=_libraries.start_database,
         check_resource=_libraries.check_database,
-        needs=("node", "apt-get", *_postgresql.NEEDS),
+        needs=("node", "apt-get", *postgres.NEEDS),
     ),
     Row(
         name="typescript-http",
