@@ -173,8 +173,10 @@ fn stale_bugs(files: &[File]) -> Vec<String> {
     for File { path, text } in bugs {
         let command = text.lines().find_map(|line| line.strip_prefix("Test: ")).unwrap_or_default();
         let runs_tests = command.contains("cargo test");
-        if command.is_empty() || runs_tests && !command.split(' ').any(|word| tests.contains(word))
-        {
+        let has_test = !runs_tests || command.split(' ').any(|word| tests.contains(word));
+        // The harness of the examples checks the row that a patch names.
+        let names_trial = path.starts_with("tests/examples/faults/");
+        if !names_trial && (command.is_empty() || !has_test) {
             violations.push(format!("{path}: no test `{command}` exists"));
         }
         if let Err(why) = check_patch(text) {

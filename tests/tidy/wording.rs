@@ -52,7 +52,9 @@ fn machine_paths(files: &[File]) -> Vec<String> {
 }
 
 fn stray_spaces(files: &[File]) -> Vec<String> {
-    let ours = files.iter().filter(|f| f.path != "Cargo.lock").cloned();
+    // A patch quotes the lines of other files, with a space in front.
+    let ours =
+        files.iter().filter(|f| f.path != "Cargo.lock" && !f.has_extension("patch")).cloned();
     // gofmt indents with tabs.
     let (go, others): (Vec<File>, Vec<File>) = ours.partition(|file| file.has_extension("go"));
     let mut violations = find_lines(&others, |line| line.contains('\t') || line.ends_with(' '));
