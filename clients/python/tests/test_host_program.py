@@ -20,6 +20,7 @@ from unittest import mock
 
 from mock_node import (
     HANG,
+    TEST_TIMEOUT,
     Node,
     ReceivedRequest,
     Reply,
@@ -224,6 +225,16 @@ class Background(WithNodes):
         node = self.node(stops)
         with self.assertRaisesRegex(UnknownOutcome, "background thread is not running"):
             Client(node.endpoint, timeout=timeout).lock("a", wait=math.inf).acquire()
+
+
+class Waiting(unittest.TestCase):
+    def test_wait_ends_although_its_timeout_passes_before_it_sleeps(self) -> None:
+        program = (
+            "from oarlock._event import Mailbox\n"
+            "for _ in range(2000):\n"
+            "    for timeout in (0, 1e-9, 1e-7, 1e-6): Mailbox().get(timeout)\n"
+        )
+        subprocess.run([sys.executable, "-c", program], timeout=TEST_TIMEOUT, check=True)
 
 
 class FrozenTime(WithNodes):

@@ -10,13 +10,12 @@ from __future__ import annotations
 
 import contextlib
 import sys
-
-# gevent and eventlet replace `queue.SimpleQueue` with a class that is not thread-safe.
-from _queue import Empty, SimpleQueue
+from collections import deque
 from typing import Callable, Generic, TypeVar
 
 from . import _clock
 from ._green import current_hub
+from ._native import original
 
 T = TypeVar("T")
 
@@ -24,17 +23,28 @@ T = TypeVar("T")
 #: Python handles the signal only afterwards.
 _SLEEP_SECONDS_MAX = 0.2 if sys.platform == "win32" else 3600.0
 
+# gevent and eventlet replace this function, and their locks do not work across threads.
+_allocate_lock = original("_thread", "allocate_lock")
+
 
 class Mailbox(Generic[T]):
     """A queue with any number of senders and one receiver. `None` only wakes the receiver."""
 
     def __init__(self) -> None:
-        self._items: SimpleQueue[T | None] = SimpleQueue()
+        # Not a `SimpleQueue`: before Python 3.13, its `get` ignores a timeout that has passed by
+        # the time it starts to sleep, and then blocks forever.
+        self._items: deque[T | None] = deque()
+        #: A semaphore, not a mutex: senders only release it, and the receiver sleeps on it.
+        self._wakeup = _allocate_lock()
+        self._wakeup.acquire()
         self._wake_greenlet: Callable[[], object] | None = None
 
     def put(self, item: T | None = None) -> None:
         """Adds an item. Never blocks."""
-        self._items.put(item)
+        self._items.append(item)
+        # It is already released if the receiver has not slept since the previous item.
+        with contextlib.suppress(RuntimeError):
+            self._wakeup.release()
         if wake := self._wake_greenlet:
             wake()
 
@@ -44,15 +54,13 @@ class Mailbox(Generic[T]):
         if hub := current_hub():
             sleep, self._wake_greenlet = hub.sleeper()
             try:
-                if self._items.empty():
+                if not self._items:
                     sleep(timeout)
             finally:
                 self._wake_greenlet = None
-            timeout = 0
-        try:
-            return self._items.get(timeout=timeout)
-        except Empty:
-            return None
+        elif not self._items:
+            self._wakeup.acquire(timeout=timeout)
+        return self._items.popleft() if self._items else None
 
 
 class OneShotEvent:
