@@ -81,7 +81,9 @@ _JOINS_ONLY_PREVIOUS = re.compile(
     r"\u06c3-\u06cb\u06cd\u06cf\u06d2-\u06d5\u06ee\u06ef]"
 )
 #: Enclosed Latin letters, which Unicode classifies as symbols but also as alphabetic.
-_ENCLOSED_LETTER = re.compile(r"[\u24b6-\u24e9\U0001f130-\U0001f189]")
+_ENCLOSED_LETTER = re.compile(
+    r"[\u24b6-\u24e9\U0001f130-\U0001f149\U0001f150-\U0001f169\U0001f170-\U0001f189]"
+)
 
 
 def check_text(text: str, what: str, bytes_max: int, error_type: str = "bad-request") -> None:
