@@ -136,6 +136,7 @@ func compareSizes(t *testing.T, node *oarlocktest.Server) {
 		compareAcquire(t, node, "metadata", "anna", 100, map[string]string{"a": "b", "reason": value})
 	}
 	compareAcquire(t, node, "metadata", "anna", 100, map[string]string{"oarlock.as": strings.Repeat("x", 5000)})
+	compareAcquire(t, node, "metadata", "anna", 100, map[string]string{"oarlock.other": strings.Repeat("x", 5000)})
 	compareAcquire(t, node, "permits", "anna", 100_000, nil)
 	compareAcquire(t, node, "permits", "anna", 100_001, nil)
 	compareAcquire(t, node, "two//flaws", "a\nb", 100, nil)

@@ -17,7 +17,7 @@ const BODY_BYTES_MAX = 65_536;
 const PERMITS_MAX = 100_000;
 
 /** Nodes discard their own metadata keys from a request, so these do not count toward the limit. */
-const RESERVED_KEY_PREFIX = "oarlock.";
+const RESERVED_KEY = /^oarlock\.(as|background|build|identity|max_hold|once|override|run|subject)$/;
 
 /** Ranges of code points that are invisible, or look like an ordinary space. */
 // deno-fmt-ignore
@@ -106,7 +106,7 @@ function validatePrefix(prefix) {
 
 /** @param {Record<string, string>} metadata */
 function validateMetadata(metadata) {
-  const counted = Object.entries(metadata).filter(([key]) => !key.startsWith(RESERVED_KEY_PREFIX));
+  const counted = Object.entries(metadata).filter(([key]) => !RESERVED_KEY.test(key));
   const bytes = Buffer.byteLength(counted.flat().join(""));
   if (bytes <= METADATA_BYTES_MAX) {
     return;

@@ -103,6 +103,7 @@ test("acquire checks sizes as a node does", needsCluster, async () => {
     await compareAcquire("metadata", { metadata: { a: "bc", d: value } });
   }
   await compareAcquire("metadata", { metadata: { "oarlock.as": "x".repeat(5_000) } });
+  await compareAcquire("metadata", { metadata: { "oarlock.other": "x".repeat(5_000) } });
   for (const limit of [100_000, 100_001]) {
     await compareAcquire("permits", { limit });
   }

@@ -22,9 +22,19 @@ const (
 	permitsMax       = 100_000
 )
 
-// reservedKeyPrefix starts the metadata keys of the nodes. Nodes discard these from a request, so
+// reservedKeys are the metadata keys of the nodes. Nodes discard these from a request, so
 // they do not count toward the limit.
-const reservedKeyPrefix = "oarlock."
+var reservedKeys = map[string]bool{
+	"oarlock.as":         true,
+	"oarlock.background": true,
+	"oarlock.build":      true,
+	"oarlock.identity":   true,
+	"oarlock.max_hold":   true,
+	"oarlock.once":       true,
+	"oarlock.override":   true,
+	"oarlock.run":        true,
+	"oarlock.subject":    true,
+}
 
 // Problem is the error response with which a node would reject the input.
 type Problem struct {
@@ -101,7 +111,7 @@ func Prefix(prefix string) *Problem {
 func metadataSize(metadata map[string]string) *Problem {
 	size := 0
 	for key, value := range metadata {
-		if !strings.HasPrefix(key, reservedKeyPrefix) {
+		if !reservedKeys[key] {
 			size += len(key) + len(value)
 		}
 	}
