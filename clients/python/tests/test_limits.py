@@ -99,6 +99,7 @@ def calls(cluster: Cluster) -> dict[str, object]:
         found += [partial(once, "b", metadata={"keys": value})]
     for key in [*_limits._RESERVED_KEYS, "oarlock.other"]:
         found += [partial(lock, metadata={key: "v" * 4096})]
+    found += [partial(lock, metadata={"key": "v" * 70_000})]
     for limit in (100_000, 100_001, 2**64):
         found += [
             partial(lock, permits=limit, limit=limit),

@@ -62,6 +62,16 @@ class Blocking(WithFake):
         self.cluster.lose("a")
         self.assertEqual(signals, [True, True])
 
+    def test_signals_of_a_grant_stay_set_after_the_next_grant(self) -> None:
+        lock = self.client.campaign("a", ttl=LONG)
+        with self.assertRaises(LockLost), lock:
+            signals = [lock.ended, lock.lost]
+            self.cluster.lose("a")
+
+        with lock:
+            self.assertEqual(signals, [True, True], "a worker of the earlier term must stop")
+            self.assertEqual([lock.ended, lock.lost], [False, False])
+
     def test_failed_acquire_sets_ended(self) -> None:
         self.cluster.hold("a")
         lock = self.client.lock("a")

@@ -462,14 +462,14 @@ class AsyncLock(BaseLock):
     def ended(self) -> AsyncEnded:
         """The signal to stop working: it is set when the lock is lost or released.
 
-        It may be read before the acquire, and stays set until this object is granted again.
+        Read while the lock is held, it describes that grant. Otherwise, it follows this object.
         """
-        return AsyncEnded(self._signals)
+        return AsyncEnded(self._signals.for_new_signal())
 
     @property
     def lost(self) -> AsyncLost:
         """Like `ended`, but not set when this program releases the lock."""
-        return AsyncLost(self._signals)
+        return AsyncLost(self._signals.for_new_signal())
 
 
 class AsyncEnded(BaseEnded):

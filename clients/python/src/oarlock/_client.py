@@ -492,14 +492,14 @@ class Lock(BaseLock):
     def ended(self) -> Ended:
         """The signal to stop working: it is set when the lock is lost or released.
 
-        It may be read before the acquire, and stays set until this object is granted again.
+        Read while the lock is held, it describes that grant. Otherwise, it follows this object.
         """
-        return Ended(self._signals)
+        return Ended(self._signals.for_new_signal())
 
     @property
     def lost(self) -> Lost:
         """Like `ended`, but not set when this program releases the lock."""
-        return Lost(self._signals)
+        return Lost(self._signals.for_new_signal())
 
 
 class Ended(BaseEnded):

@@ -3,7 +3,7 @@
 The client applies them before it sends a request, so that the fake cluster rejects the same input
 as a node. Each check raises the `Refused` that a node would respond with, because programs already
 catch that error. No check may be stricter than the node's: see `src/lock/types/limits.rs` and
-`src/protocols/net/name_validation.rs` in the repository.
+`src/text/name_validation.rs` in the repository.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ NAME_BYTES_MAX = 512
 OWNER_BYTES_MAX = 256
 REASON_BYTES_MAX = 1024
 METADATA_BYTES_MAX = 4096
+BODY_BYTES_MAX = 64 * 1024
 PERMITS_MAX = 100_000
 TOKEN_MAX = 2**53 - 1
 REVISION_MAX = 2**64 - 1
@@ -38,7 +39,11 @@ _RESERVED_KEYS = frozenset(
     )
 )
 
-_TITLES = {"bad-name": "Invalid lock name", "bad-request": "Invalid request"}
+_TITLES_AND_STATUSES = {
+    "bad-name": ("Invalid lock name", 400),
+    "bad-request": ("Invalid request", 400),
+    "body-too-large": ("The request body is too large", 413),
+}
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 #: Characters that are invisible or look like an ordinary space.
@@ -108,7 +113,8 @@ def check_metadata(metadata: Mapping[str, str]) -> None:
     size = len("".join(entries).encode())
     if size > METADATA_BYTES_MAX:
         detail = f"metadata must be at most {METADATA_BYTES_MAX} bytes long, got {size}"
-        raise _rejection("bad-request", f"{detail}; it includes the reason")
+        error_type = "body-too-large" if size > BODY_BYTES_MAX else "bad-request"
+        raise _rejection(error_type, f"{detail}; it includes the reason")
 
 
 def check_prefix(prefix: str) -> None:
@@ -184,5 +190,6 @@ def _bad_name(problem: str) -> Refused:
 
 
 def _rejection(error_type: str, detail: str) -> Refused:
-    problem = {"type": error_type, "title": _TITLES[error_type], "status": 400, "detail": detail}
+    title, status = _TITLES_AND_STATUSES[error_type]
+    problem = {"type": error_type, "title": title, "status": status, "detail": detail}
     return Refused(detail, {**problem, "outcome": "not_done"})

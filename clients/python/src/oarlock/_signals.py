@@ -1,16 +1,19 @@
 """The state behind `lock.lost` and `lock.ended`, shared by the blocking API and the asyncio API.
 
-A program may pass a signal to a worker before it acquires the lock, and may acquire the same lock
-object again. A signal therefore describes the most recent grant of its lock object:
+A signal that is read while the lock is held describes that grant, and is never cleared. A worker of
+an earlier term therefore stops even if it checks its signal only after the next grant.
+
+A signal that is read at any other time, such as before the acquire, describes the most recent grant
+of its lock object:
 
     before the first grant      neither signal is set, and `wait` blocks
     while the lock is held      the same
     after a release             `ended` is set
     after a loss                both are set
 
-A signal stays set until the next grant. If it were cleared when the next acquire starts, a worker
-that missed it would continue while this process waits in the queue. If the first acquire fails,
-`ended` is set too, so that no worker waits for a grant that does not come.
+It stays set until the next grant. If it were cleared when the next acquire starts, a worker that
+missed it would continue while this process waits in the queue. If the first acquire fails, `ended`
+is set too, so that no worker waits for a grant that does not come.
 """
 
 from __future__ import annotations
@@ -40,6 +43,16 @@ class SignalState:
         """Makes the signals describe `acquisition`."""
         self.acquisition = acquisition
         self.started.set()
+
+    def for_new_signal(self) -> SignalState:
+        """Returns a state that stays with the current grant if there is one, and otherwise this."""
+        acquisition = self.acquisition
+        if acquisition is None or acquisition.holding is None or acquisition.has_ended:
+            return self
+
+        state_of_grant = SignalState()
+        state_of_grant.follow(acquisition)
+        return state_of_grant
 
 
 class BaseSignal:
