@@ -260,8 +260,9 @@ impl GlobalArgs {
         if self.token_file.is_some() || !matches!(self.audience(), Ok(None)) {
             return;
         }
+        // A pipe was already read for the credentials, and a second read could block.
         if let Some(ignored) = variable("OARLOCK_ACCESS_TOKEN")
-            && variable("OARLOCK_TOKEN_FILE").is_some()
+            && file(None, "OARLOCK_TOKEN_FILE").is_some_and(|path| path.is_file())
             && let Ok(used) = self.token()
             && used.as_deref() != text::access_token(&ignored)
         {

@@ -127,7 +127,8 @@ fn no_leader(unchecked: &[u64]) -> String {
     let ids: Vec<String> = unchecked.iter().map(u64::to_string).collect();
     format!(
         "the responding nodes know no leader with a quorum, but nodes {} could not be checked and \
-         may have one. Run `oarlock ready` on their hosts, and start the nodes that are down",
+         may have one. Run `oarlock ready` on their hosts, and start the nodes that are down. \
+         Only if their hosts are lost permanently, see `oarlock restore --help`",
         ids.join(", ")
     )
 }
@@ -356,7 +357,7 @@ mod tests {
         };
         let expired = message(ProbeError::BadCertificate("its certificate has expired".to_owned()));
         assert!(expired.contains("nodes 2, 3 could not be checked"), "{expired}");
-        assert!(!expired.contains("restore"), "{expired}");
-        assert!(message(ProbeError::NotListening("refused".to_owned())).contains("restore"));
+        assert!(!expired.contains("the cluster has no leader"), "{expired}");
+        assert!(message(ProbeError::NotListening("refused".to_owned())).contains("has no leader"));
     }
 }

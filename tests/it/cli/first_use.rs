@@ -93,6 +93,12 @@ fn token_file_that_overrides_another_token_causes_warning() {
     assert_eq!(with_file(&team, "run a -- true").matches("is ignored").count(), 1);
     assert!(!with_file(&admin, "whoami").contains("warning"));
     assert!(!with_file(&team, "whoami --token-file admin.txt").contains("warning"));
+
+    let mut with_pipe = Command::new("sh");
+    let script = r#"cat admin.txt | OARLOCK_TOKEN_FILE=/dev/stdin "$0" whoami"#;
+    with_pipe.args(["-c", script, env!("CARGO_BIN_EXE_oarlock")]).current_dir(&cluster.dir);
+    with_pipe.env("OARLOCK_ENDPOINTS", cluster.api(1)).env("OARLOCK_ACCESS_TOKEN", &admin);
+    assert!(!output_of(with_pipe).contains("warning"));
 }
 
 #[test]

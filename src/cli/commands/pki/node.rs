@@ -102,6 +102,7 @@ fn next_steps(
     present: Option<&[String]>,
     listed: usize,
 ) -> String {
+    let has_configuration = dir.join(format!("node-{id}.toml")).exists();
     let dir = dir.display();
     let mut text = if hosts.is_empty() {
         format!(
@@ -126,12 +127,18 @@ fn next_steps(
             "Copy {dir}/node-{id}.crt over the old certificate on node {id}, usually \
              /etc/oarlock/node-{id}.crt. The node reloads it within five seconds."
         );
+    } else if !hosts.is_empty() && !has_configuration {
+        text.push_str(
+            "No configuration file was written, because the other nodes cannot reach a loopback \
+             address.\n",
+        );
     } else if !hosts.is_empty() {
         if listed < 3 {
             let _ = writeln!(
                 text,
                 "The configuration files list only {listed} of the three nodes that a cluster \
-                 needs."
+                 needs. Each node needs its own host; on one machine, use 127.0.0.1, 127.0.0.2 and \
+                 127.0.0.3."
             );
         }
         let _ = writeln!(
@@ -179,6 +186,11 @@ fn configure(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, CliError> {
         // Other machines cannot reach a loopback address, so prefer any other.
         let host = hosts.into_iter().min_by_key(|host| ALWAYS.contains(&host.as_str()));
         members.extend(host.map(|host| Member { id, host }));
+    }
+    // Members on other machines could not reach a member on loopback.
+    let is_loopback = |member: &Member| ALWAYS.contains(&member.host.as_str());
+    if !members.iter().all(|member| is_loopback(member) || member.host.starts_with("127.")) {
+        members.retain(|member| !is_loopback(member));
     }
     // A host that lost its disk rejoins with a new id, so keep only the highest id per host.
     members.sort_unstable_by_key(|member| Reverse(member.id));
@@ -287,5 +299,10 @@ mod tests {
             let config = oarlock_node::config::Config::parse(&text, []).expect("valid");
             assert_eq!(config.api_address, address);
         }
+        assert_eq!(
+            configure(dir, "locks").expect("written"),
+            [3],
+            "node 3 cannot reach the others"
+        );
     }
 }
