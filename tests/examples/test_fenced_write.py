@@ -33,6 +33,10 @@ class InputTest(ScriptTest):
             ["sh", "-c", line], cwd=self.directory, env=variables, capture_output=True, text=True, timeout=TIMEOUT_S
         )
 
+    def test_producer_does_not_run_without_a_token(self) -> None:
+        self.assert_exit(self.shell("fenced-write report '' -- touch ran"), 2, "is missing")
+        self.assertFalse((self.directory / "ran").exists())
+
     def test_failed_producer_changes_nothing(self) -> None:
         for producer in ("false", "sh -c 'echo half; exit 1'", "sh -c 'echo half; kill -KILL $$'", "missing", "check"):
             with self.subTest(producer):
@@ -117,7 +121,7 @@ class ObjectTest(ScriptTest):
     def test_claim_succeeds_after_bucket_is_encrypted(self) -> None:
         self.store.curl("switched", "--request", "PUT")
         path = self.create("switched", "A")
-        self.assert_exit(self.claim(path, 5), 2, "use a bucket with SSE-KMS")
+        self.assert_exit(self.claim(path, 5), 2, "switch the bucket to SSE-KMS")
         self.store.encrypt("switched")
         for token in (6, 7):
             self.assert_exit(self.claim(path, token), 0)

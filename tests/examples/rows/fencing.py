@@ -37,13 +37,15 @@ work || exit
 echo "end $TRIAL_COPY"
 """
 ADD_INTEREST = """#!/bin/sh
+cat "$HOME/../balance.token" >"$HOME/token-at-read"
 tee "$HOME/seen"
 work || exit
 echo "$TRIAL_COPY"
 """
+#: The amount is the character code of the copy's name.
 FETCH_AMOUNT = """#!/bin/sh
 work || exit
-echo "'$TRIAL_COPY'"
+printf '%d' "'$TRIAL_COPY"
 """
 #: The work as statements of a transaction, so that the session is idle only while its client is paused.
 POSTGRESQL_STEP = """\\set order `step`
@@ -154,6 +156,14 @@ async def _read_balance(lab: Lab) -> str:
     return (lab.directory / "balance").read_text()
 
 
+async def _check_balance(lab: Lab) -> None:
+    """The file must have each holder's token before that holder reads it, or a former one could still write."""
+    for copy, token in {entry.copy: entry.token for entry in lab.journal.entries()}.items():
+        if int((lab.directory / copy / "token-at-read").read_text() or 0) != token:
+            raise Violation(Check.STALE_WRITE, f"{copy} read the balance before it had fenced off former holders")
+    await _resource_check(_read_balance, _one_line_each)(lab)
+
+
 async def _start_store(lab: Lab) -> None:
     store = await asyncio.to_thread(Store, lab.directory / "s3", lab.cleanup.enter_context(contextlib.ExitStack()))
     await asyncio.to_thread(store.curl, "plain/report.csv", "--request", "PUT", "--data-binary", INITIAL)
@@ -238,7 +248,8 @@ async def _sqlite_command(host: Host) -> list[str]:
 
 
 async def _read_sqlite(lab: Lab) -> str:
-    return await run("sqlite3", lab.directory / "app.db", "SELECT amount FROM payments ORDER BY rowid")
+    query = "SELECT iif(amount = 'initial', amount, char(amount)) FROM payments ORDER BY rowid"
+    return await run("sqlite3", lab.directory / "app.db", query)
 
 
 ROWS = [
@@ -263,7 +274,7 @@ ROWS = [
         pause_warning=PAUSE_WARNING,
         rival=Rival.EXITS,
         set_up=_create_files,
-        check_resource=_resource_check(_read_balance, _one_line_each),
+        check_resource=_check_balance,
         needs=("flock",),
     ),
     Row(
