@@ -30,7 +30,8 @@ EXAMPLE_PAGES = (
     ":!docs/reference/cli.md",
 )
 ACQUIRES_A_LOCK = re.compile(
-    r"oarlock (run|acquire|lock) |fenced-write|oarlock_fence|backend \"http\"|@SchedulerLock|/acquire |\$api/lock "
+    r"oarlock,? (run|acquire|lock|notify),? |/v1/(locks|hold)/"
+    r"|fenced-write|oarlock_fence|backend \"http\"|@SchedulerLock|/acquire |\$api/lock "
     r"|\.(locks?|withLocks?|tryLock|campaign|once|acquire)\(",
     re.IGNORECASE,
 )

@@ -75,8 +75,8 @@ def is_in_short_form(row: Row, trial: Trial) -> bool:
     return trial.name == "work-fails" and row.after_failure is Freed.BY_RELEASE
 
 
-async def run_trial(row: Row, trial: Trial, is_short: bool) -> tuple[list[Violation], str]:
-    """Returns the violations of one trial, and a description of what its copies did."""
+async def run_trial(row: Row, trial: Trial, is_short: bool) -> tuple[list[Violation], str, str]:
+    """Returns the violations of one trial, the output of its copies, and a description of what they did."""
     async with asyncio.timeout(TRIAL_TIMEOUT_S), contextlib.AsyncExitStack() as cleanup:
         directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="oarlock-trial-")))
         # A database server may run as another user.
@@ -93,7 +93,8 @@ async def run_trial(row: Row, trial: Trial, is_short: bool) -> tuple[list[Violat
                 await row.check_resource(lab)
         except Violation as violation:
             violations.append(violation)
-        return violations + stage.final_violations(), stage.describe()
+        output = "\n".join(host.output for host in stage.hosts)
+        return violations + stage.final_violations(), output, stage.describe()
 
 
 async def judge(row: Row, trial: Trial, is_short: bool) -> tuple[Result, str]:
@@ -101,20 +102,21 @@ async def judge(row: Row, trial: Trial, is_short: bool) -> tuple[Result, str]:
     if missing := missing_needs(row):
         return Result.FAILED, f"cannot run without {', '.join(missing)}"
     try:
-        violations, description = await run_trial(row, trial, is_short)
+        violations, output, description = await run_trial(row, trial, is_short)
     except Exception:
         return Result.FAILED, traceback.format_exc()
 
     expected = [known for known in row.expected_failures if not known.trials or trial.name in known.trials]
-    failed_checks = {violation.check for violation in violations}
-    if unexpected := failed_checks - {known.check for known in expected}:
-        result = Result.STALLED if unexpected == {Check.NO_PROGRESS} else Result.FAILED
-        return result, "\n".join([*map(str, violations), description])
+    if unexpected := [found for found in violations if not any(known.explains(found, output) for known in expected)]:
+        is_stalled = all(violation.check is Check.NO_PROGRESS for violation in unexpected)
+        return Result.STALLED if is_stalled else Result.FAILED, "\n".join([*map(str, unexpected), description])
+
+    occurred = [known for known in expected if any(known.explains(found, output) for found in violations)]
     for known in expected:
-        if known.check not in failed_checks and not known.is_intermittent:
+        if known not in occurred and not known.is_intermittent:
             return Result.FAILED, f"remove the expected failure, which did not occur: {known.reason}"
-    if violations:
-        return Result.EXPECTED_FAILURE, "\n".join(known.reason for known in expected if known.check in failed_checks)
+    if occurred:
+        return Result.EXPECTED_FAILURE, "\n".join(known.reason for known in occurred)
     return Result.PASSED, ""
 
 

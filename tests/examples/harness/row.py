@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -54,7 +55,7 @@ class Rival(Enum):
     POLLS = auto()
     #: It exits. A copy that is started after the lock has become free does the work.
     EXITS = auto()
-    #: It exits, and so does every later copy, as with `--once-per`.
+    #: It exits with 0, and so does every later copy, as with `--once-per`.
     SKIPS_TICK = auto()
 
 
@@ -96,10 +97,16 @@ class ExpectedFailure:
 
     check: Check
     reason: str
+    #: A pattern that the violation, or the output of a copy, must match. It keeps other faults from being excused.
+    evidence: str
     #: The names of the trials. Empty means all.
     trials: tuple[str, ...] = ()
     #: The fault depends on timing, so the trial may also pass.
     is_intermittent: bool = False
+
+    def explains(self, violation: Violation, output: str) -> bool:
+        """Returns whether a violation is this fault."""
+        return violation.check is self.check and re.search(self.evidence, f"{violation}\n{output}") is not None
 
 
 @dataclass(frozen=True, kw_only=True)

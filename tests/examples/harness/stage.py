@@ -112,6 +112,9 @@ class Stage:
 
         if self.row.rival is Rival.QUEUES:
             await self.wait(f"{rival.name} queues", has_queued)
+            # Only an older build may be skipped.
+            if rival.exit_code is not None and rival is self.hosts[-1]:
+                raise Violation(Check.NO_PROGRESS, f"{rival.name} exited with {rival.exit_code} instead of waiting")
         elif self.row.rival is Rival.POLLS:
             await self.wait(f"{rival.name} polls", lambda: self.row.polling_message in rival.output)
         else:

@@ -10,11 +10,13 @@ from dataclasses import dataclass
 
 from .host import Host
 from .journal import FAILED
-from .row import Check, Freed, OnResume, Violation
+from .row import Check, Freed, OnResume, Rival, Violation
 from .stage import QUIET_STEPS, Stage
 
 #: How long the cluster is down while a copy starts, in seconds.
 OUTAGE_S = 6
+#: A resumed holder works "for a moment". These steps take about ten seconds.
+LATE_STEPS_MAX = 50
 
 
 async def two_copies(stage: Stage) -> None:
@@ -26,6 +28,8 @@ async def two_copies(stage: Stage) -> None:
     token = await stage.current_token(holder)
     (rival,) = [host for host in stage.hosts if host is not holder]
     await stage.wait_for_contention(rival)
+    if stage.row.rival is Rival.SKIPS_TICK:
+        await _expect_skip(stage, rival)
 
     # A lock that is not renewed expires during this time. Where the page says so, that is no fault.
     outlasts_ttl = not stage.is_short and stage.row.is_renewed
@@ -38,6 +42,15 @@ async def two_copies(stage: Stage) -> None:
     await stage.finish(holder)
     if rival.exit_code is None:
         await stage.finish(await stage.take_over(rival))
+
+
+async def _expect_skip(stage: Stage, host: Host) -> None:
+    """A scheduled job runs once, so every other start in its period must succeed without working."""
+    await stage.wait(f"{host.name} exits", lambda: host.exit_code is not None or stage.journal.count(host.name))
+    if stage.journal.count(host.name):
+        raise Violation(Check.OVERLAP, f"{host.name} ran the scheduled job again")
+    if host.exit_code != 0:
+        raise Violation(Check.NO_PROGRESS, f"{host.name} exited with {host.exit_code} instead of skipping the job")
 
 
 async def pause(stage: Stage) -> None:
@@ -59,6 +72,7 @@ async def pause(stage: Stage) -> None:
     if stage.row.on_resume is not OnResume.STOPS:
         holder.order("finish")
     successor_token = await stage.current_token(successor)
+    steps_before_resume = stage.journal.count(holder.name)
     resumed_at = len(stage.journal.entries())
     holder.signal_all(signal.SIGCONT)
 
@@ -71,6 +85,9 @@ async def pause(stage: Stage) -> None:
         if holder.exit_code == 0 and stage.row.on_resume is not OnResume.DOES_NOT_NOTICE:
             raise Violation(Check.FALSE_SUCCESS, f"{holder.name} exited with 0 after it had lost its lock")
     await stage.wait(f"{holder.name} stops working", has_stopped_working, Check.OVERLAP)
+    late_steps = stage.journal.count(holder.name) - steps_before_resume
+    if late_steps > LATE_STEPS_MAX:
+        raise Violation(Check.OVERLAP, f"{holder.name} did {late_steps} steps after it had resumed")
 
     # The cleanup of the former holder must not have released the lock of its successor.
     if await stage.current_token(successor) != successor_token:
@@ -101,6 +118,8 @@ async def work_fails(stage: Stage) -> None:
         holder.order("fail")
         await stage.wait_for_exit(holder)
         await stage.wait_until_freed(token, stage.row.after_failure)
+        if stage.row.rival is Rival.SKIPS_TICK:
+            await _expect_skip(stage, *await stage.start_copies(1))
         await stage.finish(await stage.take_over(standby))
         return
 

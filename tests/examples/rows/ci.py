@@ -20,13 +20,17 @@ from harness.sources import ROOT, read, replace
 
 JOBS = "docs/recipes/jobs"
 
-PRINTS_LEASE_ID = ExpectedFailure(
+_PRINTS_LEASE_ID = ExpectedFailure(
     Check.SECRET,
     "`oarlock acquire` prints the lease ID of a named holder",
-    ("two-copies", "pause", "sigterm", "sigkill", "work-fails", "failover"),
+    evidence="printed a lease ID",
+    trials=("two-copies", "pause", "sigterm", "sigkill", "work-fails", "failover"),
 )
-#: In this trial, the job may give up before it has a lease.
-MAY_PRINT_LEASE_ID = dataclasses.replace(PRINTS_LEASE_ID, trials=("acquire-fails",), is_intermittent=True)
+#: In `acquire-fails`, the job may give up before it has a lease.
+PRINTS_LEASE_ID = (
+    _PRINTS_LEASE_ID,
+    dataclasses.replace(_PRINTS_LEASE_ID, trials=("acquire-fails",), is_intermittent=True),
+)
 
 
 class Run:
@@ -216,7 +220,7 @@ PIPELINE = dataclasses.replace(
     lock="deploy/staging",
     pause_warning=Quote("docs/guides/pipeline.md", "its command works for a moment before it is terminated"),
     skip_message=None,
-    expected_failures=(PRINTS_LEASE_ID, MAY_PRINT_LEASE_ID),
+    expected_failures=PRINTS_LEASE_ID,
 )
 
 # GitLab and Jenkins cancel a job by sending SIGTERM to all its processes.

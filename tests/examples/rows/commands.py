@@ -12,9 +12,9 @@ from harness.host import WORK, Host
 from harness.lab import Lab, build_once, free_port, run
 from harness.row import Access, Check, Command, ExpectedFailure, Freed, OnResume, Quote, Rival, Row, WithoutTrials
 from harness.sources import block, blocks_by_section, read, replace
+from rows.ci import PRINTS_LEASE_ID
 
 PAUSE_WARNING = Quote("docs/concepts.md", "If a holder is paused for longer than its TTL")
-PRINTS_LEASE_ID = ExpectedFailure(Check.SECRET, "`oarlock acquire` prints the lease ID of a named holder")
 
 MIGRATION = "docs/reference/run.md#Database migrations"
 REBOOT = "docs/reference/named-holders.md#Reboot one machine at a time"
@@ -91,7 +91,10 @@ async def reboot(host: Host) -> list[str]:
     host.install_work("wait-until-healthy.sh")
     host.write("uname", f"#!/bin/sh\necho {host.name}\n")
     host.write("systemctl", f"#!/bin/sh\n{block(REBOOT, 'oarlock release')}")
-    return ["bash", "-c", replace(block(REBOOT, "oarlock acquire"), "--ttl 30m", "--ttl 40s")]
+    line = block(REBOOT, "oarlock acquire")
+    # Nothing renews the lock, so only a holder that is meant to lose it gets a short TTL.
+    must_expire = host.number == 1 and host.lab.trial_name in ("pause", "sigterm", "sigkill", "work-fails")
+    return ["bash", "-c", replace(line, "--ttl 30m", "--ttl 40s") if must_expire else line]
 
 
 async def with_sudo(host: Host) -> list[str]:
@@ -150,7 +153,12 @@ ROWS = [
         ttl_s=50,
         pause_warning=Quote("docs/reference/run.md", "Until then, only fencing protects the resource"),
         expected_failures=(
-            ExpectedFailure(Check.OVERLAP, "a canceled `oarlock run` skips its lock-delay", ("sigterm",)),
+            ExpectedFailure(
+                Check.OVERLAP,
+                "a canceled `oarlock run` skips its lock-delay",
+                evidence="a worked with token",
+                trials=("sigterm",),
+            ),
         ),
     ),
     Row(
@@ -184,7 +192,7 @@ ROWS = [
         after_sigterm=Freed.BY_EXPIRY,
         after_failure=Freed.BY_EXPIRY,
         sigterm_to_group=True,
-        expected_failures=(dataclasses.replace(PRINTS_LEASE_ID, is_intermittent=True),),
+        expected_failures=PRINTS_LEASE_ID,
     ),
     Row(
         name="sudo",
@@ -223,10 +231,12 @@ ROWS = [
 ]
 
 WITHOUT_TRIALS = [
+    WithoutTrials("docs/guides/notifications.md#Set it up", "runs no work of the user; tests/it stops its instances"),
     WithoutTrials("docs/tour.md#Fence a stale writer", "imitates a stale write; the row `fenced-file` has the command"),
     WithoutTrials("docs/concepts.md#Lease", "acquires a lease to show it"),
     WithoutTrials("docs/concepts.md#Queue", "shows a wait that times out"),
     WithoutTrials("docs/concepts.md#Fencing token", "prints two tokens"),
+    WithoutTrials("docs/concepts.md#Session", "acquires two locks to show a session"),
     WithoutTrials("docs/concepts.md#Freeze", "shows a rejection"),
     WithoutTrials("docs/guides/deployments.md#Freeze now", "shows a rejection"),
     WithoutTrials("docs/reference/named-holders.md#Reserve an environment for yourself", "a person does the work"),

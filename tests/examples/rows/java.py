@@ -32,6 +32,7 @@ JVM_OPTIONS = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xshare:auto")
 LOADING_IN_RESTART = ExpectedFailure(
     Check.NO_PROGRESS,
     "a node that stops answers Redis commands with LOADING, which the library does not retry",
+    evidence="LOADING",
     trials=("failover",),
     is_intermittent=True,
 )
@@ -40,7 +41,7 @@ LOADING_IN_RESTART = ExpectedFailure(
 def shedlock_class(cron: str) -> str:
     """Returns the ShedLock class with the shortest durations that it accepts, and another schedule."""
     code = replace(block(SHEDLOCK, "class "), PLACEHOLDER, 'TrialApplication.work("-");')
-    code = replace(replace(code, '"2h"', '"30s"'), '"5m"', '"0s"')
+    code = replace(replace(code, '"2h"', '"30s"'), '"5m"', '"1s"')
     return replace(code, "0 0 3 * * *", cron)
 
 

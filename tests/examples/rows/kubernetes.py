@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
 import secrets
 import shutil
 from pathlib import Path
@@ -129,13 +130,33 @@ def deployment(section: str) -> Command:
         prepare(host)
         namespace = host.lab.values["namespace"]
         script = replace(block(section, "oarlock run prod/"), "--namespace shop", f"--namespace {namespace}")
-        return ["bash", "-c", script.replace("wait-for-gate shop", f"wait-for-gate {namespace}")]
+        script = script.replace("wait-for-gate shop", f"wait-for-gate {namespace}")
+        host.lab.values[host.name] = (host, script)
+        return ["bash", "-c", script]
 
     return command
 
 
+async def repeat_paused_holder(lab: Lab) -> None:
+    """Deploys with the first holder's old token, as if `oarlock run` had not stopped that holder in time."""
+    first_step = lab.journal.entries()[0]
+    host, script = lab.values[first_step.copy]
+    # With `wait-for-gate`, the command would not get as far as the write.
+    script = re.sub(r"oarlock run .*? -- |wait-for-gate .*", "", script)
+    variables = host.variables | {"OARLOCK_TOKEN": str(first_step.token), "TRIAL_JOURNAL": "no-journal"}
+    try:
+        await run("bash", "-c", script, cwd=host.directory, env=variables)
+    except OSError as error:
+        if not re.search("stale fencing token|is frozen", str(error)):
+            raise
+    else:
+        raise Violation(Check.STALE_WRITE, "the command of the former holder succeeded with its old token")
+
+
 async def check_latest_release(lab: Lab) -> None:
     """The workload must be that of the last copy that has completed its work."""
+    if lab.trial_name == "pause":
+        await repeat_paused_holder(lab)
     completed = [entry for entry in lab.journal.entries() if entry.event == DONE]
     if not completed:
         return

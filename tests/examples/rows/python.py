@@ -249,6 +249,7 @@ ROWS = [
             ExpectedFailure(
                 Check.NO_PROGRESS,
                 "a node that restarts can respond with LOADING, which ends the wait of a standby",
+                evidence="BusyLoadingError",
                 trials=("failover",),
                 is_intermittent=True,
             ),

@@ -18,7 +18,13 @@ work() {
         read -r order <"$TRIAL_ORDER"
         case $order in
             finish) record 'done' && return 0 ;;
-            fail) record failed && echo "the work failed" >&2 && return 1 ;;
+            fail)
+                # A later command of the job succeeds, and must not turn the job into a success.
+                [ ! -w "$TRIAL_ORDER" ] || echo finish >"$TRIAL_ORDER"
+                record failed
+                echo "the work failed" >&2
+                return 1
+                ;;
         esac
     done
 }

@@ -1,29 +1,47 @@
-"""Tests the examples for a lock that is held by a connection, when the other end goes silent."""
+"""Tests faults that only some examples can have: a silent connection, and a loss between two jobs."""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
 import dataclasses
+import json
 import socket
 import struct
 import tempfile
 import unittest
 from pathlib import Path
 
+from harness.host import Host
 from harness.lab import Lab
+from harness.main import load_table
 from harness.row import Check, Row
 from harness.stage import Stage
-from rows.commands import ROWS
 
-(HOLD_JAVA,) = [row for row in ROWS if row.name == "hold-java"]
+ROWS = {row.name: row for row in load_table()[0]}
+HOLD_JAVA = ROWS["hold-java"]
 
 SO_ATTACH_FILTER = 26
 #: The BPF program `ret #0`, which drops every packet.
 DROP_ALL = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
 
 
-class HeldConnectionTest(unittest.IsolatedAsyncioTestCase):
+def losing_its_lock(row: Row) -> Row:
+    """Returns a pipeline whose lock is released right after the step that acquires it."""
+
+    async def command(host: Host) -> list[str]:
+        command_line = await row.command(host)
+        steps_file = Path(command_line[-1])
+        steps = json.loads(steps_file.read_text())
+        (index,) = [i for i, step in enumerate(steps) if "oarlock acquire" in Path(step["command"][-1]).read_text()]
+        steps.insert(index + 1, steps[index] | {"command": ["oarlock", "release"]})
+        steps_file.write_text(json.dumps(steps))
+        return command_line
+
+    return dataclasses.replace(row, command=command)
+
+
+class ExampleTest(unittest.IsolatedAsyncioTestCase):
     async def start(self, row: Row) -> Stage:
         directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
         cleanup = await self.enterAsyncContext(contextlib.AsyncExitStack())
@@ -31,6 +49,20 @@ class HeldConnectionTest(unittest.IsolatedAsyncioTestCase):
         await lab.start(1)
         return Stage(lab, is_short=True)
 
+
+class PipelineTest(ExampleTest):
+    async def test_job_does_not_run_after_the_pipeline_has_lost_its_lock(self) -> None:
+        for name in ("github-pipeline", "gitlab-pipeline", "github-pull-request"):
+            with self.subTest(name):
+                stage = await self.start(losing_its_lock(ROWS[name]))
+                (run,) = await stage.start_copies(1)
+                run.order("finish")
+                await stage.wait_for_exit(run)
+                self.assertEqual((run.exit_code, stage.journal.entries()), (1, []))
+                self.assertIn("is released", run.output)
+
+
+class HeldConnectionTest(ExampleTest):
     async def test_program_stops_when_its_node_hangs(self) -> None:
         stage = await self.start(HOLD_JAVA)
         (holder,) = await stage.start_copies(1)
