@@ -140,4 +140,4 @@ class Limits(unittest.TestCase):
             if result != expected[description]
         ]
         self.assertEqual(differences, [], "\n".join(differences))
-        self.assertEqual(len(set(expected.values())), 3, "accepted, bad-name and bad-request")
+        self.assertEqual(len(set(expected.values())), 4, "accepted, and three error types")
