@@ -56,7 +56,8 @@ impl Hosts {
         }
         hosts.wait_until_ready();
         let config = hosts.nodes[0].config();
-        hosts.run(WORKSTATION, &format!("oarlock tokens init --config {config:?} > admin.txt"));
+        let init = format!("oarlock tokens init --config '{}' > admin.txt", config.display());
+        hosts.run(WORKSTATION, &init);
         hosts
     }
 
@@ -119,7 +120,8 @@ impl Hosts {
 
     fn wait_until_ready(&mut self) {
         for host in 1..=3 {
-            let ready = format!("oarlock ready --config {:?}", self.nodes[host - 1].config());
+            let config = self.nodes[host - 1].config();
+            let ready = format!("oarlock ready --config '{}'", config.display());
             eventually(&format!("host {host} is ready"), || {
                 let node = &mut self.nodes[host - 1];
                 assert!(node.runs(), "host {host} has exited: {}", node.log_since(0));
