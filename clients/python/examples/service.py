@@ -33,15 +33,17 @@ async def clean_up_reports(token: int) -> None:
         await asyncio.sleep(60)
 
 
-async def lead(client: AsyncClient) -> None:
-    """Runs the job whenever this worker is the leader."""
+async def lead(client: AsyncClient, stopping: asyncio.Event) -> None:
+    """Runs the job whenever this worker is the leader, until the worker stops."""
     while True:
         try:
             # The job is cancelled as soon as the lock is no longer held.
             async with client.campaign(ELECTION, cancel_on_loss=True) as leadership:
                 await clean_up_reports(leadership.token)
-        except Exception:
-            # This includes the errors of the job, or the worker would never lead again.
+        except (Exception, asyncio.CancelledError):
+            # The job can raise either, also while it is cancelled. Only a shutdown ends the loop.
+            if stopping.is_set():
+                raise
             log.exception("not the leader; campaigning again")
             await asyncio.sleep(1)
 
@@ -50,10 +52,12 @@ async def lead(client: AsyncClient) -> None:
 async def lifespan(_: FastAPI) -> AsyncIterator[dict[str, AsyncClient]]:
     """Runs `lead` from startup to shutdown, and provides the client to the requests."""
     client = AsyncClient()
-    leading = asyncio.create_task(lead(client))
+    stopping = asyncio.Event()
+    leading = asyncio.create_task(lead(client, stopping))
     try:
         yield {"oarlock": client}
     finally:
+        stopping.set()
         leading.cancel()
         # The task releases the lock while it unwinds. Without this wait, the process would exit
         # first, and the next leader would have to wait for the TTL.

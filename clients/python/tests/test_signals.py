@@ -6,15 +6,20 @@ import asyncio
 import contextlib
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 from mock_node import TEST_TIMEOUT, eventually
 from test_faults import WithNodes, healthy
 
-from oarlock import AsyncClient, Client, LockHeld, LockLost, WaitEnded
+from oarlock import AsyncClient, AsyncLock, Client, LockHeld, LockLost, WaitEnded
 from oarlock.testing import FakeCluster
 
 #: A TTL that outlasts the tests, so that no expiry can explain a result.
 LONG = 3_600
+
+
+async def resign(lock) -> None:
+    await lock.release()
 
 
 class WithFake(unittest.TestCase):
@@ -67,9 +72,10 @@ class Blocking(WithFake):
         with self.assertRaises(LockLost), lock:
             signals = [lock.ended, lock.lost]
             self.cluster.lose("a")
+            signals += [lock.ended, lock.lost]
 
         with lock:
-            self.assertEqual(signals, [True, True], "a worker of the earlier term must stop")
+            self.assertEqual(signals, [True] * 4, "a worker of the earlier term must stop")
             self.assertEqual([lock.ended, lock.lost], [False, False])
 
     def test_failed_acquire_sets_ended(self) -> None:
@@ -121,10 +127,10 @@ class Asyncio(WithFake):
                 async with lock:
                     if is_on_another_loop:
                         release = asyncio.wrap_future(
-                            self.threads.submit(asyncio.run, lock.release())
+                            self.threads.submit(asyncio.run, resign(lock))
                         )
                     else:
-                        release = asyncio.ensure_future(lock.release())
+                        release = asyncio.ensure_future(resign(lock))
                     await asyncio.sleep(TEST_TIMEOUT)
             await release
             self.assertEqual((caught.exception.how, lock.lost), ("released", False))
@@ -134,12 +140,18 @@ class Asyncio(WithFake):
             asyncio.run(run(is_on_another_loop))
 
     def test_cancel_on_loss_lets_the_block_release_its_own_lock(self) -> None:
-        async def run() -> None:
+        async def run(wrap) -> None:
             async with self.async_client.lock("a", ttl=LONG, cancel_on_loss=True) as lock:
-                await lock.release()
+                await wrap(lock.release())
                 self.assertFalse((await self.async_client.inspect("a"))["held"])
 
-        asyncio.run(run())
+        asyncio.run(run(lambda release: release))
+        asyncio.run(run(lambda release: asyncio.wait_for(release, TEST_TIMEOUT)))
+        asyncio.run(run(asyncio.shield))
+
+    def test_release_of_a_mock_can_be_awaited(self) -> None:
+        asyncio.run(resign(mock.create_autospec(AsyncLock, instance=True)))
+        asyncio.run(resign(mock.AsyncMock(spec=AsyncLock)))
 
 
 class Order(WithNodes):
@@ -163,7 +175,7 @@ class Order(WithNodes):
             lock = AsyncClient(node.endpoint).lock("a", ttl=LONG, cancel_on_loss=True)
             with contextlib.suppress(LockLost):
                 async with lock:
-                    release = asyncio.ensure_future(lock.release())
+                    release = asyncio.ensure_future(resign(lock))
                     # This task is ready to continue when the other one starts the release.
                     await asyncio.sleep(0)
                     self.fail("the block continued")

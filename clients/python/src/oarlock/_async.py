@@ -8,7 +8,8 @@ import asyncio
 import contextlib
 import inspect
 import math
-from collections.abc import AsyncIterator, Iterable, Mapping
+import sys
+from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
 from types import TracebackType
 from typing import Any, Callable, Generic, Literal, TypeVar, cast
 
@@ -29,6 +30,7 @@ from ._ticks import TickTakenError
 from ._types import ClusterState, Event, Grant, HolderState, Leader, LockState, Place
 
 T = TypeVar("T")
+Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def _call_in_loop(
@@ -351,6 +353,14 @@ class AsyncNamedHolder:
         return _holders.released(reply)
 
 
+def _mark_coroutine_function(function: Function) -> Function:
+    """Makes `unittest.mock` treat a function that returns a coroutine like an `async def`."""
+    if sys.version_info >= (3, 12):
+        return inspect.markcoroutinefunction(function)
+    vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return function
+
+
 class AsyncLock(BaseLock):
     """One lock, or multiple locks that are acquired atomically. Created by `AsyncClient`."""
 
@@ -401,17 +411,22 @@ class AsyncLock(BaseLock):
                 await _wait_for_event(ended, acquisition.end_seconds_max())
             raise
 
-    async def release(self) -> None:
+    @_mark_coroutine_function
+    def release(self) -> Coroutine[Any, Any, None]:
         """Releases the lock. Raises `LockLost` if the lock had already been lost.
 
         Also cancels a pending `acquire()`. Does nothing if the lock is neither held nor awaited, or
         in a forked child of the process that holds it. The release completes even if the calling
         task is cancelled.
         """
+        # Identify the caller now, because `wait_for` and `shield` run the coroutine in a new task.
+        return self._release(is_by_block=self._scope is not None and self._scope.is_current())
+
+    async def _release(self, is_by_block: bool) -> None:
         if acquisition := self._to_end():
             try:
                 if self._scope is not None:
-                    self._scope.before_release()
+                    self._scope.before_release(is_by_block)
                 self._finished(acquisition)
                 work = acquisition.end(self._finalizers)
                 await _wait_for_event(work.ended, acquisition.end_seconds_max())
@@ -515,9 +530,17 @@ class _CancelScope:
             else:
                 self._has_cancelled = self._task.cancel()
 
-    def before_release(self) -> None:
+    def is_current(self) -> bool:
+        """Returns whether the caller is the task that runs the body."""
+        try:
+            return asyncio.current_task() is self._task
+        except RuntimeError:
+            # The caller is a thread without an event loop.
+            return False
+
+    def before_release(self, is_by_block: bool) -> None:
         """Cancels the task before the release is sent, unless the task itself releases the lock."""
-        if asyncio.current_task() is self._task:
+        if is_by_block or self.is_current():
             self._is_open = False
         elif asyncio.get_running_loop() is self._task.get_loop():
             # `Task.cancel` is not thread-safe. `_EndNotifier` handles a release on another loop.

@@ -45,9 +45,12 @@ class SignalState:
         self.started.set()
 
     def for_new_signal(self) -> SignalState:
-        """Returns a state that stays with the current grant if there is one, and otherwise this."""
+        """Returns a state that stays with the current grant if there is one, and otherwise this.
+
+        A lost grant is current until the program has released it.
+        """
         acquisition = self.acquisition
-        if acquisition is None or acquisition.holding is None or acquisition.has_ended:
+        if acquisition is None or acquisition.holding is None or not acquisition.is_open:
             return self
 
         state_of_grant = SignalState()
