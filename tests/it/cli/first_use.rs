@@ -40,6 +40,8 @@ fn members_list_checks_quorum_without_inspect_permission() {
         let list = output_of(oarlock(&cluster, &operator, "members list"));
         (list.contains(" leader ") && list.lines().count() == 4).then_some(())
     });
+    let doctor = oarlock(&cluster, &operator, "doctor").output().expect("it runs");
+    assert_contains(&String::from_utf8_lossy(&doctor.stdout), "1 of 1 nodes respond");
 
     cluster.kill(2);
     cluster.kill(3);

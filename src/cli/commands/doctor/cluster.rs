@@ -262,7 +262,14 @@ fn snapshots(responses: &[NodeReport]) -> Finding {
 fn reachable(responses: &[NodeReport]) -> Finding {
     let missed: Vec<(&String, &ProbeError)> =
         responses.iter().filter_map(|it| Some((&it.address, it.cluster.as_ref().err()?))).collect();
-    let found = format!("{} of {} nodes respond", responses.len() - missed.len(), responses.len());
+    // A node that denies the request has responded.
+    let is_denial = |reason: &ProbeError| match reason {
+        ProbeError::NeedsToken(_) => true,
+        ProbeError::Rejected(problem) => matches!(problem.status, 401 | 403),
+        _ => false,
+    };
+    let silent = missed.iter().filter(|(_, reason)| !is_denial(reason)).count();
+    let found = format!("{} of {} nodes respond", responses.len() - silent, responses.len());
     let is_down = |reason: &ProbeError| reason.is_unresponsive() && !is_at_limit(reason);
     let Some((address, reason)) = missed.iter().max_by_key(|(_, reason)| !is_down(reason)) else {
         return pass(found);

@@ -16,6 +16,7 @@ use super::authority::cluster_name;
 use super::configuration::{self, Member};
 use super::{DAY, LIST, at, failed, list, revoked_before, sign, write};
 use crate::cli::commands::renewal_reminder::reminder;
+use crate::cli::flags::warning::warn;
 use crate::cli::{CliError, print};
 
 /// Subject alternative names that every node certificate includes.
@@ -190,7 +191,14 @@ fn configure(dir: &Path, cluster_name: &str) -> Result<Vec<u64>, CliError> {
     // Members on other machines could not reach a member on loopback.
     let is_loopback = |member: &Member| ALWAYS.contains(&member.host.as_str());
     if !members.iter().all(|member| is_loopback(member) || member.host.starts_with("127.")) {
-        members.retain(|member| !is_loopback(member));
+        for member in members.extract_if(.., |member| is_loopback(member)) {
+            // An earlier file would describe a cluster without the other nodes.
+            let stale_file = dir.join(format!("node-{}.toml", member.id));
+            if stale_file.exists() {
+                fs::remove_file(&stale_file).map_err(at(&stale_file))?;
+                warn(&format!("node {} is left out, because its host is on loopback", member.id));
+            }
+        }
     }
     // A host that lost its disk rejoins with a new id, so keep only the highest id per host.
     members.sort_unstable_by_key(|member| Reverse(member.id));
@@ -304,5 +312,6 @@ mod tests {
             [3],
             "node 3 cannot reach the others"
         );
+        assert!(!dir.join("node-1.toml").exists());
     }
 }
