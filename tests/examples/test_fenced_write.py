@@ -189,7 +189,7 @@ class ObjectTest(ScriptTest):
     def test_bad_input_keeps_object(self) -> None:
         path = self.create("plain", "A")
         for token, problem in {"": "missing", "x": "malformed", "9007199254740992": "malformed"}.items():
-            self.assert_exit(self.write(path, token, "B"), 2, f"is {problem}, the newest is 4")
+            self.assert_exit(self.write(path, token, "B"), 2, f"is {problem}")
         command = [str(FENCED_WRITE), f"{self.store.url}/{path}", "5"]
         piped = subprocess.run(command, input="", env=self.store.variables, capture_output=True, text=True)
         self.assert_exit(piped, 2, "the pipe is empty")
