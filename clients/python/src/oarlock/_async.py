@@ -24,7 +24,7 @@ from ._keepalive import CHECK_INTERVAL
 from ._locking import lost
 from ._renewal import HeldLeases
 from ._requests import AcquireSpec, Claim
-from ._signals import BaseEnded, BaseLost, SignalState, SignalWait
+from ._signals import BaseEnded, BaseLost, BaseSignal, SignalWait, Subject
 from ._terms import Terms
 from ._ticks import TickTakenError
 from ._types import ClusterState, Event, Grant, HolderState, Leader, LockState, Place
@@ -479,12 +479,12 @@ class AsyncLock(BaseLock):
 
         Read while the lock is held, it describes that grant. Otherwise, it follows this object.
         """
-        return AsyncEnded(self._signals.for_new_signal())
+        return self._signals.new_signal(AsyncEnded)
 
     @property
     def lost(self) -> AsyncLost:
         """Like `ended`, but not set when this program releases the lock."""
-        return AsyncLost(self._signals.for_new_signal())
+        return self._signals.new_signal(AsyncLost)
 
 
 class AsyncEnded(BaseEnded):
@@ -492,7 +492,7 @@ class AsyncEnded(BaseEnded):
 
     async def wait(self, timeout: float | None = None) -> bool:
         """Waits until the lock is lost or released. Returns `False` only after `timeout`."""
-        return self._is_set_for(await _wait_for_end(self._state, timeout))
+        return self._is_set_for(await _wait_for_end(self, timeout))
 
 
 class AsyncLost(BaseLost):
@@ -500,15 +500,15 @@ class AsyncLost(BaseLost):
 
     async def wait(self, timeout: float | None = None) -> bool:
         """Waits until the lock is lost or released, and returns whether it was lost."""
-        return self._is_set_for(await _wait_for_end(self._state, timeout))
+        return self._is_set_for(await _wait_for_end(self, timeout))
 
 
-async def _wait_for_end(state: SignalState, timeout: float | None) -> Acquisition | None:
-    """Waits until the lock has ended or `timeout` has passed, and returns its acquisition."""
-    wait = SignalWait(state, timeout)
+async def _wait_for_end(signal: BaseSignal, timeout: float | None) -> Subject:
+    """Waits until the lock has ended or `timeout` has passed, and returns its subject."""
+    wait = SignalWait(signal, timeout)
     for event, sleep_seconds in wait.sleeps():
         await _wait_for_event(event, sleep_seconds)
-    return wait.acquisition
+    return wait.subject
 
 
 class _CancelScope:

@@ -29,7 +29,7 @@ from ._event import Mailbox
 from ._green import are_threads_patched, current_hub
 from ._native import start_thread
 from ._requests import AcquireSpec, Claim
-from ._signals import BaseEnded, BaseLost, SignalState, SignalWait
+from ._signals import BaseEnded, BaseLost, BaseSignal, SignalWait, Subject
 from ._terms import Terms
 from ._ticks import TickTakenError
 from ._types import ClusterState, Event, Grant, HolderState, Leader, LockState, Place
@@ -494,12 +494,12 @@ class Lock(BaseLock):
 
         Read while the lock is held, it describes that grant. Otherwise, it follows this object.
         """
-        return Ended(self._signals.for_new_signal())
+        return self._signals.new_signal(Ended)
 
     @property
     def lost(self) -> Lost:
         """Like `ended`, but not set when this program releases the lock."""
-        return Lost(self._signals.for_new_signal())
+        return self._signals.new_signal(Lost)
 
 
 class Ended(BaseEnded):
@@ -507,7 +507,7 @@ class Ended(BaseEnded):
 
     def wait(self, timeout: float | None = None) -> bool:
         """Waits until the lock is lost or released. Returns `False` only after `timeout`."""
-        return self._is_set_for(_wait_for_end(self._state, timeout))
+        return self._is_set_for(_wait_for_end(self, timeout))
 
 
 class Lost(BaseLost):
@@ -515,15 +515,15 @@ class Lost(BaseLost):
 
     def wait(self, timeout: float | None = None) -> bool:
         """Waits until the lock is lost or released, and returns whether it was lost."""
-        return self._is_set_for(_wait_for_end(self._state, timeout))
+        return self._is_set_for(_wait_for_end(self, timeout))
 
 
-def _wait_for_end(state: SignalState, timeout: float | None) -> Acquisition | None:
-    """Blocks until the lock has ended or `timeout` has passed, and returns its acquisition."""
-    wait = SignalWait(state, timeout)
+def _wait_for_end(signal: BaseSignal, timeout: float | None) -> Subject:
+    """Blocks until the lock has ended or `timeout` has passed, and returns its subject."""
+    wait = SignalWait(signal, timeout)
     for event, sleep_seconds in wait.sleeps():
         event.wait(sleep_seconds)
-    return wait.acquisition
+    return wait.subject
 
 
 def _start_watcher(function: Callable[[], object]) -> None:
@@ -540,11 +540,8 @@ def _start_watcher(function: Callable[[], object]) -> None:
 
 
 def _call_on_loss(acquisition: Acquisition, on_lost: Callable[[], object]) -> None:
-    # The lock object may have been acquired again before this thread started.
-    state = SignalState()
-    state.follow(acquisition)
     holding = acquisition.holding
     assert holding is not None, "the watcher starts after the grant"
     # A greenlet survives a fork, but the lock of the parent is not the child's to lose.
-    if Lost(state).wait() and not holding.is_inherited:
+    if Lost(holding).wait() and not holding.is_inherited:
         check_not_awaitable(on_lost(), "on_lost")

@@ -20,11 +20,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from typing import TypeVar, Union
 
 from . import _clock
 from ._acquisition import Acquisition
 from ._event import OneShotEvent
 from ._keepalive import CHECK_INTERVAL
+from ._renewal import HeldLeases
+
+Signal = TypeVar("Signal", bound="BaseSignal")
 
 
 class SignalState:
@@ -44,31 +48,53 @@ class SignalState:
         self.acquisition = acquisition
         self.started.set()
 
-    def for_new_signal(self) -> SignalState:
-        """Returns a state that stays with the current grant if there is one, and otherwise this.
+    def new_signal(self, signal_type: type[Signal]) -> Signal:
+        """Returns a signal for the current grant if there is one, or else for the lock object.
 
         A lost grant is current until the program has released it.
         """
         acquisition = self.acquisition
-        if acquisition is None or acquisition.holding is None or not acquisition.is_open:
-            return self
+        if acquisition is not None and acquisition.holding is not None and acquisition.is_open:
+            return signal_type(acquisition.holding)
+        return signal_type(None, self)
 
-        state_of_grant = SignalState()
-        state_of_grant.follow(acquisition)
-        return state_of_grant
+
+class FixedGrant:
+    """The subject of a signal that stays with one grant. Without a grant, it has ended."""
+
+    def __init__(self, holding: HeldLeases | None) -> None:
+        self.holding = holding
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the locks were lost."""
+        return self.holding is not None and self.holding.state == "lost"
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the locks were lost or released."""
+        return self.holding is None or self.holding.state != "held"
+
+
+#: What a signal describes. `None` stands for a lock object that was never acquired.
+Subject = Union[Acquisition, FixedGrant, None]
 
 
 class BaseSignal:
-    """A signal of a lock object, which behaves like a `bool`."""
+    """A signal that behaves like a `bool`. It follows `state` if given, and otherwise `holding`."""
 
-    def __init__(self, state: SignalState) -> None:
+    def __init__(self, holding: HeldLeases | None, state: SignalState | None = None) -> None:
+        self._grant = FixedGrant(holding)
         self._state = state
+
+    def _subject(self) -> Subject:
+        return self._grant if self._state is None else self._state.acquisition
 
     def is_set(self) -> bool:
         """Returns whether the signal is set."""
-        return self._is_set_for(self._state.acquisition)
+        return self._is_set_for(self._subject())
 
-    def _is_set_for(self, acquisition: Acquisition | None) -> bool:
+    def _is_set_for(self, subject: Subject) -> bool:
         raise NotImplementedError
 
     def __bool__(self) -> bool:
@@ -86,37 +112,39 @@ class BaseSignal:
 class BaseLost(BaseSignal):
     """Set if the lock was lost, but not if this program released it."""
 
-    def _is_set_for(self, acquisition: Acquisition | None) -> bool:
-        return acquisition is not None and acquisition.is_lost
+    def _is_set_for(self, subject: Subject) -> bool:
+        return subject is not None and subject.is_lost
 
 
 class BaseEnded(BaseSignal):
     """Set if the lock is no longer held, for any reason."""
 
-    def _is_set_for(self, acquisition: Acquisition | None) -> bool:
-        return acquisition is not None and acquisition.has_ended
+    def _is_set_for(self, subject: Subject) -> bool:
+        return subject is not None and subject.has_ended
 
 
 class SignalWait:
-    """One call of `wait`. It stays with its acquisition, so a quick second grant hides no end."""
+    """One call of `wait`. It stays with its subject, so a quick second grant hides no end."""
 
-    def __init__(self, state: SignalState, timeout: float | None) -> None:
-        self.acquisition = state.acquisition
-        self._state = state
+    def __init__(self, signal: BaseSignal, timeout: float | None) -> None:
+        self.subject = signal._subject()
+        self._signal = signal
         self._ends = math.inf if timeout is None else _clock.monotonic() + timeout
 
     def sleeps(self) -> Iterator[tuple[OneShotEvent, float]]:
         """Yields events to wait for, each with a timeout, until the lock or the wait has ended."""
         while (left := self._ends - _clock.monotonic()) > 0:
-            self.acquisition = acquisition = self.acquisition or self._state.acquisition
+            self.subject = subject = self.subject or self._signal._subject()
             # Check regularly: no event is set in a forked child.
             left = min(left, CHECK_INTERVAL)
-            if acquisition is None:
-                yield self._state.started, left
-            elif acquisition.has_ended:
+            if subject is None:
+                assert self._signal._state is not None, "a fixed grant is always a subject"
+                yield self._signal._state.started, left
+            elif subject.has_ended:
                 return
-            elif (holding := acquisition.holding) is None:
-                yield acquisition.acquiring.ended, left
-            else:
+            elif (holding := subject.holding) is not None:
                 # Wake up at the lease deadline too, in case the renewal thread is stuck.
                 yield holding.ended, min(left, holding.remaining() + 0.001)
+            else:
+                assert isinstance(subject, Acquisition), "a fixed grant without leases has ended"
+                yield subject.acquiring.ended, left
