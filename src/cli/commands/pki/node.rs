@@ -51,7 +51,7 @@ pub(super) fn node(dir: &Path, id: u64, hosts: &[String], days: u32) -> Result<(
         write(&dir.join(LIST), &list(dir, &revoked_before(dir)?, LIST_DAYS)?, 0o644)?;
     }
     let listed = configure(dir, &cluster_name)?;
-    print(&next_steps(dir, id, &hosts, present.as_deref(), listed.len()));
+    print(&next_steps(dir, id, &hosts, present.as_deref(), &listed));
     print(&format!("{}\n", reminder("The certificate", DAY * days)));
     if is_first {
         let list = format!("The revocation list {LIST}, which `oarlock pki revoke` renews,");
@@ -94,16 +94,16 @@ fn alternative(host: &str) -> Result<SanType, CliError> {
     Ok(SanType::DnsName(name))
 }
 
-/// Returns instructions for deploying the files. `listed` is the number of members in the
+/// Returns instructions for deploying the files. `listed` has the IDs of the members in the
 /// configurations.
 fn next_steps(
     dir: &Path,
     id: u64,
     hosts: &[String],
     present: Option<&[String]>,
-    listed: usize,
+    listed: &[u64],
 ) -> String {
-    let has_configuration = dir.join(format!("node-{id}.toml")).exists();
+    let is_loopback = hosts.iter().all(|host| ALWAYS.contains(&host.as_str()));
     let dir = dir.display();
     let mut text = if hosts.is_empty() {
         format!(
@@ -128,12 +128,13 @@ fn next_steps(
             "Copy {dir}/node-{id}.crt over the old certificate on node {id}, usually \
              /etc/oarlock/node-{id}.crt. The node reloads it within five seconds."
         );
-    } else if !hosts.is_empty() && !has_configuration {
+    } else if !hosts.is_empty() && is_loopback && !listed.contains(&id) {
         text.push_str(
             "No configuration file was written, because the other nodes cannot reach a loopback \
              address.\n",
         );
     } else if !hosts.is_empty() {
+        let listed = listed.len();
         if listed < 3 {
             let _ = writeln!(
                 text,
@@ -230,7 +231,7 @@ mod tests {
         assert_eq!(present(), both);
         node(dir, 1, &hosts(&["10.0.0.9"]), 9).expect("renewed");
         assert_eq!(present(), ["10.0.0.9"]);
-        let next_steps = next_steps(dir, 1, &present(), Some(&both), 1);
+        let next_steps = next_steps(dir, 1, &present(), Some(&both), &[1]);
         assert!(
             next_steps.contains("no longer valid for 10.0.0.1, locks-1.example.com"),
             "{next_steps}"
@@ -260,21 +261,23 @@ mod tests {
 
     #[test]
     fn instructions_warn_about_incomplete_member_list() {
-        let steps =
-            |listed| next_steps(Path::new("pki"), 1, &["10.0.0.1".to_owned()], None, listed);
-        assert!(steps(1).contains("only 1 of the three") && steps(1).contains("all nodes first"));
-        assert!(!steps(3).contains("only"), "{}", steps(3));
+        let steps = |listed: &[u64]| {
+            next_steps(Path::new("pki"), 1, &["10.0.0.1".to_owned()], None, listed)
+        };
+        let (first, third) = (steps(&[1]), steps(&[1, 2, 3]));
+        assert!(first.contains("only 1 of the three") && first.contains("all nodes first"));
+        assert!(!third.contains("only"), "{third}");
     }
 
     #[test]
     fn instructions_list_source_and_destination_of_each_file() {
         let hosts = ["10.0.0.2".to_owned()];
-        let first = next_steps(Path::new("pki"), 2, &hosts, None, 3);
+        let first = next_steps(Path::new("pki"), 2, &hosts, None, &[1, 2, 3]);
         for name in ["node-2.crt", "node-2.key", "ca.crt", "ca.crl"] {
             assert!(first.contains(&format!("pki/{name} -> /etc/oarlock/{name}\n")), "{first}");
         }
         assert!(first.contains("pki/node-2.toml -> /etc/oarlock/oarlock.toml"), "{first}");
-        let renewal = next_steps(Path::new("pki"), 2, &hosts, Some(&hosts), 3);
+        let renewal = next_steps(Path::new("pki"), 2, &hosts, Some(&hosts), &[1, 2, 3]);
         assert!(renewal.contains("Copy pki/node-2.crt over the old certificate"), "{renewal}");
     }
 
