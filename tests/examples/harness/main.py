@@ -36,7 +36,7 @@ class Result(Enum):
     EXPECTED_FAILURE = "failed as expected"
     FAILED = "FAILED"
     NOT_RUN = "not run"
-    #: Nothing unsafe happened, but a copy lost its lock or gave up, as it must on an overloaded machine.
+    #: Nothing unsafe happened in a failover, but a copy gave up, as it must if the elections take too long.
     #: The trial gets a second attempt while no other one runs.
     STALLED = "stalled"
 
@@ -108,7 +108,7 @@ async def judge(row: Row, trial: Trial, is_short: bool) -> tuple[Result, str]:
 
     expected = [known for known in row.expected_failures if not known.trials or trial.name in known.trials]
     if unexpected := [found for found in violations if not any(known.explains(found, output) for known in expected)]:
-        is_stalled = all(violation.check is Check.NO_PROGRESS for violation in unexpected)
+        is_stalled = trial.name == "failover" and all(violation.check is Check.NO_PROGRESS for violation in unexpected)
         return Result.STALLED if is_stalled else Result.FAILED, "\n".join([*map(str, unexpected), description])
 
     occurred = [known for known in expected if any(known.explains(found, output) for found in violations)]
