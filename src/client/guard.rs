@@ -203,7 +203,7 @@ impl Future for UntilLost {
                             Ok(()) => continue,
                             Err(_) => "the runtime that renews the lock has shut down",
                         },
-                        () = timer::reached(over_at) => "the process was paused, or blocking work has stalled the runtime that renews the lock",
+                        () = timer::reached(over_at) => "the process was paused, or the runtime that renews the lock is busy; use `spawn_blocking` for blocking work",
                     };
                     return Loss::NotRenewed(why.to_owned());
                 }
