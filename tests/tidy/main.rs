@@ -11,7 +11,6 @@
 
 mod commands;
 mod files;
-mod habits;
 mod imports;
 mod layers;
 mod pages;
