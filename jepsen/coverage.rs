@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use oarlock_jepsen::history::{KINDS, Outcome, Records, UNPARSABLE_RESPONSE};
+use oarlock_prove::history::{KINDS, Outcome, Records, UNPARSABLE_RESPONSE};
 
 /// In runs with at least this many rounds, every kind of operation must have succeeded.
 const ROUNDS_MIN: u32 = 3;
@@ -58,7 +58,7 @@ pub(crate) fn check(records: &Records, rounds: u32) -> Result<(), String> {
 mod tests {
     use std::time::Duration;
 
-    use oarlock_jepsen::history::{Call, Operation, Rejection, Response};
+    use oarlock_prove::history::{Call, Operation, Rejection, Response};
 
     use super::*;
 

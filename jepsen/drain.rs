@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use oarlock_client::Client;
 use oarlock_client::wire::{AcquireManyRequest, ClaimRequest, TtlMs};
-use oarlock_jepsen::report::percentile;
+use oarlock_prove::report::percentile;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 

@@ -1,8 +1,8 @@
 //! `oarlock-jepsen`: fault injection tests and availability measurements against real oarlock
 //! processes. This binary is internal to oarlock, and its flags may change in any release.
 //!
-//! The main subcommand is `run`. It starts a cluster in a private network, runs the library's
-//! workload, injects up to three concurrent faults per round, and checks the recorded history. The
+//! The main subcommand is `run`. It starts a cluster in a private network, runs the workload of
+//! `oarlock-prove`, injects up to three concurrent faults per round, and checks the history. The
 //! seed determines the faults and their targets but not the timing, so reproducing a failure may
 //! take more than one run.
 //!

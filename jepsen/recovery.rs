@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use oarlock_client::wire::{AcquireRequest, TtlMs};
 use oarlock_client::{Client, Options};
-use oarlock_jepsen::report::percentile;
+use oarlock_prove::report::percentile;
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::Cluster;

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use oarlock_jepsen::checker;
-use oarlock_jepsen::history::{Fault, History, Records};
-use oarlock_jepsen::random::Rng;
-use oarlock_jepsen::report::{self, ReportHeader};
-use oarlock_jepsen::workload::{self, Plan, Workload};
+use oarlock_prove::checker;
+use oarlock_prove::history::{Fault, History, Records};
+use oarlock_prove::random::Rng;
+use oarlock_prove::report::{self, ReportHeader};
+use oarlock_prove::workload::{self, Plan, Workload};
 use tokio::time::Instant;
 
 use crate::cluster::{self, Cluster, ClusterConfig};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Args;
 use oarlock_client::{Client, ClientError, Identity, LockGuard, Options};
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

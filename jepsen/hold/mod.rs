@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use clap::Args;
 use oarlock_client::{Client, ClientError, Options};
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, ClusterConfig};

@@ -3,7 +3,7 @@
 //! The clock either runs 0.9 % fast or slow, which is within the drift that the guarantees allow,
 //! or it stops. A stopped clock may delay an expiry, but must never cause an early one.
 
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 
 use super::{pick_targets, set_failpoint};
 use crate::cluster::Cluster;

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 
 use super::{expect_startup_failure, pick_targets};
 use crate::cluster::Cluster;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 
 use super::expect_startup_failure;
 use crate::cluster::Cluster;

@@ -1,6 +1,6 @@
 //! Fault: kills nodes with SIGKILL. Only fsynced data is guaranteed to survive.
 
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 
 use super::pick_targets;
 use crate::cluster::Cluster;

@@ -7,7 +7,7 @@
 //! removed node must detect its removal and exit. Afterwards the number of voters must be
 //! unchanged, and all of them must report the same membership.
 
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 use tokio::task::JoinHandle;
 
 use crate::cluster::Cluster;

@@ -45,7 +45,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 
 use super::pick_targets;
 use crate::cluster::Cluster;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 use tokio::time::{Instant, sleep_until};
 
 use super::pick_targets;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 
 use super::{is_new, pick_targets};
 use crate::cluster::Cluster;

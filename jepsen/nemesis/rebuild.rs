@@ -1,6 +1,6 @@
 //! Fault: deletes the state store of one node, which must rebuild it from its snapshot and log.
 
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 
 use std::fs;
 

@@ -1,7 +1,7 @@
 //! Fault: makes every fsync fail. The state of the disk is then unknown, so the node must exit
 //! immediately, and recover from the disk's contents when it restarts.
 
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 
 use super::{POLL_INTERVAL, POLLS_MAX, pick_targets};
 use crate::cluster::Cluster;

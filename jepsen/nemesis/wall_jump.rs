@@ -1,7 +1,7 @@
 //! Fault: makes each node's wall clock jump by a different number of hours. This may change
 //! displayed times, but must not change any result.
 
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 
 use super::{POLL_INTERVAL, POLLS_MAX};
 use crate::cluster::Cluster;

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 
 use super::{expect_startup_failure, pick_targets};
 use crate::cluster::Cluster;

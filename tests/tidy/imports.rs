@@ -21,6 +21,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("oarlock_protocols::", "protocols"),
     ("oarlock_node::", "node"),
     ("oarlock_bench::", "bench"),
+    ("oarlock_prove::", "prove"),
     ("oarlock_jepsen::", "jepsen"),
 ];
 

@@ -26,6 +26,7 @@ const CLOCKS: &[&str] = &[
     "src/node/config/",
     "src/cli/",
     "src/bench/",
+    "src/prove/",
     "src/observe/",
 ];
 
@@ -43,6 +44,7 @@ const TIMERS: &[&str] = &[
     "src/node/config/",
     "src/cli/",
     "src/bench/",
+    "src/prove/",
     "src/observe/",
 ];
 
@@ -55,6 +57,7 @@ const FILES: &[&str] = &[
     "src/bench/",
     "src/observe/",
     "src/tls/",
+    "src/prove/report/",
     // A resource that checks fencing tokens stores them itself; it has no oarlock node.
     "src/client/fence/file.rs",
     // Environment variables name the files with a client's credentials.
@@ -91,7 +94,7 @@ const BANS: &[Ban] = &[
     Ban { word: "sled", banned_in: SRC, except: &["src/storage/"], instead: "go through the port in `service/replicator.rs`" },
     Ban { word: "bincode", banned_in: SRC, except: &["src/storage/codec.rs"], instead: "use `storage/codec.rs`" },
     Ban { word: "opentelemetry", banned_in: SRC, except: &["src/service/telemetry/traces/"], instead: "open a span of `traces`, which can be told nothing secret" },
-    Ban { word: "oarlock_jepsen", banned_in: SRC, except: &["src/cli/"], instead: "the proof looks at the product from outside; only `oarlock prove` carries it" },
+    Ban { word: "oarlock_prove", banned_in: SRC, except: &["src/cli/"], instead: "the proof looks at the product from outside; only `oarlock prove` carries it" },
     Ban { word: "HashMap", banned_in: CORE, except: &[], instead: "use `BTreeMap`: hash order differs between nodes" },
     Ban { word: "HashSet", banned_in: CORE, except: &[], instead: "use `BTreeSet`: hash order differs between nodes" },
     Ban { word: "f64", banned_in: CORE, except: &[], instead: "use integers" },

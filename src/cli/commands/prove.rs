@@ -12,10 +12,10 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::future::join_all;
 use oarlock_client::{Client, ClientError};
-use oarlock_jepsen::checker::{self, Verdict};
-use oarlock_jepsen::history::{History, Records};
-use oarlock_jepsen::report::{self, ReportHeader};
-use oarlock_jepsen::workload::{self, CleanupError, Locks, Plan, Workload};
+use oarlock_prove::checker::{self, Verdict};
+use oarlock_prove::history::{History, Records};
+use oarlock_prove::report::{self, ReportHeader};
+use oarlock_prove::workload::{self, CleanupError, Locks, Plan, Workload};
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 

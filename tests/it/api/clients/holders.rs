@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oarlock_client::{Client, LockGuard, Options, since_boot};
-use oarlock_jepsen::random::Rng;
+use oarlock_prove::random::Rng;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::{sleep, timeout};
 
