@@ -7,6 +7,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use hyper::{Method, StatusCode};
+use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::budget::Lane;
@@ -108,6 +109,15 @@ impl Client {
             self.nodes.put_last(node);
         }
         Err(report.error(&self.nodes))
+    }
+
+    /// Reports that a backup has been stored completely. One node records the time in the metric
+    /// `oarlock_last_backup_timestamp_seconds`, on which the alert `OarlockNoBackup` depends.
+    pub async fn confirm_backup(&self) -> Result<(), ClientError> {
+        let path = "/v1/backup/confirm";
+        let _: IgnoredAny =
+            self.send(Method::POST, path, Bytes::new(), RetryPolicy::Hedged).await?;
+        Ok(())
     }
 
     /// Completes once the node has made no progress for [`STALL_TIMEOUT`].

@@ -1,21 +1,24 @@
-//! The `Date` header of responses. It is for display and caches; no decision depends on it.
+//! The wall clock, for the `Date` header of responses and for metrics. No decision depends on it.
 
 use std::fmt::Display;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use httpdate::HttpDate;
 
 /// Returns the current date, such as `Thu, 17 Dec 2026 19:27:16 GMT`.
-#[expect(clippy::disallowed_methods, reason = "a date for display")]
 pub fn now() -> impl Display {
-    // `HttpDate` panics for a time before 1970, which a host with a wrong clock can report.
-    HttpDate::from(SystemTime::now().max(UNIX_EPOCH))
+    HttpDate::from(UNIX_EPOCH + unix_time())
+}
+
+/// Returns the time since the Unix epoch. It is zero on a host whose clock is before 1970, a time
+/// for which `HttpDate` panics.
+#[expect(clippy::disallowed_methods, reason = "a date for display")]
+pub(crate) fn unix_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

@@ -21,6 +21,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
+use crate::date::unix_time;
 use crate::limits::LimitMetrics;
 use crate::process::ProcessMetrics;
 use crate::register::{Label, U64Gauge, add, zero};
@@ -69,6 +70,7 @@ pub struct Metrics {
     disk_low: U64Gauge,
     log_bytes: U64Gauge,
     snapshot_bytes: U64Gauge,
+    last_backup: U64Gauge,
     build: Family<BuildLabels, U64Gauge>,
     limits: LimitMetrics,
     process: ProcessMetrics,
@@ -174,6 +176,11 @@ impl Metrics {
             disk_low: zero(r, "disk_low", "1 if the disk is nearly full"),
             log_bytes: zero(r, "log_bytes", "Size of the log on disk, in bytes"),
             snapshot_bytes: zero(r, "snapshot_bytes", "Size of the latest snapshot, in bytes"),
+            last_backup: zero(
+                r,
+                "last_backup_timestamp_seconds",
+                "Unix time at which a client last confirmed a backup to this process; 0 if never",
+            ),
             build: zero(r, "build", "Always 1; labels give version, protocol and feature level"),
             limits: LimitMetrics::new(r),
             process: ProcessMetrics::started_now(),
@@ -295,6 +302,10 @@ impl Observer for Metrics {
 
     fn grant_unread(&self) {
         self.grants_unheard.inc();
+    }
+
+    fn backup_confirmed(&self) {
+        self.last_backup.set(unix_time().as_secs());
     }
 
     fn answered(&self, route: &'static str, status: u16, took: Duration) {

@@ -18,6 +18,7 @@ from ruamel.yaml import YAML
 ROOT = Path(__file__).resolve().parents[2]
 RULES = ROOT / "cluster/alerts.yml"
 DAY = 86_400
+LAST_BACKUP = "oarlock_last_backup_timestamp_seconds"
 
 # Maps a series to its first value and its increase per minute. The name "ready" stands for
 # up{job="oarlock-ready"}.
@@ -44,6 +45,7 @@ NEIGHBOR: Node = {name: it for name, it in HEALTHY.items() if "build" not in nam
     'oarlock_fsync_seconds_bucket{le="+Inf"}': (0, 1e6),
     'oarlock_http_requests_total{status="200"}': (0, 1e6),
     "oarlock_redis_replies_total": (0, 1e6),
+    LAST_BACKUP: (0, 60),
     'oarlock_client_certificate_left_seconds{name="ci"}': (90 * DAY, 0),
     'oarlock_token_left_seconds{name="ci"}': (90 * DAY, 0),
 }
@@ -90,6 +92,7 @@ SCENARIOS: list[tuple[str, int, list[Node]]] = [
     ("IssuerKeysStale", 40, first_node({'oarlock_issuer_fetch_failing{name="github"}': (1, 0)})),
     ("", 20, first_node({'oarlock_issuer_fetch_failing{name="github"}': (1, 0)})),
     ("NoSnapshot", 20, first_node({"oarlock_log_last_index": (600_000, 0)})),
+    ("NoBackup", 51 * 60, [HEALTHY | {LAST_BACKUP: (0, 0)}] * 3),
     ("FarBehind", 10, first_node({"oarlock_log_applied_index": (20_000, 0)})),
     ("Full", 20, first_node({'oarlock_refusals_total{reason="leases-full"}': (0, 1)})),
     ("ServerErrors", 20, first_node({'oarlock_http_requests_total{status="503"}': (0, 9)})),
@@ -127,10 +130,30 @@ def case(series: list[dict[str, str]], minutes: int, alerts: str, label: str) ->
     return {"name": alerts, "interval": "1m", "input_series": series, "promql_expr_test": [check]}
 
 
+def backup_case(name: str, nodes: list[str], firing: range) -> dict[str, Any]:
+    """Returns a promtool test in which OarlockNoBackup fires exactly in the hours `firing`.
+
+    Each node has one word per day: the day of its last backup, `0` if it knows of none, or `_` if it
+    is not scraped. All nodes appear on day 10, so that a timestamp of 0 is old.
+    """
+    series = []
+    for number, days in enumerate(nodes):
+        values = ["_" if day == "_" else str(int(day) * DAY) for day in ["_"] * 10 + days.split()]
+        hourly = " ".join(value for value in values for _ in range(24))
+        series.append({"series": f'{LAST_BACKUP}{{job="oarlock",instance="{number}"}}', "values": hourly})
+
+    query = 'count(ALERTS{alertname="OarlockNoBackup",alertstate="firing"})'
+    checks = [
+        {"expr": query, "eval_time": f"{hour}h", "exp_samples": [{"labels": "{}", "value": 1}] * (hour in firing)}
+        for hour in range(10 * 24, 16 * 24)
+    ]
+    return {"name": name, "interval": "1h", "input_series": series, "promql_expr_test": checks}
+
+
 class Monitoring(unittest.TestCase):
-    def evaluate(self, cases: list[dict[str, Any]]) -> None:
+    def evaluate(self, cases: list[dict[str, Any]], interval: str = "5m") -> None:
         file = Path(self.enterContext(tempfile.TemporaryDirectory()), "tests.yml")
-        file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "5m", "tests": cases}))
+        file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": interval, "tests": cases}))
         done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True, check=False)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
@@ -170,6 +193,30 @@ class Monitoring(unittest.TestCase):
     def test_adding_cluster_label_pages_nobody(self) -> None:
         series = input_series([HEALTHY] * 3, "", 5) + input_series([HEALTHY] * 3, 'cluster="prod"', 30)
         self.evaluate([case(series, 30, "", "")])
+
+    def test_backup_alert_ignores_changes_of_nodes(self) -> None:
+        histories = {
+            "backups go to different nodes": ["10 10 10 13 13 13", "0 11 11 11 14 14", "0 0 12 12 12 15"],
+            "the node restarts, and one backup fails": ["10 11 0 13 14 15", "0 0 0 0 0 0"],
+            "the node is replaced, and one backup fails": ["10 11 _ _ _ _", "_ _ 0 13 14 15"],
+            "the cluster is removed": ["10 11 _ _ _ _"],
+        }
+        self.evaluate([backup_case(name, nodes, range(0)) for name, nodes in histories.items()], "1h")
+
+    def test_backup_alert_fires_until_next_backup(self) -> None:
+        # The threshold is exceeded at the first evaluation after 25 hours, and `for` adds 25 more.
+        after_day_11 = range(11 * 24 + 51, 16 * 24)
+        without_backup = range(10 * 24 + 25, 16 * 24)
+        cases = [
+            backup_case("backups stop", ["10 11 11 11 11 11"], after_day_11),
+            backup_case("the node restarts", ["10 11 0 0 0 0"], after_day_11),
+            backup_case("the node is replaced", ["10 11 _ _ _ _", "_ _ 0 0 0 0"], after_day_11),
+            backup_case("no node responds for a day", ["10 11 11 _ 0 0"], after_day_11),
+            backup_case("backups resume", ["10 11 11 11 11 15"], range(after_day_11.start, 15 * 24)),
+            backup_case("there never was a backup", ["0 0 0 0 0 0"], without_backup),
+            backup_case("a clock is a year ahead", ["375 375 375 375 375 375"], without_backup),
+        ]
+        self.evaluate(cases, "1h")
 
     def test_dashboard_queries_select_one_cluster(self) -> None:
         dashboard = json.loads((ROOT / "cluster/grafana.json").read_text())

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use oarlock_client::Client;
 use oarlock_client::backup::Backup as Copy;
 use oarlock_node::{Source, Summary};
 
@@ -45,11 +46,13 @@ pub(crate) struct BackupArgs {
 }
 
 pub(crate) async fn backup(globals: &GlobalArgs, args: BackupArgs) -> Result<(), CliError> {
+    let client = globals.client();
     if args.file.as_os_str() == "-" && args.keep.is_none() {
-        let mut copy = request_backup(globals).await?;
+        let mut copy = request_backup(&client).await?;
         // Stdout contains the backup, so no JSON problem may be appended.
-        let received = receive(&mut copy, &mut std::io::stdout()).await;
-        return received.map_err(CliError::with_result);
+        receive(&mut copy, &mut std::io::stdout()).await.map_err(CliError::with_result)?;
+        confirm(&client).await;
+        return Ok(());
     }
     let file = match (args.keep, args.file.is_dir()) {
         (Some(_), true) => next_file(&args.file),
@@ -74,13 +77,14 @@ pub(crate) async fn backup(globals: &GlobalArgs, args: BackupArgs) -> Result<(),
     let mut name = file.as_os_str().to_owned();
     name.push(PART);
     let part = PathBuf::from(name);
-    let mut copy = request_backup(globals).await?;
+    let mut copy = request_backup(&client).await?;
     let kept = keep(&mut copy, &part, &file).await;
     if kept.is_err() {
         // If this fails, the next backup removes the file.
         let _ = fs::remove_file(&part);
     }
     let held = kept?;
+    confirm(&client).await;
     if let Some(count) = args.keep {
         prune(&args.file, &file, count).map_err(|error| {
             let file = file.display();
@@ -97,13 +101,13 @@ pub(crate) async fn backup(globals: &GlobalArgs, args: BackupArgs) -> Result<(),
 
 /// Requests a backup, and waits until a node has prepared it. This needs a quorum, because a node
 /// cannot otherwise verify that its state is complete.
-async fn request_backup(globals: &GlobalArgs) -> Result<Copy, CliError> {
+async fn request_backup(client: &Client) -> Result<Copy, CliError> {
     let mut progress = Progress::begin();
     let mut reported = None;
     let observe = |address: &str, rows: u64| {
         progress.report(|| waiting(address, rows, reported.replace(rows)));
     };
-    globals.client().backup_observed(observe).await.map_err(|error| {
+    client.backup_observed(observe).await.map_err(|error| {
         let failure = CliError::from(error);
         if !failure.is_no_response() {
             return failure;
@@ -115,6 +119,17 @@ async fn request_backup(globals: &GlobalArgs) -> Result<Copy, CliError> {
         );
         failure.with_message(text)
     })
+}
+
+/// Reports a stored backup to the cluster's monitoring. The backup is usable either way, and a node
+/// of an older release rejects the request, so a failure is only a warning.
+async fn confirm(client: &Client) {
+    if let Err(error) = client.confirm_backup().await {
+        note(&format!(
+            "warning: the backup is complete, but no node has recorded it, so the alert \
+             OarlockNoBackup may fire: {error}"
+        ));
+    }
 }
 
 /// Formats the progress of a node. A node without a leader also reports a row count, but the count

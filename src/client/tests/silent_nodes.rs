@@ -212,6 +212,7 @@ fn every_call() -> Vec<(&'static str, Ask)> {
         it => it.revoke_token("0");
         it => it.metrics();
         it => it.backup();
+        it => it.confirm_backup();
         it => async { it.watch("a", None).next().await };
     }
 }

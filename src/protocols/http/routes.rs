@@ -239,6 +239,11 @@ fn administration_routes<R: Replicator>() -> Vec<(Route, MethodRouter, Summaries
             get(sync_handler(backup::progress::<R>)).post(backup::download::<R>),
             &[("GET", "Get the progress of a backup on this node"), ("POST", "Download a consistent backup")],
         ),
+        (
+            Route::new("/v1/backup/confirm", route_actions::BACK_UP).for_administration(),
+            post(backup::confirm::<R>),
+            &[("POST", "Report that a backup was stored, for monitoring")],
+        ),
     ]
 }
 

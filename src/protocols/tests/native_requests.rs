@@ -16,7 +16,7 @@ const UNIFORM: &[(Needs, &[&str])] = &[
         "POST /v1/freezes/lift", "POST /v1/freezes/edit", "DELETE /v1/freezes/{id}",
         "GET /v1/cluster", "GET /v1/cluster/level", "GET /v1/cluster/stoppages", "POST /v1/cluster/leader",
         "GET /v1/members", "POST /v1/members", "DELETE /v1/members/{id}", "POST /v1/members/{id}/promote", "POST /v1/members/{id}/replace",
-        "GET /v1/backup", "POST /v1/backup", "GET /v1/tokens", "POST /v1/tokens", "DELETE /v1/tokens/{id}",
+        "GET /v1/backup", "POST /v1/backup", "POST /v1/backup/confirm", "GET /v1/tokens", "POST /v1/tokens", "DELETE /v1/tokens/{id}",
         "GET /v1/identities", "POST /v1/identities", "GET /v1/issuers", "POST /v1/issuers", "DELETE /v1/issuers/{id}",
     ]),
 ];

@@ -31,6 +31,8 @@ pub trait Observer: Send + Sync + 'static {
     fn replied(&self, _error: &'static str, _took: Duration) {}
     /// A client disconnected and may hold a lock without knowing it.
     fn grant_unread(&self) {}
+    /// A client reported that it has stored a complete backup.
+    fn backup_confirmed(&self) {}
 }
 
 /// An observer that discards the service's reports for metrics and the audit log, for use where

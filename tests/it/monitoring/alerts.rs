@@ -235,7 +235,8 @@ fn synthetic_scenarios(now: &Scrape) -> Vec<Scenario> {
     let of_node = &["OarlockCertificateRunsOut", "OarlockCertificateRunsOutSoon"];
     let of_client = &["OarlockClientCertificateRunsOut", "OarlockClientCertificateRunsOutSoon"];
     #[rustfmt::skip]
-    let all: [(_, &'static [&'static str], _, _); 16] = [
+    let all: [(_, &'static [&'static str], _, _); 17] = [
+        ("the cluster never had a backup", &["OarlockNoBackup"], 51 * 60, now.clone()),
         ("an upgrade is not finished", &["OarlockMixedBuilds"], 25 * 60, upgrade),
         ("a member has another state", &["OarlockStatesDiffer"], 20, different),
         ("a clone connects", &["OarlockCopiedNode"], 20, with(now, "oarlock_peer_conflicts", "", 1.0)),

@@ -1,6 +1,7 @@
 //! Tests of the alerting rules, dashboards, traces and the web UI.
 
 pub(crate) mod alerts;
+mod backups;
 mod dashboards;
 #[cfg(feature = "otel")]
 mod traces;

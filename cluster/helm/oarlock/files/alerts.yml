@@ -182,6 +182,22 @@ groups:
           description: >-
             Check its log and its disk, and restart it.
           runbook: docs/operations/runbooks.md#oarlocknosnapshot
+      - alert: OarlockNoBackup
+        # Fires 50 hours after the last backup, when two nightly ones in a row are missing. Only the
+        # node that received a confirmation knows of it, and only until it restarts, so the range
+        # remembers it. Without any backup, the metric is 0 and the alert fires after 25 hours.
+        # abs() keeps a node whose clock is far ahead from hiding the alert.
+        expr: >-
+          min by (cluster, namespace)
+          (abs(time() - max_over_time(oarlock_last_backup_timestamp_seconds{job="oarlock"}[25h]))) > 25 * 3600
+        for: 25h
+        labels: {severity: ticket}
+        annotations:
+          summary: "No backup of the cluster has completed for more than a day"
+          description: >-
+            Read the log of the backup job, or set one up. If all nodes are lost, so is everything
+            since the last backup.
+          runbook: docs/operations/runbooks.md#oarlocknobackup
       - alert: OarlockFarBehind
         expr: >-
           max by (cluster, namespace) (oarlock_log_applied_index{job="oarlock"})

@@ -1,5 +1,5 @@
-//! Backups. `POST /v1/backup` streams a consistent copy of the state, and `GET /v1/backup` reports
-//! the node's progress in preparing it.
+//! Backups. `POST /v1/backup` streams a consistent copy of the state, `GET /v1/backup` reports the
+//! node's progress in preparing it, and `POST /v1/backup/confirm` records that it was stored.
 //!
 //! Any node can write a backup from its own state, at a log position that it obtained from the
 //! leader after the request arrived. Checksums cover the whole file, so `oarlock restore` rejects a
@@ -14,7 +14,7 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_LENGTH, Hea
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream;
-use oarlock_client::wire::BackupProgress;
+use oarlock_client::wire::{BackupProgress, Nothing};
 use oarlock_service::gateway::backups::BackupBacklog;
 use oarlock_service::replicator::{Backup, Replicator};
 
@@ -69,6 +69,18 @@ pub(crate) fn progress<R: Replicator>(request: &ApiRequest<R>) -> Result<Respons
     request.query(&[])?;
     let BackupBacklog { entries, rows } = request.app.service.backup_backlog();
     Ok(json_response(&BackupProgress { rows_left: rows, entries_left: entries }))
+}
+
+/// Records in this node's metrics that the caller has stored a complete backup.
+///
+/// The end of a download proves nothing. A typical backup fits into the socket's buffer, so the node
+/// has sent all of it before the client finds out that its disk is full.
+pub(crate) async fn confirm<R: Replicator>(
+    mut request: ApiRequest<R>,
+) -> Result<Response, ApiError> {
+    request.expect_empty().await?;
+    request.app.service.observer().backup_confirmed();
+    Ok(json_response(&Nothing {}))
 }
 
 async fn read(backup: Arc<Backup>, offset: u64) -> io::Result<Option<Bytes>> {

@@ -261,7 +261,8 @@ async fn client_listener_rejects_administration_for_every_caller() {
             let what = format!("{method} {path}: {status}");
             let verbs = route.verbs(&method);
             let is_administration = verbs == [Action::Admin]
-                || matches!(route.pattern, "/metrics" | "/v1/tokens/init" | "/v1/backup");
+                || verbs == [Action::Backup]
+                || matches!(route.pattern, "/metrics" | "/v1/tokens/init");
             assert_eq!(status == 421, is_administration, "{what}");
             elsewhere += u32::from(status == 421);
         }

@@ -153,6 +153,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
     Operation { method: "get", path: "/v1/cluster/level", id: "level", group: "cluster", query: &[], body: Body::None, response: "Level", problems: &["bad-request"], executor: Executor::Local },
     Operation { method: "get", path: "/v1/backup", id: "backup-progress", group: "cluster", query: &[], body: Body::None, response: "BackupProgress", problems: &["bad-request"], executor: Executor::Local },
     Operation { method: "post", path: "/v1/backup", id: "backup", group: "cluster", query: &[], body: Body::Empty, response: "application/octet-stream", problems: &["overloaded"], executor: Executor::Read },
+    Operation { method: "post", path: "/v1/backup/confirm", id: "confirm-backup", group: "cluster", query: &[], body: Body::Empty, response: "Nothing", problems: &["bad-request"], executor: Executor::Local },
     Operation { method: "get", path: "/livez", id: "alive", group: "cluster", query: &[], body: Body::None, response: TEXT, problems: &[], executor: Executor::Local },
     Operation { method: "get", path: "/readyz", id: "ready", group: "cluster", query: &[], body: Body::None, response: TEXT, problems: &["not-ready"], executor: Executor::Local },
     Operation { method: "get", path: "/metrics", id: "metrics", group: "cluster", query: &[], body: Body::None, response: "application/openmetrics-text", problems: &[], executor: Executor::Local },
