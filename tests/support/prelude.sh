@@ -1,0 +1,78 @@
+# shellcheck shell=bash
+# The start of every test script, which sources this file. It makes errors fatal, changes to the root
+# of the repository, sets `target`, and puts the package `testbed` on the PYTHONPATH.
+
+set -euo pipefail
+exec </dev/null
+
+if [ -n "${OARLOCK_BIN-}" ]; then
+    OARLOCK_BIN=$(realpath "$OARLOCK_BIN")
+fi
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+mkdir -p "$target"
+export PYTHONPATH=$PWD/tests/support PYTHONDONTWRITEBYTECODE=1
+
+fail() {
+    echo "$*" >&2
+    exit 1
+}
+
+# Usage: require PROGRAM…
+require() {
+    local program
+    for program in "$@"; do
+        command -v "$program" >/dev/null || fail "$program is missing; \`.ci/run tools\` installs it"
+    done
+}
+
+# Exports OARLOCK_BIN, the binary under test. Builds it if the variable is not set.
+use_binary() {
+    if [ -z "${OARLOCK_BIN-}" ]; then
+        cargo build --locked --quiet --bin oarlock
+        OARLOCK_BIN=$target/debug/oarlock
+    fi
+    export OARLOCK_BIN
+}
+
+# Usage: apt_get ARGUMENT…. Updates the package lists first. apt fails if it is already running, so
+# concurrent scripts take turns.
+apt_get() (
+    flock 9
+    apt-get update -qq
+    apt-get -o DPkg::Lock::Timeout=300 -qq "$@" >/dev/null
+) 9>"$target/apt.lock"
+
+# Usage: install_debian PACKAGE…
+install_debian() {
+    apt_get install -y --no-install-recommends "$@"
+}
+
+# Usage: pip_install PYTHON ARGUMENT…. All virtual environments share one pip, because installing pip
+# takes longer than installing most of their packages.
+pip_install() {
+    local shared=$target/python-pip
+    (
+        flock 9
+        if [ ! -x "$shared/bin/pip" ]; then
+            python3 -c 'import ensurepip' 2>/dev/null || install_debian python3-venv
+            python3 -m venv "$shared"
+        fi
+    ) 9>"$shared.lock"
+    "$shared/bin/pip" --python "$1" install --quiet --disable-pip-version-check "${@:2}"
+}
+
+# Usage: use_venv NAME PIP_ARGUMENT…. Sets `venv` to a virtual environment in the target directory,
+# which is created again whenever the arguments change.
+use_venv() {
+    venv=$target/python-$1
+    shift
+    (
+        flock 9
+        if [ "$(cat "$venv/arguments" 2>/dev/null)" != "$*" ]; then
+            python3 -m venv --clear --without-pip "$venv"
+            pip_install "$venv/bin/python" "$@"
+            echo "$*" >"$venv/arguments"
+        fi
+    ) 9>"$venv.lock"
+}

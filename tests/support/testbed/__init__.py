@@ -1,0 +1,43 @@
+"""Real oarlock nodes on loopback, for the tests that are written in Python or in the shell.
+
+    with Cluster({"surfaces": ["terraform"]}) as cluster:
+        cluster.start()
+        cluster.leader().kill()
+        eventually("the lock is free", lambda: not cluster.get("/v1/locks/a")["held"])
+        cluster.heal()
+
+All calls block. Asynchronous tests wrap them in `in_thread`, and poll with `eventually_async`.
+
+    cluster.py    a group of nodes, its credentials and the CLI
+    node.py       one process: its configuration, signals and HTTP API
+    ports.py      ports that no concurrent test run uses
+    waiting.py    polling for conditions
+    strict.py     unittest, with a failure for each test that does not run
+
+Shell scripts use `../with-cluster`. `../prelude.sh` puts this package on the PYTHONPATH.
+"""
+
+from .cluster import ALL_PROTOCOLS, ONE_THREAD, STABLE_TIMEOUTS, Cluster, create_certificates
+from .node import ENVIRONMENT, Node, RejectedError, Response, Settings, binary
+from .ports import HOST, reserve_port
+from .waiting import TIMEOUT_S, eventually, eventually_async, in_thread
+
+__all__ = [
+    "ALL_PROTOCOLS",
+    "ENVIRONMENT",
+    "HOST",
+    "ONE_THREAD",
+    "STABLE_TIMEOUTS",
+    "TIMEOUT_S",
+    "Cluster",
+    "Node",
+    "RejectedError",
+    "Response",
+    "Settings",
+    "binary",
+    "create_certificates",
+    "eventually",
+    "eventually_async",
+    "in_thread",
+    "reserve_port",
+]
