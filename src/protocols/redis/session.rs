@@ -179,7 +179,7 @@ pub(super) struct Session<R: Replicator> {
     pub(super) started: Duration,
     /// Set by QUIT: the connection closes after the current reply.
     pub(super) is_closing: bool,
-    /// Set once the client has sent a command that does more than set up the connection.
+    /// Set once the client has accessed a key or run a script, which ends its handshake.
     pub(super) has_started_work: bool,
     /// See [`Self::withholds`].
     is_interrupted: AtomicBool,

@@ -100,6 +100,14 @@ impl PendingWrite {
     }
 }
 
+/// Whether a command accesses keys or runs a script.
+///
+/// Any other command may belong to a client's handshake, even one that this node does not know.
+/// For example, redis-py sends `CLIENT MAINT_NOTIFICATIONS` on every new connection.
+fn is_work(request: &[Bytes]) -> bool {
+    table::check(request).is_some() || eval::check(request).is_some()
+}
+
 impl<R: Replicator> Session<R> {
     /// Executes the commands and appends their replies to `out`. Stops early after QUIT, and when
     /// the shutdown has rejected a command.
@@ -112,7 +120,7 @@ impl<R: Replicator> Session<R> {
             if self.is_interrupted() {
                 return;
             }
-            self.has_started_work = self.has_started_work || !admission::is_free(&request);
+            self.has_started_work = self.has_started_work || is_work(&request);
             let queued = self.intercept_for_transaction(&request);
             let intercepted = queued.or_else(|| self.reject_over_limit(&request)).map(Err);
             let plan = match intercepted.or_else(|| self.plan(&request)) {

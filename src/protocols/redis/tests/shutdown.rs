@@ -73,6 +73,26 @@ async fn shutdown_waits_for_the_rest_of_what_a_client_has_started() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn shutdown_waits_for_first_command_after_any_handshake() {
+    for handshake in [
+        "client maint_notifications on moving-endpoint-type none\r\n",
+        "info\r\n",
+        "command docs\r\n",
+        "config get timeout\r\n",
+        "script load return\r\n",
+        "unknown\r\n",
+    ] {
+        let (server, mut client) = connect();
+        client.send(handshake.as_bytes()).await;
+        let _node = server.stop().await;
+
+        client.send(b"incrby a 42\r\n").await;
+        let replies = client.read_until_closed().await;
+        assert!(replies.ends_with(":42\r\n"), "{handshake}{replies}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn shutdown_closes_unfinished_transaction_after_bounded_wait() {
     let (server, mut client) = connect();
     client.assert_replies("multi\r\n", "+OK\r\n").await;
