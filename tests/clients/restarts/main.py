@@ -21,8 +21,10 @@ HAPROXY_CONFIG = Path(__file__).parents[3] / "cluster/haproxy.cfg"
 #: Pause of a client between two cycles, which leaves CPU time for the nodes.
 PAUSE_S = 0.05
 #: Times for which a node stays down. HAProxy marks it down after 2 to 3 s, so some nodes return just
-#: before that.
-DOWNTIMES_S = (0, 0, 1.5, 0, 2, 0, 1)
+#: before that. `None` is a reboot of the node's host, which lasts until HAProxy has marked it down.
+DOWNTIMES_S = (0, None, 1.5, 0, 2, 0, 1, 0, 2, 0, 1.5)
+#: Linux's socket option that drops packets with a lower TTL. Packets on loopback have a TTL of 64.
+IP_MINTTL = 21
 #: The bound that docs/operations/upgrade.md states.
 STOP_S_MAX = 10
 
@@ -85,14 +87,40 @@ def wait_for_next_cycle(workers: list[Worker]) -> None:
     eventually("every client has finished a cycle", have_all_continued)
 
 
-def restart(cluster: Cluster, node: Node, downtime_s: float) -> float:
+def reboot_host(cluster: Cluster, node: Node) -> None:
+    """Drops all packets to the client ports of a stopped node, until HAProxy has marked it down.
+
+    An attempt to connect then takes 1 s instead of microseconds. If HAProxy still sends connections to
+    the node, some are therefore in progress when it closes the node's sessions.
+    """
+
+    def is_marked_down() -> bool:
+        log = (cluster.directory / "haproxy.log").read_text()
+        servers = (f"api/node{node.id}", f"redis/node{node.id}")
+        return all(log.rfind(f"{server} is DOWN") > log.rfind(f"{server} is UP") for server in servers)
+
+    with contextlib.ExitStack() as listeners:
+        for port in (node.port, node.redis_port):
+            listener = listeners.enter_context(socket.socket())
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.setsockopt(socket.IPPROTO_IP, IP_MINTTL, 255)
+            listener.bind((HOST, port))
+            listener.listen()
+
+        eventually("HAProxy has marked the node down", is_marked_down)
+
+
+def restart(cluster: Cluster, node: Node, downtime_s: float | None) -> float:
     """Restarts a node as an operator does. Returns the seconds that it took to stop."""
     role = "leader" if node is cluster.leader() else "follower"
     print(f"restarting node {node.id}, a {role}", flush=True)
     started = time.monotonic()
     node.stop()
     stop_s = time.monotonic() - started
-    time.sleep(downtime_s)
+    if downtime_s is None:
+        reboot_host(cluster, node)
+    else:
+        time.sleep(downtime_s)
     cluster.heal()
     return stop_s
 

@@ -200,6 +200,8 @@ class Lab:
             config = replace(config, f"{address}:7402 port 7400", f"127.0.0.1:{node.port + 2} port {node.port}")
         # A cluster of one node has no use for the other lines.
         config = re.sub(r"(?m)^ *server \S+ 10\..*\n", "", config)
+        if len(self.cluster.nodes) == 1:
+            config = re.sub(r"(?m)^ *use-server .*\n", "", config)
         if self.ca is not None:
             config = replace(config, "default-server check", f"default-server check check-ssl ca-file {self.ca}")
 
