@@ -7,6 +7,7 @@ mod cancellation;
 mod chunked;
 mod holders;
 pub(crate) mod issuer;
+mod key_conflicts;
 mod members;
 mod new_credentials;
 mod permissions;

@@ -13,12 +13,14 @@
 //! checks this, so a result never depends on a stale read. After a conflict, the leader returns the
 //! current state and latches the keys until the closure has run again.
 //!
-//! A transaction has at most 256 keys, but Redisson renews more with one script: each of its 100
-//! read locks has a key for every thread that holds it. A closure that only sets TTLs can therefore
-//! ask for a commit in several transactions ([`TxnDecision::Renews`]). It runs on one linearizable
-//! read. A TTL is set only if its key is unchanged since then, or is still the same grant and is
-//! extended by it. If a part fails, the earlier parts stay applied. They contain only TTLs that the
-//! closure has chosen for a consistent state, and neither grant nor release a lock.
+//! One atomic commit does not suit all renewals. A transaction has at most 256 keys, but Redisson
+//! renews more with one script: each of its 100 read locks has a key for every thread that holds
+//! it. On a busy node, such a script can also outlast the latches, and would then lose every
+//! conflict. In both cases, a closure that only sets TTLs ([`TxnDecision::Renews`]) is committed in
+//! parts. It runs on one linearizable read, and takes effect as if it had preceded the writes that
+//! other clients have made since then. If a part fails, the earlier parts stay applied. They
+//! contain only TTLs that the closure has chosen for a consistent state, and neither grant nor
+//! release a lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -43,6 +45,9 @@ use crate::rpc::typed::{self, LatchedTxnResult};
 /// Maximum number of conflicts in one `compute`. With latches, a few attempts are enough; the
 /// higher limit is for leaders of older releases, which have no latches.
 const COMPUTE_ATTEMPTS_MAX: usize = 32;
+/// The number of conflicts after which a renewal is committed in parts. The first conflict earns the
+/// latches, so a second one shows that they do not help.
+const ATOMIC_RENEWAL_ATTEMPTS_MAX: usize = 2;
 
 /// Maximum number of keys that one `compute` reads, including those that turn out to be unused.
 pub const KEYS_READ_MAX: usize = 1_536;
@@ -104,8 +109,8 @@ impl WriteSet {
 pub enum TxnDecision<T> {
     /// Commit these writes and return the value. Other keys that were read stay unchanged.
     Done(T, WriteSet),
-    /// Commit these writes, which [only set TTLs](WriteSet::only_sets_ttls), in as many transactions
-    /// as they need, and return the value.
+    /// Like `Done`, for writes that [only set TTLs](WriteSet::only_sets_ttls). They may be committed
+    /// in parts.
     Renews(T, WriteSet),
     /// Run again after a linearizable read that also includes these keys.
     Reads(Vec<LockName>),
@@ -209,17 +214,21 @@ impl<R: Replicator> Service<R> {
         loop {
             let is_current = keys.age == ReadFreshness::Current;
             let decision = run(Arc::clone(&keys)).await.map_err(|error| progress.failed(error))?;
+            let needs_parts = |changes: &WriteSet| {
+                keys.views.len() - changes.unused.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5
+                    || progress.conflicts >= ATOMIC_RENEWAL_ATTEMPTS_MAX
+            };
             let proposed = match decision {
                 TxnDecision::Reads(more) => {
                     names.extend(more);
                     None
                 }
-                TxnDecision::Renews(..) if !is_current => None,
-                TxnDecision::Renews(value, changes) => {
+                TxnDecision::Renews(_, changes) if !is_current && needs_parts(&changes) => None,
+                TxnDecision::Renews(value, changes) if needs_parts(&changes) => {
                     let commit = Box::pin(self.renew(request, &keys, changes, &mut progress)).await;
                     Some((value, commit))
                 }
-                TxnDecision::Done(value, changes) => {
+                TxnDecision::Done(value, changes) | TxnDecision::Renews(value, changes) => {
                     for name in &changes.unused {
                         names.remove(name);
                         Arc::make_mut(&mut keys).views.remove(name);
@@ -288,7 +297,7 @@ impl<R: Replicator> Service<R> {
     ///
     /// Among hundreds of keys, some change all the time, and a new run of the closure can outlast
     /// the leader's latches. A part that conflicts is therefore proposed again at once, without the
-    /// TTLs that are no longer valid. Only those are left for the next run.
+    /// TTLs that are no longer [valid](RenewalStatus).
     async fn renew(
         &self,
         request: &RequestContext,
@@ -303,6 +312,7 @@ impl<R: Replicator> Service<R> {
         let mut pending: Vec<(LockName, Mutation)> = changes.by_name.into_iter().collect();
         pending.retain(|(name, change)| progress.renewed.get(name) != Some(&renewal(name, change)));
 
+        let mut needs_rerun = false;
         for chunk in pending.chunks(STEPS_PER_TRANSACT_MAX_AT_LEVEL_5) {
             let mut part: BTreeMap<LockName, Mutation> = chunk.iter().cloned().collect();
             let mut expected = keys.clone();
@@ -314,8 +324,12 @@ impl<R: Replicator> Service<R> {
                     Commit::Conflict(Some(latched)) => expected = latched,
                     failure @ (Commit::Conflict(None) | Commit::Rejected(_)) => return Ok(failure),
                 }
+                let elapsed_ms = expected.now.ms_since(keys.now);
                 part.retain(|name, change| {
-                    is_valid_renewal(keys.views.get(name), expected.views.get(name), change)
+                    let read = keys.views.get(name);
+                    let status = renewal_status(read, expected.views.get(name), elapsed_ms, change);
+                    needs_rerun |= status == RenewalStatus::Outdated;
+                    status == RenewalStatus::Valid
                 });
             }
             for (name, change) in &part {
@@ -323,10 +337,7 @@ impl<R: Replicator> Service<R> {
             }
         }
 
-        let is_complete = pending
-            .iter()
-            .all(|(name, change)| progress.renewed.get(name) == Some(&renewal(name, change)));
-        Ok(if is_complete { Commit::Applied { first_token: None } } else { Commit::Conflict(None) })
+        Ok(if needs_rerun { Commit::Conflict(None) } else { Commit::Applied { first_token: None } })
     }
 
     /// Runs a read-modify-write closure on a fixed set of keys. If the closure fails, nothing is
@@ -375,18 +386,52 @@ impl Progress {
     }
 }
 
-/// Whether a TTL that was chosen for the key as it was `read` may be set on the key as it is `now`.
-/// After another client's write, it must not shorten the TTL on which that client relies.
-fn is_valid_renewal(read: Option<&KeyView>, now: Option<&KeyView>, change: &Mutation) -> bool {
-    let Some(KeyView::Held { token: read_token, version: read_version, .. }) = read else {
-        return false;
+/// What a conflict means for a TTL that a closure has chosen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RenewalStatus {
+    /// The key is unchanged, or is still the same grant and is extended by the TTL.
+    Valid,
+    /// Another client has deleted or replaced the key before it could expire. That would have
+    /// discarded the TTL anyway, so the closure's result stands.
+    Superseded,
+    /// The closure must run again. For example, the key may have expired, or the TTL would shorten
+    /// the one on which another client relies.
+    Outdated,
+}
+
+/// Compares a key as it was `read` with the key as it is `now`, `elapsed_ms` later.
+fn renewal_status(
+    read: Option<&KeyView>,
+    now: Option<&KeyView>,
+    elapsed_ms: u64,
+    change: &Mutation,
+) -> RenewalStatus {
+    let Some(KeyView::Held { token: read_token, version: read_version, remaining_ms, .. }) = read
+    else {
+        return RenewalStatus::Outdated;
     };
-    let Some(KeyView::Held { token, version, remaining_ms, .. }) = now else { return false };
-    let is_extension = match (change, remaining_ms) {
-        (Mutation::Write { ttl: NewTtl::Ms(ttl), .. }, Some(left_ms)) => ttl.ms() >= *left_ms,
-        _ => false,
-    };
-    token == read_token && (version == read_version || is_extension)
+    let cannot_have_expired = remaining_ms.is_some_and(|left_ms| elapsed_ms < left_ms);
+
+    match now {
+        Some(KeyView::Held { token, version, remaining_ms, .. }) if token == read_token => {
+            let is_extension = match (change, remaining_ms) {
+                (Mutation::Write { ttl: NewTtl::Ms(ttl), .. }, Some(left_ms)) => {
+                    ttl.ms() >= *left_ms
+                }
+                _ => false,
+            };
+            if version == read_version || is_extension {
+                RenewalStatus::Valid
+            } else {
+                RenewalStatus::Outdated
+            }
+        }
+        Some(KeyView::Held { .. } | KeyView::Free) if cannot_have_expired => {
+            RenewalStatus::Superseded
+        }
+        // This includes the lock-delay of a force release, which covers only the old TTL.
+        _ => RenewalStatus::Outdated,
+    }
 }
 
 /// Returns the fencing token of a key that is held with a payload.
@@ -466,6 +511,8 @@ mod tests {
 
     #[test]
     fn renewal_of_changed_key_is_valid_only_if_it_extends_same_grant() {
+        use RenewalStatus::{Outdated, Superseded, Valid};
+
         let held = |token, version, remaining_ms| KeyView::Held {
             payload: Payload::new(b"value").expect("a payload"),
             token: Token(token),
@@ -476,15 +523,18 @@ mod tests {
         let ttl = NewTtl::Ms(PayloadTtl::new(30_000).expect("a TTL"));
         let change = Mutation::Write { payload: None, ttl };
         let read = held(7, 1, Some(60_000));
-        for (now, is_valid) in [
-            (read.clone(), true),
-            (held(7, 2, Some(30_000)), true),
-            (held(7, 2, Some(30_001)), false),
-            (held(7, 2, None), false),
-            (held(8, 1, Some(1)), false),
-            (KeyView::Free, false),
+        for (now, elapsed_ms, status) in [
+            (read.clone(), 0, Valid),
+            (held(7, 2, Some(30_000)), 0, Valid),
+            (held(7, 2, Some(30_001)), 0, Outdated),
+            (held(7, 2, None), 0, Outdated),
+            (held(8, 1, Some(1)), 59_999, Superseded),
+            (held(8, 1, Some(1)), 60_000, Outdated),
+            (KeyView::Free, 59_999, Superseded),
+            (KeyView::Free, 60_000, Outdated),
         ] {
-            assert_eq!(is_valid_renewal(Some(&read), Some(&now), &change), is_valid, "{now:?}");
+            let actual = renewal_status(Some(&read), Some(&now), elapsed_ms, &change);
+            assert_eq!(actual, status, "{now:?} after {elapsed_ms} ms");
         }
     }
 }

@@ -30,11 +30,11 @@ impl<R: Replicator> LeaderService<R> {
             _ => return self.execute_within_quota(credential_id, command).await,
         };
         let names: BTreeSet<&LockName> = transact.steps.iter().map(|step| &step.name).collect();
-        let parked =
-            latch_id.and_then(|id| self.latches.resume(id)).filter(|guard| guard.covers(&names));
-        let guard = match parked {
+        // The new state may have led the gateway to further keys, such as those of a lock's new
+        // readers. It keeps its turn: if it queued again, there would be new readers every time.
+        let mut guard = match latch_id.and_then(|id| self.latches.resume(id)) {
             Some(guard) => guard,
-            None => self.latches.acquire(names).await,
+            None => self.latches.acquire(names.clone()).await,
         };
         let only_reads = only_reads(transact);
         if only_reads {
@@ -54,6 +54,11 @@ impl<R: Replicator> LeaderService<R> {
             if !has_changed {
                 return Ok(reply);
             }
+        }
+        if !guard.covers(&names) {
+            // Waiting for latches while holding others could deadlock.
+            drop(guard);
+            guard = self.latches.acquire(names).await;
         }
         let now = self.replicator.lease_now();
         let views = self.replicator.with_machine(|machine| machine.keys_of(transact, now));

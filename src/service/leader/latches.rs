@@ -40,7 +40,7 @@ struct LatchTable {
     last_id: u64,
 }
 
-/// Holds the latches on a set of locks until it is dropped.
+/// Holds the latches on a set of locks, in name order, until it is dropped.
 #[derive(Debug)]
 pub(super) struct LatchGuard(Vec<Latch>);
 
@@ -114,7 +114,7 @@ impl LatchManager {
 
 impl LatchGuard {
     pub(super) fn covers(&self, names: &BTreeSet<&LockName>) -> bool {
-        names.iter().all(|name| self.0.iter().any(|latch| latch.name == **name))
+        names.iter().all(|name| self.0.binary_search_by(|latch| latch.name.cmp(name)).is_ok())
     }
 }
 

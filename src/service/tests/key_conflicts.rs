@@ -1,0 +1,116 @@
+//! Read-modify-write closures whose keys another client changes all the time.
+
+use oarlock_core::command::{Mutation, NewTtl, Put};
+use oarlock_core::ids::Payload;
+use oarlock_core::query::KeyView;
+use oarlock_core::time::PayloadTtl;
+
+use super::*;
+use crate::gateway::kv::{KeySnapshot, ReadFreshness, TxnDecision, WriteSet, token_of};
+
+/// The time of a run that outlasts the leader's latches.
+const SLOW_RUN: Duration = Duration::from_millis(300);
+const RENEWED_TTL_MS: u64 = 60_000;
+
+fn key(name: &str) -> LockName {
+    LockName::new(name).expect("a name")
+}
+
+fn ttl(ms: u64) -> NewTtl {
+    NewTtl::Ms(PayloadTtl::new(ms).expect("a TTL"))
+}
+
+/// Gives a key a new value, and with it a new fencing token.
+async fn replace(service: &Service<SingleNode>, name: &LockName, ttl_ms: u64) {
+    let lease_id = service.mint_lease_id();
+    let payload = Payload::new(lease_id.to_string().as_bytes()).expect("a payload");
+    let owner = Owner::new("rival").expect("an owner");
+    let put = Mutation::Put(Put { lease_id, owner, payload, ttl: ttl(ttl_ms) });
+    let write = |_| {
+        let by_name = [(name.clone(), put.clone())].into();
+        std::future::ready(Ok(TxnDecision::Done((), WriteSet { by_name, ..WriteSet::default() })))
+    };
+    let request = RequestContext::default();
+    let committed = service.compute(&request, [name.clone()].into(), write).await;
+    committed.expect("a response").expect("a commit");
+}
+
+/// Creates the key `hot`, and replaces it every few milliseconds until the test ends.
+async fn start_rival(service: &Arc<Service<SingleNode>>) {
+    replace(service, &key("hot"), 30_000).await;
+    let service = Arc::clone(service);
+    tokio::spawn(async move {
+        loop {
+            sleep(Duration::from_millis(3)).await;
+            replace(&service, &key("hot"), 30_000).await;
+        }
+    });
+}
+
+/// Returns the writes that renew all held keys of a snapshot.
+fn renewal(keys: &KeySnapshot) -> WriteSet {
+    let held = keys.views.iter().filter(|(_, view)| token_of(view).is_some());
+    let change = Mutation::Write { payload: None, ttl: ttl(RENEWED_TTL_MS) };
+    let by_name = held.map(|(name, _)| (name.clone(), change.clone())).collect();
+    WriteSet { by_name, ..WriteSet::default() }
+}
+
+/// Renews `hot` and `quiet` with a slow closure. Returns the number of keys that it found held.
+async fn renew_slowly(service: &Service<SingleNode>) -> usize {
+    let run = |keys: Arc<KeySnapshot>| async move {
+        sleep(SLOW_RUN).await;
+        let changes = renewal(&keys);
+        Ok(TxnDecision::Renews(changes.by_name.len(), changes))
+    };
+    let request = RequestContext::default();
+    let committed = service.compute(&request, [key("hot"), key("quiet")].into(), run).await;
+    committed.expect("no starvation").expect("a commit").value
+}
+
+#[tokio::test(start_paused = true)]
+async fn closure_keeps_its_latches_when_conflict_reveals_further_key() {
+    let (_node, service) = leader();
+    start_rival(&service).await;
+    let run = |keys: Arc<KeySnapshot>| async move {
+        sleep(Duration::from_millis(10)).await;
+        // Only the state that a conflict returns has this freshness.
+        if keys.age == ReadFreshness::Leader {
+            let new_reader = key(&format!("reader-{}", keys.views.len()));
+            return Ok(TxnDecision::Reads(vec![new_reader]));
+        }
+        Ok(TxnDecision::Done(keys.views.len(), renewal(&keys)))
+    };
+
+    let request = RequestContext::default();
+    let committed = service.compute(&request, [key("hot")].into(), run).await;
+    assert_eq!(committed.expect("no starvation").expect("a commit").value, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_renewal_commits_although_one_key_is_replaced_during_every_run() {
+    let (_node, service) = leader();
+    start_rival(&service).await;
+    replace(&service, &key("quiet"), 30_000).await;
+
+    assert_eq!(renew_slowly(&service).await, 2);
+    let remaining_ms = |name| match service.local_key(&key(name)) {
+        KeyView::Held { remaining_ms, .. } => remaining_ms.expect("a TTL"),
+        view => panic!("{name} is {view:?}"),
+    };
+    assert!(remaining_ms("quiet") > 30_000);
+    assert!(remaining_ms("hot") <= 30_000, "the rival's grant must not be renewed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_renewal_never_reports_key_that_expired_during_its_run() {
+    // One of these TTLs ends during each run of the closure.
+    for ttl_ms in (150..2_000).step_by(300) {
+        let (_node, service) = leader();
+        start_rival(&service).await;
+        replace(&service, &key("quiet"), ttl_ms).await;
+
+        let reports_both = renew_slowly(&service).await == 2;
+        let is_held = token_of(&service.local_key(&key("quiet"))).is_some();
+        assert_eq!(reports_both, is_held, "with a TTL of {ttl_ms} ms");
+    }
+}
