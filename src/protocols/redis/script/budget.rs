@@ -36,7 +36,7 @@ const STEP_TIME_MAX: Duration = Duration::from_nanos(250);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::redis) struct Limits {
     pub(super) instructions: usize,
-    pub(super) steps: usize,
+    pub(in crate::redis) steps: usize,
     /// Measured in thread CPU time, so that a process pause or a busy host does not fail scripts.
     pub(in crate::redis) cpu_time: Duration,
     /// The memory that the script may allocate, including the replies to its commands.

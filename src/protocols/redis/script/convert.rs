@@ -30,6 +30,15 @@ pub(super) fn strings(lua: &Lua, texts: &[Bytes]) -> mlua::Result<Table> {
     Ok(list)
 }
 
+/// Returns a new list with the same values.
+pub(super) fn copy(lua: &Lua, list: &Table) -> mlua::Result<Table> {
+    let copy = lua.create_table_with_capacity(list.raw_len(), 0)?;
+    for value in list.sequence_values::<Value>() {
+        copy.raw_push(value?)?;
+    }
+    Ok(copy)
+}
+
 /// Converts the arguments of `redis.call` to a command, or returns an error message.
 pub(super) fn command(
     lua: &Lua,

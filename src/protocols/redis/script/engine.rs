@@ -54,7 +54,7 @@ impl From<OverBudget> for ScriptError {
 impl From<Error> for ScriptError {
     fn from(error: Error) -> Self {
         match error {
-            Error::MemoryError(_) => OverBudget::Memory.into(),
+            Error::MemoryError(_) | Error::StackError => OverBudget::Memory.into(),
             error => Self::Error(format!("ERR script failed: {}", first_line(&error.to_string()))),
         }
     }
@@ -136,10 +136,17 @@ impl Engine {
     ) -> Result<Reply, ScriptError> {
         let script = self.compile(source)?;
         self.collect_garbage()?;
-        self.globals.raw_set("KEYS", convert::strings(&self.lua, keys)?)?;
-        self.globals.raw_set("ARGV", convert::strings(&self.lua, arguments)?)?;
+
+        // The script gets copies of these lists. If it could free its arguments, it would have more
+        // than twice the memory, and the worst rehash of a table is quadratic in that size.
+        let keys = convert::strings(&self.lua, keys)?;
+        let arguments = convert::strings(&self.lua, arguments)?;
+        let memory_max = self.lua.used_memory() + limits.memory_bytes;
+        self.globals.raw_set("KEYS", convert::copy(&self.lua, &keys)?)?;
+        self.globals.raw_set("ARGV", convert::copy(&self.lua, &arguments)?)?;
+
         self.budget.reset(limits);
-        let result = self.execute(source, script, command);
+        let result = self.execute(source, script, memory_max, command);
         self.globals.raw_set("KEYS", Value::Nil)?;
         self.globals.raw_set("ARGV", Value::Nil)?;
         // The script may have turned the exhaustion of its budget into any other error.
@@ -152,11 +159,11 @@ impl Engine {
         &self,
         source: &[u8],
         script: Function,
+        memory_max: usize,
         command: Command<'_>,
     ) -> Result<Reply, ScriptError> {
         let budget = &*self.budget;
         let thread = self.lua.create_thread(self.start.clone())?;
-        let memory_max = self.lua.used_memory() + budget.limits().memory_bytes;
         let mut input = (Value::Function(script), false);
         loop {
             let mut output: MultiValue =
@@ -183,6 +190,8 @@ impl Engine {
                         text.and_then(|text| self.lua.create_string(text)).map(Value::String),
                     )?
                 }
+                // A short run ends at any error, even if the script catches it. See `super::run`.
+                b"caught" if budget.limits() != Limits::SHORT => (Value::Nil, false),
                 b"return" => return Ok(convert::to_reply(&output[0], budget)?),
                 b"error" => return Err(failed(source, &output)),
                 _ => return Err(OverBudget::Memory.into()),

@@ -46,7 +46,7 @@ end
 local function caught(succeeded, ...)
   if succeeded then return true, ... end
   local raised = ...
-  if raised == 'not enough memory' then yield('memory') end
+  yield(raised == 'not enough memory' and 'memory' or 'caught')
   return false, type(raised) == 'table' and rawget(raised, 'err') or raised
 end
 
@@ -88,8 +88,9 @@ local function rehearse(list, first, last)
   for at = first, last - CHUNK, CHUNK do list_unpack(list, at, at + CHUNK - 1) end
 end
 
--- Long shifts are done in chunks. A rehearsal would miss their cost: in a full table with holes, each
--- write can rehash the whole table.
+-- Shifts are done in small chunks. In a full table with holes, each write can rehash the whole table,
+-- and that takes milliseconds if its keys collide.
+local SHIFT_CHUNK <const> = 16
 local tables, move = {}, table.move
 function tables.getn(list) return #list end
 function tables.insert(list, ...)
@@ -97,9 +98,9 @@ function tables.insert(list, ...)
   local first = type(list) == 'table' and to_integer((...))
   if first then
     if first < 1 then error("bad argument #2 to 'insert' (position out of bounds)") end
-    if #list - first > CHUNK then
-      for at = #list, first, -CHUNK do
-        local from = at - first < CHUNK and first or at - CHUNK + 1
+    if #list - first > SHIFT_CHUNK then
+      for at = #list, first, -SHIFT_CHUNK do
+        local from = at - first < SHIFT_CHUNK and first or at - SHIFT_CHUNK + 1
         move(list, from, at, from + 1)
       end
       list[first] = select(2, ...)
@@ -113,10 +114,10 @@ function tables.remove(list, at)
   if first then
     -- As in Lua 5.1, a position outside the list is not an error.
     if first < 1 or first > #list then return nil end
-    if #list - first > CHUNK then
+    if #list - first > SHIFT_CHUNK then
       local removed, last = list[first], #list
-      for from = first + 1, last, CHUNK do
-        move(list, from, last - from < CHUNK and last or from + CHUNK - 1, from - 1)
+      for from = first + 1, last, SHIFT_CHUNK do
+        move(list, from, last - from < SHIFT_CHUNK and last or from + SHIFT_CHUNK - 1, from - 1)
       end
       list[last] = nil
       return removed

@@ -37,8 +37,9 @@ use bytes::Bytes;
 
 use super::keys::overlay::KeyNotLoaded;
 use super::reply::Reply;
-use budget::OverBudget;
-pub(super) use budget::{Budget, COPIED_BYTES_PER_STEP, Limits, SOURCE_BYTES_MAX, STEPS_PER_VALUE};
+pub(super) use budget::{
+    Budget, COPIED_BYTES_PER_STEP, Limits, OverBudget, SOURCE_BYTES_MAX, STEPS_PER_VALUE,
+};
 pub(super) use effect::{Script, ScriptEffect};
 use engine::{Engine, ScriptError};
 
@@ -88,6 +89,9 @@ pub(super) fn run(
     }
     match with_engine(|engine| engine.run(source, keys, arguments, limits, command)) {
         Ok(reply) => Ok(reply),
+        // Lua reports some failed allocations as other errors, such as "too many results to
+        // unpack". Only an error under the full memory limit is therefore the script's own.
+        Err(ScriptError::Error(_)) if limits == Limits::SHORT => Err(OverBudget::Memory.into()),
         Err(ScriptError::Error(text)) => Ok(Reply::Error(text)),
         Err(ScriptError::Aborted(abort)) => Err(abort),
     }

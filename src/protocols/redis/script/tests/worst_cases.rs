@@ -6,6 +6,7 @@ use std::time::Duration;
 use mlua::{Table, Value};
 use oarlock_service::gateway::work_pool::thread_cpu_time;
 
+use super::super::OverBudget;
 use super::super::engine::Engine;
 use super::*;
 
@@ -25,6 +26,10 @@ const COLLIDING: &str = "local t = {} for i = 1, 1000 do t[(i + 99) * 1023] = i 
 /// `t` has holes and one free slot, so that a shift rehashes it for each entry.
 const FULL_WITH_HOLES: &str = "local t = {1, 1, nil, 1, 1, nil, nil, 1} t[9] = 1 \
     for i = 4, 20 do t[1 << i] = 1 end for i = (1 << 20) - 32728, 1 << 20, 2 do t[i] = 1 end";
+/// The same, but most keys collide, so that each rehash takes quadratic time.
+const FULL_AND_COLLIDING: &str = "local t = {1, 1, nil, 1, 1, nil, nil, 1} t[9] = 1 \
+    for i = 4, 20 do t[1 << i] = 1 end for i = (1 << 20) - 250, 1 << 20, 2 do t[i] = 1 end \
+    for i = 1, 880 do t[i * 1023 + (1 << 40)] = 1 end";
 /// `t` is a large array whose elements were deleted.
 const EMPTIED: &str = "local t = {} for i = 1, 16000 do t[i] = 1 end \
     for i = 1, 16000 do t[i] = nil end";
@@ -75,6 +80,7 @@ const OTHER_CASES: &[Case] = &[
     ("table.remove", "a", HUGE_LENGTH, "table.remove(t, '1')"),
     ("table.insert", "a", FULL_WITH_HOLES, "table.insert(t, #t - 32700, 1)"),
     ("table.remove", "a", FULL_WITH_HOLES, "table.remove(t, #t - 32699)"),
+    ("table.insert", "a", FULL_AND_COLLIDING, "table.insert(t, #t - 250, 1)"),
     ("table.getn", "a", HUGE_LENGTH, "table.getn(t)"),
     ("table.concat", "a", FLOATS, "table.concat(t)"),
     ("table.concat", "a", MANY, "table.concat(t, s)"),
@@ -305,6 +311,59 @@ fn large_string_is_not_built_under_short_limits() {
     // The garbage of this run must not add to the memory of the next one.
     assert_eq!(run(Limits::FULL), Ok(Reply::Nil));
     assert!(matches!(run(Limits::SHORT), Err(Abort::OverLimit(_))));
+}
+
+/// The time of a shift would make an unreliable test. The instructions show how often the engine can
+/// stop it.
+#[test]
+fn short_shift_is_divided_among_instructions() {
+    let limits = Limits { instructions: 1_500, ..Limits::FULL };
+    for shift in ["table.insert(t, 1, 1)", "table.remove(t, 1)"] {
+        let source = format!("local t = {{{}}} for _ = 1, 20 do {shift} end", "1,".repeat(230));
+        let mut command = |_: Vec<Bytes>, _: &Budget| Ok(Reply::Nil);
+        let result = super::super::run(&source.into(), &[], &[], limits, &mut command);
+        assert_eq!(result, Err(OverBudget::Instructions.into()), "{shift}");
+    }
+}
+
+#[test]
+fn script_gains_no_memory_by_freeing_its_arguments() {
+    let source = "ARGV[1] = nil local s = 'x' for i = 1, 17 do s = s .. s end \
+        local t = {} for i = 1, 11 do t[i] = s .. i end";
+    let arguments = [Bytes::from("x".repeat(TEXT_BYTES))];
+    let reply = run(&source.into(), &[], &arguments, &mut |_| Ok(Reply::Nil));
+    assert_eq!(reply, Ok(Reply::error("ERR script aborted: out of memory")));
+}
+
+#[test]
+fn lack_of_memory_under_short_limits_never_changes_result() {
+    // A CPU limit that ends the run first would hide the fault, but cannot fail the test.
+    for expression in [
+        "select('#', unpack({}, 1, ARGV[1]))",
+        "select(2, pcall(function() return select('#', unpack({}, 1, ARGV[1])) end))",
+    ] {
+        let source = Bytes::from(format!("return {expression}"));
+        for count in (500..4_000).step_by(100) {
+            let arguments = [Bytes::from(count.to_string())];
+            let mut command = |_: Vec<Bytes>, _: &Budget| Ok(Reply::Nil);
+            let result = super::super::run(&source, &[], &arguments, Limits::SHORT, &mut command);
+            if let Ok(reply) = result {
+                assert_eq!(reply, Reply::Integer(count), "{expression}");
+            }
+        }
+    }
+}
+
+#[test]
+fn command_whose_arguments_exceed_memory_aborts_script() {
+    let source = "local t = {} for i = 1, ARGV[1] do t[i] = 'a' end redis.call(unpack(t))".into();
+    for count in (6_000..16_000).step_by(500) {
+        let arguments = [Bytes::from(count.to_string())];
+        let mut command = |_: Vec<Bytes>, _: &Budget| Ok(Reply::Nil);
+        let result = super::super::run(&source, &[], &arguments, Limits::FULL, &mut command);
+        // An error reply would commit the earlier writes of the script.
+        assert!(matches!(result, Ok(Reply::Nil) | Err(Abort::OverLimit(_))), "{count}: {result:?}");
+    }
 }
 
 #[test]
