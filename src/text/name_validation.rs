@@ -71,10 +71,16 @@ pub fn check(name: &str) -> Result<(), String> {
     }
     let characters: Vec<char> = name.chars().collect();
     for (at, &character) in characters.iter().enumerate() {
+        if character.is_ascii_graphic() {
+            continue;
+        }
         let position =
-            format!("character {} of the lock name is U+{:04X}", at + 1, character as u32);
+            || format!("character {} of the lock name is U+{:04X}", at + 1, character as u32);
         if character == ' ' && is_at_segment_edge(&characters, at) {
-            return Err(format!("{position} SPACE at the start or end of a segment; remove it"));
+            return Err(format!(
+                "{} SPACE at the start or end of a segment; remove it",
+                position()
+            ));
         }
         let contains_character =
             |(first, last, _): &&(char, char, &str)| (*first..=*last).contains(&character);
@@ -86,7 +92,7 @@ pub fn check(name: &str) -> Result<(), String> {
             } else {
                 "it is invisible, so remove it"
             };
-            return Err(format!("{position} {unicode_name}; {advice}"));
+            return Err(format!("{} {unicode_name}; {advice}", position()));
         }
     }
     check_nfc(&characters)

@@ -66,8 +66,8 @@ pub(super) fn rejected(rejection: &Rejection) -> Reply {
             format!("OOM the cluster has reached its limit of {limit} locks")
         }
         Rejection::TransactInvalid => {
-            "ERR a command or script can use at most 256 keys and 1 MiB of values; a script that \
-             only reads keys and sets TTLs can use 1024 keys"
+            "ERR a command or script can use at most 256 keys, 1 MiB of values and 8 messages; a \
+             script that only reads keys and sets TTLs can use 1024 keys"
                 .to_owned()
         }
         other => format!("ERR rejected: {}", labels::rejection(other)),

@@ -200,13 +200,14 @@ impl<R: Replicator> Session<R> {
 
     async fn count_and_compute(&self, plan: Plan) -> Reply {
         match (self.request.caller.count_request(), plan.blocking_timeout()) {
-            (Ok(()), None) => self.compute(&plan).await,
+            (Ok(()), None) if !plan.decodes_many_values() => self.compute(&plan).await,
             (Ok(()), Some(timeout)) => Box::pin(self.compute_blocking(&plan, timeout)).await,
             (Err(error), Some(_)) => error.into(),
-            // Commands such as ZREM and GETDEL may release a lock.
-            (quota @ Err(_), None) => {
+            // The command may need the work pool. Or the caller is over its quota, but the command
+            // may release a lock, as ZREM and GETDEL do.
+            (quota, None) => {
                 let names = plan.names();
-                let run = move |attempt: &mut Attempt<'_>| Ok(plan.run(&mut attempt.overlay)?);
+                let run = move |attempt: &mut Attempt<'_>| attempt.run_plan(&plan);
                 let done =
                     Box::pin(program::run(self, ProgramKind::Transaction, names, quota, run)).await;
                 done.unwrap_or_else(|error_reply| error_reply)
@@ -372,7 +373,7 @@ impl<R: Replicator> Session<R> {
     }
 
     /// Runs a command on an overlay of its keys, and commits its changes. The command runs again
-    /// after a conflict. Its cost is bounded by the size of a value, so it needs no work pool.
+    /// after a conflict. It uses no work pool, so its cost must be bounded by the size of a value.
     pub(crate) async fn compute(&self, plan: &Plan) -> Reply {
         let run = |keys: Arc<KeySnapshot>| {
             let mut overlay = KeyOverlay::new(&keys);

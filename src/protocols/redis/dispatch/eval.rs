@@ -34,15 +34,13 @@ use crate::redis::plans::commands::Context;
 use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
 use crate::redis::reply::{CommandResult, Reply};
-use crate::redis::script::{self, Abort, Budget, COPIED_BYTES_PER_STEP, Limits, Script};
+use crate::redis::script::{self, Abort, Budget, Limits, Script};
 use crate::redis::session::Session;
 
 /// Lock name prefix of stored scripts.
 const SCRIPTS_PREFIX: &str = "redis/scripts/";
 /// TTL of a stored script. Loading it again restarts the TTL.
 const SCRIPT_TTL_MS: i64 = 24 * 60 * 60 * 1_000;
-/// The cost of decoding and encoding one element of a hash, list or set.
-const STEPS_PER_ELEMENT: usize = 12;
 
 /// A script invocation: the source, with its KEYS and ARGV.
 pub(crate) struct Eval {
@@ -241,16 +239,8 @@ impl Eval {
 /// Pays for the values of a command's keys, and runs the command.
 fn run_command(plan: &Plan, overlay: &mut KeyOverlay<'_>, budget: &Budget) -> Result<Reply, Abort> {
     for name in plan.accesses() {
-        match overlay.peek(name) {
-            Some(KeyState::Held { payload, .. }) => {
-                budget.charge(payload.as_bytes().len() / COPIED_BYTES_PER_STEP)?;
-                if plan.decodes_structures() {
-                    budget.charge(value::element_count(&payload) * STEPS_PER_ELEMENT)?;
-                }
-            }
-            Some(KeyState::Free | KeyState::Other(_)) => {}
-            None => overlay.assume_absent(name),
-        }
+        budget.charge(program::value_steps(plan, overlay, name))?;
+        overlay.assume_absent(name);
     }
     let reply = plan.run(overlay)?;
     if overlay.key_count() > SCRIPT_KEYS_MAX {

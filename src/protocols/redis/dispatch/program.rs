@@ -30,11 +30,13 @@ use oarlock_service::rpc::error::ServiceError;
 use super::admission;
 use super::script_search::Searches;
 use crate::redis::error;
-use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay};
+use crate::redis::keys::overlay::{KeyNotLoaded, KeyOverlay, KeyState};
 use crate::redis::keys::upkeep::is_upkeep;
+use crate::redis::keys::value;
 use crate::redis::plans::commands::{Context, LeaseIds};
+use crate::redis::plans::plan::Plan;
 use crate::redis::reply::{CommandResult, Reply};
-use crate::redis::script::{Abort, Limits};
+use crate::redis::script::{Abort, COPIED_BYTES_PER_STEP, Limits, OverBudget};
 use crate::redis::session::{ListenerState, Session};
 
 /// Maximum number of keys that a script may access. Above [`TXN_KEYS_MAX`], it may only read them
@@ -42,11 +44,15 @@ use crate::redis::session::{ListenerState, Session};
 pub(crate) const SCRIPT_KEYS_MAX: usize = 1_024;
 /// Keys are read on a guess only up to this total, which leaves space for those that are needed.
 const GUESSED_KEYS_MAX: usize = KEYS_READ_MAX - TXN_KEYS_MAX;
-/// Limit on the total CPU time of the long attempts that end because they need more data. Without
-/// it, a script could spend its budget a thousand times, by asking for one more key in each run.
+/// Limit on the total CPU time of the attempts that end because they need more data. Without it, a
+/// script could spend its budget a thousand times, by asking for one more key in each run.
 const RESTARTS_CPU_TIME_MAX: Duration = Duration::from_secs(1);
-/// Each restart reads all keys again, partly on the leader. That counts as this much CPU time.
+/// Each restart reads all keys again, partly on the leader, where the time cannot be measured. The
+/// read counts as this much CPU time for each key, and for each byte of their names and values.
+const READ_TIME_PER_KEY: Duration = Duration::from_micros(5);
 const READ_TIME_PER_BYTE: Duration = Duration::from_nanos(1);
+/// The cost of decoding and encoding one element of a hash, list or set.
+const STEPS_PER_ELEMENT: usize = 12;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProgramKind {
@@ -61,6 +67,29 @@ pub(crate) struct Attempt<'a> {
     pub(crate) overlay: KeyOverlay<'a>,
     pub(crate) limits: Limits,
     pub(crate) searches: &'a Searches,
+}
+
+impl Attempt<'_> {
+    /// Runs a command outside a script. A command cannot be interrupted, so a short attempt does
+    /// not start an expensive one.
+    pub(crate) fn run_plan(&mut self, plan: &Plan) -> Result<Reply, Interruption> {
+        if self.limits == Limits::SHORT {
+            let mut steps_left = self.limits.steps;
+            for name in plan.accesses() {
+                let steps = value_steps(plan, &self.overlay, name);
+                let over_limit = || Interruption::Aborted(OverBudget::Steps.into());
+                steps_left = steps_left.checked_sub(steps).ok_or_else(over_limit)?;
+            }
+        }
+        Ok(plan.run(&mut self.overlay)?)
+    }
+}
+
+/// Returns what it costs a command to process the value of one key, in the steps of a budget.
+pub(crate) fn value_steps(plan: &Plan, overlay: &KeyOverlay<'_>, name: &LockName) -> usize {
+    let Some(KeyState::Held { payload, .. }) = overlay.peek(name) else { return 0 };
+    let elements = if plan.decodes_structures() { value::element_count(&payload) } else { 0 };
+    payload.as_bytes().len() / COPIED_BYTES_PER_STEP + elements * STEPS_PER_ELEMENT
 }
 
 /// The reason why an attempt ended without a reply.
@@ -253,10 +282,7 @@ impl<R: Replicator> Execution<'_, R> {
             return Ok(TxnDecision::Reads(vec![guard]));
         }
         changes.unused.retain(|name| !changes.by_name.contains_key(name));
-        let is_large_renewal = self.program.kind == ProgramKind::Script
-            && keys.views.len() - changes.unused.len() > TXN_KEYS_MAX
-            && changes.only_sets_ttls();
-        Ok(if is_large_renewal {
+        Ok(if self.program.kind == ProgramKind::Script && changes.only_sets_ttls() {
             TxnDecision::Renews(reply, changes)
         } else {
             TxnDecision::Done(reply, changes)
@@ -274,19 +300,41 @@ impl<R: Replicator> Execution<'_, R> {
         std::iter::once(needed).chain(permitted.take(capacity)).cloned().collect()
     }
 
-    /// Makes a short attempt, and a long one if that is not enough.
+    /// Makes an attempt. If it needs a restart, pays for the attempt and for reading the keys again.
     async fn attempt(&self, keys: &Arc<KeySnapshot>) -> Result<AttemptResult, ServiceError> {
+        let (result, cpu_time) = self.run_short_or_long(keys).await?;
+        if matches!(result, Ok(_) | Err(Interruption::Aborted(Abort::OverLimit(_)))) {
+            return Ok(result);
+        }
+
+        let mut total = self.restarts_cpu_time.lock().unwrap_or_else(PoisonError::into_inner);
+        *total += cpu_time + read_time(keys);
+        if *total <= RESTARTS_CPU_TIME_MAX {
+            return Ok(result);
+        }
+        let text = format!(
+            "ERR script aborted after {RESTARTS_CPU_TIME_MAX:?} of CPU time in restarts for \
+             undeclared keys; pass the keys in KEYS"
+        );
+        Ok(Err(Interruption::Aborted(Abort::OverLimit(Reply::Error(text)))))
+    }
+
+    /// Makes a short attempt, and a long one if that is not enough. Also returns its CPU time, for
+    /// which a short attempt reports its limit to save two system calls.
+    async fn run_short_or_long(
+        &self,
+        keys: &Arc<KeySnapshot>,
+    ) -> Result<(AttemptResult, Duration), ServiceError> {
         let job = |limits| {
             let program = Arc::clone(&self.program);
             let keys = Arc::clone(keys);
             let searches = self.searches().clone();
             move || program.attempt(&keys, &searches, limits)
         };
-        let read_bytes = input_bytes(keys);
-        if !self.is_long.load(Ordering::Relaxed) && read_bytes <= Limits::SHORT_INPUT_BYTES {
+        if !self.is_long.load(Ordering::Relaxed) && input_bytes(keys) <= Limits::SHORT_INPUT_BYTES {
             match self.work.run_short(job(Limits::SHORT)).await? {
                 Err(Interruption::Aborted(Abort::OverLimit(_))) => {}
-                result => return Ok(result),
+                result => return Ok((result, Limits::SHORT.cpu_time)),
             }
             self.is_long.store(true, Ordering::Relaxed);
         }
@@ -300,21 +348,14 @@ impl<R: Replicator> Execution<'_, R> {
             let started = thread_cpu_time();
             (long_job(), thread_cpu_time().saturating_sub(started))
         };
-        let (result, cpu_time) = self.work.run(timed_job).await?;
-        if matches!(result, Ok(_) | Err(Interruption::Aborted(Abort::OverLimit(_)))) {
-            return Ok(result);
-        }
-        let mut total = self.restarts_cpu_time.lock().unwrap_or_else(PoisonError::into_inner);
-        *total += cpu_time + READ_TIME_PER_BYTE * u32::try_from(read_bytes).unwrap_or(u32::MAX);
-        if *total <= RESTARTS_CPU_TIME_MAX {
-            return Ok(result);
-        }
-        let text = format!(
-            "ERR script aborted after {RESTARTS_CPU_TIME_MAX:?} of CPU time in restarts for \
-             undeclared keys; pass the keys in KEYS"
-        );
-        Ok(Err(Interruption::Aborted(Abort::OverLimit(Reply::Error(text)))))
+        self.work.run(timed_job).await
     }
+}
+
+/// Returns the CPU time that reading these keys counts as.
+fn read_time(keys: &KeySnapshot) -> Duration {
+    let times = |time: Duration, count: usize| time * u32::try_from(count).unwrap_or(u32::MAX);
+    times(READ_TIME_PER_KEY, keys.views.len()) + times(READ_TIME_PER_BYTE, input_bytes(keys))
 }
 
 /// Returns the total size of the keys and their values.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use oarlock_core::ids::LockName;
 use oarlock_core::outcome::Contention;
 use oarlock_core::query::KeyView;
-use oarlock_service::gateway::work_pool::thread_cpu_time;
+use oarlock_service::gateway::work_pool::CpuTimer;
 use oarlock_service::replicator::Replicator;
 
 use super::admission;
@@ -32,8 +32,6 @@ use crate::redis::session::{CommandQueue, Session, Transaction};
 const BYTES_MAX: usize = 2 * 1024 * 1024;
 /// CPU time limit of a whole transaction, during which it occupies a thread of the work pool.
 const CPU_TIME_MAX: Duration = Duration::from_millis(250);
-/// Number of plain commands between two readings of the CPU clock.
-const CHECK_EVERY: usize = 8;
 
 /// A Redis command that was queued after MULTI, parsed into the form in which EXEC runs it.
 enum QueuedCommand {
@@ -158,12 +156,10 @@ pub(crate) async fn handle<R: Replicator>(
 fn run_all(commands: &[QueuedCommand], attempt: &mut Attempt<'_>) -> Result<Reply, Interruption> {
     let limits = attempt.limits;
     let time_max = if limits == Limits::FULL { CPU_TIME_MAX } else { limits.cpu_time };
-    let started = thread_cpu_time();
+    let mut timer = CpuTimer::start(time_max);
     let mut replies = Vec::new();
-    for (index, command) in commands.iter().enumerate() {
-        let is_script = matches!(command, QueuedCommand::Script(_));
-        let is_checked = index > 0 && (is_script || index.is_multiple_of(CHECK_EVERY));
-        if is_checked && thread_cpu_time().saturating_sub(started) > time_max {
+    for command in commands {
+        if timer.has_expired() {
             let text = format!("ERR transaction aborted after {CPU_TIME_MAX:?} of CPU time");
             return Err(Interruption::Aborted(Abort::OverLimit(Reply::Error(text))));
         }
@@ -230,7 +226,7 @@ impl QueuedCommand {
 
     fn run(&self, attempt: &mut Attempt<'_>) -> Result<Reply, Interruption> {
         match self {
-            Self::Plan(plan) => Ok(plan.run(&mut attempt.overlay)?),
+            Self::Plan(plan) => attempt.run_plan(plan),
             Self::Script(eval) => eval.run(attempt),
             Self::Reply(reply) => Ok(reply.clone()),
         }

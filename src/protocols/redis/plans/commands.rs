@@ -1,12 +1,13 @@
 //! Parses the arguments of the commands in [`table`](super::table) and builds their plans.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use oarlock_core::command::{Message, Mutation, NewTtl, Precondition, Put, TxnOp};
 use oarlock_core::ids::{LeaseId, LockName, Owner, Payload};
-use oarlock_core::limits::STEPS_PER_TRANSACT_MAX_AT_LEVEL_5;
+use oarlock_core::limits::{NAME_BYTES_MAX, STEPS_PER_TRANSACT_MAX_AT_LEVEL_5};
 use oarlock_crypto::sha256_hex;
 
 use super::compute::{AggregateFn, ExpireConditions, Operation};
@@ -74,16 +75,22 @@ impl Context<'_> {
     /// A key that is too long for a name is replaced by its first bytes and a hash. KEYS displays
     /// this shortened form, and commands accept it as well.
     pub(crate) fn name(&self, key: &[u8]) -> Result<LockName, Reply> {
-        if key.len() > KEY_BYTES_MAX {
-            let length = key.len();
+        let length = key.len();
+        if length > KEY_BYTES_MAX {
             return Err(Reply::Error(format!(
                 "ERR a key must be at most {KEY_BYTES_MAX} bytes long, got {length}"
             )));
         }
         let prefix = prefix(self.database);
-        names::from_key(prefix, key).or_else(|_| names::from_key(prefix, &shortened(key))).map_err(
-            |invalid| Reply::Error(format!("ERR the key is not a valid lock name: {invalid}")),
-        )
+        // Escaping is slow and never shortens a key, so it is not even tried on a long one.
+        if length <= NAME_BYTES_MAX
+            && let Ok(name) = names::from_key(prefix, key)
+        {
+            return Ok(name);
+        }
+        names::from_key(prefix, &shortened(key)).map_err(|invalid| {
+            Reply::Error(format!("ERR the key is not a valid lock name: {invalid}"))
+        })
     }
 
     pub(crate) fn names(&self, keys: &[Bytes]) -> Result<Vec<LockName>, Reply> {
@@ -192,7 +199,7 @@ pub(crate) fn put_all(
     expect: &Precondition,
     reply_kind: WriteReply,
 ) -> Result<Plan, Reply> {
-    let mut steps: Vec<TxnOp> = Vec::with_capacity(arguments.len() / 2);
+    let mut changes = BTreeMap::new();
     for pair in arguments.chunks(2) {
         let [key, value] = pair else {
             return Err(wrong_arity(if reply_kind == WriteReply::Ok {
@@ -201,17 +208,16 @@ pub(crate) fn put_all(
                 b"msetnx"
             }));
         };
-        let name = context.name(key)?;
         // If a key occurs twice, the last value wins.
-        steps.retain(|step| step.name != name);
-        steps.push(step(name, expect.clone(), context.put(value, Some(NewTtl::Never))?));
+        changes.insert(context.name(key)?, context.put(value, Some(NewTtl::Never))?);
     }
-    if steps.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 {
+    if changes.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 {
         return Err(Reply::Error(format!(
             "ERR a command can use at most {STEPS_PER_TRANSACT_MAX_AT_LEVEL_5} keys"
         )));
     }
-    Ok(Plan::Write(steps, reply_kind))
+    let steps = changes.into_iter().map(|(name, change)| step(name, expect.clone(), change));
+    Ok(Plan::Write(steps.collect(), reply_kind))
 }
 
 pub(crate) fn put_for(

@@ -63,6 +63,11 @@ impl Plan {
         )
     }
 
+    /// Returns true if the command's cost is not bounded by that of decoding one or two values.
+    pub(crate) fn decodes_many_values(&self) -> bool {
+        matches!(self, Self::Compute(_, Operation::Intersect(..)))
+    }
+
     /// Returns the timeout if this is a blocking command.
     pub(crate) fn blocking_timeout(&self) -> Option<Duration> {
         match self {

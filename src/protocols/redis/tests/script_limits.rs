@@ -1,15 +1,22 @@
 //! Tests of the limits on the keys and commands of a script.
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
+use oarlock_core::command::{Command, Mutation, NewTtl, Precondition, Txn};
 use oarlock_core::ids::LockName;
 use oarlock_core::query::KeyView;
+use oarlock_service::gateway::work_pool::thread_cpu_time;
 
 use super::large_values::value;
 use super::*;
 use crate::net::test_identities::Identities;
-use crate::redis::dispatch::program::{self, Attempt, ProgramKind};
-use crate::redis::reply::Reply;
+use crate::redis::arguments::ttl;
+use crate::redis::dispatch::program::{self, Attempt, Interruption, ProgramKind};
+use crate::redis::keys::steps::{expire, step};
+use crate::redis::keys::value::payload;
+use crate::redis::keys::write_reply::WriteReply;
+use crate::redis::reply::{CommandResult, Reply};
 use crate::redis::session::{ListenerState, Session};
 
 const TOO_MANY_KEYS: &str = "-ERR a command or script can use at most 256 keys";
@@ -95,6 +102,47 @@ async fn set_keys(client: &mut Client, count: usize) {
     client.assert_replies(&commands, &"+OK\r\n".repeat(count)).await;
 }
 
+fn name_of(key: &str) -> LockName {
+    LockName::new(&format!("redis/0/{key}")).expect("a name")
+}
+
+/// Runs a closure in place of a script that declares the key `k`.
+async fn run_as_script(
+    node: &Node,
+    script: impl Fn(&mut Attempt<'_>) -> Result<Reply, Interruption> + Send + Sync + 'static,
+) -> CommandResult {
+    let listener = Arc::new(ListenerState::new(node.service.clone(), || 0));
+    let session = Session::new(listener, peer()).await;
+    program::run(&session, ProgramKind::Script, [name_of("k")].into(), Ok(()), script).await
+}
+
+/// Runs a script that asks for one more of the keys `k0`, `k1` and so on in each run, and takes
+/// almost no time itself. Returns the number of keys after which it is aborted.
+async fn keys_read_until_abort(node: &Node) -> usize {
+    let key_count = Arc::new(AtomicUsize::new(0));
+    let latest_count = Arc::clone(&key_count);
+    let script = move |attempt: &mut Attempt<'_>| {
+        let count = attempt.overlay.read.views.len();
+        latest_count.store(count, Ordering::Relaxed);
+        Err(Interruption::Guessed(vec![name_of(&format!("k{}", count - 1))]))
+    };
+    let reply = run_as_script(node, script).await;
+    assert!(matches!(&reply, Ok(Reply::Error(text)) if text.contains("in restarts")), "{reply:?}");
+    key_count.load(Ordering::Relaxed)
+}
+
+/// Sends commands. Returns the first line of the last reply, and the CPU time of the runtime
+/// thread, which is the thread of the test.
+async fn call_timed(node: &Node, commands: &[Vec<String>]) -> (String, Duration) {
+    let mut client = node.connect();
+    let started = thread_cpu_time();
+    let mut reply = String::new();
+    for command in commands {
+        reply = call(&mut client, command).await;
+    }
+    (reply, thread_cpu_time().saturating_sub(started))
+}
+
 #[tokio::test(start_paused = true)]
 async fn script_renews_redisson_batch_of_read_locks() {
     for threads in [1, 3, 9] {
@@ -156,7 +204,7 @@ async fn only_script_that_sets_ttls_may_exceed_one_transaction() {
     assert!(client.call(&["exec"]).await.starts_with(TOO_MANY_KEYS));
     let reply = client.call(&["eval", expire, "0", "1025"]).await;
     assert_eq!(reply, "-ERR a script can access at most 1024 keys");
-    let first = node.service.local_key(&LockName::new("redis/0/k0").expect("a name"));
+    let first = node.service.local_key(&name_of("k0"));
     assert!(matches!(first, KeyView::Held { remaining_ms: None, .. }), "{first:?}");
 
     assert_eq!(client.call(&["eval", expire, "0", "1024"]).await, "$-1");
@@ -192,16 +240,100 @@ async fn script_that_restarts_for_each_key_is_aborted() {
 async fn script_with_large_value_never_runs_on_runtime_thread() {
     let node = node();
     assert_eq!(node.connect().call(&["set", "k", &value(5_000)]).await, "+OK");
-    let listener = Arc::new(ListenerState::new(node.service.clone(), || 0));
-    let session = Session::new(listener, peer()).await;
     let runtime_thread = std::thread::current().id();
     let script = move |_: &mut Attempt<'_>| {
         assert_ne!(std::thread::current().id(), runtime_thread);
         Ok(Reply::Nil)
     };
-    let names = [LockName::new("redis/0/k").expect("a name")].into();
-    let reply = program::run(&session, ProgramKind::Script, names, Ok(()), script).await;
-    assert_eq!(reply, Ok(Reply::Nil));
+    assert_eq!(run_as_script(&node, script).await, Ok(Reply::Nil));
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_restart_pays_for_each_key_that_is_read() {
+    // At 5 µs per key, reading 1, 2, … 632 keys adds up to one second.
+    let key_count = keys_read_until_abort(&node()).await;
+    assert!(key_count <= 632, "{key_count}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_restart_pays_for_each_byte_that_is_read() {
+    let node = node();
+    let mut client = node.connect();
+    let long_value = value(16_000);
+    for key in numbered("k", 0..400) {
+        assert_eq!(client.call(&["set", &key, &long_value]).await, "+OK");
+    }
+
+    // Each key costs 16 µs more, so one second lasts for 310 keys.
+    let key_count = keys_read_until_abort(&node).await;
+    assert!(key_count <= 310, "{key_count}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_renewal_commits_although_its_key_changes_during_every_run() {
+    let node = node();
+    let mut client = node.connect();
+    assert_eq!(client.call(&["set", "k", "0", "ex", "30"]).await, "+OK");
+    let solo = Arc::clone(&node.solo);
+    let changes = AtomicUsize::new(0);
+    let script = move |attempt: &mut Attempt<'_>| {
+        // This write bypasses the latches, as if they had timed out.
+        let number = changes.fetch_add(1, Ordering::Relaxed) + 1;
+        let payload = payload(number.to_string().as_bytes()).ok();
+        let write = Mutation::Write { payload, ttl: NewTtl::Keep };
+        let steps = vec![step(name_of("k"), Precondition::Held, write)];
+        solo.apply(Command::Transact(Txn { steps, messages: Vec::new() })).expect("an outcome");
+
+        Ok(WriteReply::One.run(&[expire(name_of("k"), ttl(60_000))], &mut attempt.overlay)?)
+    };
+
+    assert_eq!(run_as_script(&node, script).await, Ok(Reply::Integer(1)));
+    assert_eq!(client.call(&["ttl", "k"]).await, ":60");
+}
+
+#[tokio::test(start_paused = true)]
+async fn mset_takes_linear_time_in_its_keys() {
+    let node = node();
+    let mset = |keys: Vec<String>| {
+        let pairs = keys.into_iter().flat_map(|key| [key, String::new()]);
+        [words(&["mset"]).into_iter().chain(pairs).collect::<Vec<_>>()]
+    };
+    let (_, linear_time) = call_timed(&node, &mset(vec!["k10000".to_owned(); 8_000])).await;
+
+    let (reply, time) = call_timed(&node, &mset(numbered("k", 10_000..18_000))).await;
+    assert_eq!(reply, "-ERR a command can use at most 256 keys");
+    assert!(time < 8 * linear_time, "{time:?}, against {linear_time:?} for one key");
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_declared_keys_cost_runtime_thread_no_more_than_short_ones() {
+    let node = node();
+    let eval = |key_bytes: usize| {
+        let keys = numbered(&"%".repeat(key_bytes), 0..256);
+        [[words(&["eval", "return 1", "256"]), keys].concat()]
+    };
+    let (_, short_time) = call_timed(&node, &eval(400)).await;
+
+    let (reply, time) = call_timed(&node, &eval(4_000)).await;
+    assert_eq!(reply, ":1");
+    assert!(time < 3 * short_time, "{time:?}, against {short_time:?} for short keys");
+}
+
+#[tokio::test(start_paused = true)]
+async fn zinterstore_of_many_values_never_runs_on_runtime_thread() {
+    let node = node();
+    // The set is small enough for a short attempt.
+    let add = [words(&["sadd", "set"]), numbered("", 0..500)].concat();
+    assert_eq!(call(&mut node.connect(), &add).await, ":500");
+    let (_, decoding_time) = call_timed(&node, &vec![words(&["scard", "set"]); 64]).await;
+
+    let intersect = [words(&["zinterstore", "result", "128"]), words(&["set"; 128])].concat();
+    let transaction = vec![words(&["multi"]), intersect.clone(), words(&["exec"])];
+    for (commands, expected) in [(vec![intersect], ":500"), (transaction, "*1")] {
+        let (reply, time) = call_timed(&node, &commands).await;
+        assert_eq!(reply, expected);
+        assert!(time < decoding_time, "{time:?}, against {decoding_time:?} for half the values");
+    }
 }
 
 #[tokio::test(start_paused = true)]
