@@ -8,9 +8,9 @@
 //! ```text
 //! 5 x oarlock run turns -- command    each command appends its fencing token to a journal
 //! 4 x 4 Rust clients                  increment 4 fenced counters, each under its own lock
-//! 2 x 4 Go clients                    the same locks and counters, if Go is installed
-//! 2 x 4 TypeScript clients            the same, if Node is installed
-//! 2 x 4 Python clients                the same, if Python is installed
+//! 2 x 4 Go clients                    the same locks and counters
+//! 2 x 4 TypeScript clients            the same
+//! 2 x 4 Python clients                the same
 //! ```
 //!
 //! Each round injects one `Fault` into the current holder and one client process, usually together
@@ -46,7 +46,7 @@ pub(crate) use counter_server::CounterServerArgs;
 use environment::Environment;
 use fenced_counter::FencedCounter;
 pub(crate) use holders::{ClientsArgs, CommandArgs};
-use languages::ForeignClient;
+use languages::{ForeignClient, Language};
 use programs::Programs;
 
 /// Shell wrappers for the commands, one per `oarlock run` process. Each makes its command hard to
@@ -97,6 +97,9 @@ pub(crate) struct HoldArgs {
     /// The program of nodes and wrappers; else the one beside this
     #[arg(long)]
     binary: Option<PathBuf>,
+    /// Leave out the clients in these languages
+    #[arg(long, value_enum, value_delimiter = ',')]
+    without: Vec<Language>,
 }
 
 /// A client-side fault. It targets the `oarlock run` process that holds the lock, and one client
@@ -141,7 +144,7 @@ impl HoldArgs {
             ClusterConfig { proxies: true, seed: self.seed, ..ClusterConfig::of(binary.clone()) };
         let mut cluster = Cluster::start(config).await?;
         let dir = tempfile::tempdir().map_err(|error| format!("a directory: {error}"))?;
-        let foreign = languages::installed(dir.path())?;
+        let foreign = languages::clients(dir.path(), &self.without)?;
         let endpoints = cluster.endpoints();
         let (environment, identity) = Environment::new(dir.path(), endpoints.clone()).await?;
         cluster.identity = identity.clone();
