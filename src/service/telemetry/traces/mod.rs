@@ -109,13 +109,16 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg(not(feature = "otel"))]
+    fn endpoint_is_rejected_by_build_without_tracing() {
+        let why = problem("http://127.0.0.1:4318").expect("the build cannot export traces");
+        assert!(why.contains("--features otel"), "{why}");
+    }
+
+    #[test]
+    #[cfg(feature = "otel")]
     fn invalid_or_unsupported_endpoint_is_rejected() {
-        let good = problem("http://127.0.0.1:4318");
-        if !IS_BUILT_IN {
-            assert!(good.expect("it has none").contains("--features otel"));
-            return;
-        }
-        assert_eq!(good, None);
+        assert_eq!(problem("http://127.0.0.1:4318"), None);
         for bad in ["https://otel:4318", "otel:4318", "127.0.0.1:4318", "http://", "http://a@b:1"] {
             assert!(problem(bad).is_some_and(|why| why.contains("http://host:port")), "{bad}");
         }
