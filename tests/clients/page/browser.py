@@ -16,7 +16,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-TIMEOUT_S = 30.0
+# Only keeps a failing test from hanging. Several browsers may share one core.
+TIMEOUT_S = 120.0
+# Parts of the errors for an expression that is evaluated while the page is being replaced.
+NAVIGATION_ERRORS = ("target navigated", "context was destroyed", "Cannot find default execution context")
 KEYS = {
     "Enter": (13, "\r"),
     "Escape": (27, ""),
@@ -123,14 +126,22 @@ class Browser:
     def until(self, expression: str) -> float:
         """Waits until the expression is true, and returns the seconds that it took."""
         start = time.monotonic()
-        # Convert to a boolean in the browser, because an element would be serialized as an empty
-        # object.
-        while not self.evaluate(f"Boolean({expression})"):
+        while not self._is_true(expression):
             if time.monotonic() > start + TIMEOUT_S:
                 text = self.evaluate("document.body.innerText")
                 raise AssertionError(f"timed out waiting: {expression}\n{text}\n{self.logged}")
             time.sleep(0.02)
         return time.monotonic() - start
+
+    def _is_true(self, expression: str) -> bool:
+        try:
+            # Convert to a boolean in the browser, because an element would be serialized as an
+            # empty object.
+            return bool(self.evaluate(f"Boolean({expression})"))
+        except RuntimeError as error:
+            if any(text in str(error) for text in NAVIGATION_ERRORS):
+                return False
+            raise
 
     def open(self, url: str) -> None:
         self.command("Page.navigate", url=url)

@@ -49,7 +49,8 @@ COMPATIBILITY_PATHS = [
 SEND = """(async (node, calls) => {
   const status = async ([method, path, mode]) => {
     const body = method === 'GET' ? undefined : '{"owner":"page","ttl_ms":600000}';
-    const signal = AbortSignal.timeout(30000);
+    // The time includes the wait for one of the browser's six connections.
+    const signal = AbortSignal.timeout(300000);
     return fetch(node + path, { method, mode, body, signal }).then((it) => it.status, () => 0);
   };
   return Promise.all(calls.map(status));

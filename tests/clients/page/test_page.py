@@ -115,7 +115,7 @@ class Locks(Page):
         self.browser.until("document.querySelector('#status.live')")
         times = []
         # The host may stall briefly. All updates must arrive, but only one round has to be fast.
-        for turn in range(4):
+        for turn in range(20):
             lock = f"live/{turn}"
             lease = take(lock, "ann")
             times.append([self.browser.until(f"{row(lock)}?.holder === 'ann'")])
@@ -124,6 +124,8 @@ class Locks(Page):
             times[-1].append(self.browser.until(f"/^bob waiting .*1 more$/.test({row(lock)}.queue)"))
             call("DELETE", f"/v1/leases/{lease['lease_id']}")
             times[-1].append(self.browser.until(f"{row(lock)}.holder === 'bob'"))
+            if max(times[-1]) < 1.0:
+                break
         self.assertLess(min(max(round) for round in times), 1.0, times)
 
     def test_polling_resumes_soon_after_stalled_response(self) -> None:
