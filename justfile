@@ -12,7 +12,7 @@ site:
 
 # Regenerate the API's example responses, the OpenAPI document, and the CLI and settings references.
 references:
-    OARLOCK_WRITE_DOCS=1 cargo test --workspace --locked --test it api_examples
+    OARLOCK_WRITE_DOCS=1 cargo test --workspace --locked --test it api_examples -- --include-ignored
     OARLOCK_WRITE_DOCS=1 OARLOCK_WRITE_OPENAPI=1 cargo test --workspace --locked --lib -- reference committed_openapi
 
 # Format the code and apply clippy's automatic fixes.
@@ -71,7 +71,7 @@ fuzz-api examples="500" seed="1":
 # Ten million names take 20 minutes.
 # Acquire and release `count` distinct locks, and check that memory and disk usage stay flat.
 names count="10000000":
-    OARLOCK_NAMES={{count}} cargo test --release --locked --test it released_names_leak -- --nocapture
+    OARLOCK_NAMES={{count}} cargo test --release --locked --test it released_names_leak -- --include-ignored --nocapture
 
 # Fuzz each decoder with `runs` inputs.
 fuzz runs="100000" seed="1":
@@ -175,7 +175,7 @@ hold rounds="300" seed="1":
 
 # Let Rust and Python clients compete for one lock over faulty links.
 holders seconds="300":
-    OARLOCK_HOLDERS_SECONDS={{seconds}} cargo test --locked --test it rust_and_python_holders -- --nocapture
+    OARLOCK_HOLDERS_SECONDS={{seconds}} cargo test --locked --test it rust_and_python_holders -- --include-ignored --nocapture
 
 # Run the client conformance suite with ten seeds, for the given drivers or for all.
 conformance *drivers:
@@ -201,7 +201,7 @@ ticks count="500" seconds="10":
 
 # Kill the leader every ten seconds while clients of other lock protocols are running.
 surface-kills kills="30":
-    OARLOCK_SURFACE_KILLS={{kills}} cargo test --release --locked --test it protocols::failover:: -- --nocapture
+    OARLOCK_SURFACE_KILLS={{kills}} cargo test --release --locked --test it protocols::failover:: -- --include-ignored --nocapture
 
 # Needs haproxy and terraform.
 # Do `rounds` rolling restarts behind HAProxy. No Redis, Terraform, lockgate or Tracker client may fail.
@@ -211,7 +211,7 @@ surface-restarts rounds="30":
 
 # Like `surface-kills`, with clients that disconnect after 0.4, 1 and 2 s. Finds orphaned locks.
 hang-ups kills="30":
-    OARLOCK_HANG_UPS={{kills}} cargo test --release --locked --test it api::disconnects:: -- --nocapture
+    OARLOCK_HANG_UPS={{kills}} cargo test --release --locked --test it api::disconnects:: -- --include-ignored --nocapture
 
 # Kill leaders while redis-py clients are running.
 redis-kills kills="30":
@@ -247,4 +247,4 @@ otel:
 # condition. Needs root, and promtool from the prometheus package.
 # Run a cluster through a year of operational incidents in `minutes` minutes.
 year minutes="60":
-    OARLOCK_YEAR_MINUTES={{minutes}} cargo test --locked --test it simulated_year -- --nocapture
+    OARLOCK_YEAR_MINUTES={{minutes}} cargo test --locked --test it simulated_year -- --include-ignored --nocapture

@@ -1,6 +1,6 @@
 //! Assigns the listen and advertised addresses of the nodes in a test cluster.
 
-use oarlock_jepsen::machine::free_ports;
+use oarlock_jepsen::ports::{free_addresses, free_ports};
 
 use crate::network::Network;
 
@@ -24,8 +24,7 @@ impl Addresses {
                 [7400, 7401, 7402].map(|port| (0..nodes).map(on(port)).collect::<Vec<_>>());
             return Ok(Self { apis, known: peers.clone(), peers, redis });
         }
-        let ports = free_ports(3 * nodes)?;
-        let mut apis: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let mut apis = free_addresses(3 * nodes)?;
         let redis = apis.split_off(2 * nodes);
         let peers = apis.split_off(nodes);
         Ok(Self { apis, known: peers.clone(), peers, redis })

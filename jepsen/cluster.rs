@@ -1,4 +1,5 @@
-//! Starts, stops and inspects the node processes of a test cluster.
+//! A test cluster with the means to inject faults. It starts its nodes with the launcher in this
+//! package's library.
 //!
 //! Nodes run either in network namespaces or on free loopback ports. A *machine* is a slot with its
 //! own addresses and data directory, identified by an index from zero. It can host different node
@@ -11,10 +12,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use oarlock_client::{Client, Identity, Options};
-use oarlock_jepsen::machine::{self, Machine};
+use oarlock_jepsen::config::{Member, NodeConfig};
+use oarlock_jepsen::machine::{self, Machine, StartOptions};
+use oarlock_jepsen::poll::Poller;
 
 use crate::addresses::Addresses;
 use crate::clocks::Clocks;
@@ -28,6 +31,9 @@ const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(12);
 
 /// Maximum time for a node to log a fatal error and exit.
 const EXIT_DEADLINE: Duration = Duration::from_secs(30);
+
+/// Maximum time for a node to become ready.
+const READY_DEADLINE: Duration = Duration::from_mins(1);
 
 /// Maximum number of log bytes to include in an error message.
 const LOG_SHOWN: usize = 64 * 1024;
@@ -173,34 +179,46 @@ impl Cluster {
 
     /// Writes the configuration of every node with the current members, as an operator would.
     fn write_configurations(&self) -> Result<(), String> {
-        (0..self.machines()).filter(|node| self.nodes[*node].id != 0).try_for_each(|node| {
-            let path = self.nodes[node].machine.config();
-            fs::write(&path, self.configuration(node, &self.at, &self.data(node)))
-                .map_err(|error| format!("write {}: {error}", path.display()))
-        })
+        for node in (0..self.machines()).filter(|node| self.id(*node) != 0) {
+            self.configure(&self.nodes[node].machine, node, &self.at, &self.data(node))?;
+        }
+        Ok(())
     }
 
-    fn configuration(&self, node: usize, at: &Addresses, data: &Path) -> String {
-        let member = |member: &usize| {
-            let (id, peer, api) = (self.id(*member), &at.known[*member], &at.apis[*member]);
-            format!("{{ id = {id}, peer_address = \"{peer}\", api_address = \"{api}\" }}")
+    /// Writes the configuration of `node` to `machine`, with these addresses and data directory.
+    fn configure(
+        &self,
+        machine: &Machine,
+        node: usize,
+        at: &Addresses,
+        data_dir: &Path,
+    ) -> Result<(), String> {
+        let member = |member: &usize| Member {
+            id: self.id(*member),
+            peer_address: at.known[*member].clone(),
+            api_address: at.apis[*member].clone(),
         };
-        let members: Vec<String> = self.members.iter().map(member).collect();
-        let redis = if self.is_old { "" } else { &at.redis[node] };
-        let redis =
-            if redis.is_empty() { String::new() } else { format!("redis_address = \"{redis}\"\n") };
-        format!(
-            "node_id = {}\ndata_dir = \"{}\"\napi_address = \"{}\"\npeer_address = \"{}\"\n\
-             {redis}advertise_peer_address = \"{}\"\nworker_threads = 1\ninsecure_bind = true\n\
-             members = [{}]\n{}",
-            self.id(node),
-            data.display(),
-            at.apis[node],
-            at.peers[node],
-            at.known[node],
-            members.join(", "),
-            self.settings,
-        )
+        let members: Vec<Member> = self.members.iter().map(member).collect();
+
+        let mut settings = vec![
+            format!("advertise_peer_address = \"{}\"", at.known[node]),
+            "worker_threads = 1".to_owned(),
+            "insecure_bind = true".to_owned(),
+            self.settings.to_owned(),
+        ];
+        if !self.is_old {
+            settings.push(format!("redis_address = \"{}\"", at.redis[node]));
+        }
+
+        let config = NodeConfig {
+            node_id: self.id(node),
+            data_dir,
+            api_address: &at.apis[node],
+            peer_address: &at.peers[node],
+            members: &members,
+            settings: &settings.join("\n"),
+        };
+        machine.configure(&config).map_err(|error| format!("configure node {node}: {error}"))
     }
 
     /// Number of machines, members or not. Machines are numbered from zero.
@@ -336,16 +354,17 @@ impl Cluster {
             return Err(format!("node {node} ended by itself:\n{}", self.log_since(node, 0)));
         }
         let mut command = self.program(node);
-        if let Some(token) = &self.nodes[node].join_token {
-            command.env("OARLOCK_JOIN_TOKEN", token);
-        }
         if let Some(failpoints) = &self.nodes[node].failpoints {
             failpoints.clear_evidence();
             command.env("OARLOCK_FAULTS", failpoints.path());
         }
-        let arguments: &[&str] = if self.is_old { &[] } else { &["--exit-with-stdin"] };
-        let machine = &mut self.nodes[node].machine;
-        machine.start(command, arguments).map_err(|error| format!("start node {node}: {error}"))?;
+        let Node { machine, join_token, .. } = &mut self.nodes[node];
+        let options = StartOptions {
+            join_token: join_token.as_deref(),
+            is_old_release: self.is_old,
+            ..StartOptions::default()
+        };
+        machine.start(command, options).map_err(|error| format!("start node {node}: {error}"))?;
         self.links.set_process(node, machine.process());
         Ok(())
     }
@@ -368,10 +387,9 @@ impl Cluster {
     /// Starts a clone of a node from a copy of its data directory. The clone has the same
     /// configuration but new addresses, as an operator would set it up.
     pub(crate) fn launch_copy(&self, node: usize, data: &Path) -> Result<Machine, String> {
-        let configuration = self.configuration(node, &self.at.moved(node)?, data);
         let mut copy = Machine::new(self.dir.path(), "copy");
-        fs::write(copy.config(), configuration)
-            .and_then(|()| copy.start(self.program(node), &["--exit-with-stdin"]))
+        self.configure(&copy, node, &self.at.moved(node)?, data)?;
+        copy.start(self.program(node), StartOptions::default())
             .map_err(|error| format!("start a copy of node {node}: {error}"))?;
         Ok(copy)
     }
@@ -422,10 +440,8 @@ impl Cluster {
     }
 
     async fn exit_within(&mut self, node: usize, time_limit: Duration) -> Option<ExitStatus> {
-        let until = Instant::now() + time_limit;
-        while self.runs(node) && Instant::now() < until {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let poller = Poller::new(time_limit);
+        while self.runs(node) && poller.pause().await {}
         self.nodes[node].machine.exit()
     }
 
@@ -449,10 +465,7 @@ impl Cluster {
 
     /// Whether the node is suspended by SIGSTOP. Also true if it is not running at all.
     pub(crate) fn is_stopped(&self, node: usize) -> bool {
-        let Some(pid) = self.nodes[node].machine.process() else { return true };
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // The process state follows the name in parentheses.
-        stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['T', 'Z']))
+        self.nodes[node].machine.process().is_none_or(machine::is_stopped)
     }
 
     pub(crate) fn client(&self, node: usize) -> Client {
@@ -463,14 +476,12 @@ impl Cluster {
     pub(crate) async fn wait_ready(&mut self) -> Result<(), String> {
         for node in self.members() {
             let client = self.client(node);
-            let mut tries = 0;
+            let poller = Poller::new(READY_DEADLINE);
             while !client.cluster().await.is_ok_and(|cluster| cluster.ready) {
-                tries += 1;
-                if tries > 600 || self.nodes[node].machine.exit().is_some() {
+                if self.nodes[node].machine.exit().is_some() || !poller.pause().await {
                     let log = self.log_since(node, 0);
                     return Err(format!("node {node} does not come back:\n{log}"));
                 }
-                tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
         Ok(())

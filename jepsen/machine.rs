@@ -1,18 +1,13 @@
-//! Manages one `oarlock serve` child process for tests, and provides helpers for signals and free
-//! ports.
+//! Runs one `oarlock serve` process, and sends signals to processes.
 
 use std::fs;
 use std::io;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// The range from which test ports are chosen. It is below the kernel's ephemeral range, where an
-/// outgoing connection could take the port of a node that is restarting.
-const PORTS: std::ops::Range<u16> = 15_000..32_000;
+use crate::config::NodeConfig;
 
 /// A simulated host for one oarlock node: its configuration file, its log file, and its process if
 /// one is running. Dropping it kills the process.
@@ -25,6 +20,16 @@ pub struct Machine {
     ended: Option<ExitStatus>,
 }
 
+/// Parameters of one start of a node.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct StartOptions<'a> {
+    pub join_token: Option<&'a str>,
+    /// Passes `--new-cluster`, so that the initial members do not wait for signs of an older one.
+    pub is_new_cluster: bool,
+    /// Whether the binary is an earlier release, which may lack `--exit-with-stdin`.
+    pub is_old_release: bool,
+}
+
 impl Machine {
     /// Creates a machine whose files are `<name>.toml` and `<name>.log` in `dir`.
     pub fn new(dir: &Path, name: &str) -> Self {
@@ -35,17 +40,33 @@ impl Machine {
         self.path.with_extension("toml")
     }
 
+    /// Writes the configuration file, which takes effect at the next start.
+    pub fn configure(&self, config: &NodeConfig<'_>) -> io::Result<()> {
+        fs::write(self.config(), config.to_string())
+    }
+
     /// Starts the node. `program` is the oarlock binary, or a wrapper that execs it.
-    pub fn start(&mut self, mut program: Command, arguments: &[&str]) -> io::Result<()> {
-        let log = self.path.with_extension("log");
-        let log = fs::File::options().create(true).append(true).open(log)?;
-        program.arg("serve").args(arguments).arg("--config").arg(self.config());
+    pub fn start(&mut self, mut program: Command, options: StartOptions<'_>) -> io::Result<()> {
+        program.arg("serve").arg("--config").arg(self.config());
+        if !options.is_old_release {
+            // The node exits when the pipe to its standard input closes, so it cannot outlive the
+            // test.
+            program.arg("--exit-with-stdin");
+        }
+        if options.is_new_cluster {
+            program.arg("--new-cluster");
+        }
+        if let Some(token) = options.join_token {
+            program.env("OARLOCK_JOIN_TOKEN", token);
+        }
         // A fault injection build serves only if this variable is set.
         program.env("OARLOCK_PROOF", "1");
-        // With `--exit-with-stdin`, the node exits when this pipe closes, so it cannot outlive the
-        // test.
+
+        let log = self.path.with_extension("log");
+        let log = fs::File::options().create(true).append(true).open(log)?;
         program.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
-        (self.process, self.ended) = (Some(program.spawn()?), None);
+        self.process = Some(program.spawn()?);
+        self.ended = None;
         Ok(())
     }
 
@@ -117,20 +138,15 @@ pub fn signal(process: u32, name: &str) -> io::Result<()> {
     Ok(kill_process(process, signal)?)
 }
 
-/// Finds free ports on the loopback interface. Each is returned once per process.
-pub fn free_ports(count: usize) -> Result<Vec<u16>, String> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let ports = PORTS.end - PORTS.start;
-    // Derive the first port from the process id, so that concurrent test binaries rarely collide.
-    let first = u16::try_from(u64::from(std::process::id()) * 97 % u64::from(ports)).unwrap_or(0);
-    let candidates =
-        (0..ports).map(|_| PORTS.start + (first + NEXT.fetch_add(1, Relaxed) % ports) % ports);
-    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    let free: Vec<u16> = candidates.filter(is_free).take(count).collect();
-    if free.len() < count {
-        return Err(format!("find free ports: there are too few in {PORTS:?}"));
-    }
-    Ok(free)
+/// Whether no thread of a process can run, because it is suspended or has exited. SIGSTOP is
+/// asynchronous: on a busy host, a thread can serve another request after [`signal`] has returned.
+pub fn is_stopped(process: u32) -> bool {
+    let Ok(threads) = fs::read_dir(format!("/proc/{process}/task")) else { return true };
+    threads.flatten().all(|thread| {
+        let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+        // The state follows the name in parentheses.
+        stat.rsplit_once(") ").is_none_or(|(_, state)| state.starts_with(['T', 'Z']))
+    })
 }
 
 #[cfg(test)]
@@ -141,7 +157,7 @@ mod tests {
     fn process_id_is_cleared_after_exit() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut machine = Machine::new(dir.path(), "node");
-        machine.start(Command::new("true"), &[]).expect("it starts");
+        machine.start(Command::new("true"), StartOptions::default()).expect("it starts");
         assert!(machine.process().is_some());
         while machine.exit().is_none() {
             std::thread::yield_now();

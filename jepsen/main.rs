@@ -52,7 +52,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use tokio::time::Instant;
+use oarlock_jepsen::poll::Poller;
 
 use crate::drain::DrainArgs;
 use crate::growth::GrowthArgs;
@@ -166,12 +166,11 @@ fn sibling_binary() -> Result<PathBuf, String> {
 
 /// Waits until the condition holds, for at most a minute.
 async fn wait_for(what: &str, condition: impl Fn() -> bool) -> Result<(), String> {
-    let until = Instant::now() + Duration::from_mins(1);
+    let poller = Poller::new(Duration::from_mins(1));
     while !condition() {
-        if Instant::now() > until {
+        if !poller.pause().await {
             return Err(format!("waited in vain for {what}"));
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
     Ok(())
 }

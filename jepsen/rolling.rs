@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use oarlock_jepsen::poll::Poller;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
@@ -132,12 +133,13 @@ async fn check_redis_set(redis: &[String]) -> Result<(), String> {
 }
 
 async fn leader(cluster: &Cluster) -> Result<usize, String> {
-    let until = Instant::now() + Duration::from_mins(1);
-    while Instant::now() < until {
+    let poller = Poller::new(Duration::from_mins(1));
+    loop {
         if let Some(leader) = cluster.leader_if_known().await {
             return Ok(leader);
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        if !poller.pause().await {
+            return Err("no node comes to lead".to_owned());
+        }
     }
-    Err("no node comes to lead".to_owned())
 }

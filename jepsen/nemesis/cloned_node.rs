@@ -3,8 +3,9 @@
 //! clone must detect the conflict and exit.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use oarlock_jepsen::poll::Poller;
 use oarlock_prove::random::Rng;
 
 use super::disk_rollback::{copy, follower};
@@ -25,10 +26,8 @@ pub(super) async fn inject(
     cluster.launch_if_down(node)?;
     cluster.wait_ready().await?;
     let mut clone = cluster.launch_copy(node, &copied)?;
-    let until = Instant::now() + TIMEOUT;
-    while clone.runs() && Instant::now() < until {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let poller = Poller::new(TIMEOUT);
+    while clone.runs() && poller.pause().await {}
     let (ended, log) = (clone.exit(), clone.log_since(0));
     clone.kill().and_then(|()| fs::remove_dir_all(&copied)).map_err(|error| error.to_string())?;
     if ended.and_then(|status| status.code()) != Some(2) || !log.contains("it is a copy") {

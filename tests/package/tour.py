@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Runs docs/tour.md with an installed oarlock, and compares the output with the page.
 
-`cargo test --test it docs::tour` checks the page with the binary that cargo built. This script needs
-no Rust, so it can check a package inside a container, or a binary for another architecture.
+`cargo test --test it docs::tour -- --ignored` checks the page with the binary that cargo built. This
+script needs no Rust, so it can check a package inside a container, or a binary for another
+architecture.
 
 Usage: tests/package/tour.py SHELL…
 

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::protocols::compatibility::{ALL_PROTOCOLS, TIMEOUT};
-use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually, free_ports};
+use crate::support::cluster::{Cluster, STABLE_LEADER, WAIT_TIMEOUT, eventually};
 use crate::support::http::{read_some, send_request};
 use crate::support::stop_guard::StopGuard;
 
@@ -22,10 +22,13 @@ const CLIENT_TIMEOUTS_MS: [u64; 3] = [400, 1_000, 2_000];
 /// Interval between kills when `OARLOCK_HANG_UPS` requests a long run. The default run kills the
 /// next leader as soon as the previous one has restarted.
 const KILL_EVERY: Duration = Duration::from_secs(10);
+/// A busy host can keep all clients from timing out within one election. The test then kills up to
+/// this many additional leaders.
+const EXTRA_KILLS_MAX: usize = 10;
 /// Settings that make an election outlast the timeout of most clients.
-const SLOW_ELECTIONS: &str = "election_timeout_min_ms = 1500\nelection_timeout_max_ms = 2000\n";
+const SLOW_ELECTIONS: &str = "election_timeout_min_ms = 1500\nelection_timeout_max_ms = 2000";
 /// Delay between two requests of one client.
-const PAUSE: Duration = Duration::from_millis(50);
+const PAUSE: Duration = Duration::from_millis(200);
 
 /// Template of an acquire request in one protocol.
 struct AcquireTemplate {
@@ -84,18 +87,30 @@ const TEMPLATES: [AcquireTemplate; 7] = [
 ];
 
 /// The HTTP and Redis addresses of a node.
-pub(crate) struct Addresses {
+struct Addresses {
+    id: u64,
     api: String,
-    pub(crate) redis: String,
+    redis: String,
 }
 
 /// A client that timed out and disconnected without a response.
+#[derive(Clone)]
 struct Disconnect {
+    /// The node that the client had connected to.
+    node: u64,
     lock: String,
     /// The client's socket address, as it appears in node logs.
     address: String,
     sent_at: Instant,
     closed_at: Instant,
+}
+
+/// The kill of a leader, and an interval after it in which no node could forward a command to a
+/// leader.
+struct Failover {
+    killed: u64,
+    start: Instant,
+    end: Instant,
 }
 
 /// Sends one acquire request. If it times out, disconnects and returns the details of the attempt.
@@ -125,7 +140,8 @@ fn try_acquire(
     }
     let closed_at = Instant::now();
     drop(stream);
-    Some(Disconnect { lock: format!("{}{name}", template.prefix), address, sent_at, closed_at })
+    let lock = format!("{}{name}", template.prefix);
+    Some(Disconnect { node: node.id, lock, address, sent_at, closed_at })
 }
 
 /// Acquires a new lock in each round, rotating through the nodes, and records the timeouts.
@@ -143,17 +159,15 @@ fn client(
         }
         let node = &nodes[(number + round) % nodes.len()];
         let name = format!("{number}-{round}");
-        disconnects
-            .lock()
-            .expect("no client panicked")
-            .extend(try_acquire(template, node, &name, timeout));
+        if let Some(disconnect) = try_acquire(template, node, &name, timeout) {
+            disconnects.lock().expect("no client panicked").push(disconnect);
+        }
         std::thread::sleep(PAUSE);
     }
 }
 
-/// Kills the leader. Returns its id, and the start and end of an interval in which no node could
-/// forward a command to a leader.
-fn kill_leader(cluster: &mut Cluster) -> (u64, Instant, Instant) {
+/// Kills the leader, and waits for the next one.
+fn kill_leader(cluster: &mut Cluster) -> Failover {
     let killed = cluster.leader(None);
     cluster.kill(killed);
     let start = Instant::now();
@@ -172,37 +186,32 @@ fn kill_leader(cluster: &mut Cluster) -> (u64, Instant, Instant) {
         }
         found.then_some(())
     });
-    (killed, start, end)
+    Failover { killed, start, end }
 }
 
-/// Starts a cluster with all protocols enabled and slow elections.
-pub(crate) fn cluster_with_all_protocols() -> (Cluster, Vec<Addresses>) {
-    let mut cluster = Cluster::configured(0, ALL_PROTOCOLS);
-    let mut nodes = Vec::new();
-    for (id, port) in (1..).zip(free_ports(3)) {
-        let redis = format!("127.0.0.1:{port}");
-        let config = std::fs::read_to_string(cluster.config(id)).expect("a configuration");
-        let config = format!("{SLOW_ELECTIONS}redis_address = \"{redis}\"\n{config}");
-        std::fs::write(cluster.config(id), config).expect("written");
-        nodes.push(Addresses { api: cluster.api(id).to_owned(), redis });
-    }
+/// Starts a cluster with all protocols enabled.
+fn cluster_with_all_protocols(settings: &str) -> (Cluster, Vec<Addresses>) {
+    let mut cluster = Cluster::configured(&format!("{ALL_PROTOCOLS}\n{settings}"));
+    let addresses =
+        |id| Addresses { id, api: cluster.api(id).to_owned(), redis: cluster.enable_redis(id) };
+    let nodes = (1..=3).map(addresses).collect();
     cluster.start_all();
     (cluster, nodes)
 }
 
 #[test]
 fn clients_that_time_out_at_paused_node_hold_no_lock() {
-    let (cluster, nodes) = cluster_with_all_protocols();
+    let (cluster, nodes) = cluster_with_all_protocols(STABLE_LEADER);
     let follower = cluster.leader(None) % 3 + 1;
     let node = &nodes[follower as usize - 1];
-    cluster.signal(follower, "-STOP");
+    cluster.pause(follower);
     let timeout = Duration::from_millis(CLIENT_TIMEOUTS_MS[0]);
     let disconnects: Vec<_> = TEMPLATES
         .iter()
         .filter_map(|template| try_acquire(template, node, "first", timeout))
         .collect();
     assert_eq!(disconnects.len(), TEMPLATES.len(), "a suspended node answers nobody");
-    cluster.signal(follower, "-CONT");
+    cluster.resume(follower);
     // The node reads these requests after those that were buffered during the pause.
     for template in &TEMPLATES {
         assert!(try_acquire(template, node, "second", WAIT_TIMEOUT).is_none(), "it answers again");
@@ -214,43 +223,68 @@ fn clients_that_time_out_at_paused_node_hold_no_lock() {
 }
 
 #[test]
+#[ignore = "slow: waits for two slow elections"]
 fn disconnects_during_failover_leave_no_unlogged_lock() {
-    let kills = std::env::var("OARLOCK_HANG_UPS").ok().map(|it| it.parse().expect("a number"));
-    let (mut cluster, nodes) = cluster_with_all_protocols();
-    let (disconnects, stop, mut gaps) =
-        (Mutex::new(Vec::new()), AtomicBool::new(false), Vec::new());
+    let long_run = std::env::var("OARLOCK_HANG_UPS").ok();
+    let kills = long_run.as_ref().map_or(2, |kills| kills.parse().expect("a number"));
+    let (mut cluster, nodes) = cluster_with_all_protocols(SLOW_ELECTIONS);
+    let disconnects = Mutex::new(Vec::new());
+    let recorded = || disconnects.lock().expect("no client panicked").clone();
+    let stop = AtomicBool::new(false);
+    let mut failovers = Vec::new();
+
     std::thread::scope(|scope| {
         let _stop_guard = StopGuard(&stop);
         for number in 0..TEMPLATES.len() * CLIENT_TIMEOUTS_MS.len() {
             let (nodes, disconnects, stop) = (&nodes, &disconnects, &stop);
             scope.spawn(move || client(number, nodes, disconnects, stop));
         }
-        for _ in 0..kills.unwrap_or(2) {
+        for round in 1..=kills + EXTRA_KILLS_MAX {
             let next = Instant::now() + KILL_EVERY;
-            let (killed, start, end) = kill_leader(&mut cluster);
-            gaps.push((start, end));
-            cluster.restart(killed);
-            cluster.wait_ready(killed);
-            if kills.is_some() {
+            let failover = kill_leader(&mut cluster);
+            cluster.restart(failover.killed);
+            cluster.wait_ready(failover.killed);
+            failovers.push(failover);
+
+            // Check after each round, because the next kill exempts the clients of one node.
+            let certain = check_disconnects(&cluster, &recorded(), &failovers);
+            if round >= kills && certain > 0 {
+                break;
+            }
+            if long_run.is_some() {
                 std::thread::sleep(next.saturating_duration_since(Instant::now()));
             }
         }
     });
-    check_disconnects(&cluster, &disconnects.into_inner().expect("no client panicked"), &gaps);
+    let certain = check_disconnects(&cluster, &recorded(), &failovers);
+    assert!(certain > 0, "the test has to see clients that hang up without a leader");
 }
 
-fn check_disconnects(cluster: &Cluster, disconnects: &[Disconnect], gaps: &[(Instant, Instant)]) {
-    let is_in_gap = |it: &Disconnect| {
-        gaps.iter().any(|(start, end)| *start <= it.sent_at && it.closed_at <= *end)
-    };
-    let (mut certain, mut ambiguous) = (0, 0);
+/// Checks the two rules, and returns the number of clients that came and left without a leader.
+fn check_disconnects(
+    cluster: &Cluster,
+    disconnects: &[Disconnect],
+    failovers: &[Failover],
+) -> usize {
+    let mut certain = 0;
+    let mut ambiguous = 0;
     for client in disconnects {
         let lock = cluster.retry_request("GET", &format!("/v1/locks/{}", client.lock), "");
         let is_held = lock.body["held"].as_bool().expect("a lock");
-        if is_in_gap(client) {
+
+        let had_no_leader = |failover: &Failover| {
+            failover.start <= client.sent_at && client.closed_at <= failover.end
+        };
+        if failovers.iter().any(had_no_leader) {
             certain += 1;
             assert!(!is_held, "{} was taken after its client had left", client.lock);
-        } else if is_held {
+            continue;
+        }
+
+        // A node that is killed may not have noticed the disconnect yet.
+        let lost_its_node =
+            |failover: &Failover| failover.killed == client.node && client.sent_at < failover.start;
+        if is_held && !failovers.iter().any(lost_its_node) {
             ambiguous += 1;
             let names = [format!("\"{}\"", client.lock), format!("peer={}", client.address)];
             eventually(&format!("a log has one of {names:?}"), || {
@@ -259,9 +293,10 @@ fn check_disconnects(cluster: &Cluster, disconnects: &[Disconnect], gaps: &[(Ins
             });
         }
     }
+
     let count = disconnects.len();
     eprintln!(
         "{count} clients hung up, {certain} without a leader; {ambiguous} locks are in doubt"
     );
-    assert!(certain > 0, "the test has to see clients that hang up without a leader");
+    certain
 }

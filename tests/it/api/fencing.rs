@@ -19,7 +19,7 @@ use oarlock_jepsen::machine;
 use tokio::runtime::Runtime;
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::requires::{BASH, CURL, FLOCK, is_missing};
+use crate::support::requires::{CURL, require};
 
 const FENCED_WRITE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/shell/fenced-write");
 
@@ -95,10 +95,9 @@ fn serve(runtime: &Runtime, service: Router) -> String {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn http_fence_layer_rejects_paused_holder() {
-    if is_missing(&[CURL]) {
-        return;
-    }
+    require(&[CURL]);
     let directory = tempfile::tempdir().expect("a directory");
     let fences = Fences::in_file(directory.path().join("tokens.json")).expect("a file");
     let runtime = Runtime::new().expect("a runtime");
@@ -180,9 +179,6 @@ fn assert_rejects_former_holder(target: &str) {
 
 #[test]
 fn file_claim_records_token_and_keeps_content() {
-    if is_missing(&[BASH, FLOCK]) {
-        return;
-    }
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("report.csv");
     let target = path.display().to_string();
@@ -197,9 +193,6 @@ fn file_claim_records_token_and_keeps_content() {
 
 #[test]
 fn fenced_file_rejects_paused_holder() {
-    if is_missing(&[BASH, FLOCK]) {
-        return;
-    }
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("the report.csv");
     let target = path.display().to_string();

@@ -8,7 +8,7 @@ use crate::protocols::compatibility::{
 };
 use crate::support::cluster::{Cluster, eventually, free_ports};
 use crate::support::http::send_request;
-use crate::support::requires::{HAPROXY, is_missing};
+use crate::support::requires::{HAPROXY, require};
 
 /// A `haproxy` process, which is killed on drop.
 struct Balancer(Child);
@@ -40,10 +40,9 @@ fn balance(cluster: &Cluster, port: u16) -> Balancer {
 }
 
 #[test]
+#[ignore = "needs haproxy"]
 fn clients_behind_load_balancer_keep_locks_when_node_dies() {
-    if is_missing(&[HAPROXY]) {
-        return;
-    }
+    require(&[HAPROXY]);
     let mut cluster = Cluster::with(ALL_PROTOCOLS);
     let port = free_ports(1)[0];
     let _balancer = balance(&cluster, port);

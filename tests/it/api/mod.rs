@@ -1,7 +1,7 @@
 //! Tests of the HTTP API and the client libraries against running nodes.
 
 mod clients;
-pub(crate) mod disconnects;
+mod disconnects;
 mod fencing;
 mod load_balancer;
 mod python;

@@ -2,16 +2,16 @@
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::{fs, thread};
 
-use crate::support::requires::{PYTHON, SIGNALS, is_missing};
+use crate::support::requires::{PYTHON, require};
+use crate::support::signals::with_default_signals;
 
 #[test]
+#[ignore = "needs Python"]
 fn python_client_test_suite_passes() -> Result<(), &'static str> {
-    if is_missing(&[PYTHON, SIGNALS]) {
-        return Ok(());
-    }
+    require(&[PYTHON]);
     let client = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/python");
     let files = fs::read_dir(client.join("tests")).expect("its tests");
     let files = files.map(|file| file.expect("a file").file_name());
@@ -45,7 +45,7 @@ fn headlines(report: &str) -> impl Iterator<Item = &str> {
 
 /// Runs one test file. Returns its report if a test failed or was skipped.
 fn failure(client: &Path, file: &OsStr) -> Option<String> {
-    let mut tests = Command::new("python3");
+    let mut tests = with_default_signals("python3");
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("OARLOCK_") {
             tests.env_remove(name);

@@ -46,12 +46,6 @@ fn request(fields: &Value) -> Value {
     request
 }
 
-fn single_node() -> Cluster {
-    let mut cluster = Cluster::of(1, 0, "");
-    cluster.start_all();
-    cluster
-}
-
 /// Pairs of fields, of which the first are just valid and the second are not. `wait_ms` is missing,
 /// because the client shortens a wait that is too long.
 fn limits_of_acquire() -> Vec<[Value; 2]> {
@@ -82,7 +76,7 @@ fn limits_of_acquire() -> Vec<[Value; 2]> {
 
 #[test]
 fn fake_rejects_same_acquires_as_node() {
-    let node = single_node();
+    let node = Cluster::single();
     let fake = TestCluster::in_memory().client();
     let compare = |name: &str, fields: &Value, is_valid: bool| {
         let body = request(fields);
@@ -108,7 +102,7 @@ fn fake_rejects_same_acquires_as_node() {
 
 #[test]
 fn fake_rejects_same_multi_lock_acquires_as_node() {
-    let node = single_node();
+    let node = Cluster::single();
     let fake = TestCluster::in_memory().client();
     let locks = |count: usize| {
         let claims: Vec<Value> =
@@ -138,7 +132,7 @@ fn fake_rejects_same_multi_lock_acquires_as_node() {
 
 #[test]
 fn fake_rejects_same_force_releases_and_reads_as_node() {
-    let node = single_node();
+    let node = Cluster::single();
     let fake = TestCluster::in_memory().client();
     let compare = |method: &str, path: String, actual: Rejection, is_valid: bool| {
         let expected = of_node(&node.retry_request(method, &path, ""));

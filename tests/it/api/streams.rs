@@ -1,64 +1,41 @@
 //! Tests of long-lived HTTP connections: watches, waits that stream their queue position, holds
 //! that are tied to a connection, and half-closed connections.
 
-use std::io::{BufRead as _, BufReader};
-use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{Receiver, sync_channel};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually};
 use crate::support::http::{send_and_half_close, send_request};
-use crate::support::requires::{CURL, is_missing};
 
-/// A `curl -N` process whose output is read line by line. Dropping it kills the process.
-struct Curl {
-    child: Child,
-    lines: Receiver<String>,
-}
+/// A response with server-sent events. Dropping it closes the connection, as the kernel does for a
+/// killed client.
+struct EventStream(BufReader<TcpStream>);
 
-impl Curl {
-    fn start(arguments: &[&str]) -> Self {
-        let mut child = Command::new("curl")
-            .args(["-sS", "-N"])
-            .args(arguments)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("curl starts");
-        let out = child.stdout.take().expect("its output");
-        let (sends, lines) = sync_channel(1_000);
-        std::thread::spawn(move || {
-            for line in BufReader::new(out).lines().map_while(Result::ok) {
-                if sends.send(line).is_err() {
-                    return;
-                }
-            }
-        });
-        Self { child, lines }
+impl EventStream {
+    fn open(address: &str, method: &str, path: &str, body: &str) -> Self {
+        let mut stream = TcpStream::connect(address).expect("a connection");
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout");
+        let request = format!(
+            "{method} {path} HTTP/1.1\r\nhost: {address}\r\naccept: text/event-stream\r\n\
+             content-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        stream.write_all(request.as_bytes()).expect("send the request");
+        Self(BufReader::new(stream))
     }
 
-    /// Reads until a line contains the text.
-    fn line(&self, text: &str) -> String {
+    /// Reads until a line contains `text`. That also skips the headers and the sizes of chunks.
+    fn line(&mut self, text: &str) -> String {
         let until = Instant::now() + WAIT_TIMEOUT;
-        loop {
-            let left = until.saturating_duration_since(Instant::now());
-            let line = self.lines.recv_timeout(left).unwrap_or_else(|_| panic!("no line: {text}"));
+        for line in (&mut self.0).lines() {
+            let line = line.expect("a line");
             if line.contains(text) {
                 return line;
             }
+            assert!(Instant::now() < until, "timed out waiting for a line with {text:?}");
         }
-    }
-
-    fn kill(&mut self) {
-        self.child.kill().expect("it can be killed");
-        self.child.wait().expect("it is gone");
-    }
-}
-
-impl Drop for Curl {
-    fn drop(&mut self) {
-        let _may_have_ended = self.child.kill();
-        let _may_have_ended = self.child.wait();
+        panic!("the stream ended without a line with {text:?}");
     }
 }
 
@@ -69,13 +46,10 @@ fn follower(cluster: &Cluster) -> (u64, u64) {
 
 #[test]
 fn watch_at_follower_sees_grant_at_leader() {
-    if is_missing(&[CURL]) {
-        return;
-    }
     let cluster = Cluster::shared();
     let (leader, follower) = follower(&cluster);
-    let watch =
-        Curl::start(&[&format!("http://{}/v1/watch?prefix=streams/seen", cluster.api(follower))]);
+    let mut watch =
+        EventStream::open(cluster.api(follower), "GET", "/v1/watch?prefix=streams/seen", "");
     watch.line(": ping");
     let body = r#"{"owner":"me","ttl_ms":60000}"#;
     let path = "/v1/locks/streams/seen";
@@ -90,19 +64,12 @@ fn watch_at_follower_sees_grant_at_leader() {
 
 #[test]
 fn streamed_wait_at_follower_is_queued_then_granted() {
-    if is_missing(&[CURL]) {
-        return;
-    }
     let cluster = Cluster::shared();
     let (_, follower) = follower(&cluster);
     let lease = cluster.acquire("streams/queued", r#"{"owner":"me","ttl_ms":60000}"#);
-    let wait = Curl::start(&[
-        "-H",
-        "accept: text/event-stream",
-        "-d",
-        r#"{"owner":"you","ttl_ms":60000,"wait_ms":60000}"#,
-        &format!("http://{}/v1/locks/streams/queued", cluster.api(follower)),
-    ]);
+    let body = r#"{"owner":"you","ttl_ms":60000,"wait_ms":60000}"#;
+    let mut wait =
+        EventStream::open(cluster.api(follower), "POST", "/v1/locks/streams/queued", body);
     wait.line("event: queued");
     assert!(wait.line("data: ").contains("\"position\":1"));
     let path = format!("/v1/leases/{}", lease.text("lease_id"));
@@ -113,21 +80,16 @@ fn streamed_wait_at_follower_is_queued_then_granted() {
 
 #[test]
 fn hold_of_killed_client_is_released_within_grace() {
-    if is_missing(&[CURL]) {
-        return;
-    }
     let cluster = Cluster::shared();
     let (_, follower) = follower(&cluster);
-    let url = format!(
-        "http://{}/v1/hold/streams/held?owner=me&grace_ms=3000&request_id=8a4f31b4-5a5c-4a3a-9d50-0a54f8f8a111",
-        cluster.api(follower)
-    );
-    let mut hold = Curl::start(&[&url]);
+    let request_id = oarlock_client::request_id();
+    let path = format!("/v1/hold/streams/held?owner=me&grace_ms=3000&request_id={request_id}");
+    let mut hold = EventStream::open(cluster.api(follower), "GET", &path, "");
     hold.line("event: granted");
     // Five pings take longer than one TTL, so the lease must have been renewed.
     (0..5).for_each(|_| drop(hold.line(": ping")));
     assert_eq!(cluster.retry_request("GET", "/v1/locks/streams/held", "").body["held"], true);
-    hold.kill();
+    drop(hold);
     let killed = Instant::now();
     eventually("the lock is free", || {
         (cluster.retry_request("GET", "/v1/locks/streams/held", "").body["held"] == false)

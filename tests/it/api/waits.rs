@@ -2,7 +2,7 @@
 //! `oarlock acquire` when it is interrupted by a signal.
 
 use std::net::TcpListener;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Output, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,16 +13,14 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually};
+use crate::support::cluster::{
+    Cluster, STABLE_LEADER, WAIT_TIMEOUT, eventually, with_growing_time,
+};
 use crate::support::http::{get_text, send_request};
-use crate::support::requires::{SIGNALS, is_missing};
-
-fn endpoints(cluster: &Cluster) -> Vec<String> {
-    cluster.nodes.iter().map(|node| node.api.clone()).collect()
-}
+use crate::support::signals::with_default_signals;
 
 fn acquire(endpoints: &[String], arguments: &[&str]) -> Child {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    let mut command = with_default_signals(env!("CARGO_BIN_EXE_oarlock"));
     command.arg("acquire").args(arguments).env("OARLOCK_ENDPOINTS", endpoints.join(","));
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.spawn().expect("it runs")
@@ -57,7 +55,7 @@ async fn acquire_repeatedly(client: Client, task: u64, tokens: Arc<Mutex<Vec<u64
 fn tasks_sharing_a_client_exclude_each_other_and_leak_no_waiter() {
     let cluster = Cluster::shared();
     // Use each node as the only endpoint, so that waits are also forwarded by followers.
-    for endpoint in endpoints(&cluster) {
+    for endpoint in cluster.endpoints() {
         let client = Client::new(Options { endpoints: vec![endpoint], ..Options::default() });
         let tokens = Arc::<Mutex<Vec<u64>>>::default();
         Runtime::new().expect("a runtime").block_on(async {
@@ -76,20 +74,29 @@ fn tasks_sharing_a_client_exclude_each_other_and_leak_no_waiter() {
 #[test]
 fn waiting_acquire_keeps_its_session_alive() {
     let cluster = Cluster::shared();
-    let held = cluster.acquire("waits/session", r#"{"owner":"one","ttl_ms":3000}"#);
-    assert_eq!(held.status, 200);
-    let session =
-        cluster.retry_request("POST", "/v1/sessions", r#"{"owner":"run 18","ttl_ms":1000}"#);
-    let arguments = ["waits/session", "--session", &session.text("session_id"), "--wait", "1m"];
-    let output = acquire(&endpoints(&cluster), &arguments).wait_with_output().expect("it ends");
-    assert!(output.status.success(), "{output:?}");
+    with_growing_time(Duration::from_secs(1), |ttl| {
+        let ttl_ms = ttl.as_millis() as u64;
+        let lock = format!("waits/session-{ttl_ms}");
+        let held = cluster.acquire(&lock, r#"{"owner":"one","ttl_ms":600000}"#);
+        let body = format!(r#"{{"owner":"run 18","ttl_ms":{ttl_ms}}}"#);
+        let session = cluster.retry_request("POST", "/v1/sessions", &body).text("session_id");
+
+        let mut waiter =
+            acquire(&cluster.endpoints(), &[&lock, "--session", &session, "--wait", "5m"]);
+        eventually("the wait outlasts the session's TTL, or fails", || {
+            let state = cluster.retry_request("GET", &format!("/v1/locks/{lock}"), "").body;
+            let has_outlasted = state["waiters"][0]["waiting_ms"].as_u64() > Some(2 * ttl_ms);
+            (has_outlasted || waiter.try_wait().expect("a status").is_some()).then_some(())
+        });
+        cluster.retry_request("DELETE", &format!("/v1/leases/{}", held.text("lease_id")), "");
+
+        let output = waiter.wait_with_output().expect("it ends");
+        if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
+    });
 }
 
 #[test]
 fn signal_dequeues_waiting_acquire_immediately() {
-    if is_missing(&[SIGNALS]) {
-        return;
-    }
     let cluster = Cluster::shared();
     let held = cluster.acquire("waits/busy", r#"{"owner":"one","ttl_ms":600000}"#);
     assert_eq!(held.status, 200);
@@ -102,7 +109,7 @@ fn signal_dequeues_waiting_acquire_immediately() {
         ("-TERM", 143, ["waits/busy"].as_slice()),
         ("-HUP", 129, ["waits/free", "waits/busy"].as_slice()),
     ] {
-        let child = acquire(&endpoints(&cluster), &[names, &waits].concat());
+        let child = acquire(&cluster.endpoints(), &[names, &waits].concat());
         eventually("it waits", || (length() == 1).then_some(()));
         let output = signalled(child, signal);
         assert_eq!(output.status.code(), Some(code), "{output:?}");
@@ -139,14 +146,14 @@ fn acquire_with_unknown_outcome_prints_retry_arguments() {
 
 /// Creates a client that tries node `first` before the others.
 fn client_of(cluster: &Cluster, first: u64) -> Client {
-    let mut endpoints = endpoints(cluster);
+    let mut endpoints = cluster.endpoints();
     endpoints.rotate_left(first as usize - 1);
     Client::new(Options { endpoints, ..Options::default() })
 }
 
 #[test]
 fn rejected_acquire_is_not_granted_when_paused_node_resumes() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::with(STABLE_LEADER);
     let leader = cluster.leader(None);
     let follower = leader % 3 + 1;
     let client = client_of(&cluster, follower);
@@ -154,7 +161,7 @@ fn rejected_acquire_is_not_granted_when_paused_node_resumes() {
     let held = r#"{"owner":"one","ttl_ms":600000}"#;
     let held = send_request(cluster.api(leader), "POST", "/v1/locks/a", held, WAIT_TIMEOUT)
         .expect("granted");
-    cluster.signal(follower, "-STOP");
+    cluster.pause(follower);
     let request = r#"{"owner":"two","ttl_ms":600000}"#;
     let request: AcquireRequest = serde_json::from_str(request).expect("a request");
     runtime.block_on(async {
@@ -164,7 +171,7 @@ fn rejected_acquire_is_not_granted_when_paused_node_resumes() {
         }
         client.release(&held.text("lease_id")).await.expect("released");
     });
-    cluster.signal(follower, "-CONT");
+    cluster.resume(follower);
     eventually("the follower handles the buffered request", || {
         let metrics = get_text(cluster.api(follower), "/metrics", WAIT_TIMEOUT).ok()?;
         metrics.contains(r#"http_requests_total{route="/v1/locks/{name}""#).then_some(())
@@ -175,7 +182,7 @@ fn rejected_acquire_is_not_granted_when_paused_node_resumes() {
 
 #[test]
 fn renew_succeeds_while_first_endpoint_is_paused() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::with(STABLE_LEADER);
     let leader = cluster.leader(None);
     let follower = leader % 3 + 1;
     let client = client_of(&cluster, follower);
@@ -184,7 +191,7 @@ fn renew_succeeds_while_first_endpoint_is_paused() {
     let request: AcquireRequest = serde_json::from_str(request).expect("a request");
     runtime.block_on(async {
         let (lease, _) = client.acquire("a", request).await.expect("granted");
-        cluster.signal(follower, "-STOP");
+        cluster.pause(follower);
         for _ in 0..10 {
             let (renewed, trust) = client.renew(&lease.lease_id).await.expect("renewed");
             assert_eq!(renewed.token, lease.token);

@@ -7,12 +7,13 @@ use std::process::{Command, Output, Stdio};
 use oarlock_jepsen::machine;
 use serde_json::Value;
 
-use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually};
+use crate::support::cluster::{Cluster, STABLE_LEADER, WAIT_TIMEOUT, eventually, free_address};
 use crate::support::http::get_text;
+use crate::support::signals::with_default_signals;
 
 fn bench(cluster: &Cluster, arguments: &[&str]) -> Command {
-    let endpoints: Vec<&str> = cluster.nodes.iter().map(|node| node.api.as_str()).collect();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    let endpoints = cluster.endpoints();
+    let mut command = with_default_signals(env!("CARGO_BIN_EXE_oarlock"));
     command.arg("bench").args(arguments).env("OARLOCK_ENDPOINTS", endpoints.join(","));
     command.stdin(Stdio::null());
     command
@@ -48,7 +49,7 @@ fn sessions(cluster: &Cluster) -> String {
 
 #[test]
 fn every_workload_reports_measurements_and_cleans_up() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::with(STABLE_LEADER);
     for (workload, kinds) in [
         ("pairs", &["acquire", "release"][..]),
         ("contended", &["acquire", "release", "hand_over"]),
@@ -84,8 +85,9 @@ fn every_workload_reports_measurements_and_cleans_up() {
 }
 
 #[test]
+#[ignore = "slow: runs two benchmarks of 5 s"]
 fn live_locks_are_held_during_run_and_released() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     for in_sessions in [&[][..], &["--live-in-sessions"]] {
         let arguments = [&["--live", "2500", "--duration", "5s"], in_sessions].concat();
         let common = ["--clients", "2", "--output", "json"];
@@ -108,16 +110,17 @@ fn live_locks_are_held_during_run_and_released() {
 
 #[test]
 fn fixed_rate_is_kept_and_plotted() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     let out = tempfile::tempdir().expect("a directory");
     let svg = out.path().join("latency.svg");
-    let arguments = ["--rate", "100", "--duration", "1s", "--svg", svg.to_str().expect("text")];
+    // A busy host may complete no operation in a fixed time, and the costs are per operation.
+    let arguments = ["--rate", "100", "--operations", "50", "--svg", svg.to_str().expect("text")];
     let short = ["--rate", "100", "--duration", "500ms", "--warmup", "100ms"];
     let (report, _) = report(&cluster, &short);
     assert_eq!(report["rate_per_s"], 100);
     let all = report["operations"].as_u64().zip(report["missed"].as_u64()).expect("numbers");
     assert_eq!(all.0 + all.1, 50, "half a second: {report}");
-    let text = run(&cluster, &[&["-c", "4", "--warmup", "0s"], arguments.as_slice()].concat());
+    let text = run(&cluster, &[&["-c", "4", "--timeout", "60s"], arguments.as_slice()].concat());
     let printed = String::from_utf8_lossy(&text.stdout).into_owned();
     for word in ["operations/s", "acquire", "p99.9", "longest gap", "CPU s per 10,000", "fsyncs"] {
         assert!(printed.contains(word), "{word} is not in:\n{printed}");
@@ -128,6 +131,7 @@ fn fixed_rate_is_kept_and_plotted() {
 }
 
 #[test]
+#[ignore = "slow: runs a benchmark of 12 s"]
 fn failover_workload_reports_gap_and_cleans_up() {
     let mut cluster = Cluster::start();
     let out = tempfile::tempdir().expect("a directory");
@@ -156,8 +160,9 @@ fn failover_workload_reports_gap_and_cleans_up() {
 }
 
 #[test]
+#[ignore = "slow: runs a benchmark at full load"]
 fn interrupted_bench_reports_partial_results_and_cleans_up() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     let out = tempfile::tempdir().expect("a directory");
     let progress = out.path().join("progress");
     let child = bench(&cluster, &["--duration", "10m", "--live", "500", "--output", "json"])
@@ -180,8 +185,7 @@ fn invalid_bench_arguments_are_rejected() {
     let assert_fails = |arguments: &[&str], code: i32, word: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.arg("bench").args(arguments).args(["--timeout", "1s"]);
-        // No process listens on this port.
-        let output = command.env("OARLOCK_ENDPOINTS", "127.0.0.1:1").output().expect("it runs");
+        let output = command.env("OARLOCK_ENDPOINTS", free_address()).output().expect("it runs");
         let why = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {why}");
         assert!(why.contains(word), "{word} is not in: {why}");

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::support::cluster::{Cluster, eventually};
+use crate::support::cluster::{Cluster, eventually, free_address};
 
 fn run(endpoints: &str, arguments: &[&str]) -> Output {
     run_with(&[("OARLOCK_ENDPOINTS", endpoints)], arguments)
@@ -25,7 +25,7 @@ fn code_and_streams(output: &Output) -> (Option<i32>, String, String) {
 }
 
 fn endpoints(cluster: &Cluster) -> String {
-    cluster.nodes.iter().map(|node| node.api.as_str()).collect::<Vec<_>>().join(",")
+    cluster.endpoints().join(",")
 }
 
 fn text(output: &Output) -> String {
@@ -136,9 +136,7 @@ fn failure_prints_json_problem_and_text_message() {
     let cluster = Cluster::shared();
     let to = endpoints(&cluster);
     json(&to, &["acquire", "problems", "--ttl", "10m", "--owner", "one"]);
-    let gone = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let closed = gone.local_addr().expect("an address").to_string();
-    drop(gone);
+    let closed = free_address();
     for (to, arguments, kind) in [
         (&to, &["acquire", "problems"][..], "lock-held"),
         (&to, &["value", "get", "problems"], "no-value"),
@@ -194,7 +192,7 @@ fn client_variables_may_be_empty_quoted_or_unused() {
 
 #[test]
 fn missing_token_and_tls_mismatch_are_explained() {
-    let mut cluster = Cluster::configured(0, "");
+    let mut cluster = Cluster::configured("");
     let file = |name: &str| cluster.dir.path().join("pki").join(name).display().to_string();
     let (ca, certificate, key, dir) =
         (file("ca.crt"), file("node-1.crt"), file("node-1.key"), file(""));
@@ -300,9 +298,7 @@ fn failed_write_to_stdout_is_an_error() {
 fn unreachable_cluster_fails_within_timeout() {
     // One endpoint accepts connections and never replies; the other one is closed.
     let unresponsive = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let gone = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let closed = gone.local_addr().expect("an address").to_string();
-    drop(gone);
+    let closed = free_address();
     let unresponsive = unresponsive
         .local_addr()
         .map(|address| (address.to_string(), unresponsive))

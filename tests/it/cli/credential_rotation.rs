@@ -37,8 +37,9 @@ fn code(child: Child) -> (Option<i32>, String) {
 }
 
 #[test]
+#[ignore = "slow: holds a lock for 8 s"]
 fn token_rotation_keeps_lock_and_queue_position() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     let at = |name: &str| cluster.dir.path().join(name);
     fs::write(at("admin"), "").expect("written");
     let first = eventually("the first token", || run_as_admin(&cluster, &["tokens", "init"]));

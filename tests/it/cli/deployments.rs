@@ -11,8 +11,7 @@ struct Team {
 
 impl Team {
     fn run(&self, arguments: &[&str]) -> Output {
-        let endpoints: Vec<&str> =
-            self.cluster.nodes.iter().map(|node| node.api.as_str()).collect();
+        let endpoints = self.cluster.endpoints();
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.args(arguments).env("OARLOCK_ENDPOINTS", endpoints.join(","));
         command.output().expect("it runs")
@@ -29,7 +28,7 @@ impl Team {
 
 #[test]
 fn freeze_blocks_deployments_until_lifted() {
-    let team = Team { cluster: Cluster::start() };
+    let team = Team { cluster: Cluster::single() };
     team.run_expecting(
         0,
         &["acquire", "prod/api", "--owner", "build 41", "--reason", "version 1.4"],
@@ -62,7 +61,7 @@ fn freeze_blocks_deployments_until_lifted() {
 
 #[test]
 fn older_build_is_rejected_after_newer_build() {
-    let team = Team { cluster: Cluster::start() };
+    let team = Team { cluster: Cluster::single() };
     team.run_expecting(0, &["run", "web", "--build", "12", "--", "true"]);
     let old = ["run", "web", "--build", "11", "--", "echo", "deployed"];
     let rejected = team.run_expecting(80, &old);
@@ -75,7 +74,7 @@ fn older_build_is_rejected_after_newer_build() {
 
 #[test]
 fn scheduled_freeze_starts_on_time_and_ends_with_its_plan() {
-    let team = Team { cluster: Cluster::start() };
+    let team = Team { cluster: Cluster::single() };
     let at = |seconds| {
         let at = SystemTime::now() + Duration::from_secs(seconds);
         humantime::format_rfc3339_seconds(at).to_string()
@@ -106,7 +105,7 @@ fn scheduled_freeze_starts_on_time_and_ends_with_its_plan() {
 
 #[test]
 fn on_failure_keep_retains_lock() {
-    let team = Team { cluster: Cluster::start() };
+    let team = Team { cluster: Cluster::single() };
     let fail = ["run", "prod/web", "--on-failure", "keep", "--", "sh", "-c"];
     assert!(team.run_expecting(0, &[&fail[..], &["exit 0"]].concat()).is_empty());
     let failed = team.run_expecting(3, &[&fail[..], &["exit 3"]].concat());
@@ -139,7 +138,7 @@ fn on_failure_keep_retains_lock() {
 
 #[test]
 fn give_way_yields_lock_to_waiter() {
-    let team = Team { cluster: Cluster::start() };
+    let team = Team { cluster: Cluster::single() };
     let (held, next) = std::thread::scope(|scope| {
         let held = scope.spawn(|| {
             let holds = ["run", "stage", "--ttl", "3s", "--give-way", "any", "--", "sleep", "60"];
@@ -159,7 +158,7 @@ fn give_way_yields_lock_to_waiter() {
 
 #[test]
 fn drain_waits_until_frozen_locks_are_released() {
-    let team = Team { cluster: Cluster::start() };
+    let team = Team { cluster: Cluster::single() };
     team.run_expecting(0, &["acquire", "prod/api", "--owner", "build 41", "--ttl", "2s"]);
     let program = env!("CARGO_BIN_EXE_oarlock");
     let migrate = ["run", "migration", "--freeze", "prod/", "--drain", "--wait", "1m", "--"];
@@ -171,7 +170,7 @@ fn drain_waits_until_frozen_locks_are_released() {
 
 #[test]
 fn drain_is_blocked_by_lock_delay_of_expired_holder() {
-    let team = Team { cluster: Cluster::start() };
+    let team = Team { cluster: Cluster::single() };
     team.run_expecting(0, &["acquire", "prod/api", "--ttl", "1s", "--lock-delay", "1h"]);
     let closed = || {
         team.run_expecting(0, &["inspect", "prod/api"]).contains("in lock-delay for").then_some(())
@@ -184,7 +183,7 @@ fn drain_is_blocked_by_lock_delay_of_expired_holder() {
 
 #[test]
 fn join_with_ttl_longer_than_max_hold_of_holder_runs_command() {
-    let team = Team { cluster: Cluster::start() };
+    let team = Team { cluster: Cluster::single() };
     team.run_expecting(0, &["lock", "web", "--for", "15m", "--as", "anna"]);
     let join = ["run", "web", "--as", "anna", "--ttl", "1h", "--"];
     let job = ["sh", "-c", "sleep 1; echo deployed"];
@@ -193,7 +192,7 @@ fn join_with_ttl_longer_than_max_hold_of_holder_runs_command() {
 
 #[test]
 fn max_hold_terminates_only_long_command() {
-    let team = Team { cluster: Cluster::start() };
+    let team = Team { cluster: Cluster::single() };
     let held = ["run", "web", "--max-hold", "6s", "--"];
     assert_eq!(team.run_expecting(0, &[&held[..], &["echo", "deployed"]].concat()), "deployed\n");
     let ended = team.run_expecting(79, &[&held[..], &["sleep", "60"]].concat());

@@ -3,14 +3,13 @@
 use std::io::{BufRead, BufReader, Read};
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use oarlock_jepsen::machine;
 
-use crate::support::cluster::eventually;
+use crate::support::cluster::{eventually, free_address, free_ports};
 use crate::support::http::send_request;
-use crate::support::requires::{CURL, REDIS_CLI, is_missing};
+use crate::support::requires::{CURL, REDIS_CLI, require};
 
 struct Dev {
     child: Child,
@@ -18,6 +17,7 @@ struct Dev {
     pids: Vec<u32>,
     /// The example shell commands that `oarlock dev` printed at startup.
     suggested: Vec<String>,
+    _dir: tempfile::TempDir,
 }
 
 impl Drop for Dev {
@@ -33,23 +33,18 @@ fn oarlock() -> Command {
     command
 }
 
-/// Returns a base port below the kernel's ephemeral range, with all derived ports free. Each call
-/// returns a different one.
+/// Returns a value for `--port-base` with which the ports of three nodes are free.
 fn free_base() -> u16 {
-    static TRIED: AtomicU16 = AtomicU16::new(0);
-    let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let start = (std::process::id() % 1000) as u16 * 30;
-    let next = || TRIED.fetch_add(1, Relaxed);
-    let mut bases = (0..100).map(|_| (start + next() * 37) % 4_900 + 10_000);
-    let all =
-        |base: &u16| [0, 1, 2, 10, 11, 12, 20, 21, 22].iter().all(|offset| free(base + offset));
-    bases.find(all).expect("free ports")
+    free_ports(23)[0]
 }
 
 fn start_dev() -> Dev {
     let port = free_base();
+    let dir = tempfile::tempdir().expect("a directory");
     let mut child = oarlock()
         .args(["dev", "--port-base", &port.to_string()])
+        // `dev` cannot remove its temporary directory if it is killed.
+        .env("TMPDIR", dir.path())
         // The container image sets such variables for a single node. The three nodes must not
         // inherit them.
         .envs([("OARLOCK_DATA_DIR", "/dev/null/data"), ("OARLOCK_NODE_ID", "7")])
@@ -72,7 +67,7 @@ fn start_dev() -> Dev {
         }
     }
     assert_eq!(pids.len(), 3, "three nodes were announced");
-    Dev { child, port, pids, suggested }
+    Dev { child, port, pids, suggested, _dir: dir }
 }
 
 fn is_running(pid: u32) -> bool {
@@ -119,16 +114,13 @@ fn dev_cluster_serves_locks_and_stops_on_sigterm() {
 }
 
 #[test]
+#[ignore = "needs curl and redis-cli"]
 fn suggested_commands_work_in_another_directory() {
+    require(&[CURL, REDIS_CLI]);
     let dev = start_dev();
     let elsewhere = tempfile::tempdir().expect("a directory");
-    let (no_curl, no_redis) = (is_missing(&[CURL]), is_missing(&[REDIS_CLI]));
-    let needs_missing_tool = |line: &str| {
-        no_curl && line.starts_with("curl") || no_redis && line.starts_with("redis-cli")
-    };
-    let pasted = |line: &&String| !needs_missing_tool(line);
-    let lines: Vec<_> = dev.suggested.iter().filter(pasted).map(String::as_str).collect();
-    assert!(lines.len() >= 6, "{lines:?}");
+    let lines = &dev.suggested;
+    assert!(lines.len() >= 8, "{lines:?}");
     // `set -e` makes the shell stop at the first command that fails.
     let script = format!("set -e\n{}\n", lines.join("\n"));
     let mut shell = Command::new("sh");
@@ -149,6 +141,20 @@ fn nodes_exit_when_dev_is_killed() {
     eventually("the nodes end", || dev.pids.iter().all(|pid| !is_running(*pid)).then_some(()));
 }
 
+/// If transparent huge pages are enabled system-wide, a node would otherwise use about 50 % more
+/// memory.
+#[test]
+fn only_serve_disables_transparent_huge_pages() {
+    let setting = |pid: u32| {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
+        let line = status.lines().find_map(|line| line.strip_prefix("THP_enabled:"));
+        line.expect("Linux shows it since 5.0").trim().to_owned()
+    };
+    let dev = start_dev();
+    assert_eq!(setting(dev.pids[0]), "0");
+    assert_eq!(setting(dev.child.id()), setting(std::process::id()));
+}
+
 #[test]
 fn dev_reports_port_in_use() {
     let port = free_base();
@@ -165,9 +171,7 @@ fn dev_reports_port_in_use() {
 
 #[test]
 fn unreachable_node_and_bad_config_have_distinct_exit_codes() {
-    let gone = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = gone.local_addr().expect("an address").to_string();
-    drop(gone);
+    let address = free_address();
     let output =
         oarlock().args(["acquire", "a", "--timeout", "2s", "--endpoint", &address]).output();
     let output = output.expect("it runs");

@@ -32,7 +32,7 @@ fn verdict(findings: &Value, check: &str) -> (String, String) {
 
 #[test]
 fn host_check_needs_no_node_and_creates_no_files() {
-    let cluster = Cluster::configured(0, "");
+    let cluster = Cluster::configured("");
     let config = cluster.config(1);
     let arguments = ["--config", config.to_str().expect("a path")];
     let (output, findings) = doctor(&arguments);
@@ -99,9 +99,10 @@ fn low_open_file_limit_and_invalid_config_are_reported() {
 }
 
 #[test]
+#[ignore = "slow: waits for the timeouts of `doctor`"]
 fn cluster_check_detects_paused_node_and_quorum_loss() {
     let mut cluster = Cluster::start();
-    let all: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
+    let all = cluster.endpoints();
     // One endpoint is enough, because that node reports the other members.
     let findings = eventually("all is well", || {
         let (output, findings) = doctor(&["--endpoint", &all[0]]);
@@ -117,14 +118,14 @@ fn cluster_check_detects_paused_node_and_quorum_loss() {
 
     // The node is stopped, not killed: its port accepts connections, but it never replies.
     let follower = cluster.leader(None) % 3 + 1;
-    cluster.signal(follower, "-STOP");
+    cluster.pause(follower);
     let began = Instant::now();
     let (output, findings) = doctor(&["--endpoint", &all.join(",")]);
     assert!(began.elapsed() < Duration::from_mins(1), "bounded in time");
     assert_eq!(output.status.code(), Some(0), "two of three serve: {findings}");
     let (warned, found) = verdict(&findings, "reachable");
     assert!(warned == "warn" && found.contains(cluster.api(follower)), "{found}");
-    cluster.signal(follower, "-CONT");
+    cluster.resume(follower);
 
     // Two of three nodes are down, so there is no quorum.
     (1..=2).for_each(|id| cluster.kill(id));

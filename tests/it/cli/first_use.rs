@@ -7,7 +7,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::cli::named_holders::{Shell, assert_contains, output_expecting};
-use crate::support::cluster::{Cluster, eventually, free_ports};
+use crate::support::cluster::{Cluster, eventually, free_address};
 
 fn oarlock(cluster: &Cluster, token: &str, arguments: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
@@ -53,9 +53,8 @@ fn members_list_checks_quorum_without_inspect_permission() {
 
 #[test]
 fn doctor_passes_no_check_whose_metrics_it_cannot_read() {
-    let settings = format!("admin_address = \"127.0.0.1:{}\"", free_ports(1)[0]);
-    let mut cluster = Cluster::of(1, 0, &settings);
-    cluster.start_all();
+    let settings = format!("admin_address = \"{}\"", free_address());
+    let cluster = Cluster::single_with(&settings);
     let report: Value = serde_json::from_str(&output_of(oarlock(&cluster, "", "doctor -o json")))
         .expect("a report");
     for check in ["commits", "copies", "states", "disks", "snapshots"] {
@@ -67,7 +66,7 @@ fn doctor_passes_no_check_whose_metrics_it_cannot_read() {
 
 #[test]
 fn ready_reports_inaccessible_configuration_instead_of_using_defaults() {
-    let cluster = Cluster::of(1, 0, "");
+    let cluster = Cluster::of(1, "");
     // Root may read every directory, but nobody can use a file as a directory.
     let mut ready = oarlock(&cluster, "", "ready --config node1.toml/oarlock.toml");
     ready.env("OARLOCK_API_ADDRESS", cluster.api(1));
@@ -77,8 +76,7 @@ fn ready_reports_inaccessible_configuration_instead_of_using_defaults() {
 
 #[test]
 fn token_file_that_overrides_another_token_causes_warning() {
-    let mut cluster = Cluster::of(1, 0, "");
-    cluster.start_all();
+    let cluster = Cluster::single();
     let admin = create_token(&cluster, "", "init");
     let team = create_token(&cluster, &admin, "create team --right acquire:team/");
     fs::write(cluster.dir.path().join("admin.txt"), &admin).expect("written");

@@ -80,8 +80,7 @@ fn why_prints_a_command_that_ends_the_lock_delay() {
 
 #[test]
 fn run_logs_a_failed_renewal_before_it_stops_the_command() {
-    let mut cluster = Cluster::of(1, 0, "");
-    cluster.start_all();
+    let mut cluster = Cluster::single();
     let file = cluster.dir.path().join("began");
     let script = format!("echo $$ > {}; exec sleep 600", file.display());
     let arguments = ["outage", "--ttl", "12s", "--stop-before", "500ms"];

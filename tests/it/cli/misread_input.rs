@@ -43,8 +43,7 @@ fn doubtful_input_gets_one_warning_with_its_cause() {
 
 #[test]
 fn freeze_apply_checks_permissions_and_limits_before_first_change() {
-    let mut cluster = Cluster::of(1, 0, "");
-    cluster.start_all();
+    let cluster = Cluster::single();
     let run = |token: &str, arguments: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
         command.args(arguments.split(' ')).current_dir(&cluster.dir);

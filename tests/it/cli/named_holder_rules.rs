@@ -1,6 +1,7 @@
 //! The rules of named holders in combination with other features, through the command line.
 
 use std::process::Child;
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -8,7 +9,7 @@ use crate::cli::named_holders::{
     Shell, UNTIL_GO, assert_contains, output_expecting, wait_expecting,
 };
 use crate::cli::run::{is_held, signal};
-use crate::support::cluster::{Cluster, eventually};
+use crate::support::cluster::{Cluster, eventually, with_growing_time};
 
 /// A command that writes its lock to the file `name`, and runs until the file `go` exists.
 fn job(name: &str) -> String {
@@ -142,9 +143,22 @@ fn join_respects_build_order() {
 #[test]
 fn max_hold_of_pipeline_ends_hung_job() {
     let shell = Shell::new();
-    shell.run_expecting(0, "oarlock acquire hung/env --as hung --ttl 1h --max-hold 4s");
-    shell.run_expecting(79, "oarlock run hung/env --as hung --held --ttl 3s -- sleep 600");
-    shell.run_expecting(0, "oarlock run hung/env --wait 1m -- true");
+    with_growing_time(Duration::from_secs(3), |max_hold| {
+        let seconds = max_hold.as_secs();
+        let holder = format!("hung/env --as hung-{seconds}");
+        shell.run_expecting(0, &format!("oarlock acquire {holder} --ttl 1h --max-hold {seconds}s"));
+        let job = "sh -c 'echo started; exec sleep 600'";
+        let output = shell
+            .run_expecting(79, &format!("oarlock run {holder} --held --ttl {seconds}s -- {job}"));
+        shell.run_expecting(0, "oarlock run hung/env --wait 1m -- true");
+
+        // The exit code is the same if the hold ends before the job starts, or if a renewal is late.
+        if output.starts_with("started\n") && output.contains("--max-hold) was reached") {
+            Ok(())
+        } else {
+            Err(output)
+        }
+    });
 }
 
 #[test]
@@ -241,7 +255,7 @@ fn release_by_name_is_retried_while_leader_hangs() {
     cluster.acquire("env", r#"{"as":"pipeline","ttl_ms":600000}"#);
     let leader = cluster.leader(None);
     let followers = [1, 2].map(|step| cluster.api((leader - 1 + step) % 3 + 1)).join(",");
-    cluster.signal(leader, "-STOP");
+    cluster.pause(leader);
     let mut release = std::process::Command::new(env!("CARGO_BIN_EXE_oarlock"));
     release.args(["release", "--as", "pipeline", "--timeout", "1m", "--endpoint", &followers]);
     assert_contains(&output_expecting(0, release.output().expect("it runs")), "env is released");
@@ -358,7 +372,7 @@ fn failed_keep_during_parallel_job_does_not_report_a_release() {
 #[test]
 fn same_name_of_other_identity_is_explained() {
     let shell = Shell::new();
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     let by = |token: &Value, arguments: &str| {
         let mut command = shell.command(&format!("oarlock {arguments}"));
         command.env("OARLOCK_ACCESS_TOKEN", token["access_token"].as_str().unwrap_or_default());
@@ -383,8 +397,7 @@ fn same_name_of_other_identity_is_explained() {
 #[test]
 fn commands_fall_back_on_cluster_at_level_6() {
     let shell = Shell::new();
-    let mut cluster = Cluster::of(1, 0, "behaviour_level_max = 6");
-    cluster.start_all();
+    let cluster = Cluster::single_with("behaviour_level_max = 6");
     let old = format!("export OARLOCK_ENDPOINTS={} OARLOCK_AS=pipeline;", cluster.api(1));
     let run_expecting = |code, script: &str| shell.run_expecting(code, &format!("{old} {script}"));
     assert_contains(&run_expecting(0, "oarlock acquire env --wait 2h"), "for 15 min");

@@ -122,7 +122,7 @@ impl Instance {
         let dir = cluster.dir.path();
         let (file, log) = (dir.join(format!("{name}.url")), dir.join(format!("{name}.log")));
         fs::write(&file, format!("http://{}/{SECRET}\n", webhook.address)).expect("written");
-        let endpoints: Vec<&str> = cluster.nodes.iter().map(|node| node.api.as_str()).collect();
+        let endpoints = cluster.endpoints();
         let child = Command::new(env!("CARGO_BIN_EXE_oarlock"))
             .args(["notify", "prod/", "--to-file"])
             .arg(file)
@@ -167,7 +167,7 @@ fn oarlock(cluster: &Cluster, arguments: &[&str]) {
 
 #[test]
 fn events_are_delivered_once_across_instance_failover() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     let webhook = Webhook::start(&[]);
     let get = |path: &str| cluster.retry_request("GET", path, "").body;
     oarlock(&cluster, &["acquire", "prod/old", "--owner", "build 41", "--ttl", "10m"]);
@@ -217,7 +217,7 @@ fn events_are_delivered_once_across_instance_failover() {
 
 #[test]
 fn notifications_are_retried_in_order_after_webhook_errors() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     let busy = "429 Too Many Requests\r\nretry-after: 1\r\n";
     let webhook = Webhook::start(&[Fault::Disconnect, Fault::Respond(busy)]);
     let instance = Instance::start(&cluster, &webhook, "notify", &[]);
@@ -235,7 +235,7 @@ fn notifications_are_retried_in_order_after_webhook_errors() {
 
 #[test]
 fn standby_delivers_notification_after_active_instance_loses_lock() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     let webhook = Webhook::start(&[Fault::Hang]);
     let lock = ["--lock", "chat"];
     let first = Instance::start(&cluster, &webhook, "first", &lock);
@@ -253,7 +253,7 @@ fn standby_delivers_notification_after_active_instance_loses_lock() {
 
 #[test]
 fn freeze_of_notify_lock_is_reported_and_stops_no_notification() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     let webhook = Webhook::start(&[]);
     oarlock(&cluster, &["freeze", "oarlock/notify/", "--until-lifted", "--owner", "eve"]);
     let instances = ["first", "second"].map(|name| {
@@ -279,7 +279,7 @@ fn freeze_of_notify_lock_is_reported_and_stops_no_notification() {
 
 #[test]
 fn notify_needs_permissions_only_for_its_prefix() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     let webhook = Webhook::start(&[]);
     let path = |name: &str| cluster.dir.path().join(name).display().to_string();
     let save_token = |name: &str, arguments: &[&str]| {
@@ -313,7 +313,7 @@ fn notify_needs_permissions_only_for_its_prefix() {
 
 #[test]
 fn webhook_redirect_and_404_are_explained_in_log() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     let elsewhere = Webhook::start(&[]);
     let moved = format!("307 Moved\r\nlocation: http://{}/\r\n", elsewhere.address);
     let gone = Webhook::start(&[Fault::Respond("404 Not Found\r\n")]);
@@ -362,8 +362,9 @@ fn invalid_notify_arguments_are_rejected_with_advice() {
 }
 
 #[test]
+#[ignore = "slow: waits 15 s between two cards"]
 fn teams_gets_a_burst_in_few_cards_and_discord_confirms_each_message() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     let (teams, discord) = (Webhook::start(&[]), Webhook::start(&[]));
     let instances = [(&teams, "teams"), (&discord, "discord")]
         .map(|(webhook, name)| Instance::start(&cluster, webhook, name, &["--format", name]));

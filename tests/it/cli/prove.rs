@@ -3,18 +3,19 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Output, Stdio};
 use std::time::Duration;
 
 use oarlock_jepsen::machine;
 use serde_json::Value;
 
 use crate::support::cluster::{Cluster, eventually};
+use crate::support::signals::with_default_signals;
 
 fn prove(cluster: &Cluster, out: &Path, arguments: &[&str]) -> Child {
-    let endpoints: Vec<&str> = cluster.nodes.iter().map(|node| node.api.as_str()).collect();
+    let endpoints = cluster.endpoints();
     let progress = fs::File::create(out.join("progress")).expect("a file");
-    Command::new(env!("CARGO_BIN_EXE_oarlock"))
+    with_default_signals(env!("CARGO_BIN_EXE_oarlock"))
         .arg("prove")
         .args(arguments)
         .args(["--output", "json", "--out"])
@@ -51,6 +52,7 @@ fn names_below(cluster: &Cluster, prefix: &str) -> usize {
 }
 
 #[test]
+#[ignore = "slow: runs the workload for 12 s"]
 fn prove_passes_during_failover_and_cleans_up() {
     let mut cluster = Cluster::start();
     let out = tempfile::tempdir().expect("a directory");
@@ -108,13 +110,14 @@ fn interrupt(child: &Child) {
 }
 
 #[test]
+#[ignore = "slow: runs the workload for 2 s"]
 fn second_interrupt_aborts_prove_and_prints_prefix() {
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::single();
     let out = tempfile::tempdir().expect("a directory");
     let child = prove(&cluster, out.path(), &["--for", "30m", "--prefix", "twice/"]);
     eventually("a few seconds of work", || progress(out.path()).contains("  2 s  ").then_some(()));
     // Without a cluster, the cleanup would take minutes.
-    (1..=3).for_each(|id| cluster.kill(id));
+    cluster.kill(1);
     interrupt(&child);
     eventually("it ends early", || progress(out.path()).contains("stopping early").then_some(()));
     // The process may not have installed its handler for the second signal yet, so resend the
@@ -137,7 +140,7 @@ fn second_interrupt_aborts_prove_and_prints_prefix() {
 
 #[test]
 fn interrupted_prove_checks_partial_history() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     let out = tempfile::tempdir().expect("a directory");
     let child = prove(&cluster, out.path(), &["--for", "30m", "--prefix", "early/"]);
     eventually("a few seconds of work", || progress(out.path()).contains("  3 s  ").then_some(()));

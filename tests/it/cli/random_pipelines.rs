@@ -269,11 +269,12 @@ fn run_team(shell: &Shell, team: u64, seed: u64, rounds: u64) {
 }
 
 #[test]
+#[ignore = "slow: runs 24 pipelines"]
 fn random_pipelines_keep_exclusion_token_order_and_exit_codes() {
     let seed = setting("OARLOCK_JOBS_SEED", 1);
     let rounds = setting("OARLOCK_JOBS_ROUNDS", 1);
     eprintln!(
-        "to reproduce: OARLOCK_JOBS_SEED={seed} OARLOCK_JOBS_ROUNDS={rounds} cargo test --test it random_pipelines"
+        "to reproduce: OARLOCK_JOBS_SEED={seed} OARLOCK_JOBS_ROUNDS={rounds} cargo test --test it random_pipelines -- --include-ignored"
     );
     let shell = &Shell::new();
     fs::write(shell.cluster.dir.path().join("job.sh"), JOB).expect("write the job");

@@ -6,21 +6,20 @@
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::TcpListener;
 use std::os::unix::process::ExitStatusExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use oarlock_jepsen::machine;
 
-use crate::support::cluster::{Cluster, eventually};
+use crate::support::cluster::{Cluster, STABLE_LEADER, eventually, free_address};
 use crate::support::http::send_request;
-use crate::support::requires::{BASH, SCRIPT, SIGNALS, is_missing};
+use crate::support::signals::with_default_signals;
 
 /// Builds `oarlock run ARGUMENTS -- sh -c SCRIPT`, with `node` as the only endpoint.
 pub(crate) fn oarlock_run(node: &str, arguments: &[&str], script: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
+    let mut command = with_default_signals(env!("CARGO_BIN_EXE_oarlock"));
     command.arg("run").args(arguments).args(["--", "sh", "-c", script]);
     command.env("OARLOCK_ENDPOINTS", node).stdin(Stdio::null());
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -136,37 +135,45 @@ fn second_command_waits_fails_or_skips_while_lock_is_held() {
 
 #[test]
 fn command_is_killed_before_lost_lock_is_granted_again() {
-    let cluster = Cluster::start();
-    let leader = cluster.leader(None);
-    let follower = leader % 3 + 1;
+    let cluster = &Cluster::with(STABLE_LEADER);
     // Three ways to lose the lock: the wrapper's only endpoint is paused, the wrapper is killed, or
-    // the wrapper is paused.
-    for case in ["cut-off", "killed", "suspended"] {
-        let file = cluster.dir.path().join(case);
-        // SIGKILL is sent 1/15 of the TTL before the lease expires. Use a TTL that leaves a busy
-        // host enough time.
-        let arguments = [case, "--ttl", "9s"];
-        let mut wrapper = oarlock_run(cluster.api(follower), &arguments, &ignores_signals(&file));
-        let mut wrapper = wrapper.spawn().expect("it runs");
-        let pids = [pid(&file), pid(&PathBuf::from(format!("{}.child", file.display())))];
-        match case {
-            "cut-off" => cluster.signal(follower, "-STOP"),
-            "killed" => signal(&wrapper, "-KILL"),
-            _ => signal(&wrapper, "-STOP"),
+    // the wrapper is paused. They run concurrently, because each waits for a TTL.
+    std::thread::scope(|scope| {
+        for case in ["cut-off", "killed", "suspended"] {
+            scope.spawn(move || lose_lock(cluster, case));
         }
-        let (path, body) =
-            (format!("/v1/locks/{case}"), r#"{"owner":"next","ttl_ms":60000,"wait_ms":60000}"#);
-        let next = send_request(cluster.api(leader), "POST", &path, body, Duration::from_secs(90));
-        assert!(!pids.iter().any(|pid| is_running(pid)), "{case}: it runs without its lock");
-        assert_eq!(next.expect("a response").status, 200);
-        match case {
-            "cut-off" => cluster.signal(follower, "-CONT"),
-            "suspended" => signal(&wrapper, "-CONT"),
-            _ => {}
-        }
-        let code = wrapper.wait().expect("it ends").code();
-        assert_eq!(code, if case == "killed" { None } else { Some(79) }, "{case}");
+    });
+}
+
+fn lose_lock(cluster: &Cluster, case: &str) {
+    let leader = cluster.leader(None);
+    let endpoint = if case == "cut-off" { leader % 3 + 1 } else { leader };
+    let file = cluster.dir.path().join(case);
+    // SIGKILL is sent 1/15 of the TTL before the lease expires. Use a TTL that leaves a busy host
+    // enough time.
+    let arguments = [case, "--ttl", "9s"];
+    let mut wrapper = oarlock_run(cluster.api(endpoint), &arguments, &ignores_signals(&file));
+    let mut wrapper = wrapper.spawn().expect("it runs");
+    let pids = [pid(&file), pid(&file.with_extension("child"))];
+
+    match case {
+        "cut-off" => cluster.pause(endpoint),
+        "killed" => signal(&wrapper, "-KILL"),
+        _ => signal(&wrapper, "-STOP"),
     }
+    let path = format!("/v1/locks/{case}");
+    let body = r#"{"owner":"next","ttl_ms":60000,"wait_ms":60000}"#;
+    let next = send_request(cluster.api(leader), "POST", &path, body, Duration::from_secs(90));
+    assert!(!pids.iter().any(|pid| is_running(pid)), "{case}: it runs without its lock");
+    assert_eq!(next.expect("a response").status, 200);
+
+    match case {
+        "cut-off" => cluster.resume(endpoint),
+        "suspended" => signal(&wrapper, "-CONT"),
+        _ => {}
+    }
+    let code = wrapper.wait().expect("it ends").code();
+    assert_eq!(code, if case == "killed" { None } else { Some(79) }, "{case}");
 }
 
 #[test]
@@ -197,9 +204,6 @@ fn force_release_terminates_command_or_warns() {
 
 #[test]
 fn signal_is_forwarded_and_lock_is_held_until_children_exit() {
-    if is_missing(&[SIGNALS]) {
-        return;
-    }
     let cluster = Cluster::shared();
     for (name, number) in [("-TERM", 15), ("-INT", 2), ("-HUP", 1), ("-QUIT", 3)] {
         let dir = cluster.dir.path().join(name);
@@ -247,9 +251,7 @@ fn time_limit_kills_command_that_ignores_signals() {
 #[test]
 fn startup_errors_print_one_line_and_acquire_no_lock() {
     let cluster = Cluster::shared();
-    let gone = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let closed = gone.local_addr().expect("an address").to_string();
-    drop(gone);
+    let closed = free_address();
     let plain = cluster.dir.path().join("plain");
     fs::write(&plain, "exit 3\n").expect("a file");
     let plain = plain.display().to_string();
@@ -273,9 +275,6 @@ fn startup_errors_print_one_line_and_acquire_no_lock() {
 
 #[test]
 fn command_can_read_from_terminal() {
-    if is_missing(&[SCRIPT]) {
-        return;
-    }
     let cluster = Cluster::shared();
     let inner = format!(
         "OARLOCK_ENDPOINTS={} {} run run/reads -- sh -c 'read line; echo got $line'; read line; echo then $line",
@@ -297,9 +296,6 @@ fn command_can_read_from_terminal() {
 
 #[test]
 fn service_signals_reach_only_the_command() {
-    if is_missing(&[SIGNALS]) {
-        return;
-    }
     let cluster = Cluster::shared();
     let file = |name: &str| cluster.dir.path().join(name);
     // The helper has no trap, so it would exit if a signal reached it.
@@ -374,9 +370,6 @@ fn lock_lost_before_command_exits_is_reported() {
 
 #[test]
 fn maximum_durations_do_not_overflow() {
-    if is_missing(&[SIGNALS]) {
-        return;
-    }
     let cluster = Cluster::shared();
     let forever = "18446744073709551615s";
     let arguments = ["run/forever", "--at-most", forever, "--at-least", forever];
@@ -437,9 +430,6 @@ fn long_wait_logs_each_holder() {
 
 #[test]
 fn ctrl_c_aborts_calling_script() {
-    if is_missing(&[BASH, SCRIPT, SIGNALS]) {
-        return;
-    }
     let cluster = Cluster::shared();
     let run = format!(
         "OARLOCK_ENDPOINTS={} {} run run/typed --wait 1h --",
@@ -456,7 +446,7 @@ fn ctrl_c_aborts_calling_script() {
     ] {
         let file = cluster.dir.path().join(shown);
         fs::write(&file, format!("{line}\necho NEXT\n")).expect("a script");
-        let mut script = Command::new("script");
+        let mut script = with_default_signals("script");
         script.args(["-qec", &format!("bash {}", file.display()), "/dev/null"]);
         let mut script =
             script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("script runs");
@@ -477,6 +467,7 @@ fn ctrl_c_aborts_calling_script() {
 }
 
 #[test]
+#[ignore = "slow: holds a lock for 7 s"]
 fn blocked_stderr_does_not_stop_renewals() {
     let cluster = Cluster::shared();
     let dir = tempfile::tempdir().expect("a directory");

@@ -12,7 +12,6 @@ use oarlock_jepsen::machine;
 use crate::cli::run::{code_of, is_held, is_running, oarlock_run, pid, signal, text, watchdog_of};
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::http::send_request;
-use crate::support::requires::{SIGNALS, is_missing};
 
 /// Ways to run `$WORK` outside of the command's process group, where a signal to that group does
 /// not reach it.
@@ -39,6 +38,7 @@ fn start_escaped(
 }
 
 #[test]
+#[ignore = "slow: waits for three TTLs of 6 s"]
 fn process_tree_exits_before_lock_is_granted_again() {
     let cluster = Cluster::shared();
     thread::scope(|scope| {
@@ -84,9 +84,6 @@ fn outlives_lock(cluster: &Cluster, number: usize, how: &str, ttl: &str) -> (boo
 
 #[test]
 fn sigterm_reaches_escaped_worker_once() {
-    if is_missing(&[SIGNALS]) {
-        return;
-    }
     let cluster = Cluster::shared();
     for (number, command) in ESCAPES.iter().enumerate() {
         let file = cluster.dir.path().join(number.to_string());
@@ -111,6 +108,7 @@ fn sigterm_reaches_escaped_worker_once() {
 }
 
 #[test]
+#[ignore = "slow: makes 60 attempts to hit a race"]
 fn command_exits_before_release_if_watchdog_dies_at_start() {
     let cluster = Cluster::shared();
     // The bug needs SIGKILL to arrive before the watchdog reports that the command started. That

@@ -18,8 +18,7 @@ struct Operator(Cluster);
 
 impl Operator {
     fn without_tokens() -> Self {
-        let mut cluster = Cluster::of(1, 0, "surfaces = [\"terraform\"]");
-        cluster.start_all();
+        let cluster = Cluster::single_with("surfaces = [\"terraform\"]");
         let operator = Self(cluster);
         operator.write("admin", "");
         operator

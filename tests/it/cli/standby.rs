@@ -6,7 +6,7 @@ use std::process::Child;
 
 use crate::cli::named_holders::{Shell, assert_contains, wait_expecting};
 use crate::cli::run::signal;
-use crate::support::cluster::{eventually, free_ports};
+use crate::support::cluster::{eventually, free_address};
 use crate::support::yaml;
 
 /// An `oarlock` process with `--probe`, which is killed on drop.
@@ -26,7 +26,7 @@ impl Instance {
         let words = container["command"].as_array().expect("a command").iter();
         let line = words.map(|word| word.as_str().expect("a text")).collect::<Vec<_>>().join(" ");
         assert!(line.contains(&format!("[::]:{}", container["livenessProbe"]["httpGet"]["port"])));
-        let address = format!("127.0.0.1:{}", free_ports(1)[0]);
+        let address = free_address();
         let on_loopback = line.replace("[::]:8081", &address);
         let line = replace.iter().fold(on_loopback, |line, (from, to)| line.replace(from, to));
         // Instances must exclude each other even if they inherit the same holder name.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::requires::{BASH, SHELLS, TMUX, is_missing};
+use crate::support::requires::{SHELLS, TMUX, require};
 use crate::support::shared_cluster::SharedCluster;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_oarlock");
@@ -65,10 +65,9 @@ impl Drop for Window {
 }
 
 #[test]
+#[ignore = "needs tmux"]
 fn terminal_gets_live_table_and_pipe_gets_plain_lines() {
-    if is_missing(&[TMUX]) {
-        return;
-    }
+    require(&[TMUX]);
     let window = Window::new();
     let reason = "--metadata=reason=本番\u{1b}[2J fix";
     window.piped(&["acquire", "board/web", "--ttl", "10m", "--owner", "anna", reason]);
@@ -102,10 +101,9 @@ fn terminal_gets_live_table_and_pipe_gets_plain_lines() {
 }
 
 #[test]
+#[ignore = "needs tmux, zsh and fish"]
 fn shells_complete_lock_names_without_expanding_them() {
-    if is_missing(&[TMUX, BASH, SHELLS]) {
-        return;
-    }
+    require(&[TMUX, SHELLS]);
     let window = Window::new();
     let odd = "tab-key/a:b $(touch expanded) 'ü\" *!";
     window.piped(&["acquire", odd, "--ttl", "10m", "--owner", "completed"]);

@@ -5,8 +5,10 @@ use std::process::Child;
 use std::time::Duration;
 
 use oarlock_client::{Client, Options, blocking, tick_of_now};
+use serde_json::json;
 
-use crate::cli::named_holders::{Shell, UNTIL_GO, assert_contains, wait_expecting};
+use crate::cli::named_holders::{Shell, assert_contains, wait_expecting};
+use crate::support::cluster::with_growing_time;
 
 const HOUR: Duration = Duration::from_hours(1);
 /// Starts that are less than 10 % of a period apart always belong to one tick, even at midnight.
@@ -72,23 +74,33 @@ fn tick_that_nobody_runs_is_an_error() {
 #[test]
 fn next_tick_waits_for_previous_run_that_still_holds_the_lock() {
     let shell = Shell::new();
-    // The previous run claims a start 9.5 s ago, so that a tick of 10 s is due immediately. The
-    // node accepts a start up to half a period in the past.
-    let period = Duration::from_secs(20);
-    let started_ms = tick_of_now(period).started_ms.expect("a clock") - 9_500;
-    let once = format!(r#""once":{{"period_ms":20000,"started_ms":{started_ms}}}"#);
-    let body = format!(r#"{{"owner":"slow","ttl_ms":600000,{once}}}"#);
-    let previous = shell.cluster.acquire("ticks/overrun", &body);
-    let mut next = shell.start(&format!("oarlock run ticks/overrun --once-per 10s -- {UNTIL_GO}"));
-    let mut line = String::new();
-    let mut errors = BufReader::new(next.stderr.as_mut().expect("a pipe"));
-    errors.read_line(&mut line).expect("a line");
-    assert_contains(&line, "for the previous scheduled run");
-    shell.run_expecting(0, &format!("oarlock release {}; touch go", previous.text("lease_id")));
-    // On a slow machine, the release can come after the start has given up.
-    let printed = wait_expecting(0, next);
-    let has_run = shell.cluster.dir.path().join("began").exists();
-    assert!(has_run || printed.contains("slow started the previous scheduled run"), "{printed}");
+    with_growing_time(Duration::from_secs(10), |period| {
+        let period_ms = period.as_millis() as u64;
+        let lock = format!("ticks/overrun-{period_ms}");
+
+        // The previous run claims a start 95 % of a period ago, so that the next tick is due
+        // immediately. It passes twice the period, because the node accepts a start up to half a
+        // period in the past.
+        let started_ms = tick_of_now(period).started_ms.expect("a clock") - period_ms * 95 / 100;
+        let once = json!({ "period_ms": 2 * period_ms, "started_ms": started_ms });
+        let body = json!({ "owner": "slow", "ttl_ms": 600_000, "once": once });
+        let previous = shell.cluster.acquire(&lock, &body.to_string());
+
+        let mut next =
+            shell.start(&format!("oarlock run {lock} --once-per {period_ms}ms -- echo ran"));
+        let mut line = String::new();
+        let mut errors = BufReader::new(next.stderr.as_mut().expect("a pipe"));
+        errors.read_line(&mut line).expect("a line");
+        shell.run_expecting(0, &format!("oarlock release {}", previous.text("lease_id")));
+
+        // The start gives up after half a period, also with exit code 0.
+        let printed = wait_expecting(0, next);
+        if line.contains("for the previous scheduled run") && printed.starts_with("ran\n") {
+            Ok(())
+        } else {
+            Err(line + &printed)
+        }
+    });
 }
 
 #[test]

@@ -8,8 +8,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
 
-use crate::support::cluster::{Cluster, eventually, free_ports};
-use crate::support::requires::{FAKETIME, ROOT, is_missing};
+use crate::support::cluster::{Cluster, eventually, free_address};
+use crate::support::requires::{FAKETIME, ROOT, require};
 
 fn oarlock(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));
@@ -41,15 +41,15 @@ fn back_up(cluster: &Cluster, node: u64) -> PathBuf {
 }
 
 /// Like [`restored_with`], but returns the cluster and the lower bound of its new fencing tokens.
-pub(crate) fn restored(arguments: &[&str]) -> (Cluster, u64) {
-    let (cluster, shown) = restored_with(arguments);
+pub(crate) fn restored(nodes: u64, arguments: &[&str]) -> (Cluster, u64) {
+    let (cluster, shown) = restored_with(nodes, arguments);
     (cluster, shown["tokens_go_on_above"].as_u64().expect("the output has the token floor"))
 }
 
-/// Runs `oarlock restore` with the given arguments and starts the new cluster. Returns the cluster
-/// and the command's JSON output.
-pub(crate) fn restored_with(arguments: &[&str]) -> (Cluster, Value) {
-    let mut cluster = Cluster::configured(0, "");
+/// Runs `oarlock restore` with the given arguments and starts a new cluster of `nodes` nodes.
+/// Returns the cluster and the command's JSON output.
+pub(crate) fn restored_with(nodes: u64, arguments: &[&str]) -> (Cluster, Value) {
+    let mut cluster = Cluster::of(nodes, "");
     let config = cluster.config(1);
     let command = [&["restore", "--config", path(&config), "--output", "json"], arguments];
     let shown = json_of(&oarlock(&command.concat()));
@@ -79,7 +79,7 @@ fn restore_keeps_locks_and_never_reissues_tokens() {
     assert!(seen > first);
     (1..=3).for_each(|id| old.kill(id));
 
-    let (mut once, above) = restored(&[path(&backup), "--token-above", &seen.to_string()]);
+    let (mut once, above) = restored(3, &[path(&backup), "--token-above", &seen.to_string()]);
     assert!((seen + (1 << 40)..1 << 52).contains(&above), "{above}");
     for id in 1..=3 {
         let lock = once.get(id, "/v1/locks/deploy/prod").expect("a response");
@@ -109,7 +109,7 @@ fn restore_keeps_locks_and_never_reissues_tokens() {
     (1..=3).for_each(|id| once.kill(id));
 
     // Tokens must increase even if the operator is unaware of the earlier restore.
-    let (twice, above) = restored(&[path(&backup), "--first-restore"]);
+    let (twice, above) = restored(3, &[path(&backup), "--first-restore"]);
     assert_ne!(cluster_id(&twice), its_id);
     let (last, _) = take(&twice, "deploy/staging");
     assert!(last > above && above > more, "{last} {above} {more}");
@@ -117,7 +117,7 @@ fn restore_keeps_locks_and_never_reissues_tokens() {
 
 #[test]
 fn backup_retention_keeps_latest_backups_and_unrelated_files() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     take(&cluster, "deploy/prod");
     let dir = tempfile::tempdir().expect("a temporary directory");
     let staying = [
@@ -143,7 +143,7 @@ fn backup_retention_keeps_latest_backups_and_unrelated_files() {
         stderr_of_failure(&into(&missing, endpoint, &["--keep", "1"]))
             .contains("requires a directory")
     );
-    let closed = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let closed = free_address();
     let failed = into(dir.path(), &closed, &["--keep", "1", "--timeout", "100ms"]);
     assert_eq!((failed.status.success(), files().len()), (false, 5), "a failure deletes nothing");
 
@@ -188,7 +188,7 @@ fn restore_keeps_permissions_quotas_and_expiry_of_access_tokens() {
     let written = file.metadata().and_then(|it| it.modified()).expect("its time");
     file.set_modified(written - Duration::from_hours(2)).expect("it is older now");
 
-    let (new, _) = restored_with(&[path(&backup), "--first-restore", "--keep-access"]);
+    let (new, _) = restored_with(3, &[path(&backup), "--first-restore", "--keep-access"]);
     eventually("node 2 knows the token", || {
         run(&new, &ci, "acquire ci/2 --ttl 1h").status.success().then_some(())
     });
@@ -203,7 +203,7 @@ fn restore_keeps_permissions_quotas_and_expiry_of_access_tokens() {
 
 #[test]
 fn corrupt_or_truncated_backup_is_rejected() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     (0..40).for_each(|n| drop(take(&cluster, &format!("some/{n}"))));
     let backup = back_up(&cluster, 1);
     let good = fs::read(&backup).expect("the backup");
@@ -234,7 +234,7 @@ fn unsafe_restore_is_rejected_with_advice() {
     let cluster = Cluster::start();
     take(&cluster, "deploy/prod");
     let backup = back_up(&cluster, 2);
-    let fresh = Cluster::configured(0, "");
+    let fresh = Cluster::configured("");
     let restore = |config: &Path, more: &[&str]| {
         oarlock(&[&["restore", path(&backup), "--config", path(config)], more].concat())
     };
@@ -271,10 +271,9 @@ fn restore_at(date: &str, cluster: &Cluster, dir: &Path, arguments: &[&str]) -> 
 }
 
 #[test]
+#[ignore = "needs faketime"]
 fn restore_with_unusable_clock_requires_token_bound() {
-    if is_missing(&[FAKETIME]) {
-        return;
-    }
+    require(&[FAKETIME]);
     let mut cluster = Cluster::start();
     take(&cluster, "deploy/prod");
     let backup = back_up(&cluster, 1);
@@ -311,7 +310,7 @@ fn restore_with_unusable_clock_requires_token_bound() {
 
 #[test]
 fn restore_prints_date_that_it_used() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     take(&cluster, "deploy/prod");
     let backup = back_up(&cluster, 1);
     let config = cluster.config(1);
@@ -356,11 +355,10 @@ fn restore_over_existing_data_is_rejected() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn restore_as_root_keeps_directory_owner() {
-    if is_missing(&[ROOT]) {
-        return;
-    }
-    let cluster = Cluster::start();
+    require(&[ROOT]);
+    let cluster = Cluster::single();
     take(&cluster, "deploy/prod");
     let backup = back_up(&cluster, 1);
     let data = cluster.dir.path().join("new");

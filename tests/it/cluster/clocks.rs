@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::requires::{TIME_NAMESPACES, is_missing};
+use crate::support::requires::{TIME_NAMESPACES, require};
 
 const TTL_MS: u64 = 700;
 
@@ -16,11 +16,12 @@ fn past(cluster: &Cluster, node: u64, lock: &str) -> Option<Value> {
 /// Expiry is decided through the log, not by each node's clock, so all nodes record the same expiry
 /// time.
 #[test]
+#[ignore = "needs root"]
 fn nodes_with_clock_offsets_agree_on_every_expiry() {
-    if is_missing(&[TIME_NAMESPACES]) {
-        return;
-    }
-    let cluster = Cluster::with_clocks_apart(7, "");
+    require(&[TIME_NAMESPACES]);
+    let mut cluster = Cluster::configured("");
+    cluster.hours_apart = 7;
+    cluster.start_all();
     let body = format!(r#"{{"owner":"me","ttl_ms":{TTL_MS}}}"#);
     let mut locks = Vec::new();
     let mut take = |from: u64, to: u64| {
@@ -34,10 +35,10 @@ fn nodes_with_clock_offsets_agree_on_every_expiry() {
     // The next leader's clock is hours ahead or behind.
     let leader = cluster.leader(None);
     cluster.retry_request("POST", "/v1/locks/clocks-live", r#"{"owner":"me","ttl_ms":600000}"#);
-    cluster.signal(leader, "-STOP");
+    cluster.pause(leader);
     cluster.leader(Some(leader));
     take(6, 12);
-    cluster.signal(leader, "-CONT");
+    cluster.resume(leader);
     for lock in &locks {
         let pasts = eventually("all nodes know how it ended", || {
             let pasts: Option<Vec<Value>> = (1..=3).map(|id| past(&cluster, id, lock)).collect();

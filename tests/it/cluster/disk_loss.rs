@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use crate::monitoring::alerts::slow_disk;
 use crate::support::cluster::{Cluster, SMALL_RESERVE, eventually};
-use crate::support::requires::{BTRFS, CC, is_missing};
+use crate::support::requires::{BTRFS, require};
 use crate::support::small_disks::SmallDisks;
 
 /// No disk has this much free space, so a node with it considers its disk nearly full.
@@ -81,7 +81,7 @@ fn deleted_state_store_is_rebuilt() {
 
 #[test]
 fn log_level_for_oarlock_includes_storage_messages() {
-    let cluster = Cluster::with("log_level = \"warn,oarlock=info\"");
+    let cluster = Cluster::single_with("log_level = \"warn,oarlock=info\"");
     eventually("the line appears", || {
         cluster.log(1).contains("created a new state store").then_some(())
     });
@@ -208,7 +208,7 @@ fn cloned_node_exits_and_original_continues() {
 
 #[test]
 fn new_data_directory_has_mode_700() {
-    let mut cluster = Cluster::configured(0, "");
+    let mut cluster = Cluster::configured("");
     cluster.restart(1);
     let made = eventually("the directory is made", || fs::metadata(cluster.data(1)).ok());
     assert_eq!(made.permissions().mode() & 0o777, 0o700);
@@ -216,7 +216,7 @@ fn new_data_directory_has_mode_700() {
 
 #[test]
 fn second_process_on_data_directory_is_rejected() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_oarlock"))
         .args(["serve", "--config"])
         .arg(cluster.dir.path().join("node1.toml"))
@@ -230,13 +230,12 @@ fn second_process_on_data_directory_is_rejected() {
 
 #[test]
 fn leader_with_full_disk_transfers_to_node_with_space() {
-    let mut cluster = Cluster::configured(0, "");
+    let mut cluster = Cluster::configured("");
     for id in [1, 2] {
         let text = fs::read_to_string(cluster.config(id)).expect("a config");
         fs::write(cluster.config(id), text.replace(SMALL_RESERVE, HUGE_RESERVE)).expect("a config");
     }
-    (1..=3).for_each(|id| cluster.restart(id));
-    (1..=3).for_each(|id| cluster.wait_ready(id));
+    cluster.start_all();
     for full in [1, 2] {
         let body = format!(r#"{{"node_id":{full}}}"#);
         let moved = cluster.retry_request("POST", "/v1/cluster/leader", &body);
@@ -289,16 +288,14 @@ fn full_disk_allows_releases_but_rejects_new_locks() {
 }
 
 #[test]
+#[ignore = "needs root and btrfs-progs"]
 fn locks_can_be_released_on_full_btrfs_disk() {
-    if is_missing(&[BTRFS]) {
-        return;
-    }
-    let mut cluster = Cluster::configured(0, "");
+    require(&[BTRFS]);
+    let mut cluster = Cluster::configured("log_segment_bytes = 16777216");
     let dirs: Vec<PathBuf> = (1..=3).map(|id| cluster.data(id)).collect();
     let disks = SmallDisks::btrfs(&dirs, 256);
     cluster.mount_namespace = Some(disks.namespace());
-    (1..=3).for_each(|id| cluster.restart(id));
-    (1..=3).for_each(|id| cluster.wait_ready(id));
+    cluster.start_all();
     let take = |n| cluster.acquire(&format!("held/{n}"), r#"{"owner":"me","ttl_ms":600000}"#);
     let held: Vec<String> = (0..20).map(|n| take(n).text("lease_id")).collect();
     for lease_id in &held {
@@ -314,10 +311,8 @@ fn locks_can_be_released_on_full_btrfs_disk() {
 }
 
 #[test]
+#[ignore = "slow: waits for two shutdown deadlines"]
 fn node_with_hung_disk_serves_stale_reads_and_shuts_down() {
-    if is_missing(&[CC]) {
-        return;
-    }
     // Closing the log blocks one worker.
     for workers in ["worker_threads = 1", "worker_threads = 2"] {
         hang_and_stop(workers);
@@ -326,7 +321,7 @@ fn node_with_hung_disk_serves_stale_reads_and_shuts_down() {
 
 fn hang_and_stop(settings: &str) {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut cluster = Cluster::configured(0, settings);
+    let mut cluster = Cluster::configured(settings);
     cluster.variables = vec![(3, slow_disk(dir.path()))];
     cluster.start_all();
     fill(&cluster, 0..3);

@@ -1,11 +1,10 @@
 //! Tests leader failover, paused leaders and leadership transfer, and their effect on leases.
 
-use std::ffi::OsStr;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use oarlock_jepsen::machine::{self, Machine};
+use oarlock_jepsen::machine::StartOptions;
 
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::http::{get_text, send_request};
@@ -16,7 +15,7 @@ fn resumed_old_leader_serves_no_stale_read() {
     let cluster = Cluster::start();
     let old = cluster.acquire("watched", r#"{"owner":"old","ttl_ms":600000}"#);
     let leader = cluster.leader(None);
-    cluster.signal(leader, "-STOP");
+    cluster.pause(leader);
     let next = cluster.leader(Some(leader));
     let released = send_request(
         cluster.api(next),
@@ -52,7 +51,7 @@ fn resumed_old_leader_serves_no_stale_read() {
         eventually("the reads are there", || {
             (unread_connections(cluster.api(leader)) >= reads.len()).then_some(())
         });
-        cluster.signal(leader, "-CONT");
+        cluster.resume(leader);
         for read in reads {
             let response = read.join().expect("no panic").expect("a response");
             if response.status == 200 {
@@ -90,13 +89,14 @@ fn remaining_ms(cluster: &Cluster, lock: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "slow: waits for 20 elections"]
 fn repeated_failovers_keep_renewed_lease_and_expire_abandoned_lease() {
     let cluster = Cluster::start();
     let live = cluster.acquire("live", r#"{"owner":"alive","ttl_ms":5000}"#);
     let dead = cluster.acquire("dead", r#"{"owner":"gone","ttl_ms":20000}"#);
     let began = Instant::now();
     let (stop, renewals) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
+    let apis = cluster.endpoints();
     let renew = format!("/v1/leases/{}/renew", live.text("lease_id"));
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -124,9 +124,9 @@ fn repeated_failovers_keep_renewed_lease_and_expire_abandoned_lease() {
         });
         for _ in 0..20 {
             let leader = cluster.leader(None);
-            cluster.signal(leader, "-STOP");
+            cluster.pause(leader);
             cluster.leader(Some(leader));
-            cluster.signal(leader, "-CONT");
+            cluster.resume(leader);
             let now_ms = remaining_ms(&cluster, "dead");
             assert!(now_ms < left_ms + REWIND_MS_MAX, "{left_ms} ms were left, now {now_ms}");
             left_ms = now_ms;
@@ -238,6 +238,7 @@ fn held(cluster: &Cluster, node: u64) -> Option<usize> {
 }
 
 #[test]
+#[ignore = "slow: acquires 20,000 locks"]
 fn failover_keeps_20000_leases_until_they_expire() {
     let mut cluster = Cluster::start();
     // The first 5 % of the locks get a long TTL and must survive. The time to acquire them also
@@ -281,20 +282,16 @@ fn failover_keeps_20000_leases_until_they_expire() {
 fn node_with_unwritable_stderr_can_lead_and_shut_down() {
     let mut cluster = Cluster::start();
     cluster.kill(1);
-    let config = cluster.config(1);
-    let name = config.file_stem().and_then(OsStr::to_str).expect("a name");
-    let mut node = Machine::new(cluster.dir.path(), name);
     let mut program = Command::new("sh");
     program.args(["-c", r#"exec "$0" "$@" 2>/dev/full"#, env!("CARGO_BIN_EXE_oarlock")]);
-    node.start(program, &[]).expect("it starts");
+    cluster.machine(1).start(program, StartOptions::default()).expect("it starts");
     eventually("it leads", || {
         cluster.retry_request("POST", "/v1/cluster/leader", r#"{"node_id":1}"#);
         (cluster.leader(None) == 1).then_some(())
     });
     cluster.acquire("after/it/leads", r#"{"owner":"me","ttl_ms":60000}"#);
-    machine::signal(node.process().expect("it runs"), "TERM").expect("it runs");
-    let status = eventually("it stops", || node.exit());
-    assert!(status.success(), "{status}");
+    cluster.signal(1, "-TERM");
+    assert_eq!(cluster.wait_exit(1), 0);
 }
 
 #[test]

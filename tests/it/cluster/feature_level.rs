@@ -17,7 +17,7 @@ fn status(cluster: &Cluster) -> String {
 fn pin_holds_feature_level_but_never_lowers_it() {
     let holding = vec![(3, vec![("OARLOCK_BEHAVIOUR_LEVEL_MAX".to_owned(), "5".to_owned())])];
     let named = r#"{"as":"run 17","ttl_ms":60000}"#;
-    let mut cluster = Cluster::configured(0, "");
+    let mut cluster = Cluster::configured("");
     cluster.variables.clone_from(&holding);
     cluster.start_all();
     assert_eq!(cluster.acquire("plain", r#"{"owner":"me","ttl_ms":60000}"#).status, 200);

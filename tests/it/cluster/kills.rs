@@ -13,7 +13,7 @@ use crate::support::stop_guard::StopGuard;
 fn leader_kills_under_load_never_duplicate_a_token() {
     let mut cluster = Cluster::start();
     let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
+    let apis = cluster.endpoints();
     let grants = Mutex::new(BTreeMap::<u64, (Instant, Instant)>::new());
     std::thread::scope(|scope| {
         let _stop_guard = StopGuard(&stop);

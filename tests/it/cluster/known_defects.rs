@@ -8,6 +8,7 @@ use std::time::Duration;
 const LONG: Duration = Duration::from_mins(1);
 
 #[test]
+#[ignore = "slow: waits for the request deadline of 10 s"]
 fn node_without_quorum_never_grants() {
     let mut cluster = Cluster::start();
     let leader = cluster.leader(None);

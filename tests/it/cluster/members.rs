@@ -6,6 +6,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use oarlock_jepsen::config::Member;
+
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::http::{Response, send_request};
 use crate::support::stop_guard::StopGuard;
@@ -81,7 +83,7 @@ fn work(apis: &[String], stop: &AtomicBool, done: &AtomicU64) {
 fn member_joins_and_leader_is_removed_under_load() {
     let mut cluster = Cluster::start();
     let kept = cluster.acquire("kept", r#"{"owner":"me","ttl_ms":600000}"#);
-    let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
+    let apis = cluster.endpoints();
     let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| work(&apis, &stop, &done));
@@ -267,6 +269,7 @@ fn rejoin_after_disk_loss(cluster: &mut Cluster, machine: u64, old: u64) -> u64 
 }
 
 #[test]
+#[ignore = "slow: replaces five members"]
 fn host_with_fixed_node_id_rejoins_after_each_disk_loss() {
     let mut cluster = Cluster::start();
     let kept = cluster.acquire("kept", r#"{"owner":"me","ttl_ms":600000}"#);
@@ -285,6 +288,7 @@ fn host_with_fixed_node_id_rejoins_after_each_disk_loss() {
 }
 
 #[test]
+#[ignore = "slow: adds two members and replaces three"]
 fn rejoined_hosts_do_not_bootstrap_after_disk_loss() {
     let mut cluster = Cluster::start();
     for _ in 0..2 {
@@ -370,6 +374,7 @@ fn wait_not_bootstrapped(cluster: &Cluster, ids: &[u64]) {
 }
 
 #[test]
+#[ignore = "slow: waits for three bootstraps"]
 fn initial_members_keep_no_second_cluster_after_disk_loss() {
     let mut cluster = Cluster::start();
     for _ in 0..2 {
@@ -396,9 +401,11 @@ fn initial_members_keep_no_second_cluster_after_disk_loss() {
 /// Writes the current member list into the configuration files of the given nodes.
 fn list_members(cluster: &Cluster, of: &[u64]) {
     let members = cluster.retry_request("GET", "/v1/members", "");
-    let member = |it: &serde_json::Value| {
-        let (id, peer, api) = (&it["id"], &it["peer_address"], &it["api_address"]);
-        format!("{{ id = {id}, peer_address = {peer}, api_address = {api} }}")
+    let member = |entry: &serde_json::Value| {
+        let text = |field: &str| entry[field].as_str().expect("an address").to_owned();
+        let id = entry["id"].as_u64().expect("a node id");
+        Member { id, peer_address: text("peer_address"), api_address: text("api_address") }
+            .to_string()
     };
     let members: Vec<String> =
         members.body["members"].as_array().expect("members").iter().map(member).collect();
@@ -414,6 +421,7 @@ fn list_members(cluster: &Cluster, of: &[u64]) {
 }
 
 #[test]
+#[ignore = "slow: replaces three members"]
 fn hosts_of_replaced_members_do_not_bootstrap() {
     let mut cluster = Cluster::start();
     for old in 1..=3 {
@@ -506,7 +514,7 @@ fn cluster_recovers_after_all_peer_addresses_change() {
 
 #[test]
 fn first_node_logs_its_version_and_the_peers_that_it_waits_for() {
-    let mut cluster = Cluster::configured(0, "");
+    let mut cluster = Cluster::configured("");
     cluster.restart(1);
     eventually("both peers are logged", || {
         let log = cluster.log(1);

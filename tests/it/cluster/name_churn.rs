@@ -5,7 +5,7 @@
 //! meaningful run needs ten million:
 //!
 //! ```sh
-//! OARLOCK_NAMES=10000000 cargo test --release --test it released_names_leak -- --nocapture
+//! OARLOCK_NAMES=10000000 cargo test --release --test it released_names_leak -- --ignored --nocapture
 //! ```
 
 use std::fs;
@@ -53,7 +53,7 @@ fn resident_bytes(pid: u32) -> u64 {
 /// Acquires and releases this many locks with new names. Returns the memory and disk space of all
 /// nodes afterwards.
 fn run_phase(cluster: &Cluster, names: u64) -> Footprint {
-    let endpoints: Vec<&str> = cluster.nodes.iter().map(|node| node.api.as_str()).collect();
+    let endpoints = cluster.endpoints();
     let output = Command::new(env!("CARGO_BIN_EXE_oarlock"))
         .args(["bench", "--workload", "names", "--clients", "64", "--leader-only"])
         .args(["--operations", &names.to_string()])
@@ -68,6 +68,7 @@ fn run_phase(cluster: &Cluster, names: u64) -> Footprint {
 }
 
 #[test]
+#[ignore = "slow: acquires 5,000 locks"]
 fn released_names_leak_no_memory_or_disk_space() {
     let names: u64 =
         std::env::var("OARLOCK_NAMES").map_or(NAMES, |text| text.parse().expect("a number"));
@@ -97,6 +98,7 @@ fn released_names_leak_no_memory_or_disk_space() {
 }
 
 #[test]
+#[ignore = "slow: acquires 40,000 locks"]
 fn memory_per_held_lock_is_bounded() {
     let cluster = Cluster::with("worker_threads = 1\n");
     let resident = || -> Vec<u64> { cluster.pids().into_iter().map(resident_bytes).collect() };

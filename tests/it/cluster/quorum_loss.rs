@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::http::send_request;
-use crate::support::requires::{BASH, MOUNTS, ROOT, is_missing};
+use crate::support::requires::{MOUNTS, ROOT, require};
 use crate::support::stop_guard::StopGuard;
 
 /// Settings for frequent snapshots and log purges, so that the survivor's state is split between a
@@ -76,7 +76,7 @@ fn take_locks(
 /// Kills a follower and then the leader, under load. Returns the surviving follower and the
 /// outcomes that clients observed.
 fn lose_quorum(cluster: &mut Cluster) -> (u64, Outcomes) {
-    let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
+    let apis = cluster.endpoints();
     let (outcomes, stop, count) = (Mutex::default(), AtomicBool::new(false), AtomicUsize::new(0));
     let survivor = std::thread::scope(|scope| {
         let _stop_guard = StopGuard(&stop);
@@ -142,9 +142,6 @@ fn remove_other_members(cluster: &Cluster, id: u64) {
 
 #[test]
 fn documented_recovery_keeps_acknowledged_locks_and_token_order() {
-    if is_missing(&[BASH]) {
-        return;
-    }
     let mut cluster = Cluster::with(SETTINGS);
     let (survivor, outcomes) = lose_quorum(&mut cluster);
     let steps = steps();
@@ -210,9 +207,6 @@ fn assert_old_cluster_serves(cluster: &Cluster) {
 
 #[test]
 fn lost_nodes_that_return_after_a_restore_exit_and_stay_down() {
-    if is_missing(&[BASH]) {
-        return;
-    }
     let mut cluster = Cluster::start();
     (1..=2).for_each(|id| cluster.kill(id));
     restore_on_node_3(&mut cluster, "--first-restore");
@@ -228,10 +222,8 @@ fn lost_nodes_that_return_after_a_restore_exit_and_stay_down() {
 }
 
 #[test]
+#[ignore = "slow: waits for a restore and two elections"]
 fn drill_does_not_stop_old_nodes_that_return() {
-    if is_missing(&[BASH]) {
-        return;
-    }
     let mut cluster = Cluster::start();
     (1..=2).for_each(|id| cluster.kill(id));
     restore_on_node_3(&mut cluster, "--drill");
@@ -240,10 +232,8 @@ fn drill_does_not_stop_old_nodes_that_return() {
 }
 
 #[test]
+#[ignore = "slow: waits for a restore and an election"]
 fn restore_without_the_drill_flag_does_not_stop_a_running_cluster() {
-    if is_missing(&[BASH]) {
-        return;
-    }
     let mut cluster = Cluster::start();
     restore_on_node_3(&mut cluster, "--first-restore");
     assert!(cluster.log(3).contains("treated as a drill"), "{}", cluster.log(3));
@@ -266,7 +256,7 @@ fn stderr_of_failure(output: &Output) -> String {
 fn unsafe_restore_from_node_is_rejected_with_advice() {
     let mut cluster = Cluster::start();
     assert_eq!(cluster.acquire("a", r#"{"owner":"me","ttl_ms":60000}"#).status, 200);
-    let fresh = Cluster::of(1, 0, "");
+    let fresh = Cluster::of(1, "");
     let (data, config) = (cluster.data(3), fresh.config(1));
     let (data, config) = (data.to_str().expect("text"), config.to_str().expect("text"));
     let from = ["--from-node", data, "--config", config];
@@ -301,10 +291,9 @@ fn unsafe_restore_from_node_is_rejected_with_advice() {
 /// The old host may be dead, with its disk mounted read-only elsewhere. When root runs the restore,
 /// the new files must belong to the service user.
 #[test]
+#[ignore = "needs root"]
 fn restore_from_read_only_disk_keeps_owner() {
-    if is_missing(&[ROOT, MOUNTS]) {
-        return;
-    }
+    require(&[ROOT, MOUNTS]);
     let mut cluster = Cluster::start();
     assert_eq!(cluster.acquire("a", r#"{"owner":"me","ttl_ms":60000}"#).status, 200);
     // Node 1 may be a follower that has not applied the grant yet.
@@ -313,7 +302,7 @@ fn restore_from_read_only_disk_keeps_owner() {
     (1..=3).for_each(|id| cluster.kill(id));
     let old = cluster.data(1);
     chown(&old, Some(65_534), Some(65_534)).expect("root may");
-    let fresh = Cluster::of(1, 0, "");
+    let fresh = Cluster::of(1, "");
     let script = "mount --bind \"$1\" \"$1\" && mount -o remount,ro,bind \"$1\" && ! touch \"$1/file\" && \
                   exec \"$2\" restore --from-node \"$1\" --config \"$3\" --first-restore --output json";
     let output = Command::new("unshare")

@@ -388,8 +388,8 @@ fn assert_restored(actual: &Value, recorded: &Value, at: &str) {
 
 /// Runs `oarlock restore` with `source` as its arguments, starts the new cluster, and compares its
 /// responses with the recorded ones.
-fn assert_restores(recording: &Recording, source: &[&str]) {
-    let (cluster, token_floor) = restored(&[source, &["--first-restore"]].concat());
+fn assert_restores(recording: &Recording, nodes: u64, source: &[&str]) {
+    let (cluster, token_floor) = restored(nodes, &[source, &["--first-restore"]].concat());
     let mut responses = Map::new();
     if recording.level >= LEVEL_OF_PAYLOADS {
         responses = serde_json::from_value(recording.response("features.json")).expect("an object");
@@ -504,30 +504,33 @@ fn released_incarnation_counter_continues() {
 }
 
 #[test]
+#[ignore = "slow: restores a cluster of each release"]
 fn released_backup_restores_recorded_state() {
     for recording in Recording::all() {
-        assert_restores(&recording, &[&recording.path("backup.oarlock").display().to_string()]);
+        assert_restores(&recording, 3, &[&recording.path("backup.oarlock").display().to_string()]);
     }
 }
 
 #[test]
+#[ignore = "slow: restores three nodes of each release"]
 fn released_data_directory_restores_recorded_state() {
     for recording in Recording::all() {
         for node in NODES {
             let dir = recording.copy_node(node);
-            assert_restores(&recording, &["--from-node", &dir.path().display().to_string()]);
+            assert_restores(&recording, 1, &["--from-node", &dir.path().display().to_string()]);
         }
     }
 }
 
 #[test]
+#[ignore = "slow: restores a cluster of each release"]
 fn released_backup_keeps_access_tokens_with_keep_access() {
     let ids = |tokens: &Value| -> Vec<Value> {
         tokens.as_array().expect("a list").iter().map(|it| it["token_id"].clone()).collect()
     };
     for recording in Recording::all() {
         let backup = recording.path("backup.oarlock").display().to_string();
-        let (cluster, output) = restored_with(&[&backup, "--first-restore", "--keep-access"]);
+        let (cluster, output) = restored_with(1, &[&backup, "--first-restore", "--keep-access"]);
         assert_eq!(ids(&output["credentials"]), ids(&recording.response("tokens.json")["tokens"]));
         assert_eq!(cluster.retry_request("GET", "/v1/locks/kept/forever", "").status, 401);
     }

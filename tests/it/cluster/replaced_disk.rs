@@ -8,10 +8,10 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
-use oarlock_jepsen::machine::Machine;
+use oarlock_jepsen::machine::{Machine, StartOptions};
 
 use crate::cli::named_holders::{assert_contains, output_expecting};
-use crate::support::cluster::{SMALL_RESERVE, eventually, free_ports};
+use crate::support::cluster::{SMALL_FILES, eventually, free_ports};
 
 const PAGE: &str = include_str!("../../../docs/operations/membership.md");
 const BINARY: &str = env!("CARGO_BIN_EXE_oarlock");
@@ -100,7 +100,8 @@ impl Hosts {
     /// Writes the configuration with which the node runs: the installed one, localized.
     fn configure(&self, host: usize) {
         let installed = self.localize(host, &self.read(host, "etc/oarlock.toml"));
-        fs::write(self.nodes[host - 1].config(), installed + SMALL_RESERVE).expect("written");
+        fs::write(self.nodes[host - 1].config(), installed + &SMALL_FILES.join("\n"))
+            .expect("written");
     }
 
     /// Starts a node as its systemd unit does.
@@ -110,7 +111,7 @@ impl Hosts {
         program.envs(
             self.read(host, "etc/environment").lines().filter_map(|line| line.split_once('=')),
         );
-        self.nodes[host - 1].start(program, &["--exit-with-stdin"]).expect("the node starts");
+        self.nodes[host - 1].start(program, StartOptions::default()).expect("the node starts");
     }
 
     fn lose_disk(&mut self, host: usize) {
@@ -148,6 +149,7 @@ fn members_of(config: &str) -> &str {
 }
 
 #[test]
+#[ignore = "slow: waits for two bootstraps and a join"]
 fn documented_replacement_of_disk_works_with_tls_and_permits_later_restore() {
     let blocks = documented_blocks();
     let [prepare, join, replace, delete_token, members] = blocks.as_slice() else {

@@ -39,7 +39,7 @@ fn send_with_retries(
 fn rolling_restart_under_load_needs_only_retries() {
     let mut cluster = Cluster::start();
     let kept = cluster.acquire("kept", r#"{"owner":"keeper","ttl_ms":3600000}"#);
-    let apis: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
+    let apis = cluster.endpoints();
     let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
     let tokens = Mutex::new(BTreeSet::new());
     std::thread::scope(|scope| {
@@ -94,12 +94,10 @@ fn rolling_restart_under_load_needs_only_retries() {
 #[test]
 fn overlapping_addresses_fail_first_start_before_bootstrap() {
     // The other members never start, so a node that reached the bootstrap would wait for them.
-    let mut cluster = Cluster::of(3, 0, "");
-    let config = std::fs::read_to_string(cluster.config(1)).expect("a configuration");
+    let mut cluster = Cluster::configured("");
     // A leading zero in the port makes the address another string.
     let same_address = cluster.api(1).replace(':', ":0");
-    std::fs::write(cluster.config(1), format!("{config}redis_address = '{same_address}'"))
-        .expect("written");
+    cluster.add_settings(1, &format!("redis_address = '{same_address}'"));
     cluster.restart(1);
     assert_eq!(cluster.wait_exit(1), 5);
     assert!(cluster.log(1).contains("cannot listen"), "{}", cluster.log(1));

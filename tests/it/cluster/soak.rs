@@ -8,7 +8,6 @@
 mod dates;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
@@ -16,10 +15,10 @@ use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually, free_ports};
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually};
 use crate::support::http::send_request;
 use crate::support::prometheus::{self, Scenario, Scrape, scrape};
-use crate::support::requires::{MOUNTS, PROMTOOL, is_missing};
+use crate::support::requires::{MOUNTS, PROMTOOL, require};
 use crate::support::small_disks::SmallDisks;
 use crate::support::stop_guard::StopGuard;
 
@@ -81,22 +80,17 @@ struct Soak {
 
 impl Soak {
     fn begin() -> Self {
-        let mut cluster = Cluster::configured(0, SETTINGS);
-        let redis: Vec<_> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        for (id, address) in (1..).zip(&redis) {
-            let config = fs::read_to_string(cluster.config(id)).expect("a config");
+        let mut cluster = Cluster::configured(SETTINGS);
+        let redis = (1..=3).map(|id| cluster.enable_redis(id)).collect();
+        for id in 1..=3 {
             let audit = audit_file(&cluster, id);
-            let config = format!(
-                "{config}redis_address = \"{address}\"\naudit_file = \"{}\"\naudit_bytes_max = {AUDIT_BYTES_MAX}\n",
-                audit.display()
-            );
-            fs::write(cluster.config(id), config).expect("a config");
+            cluster.add_settings(id, &format!("audit_file = \"{}\"", audit.display()));
+            cluster.add_settings(id, &format!("audit_bytes_max = {AUDIT_BYTES_MAX}"));
         }
         let dirs: Vec<_> = (1..=3).map(|id| cluster.data(id)).collect();
         let disks = SmallDisks::mount(&dirs, DISK_MIB);
         cluster.mount_namespace = Some(disks.namespace());
-        (1..=3).for_each(|id| cluster.restart(id));
-        (1..=3).for_each(|id| cluster.wait_ready(id));
+        cluster.start_all();
         Self { cluster, disks, redis, log_counts: BTreeMap::new(), scenarios: Vec::new() }
     }
 
@@ -145,7 +139,7 @@ impl Soak {
 
     /// Restarts each node gracefully, under load.
     fn planned_restarts(&mut self) {
-        let apis: Vec<String> = self.cluster.nodes.iter().map(|node| node.api.clone()).collect();
+        let apis = self.cluster.endpoints();
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             for client in 0..4 {
@@ -320,10 +314,9 @@ impl Soak {
 }
 
 #[test]
+#[ignore = "needs root and promtool"]
 fn simulated_year_has_expected_logs_and_alerts() {
-    if is_missing(&[MOUNTS, PROMTOOL]) {
-        return;
-    }
+    require(&[MOUNTS, PROMTOOL]);
     let minutes = std::env::var(MINUTES).map_or(0, |it| it.parse().expect("a number of minutes"));
     let until = Instant::now() + Duration::from_mins(minutes);
     let mut soak = Soak::begin();

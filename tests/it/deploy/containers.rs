@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::support::cluster::{eventually, free_ports};
 use crate::support::http::{Response, send_request};
-use crate::support::requires::{COMPOSE, DOCKER, is_missing};
+use crate::support::requires::{COMPOSE, DOCKER, require};
 use crate::support::{host_network, yaml};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -225,10 +225,9 @@ fn others(except: u64) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "needs Docker and Docker Compose"]
 fn compose_cluster_survives_stop_partition_and_recreation() {
-    if is_missing(&[DOCKER, COMPOSE]) {
-        return;
-    }
+    require(&[DOCKER, COMPOSE]);
     let _network = host_network::allow_changes();
     let cluster = Containers::start();
     let all = [1, 2, 3];
@@ -277,10 +276,9 @@ fn compose_cluster_survives_stop_partition_and_recreation() {
 }
 
 #[test]
+#[ignore = "needs Docker Compose"]
 fn compose_file_is_valid_with_and_without_metrics() {
-    if is_missing(&[COMPOSE]) {
-        return;
-    }
+    require(&[COMPOSE]);
     for profile in [&[][..], &["--profile", "metrics"]] {
         let shown = stdout_of(compose().args(profile).arg("config"));
         for part in ["node1:", "node2:", "node3:", "locks:"] {

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::support::requires::{CC, CURL, MACHINES, is_missing};
+use crate::support::requires::{CURL, MACHINES, require};
 
 /// Starts a node and `oarlock run --probe` on `[::]`, and connects to each port at each of `HOSTS`.
 /// Prints the addresses that the node reports for its Redis clients.
@@ -57,10 +57,9 @@ fn connect_from(hosts: &str, setup: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, ip, curl and IPv6"]
 fn ipv6_wildcard_accepts_ipv4_despite_bindv6only() {
-    if is_missing(&[MACHINES, CURL]) {
-        return;
-    }
+    require(&[MACHINES, CURL]);
     let clients = connect_from("127.0.0.1 ::1", "echo 1 > /proc/sys/net/ipv6/bindv6only");
     for field in [" addr=127.0.0.1:", " laddr=127.0.0.1:", " addr=[::1]:"] {
         assert!(clients.contains(field), "{field} is not in {clients}");
@@ -68,10 +67,9 @@ fn ipv6_wildcard_accepts_ipv4_despite_bindv6only() {
 }
 
 #[test]
+#[ignore = "needs root, ip and curl"]
 fn ipv6_wildcard_falls_back_to_ipv4() {
-    if is_missing(&[MACHINES, CURL, CC]) {
-        return;
-    }
+    require(&[MACHINES, CURL]);
     let setup = format!(
         "cc -shared -fPIC -o ipv4.so -x c - <<< '{WITHOUT_IPV6}'; export LD_PRELOAD=$PWD/ipv4.so"
     );

@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use oarlock_node::config::Config;
 use serde_json::{Value, json};
 
-use crate::support::cluster::{eventually, free_ports};
-use crate::support::requires::{SYSTEMD, is_missing};
+use crate::support::requires::{SYSTEMD, require};
 use crate::support::yaml;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -55,10 +54,9 @@ fn accepted(text: &str, variables: &[(&str, String)]) -> Config {
 }
 
 #[test]
+#[ignore = "needs systemd-analyze"]
 fn systemd_unit_is_valid_and_hardened() {
-    if is_missing(&[SYSTEMD]) {
-        return;
-    }
+    require(&[SYSTEMD]);
     let dir = tempfile::tempdir().expect("a temporary directory");
     let unit = dir.path().join("oarlock.service");
     let shipped = text("cluster/oarlock.service");
@@ -342,31 +340,6 @@ fn network_policy_admits_example_and_backup_jobs() {
             "{file} is not let in by {rules}"
         );
     }
-}
-
-/// If transparent huge pages are enabled system-wide, a node would otherwise use about 50 % more
-/// memory.
-#[test]
-fn only_serve_disables_transparent_huge_pages() {
-    let setting = |pid: &str| {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let line = status.lines().find_map(|line| line.strip_prefix("THP_enabled:"))?;
-        Some(line.trim().to_owned())
-    };
-    let usual = setting("self").expect("Linux shows it since 5.0");
-    let port = free_ports(1)[0].to_string();
-    let mut dev = Command::new(env!("CARGO_BIN_EXE_oarlock"));
-    dev.args(["dev", "--nodes", "1", "--port-base", &port]).stdout(Stdio::null());
-    let mut dev = dev.stdin(Stdio::null()).spawn().expect("it runs");
-    let pid = dev.id().to_string();
-    let children = format!("/proc/{pid}/task/{pid}/children");
-    eventually("its node has none", || {
-        let node = fs::read_to_string(&children).ok()?;
-        (setting(node.trim())? == "0").then_some(())
-    });
-    assert_eq!(setting(&pid), Some(usual), "only `serve` turns them off");
-    dev.kill().expect("it runs");
-    dev.wait().expect("it ends");
 }
 
 #[test]

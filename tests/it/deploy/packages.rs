@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::requires::{DPKG, is_missing};
+use crate::support::requires::{DPKG, require};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -18,10 +18,9 @@ fn stdout_of(command: &mut Command) -> String {
 }
 
 #[test]
+#[ignore = "needs dpkg-deb"]
 fn packages_contain_all_required_files() {
-    if is_missing(&[DPKG]) {
-        return;
-    }
+    require(&[DPKG]);
     let dir = tempfile::tempdir().expect("a temporary directory");
     // Package a wrapper script, because the binary under test is too large to pack in a test.
     let program = dir.path().join("program");

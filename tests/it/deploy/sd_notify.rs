@@ -22,8 +22,9 @@ fn next(systemd: &UnixDatagram, words: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow: waits twice for a leader that does not come"]
 fn ready_is_sent_when_caught_up_or_peers_are_down() {
-    let mut cluster = Cluster::configured(0, "");
+    let mut cluster = Cluster::configured("");
     let listen = |cluster: &mut Cluster, name: &str| {
         let path = cluster.dir.path().join(name);
         let systemd = UnixDatagram::bind(&path).expect("a socket");
@@ -41,10 +42,10 @@ fn ready_is_sent_when_caught_up_or_peers_are_down() {
     // The peers accept connections but do not respond. The node must not report readiness, because
     // a rolling upgrade would then restart the next host.
     cluster.kill(1);
-    (2..=3).for_each(|id| cluster.signal(id, "-STOP"));
+    (2..=3).for_each(|id| cluster.pause(id));
     let upgrade = listen(&mut cluster, "upgrade");
     assert!(!next(&upgrade, "cannot reach a leader").contains("READY=1"));
-    (2..=3).for_each(|id| cluster.signal(id, "-CONT"));
+    (2..=3).for_each(|id| cluster.resume(id));
     assert!(next(&upgrade, "READY=1").contains("caught up"));
 
     (1..=3).for_each(|id| cluster.kill(id));

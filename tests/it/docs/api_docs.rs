@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use self::examples::{Example, Response, examples};
 use super::normalize::normalize;
-use crate::support::cluster::Cluster;
-use crate::support::requires::{BASH, CURL, JQ, is_missing};
+use crate::support::cluster::{Cluster, STABLE_LEADER};
+use crate::support::requires::{CURL, JQ, require};
 
 #[expect(dead_code, reason = "only the OpenAPI document needs the request bodies")]
 #[path = "../../../src/protocols/http/tests/openapi/examples.rs"]
@@ -122,12 +122,11 @@ fn check_page(path: &Path, page: &str, records: &Path) -> String {
 }
 
 #[test]
+#[ignore = "needs curl and jq"]
 fn api_examples_return_documented_responses() {
-    if is_missing(&[BASH, CURL, JQ]) {
-        return;
-    }
+    require(&[CURL, JQ]);
     // The page about access tokens has a second cluster, because it turns on authentication.
-    let clusters = [Cluster::start(), Cluster::start()];
+    let clusters = [Cluster::with(STABLE_LEADER), Cluster::with(STABLE_LEADER)];
     let leader = |cluster: &Cluster| cluster.api(cluster.leader(None)).to_owned();
     let (first, second) = (leader(&clusters[0]), leader(&clusters[1]));
     let addresses = [("127.0.0.1:7400", first.as_str()), ("127.0.0.1:7500", second.as_str())];

@@ -14,7 +14,7 @@ mod election;
 #[test]
 fn election_followers_observe_each_leader() {
     let cluster = Cluster::shared();
-    let endpoints = cluster.nodes.iter().map(|node| node.api.clone()).collect();
+    let endpoints = cluster.endpoints();
     let client = Client::new(Options { endpoints, ..Options::default() });
     let (seen, mut leaders) = watch::channel(None);
     let following = election::follow(&client, |leader| {

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::cli::named_holders::{Shell, assert_contains, output_expecting};
 use crate::cli::run::is_held;
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::requires::{TERRAFORM, is_missing};
+use crate::support::requires::{TERRAFORM, require};
 use crate::support::yaml;
 
 fn recipe(name: &str) -> String {
@@ -93,10 +93,9 @@ resource "terraform_data" "one" {
 "#;
 
 #[test]
+#[ignore = "needs terraform"]
 fn killed_terraform_run_releases_state_lock() {
-    if is_missing(&[TERRAFORM]) {
-        return;
-    }
+    require(&[TERRAFORM]);
     let shell = Shell::new();
     write(&shell, "main.tf", SELF_KILLING_CONFIG);
     let block = blocks("Release a Terraform state lock")
@@ -149,7 +148,7 @@ fn freeze_apply_makes_cluster_match_file() {
 
 #[test]
 fn freeze_apply_ignores_same_name_of_other_identity() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     let path = cluster.dir.path().join("freezes.toml");
     let by = |token: &Value, arguments: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oarlock"));

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use crate::support::cluster::eventually;
-use crate::support::requires::{CURL, MACHINES, is_missing};
+use crate::support::requires::{CURL, MACHINES, PROMTOOL, require};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const WORKSTATION: &str = "10.0.0.254";
@@ -84,7 +84,7 @@ impl Machine {
                 "-euxc",
                 &format!("cd '{}'\n{commands}", self.directory.display()),
             ])
-            .env("PATH", format!("{programs}/instead:/usr/bin:{path}:{programs}/if-missing"))
+            .env("PATH", format!("{programs}/instead:/usr/bin:{path}"))
             .env("MACHINES", self.directory.parent().expect("the folder of all machines"))
             // A fault injection build serves only if this variable is set.
             .env("OARLOCK_PROOF", "1")
@@ -143,10 +143,9 @@ fn shell_settings(commands: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, ip, curl and promtool"]
 fn documented_installation_creates_working_cluster() {
-    if is_missing(&[MACHINES, CURL]) {
-        return;
-    }
+    require(&[MACHINES, CURL, PROMTOOL]);
     let dir = tempfile::tempdir().expect("a temporary directory");
     let machines = machines(dir.path());
     let workstation = &machines[0];

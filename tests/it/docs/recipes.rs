@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::requires::{SYSTEMD, is_missing};
+use crate::support::requires::{SYSTEMD, require};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_oarlock");
 
@@ -37,10 +37,9 @@ fn guides_show_the_tested_recipes() {
 }
 
 #[test]
+#[ignore = "needs systemd-analyze"]
 fn systemd_units_are_valid_and_start_at_boot() {
-    if is_missing(&[SYSTEMD]) {
-        return;
-    }
+    require(&[SYSTEMD]);
     let root = tempfile::tempdir().expect("a temporary directory");
     let directory = root.path().join("etc/systemd/system");
     fs::create_dir_all(&directory).expect("the directory of the units");

@@ -12,11 +12,12 @@ use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+
+use oarlock_jepsen::poll::Poller;
 
 use super::normalize::normalize;
-use crate::support::cluster::{Cluster, WAIT_TIMEOUT};
-use crate::support::requires::{BASH, CURL, FLOCK, JQ, is_missing};
+use crate::support::cluster::{Cluster, STABLE_LEADER, WAIT_TIMEOUT};
+use crate::support::requires::{CURL, JQ, require};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -61,7 +62,7 @@ impl Terminal {
 
     /// Waits until the real output matches the documented output.
     fn expect_shown(&self, page: &str) {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let poller = Poller::new(WAIT_TIMEOUT);
         loop {
             let real = fs::read_to_string(&self.screen).expect("read the screen");
             let directory = self.screen.parent().expect("the folder of the screen");
@@ -70,8 +71,7 @@ impl Terminal {
                 return;
             }
             let shown = &self.shown;
-            assert!(Instant::now() < deadline, "{page} shows\n{shown}\nthe real output is\n{real}");
-            std::thread::sleep(Duration::from_millis(20));
+            assert!(poller.pause_thread(), "{page} shows\n{shown}\nthe real output is\n{real}");
         }
     }
 
@@ -127,11 +127,10 @@ fn pages_in_section(heading: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs curl and jq"]
 fn examples_match_real_output_in_reading_order() {
-    if is_missing(&[BASH, CURL, FLOCK, JQ]) {
-        return;
-    }
-    let cluster = Cluster::start();
+    require(&[CURL, JQ]);
+    let cluster = Cluster::with(STABLE_LEADER);
     assert!(type_page(&cluster, "README.md") >= 4);
     for (section, commands_min) in [("Introduction", 25), ("Guides", 12)] {
         let pages = pages_in_section(section);

@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::cluster::soak;
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::prometheus::{self, Scenario, Scrape, scrape, value};
-use crate::support::requires::{CC, MOUNTS, PROMTOOL, is_missing};
+use crate::support::requires::{MOUNTS, PROMTOOL, require};
 use crate::support::small_disks::SmallDisks;
 use crate::support::yaml;
 
@@ -111,7 +111,7 @@ fn isolate(cluster: &mut Cluster, id: u64) {
 }
 
 fn start(dir: &Path) -> (Cluster, SmallDisks) {
-    let mut cluster = Cluster::configured(0, "");
+    let mut cluster = Cluster::configured("");
     let audits = dir.join("audits");
     let disks = SmallDisks::mount(std::slice::from_ref(&audits), 1);
     let config = fs::read_to_string(cluster.config(1)).expect("a config");
@@ -125,10 +125,9 @@ fn start(dir: &Path) -> (Cluster, SmallDisks) {
 }
 
 #[test]
+#[ignore = "needs root and promtool"]
 fn every_alert_fires_only_in_its_scenario() {
-    if is_missing(&[CC, MOUNTS, PROMTOOL]) {
-        return;
-    }
+    require(&[MOUNTS, PROMTOOL]);
     let dir = tempfile::tempdir().expect("a directory");
     let (cluster, disks) = start(dir.path());
     let mut scenarios = Vec::new();

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use self::collector::{Collector, Span};
-use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually};
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT, eventually, free_address};
 use crate::support::http::read_response;
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -38,7 +38,7 @@ fn has(span: &Span, expected: &[(&str, &str)]) {
 
 /// Starts `count` nodes that export traces to `collector`. Variables in `more` override the
 /// defaults.
-fn start(count: usize, collector: &str, more: &[(&str, &str)]) -> Cluster {
+fn start(count: u64, collector: &str, more: &[(&str, &str)]) -> Cluster {
     let usual = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", collector),
         ("OTEL_EXPORTER_OTLP_HEADERS", "x-key=the-key-of-the-collector"),
@@ -48,7 +48,7 @@ fn start(count: usize, collector: &str, more: &[(&str, &str)]) -> Cluster {
     let variables =
         usual.iter().chain(more).map(|(name, value)| (name.to_string(), value.to_string()));
     let variables: Vec<_> = variables.collect();
-    let mut cluster = Cluster::of(count, 0, "");
+    let mut cluster = Cluster::of(count, "");
     cluster.variables = cluster.nodes.iter().map(|node| (node.id, variables.clone())).collect();
     cluster.start_all();
     cluster
@@ -197,8 +197,7 @@ fn check_the_wait(spans: &[Span], leader: u64) {
 #[test]
 fn unavailable_collector_is_harmless_and_logged_once() {
     // One port is closed. At the other one, connections open but get no reply.
-    let closed =
-        TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("its address");
+    let closed = free_address().parse().expect("an address");
     let hanging = TcpListener::bind("127.0.0.1:0").expect("a port");
     let hangs = hanging.local_addr().expect("its address");
     for (collector, timeout_ms) in [(closed, "10000"), (hangs, "300"), (hangs, "30000")] {

@@ -1,20 +1,18 @@
 //! Tests the web UI in Chromium. The test cases are in `tests/clients/page`.
 
-use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::protocols::compatibility::ALL_PROTOCOLS;
-use crate::support::cluster::{Cluster, free_ports};
+use crate::support::cluster::{Cluster, STABLE_LEADER};
 use crate::support::host_network;
-use crate::support::requires::{CHROMIUM, PYTHON, SIGNALS, is_missing};
+use crate::support::requires::{CHROMIUM, PYTHON, require};
 
 /// Runs one Python test class against a dedicated cluster.
 fn passes(class: &str) {
-    if !is_missing(&[CHROMIUM, PYTHON, SIGNALS]) {
-        let cluster = Cluster::start();
-        passes_at(cluster.api(cluster.leader(None)), class, &[]);
-    }
+    require(&[CHROMIUM, PYTHON]);
+    let cluster = Cluster::with(STABLE_LEADER);
+    passes_at(cluster.api(cluster.leader(None)), class, &[]);
 }
 
 fn passes_at(node: &str, class: &str, variables: &[(&str, &str)]) {
@@ -34,36 +32,40 @@ fn passes_at(node: &str, class: &str, variables: &[(&str, &str)]) {
 }
 
 #[test]
+#[ignore = "needs Chromium and Python"]
 fn web_ui_shows_live_locks_and_force_releases() {
     passes("test_page.Locks");
 }
 
 #[test]
+#[ignore = "needs Chromium and Python"]
 fn web_ui_draws_timeline_of_holders_and_waiters() {
     passes("test_timeline.Timeline");
 }
 
 #[test]
+#[ignore = "needs Chromium and Python"]
 fn web_ui_works_with_access_token() {
     passes("test_page.AccessTokens");
 }
 
 #[test]
+#[ignore = "needs Chromium and Python"]
 fn web_ui_shows_usage_against_quota_by_identity() {
     passes("test_usage.Usage");
 }
 
 #[test]
+#[ignore = "needs Chromium and Python"]
 fn web_ui_is_accessible_and_responsive() {
     passes("test_looks.Looks");
 }
 
 #[test]
+#[ignore = "needs Chromium and Python"]
 fn web_ui_reports_quorum_loss() {
-    if is_missing(&[CHROMIUM, PYTHON, SIGNALS]) {
-        return;
-    }
-    let cluster = Cluster::start();
+    require(&[CHROMIUM, PYTHON]);
+    let cluster = Cluster::with(STABLE_LEADER);
     let leader = cluster.leader(None);
     let others = (1..).zip(cluster.pids()).filter(|(id, _)| *id != leader);
     let pids: Vec<String> = others.map(|(_, pid)| pid.to_string()).collect();
@@ -71,15 +73,11 @@ fn web_ui_reports_quorum_loss() {
 }
 
 #[test]
+#[ignore = "needs Chromium and Python"]
 fn cross_site_page_cannot_read_or_write() {
-    if is_missing(&[CHROMIUM, PYTHON, SIGNALS]) {
-        return;
-    }
-    let mut cluster = Cluster::configured(0, ALL_PROTOCOLS);
-    let redis = format!("127.0.0.1:{}", free_ports(1)[0]);
-    let config = fs::read_to_string(cluster.config(1)).expect("it is there");
-    let config = format!("{config}redis_address = \"{redis}\"\n");
-    fs::write(cluster.config(1), config).expect("written");
+    require(&[CHROMIUM, PYTHON]);
+    let mut cluster = Cluster::configured(&format!("{ALL_PROTOCOLS}\n{STABLE_LEADER}"));
+    let redis = cluster.enable_redis(1);
     cluster.start_all();
     passes_at(cluster.api(1), "test_foreign.ForeignPages", &[("OARLOCK_REDIS", &redis)]);
 }

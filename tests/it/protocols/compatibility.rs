@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::http::{Response, send_request};
-use crate::support::requires::{BASH, CURL, JQ, TERRAFORM, is_missing};
+use crate::support::requires::{CURL, JQ, TERRAFORM, require};
 
 pub(crate) const ALL_PROTOCOLS: &str = r#"surfaces = ["lockgate", "werf", "tracker", "terraform"]"#;
 
@@ -71,10 +71,9 @@ const APPLY: [&str; 5] =
     ["apply", "-auto-approve", "-no-color", "-input=false", "-var=input=first"];
 
 #[test]
+#[ignore = "needs terraform"]
 fn terraform_locks_and_stores_state() {
-    if is_missing(&[TERRAFORM]) {
-        return;
-    }
+    require(&[TERRAFORM]);
     let cluster = Cluster::shared();
     let (one, two) = (configuration(&cluster, 1, "prod/a"), configuration(&cluster, 2, "prod/a"));
     for dir in [&one, &two] {
@@ -102,10 +101,9 @@ fn terraform_locks_and_stores_state() {
 }
 
 #[test]
+#[ignore = "needs terraform"]
 fn terraform_cannot_write_state_after_force_unlock() {
-    if is_missing(&[TERRAFORM]) {
-        return;
-    }
+    require(&[TERRAFORM]);
     let cluster = Cluster::shared();
     let dir = configuration(&cluster, 3, "forced");
     run(dir.path(), &["init", "-no-color", "-input=false"]);
@@ -121,10 +119,9 @@ fn terraform_cannot_write_state_after_force_unlock() {
 }
 
 #[test]
+#[ignore = "needs curl and jq"]
 fn tracker_scripts_run_unmodified() {
-    if is_missing(&[BASH, CURL, JQ]) {
-        return;
-    }
+    require(&[CURL, JQ]);
     let cluster = Cluster::shared();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/tracker/scripts.sh");
     let mut scripts = Command::new("bash");
@@ -135,7 +132,7 @@ fn tracker_scripts_run_unmodified() {
 
 #[test]
 fn disabled_protocols_return_404() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::single();
     for path in ["/lockgate/a/acquire", "/werf/health", "/terraform/a", "/api/v1alpha1/locks/list"]
     {
         let rejected = cluster.get(1, path).expect("a response");

@@ -5,8 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::api::disconnects::cluster_with_all_protocols;
-use crate::support::cluster::eventually;
+use crate::support::cluster::{Cluster, STABLE_LEADER, eventually};
 
 /// A raw Redis connection to one node.
 struct Client(TcpStream);
@@ -48,8 +47,10 @@ impl Client {
 
 #[test]
 fn subscriber_counts_cover_all_nodes() {
-    let (cluster, nodes) = cluster_with_all_protocols();
-    let mut clients: Vec<Client> = nodes.iter().map(|node| Client::of(&node.redis)).collect();
+    let mut cluster = Cluster::configured(STABLE_LEADER);
+    let addresses = [1, 2, 3].map(|id| cluster.enable_redis(id));
+    cluster.start_all();
+    let mut clients = addresses.map(|address| Client::of(&address));
     clients[1].exchange("SUBSCRIBE turn\r\n", ":1\r\n");
     clients[2].exchange("PSUBSCRIBE tur*\r\n", ":1\r\n");
     let counted = "*2\r\n$4\r\nturn\r\n:1\r\n";
@@ -58,13 +59,12 @@ fn subscriber_counts_cover_all_nodes() {
     clients[0].until("PUBLISH turn one", ":2\r\n");
     clients[1].exchange("", "$3\r\none\r\n");
     let follower = [2, 3].into_iter().find(|id| *id != cluster.leader(None)).expect("a follower");
-    cluster.signal(follower, "-STOP");
-    // The threads of a process do not stop at the moment at which the signal is sent.
+    cluster.pause(follower);
     eventually("the count fails while a node is stopped", || {
         clients[0].reply("PUBSUB NUMSUB turn").starts_with('-').then_some(())
     });
     // Publishing still works while a node is unresponsive.
     clients[0].until("PUBLISH turn two", ":1\r\n");
-    cluster.signal(follower, "-CONT");
+    cluster.resume(follower);
     clients[0].until("PUBSUB NUMSUB turn", counted);
 }

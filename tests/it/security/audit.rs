@@ -3,7 +3,6 @@
 //! replicated state.
 
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -19,11 +18,9 @@ fn path(cluster: &Cluster, id: u64) -> PathBuf {
 
 /// Starts three nodes, each with its own audit file.
 fn audited(settings: &str) -> Cluster {
-    let mut cluster = Cluster::configured(0, settings);
+    let mut cluster = Cluster::configured(settings);
     for id in 1..=3 {
-        let line = format!("audit_file = \"{}\"\n", path(&cluster, id).display());
-        let config = fs::File::options().append(true).open(cluster.config(id));
-        config.expect("a config").write_all(line.as_bytes()).expect("written");
+        cluster.add_settings(id, &format!("audit_file = \"{}\"", path(&cluster, id).display()));
     }
     cluster.start_all();
     cluster
@@ -218,7 +215,7 @@ fn stored(dir: &Path, found: &mut Vec<PathBuf>) {
 
 #[test]
 fn secrets_appear_in_no_output_or_auxiliary_file() {
-    let mut cluster = audited("log_level = \"debug\"\nreserve_bytes = 1048576");
+    let mut cluster = audited("log_level = \"debug\"");
     let mut secrets = Vec::new();
     let session =
         cluster.retry_request("POST", "/v1/sessions", r#"{"owner":"ann","ttl_ms":60000}"#);

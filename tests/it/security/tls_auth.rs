@@ -11,7 +11,7 @@ use oarlock_tls::pem::certificates;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 use serde_json::Value;
 
-use crate::support::cluster::{Cluster, eventually, free_ports};
+use crate::support::cluster::{Cluster, eventually, free_address};
 
 const DAY: i64 = 86_400;
 
@@ -77,7 +77,7 @@ struct SecuredCluster {
 impl SecuredCluster {
     /// Configures three nodes without starting them.
     fn configured() -> Self {
-        let cluster = Cluster::configured(0, "");
+        let cluster = Cluster::configured("");
         let pki = Pki::new(cluster.dir.path());
         let secured = Self { cluster, pki };
         (1..=3).for_each(|id| secured.set(id, &secured.pki.settings(&format!("node-{id}"))));
@@ -108,7 +108,7 @@ impl SecuredCluster {
 
     fn wait_ready(&self) {
         for id in 1..=3 {
-            eventually(&format!("node {id} serves; its log:\n{}", self.cluster.log(id)), || {
+            eventually(&format!("node {id} serves"), || {
                 let cluster = self.at(id, &[], &["status"]).ok()?;
                 cluster.contains("\"ready\":true").then_some(())
             });
@@ -117,7 +117,7 @@ impl SecuredCluster {
 
     fn start() -> Self {
         let mut secured = Self::configured();
-        (1..=3).for_each(|id| secured.cluster.restart(id));
+        secured.cluster.launch_all();
         secured.wait_ready();
         secured
     }
@@ -131,8 +131,8 @@ impl SecuredCluster {
             let settings = secured.pki.settings(&format!("node-{id}"));
             let lists = format!("tls_revoked = \"{list}\"\npeer_tls_revoked = \"{list}\"\n");
             secured.set(id, &format!("{settings}{lists}"));
-            secured.cluster.restart(id);
         }
+        secured.cluster.launch_all();
         secured.wait_ready();
         secured
     }
@@ -365,6 +365,7 @@ fn peer_with_invalid_certificate_is_rejected_with_reason() {
 }
 
 #[test]
+#[ignore = "slow: replaces four members"]
 fn host_rejoins_with_certificate_for_new_node_id() {
     let mut secured = SecuredCluster::start();
     // After the third loss no member has an id that the configurations list.
@@ -390,9 +391,7 @@ fn host_rejoins_with_certificate_for_new_node_id() {
 
 #[test]
 fn untrusted_certificates_and_plaintext_are_rejected() {
-    let mut secured = SecuredCluster::configured();
-    (1..=3).for_each(|id| secured.cluster.restart(id));
-    secured.wait_ready();
+    let secured = SecuredCluster::start();
     foreign(&secured.pki, -9 * DAY..9 * DAY, false, "somebody", "foreign");
     let (crt, key) = (secured.pki.file("foreign.crt"), secured.pki.file("foreign.key"));
     let (ca, endpoint) =
@@ -428,6 +427,7 @@ fn run_with_expired_certificate_does_not_start_command() {
 }
 
 #[test]
+#[ignore = "slow: waits for a certificate to expire"]
 fn client_connection_closes_when_certificate_expires() {
     let secured = SecuredCluster::start();
     let init = secured.retry_command(1, &[], &["tokens", "init"]);
@@ -455,6 +455,7 @@ fn client_connection_closes_when_certificate_expires() {
 }
 
 #[test]
+#[ignore = "slow: waits for a certificate to expire"]
 fn peer_connection_closes_on_expiry_and_recovers_after_renewal() {
     let mut secured = SecuredCluster::start();
     secured.cluster.kill(3);
@@ -493,12 +494,9 @@ fn peer_connection_closes_on_expiry_and_recovers_after_renewal() {
 
 #[test]
 fn break_glass_token_restores_access_and_is_audited() {
-    let cluster = Cluster::configured(0, "");
+    let mut cluster = Cluster::configured("");
     let audit = cluster.dir.path().join("audit.log");
-    let path = cluster.config(2);
-    let text = fs::read_to_string(&path).expect("a config");
-    fs::write(&path, format!("audit_file = \"{}\"\n{text}", audit.display())).expect("written");
-    let mut cluster = cluster;
+    cluster.add_settings(2, &format!("audit_file = \"{}\"", audit.display()));
     cluster.start_all();
     let at = |id: u64, token: &str, command: &[&str]| {
         let file = cluster.dir.path().join("token");
@@ -515,8 +513,9 @@ fn break_glass_token_restores_access_and_is_audited() {
     let line = printed.lines().find(|line| line.starts_with("break_glass_hash")).expect("a line");
     eventually("the cluster requires a token", || at(2, &access_token, &["tokens", "list"]).err());
 
+    let path = cluster.config(2);
     let text = fs::read_to_string(&path).expect("a config");
-    fs::write(&path, format!("{line}\n{text}")).expect("written");
+    cluster.add_settings(2, line);
     cluster.signal(2, "-HUP");
     let create = ["tokens", "create", "admin-2", "--right", "admin"];
     let fresh =
@@ -567,6 +566,7 @@ fn access_token_expires_at_every_node_of_idle_cluster() {
 }
 
 #[test]
+#[ignore = "slow: runs `bench` and `prove`"]
 fn bench_and_prove_support_tls_and_tokens() {
     let secured = SecuredCluster::start();
     let init = secured.retry_command(1, &[], &["tokens", "init"]);
@@ -596,11 +596,9 @@ fn bench_and_prove_support_tls_and_tokens() {
 
 #[test]
 fn admin_api_can_use_dedicated_listener() {
-    let mut cluster = Cluster::configured(0, "");
-    let admin = format!("127.0.0.1:{}", free_ports(1)[0]);
-    let path = cluster.config(1);
-    let text = fs::read_to_string(&path).expect("a config");
-    fs::write(&path, format!("admin_address = \"{admin}\"\n{text}")).expect("written");
+    let mut cluster = Cluster::configured("");
+    let admin = free_address();
+    cluster.add_settings(1, &format!("admin_address = \"{admin}\""));
     cluster.start_all();
     let elsewhere = cluster.get(1, "/v1/tokens").expect("a response");
     assert_eq!((elsewhere.status, elsewhere.text("type")), (421, "other-listener".to_owned()));

@@ -1,25 +1,36 @@
-//! A test fixture that runs a cluster of `oarlock serve` processes on free loopback ports.
+//! A test fixture that runs a cluster of `oarlock serve` processes on free loopback ports. It adds
+//! assertions and conveniences to the launcher in `oarlock_jepsen`.
 //!
 //! Dropping the cluster kills the nodes and deletes their data. If the test has failed, the end of
 //! each node's log is printed first.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use oarlock_jepsen::machine::{self, Machine};
+use oarlock_jepsen::config::{Member, NodeConfig};
+use oarlock_jepsen::machine::{self, Machine, StartOptions};
+use oarlock_jepsen::poll::Poller;
+use oarlock_jepsen::ports;
 
 use crate::support::http::{Response, send_request};
+use crate::support::signals::with_default_signals;
 
 /// Timeout for conditions that a test waits for. It is generous enough for slow hosts, and only
 /// prevents a failing test from hanging.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Setting for a small disk reserve. Each node writes its reserve at first start, and the default
-/// size would dominate the startup time.
+/// Settings that every node gets unless a test overrides them. At its first start, a node writes
+/// its disk reserve and two log segments, which by default have 96 MiB together.
+pub(crate) const SMALL_FILES: [&str; 2] = [SMALL_RESERVE, "log_segment_bytes = 1048576"];
 pub(crate) const SMALL_RESERVE: &str = "reserve_bytes = 1048576";
+
+/// Settings for a test that expects no failover. With the default timeouts, a busy host causes
+/// elections, during which requests fail.
+pub(crate) const STABLE_LEADER: &str =
+    "election_timeout_min_ms = 5000\nelection_timeout_max_ms = 6000";
 
 pub(crate) struct Node {
     pub(crate) id: u64,
@@ -31,8 +42,9 @@ pub(crate) struct Cluster {
     // Declared before `dir`, so that the nodes are killed before their directory is deleted.
     pub(crate) nodes: Vec<Node>,
     pub(crate) dir: tempfile::TempDir,
-    /// The clock offset between consecutive nodes, in hours.
-    hours_apart: u64,
+    initial_members: Vec<Member>,
+    /// The clock offset between consecutive nodes, in hours. Needs root unless it is zero.
+    pub(crate) hours_apart: u64,
     /// Path of a mount namespace to start the nodes in.
     pub(crate) mount_namespace: Option<String>,
     /// Additional environment variables, by node id.
@@ -42,18 +54,53 @@ pub(crate) struct Cluster {
 /// Polls `condition` until it returns a value. Panics after [`WAIT_TIMEOUT`], with `what` in the
 /// message.
 pub(crate) fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let until = Instant::now() + WAIT_TIMEOUT;
+    let poller = Poller::new(WAIT_TIMEOUT);
     loop {
         if let Some(value) = condition() {
             return value;
         }
-        assert!(Instant::now() < until, "timed out waiting until: {what}");
-        std::thread::sleep(Duration::from_millis(20));
+        assert!(poller.pause_thread(), "timed out waiting until: {what}");
     }
 }
 
+/// Runs a scenario that must get through its steps within a time that it chooses, such as a TTL.
+///
+/// A short time keeps the test fast, but a busy host can miss it. If `scenario` returns an error,
+/// it therefore runs again with four times as much time. Panics after the third error.
+pub(crate) fn with_growing_time(
+    shortest: Duration,
+    mut scenario: impl FnMut(Duration) -> Result<(), String>,
+) {
+    let mut errors = Vec::new();
+    for factor in [1, 4, 16] {
+        match scenario(shortest * factor) {
+            Ok(()) => return,
+            Err(error) => errors.push(error),
+        }
+    }
+    panic!("the scenario failed with up to {:?}: {errors:#?}", shortest * 16);
+}
+
+/// Returns `count` consecutive free ports.
 pub(crate) fn free_ports(count: usize) -> Vec<u16> {
-    machine::free_ports(count).expect("free ports")
+    ports::free_ports(count).expect("free ports")
+}
+
+/// Returns a loopback address on which nothing listens.
+pub(crate) fn free_address() -> String {
+    ports::free_addresses(1).expect("a free port").remove(0)
+}
+
+/// Adds those of [`SMALL_FILES`] that `settings` does not override.
+fn with_small_files(settings: &str) -> String {
+    let mut lines = vec![settings];
+    for line in SMALL_FILES {
+        let (name, _) = line.split_once(' ').expect("a setting");
+        if !settings.contains(name) {
+            lines.push(line);
+        }
+    }
+    lines.join("\n")
 }
 
 impl Cluster {
@@ -64,116 +111,115 @@ impl Cluster {
 
     /// Starts three nodes with additional settings.
     pub(crate) fn with(settings: &str) -> Self {
-        Self::with_clocks_apart(0, settings)
-    }
-
-    /// Starts three nodes in separate time namespaces. Needs root unless `hours_apart` is zero.
-    pub(crate) fn with_clocks_apart(hours_apart: u64, settings: &str) -> Self {
-        let mut cluster = Self::configured(hours_apart, settings);
+        let mut cluster = Self::configured(settings);
         cluster.start_all();
         cluster
     }
 
-    /// Starts all configured nodes and waits until they are ready.
-    pub(crate) fn start_all(&mut self) {
-        let ids = 1..=self.nodes.len() as u64;
-        let is_new = ids.clone().all(|id| !self.data(id).exists());
-        ids.clone().for_each(|id| self.start_node(id, "", is_new));
-        ids.for_each(|id| self.wait_ready(id));
+    /// Starts one node and waits until it is ready.
+    pub(crate) fn single() -> Self {
+        Self::single_with("")
+    }
+
+    /// Starts one node with additional settings.
+    pub(crate) fn single_with(settings: &str) -> Self {
+        let mut cluster = Self::of(1, settings);
+        cluster.start_all();
+        cluster
     }
 
     /// Configures three nodes without starting them.
-    pub(crate) fn configured(hours_apart: u64, settings: &str) -> Self {
-        Self::of(3, hours_apart, settings)
+    pub(crate) fn configured(settings: &str) -> Self {
+        Self::of(3, settings)
     }
 
     /// Configures `count` nodes without starting them.
-    pub(crate) fn of(count: usize, hours_apart: u64, settings: &str) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let ports = free_ports(2 * count);
-        let members: Vec<String> = (0..count)
-            .map(|n| {
-                let (peer, api) = (ports[2 * n + 1], ports[2 * n]);
-                format!("{{ id = {}, peer_address = \"127.0.0.1:{peer}\", api_address = \"127.0.0.1:{api}\" }}", n + 1)
-            })
-            .collect();
-        let reserve = if settings.contains("reserve_bytes") { "" } else { SMALL_RESERVE };
-        let mut nodes = Vec::new();
-        for n in 0..count {
-            let (id, api, peer) = (n as u64 + 1, ports[2 * n], ports[2 * n + 1]);
-            let data = dir.path().join(format!("node{id}"));
-            let text = format!(
-                "node_id = {id}\ndata_dir = \"{}\"\napi_address = \"127.0.0.1:{api}\"\n\
-                 peer_address = \"127.0.0.1:{peer}\"\nmembers = [{}]\n{reserve}\n{settings}\n",
-                data.display(),
-                members.join(", ")
-            );
-            let machine = Machine::new(dir.path(), &format!("node{id}"));
-            fs::write(machine.config(), text).expect("a config");
-            nodes.push(Node { id, api: format!("127.0.0.1:{api}"), machine });
+    pub(crate) fn of(count: u64, settings: &str) -> Self {
+        let member = |id| Member { id, peer_address: free_address(), api_address: free_address() };
+        let mut cluster = Self {
+            nodes: Vec::new(),
+            dir: tempfile::tempdir().expect("a temporary directory"),
+            initial_members: (1..=count).map(member).collect(),
+            hours_apart: 0,
+            mount_namespace: None,
+            variables: Vec::new(),
+        };
+        for member in cluster.initial_members.clone() {
+            cluster.configure_host(member, settings);
         }
-        Self { dir, nodes, hours_apart, mount_namespace: None, variables: Vec::new() }
+        cluster
     }
 
-    pub(crate) fn api(&self, id: u64) -> &str {
-        &self.nodes[id as usize - 1].api
+    /// Configures an additional host with an empty disk, the given `node_id`, and the list of the
+    /// initial members. Returns the host's number, which the other methods take as `id`.
+    pub(crate) fn add_host(&mut self, node_id: u64) -> u64 {
+        let node =
+            Member { id: node_id, peer_address: free_address(), api_address: free_address() };
+        self.configure_host(node, "")
     }
 
-    fn machine(&mut self, id: u64) -> &mut Machine {
-        &mut self.nodes[id as usize - 1].machine
+    fn configure_host(&mut self, node: Member, settings: &str) -> u64 {
+        let id = self.nodes.len() as u64 + 1;
+        let config = NodeConfig {
+            node_id: node.id,
+            data_dir: &self.data(id),
+            api_address: &node.api_address,
+            peer_address: &node.peer_address,
+            members: &self.initial_members,
+            settings: &with_small_files(settings),
+        };
+        let machine = Machine::new(self.dir.path(), &format!("node{id}"));
+        machine.configure(&config).expect("write the configuration");
+        self.nodes.push(Node { id, api: node.api_address, machine });
+        id
     }
 
-    pub(crate) fn config(&self, id: u64) -> PathBuf {
-        self.nodes[id as usize - 1].machine.config()
+    /// Appends lines to the configuration file of one node.
+    pub(crate) fn add_settings(&self, id: u64, settings: &str) {
+        let file = fs::File::options().append(true).open(self.config(id));
+        writeln!(file.expect("a configuration"), "{settings}").expect("append the settings");
     }
 
-    pub(crate) fn data(&self, id: u64) -> PathBuf {
-        self.dir.path().join(format!("node{id}"))
+    /// Enables the Redis protocol in the configuration of one node, and returns its address.
+    pub(crate) fn enable_redis(&self, id: u64) -> String {
+        let address = free_address();
+        self.add_settings(id, &format!("redis_address = \"{address}\""));
+        address
+    }
+
+    /// Starts all configured nodes and waits until they are ready.
+    pub(crate) fn start_all(&mut self) {
+        self.launch_all();
+        for node in &self.nodes {
+            self.wait_ready(node.id);
+        }
+    }
+
+    /// Starts all configured nodes. Does not wait until they are ready.
+    pub(crate) fn launch_all(&mut self) {
+        let is_empty = |id| fs::read_dir(self.data(id)).into_iter().flatten().next().is_none();
+        let ids = 1..=self.nodes.len() as u64;
+        let is_new_cluster = ids.clone().all(is_empty);
+        for id in ids {
+            self.start_node(id, StartOptions { is_new_cluster, ..StartOptions::default() });
+        }
     }
 
     /// Starts a node that is not running. Does not wait until it is ready.
     pub(crate) fn restart(&mut self, id: u64) {
-        self.restart_with(id, "");
+        self.start_node(id, StartOptions::default());
     }
 
-    /// Starts a node with a join token. An empty string means no token.
+    /// Like [`Self::restart`], with a join token.
     pub(crate) fn restart_with(&mut self, id: u64, token: &str) {
-        self.start_node(id, token, false);
+        self.start_node(id, StartOptions { join_token: Some(token), ..StartOptions::default() });
     }
 
-    /// With `is_new`, passes `--new-cluster`, so that the initial members do not wait for signs of
-    /// an older cluster.
-    fn start_node(&mut self, id: u64, token: &str, is_new: bool) {
+    fn start_node(&mut self, id: u64, options: StartOptions<'_>) {
         let mut program = self.program(id);
-        program.envs((!token.is_empty()).then_some(("OARLOCK_JOIN_TOKEN", token)));
         let variables = self.variables.iter().filter(|(of, _)| *of == id);
         program.envs(variables.flat_map(|(_, all)| all.clone()));
-        let new = if is_new {
-            ["--exit-with-stdin", "--new-cluster"].as_slice()
-        } else {
-            &["--exit-with-stdin"]
-        };
-        self.machine(id).start(program, new).expect("the node starts");
-    }
-
-    /// Configures an additional host with an empty disk, the given `node_id`, and the member list
-    /// of node 1. Returns the host's number, which the other methods take as `id`.
-    pub(crate) fn add_host(&mut self, node_id: u64) -> u64 {
-        let id = self.nodes.len() as u64 + 1;
-        let ports = free_ports(2);
-        let text = fs::read_to_string(self.config(1)).expect("a config");
-        let members = text.lines().find(|line| line.starts_with("members")).expect("members");
-        let text = format!(
-            "node_id = {node_id}\ndata_dir = \"{}\"\napi_address = \"127.0.0.1:{}\"\n\
-             peer_address = \"127.0.0.1:{}\"\n{members}\n{SMALL_RESERVE}\n",
-            self.data(id).display(),
-            ports[0],
-            ports[1]
-        );
-        let machine = Machine::new(self.dir.path(), &format!("node{id}"));
-        fs::write(machine.config(), text).expect("a config");
-        self.nodes.push(Node { id, api: format!("127.0.0.1:{}", ports[0]), machine });
-        id
+        self.machine(id).start(program, options).expect("the node starts");
     }
 
     fn program(&self, id: u64) -> Command {
@@ -184,7 +230,7 @@ impl Cluster {
             return command;
         }
         if self.hours_apart == 0 {
-            return Command::new(binary);
+            return with_default_signals(binary);
         }
         let ahead_s = (self.hours_apart * 3600 * (id - 1)).to_string();
         let mut command = Command::new("unshare");
@@ -192,6 +238,27 @@ impl Cluster {
         command.args(["--time", "--monotonic", &ahead_s, "--boottime", &ahead_s]);
         command.args(["--fork", "--kill-child", "--", binary]);
         command
+    }
+
+    pub(crate) fn api(&self, id: u64) -> &str {
+        &self.nodes[id as usize - 1].api
+    }
+
+    /// Returns the API addresses of all nodes.
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.nodes.iter().map(|node| node.api.clone()).collect()
+    }
+
+    pub(crate) fn machine(&mut self, id: u64) -> &mut Machine {
+        &mut self.nodes[id as usize - 1].machine
+    }
+
+    pub(crate) fn config(&self, id: u64) -> PathBuf {
+        self.nodes[id as usize - 1].machine.config()
+    }
+
+    pub(crate) fn data(&self, id: u64) -> PathBuf {
+        self.dir.path().join(format!("node{id}"))
     }
 
     pub(crate) fn pids(&self) -> Vec<u32> {
@@ -216,19 +283,35 @@ impl Cluster {
     }
 
     pub(crate) fn wait_ready(&self, id: u64) {
-        eventually(&format!("node {id} is ready; its log:\n{}", self.log(id)), || {
+        eventually(&format!("node {id} is ready"), || {
             (self.get(id, "/readyz").ok()?.status == 200).then_some(())
         });
     }
 
-    /// Sends a signal, such as `-9` or `-STOP`, to the node process. With a time namespace, that is
-    /// the child of `unshare`, not the process that the fixture started.
-    pub(crate) fn signal(&self, id: u64, signal: &str) {
-        let process = self.nodes[id as usize - 1].machine.process().expect("it runs");
+    /// Returns the id of the node process. With a time namespace, that is the child of `unshare`,
+    /// not the process that the fixture started.
+    fn pid(&self, id: u64) -> u32 {
+        let process = self.nodes[id as usize - 1].machine.process().expect("the node runs");
+        if self.hours_apart == 0 {
+            return process;
+        }
         let children = fs::read_to_string(format!("/proc/{process}/task/{process}/children"));
-        let node = children.expect("its children").trim().to_owned();
-        let node = if node.is_empty() { process } else { node.parse().expect("one process") };
-        machine::signal(node, signal).expect("it runs");
+        children.expect("the children of `unshare`").trim().parse().expect("one process")
+    }
+
+    /// Sends a signal, such as `-TERM`, to the node process.
+    pub(crate) fn signal(&self, id: u64, signal: &str) {
+        machine::signal(self.pid(id), signal).expect("the node runs");
+    }
+
+    /// Suspends a node, and waits until all its threads have stopped.
+    pub(crate) fn pause(&self, id: u64) {
+        self.signal(id, "-STOP");
+        eventually("the node has stopped", || machine::is_stopped(self.pid(id)).then_some(()));
+    }
+
+    pub(crate) fn resume(&self, id: u64) {
+        self.signal(id, "-CONT");
     }
 
     /// Sends SIGKILL and waits until the process has exited.
@@ -238,15 +321,9 @@ impl Cluster {
 
     /// Waits until a node exits on its own, and returns its exit code, or -1 if a signal killed it.
     pub(crate) fn wait_exit(&mut self, id: u64) -> i32 {
-        let until = Instant::now() + WAIT_TIMEOUT;
-        loop {
-            if let Some(status) = self.machine(id).exit() {
-                self.kill(id);
-                return status.code().unwrap_or(-1);
-            }
-            assert!(Instant::now() < until, "node {id} still runs:\n{}", self.log(id));
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let status = eventually(&format!("node {id} exits"), || self.machine(id).exit());
+        self.kill(id);
+        status.code().unwrap_or(-1)
     }
 
     pub(crate) fn get(&self, id: u64, path: &str) -> io::Result<Response> {

@@ -6,6 +6,7 @@ pub(crate) mod http;
 pub(crate) mod prometheus;
 pub(crate) mod requires;
 pub(crate) mod shared_cluster;
+pub(crate) mod signals;
 pub(crate) mod small_disks;
 pub(crate) mod stop_guard;
 pub(crate) mod yaml;

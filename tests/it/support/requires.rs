@@ -1,12 +1,13 @@
-//! Optional prerequisites of tests, such as external programs and privileges.
+//! The prerequisites of second-tier tests: programs beyond a base system, and privileges.
 //!
-//! If a prerequisite is missing, the test prints a message and passes without running. CI sets
-//! [`COMPLETE`], which makes the test fail instead.
+//! ```text
+//! #[test]
+//! #[ignore = "needs curl and jq"]
+//! fn example() {
+//!     require(&[CURL, JQ]);
+//! ```
 
 use std::process::{Command, Stdio};
-
-/// If this environment variable is set, a missing prerequisite fails the test.
-const COMPLETE: &str = "OARLOCK_TESTS_COMPLETE";
 
 /// A program, service or privilege, with a probe command that succeeds if it is available.
 pub(crate) struct Prerequisite {
@@ -14,7 +15,6 @@ pub(crate) struct Prerequisite {
     probe: &'static [&'static str],
 }
 
-pub(crate) const BASH: Prerequisite = Prerequisite { name: "bash", probe: &["bash", "--version"] };
 pub(crate) const BTRFS: Prerequisite = Prerequisite {
     name: "mkfs.btrfs, or the right to mount btrfs from a file",
     probe: &[
@@ -26,8 +26,6 @@ pub(crate) const BTRFS: Prerequisite = Prerequisite {
         "image=$(mktemp); trap 'rm $image' EXIT; truncate --size 128M $image; mkfs.btrfs $image; mount -o loop $image /mnt",
     ],
 };
-pub(crate) const CC: Prerequisite =
-    Prerequisite { name: "the compiler cc", probe: &["cc", "--version"] };
 pub(crate) const CHROMIUM: Prerequisite =
     Prerequisite { name: "the browser chromium", probe: &["chromium", "--version"] };
 pub(crate) const COMPOSE: Prerequisite = Prerequisite {
@@ -41,8 +39,6 @@ pub(crate) const DPKG: Prerequisite =
     Prerequisite { name: "dpkg-deb", probe: &["dpkg-deb", "--version"] };
 pub(crate) const FAKETIME: Prerequisite =
     Prerequisite { name: "faketime", probe: &["faketime", "now", "true"] };
-pub(crate) const FLOCK: Prerequisite =
-    Prerequisite { name: "flock", probe: &["flock", "--version"] };
 pub(crate) const HAPROXY: Prerequisite =
     Prerequisite { name: "the load balancer haproxy", probe: &["haproxy", "-v"] };
 pub(crate) const JQ: Prerequisite = Prerequisite { name: "jq", probe: &["jq", "--version"] };
@@ -85,20 +81,8 @@ pub(crate) const REDIS_CLI: Prerequisite =
     Prerequisite { name: "redis-cli", probe: &["redis-cli", "--version"] };
 pub(crate) const ROOT: Prerequisite =
     Prerequisite { name: "root", probe: &["sh", "-c", "[ $(id -u) -eq 0 ]"] };
-pub(crate) const SCRIPT: Prerequisite =
-    Prerequisite { name: "script(1) of util-linux", probe: &["script", "--version"] };
 pub(crate) const SQLITE3: Prerequisite =
     Prerequisite { name: "the program sqlite3", probe: &["sqlite3", "--version"] };
-/// A shell starts background jobs with SIGINT and SIGQUIT ignored, and `nohup` also ignores SIGHUP.
-/// Child processes inherit this, so tests that send these signals would not work.
-pub(crate) const SIGNALS: Prerequisite = Prerequisite {
-    name: "signals that are not ignored: start the tests in the foreground",
-    probe: &[
-        "sh",
-        "-c",
-        "[ $((0x$(sed -n 's/^SigIgn:[^0-9a-f]*//p' /proc/self/status) & 0x4007)) -eq 0 ]",
-    ],
-};
 pub(crate) const SHELLS: Prerequisite = Prerequisite {
     name: "the shells zsh and fish",
     probe: &["sh", "-c", "zsh --version && fish --version"],
@@ -122,23 +106,20 @@ impl Prerequisite {
     }
 }
 
-/// Returns `true` if a prerequisite is missing, in which case the calling test must return. Prints
-/// the missing ones.
-#[must_use]
-pub(crate) fn is_missing(prerequisites: &[Prerequisite]) -> bool {
-    let missing: Vec<_> = prerequisites
+/// Fails the calling test if a prerequisite is missing.
+///
+/// Also fails in a run of the first tier, where the test must have been ignored. Its author thus
+/// notices a forgotten `#[ignore]` even on a host that has every prerequisite.
+#[track_caller]
+pub(crate) fn require(prerequisites: &[Prerequisite]) {
+    let runs_ignored =
+        std::env::args().any(|flag| flag == "--ignored" || flag == "--include-ignored");
+    assert!(runs_ignored, "a test with prerequisites must have `#[ignore = \"needs …\"]`");
+
+    let missing: Vec<&str> = prerequisites
         .iter()
         .filter(|prerequisite| !prerequisite.is_available())
         .map(|prerequisite| prerequisite.name)
         .collect();
-    if missing.is_empty() {
-        return false;
-    }
-    let missing = missing.join(", ");
-    assert!(
-        std::env::var_os(COMPLETE).is_none(),
-        "{COMPLETE} is set, and this machine lacks {missing}"
-    );
-    eprintln!("not run: this machine lacks {missing}");
-    true
+    assert!(missing.is_empty(), "this host lacks what the test needs: {}", missing.join("; "));
 }

@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 
 use crate::protocols::compatibility::ALL_PROTOCOLS;
-use crate::support::cluster::{Cluster, eventually};
+use crate::support::cluster::{Cluster, STABLE_LEADER, eventually};
 
 /// A script that waits for the test process to exit, then kills the nodes and deletes their
 /// directory. It is needed because the cluster is in a static, which is never dropped. Its
@@ -32,7 +32,7 @@ impl Cluster {
     pub(crate) fn shared() -> SharedCluster {
         static STARTED: OnceLock<(Cluster, Child)> = OnceLock::new();
         let (cluster, _) = STARTED.get_or_init(|| {
-            let cluster = Cluster::with(ALL_PROTOCOLS);
+            let cluster = Cluster::with(&format!("{ALL_PROTOCOLS}\n{STABLE_LEADER}"));
             let cleaner = clean_up_after(&cluster);
             (cluster, cleaner)
         });

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 
 use super::links::{Fault, Links};
 use crate::support::cluster::{Cluster, eventually};
-use crate::support::requires::{PYTHON, is_missing};
+use crate::support::requires::{PYTHON, require};
 
 const HOLDERS_EACH: usize = 12;
 const LOCK: &str = "turns";
@@ -43,10 +43,9 @@ struct HoldInterval {
 }
 
 #[test]
+#[ignore = "needs Python"]
 fn rust_and_python_holders_never_overlap_on_faulty_links() {
-    if is_missing(&[PYTHON]) {
-        return;
-    }
+    require(&[PYTHON]);
     let seconds =
         std::env::var("OARLOCK_HOLDERS_SECONDS").map_or(20, |it| it.parse().expect("a number"));
     let cluster = Cluster::start();
@@ -84,7 +83,7 @@ fn run_round(
     seconds: u64,
 ) -> (Vec<HoldInterval>, Vec<HoldInterval>) {
     let until = since_boot() + Duration::from_secs(seconds);
-    let nodes: Vec<String> = cluster.nodes.iter().map(|node| node.api.clone()).collect();
+    let nodes = cluster.endpoints();
     let links: Vec<_> =
         (0..2 * HOLDERS_EACH).map(|_| Arc::new(runtime.block_on(Links::start(&nodes)))).collect();
     for (number, links) in links.iter().enumerate() {

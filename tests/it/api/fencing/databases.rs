@@ -10,7 +10,7 @@ use oarlock_jepsen::machine;
 
 use super::{assert_names_newest, combined_output, run, run_stale_writer, words};
 use crate::support::cluster::eventually;
-use crate::support::requires::{POSTGRESQL, PYTHON, SQLITE3, is_missing};
+use crate::support::requires::{POSTGRESQL, PYTHON, SQLITE3, require};
 
 const SQL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/sql");
 
@@ -109,10 +109,9 @@ impl Drop for Postgres {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn postgresql_rejects_paused_holder() {
-    if is_missing(&[POSTGRESQL]) {
-        return;
-    }
+    require(&[POSTGRESQL]);
     let database = Postgres::start();
     let definition = fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file");
     for _ in 0..2 {
@@ -138,10 +137,9 @@ fn postgresql_rejects_paused_holder() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn postgresql_installation_waits_for_concurrent_installation() {
-    if is_missing(&[POSTGRESQL]) {
-        return;
-    }
+    require(&[POSTGRESQL]);
     let database = Postgres::start();
     let path = format!("{SQL}/postgresql.sql");
     let install = |then: &[&str]| {
@@ -166,10 +164,9 @@ fn postgresql_installation_waits_for_concurrent_installation() {
 
 /// Two transactions must not both pass the fencing check and then write in the wrong order.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn postgresql_newer_holder_waits_for_older_transaction() {
-    if is_missing(&[POSTGRESQL]) {
-        return;
-    }
+    require(&[POSTGRESQL]);
     let database = Postgres::start();
     database.query(&fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file"));
     database.query("CREATE TABLE ledger AS SELECT 0 AS writer");
@@ -190,10 +187,9 @@ fn postgresql_newer_holder_waits_for_older_transaction() {
 /// Its token is valid, so the error must be a retryable serialization failure (40001), not a stale
 /// token.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn postgresql_newer_holder_gets_retryable_error_under_strict_isolation() {
-    if is_missing(&[POSTGRESQL]) {
-        return;
-    }
+    require(&[POSTGRESQL]);
     let database = Postgres::start();
     database.query(&fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file"));
     for (level, former) in [("REPEATABLE READ", 1), ("SERIALIZABLE", 3)] {
@@ -216,10 +212,9 @@ fn postgresql_newer_holder_gets_retryable_error_under_strict_isolation() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn postgresql_fence_table_is_independent_of_search_path_and_role() {
-    if is_missing(&[POSTGRESQL]) {
-        return;
-    }
+    require(&[POSTGRESQL]);
     let database = Postgres::start();
     let definition = fs::read_to_string(Path::new(SQL).join("postgresql.sql")).expect("a file");
     database.query(&definition);
@@ -257,10 +252,9 @@ with sqlite3.connect(sys.argv[1]) as database:
 ";
 
 #[test]
+#[ignore = "needs Python"]
 fn sqlite_rejects_paused_holder() {
-    if is_missing(&[PYTHON]) {
-        return;
-    }
+    require(&[PYTHON]);
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("app.db").display().to_string();
     let setup = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript(sys.argv[2])";
@@ -294,6 +288,7 @@ fn sqlite_rejects_paused_holder() {
 
 /// A replica that starts must not disturb the others, for example by dropping the trigger.
 #[test]
+#[ignore = "needs Python"]
 fn sqlite_reinstallation_succeeds_during_fenced_transaction() {
     const SCRIPT: &str = "\
 import sqlite3, sys
@@ -303,9 +298,7 @@ holder.execute('INSERT INTO oarlock_fence VALUES (?, ?)', ('ledger', 1))
 replica.executescript(sys.argv[2])
 holder.commit()
 ";
-    if is_missing(&[PYTHON]) {
-        return;
-    }
+    require(&[PYTHON]);
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("app.db").display().to_string();
     let definition = fs::read_to_string(Path::new(SQL).join("sqlite.sql")).expect("a file");
@@ -316,10 +309,9 @@ holder.commit()
 /// The `sqlite3` shell continues after an error by default, so a script must pass `-bail` to
 /// prevent the write that follows a failed check.
 #[test]
+#[ignore = "needs sqlite3"]
 fn sqlite_shell_aborts_script_with_stale_token() {
-    if is_missing(&[SQLITE3]) {
-        return;
-    }
+    require(&[SQLITE3]);
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("app.db").display().to_string();
     let pipe = |statements: &str| {

@@ -12,7 +12,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 
 use super::{assert_rejects_former_holder, claim, combined_output, fenced_write, run, serve};
-use crate::support::requires::{BASH, CURL, is_missing};
+use crate::support::requires::{CURL, require};
 
 const TOKEN: &str = "x-goog-meta-oarlock-token";
 
@@ -98,10 +98,9 @@ fn start_store(runtime: &Runtime) -> (Arc<Store>, String) {
 
 /// Checking the token before the write would miss this race. Only a conditional write catches it.
 #[test]
+#[ignore = "needs curl"]
 fn google_rejects_write_delayed_past_claim() {
-    if is_missing(&[BASH, CURL]) {
-        return;
-    }
+    require(&[CURL]);
     let runtime = Runtime::new().expect("a runtime");
     let (store, url) = start_store(&runtime);
     assert!(run(&fenced_write(&url, "3")).status.success());
@@ -119,10 +118,9 @@ fn google_rejects_write_delayed_past_claim() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn google_claim_records_token_and_keeps_content() {
-    if is_missing(&[BASH, CURL]) {
-        return;
-    }
+    require(&[CURL]);
     let runtime = Runtime::new().expect("a runtime");
     let (store, url) = start_store(&runtime);
     assert!(run(&claim(&url, "2")).status.success(), "there is no object yet");

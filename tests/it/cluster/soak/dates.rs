@@ -28,7 +28,7 @@ fn run_ok(arguments: &[&str]) -> String {
 
 impl SecuredCluster {
     fn begin() -> Self {
-        let cluster = Cluster::configured(0, "");
+        let cluster = Cluster::configured("");
         let mut it = Self { cluster, prometheus_token: String::new(), scenarios: Vec::new() };
         let pki = it.file("pki");
         run_ok(&["pki", "init", "--dir", &pki]);
