@@ -21,7 +21,8 @@ import unittest
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
+from urllib.parse import urlsplit
 
 from ruamel.yaml import YAML
 
@@ -370,6 +371,38 @@ class Package(unittest.TestCase):
         subprocess.run([ROOT / "cluster/package/image-files", fixture().directory / "program", directory], check=True)
         context = ssl.create_default_context(cafile=directory / "image/etc/ssl/certs/ca-certificates.crt")
         self.assertGreater(len(context.get_ca_certs()), 100)
+
+
+class Manual(unittest.TestCase):
+    copies: ClassVar[list[Path]]
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        top = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        (package,) = fixture().files.glob("*.deb")
+        subprocess.run(["dpkg-deb", "--extract", package, top / "package"], check=True)
+        subprocess.run(["tar", "-C", top, "-xzf", fixture().archive], check=True)
+        subprocess.run([ROOT / "cluster/package/image-files", fixture().directory / "program", top], check=True)
+        prefixes = ["package/usr", fixture().archive.name.removesuffix(".tar.gz"), "image/usr"]
+        cls.copies = [top / prefix / "share/doc/oarlock" for prefix in prefixes]
+
+    def test_pages_cited_by_messages_and_alerts_are_installed(self) -> None:
+        search = ["git", "grep", "-Ioh", "-E", r"docs/[a-z/-]+\.md", "--", "src", "cluster"]
+        cited = set(subprocess.check_output(search, cwd=ROOT, text=True).split())
+        self.assertLessEqual({"docs/operations/backup.md", "docs/operations/runbooks.md"}, cited)
+        for copy in self.copies:
+            self.assertEqual([page for page in cited if not (copy / page).is_file()], [], copy)
+
+    def test_relative_links_resolve_in_installed_manual(self) -> None:
+        for copy in self.copies:
+            targets = [
+                page.parent / url.path
+                for page in copy.rglob("*.md")
+                for url in map(urlsplit, re.findall(r"\]\(([^)\s]+)", page.read_text()))
+                if url.path and not url.scheme
+            ]
+            self.assertIn(copy / "docs/operations/../../cluster/alerts.yml", targets)
+            self.assertEqual([target for target in targets if not target.is_file()], [])
 
 
 class Merge(unittest.TestCase):

@@ -1,6 +1,7 @@
 # Prometheus alerting rules. They expect the nodes' metrics under the job name `oarlock`, and their
 # /readyz under `oarlock-ready` (see cluster/prometheus.yml). A test drives real nodes into the
-# condition of each alert, and checks that it fires.
+# condition of each alert, and checks that it fires. The package installs the pages that `runbook`
+# cites under /usr/share/doc/oarlock.
 #
 # One Prometheus can scrape multiple clusters, and a healthy cluster must not hide the outage of
 # another. Every aggregation and join therefore keeps the target labels `cluster` and `namespace`,
