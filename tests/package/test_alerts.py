@@ -92,7 +92,8 @@ SCENARIOS: list[tuple[str, int, list[Node]]] = [
     ("IssuerKeysStale", 40, first_node({'oarlock_issuer_fetch_failing{name="github"}': (1, 0)})),
     ("", 20, first_node({'oarlock_issuer_fetch_failing{name="github"}': (1, 0)})),
     ("NoSnapshot", 20, first_node({"oarlock_log_last_index": (600_000, 0)})),
-    ("NoBackup", 51 * 60, [HEALTHY | {LAST_BACKUP: (0, 0)}] * 3),
+    # promtool's clock starts at 0.
+    ("NoBackup", 26 * 60, first_node({LAST_BACKUP: (-2 * DAY, 0)})),
     ("FarBehind", 10, first_node({"oarlock_log_applied_index": (20_000, 0)})),
     ("Full", 20, first_node({'oarlock_refusals_total{reason="leases-full"}': (0, 1)})),
     ("ServerErrors", 20, first_node({'oarlock_http_requests_total{status="503"}': (0, 9)})),
@@ -151,11 +152,19 @@ def backup_case(name: str, nodes: list[str], firing: range) -> dict[str, Any]:
 
 
 class Monitoring(unittest.TestCase):
-    def evaluate(self, cases: list[dict[str, Any]], interval: str = "5m") -> None:
+    def evaluate(self, cases: list[dict[str, Any]], rules: Path = RULES, interval: str = "5m") -> None:
         file = Path(self.enterContext(tempfile.TemporaryDirectory()), "tests.yml")
-        file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": interval, "tests": cases}))
+        file.write_text(json.dumps({"rule_files": [str(rules)], "evaluation_interval": interval, "tests": cases}))
         done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True, check=False)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+
+    def evaluate_backup_alert(self, cases: list[dict[str, Any]]) -> None:
+        """Evaluates only OarlockNoBackup, because these cases span weeks."""
+        (group,) = YAML().load(RULES)["groups"]
+        group["rules"] = [rule for rule in group["rules"] if rule["alert"] == "OarlockNoBackup"]
+        rules = Path(self.enterContext(tempfile.TemporaryDirectory()), "rules.yml")
+        rules.write_text(json.dumps({"groups": [group]}))
+        self.evaluate(cases, rules, interval="1h")
 
     def evaluate_scenarios(self, label: str, neighbor_label: str | None) -> None:
         cases = []
@@ -201,7 +210,7 @@ class Monitoring(unittest.TestCase):
             "the node is replaced, and one backup fails": ["10 11 _ _ _ _", "_ _ 0 13 14 15"],
             "the cluster is removed": ["10 11 _ _ _ _"],
         }
-        self.evaluate([backup_case(name, nodes, range(0)) for name, nodes in histories.items()], "1h")
+        self.evaluate_backup_alert([backup_case(name, nodes, range(0)) for name, nodes in histories.items()])
 
     def test_backup_alert_fires_until_next_backup(self) -> None:
         # The threshold is exceeded at the first evaluation after 25 hours, and `for` adds 25 more.
@@ -216,7 +225,7 @@ class Monitoring(unittest.TestCase):
             backup_case("there never was a backup", ["0 0 0 0 0 0"], without_backup),
             backup_case("a clock is a year ahead", ["375 375 375 375 375 375"], without_backup),
         ]
-        self.evaluate(cases, "1h")
+        self.evaluate_backup_alert(cases)
 
     def test_dashboard_queries_select_one_cluster(self) -> None:
         dashboard = json.loads((ROOT / "cluster/grafana.json").read_text())
