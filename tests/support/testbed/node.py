@@ -109,7 +109,7 @@ class Node:
         # A binary that was built with fault injection refuses to start without OARLOCK_PROOF.
         self.spawn(command, {**ENVIRONMENT, "OARLOCK_PROOF": "1", **(variables or {})})
 
-    def spawn(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+    def spawn(self, command: Sequence[str], environment: Mapping[str, str], cwd: Path | None = None) -> None:
         """Starts a command as this node. The command must exit when its standard input is closed.
 
         It then cannot outlive a test that is killed. This also holds while it is paused: it has its
@@ -119,7 +119,7 @@ class Node:
         self.kill()
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
-                command, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log, process_group=0
+                command, env=environment, cwd=cwd, stdin=subprocess.PIPE, stdout=log, stderr=log, process_group=0
             )
 
     def stop(self) -> int:

@@ -6,13 +6,13 @@ suite starts real clusters and driver processes, and a scenario tells the driver
 acquire while it kills or pauses nodes. Afterwards, the checker verifies that no two clients
 considered themselves holders of one lock at the same time.
 
-    main.py         the command line
-    runner.py       groups scenarios by cluster, runs them concurrently, and retries slow ones
-    context.py      the objects that a scenario uses: clients, proxies, shared faults
-    scenarios/      the scenarios, by subject
-    client.py       a driver process and its events
-    checker.py      mutual exclusion and token order
-    cluster.py      nodes that can be killed and paused; secure_cluster.py adds TLS and tokens
-    fake_cluster.py the in-memory fake of a library, in place of a cluster
-    proxy.py        network faults between a client and a node
+    main.py           the command line
+    runner.py         groups scenarios by cluster, runs them concurrently, and retries slow ones
+    context.py        the objects that a scenario uses: clients, proxies, shared faults
+    scenarios/        the scenarios, by subject
+    client.py         a driver process and its events
+    checker.py        mutual exclusion and token order
+    secure_cluster.py a cluster with TLS and access tokens
+    fake_cluster.py   the in-memory fake of a library, in place of a cluster
+    proxy.py          network faults between a client and a node
 """

@@ -9,10 +9,12 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from random import Random
+from typing import Any
+from urllib.parse import quote
 
-from .api import RejectedError
+from testbed import Cluster, RejectedError, eventually_async, in_thread
+
 from .client import Client, Lock
-from .cluster import Cluster, until
 from .drivers import Driver
 from .failure import ConformanceError, TimingError
 from .proxy import Proxy
@@ -118,14 +120,22 @@ class Context:
         """Waits for the other drivers, and then runs the action once for all of them."""
         await self._barrier.arrive(action)
 
+    async def lock_state(self, name: str) -> dict[str, Any]:
+        """Returns the state of a lock, independently of the clients under test."""
+        return await in_thread(self.cluster.get, f"/v1/locks/{quote(name)}")
+
+    async def heal(self) -> None:
+        """Ends all faults of the nodes."""
+        await in_thread(self.cluster.heal)
+
     async def until_queue(self, name: str, length: int) -> None:
         """Waits until the queue of a lock has this length."""
 
         async def is_so() -> bool:
             self._check()
-            return bool((await self.cluster.lock(name))["queue_length"] == length)
+            return bool((await self.lock_state(name))["queue_length"] == length)
 
-        await until(is_so)
+        await eventually_async(f"the queue of `{name}` has length {length}", is_so)
 
     async def until_left(self, name: str, length: int) -> None:
         """Waits until a cancelled request has left the queue, which must happen before its grace
@@ -148,14 +158,14 @@ class Context:
         """Waits until a lock has no holder and no waiters. Raises after `LEFT_SECONDS_MAX`."""
 
         async def is_so() -> bool:
-            state = await self.cluster.lock(name)
+            state = await self.lock_state(name)
             return not state["held"] and not state["queue_length"]
 
         try:
             async with asyncio.timeout(LEFT_SECONDS_MAX):
-                await until(is_so)
+                await eventually_async(f"`{name}` is free", is_so)
         except TimeoutError:
-            state = await self.cluster.lock(name)
+            state = await self.lock_state(name)
             raise ConformanceError(f"`{name}` is not free, although no client holds or awaits it: {state}") from None
 
     async def end(self) -> None:

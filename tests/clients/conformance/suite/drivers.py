@@ -22,8 +22,6 @@ BUILT = TARGET / "conformance"
 class Language:
     """The commands that build and start one driver. It runs in the root of the repository."""
 
-    #: The language is available only if this file exists.
-    source: str
     start: tuple[str, ...]
     build: tuple[str, ...] = ()
     build_in: str = "."
@@ -35,27 +33,22 @@ SUITE = str(HERE.relative_to(ROOT))
 
 LANGUAGES = {
     "command": Language(
-        source=f"{SUITE}/command/driver.py",
         start=(sys.executable, f"{SUITE}/command/driver.py"),
     ),
     "python": Language(
-        source=f"{SUITE}/python/driver.py",
         start=(sys.executable, f"{SUITE}/python/driver.py"),
         variables={"PYTHONPATH": "clients/python/src"},
     ),
     "rust": Language(
-        source="src/client/examples/conformance.rs",
         build=("cargo", "build", "--locked", "--workspace", "--example", "conformance"),
         start=(str(TARGET / "debug/examples/conformance"),),
     ),
     "go": Language(
-        source=f"{SUITE}/go/main.go",
         build=("go", "build", "-o", str(BUILT / "go"), "."),
         build_in=f"{SUITE}/go",
         start=(str(BUILT / "go"),),
     ),
     "typescript": Language(
-        source=f"{SUITE}/typescript/driver.mjs",
         start=("node", f"{SUITE}/typescript/driver.mjs"),
     ),
 }
@@ -75,19 +68,12 @@ class Driver:
         return self.name != "command"
 
 
-def present() -> list[str]:
-    """Returns the languages that are available in this checkout."""
-    return [name for name, language in LANGUAGES.items() if (ROOT / language.source).exists()]
-
-
 def driver(name: str) -> Driver:
     """Builds a driver. `python:new-request-id` passes an argument to the driver `python`."""
     language_name, *arguments = name.split(":")
     language = LANGUAGES.get(language_name)
     if language is None:
         sys.exit(f"unknown driver `{language_name}`; choose from {', '.join(LANGUAGES)}")
-    if not (ROOT / language.source).exists():
-        sys.exit(f"the driver `{language_name}` needs {language.source}, which does not exist")
     if language.build:
         if shutil.which(language.build[0]) is None:
             sys.exit(f"install `{language.build[0]}`, which builds the driver `{language_name}`")

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import signal
 import sys
-import tempfile
 import time
-from pathlib import Path
+
+from testbed import binary
 
 from .context import Scenario
-from .drivers import LANGUAGES, Driver, driver, present
+from .drivers import LANGUAGES, Driver, driver
 from .runner import Runner
 from .scenarios import SCENARIOS
 
@@ -31,10 +30,12 @@ def main() -> int:
     arguments = parser.parse_intermixed_args()
     is_full = arguments.what[:1] == ["full"]
     names = arguments.what[1:] if arguments.what[:1] in (["quick"], ["full"]) else arguments.what
-    program = None if arguments.fake else _program()
+    if not arguments.fake:
+        # Fail before the drivers are built if the binary is missing.
+        binary()
     if arguments.fake and "command" in names:
         sys.exit("the CLI has no in-memory fake; use --fake with the driver of a library")
-    drivers = [driver(name) for name in names or present() if not (arguments.fake and name == "command")]
+    drivers = [driver(name) for name in names or LANGUAGES if not (arguments.fake and name == "command")]
     texts = arguments.only or [""]
     chosen = [
         scenario
@@ -43,29 +44,22 @@ def main() -> int:
         and any(map(scenario.applies_to, drivers))
         and (scenario.on_fake or not arguments.fake)
     ]
-    if not chosen:
-        sys.exit(f"no applicable scenario has a title that contains {' or '.join(texts)}; omit --only to run all")
+    for text in texts:
+        if not any(text in scenario.title for scenario in chosen):
+            sys.exit(f"no applicable scenario has a title that contains `{text}`; omit --only to run all")
     seeds = SEEDS if is_full else SEEDS[:1]
-    return asyncio.run(_run(program, chosen, drivers, seeds))
+    return asyncio.run(_run(chosen, drivers, seeds, arguments.fake))
 
 
-def _program() -> str:
-    program = os.environ.get("OARLOCK_BIN")
-    if not program:
-        sys.exit("set OARLOCK_BIN to the path of the `oarlock` binary, such as target/debug/oarlock")
-    return str(Path(program).resolve())
-
-
-async def _run(program: str | None, chosen: list[Scenario], drivers: list[Driver], seeds: range) -> int:
+async def _run(chosen: list[Scenario], drivers: list[Driver], seeds: range, on_fakes: bool) -> int:
     # On SIGTERM, as on Ctrl-C, stop all processes that the suite started.
     task = asyncio.current_task()
     assert task is not None, "asyncio runs this in a task"
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     began, failures = time.monotonic(), 0
-    with tempfile.TemporaryDirectory(prefix="oarlock-conformance-") as directory:
-        for seed in seeds:
-            print(f"seed {seed}: {', '.join(one.name for one in drivers)}", flush=True)
-            failures += await Runner(program, Path(directory), seed).run(chosen, drivers)
+    for seed in seeds:
+        print(f"seed {seed}: {', '.join(one.name for one in drivers)}", flush=True)
+        failures += await Runner(seed, on_fakes).run(chosen, drivers)
     total = len(chosen) * len(seeds)
     seconds = time.monotonic() - began
     print(f"{total - failures} scenarios passed, {failures} failed, in {seconds:.0f} s", flush=True)

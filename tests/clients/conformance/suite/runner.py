@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
+
+from testbed import ONE_THREAD, STABLE_TIMEOUTS, Cluster, in_thread
 
 from .checker import check_history
 from .clock import StallMonitor
-from .cluster import Cluster, StableCluster
 from .context import SECURE, SHARED, Context, FaultBarrier, Scenario
 from .drivers import Driver
 from .failure import ConformanceError, TimingError
@@ -29,8 +28,6 @@ SECONDS_MAX = 900.0
 RUNS_MAX = 8
 #: Maximum number of concurrent clusters. More would saturate two cores by themselves.
 CLUSTERS_MAX = 3
-#: The clusters without node faults.
-CLUSTERS: dict[str, type[Cluster]] = {SHARED: StableCluster, SECURE: SecureCluster}
 #: The number of recent log lines in a failure report.
 LINES = 30
 
@@ -69,11 +66,10 @@ class Job:
 
 
 class Runner:
-    """Runs scenarios with one seed. Without a program, each driver runs against its own fake."""
+    """Runs scenarios with one seed. With `on_fakes`, each driver runs against its own fake."""
 
-    def __init__(self, program: str | None, directory: Path, seed: int) -> None:
-        self._program = program
-        self._directory = directory
+    def __init__(self, seed: int, on_fakes: bool) -> None:
+        self._on_fakes = on_fakes
         self._seed = seed
         self._stalls = StallMonitor()
         self._slots = asyncio.Semaphore(RUNS_MAX)
@@ -88,7 +84,7 @@ class Runner:
             for ttl in TTLS:
                 groups: defaultdict[str, list[Job]] = defaultdict(list)
                 for job in jobs:
-                    groups[job.outcome.scenario.cluster if self._program else job.driver.name].append(job)
+                    groups[job.driver.name if self._on_fakes else job.outcome.scenario.cluster].append(job)
                 works = (self._run_group(kind, group, ttl) for kind, group in groups.items())
                 jobs = [job for again in await asyncio.gather(*works) for job in again]
         finally:
@@ -100,28 +96,32 @@ class Runner:
         TTL.
         """
         async with self._clusters:
-            directory = Path(tempfile.mkdtemp(dir=self._directory))
-            if self._program is None:
-                return await self._run_on(FakeCluster(jobs[0].driver, directory), kind, jobs, ttl)
-            return await self._run_on(CLUSTERS.get(kind, Cluster)(self._program, directory), kind, jobs, ttl)
+            with await in_thread(self._create_cluster, kind, jobs[0].driver) as cluster:
+                await in_thread(cluster.start)
+                return await self._run_on(cluster, kind, jobs, ttl)
+
+    def _create_cluster(self, kind: str, driver: Driver) -> Cluster:
+        if self._on_fakes:
+            return FakeCluster(driver)
+        if kind == SECURE:
+            return SecureCluster()
+        if kind == SHARED:
+            return Cluster(ONE_THREAD | STABLE_TIMEOUTS)
+        return Cluster(ONE_THREAD)
 
     async def _run_on(self, cluster: Cluster, kind: str, jobs: Sequence[Job], ttl: float) -> list[Job]:
-        try:
-            await cluster.start()
-            barrier, seed = FaultBarrier(len(jobs)), f"{self._seed} {kind}"
-            contexts = [Context(job.driver, cluster, barrier, seed, ttl) for job in jobs]
-            pairs = zip(jobs, contexts, strict=True)
-            is_last = ttl == TTLS[-1]
-            ended = await asyncio.gather(*(self._run_job(job, context, contexts, is_last) for job, context in pairs))
-            return [job for job, is_over in zip(jobs, ended, strict=True) if not is_over]
-        finally:
-            await cluster.end()
+        barrier, seed = FaultBarrier(len(jobs)), f"{self._seed} {kind}"
+        contexts = [Context(job.driver, cluster, barrier, seed, ttl) for job in jobs]
+        pairs = zip(jobs, contexts, strict=True)
+        is_last = ttl == TTLS[-1]
+        ended = await asyncio.gather(*(self._run_job(job, context, contexts, is_last) for job, context in pairs))
+        return [job for job, is_over in zip(jobs, ended, strict=True) if not is_over]
 
     async def _run_job(self, job: Job, context: Context, contexts: Sequence[Context], is_last: bool) -> bool:
         """Runs a scenario for one driver. Returns false if it should be retried."""
         scenario = job.outcome.scenario
         failure = None
-        if scenario.cluster in CLUSTERS:
+        if scenario.cluster in (SHARED, SECURE):
             async with self._slots:
                 failed = await self._try(scenario, context, contexts)
         else:
@@ -146,8 +146,8 @@ class Runner:
             check_history((lock for lock in locks if names.intersection(lock.names)), self._stalls)
         except ConformanceError as failed:
             return failed
-        except TimeoutError:
-            return ConformanceError(f"the scenario did not end within {SECONDS_MAX:g} s")
+        except TimeoutError as error:
+            return ConformanceError(str(error) or f"the scenario did not end within {SECONDS_MAX:g} s")
         finally:
             await context.clean_up()
         return None
@@ -157,7 +157,4 @@ def _last_lines(context: Context) -> str:
     """Returns the recent log lines of the drivers and the nodes."""
     output = sorted(line for client in context.clients for line in client.lines)[-LINES:]
     found = ["  the drivers, with milliseconds since boot:", *(f"    {line}" for line in output)]
-    for node in dict.fromkeys(context.cluster.nodes):
-        lines = node.log.read_text("utf-8", "replace").splitlines()[-LINES // 3 :]
-        found += [f"  node {node.number} at {node.endpoint}:", *(f"    {line}" for line in lines)]
-    return "\n".join(found)
+    return "\n".join([*found, context.cluster.log_tails()])

@@ -2,45 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import ssl
+import tempfile
 from pathlib import Path
 
-from .api import Credentials
-from .cluster import STABLE_TIMEOUTS, Cluster, Node, Setting
+from testbed import ONE_THREAD, STABLE_TIMEOUTS, Cluster, create_certificates, in_thread
 
 #: The names of a valid and an expired client certificate.
 GOOD, EXPIRED = "good", "expired"
 
 
-async def _run(program: str, *arguments: str) -> str:
-    """Runs the CLI and returns its output."""
-    process = await asyncio.create_subprocess_exec(
-        *(program, *arguments), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
-    )
-    output, errors = await process.communicate()
-    if process.returncode:
-        raise OSError(f"`oarlock {' '.join(arguments)}` failed: {errors.decode()}")
-    return output.decode()
-
-
 class SecureCluster(Cluster):
     """A cluster that admits only clients with a certificate or an access token."""
 
-    def __init__(self, program: str, directory: Path) -> None:
-        self._pki = directory / "pki"
-        self._admin = directory / "admin.txt"
-        super().__init__(program, directory)
-
-    def settings(self, node: Node) -> dict[str, Setting]:
-        """Returns the TLS settings of a node."""
-        return {
-            **STABLE_TIMEOUTS,
-            "tls_cert": str(self._pki / f"node-{node.number}.crt"),
-            "tls_key": str(self._pki / f"node-{node.number}.key"),
-            "tls_client_ca": self.ca,
-        }
+    def __init__(self) -> None:
+        pki = tempfile.TemporaryDirectory(prefix="oarlock-pki-")
+        self._pki = Path(pki.name)
+        create_certificates(self._pki)
+        super().__init__({**ONE_THREAD, **STABLE_TIMEOUTS, "tls_client_ca": self.ca}, pki=self._pki)
+        self.cleanup.enter_context(pki)
 
     @property
     def ca(self) -> str:
@@ -58,36 +38,27 @@ class SecureCluster(Cluster):
         stem = directory / f"client-{name}"
         return {"CA": self.ca, "CERT": f"{stem}.crt", "KEY": f"{stem}.key"}
 
-    async def start(self) -> None:
-        """Creates all certificates, starts the nodes, and creates the first access token."""
-        pki = ("--dir", str(self._pki))
-        await _run(self.program, "pki", "init", *pki)
-        for node in self.nodes:
-            await _run(self.program, "pki", "node", str(node.number), "--host", "127.0.0.1", *pki)
-        await _run(self.program, "pki", "client", GOOD, *pki)
-        await _run(self.program, "pki", "client", EXPIRED, "--days", "0", *pki)
-        self.credentials = Credentials(ssl.create_default_context(cafile=self.ca))
-        await super().start()
-        config = str(self.nodes[0].config)
-        self._admin.write_text(await _run(self.program, "tokens", "init", "--config", config))
-        self.credentials = Credentials(self.credentials.tls, self._admin.read_text().strip())
+    def start(self) -> None:
+        """Starts the nodes, and creates the first access token and the client certificates."""
+        super().start()
+        self.create_admin_token()
+        self.oarlock("pki", "client", GOOD, "--dir", self._pki)
+        self.oarlock("pki", "client", EXPIRED, "--days", "0", "--dir", self._pki)
         for name in (GOOD, EXPIRED):
-            await self._tokens("create", name, "--certificate", "--right", "acquire")
+            self.oarlock("tokens", "create", name, "--certificate", "--right", "acquire")
 
     async def foreign(self, name: str) -> dict[str, str]:
         """Returns the environment variables for a client whose certificate is from an unknown
         CA.
         """
         directory = str(self.directory / name)
-        await _run(self.program, "pki", "init", "--dir", directory)
-        await _run(self.program, "pki", "client", name, "--dir", directory)
+        await in_thread(self.oarlock, "pki", "init", "--dir", directory)
+        await in_thread(self.oarlock, "pki", "client", name, "--dir", directory)
         return self.certificate(name)
 
     async def administer(self, *arguments: str) -> str:
         """Runs a command of the CLI as the administrator, and returns its JSON output."""
-        target = ("--endpoint", self.endpoints, "--ca", self.ca)
-        more = (*target, "--token-file", str(self._admin), "--output", "json")
-        return await _run(self.program, *arguments, *more)
+        return await in_thread(self.oarlock, *arguments, "--output", "json")
 
     async def _tokens(self, *arguments: str) -> str:
         return await self.administer("tokens", *arguments)
@@ -104,7 +75,7 @@ class SecureCluster(Cluster):
         """Creates a client certificate with permissions, and returns the environment variables for
         it.
         """
-        await _run(self.program, "pki", "client", name, "--dir", str(self._pki))
+        await in_thread(self.oarlock, "pki", "client", name, "--dir", str(self._pki))
         await self._tokens("create", name, "--certificate", "--right", "acquire")
         stem = self._pki / f"client-{name}"
         return {"CA": self.ca, "CERT": f"{stem}.crt", "KEY": f"{stem}.key"}

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 from ..client import LockOptions
 from ..context import LONG, Context, scenario
+from ..failure import ConformanceError
 
 #: A host name that fails to resolve without a DNS query, because one of its labels is too long.
 UNKNOWN_NAME = "x" * 64 + ".invalid:7400"
@@ -42,11 +43,16 @@ async def wrong(context: Context) -> None:
 
 @scenario("endpoints are parsed leniently")
 async def written(context: Context) -> None:
-    first, second, third = context.cluster.nodes
+    first, second, _ = context.cluster.nodes
     with _closed_port() as closed:
         await _try(context, f" http://{first.endpoint}/ ")
         await _try(context, f"{closed} , {second.endpoint},")
-        # The host may not support IPv6.
-        with contextlib.suppress(OSError):
-            _, endpoint = await context.proxy(third.port, "::1")
-            await _try(context, f"http://{endpoint}/,")
+
+
+@scenario("an endpoint is an IPv6 address")
+async def ipv6(context: Context) -> None:
+    try:
+        _, endpoint = await context.proxy(context.cluster.nodes[2].port, "::1")
+    except OSError as error:
+        raise ConformanceError(f"this scenario needs a host with the address ::1: {error}") from error
+    await _try(context, f"http://{endpoint}/,")

@@ -13,7 +13,7 @@ async def uncontended(context: Context) -> None:
     client, other = await context.client(), await context.client()
     lock = client.lock(name, options=LockOptions(LONG, metadata={"job": "17"}))
     granted = await lock.held()
-    holders = (await context.cluster.lock(name))["holders"]
+    holders = (await context.lock_state(name))["holders"]
     seen = [(it["token"], it["metadata"]) for it in holders]
     if seen != [(granted.tokens[0], {"job": "17"})]:
         raise ConformanceError(f"{lock}: the cluster sees {seen} after `{granted}`")

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from urllib.parse import quote, urlencode
 
-from ..api import call, lock_path
+from testbed import in_thread
+
 from ..client import LockOptions
 from ..context import LONG, Context, scenario
 from ..failure import ConformanceError, TimingError
@@ -51,7 +53,7 @@ async def stopped(context: Context) -> None:
         lock.request_release()
     client.resume()
     await lock.next("lost", "gone")
-    holders = (await context.cluster.lock(name))["holders"]
+    holders = (await context.lock_state(name))["holders"]
     if [it["token"] for it in holders] != granted.tokens:
         raise ConformanceError(f"{lock}: its late release changed the holder from `{granted}` to {holders}")
     await waiter.release()
@@ -67,8 +69,9 @@ async def forced(context: Context) -> None:
     await context.until_queue(name, 1)
     # Send it only once: a retry could revoke the lease of the next holder.
     reason = "the job is stuck"
-    path = lock_path(name, all="true", reason=reason)
-    await call((await context.cluster.leader()).port, "DELETE", path, context.cluster.credentials)
+    path = f"/v1/locks/{quote(name)}?{urlencode({'all': 'true', 'reason': reason})}"
+    leader = await in_thread(context.cluster.leader)
+    (await in_thread(leader.request, "DELETE", path)).expect_success()
     lost = await lock.next("lost")
     if context.is_library and reason not in str(lost):
         # On a stalled host, the client may have reached its own deadline first.

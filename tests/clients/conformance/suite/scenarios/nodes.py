@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+from testbed import Node, in_thread
+
 from ..client import Lock, LockOptions
 from ..clock import now
-from ..cluster import Node
 from ..context import LONG, Context, scenario
 from ..failure import ConformanceError
 
@@ -24,7 +25,7 @@ def _first(context: Context) -> tuple[Node, str, str]:
 
 
 async def _hang(node: Node) -> None:
-    node.hang()
+    node.pause()
 
 
 @scenario("the first node hangs before an acquire", cluster=ONE_HANGS)
@@ -79,7 +80,8 @@ async def leader_killed(context: Context) -> None:
     await context.until_queue(name, 1)
 
     async def kill() -> None:
-        await (await context.cluster.leader()).kill()
+        leader = await in_thread(context.cluster.leader)
+        await in_thread(leader.kill)
 
     await context.shared_fault(kill)
     await asyncio.sleep(2 * context.ttl)
@@ -101,14 +103,10 @@ async def all_killed(context: Context) -> None:
     lock = client.lock(context.name(), options=LockOptions(context.ttl))
     await lock.held()
 
-    async def kill() -> None:
-        for node in context.cluster.nodes:
-            await node.kill()
-
-    await context.shared_fault(kill)
+    await context.shared_fault(lambda: in_thread(context.cluster.kill))
     await _lost_without_nodes(lock, now())
     await client.lock(context.name("new"), options=LockOptions(context.ttl)).refused("unreachable")
-    await context.shared_fault(context.cluster.heal)
+    await context.shared_fault(context.heal)
 
 
 @scenario("all nodes hang", cluster="all nodes hang")
@@ -119,14 +117,14 @@ async def all_hang(context: Context) -> None:
 
     async def hang() -> None:
         for node in context.cluster.nodes:
-            node.hang()
+            node.pause()
 
     await context.shared_fault(hang)
     await _lost_without_nodes(lock, now())
     # A node may have received the request, and apply it later.
     new = client.lock(context.name("new"), options=LockOptions(context.ttl))
     await new.refused("unreachable", "unknown")
-    await context.shared_fault(context.cluster.heal)
+    await context.shared_fault(context.heal)
 
 
 @scenario("a request that was rejected while another node hung is never granted", cluster=ONE_HANGS)
@@ -140,10 +138,10 @@ async def rejection_is_final(context: Context) -> None:
     await other.lock(name, options=LockOptions(LONG)).refused("held")
     await other.quit()
     await lock.release()
-    await context.shared_fault(context.cluster.heal)
+    await context.shared_fault(context.heal)
     # The resumed node now processes the requests that it received while it was paused.
     for _ in range(40):
-        state = await context.cluster.lock(name)
+        state = await context.lock_state(name)
         if state["held"]:
             text = state["why"]["text"]
             raise ConformanceError(f"`{name}`: {text}, by a request that the client reported as rejected")

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
+from testbed import eventually_async
+
 from ..client import LockOptions
-from ..cluster import until
 from ..context import LONG, Context, scenario
 
 #: The delay of responses, as a fraction of the TTL. It exceeds the reserve that a client has for
@@ -40,9 +41,9 @@ async def late_responses(context: Context) -> None:
 
     async def is_granted() -> bool:
         # A client may decide that it cannot keep a lock with such slow responses.
-        return bool(lock.events.history or (await context.cluster.lock(name))["held"])
+        return bool(lock.events.history or (await context.lock_state(name))["held"])
 
-    await until(is_granted)
+    await eventually_async("the lock is granted", is_granted)
     waiter = other.lock(name, options=LockOptions(LONG, wait=600))
     if (await lock.next("held", "refused")).kind == "held":
         proxy.is_silent = True

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+from testbed import eventually_async
+
 from ..client import Client, Lock, LockOptions
-from ..cluster import until
 from ..context import LONG, Context, scenario
 from ..failure import TimingError
 
@@ -88,13 +89,12 @@ async def busy_callback(context: Context) -> None:
     waiter = third.lock(name, options=LONG_WAIT)
     await context.until_queue(name, 2)
 
-    async def is_busy() -> bool:
+    def is_busy() -> bool:
         return any(event.kind == "waiting" for event in busy.events.history)
 
     # A client without a queue callback never reports `waiting`.
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(CALLED_SECONDS_MAX):
-            await until(is_busy)
+        await eventually_async("the callback runs", is_busy, CALLED_SECONDS_MAX)
     await lock.release()
 
     async def work(lock: Lock) -> None:
@@ -135,9 +135,9 @@ async def cancelled(context: Context) -> None:
     slow = (await context.client(endpoint)).lock(context.name("slow"), options=LONG_WAIT)
 
     async def is_taken() -> bool:
-        return bool((await context.cluster.lock(context.name("slow")))["held"])
+        return bool((await context.lock_state(context.name("slow")))["held"])
 
-    await until(is_taken)
+    await eventually_async("the lock is granted", is_taken)
     slow.request_release()
     await slow.next("refused", "held")
     for number in range(CANCELLED):
