@@ -16,7 +16,7 @@ import (
 func freeze(t *testing.T) string {
 	t.Helper()
 	body := `{"name": "` + t.Name() + `", "owner": "anna", "reason": "migration", "for_ms": 600000}`
-	response, err := http.Post("http://"+realEndpoints(t)[0]+"/v1/freezes", "application/json", strings.NewReader(body))
+	response, err := http.Post("http://"+realEndpoint(t)+"/v1/freezes", "application/json", strings.NewReader(body))
 	if err != nil {
 		t.Fatal(err)
 	}

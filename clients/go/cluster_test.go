@@ -1,101 +1,53 @@
 package oarlock_test
 
 import (
-	"bufio"
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"os"
-	"os/exec"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"oarlock"
+	"oarlock/oarlocktest"
 )
 
-// cluster is a real cluster (`oarlock dev`) on free loopback ports. It starts on first use, and
-// stops after the last test.
-var cluster struct {
-	once      sync.Once
-	endpoints []string
-	err       error
-	program   *exec.Cmd
+// shared is the real node of all tests. It starts on first use, and stops after the last test.
+var shared struct {
+	sync.Mutex
+	server   *oarlocktest.Server
+	cleanups []func()
 }
+
+// untilLastTest is a test whose cleanup functions run after the last test.
+type untilLastTest struct{ *testing.T }
+
+func (untilLastTest) Cleanup(cleanup func()) { shared.cleanups = append(shared.cleanups, cleanup) }
 
 func TestMain(m *testing.M) {
 	code := m.Run()
-	if program := cluster.program; program != nil {
-		// This also stops the nodes.
-		_ = program.Process.Signal(os.Interrupt)
-		_ = program.Wait()
+	for at := len(shared.cleanups) - 1; at >= 0; at-- {
+		shared.cleanups[at]()
 	}
 	os.Exit(code)
 }
 
-// realEndpoints returns the nodes of the cluster, or skips the test.
-func realEndpoints(t *testing.T) []string {
+// realEndpoint returns the address of the shared node.
+func realEndpoint(t *testing.T) string {
 	t.Helper()
-	binary := os.Getenv("OARLOCK_BIN")
-	if binary == "" {
-		t.Skip("OARLOCK_BIN is not set")
+	shared.Lock()
+	defer shared.Unlock()
+	if shared.server == nil {
+		shared.server = oarlocktest.Start(untilLastTest{t})
 	}
-	cluster.once.Do(func() { cluster.err = startCluster(binary) })
-	if cluster.err != nil {
-		t.Fatal(cluster.err)
-	}
-	return cluster.endpoints
-}
-
-func startCluster(binary string) error {
-	base, err := freePorts()
-	if err != nil {
-		return err
-	}
-	program := exec.Command(binary, "dev", "--port-base", fmt.Sprint(base))
-	// A binary built with fault injection refuses to start without this variable.
-	program.Env = append(os.Environ(), "OARLOCK_PROOF=1")
-	output, err := program.StdoutPipe()
-	if err != nil {
-		return err
-	}
-	if err := program.Start(); err != nil {
-		return err
-	}
-	cluster.program = program
-	for lines := bufio.NewScanner(output); lines.Scan(); {
-		if strings.Contains(lines.Text(), "Ctrl-C") {
-			for _, offset := range []int{0, 10, 20} {
-				cluster.endpoints = append(cluster.endpoints, fmt.Sprintf("127.0.0.1:%d", base+offset))
-			}
-			return nil
-		}
-	}
-	return errors.New("`oarlock dev` ended before its cluster was ready")
-}
-
-// freePorts returns the base of a free port range, below the kernel's ephemeral ports.
-func freePorts() (int, error) {
-next:
-	for number := 0; number < 200; number++ {
-		base := 15_000 + (os.Getpid()*30+number*37)%4_900
-		for _, offset := range []int{0, 1, 2, 10, 11, 12, 20, 21, 22} {
-			listener, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", base+offset))
-			if err != nil {
-				continue next
-			}
-			listener.Close()
-		}
-		return base, nil
-	}
-	return 0, errors.New("too few free ports")
+	return shared.server.Endpoint()
 }
 
 func realClient(t *testing.T) *oarlock.Client {
 	t.Helper()
-	client, err := oarlock.New(oarlock.Options{Endpoints: realEndpoints(t), Timeout: time.Minute})
+	client, err := oarlock.New(oarlock.Options{Endpoints: []string{realEndpoint(t)}, Timeout: time.Minute})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -271,7 +223,7 @@ func TestPermitsEnforceTheirLimit(t *testing.T) {
 
 func TestStatusReportsTheLeader(t *testing.T) {
 	status, err := realClient(t).Status(context.Background())
-	if err != nil || !status.Ready || status.LeaderID == nil || len(status.Members) != 3 {
+	if err != nil || !status.Ready || status.LeaderID == nil || len(status.Members) != 1 {
 		t.Fatalf("%+v %v", status, err)
 	}
 }

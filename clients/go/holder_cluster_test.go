@@ -40,7 +40,6 @@ func TestJobsShareALockUntilTheLastReleasesIt(t *testing.T) {
 }
 
 func TestInheritedNameJoinsOnlyLocksOfItsHolder(t *testing.T) {
-	realEndpoints(t)
 	t.Setenv("OARLOCK_AS", "run + "+t.Name())
 	ctx, client := context.Background(), realClient(t)
 	first := take(t, client)

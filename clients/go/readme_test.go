@@ -60,7 +60,7 @@ func main() {
 // The first example runs as it is. The others are combined into one program and one test file, in
 // which the example that needs a database is only compiled.
 func TestExamplesOfTheReadmeRun(t *testing.T) {
-	endpoints := strings.Join(realEndpoints(t), ",")
+	endpoints := realEndpoint(t)
 	text, err := os.ReadFile("README.md")
 	if err != nil {
 		t.Fatal(err)

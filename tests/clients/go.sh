@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Lints the Go client and its test programs, and runs the client's tests. OARLOCK_BIN is the path of
-# the binary; without it, tests that need a cluster are skipped.
-set -euo pipefail
-exec </dev/null
-cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+# Lints the Go client and its test programs, and runs the client's tests.
+. "$(dirname "${BASH_SOURCE[0]}")/../support/prelude.sh"
+
+require go gofmt
+use_binary
 
 # The client reads these variables, which would override the settings of the tests.
 for name in "${!OARLOCK_@}"; do
@@ -11,6 +11,8 @@ for name in "${!OARLOCK_@}"; do
         unset "$name"
     fi
 done
+# A binary built with fault injection refuses to start without this variable.
+export OARLOCK_PROOF=1
 # The modules have no dependencies.
 export GOPROXY=off GOTOOLCHAIN=local
 
@@ -23,4 +25,9 @@ for module in clients/go tests/clients/conformance/go jepsen/hold/go; do
     (cd "$module" && go vet ./...)
 done
 cd clients/go
-go test -count=1 ./...
+# Without -v, a package whose tests were skipped is reported as "ok". On Linux, all tests must run.
+report=$(go test -count=1 -v ./...) || fail "$(grep -vE '^ *(=== |--- PASS)' <<<"$report")"
+if grep -B1 -- '--- SKIP' <<<"$report"; then
+    fail "these tests did not run"
+fi
+grep '^ok' <<<"$report"

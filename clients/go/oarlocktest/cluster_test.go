@@ -16,14 +16,6 @@ import (
 
 var ctx = context.Background()
 
-func start(t *testing.T) *oarlocktest.Server {
-	if os.Getenv("OARLOCK_BIN") == "" {
-		t.Skip("OARLOCK_BIN is not set")
-	}
-	t.Setenv("OARLOCK_PROOF", "1")
-	return oarlocktest.Start(t)
-}
-
 // check fails the test unless err is nil.
 func check(t *testing.T, err error) {
 	t.Helper()
@@ -53,7 +45,7 @@ func TestFakeMatchesARealCluster(t *testing.T) {
 		}
 	}
 	t.Run("fake", func(t *testing.T) { run(t, oarlocktest.NewFake(t)) })
-	t.Run("real", func(t *testing.T) { run(t, start(t).Cluster) })
+	t.Run("real", func(t *testing.T) { run(t, oarlocktest.Start(t).Cluster) })
 }
 
 func testHold(t *testing.T, cluster *oarlocktest.Cluster) {
@@ -203,15 +195,15 @@ func TestServerStopsWithItsTest(t *testing.T) {
 	var connection net.Conn
 	var lock *oarlock.Lock
 	t.Run("inner", func(t *testing.T) {
-		server := start(t)
+		server := oarlocktest.Start(t)
 		var err error
 		lock, err = server.Client().Lock(ctx, "a")
 		check(t, err)
 		connection, err = net.Dial("tcp", server.Endpoint())
 		check(t, err)
 	})
-	if connection == nil {
-		t.Skip("no server was started")
+	if t.Failed() {
+		return
 	}
 	defer connection.Close()
 	check(t, connection.SetDeadline(time.Now().Add(5*time.Second)))

@@ -86,7 +86,7 @@ func compareAcquire(t *testing.T, node *oarlocktest.Server, name, owner string, 
 }
 
 func TestFakeValidatesInputAsANodeDoes(t *testing.T) {
-	node := start(t)
+	node := oarlocktest.Start(t)
 	for name, test := range map[string]func(*testing.T, *oarlocktest.Server){
 		"names": compareNames, "invisible characters": compareInvisibleCharacters, "sizes": compareSizes,
 		"force release": compareForceRelease, "prefixes": comparePrefixes,

@@ -232,7 +232,7 @@ class Locks(WithCluster):
         self.assertEqual(sorted(seen), seen)
 
     def test_status_reports_the_leader_while_a_node_is_down(self) -> None:
-        status = Client([refusing(self), *self.endpoints.split(",")]).status()
+        status = Client([refusing(self), self.endpoints]).status()
         self.assertIn(status["leader_id"], {member["id"] for member in status["members"]})
 
     @unittest.skipUnless(hasattr(os, "fork"), "this system has no fork")

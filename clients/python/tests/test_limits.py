@@ -10,7 +10,6 @@ import unittest
 from functools import partial
 from unittest import mock
 
-from cluster import BINARY
 from mock_node import TEST_TIMEOUT
 from test_testing import LONG
 
@@ -121,7 +120,6 @@ def outcome(call) -> tuple[object, ...]:
     return ()
 
 
-@unittest.skipUnless(BINARY, "OARLOCK_BIN is not set")
 class Limits(unittest.TestCase):
     def test_fake_rejects_the_same_input_as_a_node(self) -> None:
         with FakeCluster() as fake:

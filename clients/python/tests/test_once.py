@@ -173,13 +173,13 @@ class Ticks(WithCluster):
 
     @with_escalation(*([float(TICK_SECONDS)] if TICK_SECONDS else [1, 5, 25, 125]))
     def test_twenty_hosts_run_a_short_job_once_per_tick(self, seconds: float) -> None:
-        nodes, first = self.endpoints.split(","), (time.time() // seconds + 2) * seconds
+        first = (time.time() // seconds + 2) * seconds
         skew = threading.local()
         clock = mock.Mock(time=lambda: time.time() + skew.seconds)
 
         def host(number: int) -> list[int]:
             """Returns the ticks in which this host ran the job. The clocks span half a tick."""
-            client = Client(nodes[number % len(nodes)], timeout=60)
+            client = Client(self.endpoints, timeout=60)
             skew.seconds = seconds * (number / (HOSTS - 1) - 0.5) / 2
             ran = []
             for tick in range(TICKS):

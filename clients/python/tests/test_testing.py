@@ -17,7 +17,6 @@ import unittest
 import uuid
 from unittest import mock
 
-from cluster import BINARY
 from mock_node import TEST_TIMEOUT, eventually
 
 import oarlock
@@ -226,7 +225,6 @@ class Fake(CommonTests, unittest.TestCase):
             Client(self.cluster.endpoint, timeout=0.05).inspect("a")
 
 
-@unittest.skipUnless(BINARY, "OARLOCK_BIN is not set")
 class Real(CommonTests, unittest.TestCase):
     @classmethod
     def setUpClass(cls) -> None:

@@ -4,17 +4,19 @@ import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
-import { test } from "node:test";
+import { after, test } from "node:test";
 
 import { Client, LockHeld, LockLost, Refused, WaitTimeout } from "../src/index.mjs";
-import { needsCluster, startCluster } from "./cluster.js";
+import { startCluster } from "../src/testing/index.mjs";
 import { eventually } from "./mock-node.js";
 
-const endpoints = await startCluster();
-const client = new Client(endpoints ? { endpoints } : {});
+const cluster = await startCluster();
+after(() => cluster.close());
+const { endpoints } = cluster;
+const client = new Client({ endpoints });
 const fresh = () => `test/${randomUUID()}`;
 
-test("lock excludes others until released", needsCluster, async () => {
+test("lock excludes others until released", async () => {
   const name = fresh();
   const metadata = { job: "1482" };
   const token = await client.lock(name, { owner: "me", metadata }, async (lock) => {
@@ -32,7 +34,6 @@ test("lock excludes others until released", needsCluster, async () => {
 
 test(
   "waiter gets the lock and an aborted waiter leaves the queue",
-  needsCluster,
   async () => {
     const name = fresh();
     const held = await client.acquire(name);
@@ -56,7 +57,7 @@ test(
   },
 );
 
-test("multi-lock acquire supports mixed modes", needsCluster, async () => {
+test("multi-lock acquire supports mixed modes", async () => {
   const [one, two] = [fresh(), fresh()];
   await client.locks([one, { name: two, shared: true }], async (lock) => {
     assert.deepEqual(Object.keys(lock.tokens), [one, two]);
@@ -67,7 +68,7 @@ test("multi-lock acquire supports mixed modes", needsCluster, async () => {
   await client.lock(one, () => {});
 });
 
-test("permits enforce their limit", needsCluster, async () => {
+test("permits enforce their limit", async () => {
   const name = fresh();
   await client.lock(name, { permits: 2, limit: 3 }, async () => {
     await client.lock(name, { limit: 3 }, () => {});
@@ -76,7 +77,7 @@ test("permits enforce their limit", needsCluster, async () => {
   });
 });
 
-test("special characters in names round-trip", needsCluster, async () => {
+test("special characters in names round-trip", async () => {
   const name = `${fresh()}/größe 100%?#&+`;
   await client.lock(name, async (lock) => {
     const found = [];
@@ -93,12 +94,12 @@ test("special characters in names round-trip", needsCluster, async () => {
   });
 });
 
-test("status comes from a ready node", needsCluster, async () => {
+test("status comes from a ready node", async () => {
   const state = await client.status();
-  assert.deepEqual([state.ready, state.members.length], [true, 3]);
+  assert.deepEqual([state.ready, state.members.length], [true, 1]);
 });
 
-test("lock does not keep the process alive and expires after it exits", needsCluster, async () => {
+test("lock does not keep the process alive and expires after it exits", async () => {
   const name = fresh();
   const program = `
     import { Client } from "oarlock";
@@ -116,7 +117,7 @@ test("lock does not keep the process alive and expires after it exits", needsClu
   await client.lock(name, { wait: 60 }, () => {});
 });
 
-test("manual run is an error for once and does not count as a tick", needsCluster, async () => {
+test("manual run is an error for once and does not count as a tick", async () => {
   const name = fresh();
   const once = () => client.once(name, 366 * 86_400, () => {});
   await client.lock(name, () => assert.rejects(once(), LockHeld));

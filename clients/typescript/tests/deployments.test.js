@@ -2,22 +2,24 @@
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
-import { test } from "node:test";
+import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { Client, LockHeld, LockLost, Refused } from "../src/index.mjs";
-import { needsCluster, startCluster } from "./cluster.js";
+import { startCluster } from "../src/testing/index.mjs";
 import { eventually, withEscalation } from "./mock-node.js";
 
-const endpoints = await startCluster();
-const client = new Client(endpoints ? { endpoints } : {});
+const cluster = await startCluster();
+after(() => cluster.close());
+const { endpoints } = cluster;
+const client = new Client({ endpoints });
 const fresh = () => `test/${randomUUID()}`;
 const nothing = () => {};
 
-test("freeze blocks requests that do not bypass it", needsCluster, async () => {
+test("freeze blocks requests that do not bypass it", async () => {
   const name = fresh();
   const freeze = { name, owner: "anna", reason: "migration", for_ms: 600_000 };
-  const response = await fetch(`http://${endpoints.split(",")[0]}/v1/freezes`, {
+  const response = await fetch(`http://${endpoints}/v1/freezes`, {
     method: "POST",
     headers: { "Content-Type": "application/json" },
     body: JSON.stringify(freeze),
@@ -33,7 +35,7 @@ test("freeze blocks requests that do not bypass it", needsCluster, async () => {
   await client.lock(name, { terms: { override: "a test" } }, nothing);
 });
 
-test("older build is rejected after a newer one", needsCluster, async () => {
+test("older build is rejected after a newer one", async () => {
   const name = fresh();
   await client.lock(name, { terms: { build: 7 } }, nothing);
   await assert.rejects(client.acquire(name, { wait: 60, terms: { build: 6 } }), (error) => {
@@ -44,7 +46,7 @@ test("older build is rejected after a newer one", needsCluster, async () => {
   await client.lock(name, { terms: { build: 6, override: "a test" } }, nothing);
 });
 
-test("any acquires the first free lock", needsCluster, async () => {
+test("any acquires the first free lock", async () => {
   const names = [fresh(), fresh()];
   const terms = { any: true };
   const [one, two] = [
@@ -73,7 +75,7 @@ test("any acquires the first free lock", needsCluster, async () => {
   await held.release();
 });
 
-test("holder sees its waiters", needsCluster, async () => {
+test("holder sees its waiters", async () => {
   await withEscalation([9, 60], async (ttl) => {
     const [name, stop] = [fresh(), new AbortController()];
     await client.lock(name, { ttl }, async (lock) => {
@@ -89,7 +91,7 @@ test("holder sees its waiters", needsCluster, async () => {
   });
 });
 
-test("maxHold reports the loss before the next grant", needsCluster, async () => {
+test("maxHold reports the loss before the next grant", async () => {
   const name = fresh();
   const lock = await client.acquire(name, { terms: { maxHold: 2 } });
   await client.lock(name, { wait: 60 }, () => {
@@ -98,13 +100,13 @@ test("maxHold reports the loss before the next grant", needsCluster, async () =>
   await assert.rejects(lock.release(), LockLost);
 });
 
-test("minHold outlasts the release", needsCluster, async () => {
+test("minHold outlasts the release", async () => {
   const name = fresh();
   await client.lock(name, { terms: { minHold: 3600 } }, nothing);
   await assert.rejects(client.acquire(name), LockHeld);
 });
 
-test("higher priority is served first", needsCluster, async () => {
+test("higher priority is served first", async () => {
   const [name, order] = [fresh(), []];
   const first = await client.acquire(name);
   const waiters = [];
@@ -122,7 +124,7 @@ test("higher priority is served first", needsCluster, async () => {
   assert.deepEqual(order, [5, 0]);
 });
 
-test("any two of a pool are acquired atomically", needsCluster, async () => {
+test("any two of a pool are acquired atomically", async () => {
   const [pool, terms] = [["pool/1", "pool/2", "pool/3"], { any: 2 }];
   await client.locks(pool, { terms }, async (two) => {
     assert.equal(Object.keys(two.tokens).length, 2);

@@ -123,10 +123,8 @@ test("token file is persistent and exclusive to one process", async (t) => {
   assert.equal(run(copy).stdout, "9\n");
 });
 
-const hasFlock = process.platform === "linux" && !spawnSync("flock", ["--help"]).error;
-
 test("token file locked by another container is rejected", {
-  skip: hasFlock ? false : "this system has no program `flock`",
+  skip: process.platform !== "linux" && "only Linux has the program `flock`",
 }, async (t) => {
   // A process in another container shares only file locks with this one.
   const path = join(folder(t), "tokens.json");

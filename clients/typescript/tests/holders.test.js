@@ -2,14 +2,16 @@
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
-import { test } from "node:test";
+import { after, test } from "node:test";
 
 import { resend } from "../src/holder.js";
 import { Client, LockLost, NotHeld } from "../src/index.mjs";
-import { needsCluster, startCluster } from "./cluster.js";
+import { startCluster } from "../src/testing/index.mjs";
 import { CUT, events, eventually, lease, problem, start } from "./mock-node.js";
 
-const endpoints = await startCluster();
+const cluster = await startCluster();
+after(() => cluster.close());
+const { endpoints } = cluster;
 const QUEUED = events([["queued", { lock: "a", lease_id: "2e".repeat(16), position: 1 }]], "hang");
 const nothing = () => {};
 
@@ -134,7 +136,7 @@ test("rejection lists holder names", async (t) => {
   await assert.rejects(refused, { name: "NotHeld", owners: ["b", "b (ben)", "c"] });
 });
 
-test("jobs share a lock until the last releases it", needsCluster, async () => {
+test("jobs share a lock until the last releases it", async () => {
   const { client, name, holder } = pipeline();
   const grant = await holder.acquire(name, { ttl: 900, wait: 60 });
   assert.deepEqual(await holder.acquire(name, { ttl: Infinity }), grant);
@@ -147,7 +149,7 @@ test("jobs share a lock until the last releases it", needsCluster, async () => {
   await client.lock(name, nothing);
 });
 
-test("inherited name joins only locks of its holder", needsCluster, async () => {
+test("inherited name joins only locks of its holder", async () => {
   const { name, holder } = pipeline();
   const client = clientWith({ OARLOCK_AS: holder.name }, endpoints);
   await client.lock(name, () => assert.rejects(client.acquire(name), { name: "LockHeld" }));
@@ -156,7 +158,7 @@ test("inherited name joins only locks of its holder", needsCluster, async () => 
   assert.equal(await client.locks(names, (locks) => locks.tokens[name]), token);
 });
 
-test("inherited name joins an enclosing run but not a parallel job", needsCluster, async () => {
+test("inherited name joins an enclosing run but not a parallel job", async () => {
   const { client, name, holder } = pipeline();
   await client.lock(name, { as: holder.name }, async (outer) => {
     const parallel = { OARLOCK_AS: holder.name };
@@ -166,7 +168,7 @@ test("inherited name joins an enclosing run but not a parallel job", needsCluste
   });
 });
 
-test("later job detects an expired holder", needsCluster, async () => {
+test("later job detects an expired holder", async () => {
   const { client, name, holder } = pipeline();
   await holder.acquire(name, { ttl: 900 });
   await holder.renew({ ttl: 0.1 });
@@ -177,7 +179,7 @@ test("later job detects an expired holder", needsCluster, async () => {
   });
 });
 
-test("release by name revokes joined leases", needsCluster, async () => {
+test("release by name revokes joined leases", async () => {
   const { client, name, holder } = pipeline();
   const lock = await client.acquire(name, { as: holder.name, ttl: 15 });
   await holder.release(name);
@@ -185,7 +187,7 @@ test("release by name revokes joined leases", needsCluster, async () => {
   await assert.rejects(lock.release(), LockLost);
 });
 
-test("release by name ends a wait", needsCluster, async () => {
+test("release by name ends a wait", async () => {
   const { client, name, holder } = pipeline();
   await client.lock(name, async () => {
     const options = { ttl: 900, wait: 60, onWait: () => holder.release() };

@@ -3,16 +3,18 @@
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { readFileSync } from "node:fs";
-import { test } from "node:test";
+import { after, test } from "node:test";
 import { promisify } from "node:util";
 
 import { Client } from "../src/index.mjs";
-import { needsCluster, startCluster } from "./cluster.js";
+import { startCluster } from "../src/testing/index.mjs";
 
 const folder = new URL("..", import.meta.url);
 const text = readFileSync(new URL("README.md", folder), "utf8");
 const examples = Array.from(text.matchAll(/^```[jt]s\n([^]*?)^```/gm), ([, example]) => example);
-const endpoints = await startCluster();
+const cluster = await startCluster();
+after(() => cluster.close());
+const { endpoints } = cluster;
 
 test("the README has examples, and the first lock on its first screen", () => {
   assert.equal(examples.length, text.split("```").length >> 1);
@@ -53,7 +55,7 @@ for (const example of examples) {
     test(`an example has valid syntax: … ${title}`, () => start(example, "--check"));
     continue;
   }
-  test(`an example runs: … ${title}`, needsCluster, async () => {
+  test(`an example runs: … ${title}`, async () => {
     const isEndless = /\.(campaign|observe|watch)\(/.test(example);
     const { stderr } = await (isEndless ? runUntilOutput(example) : start(example));
     // The example that tests a lost lock causes a warning.

@@ -9,7 +9,6 @@ import { inspect } from "node:util";
 
 import { Client, LockHeld } from "../src/index.mjs";
 import { fakeCluster, startCluster } from "../src/testing/index.mjs";
-import { needsCluster } from "./cluster.js";
 import { eventually } from "./mock-node.js";
 
 /** Starts an acquire, and returns once it is queued. */
@@ -123,14 +122,12 @@ const CASES = {
   },
 };
 
-const real = needsCluster.skip ? undefined : await startCluster();
-after(() => real?.close());
+const real = await startCluster();
+after(() => real.close());
 
-for (
-  const [kind, cluster, options] of [["fake", fakeCluster(), {}], ["real", real, needsCluster]]
-) {
+for (const [kind, cluster] of [["fake", fakeCluster()], ["real", real]]) {
   for (const [index, [title, run]] of Object.entries(CASES).entries()) {
-    test(`${kind}: ${title}`, options, () => run(cluster, cluster.client(), `case-${index}-lock`));
+    test(`${kind}: ${title}`, () => run(cluster, cluster.client(), `case-${index}-lock`));
   }
 }
 
@@ -159,7 +156,7 @@ test("fixture explains a missing binary", async () => {
   await assert.rejects(startCluster({ binary: "/nonexistent/oarlock" }), /set OARLOCK_BIN/);
 });
 
-test("fixture stops when the test process is killed", needsCluster, async () => {
+test("fixture stops when the test process is killed", async () => {
   const program = `require("oarlock/testing").startCluster().then(({ endpoints }) => {
     process.stdout.write(endpoints, () => process.kill(process.pid, "SIGKILL"));
   })`;

@@ -7,7 +7,6 @@ import { after, test } from "node:test";
 
 import { Refused } from "../src/index.mjs";
 import { fakeCluster, startCluster } from "../src/testing/index.mjs";
-import { needsCluster } from "./cluster.js";
 
 const ACCEPTED = "accepted";
 const ROOT = new URL("../../../", import.meta.url);
@@ -20,8 +19,8 @@ const NAMES = [
   "क्\u200dष", "a\u200d", "\u200ca", "v1\ufe0f",
 ];
 
-const real = needsCluster.skip ? undefined : await startCluster();
-after(() => real?.close());
+const real = await startCluster();
+after(() => real.close());
 
 /** Returns the text at and beyond a limit in bytes, and the other flaws that a text can have. */
 function textsAround(bytesMax) {
@@ -71,14 +70,14 @@ async function compareAcquire(name, { limit, ...options } = {}) {
   assert.deepEqual(await resultOfFake(multi), expected, input);
 }
 
-test("acquire checks the name as a node does", needsCluster, async () => {
+test("acquire checks the name as a node does", async () => {
   for (const name of NAMES) {
     await compareAcquire(name);
   }
 });
 
 test("acquire rejects the same invisible characters as a node", {
-  skip: needsCluster.skip || (!existsSync(new URL("Cargo.toml", ROOT)) && "needs the repository"),
+  skip: !existsSync(new URL("Cargo.toml", ROOT)) && "needs the repository",
 }, async () => {
   const ranges = [
     ...readFileSync(NAME_RULES, "utf8").matchAll(/\('\\u\{(\w+)\}', '\\u\{(\w+)\}'/g),
@@ -92,7 +91,7 @@ test("acquire rejects the same invisible characters as a node", {
   }
 });
 
-test("acquire checks sizes as a node does", needsCluster, async () => {
+test("acquire checks sizes as a node does", async () => {
   for (const owner of textsAround(256)) {
     await compareAcquire("owner", { owner });
   }
@@ -112,7 +111,6 @@ test("acquire checks sizes as a node does", needsCluster, async () => {
 
 test(
   "inspect and force release accept a name that only an acquire rejects",
-  needsCluster,
   async () => {
     // `fetch` would resolve the dot segments.
     for (const name of NAMES.filter((name) => !name.includes("/."))) {
@@ -124,7 +122,7 @@ test(
   },
 );
 
-test("force release checks the reason as a node does", needsCluster, async () => {
+test("force release checks the reason as a node does", async () => {
   for (const reason of textsAround(1_024)) {
     const path = `/v1/locks/free?all=true&reason=${encodeURIComponent(reason)}`;
     const force = (client) => client.forceRelease("free", { reason, all: true });
@@ -132,7 +130,7 @@ test("force release checks the reason as a node does", needsCluster, async () =>
   }
 });
 
-test("list and watch check the prefix as a node does", needsCluster, async () => {
+test("list and watch check the prefix as a node does", async () => {
   for (const prefix of [...textsAround(512), "a//"]) {
     const query = `?prefix=${encodeURIComponent(prefix)}`;
     const list = (client) => client.list(prefix).next();
