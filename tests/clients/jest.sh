@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
 # Runs the packed TypeScript client under Jest with its default configuration, and bundles it with
-# esbuild. OARLOCK_BIN is the path of the binary. Both tools are extracted from Debian's packages
-# into the target directory: installing them would replace the installed Node with Debian's.
-set -euo pipefail
-exec </dev/null
-OARLOCK_BIN=$(realpath "${OARLOCK_BIN:?must be the path of the oarlock binary}")
-cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+# esbuild. Both tools are extracted from Debian's packages into the target directory:
+# installing them would replace the installed Node with Debian's.
+. "$(dirname "${BASH_SOURCE[0]}")/../support/prelude.sh"
 
-tools=$(realpath -m "${CARGO_TARGET_DIR:-target}")/jest-tools
+require node npm
+use_binary
+
+tools=$target/jest-tools
 if [ ! -e "$tools/complete" ]; then
     rm -rf "$tools"
     mkdir -p "$tools/debs"
-    [ -n "$(apt-cache madison jest)" ] || apt-get update -qq
+    [ -n "$(apt-cache madison jest)" ] || apt_get update
     mapfile -t packages < <(apt-cache depends --recurse --important jest | grep -E '^(node-|libjs-|handlebars|jest)')
     (cd "$tools/debs" && apt-get download -qq esbuild "${packages[@]}" 2>/dev/null)
     find "$tools/debs" -name '*.deb' -print0 | xargs -0 -I{} dpkg-deb -x {} "$tools"

@@ -6,14 +6,13 @@
 #
 # Nothing is skipped. Missing Debian packages are installed into the system, and everything else
 # into the target directory. OARLOCK_REDIS=host:port[,host:port…] selects other servers, all of
-# whose keys are deleted; the value `redis` starts a real Redis, which also passes. OARLOCK_BIN is
-# the path of a prebuilt binary.
+# whose keys are deleted; the value `redis` starts a real Redis, which also passes.
 #
 # The client `kills` kills the leaders of its own cluster. OARLOCK_REDIS_KILLS=n selects the long
 # run, with one kill every ten seconds.
-set -euo pipefail
-exec </dev/null
-cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+. "$(dirname "${BASH_SOURCE[0]}")/../support/prelude.sh"
+
+use_cluster --port REFERENCE_PORT --port SECOND_REDIS_PORT
 
 # The packages of each Python client. The name without the version selects the test file.
 declare -A python=(
@@ -42,16 +41,9 @@ case ${1-all} in
     *) clients=("$@") ;;
 esac
 
-target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 tools=$target/redis-clients
 tests=tests/clients/redis
-port=${OARLOCK_REDIS_PORT:-27500}
-export PYTHONDONTWRITEBYTECODE=1
-
-fail() {
-    echo "$*" >&2
-    exit 1
-}
+use_venv redis pytest==9.2.0 iniconfig==2.3.1 packaging==26.4 pluggy==1.7.0 pygments==2.21.0
 
 # Installs Debian packages, each given as name=version.
 debian() {
@@ -61,8 +53,7 @@ debian() {
         [ -n "$(dpkg-query -W -f '${Version}' "${package%=*}" 2>/dev/null)" ] || missing+=("${package%=*}")
     done
     if [ ${#missing[@]} -gt 0 ]; then
-        apt-get update -qq
-        apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+        install_debian "${missing[@]}"
     fi
     for package in "$@"; do
         found=$(dpkg-query -W -f '${Version}' "${package%=*}")
@@ -76,7 +67,7 @@ pip() {
     shift
     [ "$(cat "$folder/packages" 2>/dev/null)" = "$*" ] && return
     rm -rf "$folder"
-    "$tools/bin/pip" install --quiet --disable-pip-version-check --target "$folder" "$@"
+    pip_install "$venv/bin/python" --target "$folder" "$@"
     echo "$*" >"$folder/packages"
 }
 
@@ -112,19 +103,12 @@ run() {
             ;;
         go) GO111MODULE=off GOPATH=/usr/share/gocode GOCACHE=$tools/go go run "$tests/lock.go" "go:$$" ;;
         node) NODE_PATH=/usr/share/nodejs node --test --test-reporter=spec "$tests/lock.js" ;;
-        *) PYTHONPATH=$tools/$1:$tools/pytest "$tools/bin/python" -m pytest -q -rsP -p no:cacheprovider --disable-warnings \
+        *) PYTHONPATH=$tools/$1:$PYTHONPATH "$venv/bin/python" -m pytest -q -rsP -p no:cacheprovider --disable-warnings \
             "$tests/test_${1%-*}.py" ;;
     esac
 }
 
 debian redis-tools=7.0.15
-if ! "$tools/bin/pip" --version >/dev/null 2>&1; then
-    python3 -m venv "$tools" >/dev/null 2>&1 || {
-        debian python3-venv=3
-        python3 -m venv --clear "$tools"
-    }
-fi
-pip pytest pytest==9.2.0 iniconfig==2.3.1 packaging==26.4 pluggy==1.7.0 pygments==2.21.0
 for client in "${clients[@]}"; do
     install "$client"
 done
@@ -138,41 +122,22 @@ stop() {
 }
 trap stop EXIT
 
-wait_for() {
-    for _ in $(seq 300); do
-        "$@" >/dev/null 2>&1 && return
-        kill -0 "${started[-1]}" 2>/dev/null || break
-        sleep 0.1
-    done
-    cat "$work"/*.log
-    fail "the server did not come up"
-}
-
 # redis-check-rdb from Debian's redis-tools is the server binary, and selects its mode by its name.
 real_redis() {
     ln -sf "$(command -v redis-check-rdb)" "$work/redis-server"
     "$work/redis-server" --bind 127.0.0.1 --port "$1" --save '' --dir "$work" >"$work/redis-$1.log" 2>&1 &
     started+=($!)
-    wait_for grep -q 'Ready to accept connections' "$work/redis-$1.log"
+    timeout 300 sh -c 'until redis-cli -p "$0" ping >/dev/null 2>&1; do sleep 0.1; done' "$1" ||
+        fail "Redis did not start: $(cat "$work/redis-$1.log")"
 }
 
-real_redis $((port + 30))
-export OARLOCK_REFERENCE=127.0.0.1:$((port + 30))
-[ -n "${OARLOCK_BIN-}" ] || cargo build --locked --quiet
-export OARLOCK_BIN=${OARLOCK_BIN:-$target/debug/oarlock}
-export OARLOCK_KILLS_PORT=$((port + 60))
+real_redis "$REFERENCE_PORT"
+export OARLOCK_REFERENCE=127.0.0.1:$REFERENCE_PORT
 case ${OARLOCK_REDIS-} in
-    '')
-        "$OARLOCK_BIN" dev --port-base "$port" >"$work/oarlock.log" 2>&1 &
-        started+=($!)
-        for node in 0 10 20; do
-            wait_for curl -fsS "http://127.0.0.1:$((port + node))/readyz"
-        done
-        OARLOCK_REDIS=127.0.0.1:$((port + 2)),127.0.0.1:$((port + 12)),127.0.0.1:$((port + 22))
-        ;;
+    '') OARLOCK_REDIS=$REDIS_ENDPOINTS ;;
     redis)
-        real_redis $((port + 32))
-        OARLOCK_REDIS=127.0.0.1:$((port + 32))
+        real_redis "$SECOND_REDIS_PORT"
+        OARLOCK_REDIS=127.0.0.1:$SECOND_REDIS_PORT
         ;;
 esac
 export OARLOCK_REDIS

@@ -68,7 +68,7 @@ class HeldConnectionTest(ExampleTest):
         (holder,) = await stage.start_copies(1)
         await stage.wait_for_steps(holder, 1)
 
-        stage.lab.cluster.nodes[0].hang()
+        stage.lab.cluster.nodes[0].pause()
         await stage.wait_for_exit(holder)
         self.assertEqual(holder.exit_code, 1)
         self.assertIn("the lock is lost", holder.output)

@@ -10,7 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import shop
-from plane import DIRECT, SERVER, TOKEN, api, eventually
+from plane import DIRECT, SERVER, TOKEN, api
+from testbed import eventually
 
 ROUNDS = 31
 TARGET_MS = 200
@@ -22,20 +23,12 @@ MEMORY_MAX_MIB = 256
 POLL_INTERVAL_S = 5
 # Longer than the interval at which the gate rewrites `oarlock/checked-at`.
 IDLE_S = 45
-PORTS = {"Kubernetes": [6443], "oarlock": list(shop.API_PORTS.values())}
 
 
 class Benchmark(shop.ShopTest):
     def request(self, method: str, path: str, body: dict | None = None) -> dict:
-        url = f"http://127.0.0.1:{shop.API_PORTS[1]}/v1/{path}"
-        headers = {
-            "Authorization": f"Bearer {self.oarlock.admin_file.read_text().strip()}"
-        }
-        data = json.dumps(body).encode() if body else None
-        with DIRECT.open(
-            urllib.request.Request(url, data, headers, method=method)
-        ) as it:
-            return json.load(it)
+        node = self.oarlock.node(1)
+        return node.request(method, f"/v1/{path}", body).expect_success()
 
 
 class Latency(Benchmark):
@@ -181,15 +174,17 @@ class Scale(Benchmark):
             times_s += self.measure_rounds(gates)
 
         time.sleep(POLL_INTERVAL_S)
-        before = {server: connections(ports) for server, ports in PORTS.items()}
+        nodes = [node.port for node in self.oarlock.nodes]
+        servers = {"Kubernetes": [6443], "oarlock": nodes}
+        before = {server: connections(ports) for server, ports in servers.items()}
         time.sleep(IDLE_S)
         opened = {
             server: len(connections(ports) - before[server])
-            for server, ports in PORTS.items()
+            for server, ports in servers.items()
         }
         memory_mib = max(map(peak_memory_mib, gates))
         print(f"new connections in {IDLE_S} s without an event: {opened}")
         print(f"peak memory of a gate: {memory_mib} MiB", flush=True)
-        self.assertEqual(opened, dict.fromkeys(PORTS, 0))
+        self.assertEqual(opened, dict.fromkeys(servers, 0))
         self.assertLess(memory_mib, MEMORY_MAX_MIB)
         self.assertLess(max(times_s), SCALE_TARGET_S)

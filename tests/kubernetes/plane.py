@@ -7,12 +7,12 @@ import secrets
 import shutil
 import ssl
 import subprocess
-import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+
+from testbed import eventually
 
 LAB = Path(os.environ["LAB"])
 SERVER = "https://127.0.0.1:6443"
@@ -39,13 +39,6 @@ FOREIGN_KINDS = {
 
 def run(command: str) -> None:
     subprocess.run(command, shell=True, check=True)
-
-
-def eventually(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 600
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(0.2)
 
 
 class Rejected(OSError):

@@ -11,14 +11,14 @@ import urllib.error
 from pathlib import Path
 
 import plane
-from plane import CERTIFICATE, DIRECT, LAB, SERVER, Rejected, api, eventually
+import testbed
+from plane import CERTIFICATE, DIRECT, LAB, SERVER, Rejected, api
 from shell import Shell, block
+from testbed import eventually
 
 FENCING = "guides/kubernetes-fencing.md"
 FREEZES = "guides/kubernetes-freezes.md"
 NUMBERS = itertools.count(1)
-API_PORTS = {1: 17410, 2: 17420, 3: 17430}
-ENDPOINTS = ",".join(f"127.0.0.1:{port}" for port in API_PORTS.values())
 
 
 def workload(
@@ -97,32 +97,16 @@ def running(objects: list[dict]) -> list[tuple]:
     return state
 
 
-class Cluster:
-    """Three oarlock nodes that require access tokens."""
+class Cluster(testbed.Cluster):
+    """Three oarlock nodes that require access tokens. They exit with the tests."""
 
     def __init__(self) -> None:
-        self.directory = LAB / "oarlock"
-        self.directory.mkdir()
-        self.processes: dict[int, subprocess.Popen] = {}
-        members = ", ".join(
-            f'{{id = {node}, api_address = "127.0.0.1:{port}", peer_address = "127.0.0.1:{port + 1}"}}'
-            for node, port in API_PORTS.items()
-        )
-        for node, port in API_PORTS.items():
-            (self.directory / f"{node}.toml").write_text(
-                f'node_id = {node}\ndata_dir = "{self.directory}/{node}"\nworker_threads = 1\n'
-                f'api_address = "127.0.0.1:{port}"\npeer_address = "127.0.0.1:{port + 1}"\n'
-                f'redis_address = ""\nmembers = [{members}]\n'
-            )
+        (LAB / "oarlock").mkdir()
+        super().__init__(testbed.ONE_THREAD, directory=LAB / "oarlock")
         self.start()
+        self.create_admin_token()
         self.admin_file = self.directory / "admin.txt"
-        config = self.directory / "1.toml"
-        self.admin_file.write_bytes(
-            subprocess.check_output(
-                ["oarlock", "tokens", "init", "--config", config],
-                stderr=subprocess.DEVNULL,
-            )
-        )
+        self.admin_file.write_text(f"{self.admin_token}\n")
         self.gate_file = self.create_token("inspect:prod/")
 
     @staticmethod
@@ -130,38 +114,9 @@ class Cluster:
     def shared() -> "Cluster":
         return Cluster()
 
-    def start(self) -> None:
-        """Starts the nodes that are down, and waits until all are ready."""
-        for node in API_PORTS.keys() - self.processes.keys():
-            with (self.directory / f"{node}.log").open("a") as log:
-                command = [
-                    "oarlock",
-                    "serve",
-                    "--config",
-                    f"{self.directory}/{node}.toml",
-                ]
-                self.processes[node] = subprocess.Popen(command, stdout=log, stderr=log)
-        urls = [f"http://127.0.0.1:{port}/readyz" for port in API_PORTS.values()]
-        eventually("the nodes are ready", lambda: all(map(plane.responds, urls)))
-
-    def kill(self, *nodes: int) -> None:
-        for process in map(self.processes.pop, nodes):
-            process.kill()
-            process.wait()
-
     def __call__(self, *arguments: str) -> str:
         """Runs a command of the CLI as the administrator."""
-        command = [
-            "oarlock",
-            "--endpoint",
-            ENDPOINTS,
-            "--token-file",
-            self.admin_file,
-            *arguments,
-        ]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done
-        return done.stdout
+        return self.oarlock(*arguments)
 
     def create_token(self, right: str) -> Path:
         file = self.directory / f"token-{next(NUMBERS)}"
@@ -187,7 +142,7 @@ class Gate:
         command = ["oarlock", "gate", "--listen", self.url.removeprefix("http://")]
         command += [
             "--endpoint",
-            ENDPOINTS,
+            Cluster.shared().endpoints,
             "--token-file",
             str(token_file or Cluster.shared().gate_file),
         ]
@@ -246,7 +201,7 @@ class ShopTest(unittest.TestCase):
         # The emulation of `kubectl exec` is not needed here, and is slower.
         path = f"{Path(os.environ['REAL_KUBECTL']).parent}:{Path.cwd()}/docs/recipes/kubernetes:$PATH"
         cls.shell(
-            f"export PATH={path} OARLOCK_ENDPOINTS={ENDPOINTS} OARLOCK_TOKEN_FILE={cls.oarlock.admin_file}"
+            f"export PATH={path} OARLOCK_ENDPOINTS={cls.oarlock.endpoints} OARLOCK_TOKEN_FILE={cls.oarlock.admin_file}"
         )
         for name in ["gate", "shop", "blog"]:
             if not api("GET", f"/api/v1/namespaces/{name}"):

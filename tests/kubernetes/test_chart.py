@@ -12,8 +12,9 @@ from pathlib import Path
 
 import plane
 import yaml
-from plane import LAB, api, eventually
+from plane import LAB, api
 from test_schemas import validate
+from testbed import eventually
 
 CHART = "cluster/helm/oarlock"
 # The originals of the chart's files/. Flux drops symbolic links from a Git source, so they are copies.

@@ -1,8 +1,9 @@
 """Tests the fencing policy, and runs the commands of docs/guides/kubernetes-fencing.md."""
 
-from plane import api, eventually
+from plane import api
 from shell import block
 from shop import FENCING, ShopTest, workload
+from testbed import eventually
 
 STALE = "stale fencing token"
 

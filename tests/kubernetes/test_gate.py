@@ -14,9 +14,10 @@ from pathlib import Path
 
 import plane
 import yaml
-from plane import DIRECT, LAB, SERVER, TOKEN, api, eventually
+from plane import DIRECT, LAB, SERVER, TOKEN, api
 from shell import block
-from shop import API_PORTS, FREEZES, Gate, ShopTest, workload
+from shop import FREEZES, Gate, ShopTest, workload
+from testbed import eventually
 
 KINDS = ["Deployment", "StatefulSet", "DaemonSet", "CronJob", "Rollout"]
 MESSAGE = "prod/ is frozen by anna: migration"
@@ -109,7 +110,7 @@ class GateTest(ShopTest):
         )
 
     def thaw_all(self) -> None:
-        self.oarlock.start()
+        self.oarlock.heal()
         freezes = json.loads(self.oarlock("freezes", "--output", "json"))["freezes"]
         for name in {it["name"] for it in freezes}:
             self.oarlock("thaw", name, "--reason", "test")
@@ -281,7 +282,7 @@ class Freezes(GateTest):
         )
         web = template["spec"]["metrics"][0]["provider"]["web"]
         url = web["url"].replace(
-            "https://oarlock.locks.svc:7400", f"http://127.0.0.1:{API_PORTS[1]}"
+            "https://oarlock.locks.svc:7400", f"http://{self.oarlock.node(1).endpoint}"
         )
         token = self.oarlock.gate_file.read_text().strip()
         headers = {
@@ -366,7 +367,8 @@ class Faults(GateTest):
         gate = self.start_gate()
         self.freeze()
         self.wait_until_frozen()
-        self.oarlock.kill(1, 2)
+        self.oarlock.node(1).kill()
+        self.oarlock.node(2).kill()
         late = Gate("shop=prod/shop")
         self.addCleanup(late.kill)
         for it in [gate, late]:

@@ -15,8 +15,9 @@ from unittest import mock
 
 import plane
 import test_gate
-from plane import DIRECT, LAB, SERVER, TOKEN, api, eventually
+from plane import DIRECT, LAB, SERVER, TOKEN, api
 from shop import NUMBERS, Gate
+from testbed import eventually
 
 # The gate's syncs, and its check of the policies.
 CONCURRENCY_MAX = 16 + 1

@@ -5,10 +5,11 @@ import re
 from pathlib import Path
 
 from gitops import ArgoCD, Flux, SyncFailed
-from plane import api, eventually
+from plane import api
 from shell import block
 from shop import FENCING, FREEZES, release, running, workload
 from test_gate import MESSAGE, GateTest
+from testbed import eventually
 
 NAMESPACE = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}
 STRICT = "Require the token on every object"

@@ -7,10 +7,11 @@ import unittest
 
 import plane
 from kubelet import IPV4, IPV6, Kubelet, jobs
-from plane import LAB, api, eventually
+from plane import LAB, api
 from shell import Shell, block
 from shop import workload
 from test_chart import CHART, CLUSTER_KINDS, apply, released_chart, render
+from testbed import eventually
 
 PAGE = "operations/helm.md"
 UPGRADE = "helm upgrade oarlock cluster/helm/oarlock --values values.yaml --timeout 15m"

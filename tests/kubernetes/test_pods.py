@@ -9,8 +9,9 @@ from pathlib import Path
 
 import plane
 from kubelet import IPV6, Kubelet, jobs
-from plane import LAB, api, eventually
+from plane import LAB, api
 from shell import Shell, block
+from testbed import eventually
 
 PAGE = "operations/kubernetes.md"
 MANUAL = Path("docs", PAGE).read_text()
@@ -114,6 +115,7 @@ class Pods(unittest.TestCase):
             self.change_setting(shell)
         self.assertEqual(self.holder(shell, "deploy/kept"), token)
         if os.environ["QUICK"]:
+            print("--quick leaves out the rest of this test", flush=True)
             return
 
         with jobs(self.kubelet, *client):

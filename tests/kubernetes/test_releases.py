@@ -8,10 +8,11 @@ from pathlib import Path
 
 import plane
 import yaml
-from plane import Rejected, api, eventually
+from plane import Rejected, api
 from shell import block
 from shop import FENCING, FREEZES, core_object, path_of, release, running, workload
 from test_gate import MESSAGE, GateTest
+from testbed import eventually
 
 OLD, NEW = release(8080), release(9090)
 STALE = "stale fencing token"

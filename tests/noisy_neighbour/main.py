@@ -15,15 +15,17 @@ import math
 import resource
 import statistics
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from cluster import Cluster, Team, request, running, until
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
+
 from connection import CONNECTION_ERRORS
 from mistakes import MISTAKES, Mistake, load, scheduled_freeze, terraform_state
+from teams import Team, add_team, largest_user, leadership, remove_team
+from testbed import Cluster, Settings, eventually
 
 RATIO_MAX = 3
 #: The number of acquires in one measurement, and the time between them.
@@ -33,7 +35,7 @@ MEASUREMENT_MAX_S = 60
 RAMP_UP_MAX_S = 200
 OPEN_FILES_MIN = 12_000
 #: A small connection limit lets a small leak reach it. The long election timeout tolerates a busy host.
-QUICK_SETTINGS = {"connections_max": 300, "election_timeout_min_ms": 2_000, "election_timeout_max_ms": 3_000}
+QUICK_SETTINGS: Settings = {"connections_max": 300, "election_timeout_min_ms": 2_000, "election_timeout_max_ms": 3_000}
 ROW = "{:<18} {:>9} {:>9} {:>6} {:>6} {:>9}  {}"
 
 
@@ -98,42 +100,38 @@ async def use_shared_resources(team: Team, result: Result) -> None:
         ("schedule a freeze", "/v1/freezes", scheduled_freeze(f"{team.name}/frozen/")),
     ]
     for action, path, body in posts:
-        with result.attempt(action):
-            await request(team.node, team.token, "POST", path, body)
+        with result.attempt(action), contextlib.closing(team.http()) as http:
+            (await http.http("POST", path, body)).json()
 
 
 async def run_mistake(cluster: Cluster, mistake: Mistake, is_quick: bool) -> Result:
     """Runs one mistake with two new teams."""
     result = Result()
     size = mistake.quick if is_quick else mistake.full
-    leader, term = await cluster.leadership()
-    noisy = await cluster.add_team(f"noisy-{mistake.name}", leader)
-    quiet = await cluster.add_team(f"quiet-{mistake.name}", leader)
+    leader, term = leadership(cluster)
+    noisy = add_team(f"noisy-{mistake.name}", leader)
+    quiet = add_team(f"quiet-{mistake.name}", leader)
     await deploy(quiet, 2)
     with load(mistake, noisy, size) as steps:
-
-        async def has_ramped_up() -> bool:
-            return steps() >= size.steps
-
         with result.attempt("start the load"):
-            await until(f"{size.steps} steps", has_ramped_up, RAMP_UP_MAX_S)
+            eventually(f"the load has made {size.steps} steps", lambda: steps() >= size.steps, RAMP_UP_MAX_S)
         await measure(quiet, QUICK_SAMPLES if is_quick else SAMPLES, result)
         with result.attempt("read the usage"):
-            result.largest_user = await cluster.largest_user(leader, mistake.resource)
+            result.largest_user = largest_user(cluster, leader, mistake.resource)
         await use_shared_resources(quiet, result)
         result.steps = steps()
-    result.elections = (await cluster.leadership())[1] - term
-    await cluster.remove_team(noisy)
-    await cluster.remove_team(quiet)
+    result.elections = leadership(cluster)[1] - term
+    remove_team(noisy)
+    remove_team(quiet)
     return result
 
 
 async def run_all(cluster: Cluster, mistakes: list[Mistake], is_quick: bool) -> list[str]:
     """Prints one row for each mistake, and returns the failures."""
     baseline = Result()
-    team = await cluster.add_team("baseline", (await cluster.leadership())[0])
+    team = add_team("baseline", leadership(cluster)[0])
     await measure(team, QUICK_SAMPLES if is_quick else SAMPLES, baseline)
-    await cluster.remove_team(team)
+    remove_team(team)
     failures = [f"baseline: {error}" for error in baseline.errors[:3]]
     print(ROW.format("mistake", "times", "median ms", "ratio", "errors", "elections", "largest user"))
     print(ROW.format("none", 0, f"{baseline.median_ms:.1f}", "1.0", len(baseline.errors), "-", "-"), flush=True)
@@ -154,10 +152,16 @@ async def run_all(cluster: Cluster, mistakes: list[Mistake], is_quick: bool) -> 
     return failures
 
 
-async def run(program: str, mistakes: list[Mistake], is_quick: bool, directory: Path) -> list[str]:
-    """Runs the benchmark on a new cluster."""
-    async with running(program, directory, QUICK_SETTINGS if is_quick else {}) as cluster:
-        return await run_all(cluster, mistakes, is_quick)
+def run(program: str, mistakes: list[Mistake], is_quick: bool) -> list[str]:
+    """Runs the benchmark on a new cluster with access control and an audit log."""
+    settings: Settings = {"surfaces": ["terraform"], **(QUICK_SETTINGS if is_quick else {})}
+    with Cluster(settings, program=program) as cluster:
+        for node in cluster.nodes:
+            node.settings["audit_file"] = str(node.data_dir.with_suffix(".audit"))
+        cluster.start()
+        cluster.create_admin_token()
+        cluster.wait_for_highest_level()
+        return asyncio.run(run_all(cluster, mistakes, is_quick))
 
 
 def main() -> int:
@@ -172,13 +176,7 @@ def main() -> int:
         parser.error(f"the connection leaks need {OPEN_FILES_MIN} open files, but the limit is {open_files}")
     resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, open_files))
     mistakes = [it for it in MISTAKES if arguments.only is None or it.name in arguments.only]
-    with tempfile.TemporaryDirectory(prefix="oarlock-noisy-") as directory:
-        try:
-            failures = asyncio.run(run(arguments.program, mistakes, arguments.quick, Path(directory)))
-        except CONNECTION_ERRORS as error:
-            logs = (it.read_text(errors="replace")[-2_000:] for it in sorted(Path(directory).glob("*.log")))
-            print(*logs, sep="\n", file=sys.stderr)
-            failures = [f"the operator cannot use the cluster: {error!r}"]
+    failures = run(arguments.program, mistakes, arguments.quick)
     for failure in failures:
         print(f"FAILED {failure}", file=sys.stderr)
     return 1 if failures else 0

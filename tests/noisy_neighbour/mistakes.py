@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from multiprocessing.sharedctypes import Synchronized
 
-from cluster import Team
 from connection import CONNECTION_ERRORS, Connection
+from teams import Team
 
 #: Limits of one load process, in case nothing stops it.
 STEPS_MAX = 5_000_000

@@ -9,38 +9,30 @@ import platform
 import re
 import shutil
 import signal
-import socket
 import ssl
 import subprocess
 import tarfile
 import tempfile
 import threading
-import time
 import tomllib
 import unittest
 import urllib.request
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
 from ruamel.yaml import YAML
 
+from testbed import Cluster, binary, create_certificates, eventually
+
 ROOT = Path(__file__).resolve().parents[2]
-BINARY = os.path.realpath(os.environ["OARLOCK_BIN"])
+BINARY = binary()
 VERSION = subprocess.check_output([BINARY, "--version"], text=True).split()[1]
 ADDRESS = "https://code.invalid/acme/oarlock"
 MERGE = ROOT / "cluster/package/merge"
 MACHINES = ["aarch64", "x86_64"]
 # Like the PATH of a CI runner, this has the usual tools but no oarlock.
 PATH = ":".join(it for it in os.environ["PATH"].split(":") if not Path(it, "oarlock").exists())
-
-
-def eventually(what: str, condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.05)
 
 
 class QuietFileHandler(http.server.SimpleHTTPRequestHandler):
@@ -73,39 +65,17 @@ class Fixture:
         self.release = f"{self.repository}/releases/download/v{VERSION}"
 
     def start_node(self) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
-            self.endpoint, peer = (f"127.0.0.1:{it.getsockname()[1]}" for it in (one, other))
-        self.oarlock("pki", "init", "--cluster-name", "test").check_returncode()
-        self.oarlock("pki", "node", "1", "--host", "127.0.0.1").check_returncode()
-        self.ca = self.directory / "pki/ca.crt"
-        (self.directory / "node.toml").write_text(
-            f'node_id = 1\napi_address = "{self.endpoint}"\npeer_address = "{peer}"\n'
-            'tls_cert = "pki/node-1.crt"\ntls_key = "pki/node-1.key"\n'
-            f'members = [{{ id = 1, peer_address = "{peer}", api_address = "{self.endpoint}" }}]\n'
-        )
-        serve = [BINARY, "serve", "--new-cluster", "--exit-with-stdin", "--config", "node.toml"]
-        log = unittest.enterModuleContext((self.directory / "log").open("w"))
-        node = unittest.enterModuleContext(
-            subprocess.Popen(serve, cwd=self.directory, stdin=subprocess.PIPE, stderr=log)
-        )
+        pki = self.directory / "pki"
+        create_certificates(pki, size=1)
+        self.cluster = unittest.enterModuleContext(Cluster(size=1, pki=pki))
+        self.cluster.start()
+        self.cluster.create_admin_token()
 
-        def is_ready() -> bool:
-            assert node.poll() is None, (self.directory / "log").read_text()
-            return self.oarlock("ready", "--config", "node.toml").returncode == 0
-
-        eventually("the node is ready", is_ready)
-        self.token = self.oarlock("tokens", "init", "--config", "node.toml").stdout.strip()
-        assert self.token
+        self.endpoint = self.cluster.endpoints
+        self.ca = pki / "ca.crt"
+        self.token = self.cluster.admin_token
         self.token_file = self.directory / "token"
         self.token_file.write_text(self.token)
-
-    def oarlock(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run([BINARY, *arguments], cwd=self.directory, capture_output=True, text=True, check=False)
-
-    def run_client(self, *arguments: str) -> str:
-        result = self.oarlock("--endpoint", self.endpoint, "--ca", str(self.ca), "--token-file", "token", *arguments)
-        assert result.returncode == 0, result
-        return result.stdout
 
 
 @functools.cache
@@ -174,7 +144,7 @@ class Steps:
         self.assertIn("older ran", self.step(0, run="echo older ran", ci="false"))
 
     def test_held_lock_fails_step_after_wait(self) -> None:
-        fixture().run_client("acquire", self.lock, "--ttl", "1h")
+        fixture().cluster.oarlock("acquire", self.lock, "--ttl", "1h")
         self.step(75, run="touch ran", wait="50ms")
         self.assertEqual(list(self.project.iterdir()), [])
 
@@ -240,7 +210,7 @@ class Steps:
             log = process.communicate(timeout=120)[0]
         self.assertEqual(process.returncode, 7, log)
         self.assertIn("the cancelled job", log)
-        fixture().run_client("acquire", self.lock)
+        fixture().cluster.oarlock("acquire", self.lock)
 
 
 class GitHub(Steps, unittest.TestCase):

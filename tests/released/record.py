@@ -8,23 +8,21 @@ result, and `tests/it/cluster/released_data.rs` checks it.
 
 import argparse
 import json
-import os
 import re
 import shutil
 import socket
-import subprocess
-import tempfile
-import time
-from collections.abc import Callable
+import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
 
-NODES = (1, 2, 3)
-TIMEOUT_SECONDS = 60
+import testbed
+from testbed import HOST, TIMEOUT_S, Node, eventually
+
 DAY_MS = 86_400_000
 
 # The feature levels that introduced each kind of state (docs/compatibility.md).
@@ -46,133 +44,68 @@ ISSUER_KEY = {
 }
 
 
-class NotReadyError(Exception):
-    """The cluster has no leader yet, or has not raised its feature level yet."""
+class Cluster(testbed.Cluster):
+    """Sends requests to node 1, and repeats them while it has no leader or a lower feature level."""
 
+    def request(self, method: str, path: str, body: object = None, token: str | None = None) -> dict[str, Any]:
+        def send() -> testbed.Response | None:
+            response = self.node(1).request(method, path, body, token)
+            return None if response.status == 503 else response
 
-def retry(attempt: Callable[[], T]) -> T:
-    """Calls `attempt` until the cluster is ready for it."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while True:
-        try:
-            return attempt()
-        except (NotReadyError, ConnectionRefusedError):
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.1)
+        response: dict[str, Any] = eventually(f"node 1 serves {method} {path}", send).expect_success()
+        return response
 
+    def acquire(self, lock: str, token: str | None = None, **fields: object) -> dict[str, Any]:
+        return self.request("POST", f"/v1/locks/{lock}", fields, token)
 
-def free_ports() -> dict[tuple[int, str], int]:
-    """Returns an unused loopback port for each listener of each node."""
-    with ExitStack() as sockets:
-        return {
-            (node, listener): sockets.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
-            for node in NODES
-            for listener in ("api", "peer", "redis")
-        }
-
-
-class Cluster:
-    """Three node processes, with their files in `directory`."""
-
-    def __init__(self, binary: Path, directory: Path) -> None:
-        self.binary = binary
-        self.directory = directory
-        self.ports = free_ports()
-        self.processes: dict[int, subprocess.Popen[bytes]] = {}
-        self.access_token = ""
-        # OARLOCK_* variables would override the configuration files.
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("OARLOCK_")}
-
-    def address(self, node: int, listener: str) -> str:
-        return f"127.0.0.1:{self.ports[node, listener]}"
-
-    def start(self, node: int) -> None:
-        lines = [f"node_id = {node}", f'data_dir = "node{node}"']
-        lines += [f'{listener}_address = "{self.address(node, listener)}"' for listener in ("api", "peer", "redis")]
-        for member in NODES:
-            lines += ["[[members]]", f"id = {member}"]
-            lines += [f'{listener}_address = "{self.address(member, listener)}"' for listener in ("api", "peer")]
-        (self.directory / f"node{node}.toml").write_text("\n".join(lines))
-        command = [str(self.binary), "serve", "--config", f"node{node}.toml"]
-        self.processes[node] = subprocess.Popen(command, cwd=self.directory, env=self.environment)
-
-    def stop(self, *nodes: int) -> None:
-        """Shuts the nodes down gracefully, so that they flush their state stores."""
-        for node in nodes:
-            self.processes[node].terminate()
-        for node in nodes:
-            if status := self.processes[node].wait(TIMEOUT_SECONDS):
-                raise RuntimeError(f"node {node} exited with status {status}")
-
-    def kill(self) -> None:
-        for process in self.processes.values():
-            process.kill()
-            process.wait()
-
-    def send(self, method: str, path: str, body: object = None, node: int = 1) -> bytes:
-        """Sends one HTTP request, and returns the body of a successful response."""
-        return self.send_concurrently(method, [path], body, node)[0]
-
-    def send_concurrently(self, method: str, paths: list[str], body: object = None, node: int = 1) -> list[bytes]:
-        """Like `send` for each path, but sends all requests before it reads the first response."""
-        headers = {"Content-Type": "application/json"}
-        if self.access_token:
-            headers["Authorization"] = f"Bearer {self.access_token}"
-        address = self.address(node, "api")
-        contents = []
+    def post_concurrently(self, paths: list[str], body: object, token: str) -> None:
+        """Sends all requests before it reads the first response."""
         with ExitStack() as stack:
             connections = {
-                path: stack.enter_context(closing(HTTPConnection(address, timeout=TIMEOUT_SECONDS))) for path in paths
+                path: stack.enter_context(closing(HTTPConnection(self.node(1).endpoint, timeout=TIMEOUT_S)))
+                for path in paths
             }
             for connection in connections.values():
                 connection.connect()
             for path, connection in connections.items():
-                connection.request(method, path, None if body is None else json.dumps(body), headers)
+                connection.request("POST", path, json.dumps(body), {"Authorization": f"Bearer {token}"})
             for path, connection in connections.items():
                 response = connection.getresponse()
-                content = response.read()
-                if response.status >= 300:
-                    error = NotReadyError if response.status == 503 else RuntimeError
-                    raise error(f"{method} {path}: {response.status} {content!r}")
-                contents.append(content)
-        return contents
-
-    def request(self, method: str, path: str, body: object = None, node: int = 1) -> dict[str, Any]:
-        response: dict[str, Any] = json.loads(retry(lambda: self.send(method, path, body, node)))
-        return response
-
-    def acquire(self, lock: str, **fields: object) -> dict[str, Any]:
-        return self.request("POST", f"/v1/locks/{lock}", fields)
+                if response.status != 200:
+                    raise RuntimeError(f"POST {path}: {response.status} {response.read()!r}")
 
     def redis_set(self, *arguments: bytes) -> None:
         words = (b"SET", *arguments)
         command = b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
-        with socket.create_connection(("127.0.0.1", self.ports[1, "redis"]), TIMEOUT_SECONDS) as connection:
-            connection.sendall(command)
-            if (reply := connection.makefile("rb").readline()) != b"+OK\r\n":
-                raise NotReadyError(f"SET: {reply!r}")
+
+        def is_set() -> bool:
+            with socket.create_connection((HOST, self.node(1).redis_port), TIMEOUT_S) as connection:
+                connection.sendall(command)
+                return connection.makefile("rb").readline() == b"+OK\r\n"
+
+        eventually("node 1 accepts SET", is_set)
 
     def feature_level(self) -> int:
         """Returns the highest feature level that the binary supports."""
-        metrics = retry(lambda: self.send("GET", "/metrics")).decode()
+        metrics = self.node(1).request("GET", "/metrics").expect_success()
         return int(re.findall(r'^oarlock_build\S*\{.*level="(\d+)"', metrics, re.MULTILINE)[0])
 
     def wait_for_replication(self) -> None:
         """Waits until every node has applied the entries that node 1 has applied."""
-        index = self.request("GET", "/v1/cluster")["applied_index"]
 
-        def check() -> None:
-            for node in NODES:
-                if (self.request("GET", "/v1/cluster", node=node)["applied_index"] or 0) < index:
-                    raise NotReadyError(f"node {node} has not applied entry {index}")
+        def applied_index(node: Node) -> int:
+            return node.request("GET", "/v1/cluster").expect_success()["applied_index"] or 0
 
-        retry(check)
+        index = applied_index(self.node(1))
+        eventually(f"all nodes have applied entry {index}", lambda: min(map(applied_index, self.nodes)) >= index)
 
-    def back_up(self, file: Path) -> None:
-        command = [str(self.binary), "backup", str(file), "--endpoint", self.address(1, "api")]
-        environment = self.environment | {"OARLOCK_ACCESS_TOKEN": self.access_token}
-        subprocess.run(command, env=environment, check=True, timeout=TIMEOUT_SECONDS)
+
+def stop(*nodes: Node) -> None:
+    """Shuts the nodes down gracefully, so that they flush their state stores."""
+    with ThreadPoolExecutor(len(nodes)) as threads:
+        statuses = list(threads.map(Node.stop, nodes))
+    if any(statuses):
+        raise RuntimeError(f"the nodes exited with the statuses {statuses}")
 
 
 def write_basic_state(cluster: Cluster) -> str:
@@ -196,8 +129,8 @@ def write_basic_state(cluster: Cluster) -> str:
 
 def write_payloads(cluster: Cluster) -> list[str]:
     """Writes two Redis keys. Like the next three functions, returns the GET paths that show the result."""
-    retry(lambda: cluster.redis_set(b"binary", b"\x00\xff\r\n"))
-    retry(lambda: cluster.redis_set(b"expiring", b"worker-7", b"PX", b"%d" % DAY_MS))
+    cluster.redis_set(b"binary", b"\x00\xff\r\n")
+    cluster.redis_set(b"expiring", b"worker-7", b"PX", b"%d" % DAY_MS)
     return ["/v1/locks?prefix=redis/"]
 
 
@@ -232,14 +165,13 @@ def write_ticks_and_holder_requests(cluster: Cluster) -> list[str]:
 
 def write_access_tokens(cluster: Cluster, level: int) -> None:
     """Creates two access tokens, which turns authentication on."""
-    admin = cluster.access_token = cluster.request("POST", "/v1/tokens/init", {"name": "admin"})["access_token"]
+    cluster.admin_token = cluster.request("POST", "/v1/tokens/init", {"name": "admin"})["access_token"]
     quotas = {"locks": 2, "sessions": 1} if level >= LEVEL_QUOTAS else {}
-    token = {"name": "ci", "rights": ["acquire:kept/", "inspect:kept/"], **quotas}
-    cluster.access_token = cluster.request("POST", "/v1/tokens", token)["access_token"]
+    identity = {"name": "ci", "rights": ["acquire:kept/", "inspect:kept/"], **quotas}
+    token = cluster.request("POST", "/v1/tokens", identity)["access_token"]
     # If the token has quotas, the state machine charges this lock and this session to them.
-    cluster.acquire("kept/charged", owner="ci", ttl_ms=None)
-    cluster.request("POST", "/v1/sessions", {"owner": "ci", "ttl_ms": DAY_MS})
-    cluster.access_token = admin
+    cluster.acquire("kept/charged", token, owner="ci", ttl_ms=None)
+    cluster.request("POST", "/v1/sessions", {"owner": "ci", "ttl_ms": DAY_MS}, token)
 
 
 def write_identities(cluster: Cluster) -> list[str]:
@@ -254,22 +186,20 @@ def write_identities(cluster: Cluster) -> list[str]:
     ]
     cluster.request("POST", "/v1/identities", {"identities": identities})
 
-    admin = cluster.access_token
-    cluster.access_token = cluster.request("POST", "/v1/tokens", {"name": "search"})["access_token"]
-    cluster.acquire("search/deploy", owner="ci", ttl_ms=None, build=7)
-    cluster.acquire("search/reindex", owner="host-1", ttl_ms=DAY_MS, once={"period_ms": DAY_MS})
-    write_compact_entry(cluster)
-    cluster.access_token = admin
+    token = cluster.request("POST", "/v1/tokens", {"name": "search"})["access_token"]
+    cluster.acquire("search/deploy", token, owner="ci", ttl_ms=None, build=7)
+    cluster.acquire("search/reindex", token, owner="host-1", ttl_ms=DAY_MS, once={"period_ms": DAY_MS})
+    write_compact_entry(cluster, token)
     return ["/v1/issuers", "/v1/identities"]
 
 
-def write_compact_entry(cluster: Cluster) -> None:
+def write_compact_entry(cluster: Cluster, token: str) -> None:
     """Sends concurrent acquires with equal metadata, which the leader batches into a compact entry."""
     subject = "repo:acme/search:ref:refs/heads/main"
     paths = [f"/v1/locks/search/shard-{number}" for number in range(6)]
-    cluster.send_concurrently("POST", paths, {"owner": "indexer", "ttl_ms": None, "metadata": {"subject": subject}})
+    cluster.post_concurrently(paths, {"owner": "indexer", "ttl_ms": None, "metadata": {"subject": subject}}, token)
     cluster.wait_for_replication()
-    log = b"".join(segment.read_bytes() for segment in cluster.directory.glob("node1/log/*.seg"))
+    log = b"".join(segment.read_bytes() for segment in cluster.node(1).data_dir.glob("log/*.seg"))
     if not 0 < log.count(subject.encode()) < len(paths):
         raise RuntimeError("the leader did not batch the acquires into a compact entry; record again")
 
@@ -284,17 +214,15 @@ def copy_trimmed(source: Path, target: Path) -> None:
 
 
 def record(cluster: Cluster, output: Path) -> None:
-    for node in NODES:
-        cluster.start(node)
+    cluster.start()
     level = cluster.feature_level()
     session_id = write_basic_state(cluster)
 
     if level >= LEVEL_INCARNATIONS:
         # Gives node 3 a second incarnation in its file `starts`.
         cluster.wait_for_replication()
-        cluster.stop(3)
-        cluster.start(3)
-        retry(lambda: cluster.send("GET", "/readyz", node=3))
+        stop(cluster.node(3))
+        cluster.heal()
 
     # A restore drops the access tokens, and a named holder belongs to the token that created it.
     # This state is written first, so that the test can read it from a restored cluster.
@@ -321,15 +249,15 @@ def record(cluster: Cluster, output: Path) -> None:
     if level >= LEVEL_IDENTITIES:
         responses["usage"] = cluster.request("GET", "/v1/usage")
     cluster.wait_for_replication()
-    cluster.back_up(cluster.directory / "backup.oarlock")
-    cluster.stop(*NODES)
+    cluster.oarlock("backup", cluster.directory / "backup.oarlock")
+    stop(*cluster.nodes)
 
     output.mkdir()
     shutil.copyfile(cluster.directory / "backup.oarlock", output / "backup.oarlock")
     for name, response in responses.items():
         (output / f"{name}.json").write_text(json.dumps(response, indent=1, ensure_ascii=False) + "\n", "utf-8")
-    for node in NODES:
-        copy_trimmed(cluster.directory / f"node{node}", output / f"node{node}")
+    for node in cluster.nodes:
+        copy_trimmed(node.data_dir, output / f"node{node.id}")
 
 
 def main() -> None:
@@ -339,12 +267,8 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.output.exists():
         parser.error(f"{arguments.output} exists, and recordings never change")
-    with tempfile.TemporaryDirectory() as directory:
-        cluster = Cluster(arguments.binary.resolve(), Path(directory))
-        try:
-            record(cluster, arguments.output)
-        finally:
-            cluster.kill()
+    with Cluster(program=str(arguments.binary.resolve())) as cluster:
+        record(cluster, arguments.output)
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@
 set -euo pipefail
 exec </dev/null
 
+own_command=("$(realpath "$0")" "$@")
 if [ -n "${OARLOCK_BIN-}" ]; then
     OARLOCK_BIN=$(realpath "$OARLOCK_BIN")
 fi
@@ -35,16 +36,23 @@ use_binary() {
     export OARLOCK_BIN
 }
 
-# Usage: apt_get ARGUMENT…. Updates the package lists first. apt fails if it is already running, so
-# concurrent scripts take turns.
-apt_get() (
-    flock 9
-    apt-get update -qq
-    apt-get -o DPkg::Lock::Timeout=300 -qq "$@" >/dev/null
-) 9>"$target/apt.lock"
+# Usage: use_cluster [OPTION…]. Starts the script again under `with-cluster`, which describes the
+# options and the variables. The rest of the script then runs while the nodes are up.
+use_cluster() {
+    if [ "${SCRIPT_WITH_CLUSTER-}" != "${own_command[0]}" ]; then
+        use_binary
+        SCRIPT_WITH_CLUSTER=${own_command[0]} exec tests/support/with-cluster "$@" "${own_command[@]}"
+    fi
+}
+
+# Usage: apt_get ARGUMENT…. apt fails if it is already running, so concurrent scripts take turns.
+apt_get() {
+    flock "$target/apt.lock" apt-get -o DPkg::Lock::Timeout=300 -qq "$@" >/dev/null
+}
 
 # Usage: install_debian PACKAGE…
 install_debian() {
+    apt_get update
     apt_get install -y --no-install-recommends "$@"
 }
 

@@ -43,7 +43,9 @@ class Cleanup(unittest.TestCase):
             os._exit(0)"""
         directory = self.enterContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
         # The new session makes sure that the process which adopts the node is in another one.
-        port = int(subprocess.check_output([sys.executable, "-c", program, directory], cwd=HERE, start_new_session=True))
+        port = int(
+            subprocess.check_output([sys.executable, "-c", program, directory], cwd=HERE, start_new_session=True)
+        )
         eventually("the node has exited", lambda: not is_listening(port))
 
     def test_with_cluster_exits_with_the_status_of_its_command(self) -> None:

@@ -3,9 +3,9 @@
 import os
 import shutil
 import subprocess
-import time
-from collections.abc import Callable
 from pathlib import Path
+
+from testbed import eventually
 
 LAB = Path(os.environ["LAB"])
 PATH = "/usr/sbin:/usr/bin"
@@ -13,13 +13,6 @@ PATH = "/usr/sbin:/usr/bin"
 
 def run(commands: str) -> None:
     subprocess.run(["sh", "-ec", commands], check=True)
-
-
-def eventually(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 300
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(0.5)
 
 
 def make_network() -> None:

@@ -8,7 +8,8 @@ import threading
 import unittest
 from pathlib import Path
 
-from hosts import Host, eventually, make_network
+from hosts import Host, make_network
+from testbed import eventually
 
 OPERATOR = "10.0.0.254"
 NODES = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
@@ -41,7 +42,9 @@ class Install(unittest.TestCase):
         self.check_monitoring()
         self.reload()
         self.restart_under_jobs()
-        if not QUICK:
+        if QUICK:
+            print("--quick leaves out the power loss", flush=True)
+        else:
             self.lose_power()
 
     def install(self) -> None:

@@ -12,10 +12,11 @@ import unittest
 import uuid
 from pathlib import Path
 
+from testbed import HOST, TIMEOUT_S, eventually
+
 import github
 import lab
 from github import AUDIENCE, SUBJECT, encode
-from lab import until
 
 LEASE = {"owner": "job", "ttl_ms": 600_000}
 RUN = "run 17 attempt 1"
@@ -34,10 +35,10 @@ class Case(unittest.TestCase):
     def wait_until_jwts_are_judged(self, cluster, node):
         """A node that has just started responds with 503 until it has compared the voters' clocks."""
         jwt = self.github.jwt()
-        until(f"node {node} judges JWTs", lambda: cluster.request(jwt, "GET", "/v1/whoami", node=node)[0] != 503)
+        eventually(f"node {node} judges JWTs", lambda: cluster.request(jwt, "GET", "/v1/whoami", node=node)[0] != 503)
 
     def lock(self, name):
-        return self.request(self.cluster.admin, "GET", f"/v1/locks/{name}")[1]
+        return self.request(self.cluster.admin_token, "GET", f"/v1/locks/{name}")[1]
 
 
 class Verification(Case):
@@ -52,7 +53,7 @@ class Verification(Case):
             found = [json.loads(line) for line in lines if "an invalid JWT" in line]
             return len(found) == 2 and found
 
-        wrong_claim, unknown_key = until("both requests are audited", denials)
+        wrong_claim, unknown_key = eventually("both requests are audited", denials)
         self.assertEqual((wrong_claim["subject"], unknown_key.get("subject")), (SUBJECT, None))
         self.assertIn('`environment` of the JWT is "staging"', wrong_claim["reason"])
         self.assertIn("unknown key", unknown_key["reason"])
@@ -79,8 +80,8 @@ class Verification(Case):
             issuer.jwt(padding="x" * 8_192): "too large",
         }
         for jwt, expected in invalid.items():
-            for node in self.cluster.api:
-                status, problem = self.request(jwt, "POST", "/v1/locks/a", LEASE, node)
+            for node in self.cluster.nodes:
+                status, problem = node.request("POST", "/v1/locks/a", LEASE, jwt)
                 self.assertEqual(status, 401, problem)
                 self.assertIn(expected, problem["detail"])
                 self.assertEqual(problem["auth_error"], "jwt-expired" if expected == "expired" else "other")
@@ -91,11 +92,11 @@ class Verification(Case):
         forged = {**LEASE, "metadata": {"oarlock.subject": "somebody", "a": "b"}}
         self.assertEqual(self.status(valid, "POST", "/v1/locks/a", forged), 200)
         self.assertIn(f"{SUBJECT}, {RUN}", self.cluster.cli("history", "a").stdout)
-        lease = self.request(self.cluster.admin, "POST", "/v1/locks/b", forged)[1]
+        lease = self.request(self.cluster.admin_token, "POST", "/v1/locks/b", forged)[1]
         self.assertEqual(lease["metadata"], {"a": "b"})
         for action in ["called", "granted"]:
             fields = (f'"action":"{action}"', f'"subject":"{SUBJECT}","run":"{RUN}"')
-            until(
+            eventually(
                 f"the audit log has {action}",
                 lambda fields=fields: any(
                     all(field in line for field in fields) for line in self.cluster.output().splitlines()
@@ -128,7 +129,9 @@ class Verification(Case):
             self.assertLessEqual(set(statuses), {401, 503})
         # A failed fetch may be repeated after 4 s. The leader also retries it once a minute.
         self.assertLessEqual(self.github.discoveries - before, 2 + (time.monotonic() - started) // 3)
-        until("a metric reports it", lambda: 'oarlock_issuer_fetch_failing{name="github"} 1' in self.cluster.output())
+        eventually(
+            "a metric reports it", lambda: 'oarlock_issuer_fetch_failing{name="github"} 1' in self.cluster.output()
+        )
         self.assertRegex(self.cluster.cli("doctor", check=False).stdout, "warn +issuers .*`github`")
         self.assertIn("HTTP 503", self.cluster.cli("issuers", "list").stdout)
         self.assertEqual(self.status(self.github.jwt()), 200)
@@ -177,23 +180,22 @@ class Expiry(Case):
         nested = f"cat && {lab.PROGRAM} fence deploy >/dev/null"
         for owner, script in [("first", nested), ("second", "cat"), ("third", "cat")]:
             jobs.append(self.job(owner, script))
-            until(f"{owner} has requested the lock", lambda owner=owner: owner in queue())
+            eventually(f"{owner} has requested the lock", lambda owner=owner: owner in queue())
         token = self.lock("deploy")["holders"][0]["token"]
         self.github.is_down = True
-        until("the JWTs have expired", lambda: self.status(self.github.issued) == 401)
+        eventually("the JWTs have expired", lambda: self.status(self.github.issued) == 401)
         # All clients use the first endpoint, so they must reconnect as well.
-        for node in [self.cluster.leader(), 1]:
-            self.cluster.kill(node)
-            self.cluster.start(node)
-            self.cluster.wait_ready()
-        until("the deployment has run for long enough", lambda: time.monotonic() > end)
+        for node in [self.cluster.leader(), self.cluster.node(1)]:
+            node.kill()
+            self.cluster.heal()
+        eventually("the deployment has run for long enough", lambda: time.monotonic() > end)
 
-        until("all waiters have reconnected", lambda: all(it["attached"] for it in self.lock("deploy")["waiters"]))
+        eventually("all waiters have reconnected", lambda: all(it["attached"] for it in self.lock("deploy")["waiters"]))
         self.assertEqual((queue(), self.lock("deploy")["holders"][0]["token"]), (["first", "second", "third"], token))
         for job in jobs:
             job.stdin.close()
-            self.assertEqual(job.wait(lab.TIMEOUT_S), 0)
-        grants = self.request(self.cluster.admin, "GET", "/v1/history/deploy")[1]["grants"]
+            self.assertEqual(job.wait(TIMEOUT_S), 0)
+        grants = self.request(self.cluster.admin_token, "GET", "/v1/history/deploy")[1]["grants"]
         expected = [(owner, "released") for owner in ["third", "second", "first"]]
         self.assertEqual([(it["owner"], it["how"]) for it in grants], expected)
 
@@ -203,35 +205,34 @@ class Expiry(Case):
         # The inner run gets only rejected JWTs from GitHub, and must pass on the one that it inherited.
         nested = f"cat && {lab.PROGRAM} run deploy -- {lab.PROGRAM} fence deploy >/dev/null"
         holder = self.job("holder", nested, "--as", "pipeline")
-        until("the lock is held", lambda: self.lock("deploy")["holders"])
+        eventually("the lock is held", lambda: self.lock("deploy")["holders"])
         waiter = self.job("waiter")
-        until("a job waits", lambda: self.lock("deploy")["waiters"])
+        eventually("a job waits", lambda: self.lock("deploy")["waiters"])
         self.github.are_keys_down = True
         # The new key even has the same ID, so a client cannot see the change in its JWTs.
         self.github.key = github.Key(self.github.directory, self.github.key.kid)
         former = self.github.issued
-        until("the JWTs of the former key have expired", lambda: self.status(former) == 401)
-        until("a job has a JWT of the new key", lambda: self.github.issued != former)
+        eventually("the JWTs of the former key have expired", lambda: self.status(former) == 401)
+        eventually("a job has a JWT of the new key", lambda: self.github.issued != former)
         self.assertIn("signature", self.request(self.github.issued, "GET", "/v1/whoami")[1]["detail"])
-        self.cluster.kill(1)
-        self.cluster.start(1)
-        self.cluster.wait_ready()
-        until("the waiter has reconnected", lambda: self.lock("deploy")["waiters"][0]["attached"])
+        self.cluster.node(1).kill()
+        self.cluster.heal()
+        eventually("the waiter has reconnected", lambda: self.lock("deploy")["waiters"][0]["attached"])
         for job in [holder, waiter]:
             job.stdin.close()
-            self.assertEqual(job.wait(lab.TIMEOUT_S), 0)
-        grants = self.request(self.cluster.admin, "GET", "/v1/history/deploy")[1]["grants"]
+            self.assertEqual(job.wait(TIMEOUT_S), 0)
+        grants = self.request(self.cluster.admin_token, "GET", "/v1/history/deploy")[1]["grants"]
         self.assertEqual([it["how"] for it in grants], ["released", "released"])
 
     def test_failed_deployment_keeps_lock_under_new_holder_with_expired_jwt(self):
         self.start()
         self.github.validity_s = 3
         job = self.job("holder", "cat; false", "--as", "pipeline", "--on-failure", "keep")
-        [held] = until("the lock is held", lambda: self.lock("deploy")["holders"])
+        [held] = eventually("the lock is held", lambda: self.lock("deploy")["holders"])
         self.github.is_down = True
-        until("the JWT has expired", lambda: self.status(self.github.issued) == 401)
+        eventually("the JWT has expired", lambda: self.status(self.github.issued) == 401)
         job.stdin.close()
-        self.assertEqual(job.wait(lab.TIMEOUT_S), 1)
+        self.assertEqual(job.wait(TIMEOUT_S), 1)
         [kept] = self.lock("deploy")["holders"]
         self.assertEqual((kept["metadata"]["oarlock.as"], kept["remaining_ms"]), (f"failed-{held['token']}", None))
 
@@ -242,36 +243,36 @@ class Expiry(Case):
         programs = self.cluster.directory / "bin"
         programs.mkdir()
         (programs / "oarlock").symlink_to(lab.PROGRAM)
-        backend = manual.split("```hcl\n")[1].split("```")[0].replace(":7400", f":{self.cluster.api[1]}")
+        backend = manual.split("```hcl\n")[1].split("```")[0].replace(":7400", f":{self.cluster.node(1).port}")
         (self.cluster.directory / "main.tf").write_text(backend + 'resource "terraform_data" "network" {}\n')
         terraform = {"TF_HTTP_USERNAME": "ci", "TF_CLI_ARGS_apply": "-auto-approve", "CHECKPOINT_DISABLE": "1"}
         in_directory = {"cwd": self.cluster.directory, "stdout": subprocess.DEVNULL}
-        environment = self.cluster.environment(TF_HTTP_PASSWORD=self.cluster.admin, **terraform)
+        environment = self.cluster.environment(TF_HTTP_PASSWORD=self.cluster.admin_token, **terraform)
         subprocess.run(["terraform", "init"], env=environment, check=True, **in_directory)
 
-        lease_id = self.request(self.cluster.admin, "POST", "/v1/locks/deploy/network", LEASE)[1]["lease_id"]
+        lease_id = self.request(self.cluster.admin_token, "POST", "/v1/locks/deploy/network", LEASE)[1]["lease_id"]
         self.github.validity_s = 3
         path = f"{programs}:{os.environ['PATH']}"
         environment = self.cluster.environment(PATH=path, **terraform, **self.github.job_variables())
         job = subprocess.Popen(["sh", "-c", f"exec {command}"], env=environment, **in_directory)
         self.addCleanup(lab.stop, job)
-        until("the job waits", lambda: self.lock("deploy/network")["waiters"])
+        eventually("the job waits", lambda: self.lock("deploy/network")["waiters"])
         first = self.github.issued
         self.github.validity_s = 300
-        until("the first JWT has expired", lambda: self.status(first) == 401)
-        self.request(self.cluster.admin, "DELETE", f"/v1/leases/{lease_id}")
-        self.assertEqual(job.wait(lab.TIMEOUT_S), 0)
-        state = self.request(self.cluster.admin, "GET", "/terraform/prod/network")[1]
+        eventually("the first JWT has expired", lambda: self.status(first) == 401)
+        self.request(self.cluster.admin_token, "DELETE", f"/v1/leases/{lease_id}")
+        self.assertEqual(job.wait(TIMEOUT_S), 0)
+        state = self.request(self.cluster.admin_token, "GET", "/terraform/prod/network")[1]
         self.assertEqual([resource["name"] for resource in state["resources"]], ["network"])
 
     def test_revocation_ends_holder_and_waiter(self):
         self.start()
         holder = self.job("holder")
-        until("the lock is held", lambda: self.lock("deploy")["holders"])
+        eventually("the lock is held", lambda: self.lock("deploy")["holders"])
         waiter = self.job("waiter")
-        until("a job waits", lambda: self.lock("deploy")["waiters"])
+        eventually("a job waits", lambda: self.lock("deploy")["waiters"])
         self.cluster.cli("tokens", "revoke", "shop")
-        self.assertEqual([waiter.wait(lab.TIMEOUT_S), holder.wait(lab.TIMEOUT_S)], [77, 79])
+        self.assertEqual([waiter.wait(TIMEOUT_S), holder.wait(TIMEOUT_S)], [77, 79])
 
     def test_expired_jwt_needs_second_proof(self):
         self.start()
@@ -284,7 +285,7 @@ class Expiry(Case):
         self.assertEqual(self.status(fresh, "POST", "/v1/locks/b", {"as": "pipeline", "ttl_ms": 600_000}), 200)
         self.assertEqual(self.status(fresh, "LOCK", "/terraform/c", {"ID": "own", "Who": "ci"}), 200)
         self.assertIn(f"ci via {RUN}, {SUBJECT}", self.cluster.cli("inspect", "terraform/c").stdout)
-        follower = self.cluster.follower()
+        follower = self.cluster.follower().id
         for jwt, method, path, body, expected in [
             (expired, "POST", f"{lease}/renew", None, 200),
             (self.github.jwt(-90_000), "POST", f"{lease}/renew", None, 401),
@@ -327,7 +328,7 @@ class Expiry(Case):
 
     def test_redis_connection_outlasts_its_jwt_but_not_revocation(self):
         self.start()
-        connection = self.enterContext(socket.create_connection(("127.0.0.1", self.cluster.redis[2]), lab.TIMEOUT_S))
+        connection = self.enterContext(socket.create_connection((HOST, self.cluster.node(2).redis_port), TIMEOUT_S))
         replies = self.enterContext(connection.makefile())
 
         def send(command):
@@ -335,9 +336,11 @@ class Expiry(Case):
             return replies.readline().strip()
 
         self.assertRegex(send(f"AUTH {self.github.jwt(-1)}"), "^-WRONGPASS .*expired")
-        jwt = until("a JWT is accepted in time", lambda: send(f"AUTH {(it := self.github.jwt(2))}") == "+OK" and it)
+        jwt = eventually(
+            "a JWT is accepted in time", lambda: send(f"AUTH {(it := self.github.jwt(2))}") == "+OK" and it
+        )
         self.assertEqual(send("SET job mine NX PX 600000"), "+OK")
-        until("the JWT has expired", lambda: self.status(jwt) == 401)
+        eventually("the JWT has expired", lambda: self.status(jwt) == 401)
         self.assertEqual(send("PEXPIRE job 600000"), ":1")
         self.assertIn(SUBJECT, self.lock("redis/0/job")["holders"][0]["owner"])
         self.cluster.cli("tokens", "revoke", "shop")
@@ -348,26 +351,26 @@ class ClusterEvents(Case):
     def test_node_with_wrong_clock_decides_like_the_others(self):
         self.start()
         for offset in ["+3d", "-3d"]:
-            self.cluster.kill(3)
-            self.cluster.start(3, clock_offset=offset)
-            self.cluster.wait_ready()
+            self.cluster.node(3).kill()
+            self.cluster.node(3).start(variables=lab.shifted_clock(offset))
+            self.cluster.wait_until_ready()
             self.wait_until_jwts_are_judged(self.cluster, 3)
             self.assertRegex(self.cluster.cli("doctor", check=False).stdout, "warn +date")
             self.assertEqual([self.status(self.github.jwt(left_s), node=3) for left_s in [300, -300]], [200, 401])
 
     def test_quorum_accepts_jwts_while_learner_is_down(self):
         self.start()
-        self.cluster.add_learner(4)
+        self.cluster.add_learner()
 
         def voter_flags():
-            return [it["voter"] for it in self.request(self.cluster.admin, "GET", "/v1/cluster")[1]["members"]]
+            return [it["voter"] for it in self.request(self.cluster.admin_token, "GET", "/v1/cluster")[1]["members"]]
 
-        until("node 1 lists the learner", lambda: voter_flags() == [True, True, True, False])
-        for node in [4, 3, 2, 1]:
-            self.cluster.kill(node)
-        self.cluster.start(1)
-        self.cluster.start(2)
-        self.cluster.wait_ready()
+        eventually("node 1 lists the learner", lambda: voter_flags() == [True, True, True, False])
+        for node in reversed(self.cluster.nodes):
+            node.kill()
+        self.cluster.node(1).start()
+        self.cluster.node(2).start()
+        self.cluster.wait_until_ready()
         self.wait_until_jwts_are_judged(self.cluster, 1)
         self.assertEqual(self.status(self.github.jwt(), "POST", "/v1/locks/a", LEASE, 1), 200)
 
@@ -376,13 +379,13 @@ class ClusterEvents(Case):
         jwt = self.github.jwt()
         lease_id = self.request(jwt, "POST", "/v1/locks/a", LEASE)[1]["lease_id"]
         renew = f"/v1/leases/{lease_id}/renew"
-        for node in [3, 2, 1]:
-            self.cluster.kill(node)
-        self.cluster.start(1, clock_offset="+3d")
-        self.assertEqual(until("node 1 responds", lambda: self.status(jwt, "POST", renew, node=1)), 503)
-        self.cluster.start(2)
-        self.cluster.wait_ready()
-        status = until("node 1 decides", lambda: (it := self.status(jwt, "POST", renew, node=1)) != 503 and it)
+        for node in reversed(self.cluster.nodes):
+            node.kill()
+        self.cluster.node(1).start(variables=lab.shifted_clock("+3d"))
+        self.assertEqual(eventually("node 1 responds", lambda: self.status(jwt, "POST", renew, node=1)), 503)
+        self.cluster.node(2).start()
+        self.cluster.wait_until_ready()
+        status = eventually("node 1 decides", lambda: (it := self.status(jwt, "POST", renew, node=1)) != 503 and it)
         self.assertEqual(status, 200)
         self.assertEqual(self.request(jwt, "POST", "/v1/locks/b", LEASE, 1)[1]["type"], "jwt-undecided")
 
@@ -391,26 +394,23 @@ class ClusterEvents(Case):
         self.start()
         cluster, jwts = self.cluster, [self.github.jwt(run_id=str(run)) for run in range(3)]
         lagging, leader = cluster.follower(), cluster.leader()
-        cluster.kill(lagging)
+        lagging.kill()
 
         def acquire(number):
-            return self.status(jwts[number % 3], "POST", f"/v1/locks/{number}", LEASE, leader)
+            return self.status(jwts[number % 3], "POST", f"/v1/locks/{number}", LEASE, leader.id)
 
         with concurrent.futures.ThreadPoolExecutor(30) as pool:
             self.assertEqual(set(pool.map(acquire, range(120))), {200})
-        for node in list(cluster.processes):
-            cluster.kill(node)
-        for node in cluster.api:
-            cluster.start(node)
-        cluster.wait_ready()
+        cluster.kill()
+        cluster.heal()
 
         def holders(number, node):
             path = f"/v1/locks/{number}?consistency=stale"
-            return self.request(cluster.admin, "GET", path, node=node)[1].get("holders")
+            return node.request("GET", path).body.get("holders")
 
-        for node in cluster.api:
+        for node in cluster.nodes:
             for number in range(120):
-                [holder] = until(f"node {node} has lock {number}", functools.partial(holders, number, node))
+                [holder] = eventually(f"node {node.id} has lock {number}", functools.partial(holders, number, node))
                 self.assertEqual(holder["metadata"]["oarlock.run"], f"run {number % 3} attempt 1")
 
     def test_restored_cluster_accepts_jwts_while_issuer_is_down(self):
@@ -418,11 +418,9 @@ class ClusterEvents(Case):
         backup = self.cluster.directory / "backup"
         self.cluster.cli("backup", backup)
         self.github.is_down = True
-        restored = self.enterContext(lab.unstarted())
-        restored.cli("restore", backup, "--config", restored.configure(1), "--drill", "--keep-access")
-        for node in restored.api:
-            restored.start(node, "--new-cluster")
-        restored.wait_ready()
+        restored = self.enterContext(lab.Cluster())
+        restored.cli("restore", backup, "--config", restored.node(1).write_config(), "--drill", "--keep-access")
+        restored.start()
         self.wait_until_jwts_are_judged(restored, 2)
         jwt = self.github.jwt()
         self.assertEqual([restored.request(jwt, "POST", f"/v1/locks/{it}", LEASE, 2)[0] for it in "ab"], [200, 429])
@@ -431,14 +429,13 @@ class ClusterEvents(Case):
         issuer = self.enterContext(github.serving())
         cluster = self.enterContext(lab.running(behaviour_level_max=6))
         body = {"name": "github", "url": issuer.url, "keys": {"keys": [issuer.key.entry]}}
-        for node in cluster.api:
-            for gateway in cluster.api:
-                response = cluster.request(cluster.admin, "POST", "/v1/issuers", body, gateway)
+        for node in cluster.nodes:
+            for gateway in cluster.nodes:
+                response = gateway.request("POST", "/v1/issuers", body)
                 self.assertEqual(response[0], 503, json.dumps(response[1]))
-            cluster.kill(node)
-            cluster.settings[node] = {}
-            cluster.start(node)
-            cluster.wait_ready()
+            node.kill()
+            del node.settings["behaviour_level_max"]
+            cluster.heal()
         cluster.wait_for_highest_level()
         issuer.register(cluster)
         self.assertEqual(cluster.request(issuer.jwt(), "GET", "/v1/whoami")[1]["name"], "shop")

@@ -4,10 +4,11 @@ import secrets
 import subprocess
 import unittest
 
+from testbed import ENVIRONMENT, TIMEOUT_S, eventually, reserve_port
+
 import lab
 import manual
 from github import openssl
-from lab import until
 
 LEASE = {"owner": "pod", "ttl_ms": 600_000}
 #: The URLs that stand for the issuer in the guide.
@@ -18,7 +19,7 @@ class ApiServer(unittest.TestCase):
     def setUp(self):
         self.cluster = self.enterContext(lab.running())
         self.directory = self.cluster.directory
-        self.port, self.etcd, peer = lab.free_ports(3)
+        self.port, self.etcd, peer = (reserve_port(self.cluster.cleanup) for _ in range(3))
         self.url = f"https://127.0.0.1:{self.port}"
         self.token = secrets.token_hex()
         (self.directory / "tokens").write_text(f"{self.token},test,test,system:masters\n")
@@ -41,20 +42,20 @@ class ApiServer(unittest.TestCase):
             f"--service-account-issuer {self.url} --service-account-jwks-uri {self.url}/openid/v1/jwks "
             f"--service-account-key-file {key} --service-account-signing-key-file {key}",
         )
-        until("the API server is ready", lambda: self.kubectl("get --raw /readyz", check=False) == "ok")
+        eventually("the API server is ready", lambda: self.kubectl("get --raw /readyz", check=False) == "ok")
         return server
 
     def kubectl(self, arguments, check=True):
         connection = f"--server {self.url} --token {self.token} --insecure-skip-tls-verify"
         command = ["kubectl", *connection.split(), *arguments.split()]
-        environment = {**lab.ENVIRONMENT, "HOME": str(self.directory)}
+        environment = {**ENVIRONMENT, "HOME": str(self.directory)}
         return subprocess.run(command, env=environment, capture_output=True, text=True, check=check).stdout.strip()
 
     def jwt(self, audience, account="deployer"):
         return self.kubectl(f"-n shop create token {account} --audience {audience}")
 
     def acquire(self, jwt, name):
-        return self.cluster.request(jwt, "POST", f"/v1/locks/{name}", LEASE, self.cluster.follower())
+        return self.cluster.request(jwt, "POST", f"/v1/locks/{name}", LEASE, self.cluster.follower().id)
 
     def supply_keys(self):
         keys = self.directory / "jwks.json"
@@ -66,9 +67,9 @@ class ApiServer(unittest.TestCase):
         for url in EXAMPLE_URLS:
             script = script.replace(url, self.url)
         environment = self.cluster.environment(
-            OARLOCK_ACCESS_TOKEN=self.cluster.admin,
+            OARLOCK_ACCESS_TOKEN=self.cluster.admin_token,
             HOME=str(self.directory),
-            PATH=f"{self.directory}:{lab.ENVIRONMENT['PATH']}",
+            PATH=f"{self.directory}:{ENVIRONMENT['PATH']}",
         )
         command = ["bash", "-eo", "pipefail", "-c", script]
         done = subprocess.run(
@@ -77,7 +78,7 @@ class ApiServer(unittest.TestCase):
             cwd=self.directory,
             capture_output=True,
             text=True,
-            timeout=lab.TIMEOUT_S,
+            timeout=TIMEOUT_S,
             check=False,
         )
         self.assertTrue(done.returncode == 0 or not check, done.stderr)
@@ -99,7 +100,7 @@ class ApiServer(unittest.TestCase):
             del arguments[arguments.index(flag) : arguments.index(flag) + 2]
         environment = self.cluster.environment(OARLOCK_TOKEN_FILE=str(self.directory / "token"))
         run = [lab.PROGRAM, *arguments, "--", "printenv", "OARLOCK_LOCK"]
-        done = subprocess.run(run, env=environment, capture_output=True, text=True, timeout=lab.TIMEOUT_S, check=False)
+        done = subprocess.run(run, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
         self.assertEqual((done.returncode, done.stdout.strip()), (0, command[2]), done.stderr)
 
     def test_guide_sets_up_credentials_for_recipes(self):
@@ -124,7 +125,7 @@ class ApiServer(unittest.TestCase):
         self.assertEqual(printed.stdout.strip(), self.url)
         *prepare, add = manual.block("Kubernetes", "--issuer-ca").replace("\\\n", "").splitlines()
         self.shell("\n".join(prepare))
-        until("discovery is public", lambda: self.shell(add, check=False).returncode == 0)
+        eventually("discovery is public", lambda: self.shell(add, check=False).returncode == 0)
         other_address = add.replace(EXAMPLE_URLS[1], f"https://localhost:{self.port}")
         self.assertIn("must be exactly the same", self.shell(other_address, check=False).stderr)
 
@@ -136,7 +137,7 @@ class ApiServer(unittest.TestCase):
                 self.run_pod(name)
 
         def status(jwt):
-            return self.cluster.request(jwt, "GET", "/v1/whoami", node=self.cluster.leader())[0]
+            return self.cluster.request(jwt, "GET", "/v1/whoami", node=self.cluster.leader().id)[0]
 
         # With another key, the API server stands for a rotation, and for a second cluster with the same URL.
         first = self.jwt("oarlock:locks/nightly", "nightly")
@@ -174,7 +175,7 @@ class ApiServer(unittest.TestCase):
         self.assertIn("HTTP 403; allow anonymous access", self.cluster.cli(*add, check=False).stdout)
         role = "system:service-account-issuer-discovery"
         self.kubectl(f"create clusterrolebinding public-issuer --clusterrole {role} --group system:unauthenticated")
-        until("discovery is public", lambda: self.cluster.cli(*add, check=False).returncode == 0)
+        eventually("discovery is public", lambda: self.cluster.cli(*add, check=False).returncode == 0)
         self.supply_keys()
         claims = "--claim /kubernetes.io/namespace=shop --claim /kubernetes.io/serviceaccount/name=deployer"
         running = []
@@ -192,7 +193,7 @@ class ApiServer(unittest.TestCase):
         lab.stop(server)
         self.start_api_server("second.key")
         rotated = self.jwt("fetched")
-        until("the leader has fetched the new key", lambda: self.acquire(rotated, "rotated")[0] == 200)
+        eventually("the leader has fetched the new key", lambda: self.acquire(rotated, "rotated")[0] == 200)
         self.assertIn("unknown key", self.acquire(self.jwt("supplied"), "new")[1]["detail"])
         self.supply_keys()
         self.assertEqual(self.acquire(self.jwt("supplied"), "new")[0], 200)

@@ -9,6 +9,7 @@ import subprocess
 import unittest
 
 import yaml
+from testbed import ENVIRONMENT, TIMEOUT_S, eventually
 
 import github
 import lab
@@ -82,7 +83,7 @@ class Case(unittest.TestCase):
         return self.cluster.cli("tokens", "apply", path, *flags).stdout
 
     def credentials(self, node=0):
-        tokens = self.cluster.request(self.cluster.admin, "GET", "/v1/tokens", node=node)[1]["tokens"]
+        tokens = self.cluster.request(self.cluster.admin_token, "GET", "/v1/tokens", node=node)[1]["tokens"]
         return [token for token in tokens if "jwt" in token]
 
 
@@ -98,7 +99,7 @@ class Recipes(Case):
     def run_step(self, script, variables):
         # The nodes use no TLS, and the recipes read the endpoints from the settings of the CI system.
         settings = {name: value for name, value in variables.items() if not name.endswith(("_CA", "_ENDPOINTS"))}
-        environment = self.cluster.environment(**settings, PATH=f"{self.directory}:{lab.ENVIRONMENT['PATH']}")
+        environment = self.cluster.environment(**settings, PATH=f"{self.directory}:{ENVIRONMENT['PATH']}")
         command = ["bash", "-eo", "pipefail", "-c", script]
         done = subprocess.run(
             command,
@@ -106,7 +107,7 @@ class Recipes(Case):
             cwd=self.directory,
             capture_output=True,
             text=True,
-            timeout=lab.TIMEOUT_S,
+            timeout=TIMEOUT_S,
             check=False,
         )
         self.assertEqual(done.returncode, 0, done.stderr)
@@ -115,7 +116,7 @@ class Recipes(Case):
         ran = self.directory / "ran"
         self.assertEqual(set(ran.read_text().split()), {lock})
         ran.unlink()
-        self.assertFalse(self.cluster.request(self.cluster.admin, "GET", f"/v1/locks/{lock}")[1]["held"])
+        self.assertFalse(self.cluster.request(self.cluster.admin_token, "GET", f"/v1/locks/{lock}")[1]["held"])
 
     def status_of(self, claims):
         return self.cluster.request(self.issuer.jwt(**claims), "GET", "/v1/whoami")[0]
@@ -208,7 +209,7 @@ class Recipes(Case):
         created = self.credentials()
         self.cluster.cli("tokens", "revoke", "shop")
         self.apply(manual.blocks("Conditions", "toml")[0])
-        lab.until("the file has created the credential", lambda: self.credentials() == created)
+        eventually("the file has created the credential", lambda: self.credentials() == created)
 
     def test_gitlab_recipes_run_with_credential_of_guide(self):
         self.follow("GitLab CI")
@@ -231,22 +232,22 @@ class OpenCredentials(Case):
         return has_failed, "open to any user" in self.cluster.cli("tokens", "list").stdout
 
     def test_open_credential_is_reported_until_it_names_a_repository(self):
-        monitor = self.cluster.request(self.cluster.admin, "POST", "/v1/tokens", {"name": "m", "rights": ["inspect"]})[
-            1
-        ]
+        monitor = self.cluster.request(
+            self.cluster.admin_token, "POST", "/v1/tokens", {"name": "m", "rights": ["inspect"]}
+        )[1]
         safe = manual.blocks("Conditions", "toml")[0]
         unsafe = safe.replace('repository_id = "456789", ', "")
         for flags in [["--dry-run"], [], ["--dry-run"]]:
             self.assertEqual(self.apply(unsafe, *flags).count(OPEN), 1, flags)
-        lab.until("it is reported", lambda: self.is_reported(monitor["access_token"]) == (True, True))
-        [credential] = lab.until("node 1 lists it", self.credentials)
+        eventually("it is reported", lambda: self.is_reported(monitor["access_token"]) == (True, True))
+        [credential] = eventually("node 1 lists it", self.credentials)
         self.assertIs(credential["open"], True)
         change = {"identities": [{"name": "shop", "jwt": credential["jwt"]}], "dry_run": True}
-        [warning] = self.cluster.request(self.cluster.admin, "POST", "/v1/identities", change)[1]["warnings"]
+        [warning] = self.cluster.request(self.cluster.admin_token, "POST", "/v1/identities", change)[1]["warnings"]
         self.assertIn(OPEN, warning)
 
         self.assertNotIn("warning", self.apply(safe))
-        lab.until("no node reports it", lambda: self.is_reported(monitor["access_token"]) == (False, False))
+        eventually("no node reports it", lambda: self.is_reported(monitor["access_token"]) == (False, False))
 
     def test_command_that_opens_a_credential_warns(self):
         [create] = manual.commands(
@@ -255,8 +256,8 @@ class OpenCredentials(Case):
         add = ["issuers", "add", "ci", "--keys", self.keys, "--url"]
         self.cluster.cli(*add, "https://github.example/_services/token")
         self.assertNotIn(OPEN, self.cluster.cli(*create).stdout)
-        for node in self.cluster.api:
-            lab.until("the node has the credential", lambda node=node: self.credentials(node))
+        for node in self.cluster.nodes:
+            eventually("the node has the credential", lambda node=node: self.credentials(node.id))
         self.assertIn(OPEN, self.cluster.cli(*add, GITHUB_PUSH["iss"]).stdout)
         self.cluster.cli("tokens", "revoke", "shop")
         self.assertIn(OPEN, self.cluster.cli(*create).stdout)

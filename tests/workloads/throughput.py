@@ -14,7 +14,13 @@ import math
 import signal
 import statistics
 import subprocess
+import sys
 import time
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
+
+from testbed import TIMEOUT_S
 
 import github
 import lab
@@ -34,7 +40,7 @@ def measure(cluster: lab.Cluster, tokens: list[str]) -> dict[str, float]:
         subprocess.Popen(command, env=it, stdout=subprocess.PIPE, stderr=subprocess.PIPE) for it in environments
     ]
     try:
-        deadline = time.monotonic() + ROUND_S + lab.TIMEOUT_S
+        deadline = time.monotonic() + ROUND_S + TIMEOUT_S
         for paused, running in itertools.cycle([benchmarks, benchmarks[::-1]]):
             if all(it.poll() is not None for it in benchmarks):
                 break
@@ -58,7 +64,7 @@ def main() -> None:
     with github.serving() as issuer, lab.running(audit_file="", worker_threads=1) as cluster:
         issuer.register(cluster)
         body = {"name": "shop", "rights": ["acquire", "inspect"]}
-        access_token = cluster.request(cluster.admin, "POST", "/v1/tokens", body)[1]["access_token"]
+        access_token = cluster.request(cluster.admin_token, "POST", "/v1/tokens", body)[1]["access_token"]
         # GitHub's JWTs have about 30 claims.
         jwt = issuer.jwt(3_600, padding="x" * 600)
         ratios = []

@@ -1,11 +1,10 @@
 #!/usr/bin/env bash
 # Installs the Go client outside the checkout, from a module zip and from a local Git URL, and runs
-# the first example of its README with each. OARLOCK_BIN is the path of the binary.
-set -euo pipefail
-exec </dev/null
-: "${OARLOCK_BIN:?must be the path of the oarlock binary}"
-OARLOCK_BIN=$(realpath "$OARLOCK_BIN")
-cd "$(dirname "${BASH_SOURCE[0]}")/../../.."
+# the first example of its README with each.
+. "$(dirname "${BASH_SOURCE[0]}")/../../support/prelude.sh"
+
+require go git
+use_binary
 
 for name in "${!OARLOCK_@}"; do
     if [ "$name" != OARLOCK_BIN ]; then

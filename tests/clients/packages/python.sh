@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Builds the Python package, installs it outside the checkout from a wheel and from a Git URL, and
-# runs the README's first example with each. OARLOCK_BIN is the path of the binary.
-set -euo pipefail
-exec </dev/null
-OARLOCK_BIN=$(realpath "${OARLOCK_BIN:?must be the path of the oarlock binary}")
-root=$(realpath "$(dirname "${BASH_SOURCE[0]}")/../../..")
+# runs the README's first example with each.
+. "$(dirname "${BASH_SOURCE[0]}")/../../support/prelude.sh"
+
+use_binary
+use_venv packages --no-compile build==1.2.2 setuptools==80.9.0
+root=$PWD
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
@@ -19,14 +20,11 @@ git -C repository init --quiet
 git -C repository add .
 git -C repository -c user.name=test -c user.email=test@example.com commit --quiet -m client
 
-python3 -m venv tools
-pip() { tools/bin/pip --quiet --disable-pip-version-check "$@"; }
-pip install --no-compile --upgrade build==1.2.2 'setuptools==80.9.0'
 # This builds the source distribution, and the wheel from that.
-tools/bin/python -m build --no-isolation --outdir dist repository/clients/python >build.log 2>&1 ||
+"$venv/bin/python" -m build --no-isolation --outdir dist repository/clients/python >build.log 2>&1 ||
     { cat build.log; exit 1; }
-pip install --no-index --target from-wheel dist/oarlock-*.whl
-pip install --no-index --no-build-isolation --target from-git \
+pip_install "$venv/bin/python" --no-index --target from-wheel dist/oarlock-*.whl
+pip_install "$venv/bin/python" --no-index --no-build-isolation --target from-git \
     "git+file://$work/repository#subdirectory=clients/python"
 
 awk '/^```python$/ { found = 1; next } found && /^```$/ { exit } found' \
@@ -52,5 +50,5 @@ with DevCluster() as cluster:
 PYTHON
 for installed in from-wheel from-git; do
     # A binary built with fault injection refuses to start without OARLOCK_PROOF.
-    OARLOCK_PROOF=1 PYTHONPATH=$work/$installed tools/bin/python check.py | grep "fencing token"
+    OARLOCK_PROOF=1 PYTHONPATH=$work/$installed "$venv/bin/python" check.py | grep "fencing token"
 done

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Installs the TypeScript client outside the checkout, from a packed archive and from a git URL, and
-# runs the first example of its README with `import` and with `require`. OARLOCK_BIN is the path of
-# the binary.
-set -euo pipefail
-exec </dev/null
-OARLOCK_BIN=$(realpath "${OARLOCK_BIN:?must be the path of the oarlock binary}")
-client=$(realpath "$(dirname "${BASH_SOURCE[0]}")/../../../clients/typescript")
+# runs the first example of its README with `import` and with `require`.
+. "$(dirname "${BASH_SOURCE[0]}")/../../support/prelude.sh"
+
+require node npm git
+use_binary
+client=$PWD/clients/typescript
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

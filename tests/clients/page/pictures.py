@@ -1,6 +1,6 @@
 """Takes screenshots of the web UI with a real browser and cluster.
 
-    pictures.py PROGRAM FOLDER [PORT]
+    pictures.py PROGRAM FOLDER
 
 It simulates a team's afternoon in half a minute, and stretches these seconds to hours in the
 browser. All screenshots are written to FOLDER. Those for the manual are also written to
@@ -10,22 +10,23 @@ docs/images, with fewer colors. Requires chromium and pngquant. The font is Inte
 from __future__ import annotations
 
 import json
-import os
 import random
-import signal
 import subprocess
 import sys
 import time
 import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from browser import TIMEOUT_S, Browser
+sys.path.append(str(Path(__file__).resolve().parents[2] / "support"))
+
+from browser import Browser
+from testbed import ALL_PROTOCOLS, Cluster
 
 MANUAL = {"page": "page", **{name: f"page-{name}" for name in ("lock", "phone", "no-quorum", "usage")}}
 IMAGES = Path(__file__).resolve().parents[3] / "docs/images"
@@ -79,10 +80,11 @@ def job(project: str, number: int) -> str:
 class Screenshots:
     """A cluster, and a browser that takes screenshots of its web UI."""
 
-    def __init__(self, port: int, folder: Path, browser: Browser) -> None:
-        self.node = self.page = f"http://127.0.0.1:{port}"
+    def __init__(self, cluster: Cluster, folder: Path, browser: Browser) -> None:
+        self.cluster = cluster
         self.folder = folder
         self.browser = browser
+        self.find_leader()
 
     def call(self, method: str, path: str, body: object = None, token: str = "") -> dict[str, Any]:
         data = None if body is None else json.dumps(body).encode()
@@ -96,18 +98,8 @@ class Screenshots:
         """Waits for the cluster, and switches to its leader, which has the status of all
         members.
         """
-        deadline = time.monotonic() + TIMEOUT_S
-        while time.monotonic() < deadline:
-            try:
-                cluster = self.call("GET", "/v1/cluster")
-                if cluster["ready"]:
-                    leader = next(it for it in cluster["members"] if it["id"] == cluster["leader_id"])
-                    self.node = self.page = f"http://{leader['api_address']}"
-                    return
-            except urllib.error.URLError:
-                pass
-            time.sleep(0.2)
-        sys.exit("the cluster did not start")
+        self.cluster.wait_until_ready()
+        self.node = self.page = f"http://{self.cluster.leader().endpoint}"
 
     def acquire(self, lock: str, name: str, reason: str = "", **fields: object) -> None:
         """Acquires a lock under a holder name, or joins its queue."""
@@ -255,7 +247,7 @@ def thirty_teams(screenshots: Screenshots) -> None:
     screenshots.draw("phone-usage", "#rejected li", "#view=usage", (390, 1100))
 
 
-def draw_all(screenshots: Screenshots, nodes: list[int]) -> None:
+def draw_all(screenshots: Screenshots) -> None:
     screenshots.browser.command("Emulation.setTimezoneOverride", timezoneId="Europe/Berlin")
     screenshots.browser.command("Emulation.setScrollbarsHidden", hidden=True)
     screenshots.draw("empty", "#empty code")
@@ -272,14 +264,11 @@ def draw_all(screenshots: Screenshots, nodes: list[int]) -> None:
     screenshots.draw("all", "#rows .bar.frozen", size=(1440, 3100))
     screenshots.draw("phone-lock", "#history li", "#lock=prod/web", (390, 844))
     here = screenshots.call("GET", "/v1/cluster")["node_id"]
-    others = [pid for node_id, pid in enumerate(nodes, 1) if node_id != here]
-    try:
-        for pid in others:
-            os.kill(pid, signal.SIGSTOP)
-        screenshots.draw("no-quorum", "#outage h2", size=(1440, 470))
-    finally:
-        for pid in others:
-            os.kill(pid, signal.SIGCONT)
+    for node in screenshots.cluster.nodes:
+        if node.id != here:
+            node.pause()
+    screenshots.draw("no-quorum", "#outage h2", size=(1440, 470))
+    screenshots.cluster.heal()
     screenshots.find_leader()
     screenshots.call("POST", "/v1/freezes/lift", {"name": "prod/", "reason": "done"})
     screenshots.draw("busy-day", "#rows .bar.frozen")
@@ -292,19 +281,11 @@ def draw_all(screenshots: Screenshots, nodes: list[int]) -> None:
     thirty_teams(screenshots)
 
 
-def main(program: str, folder: str, port: str = "7600") -> None:
+def main(program: str, folder: str) -> None:
     Path(folder).mkdir(parents=True, exist_ok=True)
-    cluster = subprocess.Popen([program, "dev", "--port-base", port], stdout=subprocess.DEVNULL)
-    browser = Browser()
-    try:
-        screenshots = Screenshots(int(port), Path(folder), browser)
-        screenshots.find_leader()
-        children = Path(f"/proc/{cluster.pid}/task").glob("*/children")
-        draw_all(screenshots, sorted(int(pid) for it in children for pid in it.read_text().split()))
-    finally:
-        browser.close()
-        cluster.terminate()
-        cluster.wait()
+    with Cluster(ALL_PROTOCOLS, program=program) as cluster, closing(Browser()) as browser:
+        cluster.start()
+        draw_all(Screenshots(cluster, Path(folder), browser))
     IMAGES.mkdir(exist_ok=True)
     for name, kept in MANUAL.items():
         output = ["--force", "--strip", "--nofs", "--output", str(IMAGES / f"{kept}.png")]
@@ -312,6 +293,6 @@ def main(program: str, folder: str, port: str = "7600") -> None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) not in (3, 4):
+    if len(sys.argv) != 3:
         sys.exit(__doc__)
     main(*sys.argv[1:])

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import time
 import uuid
-from collections.abc import Callable
 
 import pytest
 
@@ -16,15 +14,8 @@ ADDRESSES = [
 ]
 HOST, PORT = ADDRESSES[0]
 
-#: Timeout in seconds for conditions in tests. It is generous, for slow hosts.
+#: Timeout in seconds of a connection or a wait. It is generous, for slow hosts.
 TEST_TIMEOUT = 20.0
-
-
-def eventually(condition: Callable[[], object]) -> None:
-    ends = time.monotonic() + TEST_TIMEOUT
-    while not condition():
-        assert time.monotonic() < ends, "timed out waiting"
-        time.sleep(0.005)
 
 
 @pytest.fixture

@@ -11,7 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 import redis
-from conftest import ADDRESSES, TEST_TIMEOUT, eventually
+from conftest import ADDRESSES, TEST_TIMEOUT
+from testbed import eventually
 
 TTL_MS = 600_000
 
@@ -73,7 +74,7 @@ def test_shedlock_lock_at_least_for_shortens_the_ttl(instances: Instances, name:
     first, second = instances
     assert first.set(name, "first", nx=True, px=TTL_MS)
     assert run_script(first, SHEDLOCK_EXTEND, name, "first", 100) == 1
-    eventually(lambda: second.set(name, "second", nx=True, px=TTL_MS))
+    eventually("the lock is free", lambda: second.set(name, "second", nx=True, px=TTL_MS))
 
 
 def test_shedlock_default_release_deletes_the_next_holders_lock(
@@ -82,7 +83,7 @@ def test_shedlock_default_release_deletes_the_next_holders_lock(
     first, second = instances
     assert first.set(name, "first", nx=True, px=TTL_MS)
     assert first.set(name, "first", xx=True, px=100)
-    eventually(lambda: second.set(name, "second", nx=True, px=TTL_MS))
+    eventually("the lock is free", lambda: second.set(name, "second", nx=True, px=TTL_MS))
     assert first.delete(name) == 1
     assert second.get(name) is None
 
@@ -131,7 +132,7 @@ def test_spring_renewal_confirms_only_its_own_fencing_token(
     assert first_token == first.execute_command("OARLOCK.TOKEN", name, "first")
 
     first.pexpire(name, 1)
-    eventually(lambda: not first.exists(name))
+    eventually("the key has expired", lambda: not first.exists(name))
     assert read_token_then_renew(first, "first") is None
     assert run_script(second, SPRING_ACQUIRE, name, "second", TTL_MS)
     assert read_token_then_renew(first, "first") is None

@@ -5,23 +5,19 @@ a queue.
 from __future__ import annotations
 
 import itertools
-import json
 import os
-import subprocess
 import threading
 import time
-import urllib.request
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 import redis
-from conftest import eventually
 from redis.backoff import NoBackoff
 from redis.exceptions import BusyLoadingError, LockError, RedisError
 from redis.retry import Retry
+from testbed import Cluster, eventually
 
 #: The seconds between kills in the long run. The short run kills as soon as the clients make
 #: progress.
@@ -31,63 +27,6 @@ CLIENTS = 16
 WRITERS = 6
 #: The TTL of the lock in seconds, and the timeout of each command.
 TIMEOUT = 8.0
-
-
-class Cluster:
-    """Three node processes, which the test kills and restarts."""
-
-    def __init__(self, directory: Path, port: int) -> None:
-        self.ports = {node: port + 10 * (node - 1) for node in (1, 2, 3)}
-        self._directory = directory
-        self._processes = {node: self._start(node) for node in self.ports}
-        for node in self.ports:
-            eventually(lambda node=node: self._get(node, "/readyz"))
-
-    def _start(self, node: int) -> subprocess.Popen[bytes]:
-        members = ", ".join(
-            f'{{ id = {id}, api_address = "127.0.0.1:{port}", peer_address = "127.0.0.1:{port + 1}" }}'
-            for id, port in self.ports.items()
-        )
-        port = self.ports[node]
-        config = self._directory / f"node{node}.toml"
-        config.write_text(
-            f'node_id = {node}\ndata_dir = "{self._directory}/node{node}"\n'
-            f'api_address = "127.0.0.1:{port}"\npeer_address = "127.0.0.1:{port + 1}"\n'
-            f'redis_address = "127.0.0.1:{port + 2}"\nmembers = [{members}]\n'
-        )
-        with (self._directory / f"node{node}.log").open("ab") as log:
-            return subprocess.Popen(
-                [os.environ["OARLOCK_BIN"], "serve", "--config", config], stderr=log
-            )
-
-    def _get(self, node: int, path: str) -> bytes | None:
-        try:
-            with urllib.request.urlopen(
-                f"http://127.0.0.1:{self.ports[node]}{path}", timeout=TIMEOUT
-            ) as response:
-                return response.read()
-        except OSError:
-            return None
-
-    def leader(self) -> int:
-        for node in itertools.cycle(self.ports):
-            response = self._get(node, "/v1/cluster")
-            leader = response and json.loads(response)["leader_id"]
-            if leader:
-                return leader
-        raise AssertionError
-
-    def kill(self, node: int) -> None:
-        self._processes[node].kill()
-        self._processes[node].wait()
-
-    def restart(self, node: int) -> None:
-        self._processes[node] = self._start(node)
-        eventually(lambda: self._get(node, "/readyz"))
-
-    def stop(self) -> None:
-        for node in self.ports:
-            self.kill(node)
 
 
 class Resource:
@@ -214,15 +153,15 @@ def check(ledgers: list[Ledger], node: redis.Redis) -> None:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    cluster = Cluster(tmp_path, int(os.environ["OARLOCK_KILLS_PORT"]))
-    yield cluster
-    cluster.stop()
+def cluster() -> Iterator[Cluster]:
+    with Cluster() as cluster:
+        cluster.start()
+        yield cluster
 
 
 def test_mutual_exclusion_survives_leader_kills(cluster: Cluster) -> None:
     resource, stop = Resource(), threading.Event()
-    ports = [port + 2 for port in cluster.ports.values()]
+    ports = [node.redis_port for node in cluster.nodes]
     clients = [Client(ports, number) for number in range(CLIENTS)]
     writers = [Writer(ports, number) for number in range(WRITERS)]
 
@@ -231,7 +170,7 @@ def test_mutual_exclusion_survives_leader_kills(cluster: Cluster) -> None:
 
     def wait_for_progress() -> None:
         before = resource.acquisitions
-        eventually(lambda: resource.acquisitions > before + CLIENTS or one_failed())
+        eventually("the clients progress", lambda: resource.acquisitions > before + CLIENTS or one_failed())
 
     with ThreadPoolExecutor(CLIENTS + WRITERS) as threads:
         runs = [threads.submit(client.run, resource, stop) for client in clients]
@@ -241,15 +180,14 @@ def test_mutual_exclusion_survives_leader_kills(cluster: Cluster) -> None:
                 wait_for_progress()
                 if KILLS:
                     time.sleep(KILL_EVERY)
-                leader = cluster.leader()
-                cluster.kill(leader)
+                cluster.leader().kill()
                 wait_for_progress()
-                cluster.restart(leader)
+                cluster.heal()
             wait_for_progress()
             # Polling clients get the lock in no particular order, so wait for each of them
             # explicitly.
             for client in clients:
-                eventually(lambda client=client: client.acquisitions or one_failed())
+                eventually("each client had the lock", lambda client=client: client.acquisitions or one_failed())
         finally:
             stop.set()
         for run in runs:

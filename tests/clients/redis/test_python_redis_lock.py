@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import redis
 import redis_lock
-from conftest import HOST, PORT, eventually
+from conftest import HOST, PORT
+from testbed import eventually
 
 
 @pytest.fixture
@@ -44,4 +45,4 @@ def test_lock_is_renewed_automatically(client: redis.StrictRedis, name: str) -> 
             assert least > 0
             return least > before
 
-        eventually(was_renewed)
+        eventually("the lock is renewed", was_renewed)

@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from conftest import ADDRESSES, TEST_TIMEOUT, eventually
+from conftest import ADDRESSES, TEST_TIMEOUT
+from testbed import eventually
 
 HOST, PORT = os.environ["OARLOCK_REFERENCE"].rsplit(":", 1)
 REFERENCE = (HOST, int(PORT))
@@ -168,7 +169,7 @@ class Pair:
 
     def wait_until_gone(self, key: bytes) -> None:
         for connection in self.both:
-            eventually(lambda send=connection.execute: send(b"EXISTS", key) == b":0\r\n")
+            eventually("the key is gone", lambda send=connection.execute: send(b"EXISTS", key) == b":0\r\n")
 
 
 @pytest.mark.parametrize("protocol", [2, 3])

@@ -8,7 +8,7 @@ import os
 import signal
 from pathlib import Path
 
-from .lab import BINARY, Lab, free_port
+from .lab import BINARY, Lab
 from .sources import ROOT
 
 #: The programs that stand in for the user's work, one for each language.
@@ -73,7 +73,7 @@ class Host:
     def port(self, documented: int) -> int:
         """Returns the port that this host uses in place of one that an example listens on."""
         if documented not in self._ports:
-            self._ports[documented] = free_port()
+            self._ports[documented] = self.lab.reserve_port()
         return self._ports[documented]
 
     def localize(self, text: str) -> str:

@@ -5,33 +5,31 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import os
 import re
 import signal
 import socket
-import ssl
 import tempfile
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from suite.api import Credentials
-from suite.cluster import STABLE_TIMEOUTS, Cluster, Node, Setting, free_ports, until
+from testbed import (
+    ALL_PROTOCOLS,
+    ONE_THREAD,
+    STABLE_TIMEOUTS,
+    Cluster,
+    binary,
+    create_certificates,
+    eventually_async,
+    in_thread,
+    reserve_port,
+)
 
 from .journal import Journal
 from .row import Access, Row
 from .sources import read, replace
 
-BINARY = os.environ["OARLOCK_BIN"]
-
-#: Ports for everything but nodes. They lie below the ports of nodes and the kernel's ephemeral ports.
-SPARE_PORTS = range(10_000, 15_000)
-_ports = free_ports(SPARE_PORTS)
-
-
-def free_port() -> int:
-    """Returns a port that is free on loopback."""
-    return next(_ports)
+BINARY = binary()
 
 
 async def run(*command: str | Path, **options: Any) -> str:  # noqa: ANN401
@@ -62,14 +60,14 @@ async def serve(
             server.send_signal(stop_signal)
         await server.wait()
 
-    async def is_listening() -> bool:
+    def is_listening() -> bool:
         if server.returncode is not None:
             raise RuntimeError(f"{command[0]} has exited: {log_path.read_text()}")
         socket.create_connection(("127.0.0.1", port)).close()
         return True
 
     cleanup.push_async_callback(stop)
-    await until(is_listening)
+    await eventually_async(f"{command[0]} listens", is_listening)
 
 
 #: Stops the servers that all trials share.
@@ -95,39 +93,13 @@ async def build_once(name: str, build: Callable[[Path], Awaitable[None]]) -> Pat
 
 
 async def _create_certificates(directory: Path) -> None:
-    await run(BINARY, "pki", "init", "--dir", directory)
-    for number in "123":
-        await run(BINARY, "pki", "node", number, "--host", "127.0.0.1", "--dir", directory)
-
-
-class TrialCluster(Cluster):
-    """A cluster with all protocols, and with TLS if it has a directory of certificates."""
-
-    def __init__(self, directory: Path, size: int, pki: Path | None, has_stable_timeouts: bool) -> None:
-        self._pki = pki
-        self._has_stable_timeouts = has_stable_timeouts
-        super().__init__(BINARY, directory, size)
-        if pki is not None:
-            self.credentials = Credentials(ssl.create_default_context(cafile=pki / "ca.crt"))
-
-    def settings(self, node: Node) -> dict[str, Setting]:
-        """Returns the settings of a node."""
-        settings: dict[str, Setting] = {
-            "redis_address": f"127.0.0.1:{node.port + 2}",
-            "surfaces": ["lockgate", "terraform", "tracker"],
-        }
-        if self._has_stable_timeouts:
-            settings |= STABLE_TIMEOUTS
-        if self._pki is not None:
-            settings["tls_cert"] = str(self._pki / f"node-{node.number}.crt")
-            settings["tls_key"] = str(self._pki / f"node-{node.number}.key")
-        return settings
+    await in_thread(create_certificates, directory)
 
 
 class Lab:
     """One cluster, and whatever else a row starts. `cleanup` stops it all after the trial."""
 
-    cluster: TrialCluster
+    cluster: Cluster
     #: The ports for clients that have only one address: those of the load balancer, or of the first node.
     http_port: int
     redis_port: int
@@ -154,11 +126,12 @@ class Lab:
         self.ca = pki / "ca.crt" if pki else None
         # The health check of the load balancer assumes the default duration of an election.
         has_stable_timeouts = size > 1 and not self.row.uses_balancer
-        self.cluster = TrialCluster(self.directory, size, pki, has_stable_timeouts)
-        self.cleanup.push_async_callback(self.cluster.end)
-        await self.cluster.start()
+        settings = ALL_PROTOCOLS | ONE_THREAD | (STABLE_TIMEOUTS if has_stable_timeouts else {})
+        self.cluster = Cluster(settings, size=size, pki=pki, directory=self.directory)
+        self.cleanup.push_async_callback(in_thread, self.cluster.close)
+        await in_thread(self.cluster.start)
         self.http_port = self.cluster.nodes[0].port
-        self.redis_port = self.http_port + 2
+        self.redis_port = self.cluster.nodes[0].redis_port
 
         if self.row.access is not Access.OPEN:
             await self._create_access_tokens()
@@ -167,37 +140,31 @@ class Lab:
         if self.row.set_up is not None:
             await self.row.set_up(self)
 
-    def operator_variables(self) -> dict[str, str]:
-        """Returns the variables with which the CLI acts as the operator."""
-        variables = {
-            "OARLOCK_ENDPOINTS": self.cluster.endpoints,
-            "OARLOCK_CA": self.ca,
-            "OARLOCK_ACCESS_TOKEN": self.cluster.credentials.token,
-        }
-        return {name: str(value) for name, value in variables.items() if value}
+    def reserve_port(self) -> int:
+        """Returns a free port for the duration of the trial."""
+        return reserve_port(self.cleanup)
 
     async def oarlock(self, *arguments: str) -> str:
         """Runs a command of the CLI as the operator."""
-        return await run(BINARY, *arguments, env=self.operator_variables())
+        return await in_thread(self.cluster.oarlock, *arguments)
 
     async def serve(self, *command: str | Path, port: int, **options: Any) -> None:  # noqa: ANN401
         """Starts a server for the duration of the trial."""
         await serve(self.cleanup, self.directory, command, port, **options)
 
     async def _create_access_tokens(self) -> None:
-        admin_token = await run(BINARY, "tokens", "init", "--config", self.cluster.nodes[0].config)
-        self.cluster.credentials = Credentials(self.cluster.credentials.tls, admin_token.strip())
+        await in_thread(self.cluster.create_admin_token)
         rights = [f"--right={right}" for right in self.row.rights]
         self.access_token = (await self.oarlock("tokens", "create", "example", *rights)).strip()
 
     async def _start_balancer(self) -> None:
-        self.http_port, self.redis_port = free_port(), free_port()
+        self.http_port, self.redis_port = self.reserve_port(), self.reserve_port()
         config = replace(read("cluster/haproxy.cfg"), "bind :7400", f"bind 127.0.0.1:{self.http_port}")
         config = replace(config, "bind :7402", f"bind 127.0.0.1:{self.redis_port}")
         for node in self.cluster.nodes:
-            address = f"10.0.0.{node.number}"
+            address = f"10.0.0.{node.id}"
             config = replace(config, f"{address}:7400", node.endpoint)
-            config = replace(config, f"{address}:7402 port 7400", f"127.0.0.1:{node.port + 2} port {node.port}")
+            config = replace(config, f"{address}:7402 port 7400", f"127.0.0.1:{node.redis_port} port {node.port}")
         # A cluster of one node has no use for the other lines.
         config = re.sub(r"(?m)^ *server \S+ 10\..*\n", "", config)
         if len(self.cluster.nodes) == 1:

@@ -8,9 +8,9 @@ import signal
 from pathlib import Path
 from typing import Any
 
-from suite.cluster import until
+from testbed import eventually_async
 
-from .lab import Lab, free_port, run
+from .lab import Lab, run
 
 #: What a row with a database needs. Debian keeps the server's programs outside the PATH.
 NEEDS = ("psql", "/usr/lib/postgresql")
@@ -27,13 +27,13 @@ async def start(lab: Lab) -> None:
         options["user"] = "nobody"
         shutil.chown(directory, "nobody")
 
-    port = free_port()
+    port = lab.reserve_port()
     await run(programs / "initdb", "--no-sync", "--auth=trust", "--username=trial", "--pgdata=data", **options)
     settings = [f"--port={port}", "--listen_addresses=127.0.0.1", "--unix_socket_directories=", "--fsync=off"]
     await lab.serve(programs / "postgres", "-D", "data", *settings, port=port, stop_signal=signal.SIGQUIT, **options)
 
     lab.values["postgres_port"] = port
-    await until(lambda: query(lab, "SELECT 1"))
+    await eventually_async("PostgreSQL accepts queries", lambda: query(lab, "SELECT 1"))
 
 
 def url(lab: Lab) -> str:

@@ -10,6 +10,9 @@ import string
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
+from urllib.parse import quote
+
+from testbed import in_thread
 
 from .host import Host
 from .journal import DONE, FAILED, STEP, check_exclusion
@@ -95,7 +98,7 @@ class Stage:
 
     async def lock(self) -> dict[str, Any]:
         """Returns the state of the example's lock."""
-        return await self.lab.cluster.lock(self.row.lock)
+        return await in_thread(self.lab.cluster.get, f"/v1/locks/{quote(self.row.lock)}")
 
     async def current_token(self, holder: Host) -> int:
         """Returns the token of the grant under which a copy works."""
@@ -136,7 +139,7 @@ class Stage:
         """Waits until a grant has ended, and checks that it ended as the page says."""
 
         async def how_it_ended() -> Any:  # noqa: ANN401
-            return (await self.lab.cluster.request("GET", f"/v1/history?token={token}"))["how"]
+            return (await in_thread(self.lab.cluster.get, f"/v1/history?token={token}"))["how"]
 
         if documented is Freed.BY_OPERATOR:
             if how := await how_it_ended():

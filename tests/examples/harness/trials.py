@@ -8,6 +8,8 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from testbed import in_thread
+
 from .host import Host
 from .journal import FAILED
 from .row import Check, Freed, OnResume, Rival, Violation
@@ -143,14 +145,14 @@ async def _fail_once(stage: Stage, worker: Host) -> None:
 
 async def acquire_fails(stage: Stage) -> None:
     """The step before the work fails, because the cluster is down. The copy may give up or retry."""
-    await stage.lab.cluster.end()
+    await in_thread(stage.lab.cluster.kill)
     (first,) = await stage.start_copies(1)
     end = time.monotonic() + OUTAGE_S
     await stage.wait("the outage ends", lambda: first.exit_code is not None or time.monotonic() > end)
     if stage.journal.entries():
         raise Violation(Check.OVERLAP, f"{first.name} worked while no node was running")
 
-    await stage.lab.cluster.heal()
+    await in_thread(stage.lab.cluster.heal)
     if await stage.wait_for_worker() is not None:
         await stage.finish(first)
 
@@ -159,12 +161,13 @@ async def failover(stage: Stage) -> None:
     """The leader is killed, and then all nodes restart one by one, while the holder works."""
     holder, token, standby = await stage.start_holder_and_standby()
     cluster = stage.lab.cluster
-    await (await cluster.leader()).kill()
-    await cluster.leader()
-    await cluster.heal()
+    leader = await in_thread(cluster.leader)
+    await in_thread(leader.kill)
+    await in_thread(cluster.leader)
+    await in_thread(cluster.heal)
     for node in cluster.nodes:
-        await node.kill(signal.SIGTERM)
-        await cluster.heal()
+        await in_thread(node.stop)
+        await in_thread(cluster.heal)
 
     if stage.row.failover_warning is not None:
         await stage.wait_for_exit(holder)

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from harness.lab import free_port
 from harness.sources import ROOT, block, replace
+from testbed import reserve_port
 
 FENCED_WRITE = ROOT / "clients/shell/fenced-write"
 SECRET_KEY = "secret-of-the-bucket"
@@ -42,7 +42,7 @@ class Store:
     """MinIO with the buckets `plain`, `encrypted` (SSE-KMS) and `public`."""
 
     def __init__(self, directory: Path, cleanup: contextlib.ExitStack) -> None:
-        self.port = free_port()
+        self.port = reserve_port(cleanup)
         self.url = f"http://127.0.0.1:{self.port}"
         self.curlrc = replace(
             block("docs/guides/fencing.md#Object stores", "aws-sigv4"), "ACCESS_KEY:SECRET_KEY", f"trial:{SECRET_KEY}"

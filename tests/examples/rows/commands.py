@@ -9,7 +9,7 @@ from pathlib import Path
 
 from harness import postgres
 from harness.host import WORK, Host
-from harness.lab import Lab, build_once, free_port, run
+from harness.lab import Lab, build_once, run
 from harness.row import Access, Check, Command, ExpectedFailure, Freed, OnResume, Quote, Rival, Row, WithoutTrials
 from harness.sources import block, blocks_by_section, read, replace
 from rows.ci import PRINTS_LEASE_ID
@@ -106,8 +106,8 @@ async def with_sudo(host: Host) -> list[str]:
 
 
 async def start_etcd(lab: Lab) -> None:
-    port = free_port()
-    url, peer_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{free_port()}"
+    port = lab.reserve_port()
+    url, peer_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{lab.reserve_port()}"
     addresses = [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--listen-peer-urls={peer_url}"]
     await lab.serve("etcd", "--unsafe-no-fsync", *addresses, port=port, cwd=lab.directory)
     lab.values["etcd"] = url

@@ -20,7 +20,7 @@ from harness.lab import Lab, run
 from harness.row import Check, Quote, Rival, Row, Violation
 from harness.sources import ROOT, SourceError, block, read, replace
 from rows._s3 import Store
-from suite.cluster import until
+from testbed import eventually_async
 
 GUIDE = "docs/guides/fencing.md"
 SCRIPT = "clients/shell/fenced-write"
@@ -214,7 +214,8 @@ async def _install_concurrently(lab: Lab) -> None:
     script = ROOT / "clients/sql/postgresql.sql"
     install = ["psql", "-v", "ON_ERROR_STOP=1", "-d", postgres.url(lab), "-f", str(script)]
     first = asyncio.create_task(run(*install, "--single-transaction", "-c", WAIT_FOR_BLOCKED_SESSION))
-    await until(lambda: postgres.query(lab, "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"))
+    sleeping = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+    await eventually_async("the transaction sleeps", lambda: postgres.query(lab, sleeping))
     await asyncio.gather(first, run(*install))
 
 

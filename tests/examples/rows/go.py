@@ -10,7 +10,7 @@ from pathlib import Path
 
 from harness import postgres
 from harness.host import WORK, Host
-from harness.lab import Lab, build_once, free_port, run
+from harness.lab import Lab, build_once, run
 from harness.row import Freed, OnResume, Quote, Rival, Row, WithoutTrials
 from harness.sources import ROOT, block, read, replace
 from rows import _libraries
@@ -132,7 +132,7 @@ async def _sql_command(host: Host) -> list[str]:
 async def _start_http_ledger(lab: Lab) -> None:
     listen = "return http.ListenAndServe(os.Args[1], nil)"
     server = await _build("ledger", _program(block(f"{README}#HTTP services") + listen, LEDGER))
-    port = free_port()
+    port = lab.reserve_port()
     await lab.serve(server, f"127.0.0.1:{port}", port=port, cwd=lab.directory)
     lab.values["ledger_url"] = f"http://127.0.0.1:{port}/ledger"
 

@@ -15,10 +15,10 @@ from pathlib import Path
 
 from harness.host import Host
 from harness.journal import DONE
-from harness.lab import BINARY, RUN_CLEANUP, Lab, build_once, free_port, run, serve
+from harness.lab import BINARY, RUN_CLEANUP, Lab, build_once, run, serve
 from harness.row import Check, Command, Quote, Rival, Row, Violation, WithoutTrials
 from harness.sources import ROOT, block, read, replace
-from suite.cluster import until
+from testbed import eventually_async, reserve_port
 
 FENCING = "docs/guides/kubernetes-fencing.md"
 FREEZES = "docs/guides/kubernetes-freezes.md"
@@ -39,10 +39,11 @@ spec:
 
 async def start_api_server(directory: Path) -> None:
     """Starts the API server with both policies, and writes `kubeconfig`."""
-    etcd_port, port, token = free_port(), free_port(), secrets.token_urlsafe()
+    etcd_port, peer_port, port = (reserve_port(RUN_CLEANUP) for _ in range(3))
+    token = secrets.token_urlsafe()
     etcd_url = f"http://127.0.0.1:{etcd_port}"
     etcd = f"""etcd --unsafe-no-fsync --listen-client-urls {etcd_url} --advertise-client-urls {etcd_url}
-        --listen-peer-urls http://127.0.0.1:{free_port()}"""
+        --listen-peer-urls http://127.0.0.1:{peer_port}"""
     await serve(RUN_CLEANUP, directory, etcd.split(), etcd_port, cwd=directory)
 
     (directory / "token").write_text(token)
@@ -64,7 +65,7 @@ async def start_api_server(directory: Path) -> None:
     (directory / "kubeconfig").write_text(json.dumps(config))
     (directory / "kubeconfig").chmod(0o600)
     (directory / "url").write_text(server["server"])
-    await until(lambda: kubectl(directory, "get", "--raw", "/readyz"))
+    await eventually_async("the API server is ready", lambda: kubectl(directory, "get", "--raw", "/readyz"))
     await kubectl(directory, "apply", "--kustomize", ROOT / "cluster/kubernetes/fencing")
     await kubectl(directory, "apply", "--filename", ROOT / "cluster/kubernetes/gate/policy.yaml")
 
@@ -75,7 +76,7 @@ async def kubectl(directory: Path, *arguments: str | Path) -> str:
 
 async def create_namespace(lab: Lab) -> None:
     directory = await build_once("kubernetes", start_api_server)
-    namespace = f"shop-{lab.http_port}"
+    namespace = f"shop-{secrets.token_hex(4)}"
     await kubectl(directory, "create", "namespace", namespace)
     await kubectl(directory, "label", "namespace", namespace, "oarlock/fencing=true")
     lab.values |= {"kubernetes": directory, "namespace": namespace}
@@ -84,16 +85,18 @@ async def create_namespace(lab: Lab) -> None:
 async def freeze_namespace(lab: Lab) -> None:
     """Starts a gate, and freezes the namespace."""
     await create_namespace(lab)
-    directory, namespace, port = lab.values["kubernetes"], lab.values["namespace"], free_port()
+    directory, namespace, port = lab.values["kubernetes"], lab.values["namespace"], lab.reserve_port()
     await kubectl(directory, "label", "namespace", namespace, "oarlock/gated=true")
     gate = f"""gate --listen 127.0.0.1:{port} --namespace {namespace}=prod/shop
         --kube-url {(directory / "url").read_text()} --kube-ca {directory}/certificates/apiserver.crt
         --kube-token-file {directory}/token"""
-    await lab.serve(BINARY, *gate.split(), port=port, env=lab.operator_variables())
+    await lab.serve(BINARY, *gate.split(), port=port, env=lab.cluster.admin_variables())
 
     await lab.oarlock("freeze", "prod/", "--for", "1h", "--reason", "trial")
     frozen = "jsonpath={.metadata.annotations.oarlock/frozen}"
-    await until(lambda: kubectl(directory, "get", "namespace", namespace, "--output", frozen))
+    await eventually_async(
+        "the namespace is frozen", lambda: kubectl(directory, "get", "namespace", namespace, "--output", frozen)
+    )
 
 
 async def install_first_release(lab: Lab) -> None:

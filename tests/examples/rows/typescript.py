@@ -8,7 +8,7 @@ from pathlib import Path
 
 from harness import postgres
 from harness.host import WORK, Host
-from harness.lab import Lab, build_once, free_port
+from harness.lab import Lab, build_once
 from harness.row import Freed, OnResume, Quote, Rival, Row, WithoutTrials
 from harness.sources import ROOT, block, read, replace
 from rows import _libraries
@@ -66,7 +66,7 @@ async def _sql_command(host: Host) -> list[str]:
 
 
 async def _start_http_ledger(lab: Lab) -> None:
-    port = free_port()
+    port = lab.reserve_port()
     write = """fs.appendFileSync("ledger", `${request.headers["oarlock-token"]}\\n`);"""
     code = replace(block(f"{README}#HTTP services"), "// Your write goes here.", write)
     command = _write_program(lab.directory, 'import fs from "node:fs";\n' + replace(code, "8080", str(port)))

@@ -14,7 +14,7 @@ All calls block. Asynchronous tests wrap them in `in_thread`, and poll with `eve
     waiting.py    polling for conditions
     strict.py     unittest, with a failure for each test that does not run
 
-Shell scripts use `../with-cluster`. `../prelude.sh` puts this package on the PYTHONPATH.
+Shell scripts source `../prelude.sh` and call `use_cluster`, which runs `../with-cluster`.
 """
 
 from .cluster import ALL_PROTOCOLS, ONE_THREAD, STABLE_TIMEOUTS, Cluster, create_certificates

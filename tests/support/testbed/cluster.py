@@ -136,7 +136,8 @@ class Cluster:
             for node in started:
                 if not node.is_running:
                     raise RuntimeError(f"node {node.id} has exited:\n{node.log_tail()}")
-            return all(node.request("GET", "/readyz", timeout_s=POLL_TIMEOUT_S).status == 200 for node in started)
+            responses = (node.request("GET", "/readyz", token="", timeout_s=POLL_TIMEOUT_S) for node in started)
+            return all(response.status == 200 for response in responses)
 
         eventually("the nodes are ready", are_ready)
 
