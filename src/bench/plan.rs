@@ -82,7 +82,7 @@ pub struct BenchPlan {
     pub leases_per_session: u16,
     /// API addresses of the members, from which metrics are scraped.
     pub members: Vec<String>,
-    /// Node processes whose CPU and memory are read from /proc.
+    /// Node processes whose CPU and memory are measured.
     pub pids: Vec<u32>,
 }
 

@@ -7,18 +7,14 @@
 //! time. A stall then shows in every operation that it delayed.
 //!
 //! A dedicated thread admits operations as they become due, and any idle client takes the next one.
-//! The thread sleeps on a `timerfd`, because tokio's timers have a resolution of 1 ms. Operations
-//! that no client has taken when the run finishes are reported as missed.
+//! The thread has its own timer, because tokio's timers have a resolution of 1 ms. Operations that
+//! no client has taken when the run finishes are reported as missed.
 
-use std::fs::File;
-use std::io::{self, Read as _};
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
-    timerfd_settime,
-};
+use oarlock_platform::platform;
 use tokio::sync::Semaphore;
 
 /// Minimum sleep of the pacer. Operations that become due meanwhile are admitted as a batch.
@@ -78,8 +74,7 @@ impl Pacer {
 
     /// Admits due operations until the run is finished. Blocks the calling thread.
     pub(crate) fn run(&self, stop: &AtomicBool) -> io::Result<()> {
-        let mut timer =
-            File::from(timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?);
+        let mut wait = platform().precise_timer()?;
         let mut admitted = 0;
         while !stop.load(Relaxed) {
             let now = Instant::now();
@@ -94,7 +89,7 @@ impl Pacer {
                 break;
             }
             let next = self.schedule.scheduled_at(due).saturating_duration_since(now);
-            wait(&mut timer, next.clamp(SLEEP_MIN, SLEEP_MAX))?;
+            wait(next.clamp(SLEEP_MIN, SLEEP_MAX))?;
         }
         // Wake all waiting clients. Operations that were admitted but not taken never start.
         self.admitted.close();
@@ -108,15 +103,6 @@ impl Pacer {
             (self.taken.load(Relaxed)..due).map(|number| self.schedule.scheduled_at(number));
         starts.take_while(move |scheduled_at| *scheduled_at < end)
     }
-}
-
-/// Blocks the calling thread for `time`, using the kernel timer.
-fn wait(timer: &mut File, time: Duration) -> io::Result<()> {
-    let after = Timespec::try_from(time).map_err(io::Error::other)?;
-    let once = Itimerspec { it_interval: Timespec::default(), it_value: after };
-    timerfd_settime(&*timer, TimerfdTimerFlags::empty(), &once)?;
-    let mut expirations = [0; 8];
-    timer.read_exact(&mut expirations)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
+use oarlock_platform::platform;
 use rustix::process::{Signal, getpid};
 use tokio::signal::unix::{self, SignalKind, signal};
 
@@ -20,7 +21,7 @@ impl Signals {
     /// Registers handlers for `signals`. A signal that was inherited as ignored, as under `nohup`
     /// or in a script's background job, stays ignored in this process and its children.
     pub(super) fn of(signals: &[Signal]) -> Self {
-        let ignored = ignored();
+        let ignored = platform().ignored_signals();
         let handled = signals.iter().filter(|it| !ignored.contains(it.as_raw()));
         let stream = |it: &Signal| Some((*it, signal(SignalKind::from_raw(it.as_raw())).ok()?));
         Self(handled.filter_map(stream).collect())
@@ -54,40 +55,6 @@ pub(super) fn exit_by_signal(signal: Signal) {
         return;
     }
     // SIGQUIT dumps core. Only the command's core dump is useful.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
+    platform().disable_core_dump();
     let _ = signal_hook::low_level::emulate_default_handler(signal.as_raw());
-}
-
-/// The mask of signals that this process ignores. Bit 0 is signal 1.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct IgnoredSignals(u64);
-
-pub(super) fn ignored() -> IgnoredSignals {
-    IgnoredSignals::read(&std::fs::read_to_string("/proc/self/status").unwrap_or_default())
-}
-
-impl IgnoredSignals {
-    /// Parses the contents of `/proc/PID/status`.
-    fn read(status: &str) -> Self {
-        let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-        Self(mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0))
-    }
-
-    pub(super) fn contains(self, signal: i32) -> bool {
-        self.0 >> (signal - 1) & 1 == 1
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ignored_signals_are_parsed_from_proc_status() {
-        let status = "Name:\toarlock\nSigBlk:\t0000000000000000\nSigIgn:\t0000000000001003\n";
-        let ignored = IgnoredSignals::read(status);
-        assert_eq!([1, 2, 15].map(|signal| ignored.contains(signal)), [true, true, false]);
-        assert!(!IgnoredSignals::read("").contains(1));
-    }
 }

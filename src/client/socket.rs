@@ -3,10 +3,12 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use oarlock_platform::platform;
 use oarlock_text::text;
 use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -30,7 +32,6 @@ const PROBE_EVERY: Duration = Duration::from_secs(5);
 /// TCP user timeout: the connection fails if neither data nor probes are acknowledged for this
 /// long. Linux then ignores the probe count, so one lost probe is harmless. Other systems count
 /// probes.
-#[cfg(any(target_os = "linux", target_os = "android"))]
 const DEAD_PEER_MS: u32 = 20_000;
 
 /// The client's byte stream to a node, either plain TCP or TLS, on which HTTP runs.
@@ -67,9 +68,7 @@ fn tune(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
     sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    sockopt::set_tcp_user_timeout(stream, DEAD_PEER_MS)?;
-    Ok(())
+    platform().set_tcp_user_timeout(stream.as_fd(), DEAD_PEER_MS)
 }
 
 /// Whether the host is a literal non-loopback IP address. Does not resolve names.

@@ -9,17 +9,10 @@
 use std::time::Duration;
 
 pub(crate) use oarlock_core::time::ms;
-use rustix::time::{ClockId, clock_gettime};
+use oarlock_platform::platform;
 use tokio::time::sleep;
 
 use crate::wire::Lease;
-
-/// A clock that also runs while the machine is suspended.
-#[cfg(any(target_os = "linux", target_os = "android", target_os = "openbsd"))]
-const CLOCK: ClockId = ClockId::Boottime;
-/// A clock that also runs while the machine is suspended, as macOS names it.
-#[cfg(not(any(target_os = "linux", target_os = "android", target_os = "openbsd")))]
-const CLOCK: ClockId = ClockId::Monotonic;
 
 /// Maximum sleep between clock reads. Timers stop while the host is suspended, so a longer timer
 /// would fire that much later after resume.
@@ -31,7 +24,7 @@ const MARGIN: Duration = Duration::from_millis(50);
 /// Time since boot, suspension included: the clock of [`Trust::until`]. All processes of a machine read the
 /// same time.
 pub fn since_boot() -> Duration {
-    Duration::try_from(clock_gettime(CLOCK)).unwrap_or_default()
+    platform().since_boot()
 }
 
 /// Sleeps until that time since boot. After a suspension it wakes within a second.

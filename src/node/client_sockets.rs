@@ -158,7 +158,6 @@ mod tests {
         assert_eq!(started.elapsed().as_secs(), 4);
     }
 
-    #[cfg(target_os = "linux")]
     #[tokio::test(start_paused = true)]
     async fn failure_to_listen_stops_node() {
         let (sockets, _) = bind().await;

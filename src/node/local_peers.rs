@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use oarlock_observe::socket_owner;
+use oarlock_platform::is_own_socket;
 use oarlock_raft::transport::stream::{Acceptor, Stream};
 use tokio::net::TcpListener;
 
@@ -22,7 +22,7 @@ pub(super) struct SameUserListener {
 
 impl SameUserListener {
     pub(super) fn new(listener: TcpListener) -> Self {
-        Self { listener, is_own: socket_owner::is_own, has_warned: false }
+        Self { listener, is_own: is_own_socket, has_warned: false }
     }
 }
 

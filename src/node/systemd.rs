@@ -7,13 +7,13 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use oarlock_platform::platform;
 use oarlock_raft::replicator::RaftReplicator;
 use oarlock_service::Service;
 use oarlock_service::replicator::ClusterStatus;
@@ -42,7 +42,7 @@ fn report(message: &str) {
 
 fn send(socket: &OsStr, message: &str) -> io::Result<()> {
     let address = match socket.as_bytes().strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
+        Some(name) => platform().abstract_socket_address(name)?,
         None => SocketAddr::from_pathname(socket)?,
     };
     let sender = UnixDatagram::unbound()?;

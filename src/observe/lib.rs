@@ -5,7 +5,6 @@
 //!
 //! - [`metrics`] implements the service's `Observer` and renders `/metrics`.
 //! - [`audit`] writes a hash-chained record of lock operations and administrative changes.
-//! - [`socket_owner`] identifies the Unix user behind a local TCP connection.
 //! - [`stopwatch`] and [`date`] provide time for metrics and HTTP headers. Protocol adapters use
 //!   them instead of reading a clock themselves.
 //!
@@ -19,5 +18,4 @@ mod limits;
 pub mod metrics;
 mod process;
 mod register;
-pub mod socket_owner;
 pub mod stopwatch;

@@ -1,9 +1,9 @@
 //! The standard `process_*` metrics, under the names that all Prometheus client libraries use.
 
 use std::fmt::Write as _;
-use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use oarlock_platform::platform;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -22,18 +22,20 @@ impl ProcessMetrics {
 
     /// Appends the metrics in text format, omitting those that the system does not provide.
     pub(crate) fn write_to(&self, page: &mut String) {
-        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let number = |name: &str| {
-            let rest = status.lines().find_map(|line| line.strip_prefix(name))?;
-            rest.split_whitespace().next()?.parse::<u64>().ok()
-        };
-        let bytes = |name| number(name).map(|kib| kib.saturating_mul(1024));
-        let open = fs::read_dir("/proc/self/fd").ok().map(|all| all.count() as u64);
+        let usage = platform().usage(None);
         for (name, help, value) in [
-            ("resident_memory_bytes", "Resident memory size in bytes", bytes("VmRSS:")),
-            ("virtual_memory_bytes", "Virtual memory size in bytes", bytes("VmSize:")),
-            ("threads", "Threads", number("Threads:")),
-            ("open_fds", "Open file descriptors", open),
+            (
+                "resident_memory_bytes",
+                "Resident memory size in bytes",
+                usage.map(|usage| usage.resident_bytes),
+            ),
+            (
+                "virtual_memory_bytes",
+                "Virtual memory size in bytes",
+                usage.map(|usage| usage.virtual_bytes),
+            ),
+            ("threads", "Threads", usage.map(|usage| usage.threads)),
+            ("open_fds", "Open file descriptors", platform().open_files()),
             (
                 "max_fds",
                 "Maximum number of open file descriptors",

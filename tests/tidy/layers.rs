@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::files::{File, fails, passes, rust};
+use crate::files::{File, TEST_LINE, fails, passes, rust};
 use crate::imports::imports;
 use crate::text::{line_of, words};
 
@@ -56,6 +56,7 @@ const FILES: &[&str] = &[
     "src/cli/",
     "src/bench/",
     "src/observe/",
+    "src/platform/",
     "src/tls/",
     "src/prove/report/",
     // A resource that checks fencing tokens stores them itself; it has no oarlock node.
@@ -67,6 +68,10 @@ const FILES: &[&str] = &[
 ];
 
 const PRINTERS: &[&str] = &["src/main.rs", "src/cli/", "src/bench/"];
+
+/// Text that depends on the operating system. The compiler finds the remaining Linux-only calls, in
+/// `tests/macos/check`.
+const LINUX_ONLY: &[&str] = &["target_os", "target_vendor", "os::linux", "\"/proc", "\"/sys"];
 
 const SRC: &[&str] = &["src/"];
 
@@ -127,6 +132,19 @@ fn banned_calls_occur_only_in_allowed_paths() {
     passes(banned("src/service/a.rs", "#[cfg(test)]\nmod tests {\n    use std::fs::read;\n}\n"));
 }
 
+/// The binary must compile and run on macOS, which few contributors can test.
+#[test]
+fn linux_only_code_occurs_only_in_platform_package() {
+    passes(linux_only_code(&rust()));
+
+    let check = |path: &str, text: &str| linux_only_code(&[File::new(path, text)]);
+    for text in ["#[cfg(target_os = \"linux\")]\n", "fn a() { read(\"/proc/1/stat\"); }\n"] {
+        fails(check("src/cli/a.rs", text), "src/cli/a.rs:1:");
+        passes(check("src/platform/a.rs", text));
+    }
+    passes(check("src/cli/a.rs", "#[cfg(test)]\nmod tests {\n    use std::os::linux;\n}\n"));
+}
+
 /// After a file is moved, a ban on its old path would silently check nothing.
 #[test]
 fn ban_prefixes_match_existing_files() {
@@ -161,6 +179,27 @@ fn mixed_protocols(files: &[File]) -> Vec<String> {
                 && is_protocol(other)
             {
                 violations.push(format!("{}: imports another protocol, `{other}`", file.path));
+            }
+        }
+    }
+    violations
+}
+
+fn linux_only_code(files: &[File]) -> Vec<String> {
+    let is_portable = |file: &&File| {
+        file.is_production()
+            && file.path.starts_with("src/")
+            && !file.path.starts_with("src/platform/")
+    };
+    let mut violations = Vec::new();
+    for file in files.iter().filter(is_portable) {
+        // The paths are string literals, which `production` removes, so search the original text.
+        let production = file.production();
+        for (index, (line, code)) in file.text.lines().zip(production.lines()).enumerate() {
+            let found = LINUX_ONLY.iter().find(|text| line.contains(*text));
+            if let Some(text) = found.filter(|_| code != TEST_LINE) {
+                let place = format!("{}:{}", file.path, index + 1);
+                violations.push(format!("{place}: `{text}` is not portable: use `src/platform`"));
             }
         }
     }

@@ -115,36 +115,13 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
+/// Returns the name of the current user. Variables such as `USER` are unreliable: they name a
+/// different user under sudo, and are unset under cron and in containers.
 fn user() -> String {
-    let passwd = std::fs::read("/etc/passwd").unwrap_or_default();
-    user_name(rustix::process::getuid().as_raw(), &String::from_utf8_lossy(&passwd))
+    let name = oarlock_platform::platform().user_name();
+    name.unwrap_or_else(|| format!("uid-{}", rustix::process::getuid().as_raw()))
 }
 
 fn host() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
-}
-
-/// Looks up a user name in the contents of `/etc/passwd`. Variables such as `USER` are unreliable:
-/// they name a different user under sudo, and are unset under cron and in containers.
-fn user_name(uid: u32, passwd: &str) -> String {
-    let uid = uid.to_string();
-    let name = passwd.lines().find_map(|line| {
-        let mut fields = line.split(':');
-        let name = fields.next().filter(|name| !name.is_empty())?;
-        (fields.nth(1) == Some(uid.as_str())).then(|| name.to_owned())
-    });
-    name.unwrap_or_else(|| format!("uid-{uid}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn user_name_is_looked_up_by_uid() {
-        let passwd = "root:x:0:0:root:/:/bin/sh\n\nann:x:1000:1000:Ann,,,:/:/bin/sh\n";
-        assert_eq!(user_name(1000, passwd), "ann");
-        assert_eq!(user_name(0, passwd), "root");
-        assert_eq!(user_name(10_001, passwd), "uid-10001");
-    }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use oarlock_node::FirstStart;
 use oarlock_node::config::{Config, LogFormat};
+use oarlock_platform::platform;
 use oarlock_service::telemetry::traces::{Settings, Traces};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::AsyncReadExt;
@@ -88,19 +89,18 @@ fn apply_state_directory(config: &mut Config, dir: PathBuf) -> Result<(), CliErr
 /// globally. Only `serve` does this, because the command of `oarlock run` would inherit the
 /// setting. Must be called before any other thread starts.
 pub(crate) fn avoid_huge_pages() {
-    // Older kernels do not support this call.
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    platform().disable_huge_pages();
 }
 
 /// File descriptors that a node needs in addition to client connections.
 const FILES_OF_NODE: usize = 512;
 
-/// Raises the open file limit to the hard limit, and lowers `connections_max` to fit. Most shells
+/// Raises the open file limit as far as possible, and lowers `connections_max` to fit. Most shells
 /// and containers start with 1,024, and clients must not use up the descriptors that the log needs.
 fn raise_file_limit(config: &mut Config) {
     let limit = getrlimit(Resource::Nofile);
     // If this fails, the current limit stays in effect.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: platform().open_files_max(), ..limit });
     let Some(most) = getrlimit(Resource::Nofile).current else { return };
     let spare = usize::try_from(most).unwrap_or(usize::MAX).saturating_sub(FILES_OF_NODE);
     // The Redis listener has its own `connections_max` connections.
@@ -146,6 +146,9 @@ pub(crate) async fn run(serve: ServeArgs, mut config: Config) -> Result<(), CliE
     log_to_stderr(&config)?;
     let version = env!("CARGO_PKG_VERSION");
     tracing::info!(version, data_dir = %config.data_dir.display(), "starting oarlock");
+    if !platform().is_linux() {
+        tracing::warn!("this node is for development only; run production nodes on Linux");
+    }
     config.doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
     raise_file_limit(&mut config);
     #[cfg(feature = "proof")]

@@ -1,15 +1,23 @@
 //! Finds and signals all descendants of a process, across process groups and sessions.
 //!
 //! Signalling a process group is not enough, because a command can start processes in new groups or
-//! daemonize them. The tree is therefore read from `/proc`. [`adopt_orphans`] keeps it connected: a
-//! descendant whose parent exits is reparented to this process.
+//! daemonize them. The tree is therefore derived from the parents in the system's process table.
+//!
+//! A process whose parent exits would drop out of that tree. On Linux, the root adopts it. On other
+//! systems, each scan recognizes such an orphan if an earlier scan saw it in the tree, or if it is
+//! in the process group of the command or of a member. That misses a daemon which left the group
+//! and lost its parent between two scans, so [`warn_of_untracked_orphans`] tells the user.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::os::fd::OwnedFd;
+use std::time::Duration;
 
+use oarlock_platform::{Process, platform};
 use rustix::io::{Errno, Result};
-use rustix::process::{Pid, Signal, getpgid, kill_process, kill_process_group};
+use rustix::process::{
+    Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group,
+};
+
+use crate::cli::run::log_line;
 
 /// The process name of the watchdog. It differs from the binary's name, so that the watchdog
 /// survives `killall -9 oarlock` and can terminate the command.
@@ -21,97 +29,11 @@ const SIGNAL_FORWARDER: &str = "timeout";
 /// Maximum number of scans for processes that were forked while others were being stopped. Only a
 /// command that forks endlessly needs more, and the next call finds the remainder.
 const ROUNDS_MAX: usize = 50;
+/// Interval for polling a tree whose exit is not reported by SIGCHLD.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Makes this process a child subreaper. On systems other than Linux, orphans leave the tree.
-pub(super) fn adopt_orphans() {
-    #[cfg(target_os = "linux")]
-    let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
-}
-
-/// The fields of `/proc/PID/stat` that are needed to walk the tree.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Process {
-    pid: Pid,
-    name: String,
-    is_dead: bool,
-    parent: i32,
-    group: i32,
-    /// Start time in clock ticks since boot. Distinguishes the process from a later one that reuses
-    /// its id.
-    start_ticks: u64,
-}
-
-impl Process {
-    /// Parses `pid (name) state parent group …`. The name may contain spaces and parentheses.
-    fn parse(stat: &str) -> Option<Self> {
-        let (head, rest) = stat.rsplit_once(')')?;
-        let (pid, name) = head.split_once(" (")?;
-        let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-        Some(Self {
-            pid: Pid::from_raw(pid.parse().ok()?)?,
-            name: name.to_owned(),
-            // A process whose main thread has exited shows as a zombie while its other threads
-            // still run.
-            is_dead: ["Z", "X"].contains(fields.first()?) && ["0", "1"].contains(fields.get(17)?),
-            parent: fields.get(1)?.parse().ok()?,
-            group: fields.get(2)?.parse().ok()?,
-            start_ticks: fields.get(19)?.parse().ok()?,
-        })
-    }
-
-    fn read(pid: &str) -> Option<Self> {
-        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-        Self::parse(&String::from_utf8_lossy(&stat))
-    }
-
-    fn id(&self) -> i32 {
-        self.pid.as_raw_pid()
-    }
-}
-
-/// Returns the process group of a process, or `None` if the group is outside this container.
-pub(super) fn group_of(pid: Pid) -> Option<Pid> {
-    match Process::read(&pid.as_raw_pid().to_string()) {
-        Some(process) => Pid::from_raw(process.group),
-        None => getpgid(Some(pid)).ok(),
-    }
-}
-
-/// Lists all processes. The list is empty on a system without `/proc`.
-fn processes() -> Vec<Process> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| Process::read(entry.file_name().to_str()?)).collect()
-}
-
-/// A reference to a process for sending signals. With a pidfd, it is safe against the reuse of
-/// process ids.
-pub(super) enum ProcessHandle {
-    #[cfg(target_os = "linux")]
-    File(OwnedFd),
-    /// Fallback if the kernel has no `pidfd_open`, or no file descriptor is available.
-    Id(Pid),
-}
-
-impl ProcessHandle {
-    /// Returns `None` if the process no longer exists.
-    pub(super) fn open(pid: Pid) -> Option<Self> {
-        #[cfg(target_os = "linux")]
-        match rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()) {
-            Ok(file) => return Some(Self::File(file)),
-            Err(Errno::SRCH) => return None,
-            Err(_) => {}
-        }
-        Some(Self::Id(pid))
-    }
-
-    pub(super) fn send(&self, signal: Signal) -> Result<()> {
-        match self {
-            #[cfg(target_os = "linux")]
-            Self::File(file) => rustix::process::pidfd_send_signal(file, signal),
-            Self::Id(pid) => kill_process(*pid, signal),
-        }
-    }
-}
+/// Processes by their id and [start time](Process::start).
+pub(super) type MemberIds = BTreeSet<(i32, String)>;
 
 /// Processes that cannot be signalled because they belong to another user, each as `name (pid)`.
 pub(super) type ForeignProcesses = Vec<String>;
@@ -119,6 +41,10 @@ pub(super) type ForeignProcesses = Vec<String>;
 /// All descendants of a root process, excluding the root itself.
 pub(super) struct ProcessTree {
     root: Pid,
+    /// The process group in which the command starts. The watchdog leads it.
+    command_group: Pid,
+    /// The members at the latest scan. Empty on a system that adopts orphans.
+    tracked: MemberIds,
     /// Unrelated children of the root. They and their descendants are not part of the tree.
     excluded: BTreeSet<i32>,
     /// Process groups that have received the most recent signal.
@@ -128,16 +54,78 @@ pub(super) struct ProcessTree {
 }
 
 impl ProcessTree {
-    pub(super) fn below(root: Pid) -> Self {
-        let (excluded, reached, led) = Default::default();
-        Self { root, excluded, reached, led }
+    pub(super) fn below(root: Pid, command_group: Pid) -> Self {
+        Self {
+            root,
+            command_group,
+            tracked: MemberIds::new(),
+            excluded: BTreeSet::new(),
+            reached: BTreeSet::new(),
+            led: BTreeSet::new(),
+        }
     }
 
-    /// Creates a tree that excludes the current children of `root`.
-    pub(super) fn from_now_on(root: Pid) -> Self {
-        let root_id = root.as_raw_pid();
-        let children = processes().into_iter().filter(|it| it.parent == root_id);
-        Self { excluded: children.map(|it| it.id()).collect(), ..Self::below(root) }
+    /// Excludes the children that the root has among `processes`.
+    pub(super) fn excluding(self, processes: &[Process]) -> Self {
+        let children = processes.iter().filter(|process| process.parent == self.root.as_raw_pid());
+        Self { excluded: children.map(Process::id).collect(), ..self }
+    }
+
+    /// Returns the members at the latest scan, if the system cannot adopt orphans.
+    pub(super) fn tracked(&self) -> MemberIds {
+        self.tracked.clone()
+    }
+
+    /// Adds members that another scan has found, so that they remain members as orphans.
+    pub(super) fn track(&mut self, members: MemberIds) {
+        self.tracked.extend(members);
+    }
+
+    /// Records the current members, so that they remain members if their parents exit. Does nothing
+    /// on a system that adopts orphans.
+    pub(super) fn track_members(&mut self) {
+        if !platform().can_adopt_orphans() {
+            self.scan();
+        }
+    }
+
+    /// Lists all processes of the system, with the orphans of this tree attached to it. The list is
+    /// empty if the system cannot provide one.
+    fn scan(&mut self) -> Vec<Process> {
+        let mut all = platform().processes();
+        if !platform().can_adopt_orphans() && !all.is_empty() {
+            self.attach_orphans(&mut all);
+        }
+        all
+    }
+
+    /// Changes the parent of each recognized orphan to the leader of its process group if that is a
+    /// member, and to the root otherwise. Then records the members for the next scan.
+    fn attach_orphans(&mut self, all: &mut [Process]) {
+        // An attached orphan can lead a process group with further orphans.
+        for _ in 0..ROUNDS_MAX {
+            let members: BTreeSet<i32> =
+                self.members(all, |_| true).into_iter().map(Process::id).collect();
+            let is_detached = |process: &&Process| {
+                let belongs = process.group == self.command_group.as_raw_pid()
+                    || members.contains(&process.group)
+                    || self.tracked.contains(&member_id(process));
+                belongs && process.pid != self.root && !members.contains(&process.id())
+            };
+            let detached: BTreeSet<i32> = all.iter().filter(is_detached).map(Process::id).collect();
+            if detached.is_empty() {
+                break;
+            }
+
+            for process in all.iter_mut() {
+                if detached.contains(&process.id()) && !detached.contains(&process.parent) {
+                    let has_leader = members.contains(&process.group);
+                    process.parent =
+                        if has_leader { process.group } else { self.root.as_raw_pid() };
+                }
+            }
+        }
+        self.tracked = self.members(all, |_| true).into_iter().map(member_id).collect();
     }
 
     /// Returns the descendants in breadth-first order, so parents precede their children. Skips
@@ -160,10 +148,20 @@ impl ProcessTree {
     }
 
     /// Returns `name (pid)` for each live descendant.
-    pub(super) fn names(&self) -> Vec<String> {
-        let all = processes();
-        let members = self.members(&all, |_| true).into_iter().filter(|it| !it.is_dead);
+    pub(super) fn names(&mut self) -> Vec<String> {
+        let all = self.scan();
+        let members = self.members(&all, |_| true).into_iter().filter(|member| !member.is_dead);
         members.map(name).collect()
+    }
+
+    /// Returns true if all descendants have exited.
+    pub(super) fn is_empty(&mut self) -> bool {
+        let all = self.scan();
+        if all.is_empty() && !platform().can_adopt_orphans() {
+            // A failed scan must not release the lock while the command runs.
+            return test_kill_process_group(self.command_group).is_err();
+        }
+        self.members(&all, |_| true).iter().all(|member| member.is_dead)
     }
 
     /// Sends a signal to all descendants.
@@ -181,9 +179,9 @@ impl ProcessTree {
     /// subtree of a nested `oarlock run` is skipped, because that process forwards the signal
     /// itself.
     pub(super) fn signal_rest(&mut self, signal: Signal) -> ForeignProcesses {
-        let all = processes();
+        let all = self.scan();
         if all.is_empty() {
-            let _ = send_to_group(self.root, signal);
+            let _ = send_to_group(self.command_group, signal);
         }
         let mut foreign = ForeignProcesses::new();
         let tree: BTreeSet<i32> = self.members(&all, |_| true).iter().map(|it| it.id()).collect();
@@ -206,7 +204,10 @@ impl ProcessTree {
                 self.reached.insert(group);
                 Pid::from_raw(group).map_or(Ok(()), |group| send_to_group(group, signal))
             };
-            if sent == Err(Errno::PERM) && !member.is_dead {
+            // macOS also denies a signal to a group whose members have all just exited.
+            let is_denied =
+                sent == Err(Errno::PERM) && test_kill_process(member.pid) == Err(Errno::PERM);
+            if is_denied && !member.is_dead {
                 foreign.push(name(member));
             }
         }
@@ -215,29 +216,25 @@ impl ProcessTree {
 
     /// Sends SIGKILL to all descendants. They are all stopped first, so that none can fork, or
     /// observe the death of another and proceed to its next step.
-    pub(super) fn kill(&self) -> ForeignProcesses {
+    pub(super) fn kill(&mut self) -> ForeignProcesses {
         let mut stopped = Vec::new();
         let mut known = BTreeSet::new();
         let mut is_confirmed = false;
         for _ in 0..ROUNDS_MAX {
-            let all = processes();
+            let all = self.scan();
             if all.is_empty() {
-                let _ = kill_process_group(self.root, Signal::KILL);
+                let _ = kill_process_group(self.command_group, Signal::KILL);
             }
             let members = self.members(&all, |_| true).into_iter();
-            let new: Vec<_> =
-                members.filter(|it| known.insert((it.id(), it.start_ticks))).collect();
+            let new: Vec<_> = members.filter(|member| known.insert(member_id(member))).collect();
             // A scan misses a process whose parent exits during that scan, so two consecutive scans
             // must find nothing new.
             if new.is_empty() && std::mem::replace(&mut is_confirmed, true) {
                 break;
             }
             is_confirmed = new.is_empty();
-            for process in new.into_iter().filter(|it| !it.is_dead) {
-                let Some(handle) = ProcessHandle::open(process.pid) else { continue };
-                // The process id may have been reused before the handle was opened.
-                let now = Process::read(&process.id().to_string());
-                if now.is_some_and(|now| now.start_ticks == process.start_ticks) {
+            for process in new.into_iter().filter(|process| !process.is_dead) {
+                if let Some(handle) = platform().open_process(process.pid, Some(&process.start)) {
                     // If this fails, so does the SIGKILL below, which reports it.
                     let _ = handle.send(Signal::STOP);
                     stopped.push((name(process), handle));
@@ -252,6 +249,20 @@ impl ProcessTree {
             .map(|(name, _)| name)
             .collect()
     }
+}
+
+/// Warns that a command which was stopped may have left daemons that no scan could find.
+pub(super) fn warn_of_untracked_orphans() {
+    if !platform().can_adopt_orphans() {
+        log_line(
+            "if the command started a daemon, it may still be running; only on Linux can `oarlock \
+             run` find a process that has left its parent and its process group",
+        );
+    }
+}
+
+fn member_id(process: &Process) -> (i32, String) {
+    (process.id(), process.start.clone())
 }
 
 fn name(process: &Process) -> String {
@@ -272,31 +283,67 @@ fn send_to_group(group: Pid, signal: Signal) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn process(pid: i32, parent: i32, name: &str) -> Process {
-        let stat = format!("{pid} ({name}) S {parent} 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 1 0 55 0 0");
-        Process::parse(&stat).expect("a process")
+    const ROOT: i32 = 10;
+
+    fn tree() -> ProcessTree {
+        let root = Pid::from_raw(ROOT).expect("an id");
+        ProcessTree::below(root, root)
     }
 
-    #[test]
-    fn proc_stat_parses_with_any_process_name() {
-        let read = process(9, 8, "a) S (b");
-        assert_eq!((read.id(), read.name.as_str(), read.parent), (9, "a) S (b", 8));
-        assert_eq!((read.group, read.start_ticks, read.is_dead), (7, 55, false));
-        assert_eq!(Process::parse("9 (a"), None);
-        let zombie = |threads: &str| {
-            let stat = format!("9 (a) Z 8 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 {threads} 0 55 0 0");
-            Process::parse(&stat).expect("a process").is_dead
+    /// Creates a process table from rows of id, parent and process group.
+    fn table(rows: &[(i32, i32, i32)]) -> Vec<Process> {
+        let process = |&(id, parent, group)| Process {
+            pid: Pid::from_raw(id).expect("an id"),
+            name: "sh".to_owned(),
+            is_dead: false,
+            parent,
+            group,
+            start: "noon".to_owned(),
         };
-        assert!(zombie("1") && !zombie("2"), "a process lives on without its first thread");
+        rows.iter().map(process).collect()
+    }
+
+    fn member_ids(tree: &ProcessTree, all: &[Process]) -> Vec<i32> {
+        tree.members(all, |_| true).into_iter().map(Process::id).collect()
+    }
+
+    fn members_with_orphans(tree: &mut ProcessTree, mut all: Vec<Process>) -> Vec<i32> {
+        tree.attach_orphans(&mut all);
+        member_ids(tree, &all)
     }
 
     #[test]
     fn process_tree_lists_parents_first_and_skips_excluded() {
-        let all = [(2, 4), (3, 1), (4, 3), (5, 9), (6, 1), (7, 6), (1, 0)]
-            .map(|(pid, parent)| process(pid, parent, "a"));
-        let mut tree = ProcessTree::below(Pid::INIT);
-        tree.excluded.insert(6);
-        let members: Vec<i32> = tree.members(&all, |_| true).iter().map(|it| it.id()).collect();
-        assert_eq!(members, [3, 4, 2]);
+        let earlier = table(&[(6, ROOT, 6)]);
+        let all = table(&[(2, 4, 2), (3, ROOT, 3), (4, 3, 3), (5, 9, 5), (6, ROOT, 6), (7, 6, 6)]);
+        assert_eq!(member_ids(&tree().excluding(&earlier), &all), [3, 4, 2]);
+    }
+
+    #[test]
+    fn orphans_are_found_by_process_group() {
+        // 20 is an orphan in the command's group. Its child 21 leads the group of the orphan 22.
+        // 30 is a daemon, which cannot be told from a process of another program.
+        let all = table(&[(ROOT, 1, ROOT), (22, 1, 21), (21, 20, 21), (20, 1, ROOT), (30, 1, 30)]);
+        assert_eq!(members_with_orphans(&mut tree(), all), [20, 21, 22]);
+    }
+
+    #[test]
+    fn member_of_earlier_scan_stays_member_as_orphan() {
+        let mut tree = tree();
+        let connected = table(&[(20, ROOT, ROOT), (21, 20, 21), (22, 21, 22)]);
+        assert_eq!(members_with_orphans(&mut tree, connected), [20, 21, 22]);
+
+        let orphaned = table(&[(22, 21, 22), (21, 1, 21)]);
+        assert_eq!(members_with_orphans(&mut tree, orphaned), [21, 22]);
+    }
+
+    #[test]
+    fn process_that_reuses_id_of_member_is_no_member() {
+        let mut tree = tree();
+        assert_eq!(members_with_orphans(&mut tree, table(&[(21, ROOT, 21)])), [21]);
+
+        let mut reused = table(&[(21, 1, 21)]);
+        reused[0].start = "evening".to_owned();
+        assert!(members_with_orphans(&mut tree, reused).is_empty());
     }
 }

@@ -4,12 +4,13 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use oarlock_platform::platform;
 use rustix::process::{Signal, getpid};
 use tokio::time::sleep;
 
 use crate::cli::CliError;
 use crate::cli::run::children::Children;
-use crate::cli::run::process_tree::{ProcessTree, adopt_orphans};
+use crate::cli::run::process_tree::ProcessTree;
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::watchdog_ipc::WatchdogProcess;
 use crate::cli::signals::{FORWARDED_SIGNALS, Signals, is_termination};
@@ -34,11 +35,18 @@ impl RunSetup {
         let signals = Signals::of(&FORWARDED_SIGNALS);
         let children = Children::new()
             .map_err(|error| CliError::node(format!("cannot monitor child processes: {error}")))?;
-        let tree = ProcessTree::from_now_on(getpid());
-        adopt_orphans();
+        let earlier_processes = platform().processes();
+        if earlier_processes.is_empty() && !platform().can_adopt_orphans() {
+            return Err(CliError::node(
+                "cannot list processes with /bin/ps, so the command could not be supervised",
+            ));
+        }
+
+        platform().adopt_orphans();
         let guard = WatchdogProcess::start().map_err(|error| {
             CliError::node(format!("cannot start the watchdog process: {error}"))
         })?;
+        let tree = ProcessTree::below(getpid(), guard.pid).excluding(&earlier_processes);
         Ok(Self { signals, terminal: Terminal::open(), children, tree, guard })
     }
 

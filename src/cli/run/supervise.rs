@@ -7,12 +7,13 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use oarlock_client::{LockGuard, Loss, Trust, since_boot};
+use oarlock_platform::{ProcessHandle, platform};
 use rustix::process::{Pid, Signal, WaitStatus, kill_current_process_group, kill_process_group};
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 use crate::cli::CliError;
-use crate::cli::run::process_tree::{ProcessHandle, ProcessTree};
+use crate::cli::run::process_tree::{POLL_INTERVAL, ProcessTree, warn_of_untracked_orphans};
 use crate::cli::run::setup::{BRIEF_WAIT, RunSetup};
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::watchdog::{KILL_EVERY, PermissionWarning, sleep_until_optional};
@@ -26,8 +27,6 @@ const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const LEFTOVER_WARNING_AFTER: Duration = Duration::from_secs(2);
 /// Maximum margin between SIGKILL and the local lease deadline.
 const KILL_BEFORE_MAX: Duration = Duration::from_secs(2);
-/// Interval for polling the process tree after the watchdog has died.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The cause of the command's exit: the command itself, a lost lock, or `--at-most`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -124,13 +123,13 @@ impl<'a> Supervisor<'a> {
             return Err(CliError::node(text));
         };
         Ok(Self {
-            tree: ProcessTree::below(ready.guard.pid),
+            tree: ProcessTree::below(ready.guard.pid, ready.guard.pid),
             run,
             ready,
             stop_before,
             continues,
             command,
-            handle: ProcessHandle::open(command),
+            handle: platform().open_process(command, None),
             has_watchdog: true,
             permission_warning: PermissionWarning::default(),
             status: None,
@@ -169,7 +168,7 @@ impl<'a> Supervisor<'a> {
                     None => self.on_watchdog_exit(lock).await,
                 },
                 child = self.ready.children.next() => self.on_child_event(child),
-                signal = self.ready.signals.next() => self.forward_signal(signal),
+                signal = self.ready.signals.next() => self.forward_signal(signal).await,
                 Some(trust) = renewals.next(), if self.run.on_lost == OnLost::End => {
                     if let Some(deadlines) = deadlines(trust, self.stop_before) {
                         self.ready.guard.send_command(WatchdogCommand::Renewed(deadlines)).await;
@@ -180,7 +179,7 @@ impl<'a> Supervisor<'a> {
                     let build = self.run.terms.build;
                     if others.report_waiter(&wanted, build, &names(lock)) && self.stop_signal.is_none() {
                         self.gives_way = true;
-                        self.terminate_tree(Signal::TERM);
+                        self.terminate_tree(Signal::TERM).await;
                     }
                 }
                 (what, why) = &mut lost, if !is_lost => {
@@ -200,13 +199,16 @@ impl<'a> Supervisor<'a> {
                 () = sleep_until_optional(self.terminal_check_at) => {
                     self.terminal_check_at = None;
                     if self.ready.is_terminal_closed() {
-                        self.terminate_tree(Signal::HUP);
+                        self.terminate_tree(Signal::HUP).await;
                     }
                 }
                 () = sleep(POLL_INTERVAL), if !self.has_watchdog => self.poll_tree(),
             }
         }
         self.report_reason(lock).await;
+        if self.is_cut_off() {
+            warn_of_untracked_orphans();
+        }
         let had_terminal = self.return_terminal().await;
         self.ready.guard.send_command(WatchdogCommand::Done).await;
         let status = self.status.unwrap_or(ExitStatus::from_raw(UNKNOWN_STATUS));
@@ -223,9 +225,12 @@ impl<'a> Supervisor<'a> {
     /// Returns true when there is nothing left to wait for. Background processes may outlive a
     /// command that exited normally, but not one that was told to stop or died of a signal.
     fn is_over(&self) -> bool {
-        let is_cut_off =
-            |status: ExitStatus| status.signal().is_some() || self.stop_signal.is_some();
-        self.status.is_some_and(|status| self.is_tree_empty || !is_cut_off(status))
+        self.status.is_some() && (self.is_tree_empty || !self.is_cut_off())
+    }
+
+    /// Returns true if the command was told to stop or died of a signal.
+    fn is_cut_off(&self) -> bool {
+        self.stop_signal.is_some() || self.status.is_some_and(|status| status.signal().is_some())
     }
 
     fn on_report(&mut self, report: &WatchdogReport) {
@@ -247,7 +252,8 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Handles a reaped child. After the watchdog has died, the command is a child of this process.
+    /// Handles a reaped child. After the watchdog has died, the command is a child of this process,
+    /// if the system lets it adopt orphans.
     fn on_child_event(&mut self, child: Option<(Pid, WaitStatus)>) {
         if let Some((pid, status)) = child
             && pid == self.command
@@ -276,10 +282,10 @@ impl<'a> Supervisor<'a> {
     /// Forwards a signal. Services use SIGHUP, SIGUSR1 and SIGUSR2 to reload or rotate logs, so
     /// these go only to the command. Termination signals, including the SIGHUP of a closed
     /// terminal, go to the whole tree.
-    fn forward_signal(&mut self, signal: Signal) {
+    async fn forward_signal(&mut self, signal: Signal) {
         let is_for_all = is_termination(signal) && signal != Signal::HUP;
         if is_for_all || signal == Signal::HUP && self.ready.is_terminal_closed() {
-            return self.terminate_tree(signal);
+            return self.terminate_tree(signal).await;
         }
         if signal == Signal::HUP && self.ready.terminal.is_some() {
             // SIGHUP can arrive slightly before the terminal is closed.
@@ -292,8 +298,15 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Sends a termination signal to the whole tree.
-    fn terminate_tree(&mut self, signal: Signal) {
+    async fn terminate_tree(&mut self, signal: Signal) {
         self.stop_signal = Some(signal);
+
+        // The signal can create orphans, which the watchdog must still wait for and kill.
+        self.tree.track_members();
+        let members = self.tree.tracked();
+        if !members.is_empty() {
+            self.ready.guard.send_command(WatchdogCommand::Track(members)).await;
+        }
         self.permission_warning.warn_once(&self.tree.signal(signal));
     }
 
@@ -303,7 +316,7 @@ impl<'a> Supervisor<'a> {
             self.stop_signal = Some(Signal::TERM);
             self.ready.guard.send_command(WatchdogCommand::End { kill_at }).await;
         } else {
-            self.terminate_tree(Signal::TERM);
+            self.terminate_tree(Signal::TERM).await;
             self.kill_at = Some(self.kill_at.unwrap_or(Duration::MAX).min(kill_at));
         }
     }
@@ -356,6 +369,7 @@ impl<'a> Supervisor<'a> {
     async fn on_watchdog_exit(&mut self, lock: &LockGuard) {
         self.has_watchdog = false;
         self.is_stopped_by_watchdog = false;
+        self.ready.tree.track(self.tree.tracked());
         std::mem::swap(&mut self.tree, &mut self.ready.tree);
         // A SIGKILL to the process group kills both, so the command may be exiting already.
         let command = async {
@@ -374,7 +388,7 @@ impl<'a> Supervisor<'a> {
 
     /// Checks whether the tree is empty. Polling is needed only without the watchdog's reports.
     fn poll_tree(&mut self) {
-        if self.tree.names().is_empty() {
+        if self.tree.is_empty() {
             self.is_tree_empty = true;
             // The watchdog may have reaped the command and died before reporting the status.
             self.status.get_or_insert(ExitStatus::from_raw(UNKNOWN_STATUS));
@@ -443,12 +457,13 @@ async fn first_loss(lock: &LockGuard, freeze: Option<&LockGuard>) -> (String, Lo
 async fn kill_orphans(ready: &mut RunSetup) {
     let mut permission_warning = PermissionWarning::default();
     let ended = async {
-        while !ready.tree.names().is_empty() {
+        while !ready.tree.is_empty() {
             permission_warning.warn_once(&ready.tree.kill());
             sleep(POLL_INTERVAL).await;
         }
     };
     ready.children.reap_during(ended).await;
+    warn_of_untracked_orphans();
 }
 
 /// The raw wait status for exit code 1, used if the command's status is unknown.

@@ -2,10 +2,9 @@
 
 use std::fs::File;
 
+use oarlock_platform::platform;
 use rustix::process::{Pid, getpid};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
-
-use crate::cli::run::process_tree::group_of;
 
 /// The controlling terminal of this process. Only its foreground process group can read from it and
 /// receives its signals.
@@ -19,7 +18,7 @@ impl Terminal {
 
     /// Returns true if this process is in the foreground group.
     pub(super) fn is_here(&self) -> bool {
-        group_of(getpid()).is_some_and(|group| self.is_at(group))
+        platform().process_group(getpid()).is_some_and(|group| self.is_at(group))
     }
 
     pub(super) fn is_at(&self, group: Pid) -> bool {

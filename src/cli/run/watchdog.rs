@@ -2,8 +2,8 @@
 //!
 //! `oarlock run` can be killed or suspended, and then cannot stop its command when the lease
 //! expires. The watchdog enforces the deadline independently: it terminates the whole process tree
-//! if `oarlock run` exits or fails to extend the deadline in time. It adopts orphans so that none
-//! escapes.
+//! if `oarlock run` exits or fails to extend the deadline in time. On Linux, it adopts orphans so
+//! that none escapes.
 //!
 //! The watchdog leads the command's process group, which allows it to hand the terminal back.
 
@@ -14,20 +14,20 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use oarlock_client::{since_boot, sleep_until};
+use oarlock_platform::platform;
 use rustix::process::{Pid, Signal, WaitStatus, getpid, getppid};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::CliError;
 use crate::cli::run::children::Children;
 use crate::cli::run::process_tree::{
-    ForeignProcesses, ProcessTree, WATCHDOG_NAME, adopt_orphans, group_of,
+    ForeignProcesses, POLL_INTERVAL, ProcessTree, WATCHDOG_NAME, warn_of_untracked_orphans,
 };
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::watchdog_ipc::{
     Deadlines, IpcChannel, WatchdogCommand, WatchdogReport, to_wrapper,
 };
 use crate::cli::run::{log_line, program};
-use crate::cli::signals::ignored;
 
 /// Interval at which SIGKILL is resent while processes remain.
 pub(super) const KILL_EVERY: Duration = Duration::from_millis(250);
@@ -50,6 +50,8 @@ struct Watchdog {
     is_orphaned: bool,
     /// The command and all its descendants have exited.
     is_tree_empty: bool,
+    /// Time of the next check for orphans that the system has not let this process adopt.
+    poll_at: Option<Duration>,
     permission_warning: PermissionWarning,
 }
 
@@ -77,21 +79,21 @@ pub(in crate::cli) async fn run_watchdog() -> Result<(), CliError> {
         CliError::usage(format!("this command is internal to `oarlock run`: {error}"))
     };
     survive_signals();
-    adopt_orphans();
-    // This is best effort. On failure, the process keeps its name.
-    let _ = std::fs::write("/proc/self/comm", WATCHDOG_NAME);
+    platform().adopt_orphans();
+    platform().set_process_name(WATCHDOG_NAME);
     let mut children = Children::new().map_err(failed)?;
     let (wrapper, input) = to_wrapper().map_err(failed)?;
     let mut watchdog = Watchdog {
         wrapper,
-        wrapper_group: getppid().and_then(group_of),
+        wrapper_group: getppid().and_then(|parent| platform().process_group(parent)),
         input: Some(input),
-        tree: ProcessTree::below(getpid()),
+        tree: ProcessTree::below(getpid(), getpid()),
         command: None,
         deadlines: None,
         is_stopping: false,
         is_orphaned: false,
         is_tree_empty: false,
+        poll_at: None,
         permission_warning: PermissionWarning::default(),
     };
     watchdog.wrapper.send(&WatchdogReport::Ready).await;
@@ -110,6 +112,7 @@ impl Watchdog {
             () = sleep_until_optional(stop_at), if !self.is_stopping => self.stop().await,
             () = sleep_until_optional(kill_at), if !self.is_tree_empty => self.kill(),
             child = children.next() => return self.on_child_event(child).await,
+            () = sleep_until_optional(self.poll_at) => return self.poll_tree().await,
         }
         ControlFlow::Continue(())
     }
@@ -126,6 +129,7 @@ impl Watchdog {
                 }
             }
             Some(WatchdogCommand::End { kill_at }) => self.end(kill_at).await,
+            Some(WatchdogCommand::Track(members)) => self.tree.track(members),
             Some(WatchdogCommand::ReturnTerminal) => {
                 self.return_terminal();
                 self.wrapper.send(&WatchdogReport::TerminalReturned).await;
@@ -179,16 +183,15 @@ impl Watchdog {
 
     async fn on_child_event(&mut self, child: Option<(Pid, WaitStatus)>) -> ControlFlow<()> {
         match child {
-            None if self.is_orphaned => return ControlFlow::Break(()),
-            None => {
-                self.is_tree_empty = true;
-                self.wrapper.send(&WatchdogReport::NoneLeft).await;
-            }
+            None if platform().can_adopt_orphans() => return self.on_empty_tree().await,
+            None => self.poll_at = Some(since_boot() + POLL_INTERVAL),
             Some((pid, status)) if Some(pid) == self.command => {
                 if let Some(signal) = status.stopping_signal() {
                     self.wrapper.send(&WatchdogReport::Paused(signal)).await;
                     return ControlFlow::Continue(());
                 }
+                // `oarlock run` may respond with a signal that creates further orphans.
+                self.tree.track_members();
                 self.wrapper.send(&WatchdogReport::Ended(status.as_raw())).await;
                 if self.is_stopping {
                     self.tree.signal_rest(Signal::TERM);
@@ -196,6 +199,25 @@ impl Watchdog {
             }
             Some(_adopted) => {}
         }
+        ControlFlow::Continue(())
+    }
+
+    async fn poll_tree(&mut self) -> ControlFlow<()> {
+        if self.tree.is_empty() {
+            self.poll_at = None;
+            return self.on_empty_tree().await;
+        }
+        self.poll_at = Some(since_boot() + POLL_INTERVAL);
+        ControlFlow::Continue(())
+    }
+
+    async fn on_empty_tree(&mut self) -> ControlFlow<()> {
+        if self.is_orphaned {
+            warn_of_untracked_orphans();
+            return ControlFlow::Break(());
+        }
+        self.is_tree_empty = true;
+        self.wrapper.send(&WatchdogReport::NoneLeft).await;
         ControlFlow::Continue(())
     }
 
@@ -217,7 +239,7 @@ pub(super) async fn sleep_until_optional(at: Option<Duration>) {
 /// Installs no-op handlers, so that signals sent to the process group affect only the command.
 /// Signals that are already ignored stay ignored, and the command inherits that.
 fn survive_signals() {
-    let ignored = ignored();
+    let ignored = platform().ignored_signals();
     for number in (1..=SIGNAL_MAX).filter(|number| !ignored.contains(*number)) {
         // The handler stays installed after the stream is dropped. Some signals cannot be handled,
         // so errors are ignored.

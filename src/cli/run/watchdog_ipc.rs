@@ -14,6 +14,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use oarlock_platform::platform;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -25,6 +26,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+
+use crate::cli::run::process_tree::{MemberIds, WATCHDOG_NAME};
 
 /// The times since boot at which the watchdog terminates the command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +48,9 @@ pub(super) enum WatchdogCommand {
     Renewed(Deadlines),
     /// Send SIGTERM now and SIGKILL at `kill_at`. Later renewals do not cancel this.
     End { kill_at: Duration },
+    /// These descendants may be about to lose their parents. Sent only on systems where the
+    /// watchdog cannot adopt them.
+    Track(MemberIds),
     /// Make the process group of `oarlock run` the foreground group again.
     ReturnTerminal,
     /// Exit, and leave any remaining processes running.
@@ -112,6 +118,7 @@ impl WatchdogProcess {
         pass(&ours, io::stdin())?;
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("run-guard").process_group(0).stdin(Stdio::from(OwnedFd::from(theirs)));
+        platform().prepare_process_name(&mut command, WATCHDOG_NAME);
         let pid = Pid::from_child(&command.spawn()?);
         Ok(Self { link: IpcChannel::new(ours)?, pid })
     }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use oarlock_observe::socket_owner;
+use oarlock_platform::is_own_socket;
 use oarlock_service::Service;
 use oarlock_service::access::caller::Caller;
 use oarlock_service::gateway::status::NodeState;
@@ -57,7 +57,7 @@ impl<R: Replicator> App<R> {
             client: Client::default(),
             is_for_clients: false,
             names: TrustedHosts::default(),
-            is_own_user: socket_owner::is_own,
+            is_own_user: is_own_socket,
             tracer: RequestTracer::default(),
             is_multiplexed: false,
             batch: None,

@@ -10,10 +10,12 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use oarlock_platform::platform;
 use oarlock_tls::cert_store::CertStore;
 use oarlock_tls::explain::explain;
 use oarlock_tls::name::client_in;
@@ -142,13 +144,13 @@ fn close_listener(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
 /// No data flows while a request waits for a lock, so only keep-alive probes reveal that the
 /// client's host is down. Multiple probes are sent, because one lost packet must not close a
 /// healthy connection.
-fn keep_alive(stream: &TcpStream) -> rustix::io::Result<()> {
+fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     use rustix::net::sockopt;
-    sockopt::set_tcp_user_timeout(stream, DEAD_PEER_MS)?;
+    platform().set_tcp_user_timeout(stream.as_fd(), DEAD_PEER_MS)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
-    sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)
+    Ok(sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?)
 }
 
 async fn connection<S: Protocol>(

@@ -6,13 +6,14 @@
 //! timeout.
 
 use std::io;
+use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use rustix::net::sockopt::set_tcp_user_timeout;
+use oarlock_platform::platform;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
@@ -72,10 +73,8 @@ impl WriteTimeoutSocket {
     fn sync_timeout(&mut self) -> io::Result<Pin<&mut TcpStream>> {
         let is_long = self.write_timeout.allows_slow_reader();
         if is_long != self.is_long {
-            set_tcp_user_timeout(
-                &self.socket,
-                if is_long { SLOW_READER_MS } else { DEAD_PEER_MS },
-            )?;
+            let timeout_ms = if is_long { SLOW_READER_MS } else { DEAD_PEER_MS };
+            platform().set_tcp_user_timeout(self.socket.as_fd(), timeout_ms)?;
             self.is_long = is_long;
         }
         Ok(Pin::new(&mut self.socket))

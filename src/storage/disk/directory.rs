@@ -4,8 +4,10 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use oarlock_platform::platform;
+
 use crate::disk::reserve::DiskReserve;
-use crate::disk::{Disk, Files, ReleaseReserveFn, disable_copy_on_write};
+use crate::disk::{Disk, Files, ReleaseReserveFn};
 
 /// Opens a real directory. With the feature `proof`, the configured faults are injected into it.
 ///
@@ -17,8 +19,10 @@ pub fn on_disk(dir: &Path, reserve: Option<Arc<DiskReserve>>) -> io::Result<Arc<
         reserve.map(|reserve| -> ReleaseReserveFn { Box::new(move || reserve.release()) });
     let disk = Disk { release_reserve, ..Disk::open(dir)? };
     if disk.release_reserve.is_some() {
-        // Ignore errors: most file systems do not copy on write and do not have the flag.
-        let _ = disable_copy_on_write(dir);
+        // By default, btrfs allocates new blocks for every write, so on a full disk even a write to
+        // a preallocated file fails. Errors are ignored, because most file systems do not copy on
+        // write and do not have the flag.
+        let _ = platform().disable_copy_on_write(dir);
     }
     #[cfg(feature = "proof")]
     let disk = crate::disk::faults::disk(disk)?;

@@ -34,8 +34,6 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
-
 /// An open log or snapshot file with positional reads and writes. It is a trait so that tests can
 /// substitute a simulated disk.
 pub trait FileHandle: Send + Sync {
@@ -251,22 +249,6 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         Err(error) => Err(error),
     })
-}
-
-/// btrfs does not compress a file or directory with this flag (`FS_NOCOMP_FL`).
-const UNCOMPRESSED: IFlags = IFlags::from_bits_retain(0x400);
-
-/// Disables copy-on-write for files that are later created in `dir`.
-///
-/// By default, btrfs allocates new blocks for every write, so on a full disk even a write to a
-/// preallocated file fails. Returns an error on file systems that do not support the flag.
-pub(crate) fn disable_copy_on_write(dir: &Path) -> io::Result<()> {
-    let dir = File::open(dir)?;
-    // btrfs rejects `NOCOW` while a compression flag is set, even if the same call clears that
-    // flag, so this takes two calls.
-    let flags = ioctl_getflags(&dir)?.difference(IFlags::COMPRESSED.union(UNCOMPRESSED));
-    ioctl_setflags(&dir, flags)?;
-    Ok(ioctl_setflags(&dir, flags.union(IFlags::NOCOW))?)
 }
 
 /// Returns the directories to fsync after `dir` is created: the parent of each missing directory.

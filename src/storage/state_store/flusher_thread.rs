@@ -6,17 +6,16 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use oarlock_platform::platform;
+
 /// Niceness of the threads that write the state store (see `nice(2)`), so that request handling
 /// gets the CPU first. No request waits for the store, and delayed changes are merged into fewer
 /// batches.
-#[cfg(target_os = "linux")]
 const NICENESS: i32 = 10;
 
 /// Lowers the scheduling priority of the calling thread. Does nothing on systems other than Linux.
 pub(crate) fn lower_thread_priority() -> io::Result<()> {
-    #[cfg(target_os = "linux")]
-    rustix::process::setpriority_process(None, NICENESS)?;
-    Ok(())
+    platform().set_thread_niceness(NICENESS)
 }
 
 /// A handle to the flusher's thread that can be joined with a timeout.

@@ -15,8 +15,8 @@ trap 'rm -rf "$work"' EXIT
 
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$root/Cargo.toml")
 (cd "$root" && cargo package --quiet --locked --allow-dirty --no-verify --exclude-lockfile \
-    -p oarlock-core -p oarlock-crypto -p oarlock-text -p oarlock-client)
-for name in core crypto text client; do
+    -p oarlock-core -p oarlock-crypto -p oarlock-platform -p oarlock-text -p oarlock-client)
+for name in core crypto platform text client; do
     tar -xzf "$CARGO_TARGET_DIR/package/oarlock-$name-$version.crate" -C "$work"
 done
 package=$work/oarlock-client-$version
@@ -59,5 +59,6 @@ TOML
 run_example "path = \"$package\"" "[patch.crates-io]
 oarlock-core = { path = \"$work/oarlock-core-$version\" }
 oarlock-crypto = { path = \"$work/oarlock-crypto-$version\" }
+oarlock-platform = { path = \"$work/oarlock-platform-$version\" }
 oarlock-text = { path = \"$work/oarlock-text-$version\" }"
 run_example "git = \"file://$root\", rev = \"$(git -C "$root" rev-parse HEAD)\""

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use oarlock_node::config::Config;
-use rustix::fs::{statfs, statvfs};
+use oarlock_platform::platform;
+use rustix::fs::statvfs;
 use rustix::process::geteuid;
 use tokio::time::timeout;
 
@@ -23,14 +24,6 @@ const SYNCS: usize = 50;
 const SYNCS_MAX: Duration = Duration::from_secs(2);
 /// Approximate size of one log record.
 const SYNC_BYTES: usize = 4096;
-
-/// File system names by their Linux `statfs` magic number.
-#[rustfmt::skip]
-const FILE_SYSTEMS: &[(i64, &str)] = &[
-    (0xef53, "ext4"), (0x5846_5342, "xfs"), (0x9123_683e, "btrfs"), (0x2fc1_2fc1, "zfs"),
-    (0xf2f5_2010, "f2fs"), (0x794c_7630, "overlay"), (0x0102_1994, "tmpfs"), (0x8584_58f6, "ramfs"),
-    (0x6969, "nfs"), (0xff53_4d42, "cifs"), (0xfe53_4d42, "smb2"), (0x6573_5546, "fuse"),
-];
 
 /// Returns the data directory or its nearest existing ancestor. The check creates no directories.
 fn nearest(data_dir: &Path) -> PathBuf {
@@ -60,14 +53,13 @@ pub(super) async fn examine(config: &Config) -> Vec<Check> {
 }
 
 fn kind(dir: &Path) -> Finding {
-    let number = match statfs(dir) {
-        Ok(stat) => stat.f_type,
+    let known = match platform().file_system(dir) {
+        Ok(known) => known,
         Err(error) => {
             let found = format!("{}: {error}", dir.display());
             return fail(found, "correct data_dir");
         }
     };
-    let known = FILE_SYSTEMS.iter().find(|(of, _)| *of == number).map(|(_, name)| *name);
     let found = format!("{} is on {}", dir.display(), known.unwrap_or("an unknown file system"));
     match known {
         Some("tmpfs" | "ramfs") => fail(

@@ -11,8 +11,8 @@ use oarlock_client::{Client, ClientError, Identity, Options};
 use oarlock_node::FirstStart;
 use oarlock_node::config::Config;
 use oarlock_observe::audit::rotation::{Retention, UNBOUNDED_ADVICE};
-use rustix::process::{Resource, geteuid, getrlimit};
-use rustix::time::{ClockId, clock_gettime};
+use oarlock_platform::platform;
+use rustix::process::geteuid;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -51,7 +51,8 @@ pub(super) async fn examine(path: &Path, ca: Option<Vec<u8>>) -> Vec<Check> {
     checks.extend(disk::examine(&config).await);
     checks.extend(rejection(&config).map(|finding| finding.named("rejection")));
     checks.push(open_files(Some(&config)).named("open files"));
-    checks.push(clocks().await.named("clocks"));
+    checks.extend(system().map(|finding| finding.named("system")));
+    checks.extend(clocks().await.map(|finding| finding.named("clocks")));
     let others = config.members.iter().filter(|member| member.id != config.node_id);
     let addresses = others.map(|member| member.api_address.as_str()).collect();
     let date = dates::examine(addresses, !config.tls_cert.is_empty()).await;
@@ -140,8 +141,8 @@ fn user(config: &Config) -> Option<Finding> {
 }
 
 fn open_files(config: Option<&Config>) -> Finding {
-    // A node raises its soft limit to the hard limit. `None` means unlimited.
-    let limit = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
+    // A node raises its soft limit as far as it can. `None` means unlimited.
+    let limit = platform().open_files_max().unwrap_or(u64::MAX);
     let clients = config.map_or(0, |config| u64::try_from(config.connections_max).unwrap_or(0));
     let setting = config.map(|_| format!("; connections_max is {clients}")).unwrap_or_default();
     let found = format!("this shell allows {limit} open files{setting}");
@@ -158,15 +159,21 @@ fn open_files(config: Option<&Config>) -> Finding {
     }
 }
 
+fn system() -> Option<Finding> {
+    let advice = "use this node only for development, and run production nodes on Linux";
+    (!platform().is_linux()).then(|| fail("this system is not Linux", advice))
+}
+
 /// Checks that the clock that times leases runs at the same rate as the host's other clocks.
-async fn clocks() -> Finding {
-    let read = || [ClockId::Monotonic, ClockId::MonotonicRaw, ClockId::Boottime].map(clock_gettime);
-    let before = read();
+async fn clocks() -> Option<Finding> {
+    let before = platform().clocks()?;
     tokio::time::sleep(CLOCKS_OVER).await;
-    let after = read();
-    let passed =
-        |clock: usize| Duration::try_from(after[clock] - before[clock]).unwrap_or_default();
-    compare(passed(0), passed(1), passed(2))
+    let after = platform().clocks()?;
+    Some(compare(
+        after.monotonic.saturating_sub(before.monotonic),
+        after.raw.saturating_sub(before.raw),
+        after.boot.saturating_sub(before.boot),
+    ))
 }
 
 fn compare(monotonic: Duration, raw: Duration, boot: Duration) -> Finding {

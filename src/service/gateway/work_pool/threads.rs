@@ -160,13 +160,8 @@ fn start_thread() -> io::Result<SyncSender<Shift>> {
 
 /// Gives the current thread a third of the weight of the runtime's threads. With less, a Terraform
 /// write would take minutes on a host that other processes keep busy.
-#[cfg(target_os = "linux")]
 fn lower_priority() {
-    if let Err(error) = rustix::process::nice(5) {
+    if let Err(error) = oarlock_platform::platform().add_thread_niceness(5) {
         tracing::debug!(%error, "failed to lower the priority of a work pool thread");
     }
 }
-
-/// On other systems, the priority applies to the whole process.
-#[cfg(not(target_os = "linux"))]
-fn lower_priority() {}

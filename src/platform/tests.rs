@@ -1,0 +1,56 @@
+//! Tests the behavior that both implementations share against the real system. They test the
+//! implementation that [`platform`] returns, so CI runs them once for each.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::process::CommandExt as _;
+use std::process::Stdio;
+use std::time::Instant;
+
+use rustix::process::{Signal, getpid};
+
+use super::*;
+
+#[test]
+fn process_list_describes_child() {
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", "echo started; read line"]).process_group(0);
+    let mut child = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("a shell");
+    let mut output = BufReader::new(child.stdout.take().expect("a pipe"));
+    output.read_line(&mut String::new()).expect("a line");
+
+    let pid = Pid::from_child(&child);
+    let find = || platform().processes().into_iter().find(|process| process.pid == pid);
+    let process = find().expect("the child is listed");
+    assert_eq!((process.parent, process.group), (getpid().as_raw_pid(), process.id()));
+    assert!(process.name.ends_with("sh") && !process.is_dead, "{process:?}");
+    assert_eq!(platform().process_group(pid), Some(pid));
+    assert_eq!(find(), Some(process.clone()), "the start time is stable");
+
+    let handle = platform().open_process(pid, Some(&process.start)).expect("a handle");
+    handle.send(Signal::KILL).expect("a signal");
+    child.wait().expect("a status");
+    assert_eq!(find(), None);
+}
+
+#[test]
+fn socket_of_same_user_is_recognized() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let server = listener.local_addr().expect("an address");
+    let client = TcpStream::connect(server).expect("a connection");
+
+    assert!(is_own_socket(client.local_addr().expect("an address"), server));
+    assert!(!is_own_socket("127.0.0.1:1".parse().expect("an address"), server), "no such socket");
+}
+
+#[test]
+fn boot_clock_advances_while_timer_blocks() {
+    let time = Duration::from_micros(1_500);
+    let mut timer = platform().precise_timer().expect("a timer");
+    let started = Instant::now();
+    let before = platform().since_boot();
+
+    timer(time).expect("a wait");
+    assert!(started.elapsed() >= time);
+    assert!(platform().since_boot() > before);
+}
