@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use oarlock_jepsen::machine;
 
+use crate::cli::run;
 use crate::support::cluster::{eventually, free_address, free_ports};
 use crate::support::http::send_request;
 use crate::support::requires::{CURL, REDIS_CLI, require};
@@ -71,8 +72,7 @@ fn start_dev() -> Dev {
 }
 
 fn is_running(pid: u32) -> bool {
-    // A zombie has exited, but its parent has not reaped it yet.
-    std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+    run::is_running(&pid.to_string())
 }
 
 #[test]

@@ -3,6 +3,8 @@
 //!
 //! Below, "wrapper" is the `oarlock run` process. Its child is a watchdog process, which starts and
 //! supervises the command.
+//!
+//! CI also runs these tests with `OARLOCK_TEST_PLATFORM=posix`, which selects the code for macOS.
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -12,6 +14,8 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use oarlock_jepsen::machine;
+use oarlock_platform::platform;
+use rustix::io::ioctl_fionbio;
 
 use crate::support::cluster::{Cluster, STABLE_LEADER, eventually, free_address};
 use crate::support::http::send_request;
@@ -59,14 +63,15 @@ pub(crate) fn pid(file: &Path) -> String {
 }
 
 pub(crate) fn is_running(pid: &str) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with(" Z"))
+    let pid: i32 = pid.parse().expect("a process id");
+    platform().processes().iter().any(|process| process.id() == pid && !process.is_dead)
 }
 
 /// Returns the ids of a process's children, separated by spaces.
 pub(crate) fn children(process: u32) -> String {
-    let path = format!("/proc/{process}/task/{process}/children");
-    fs::read_to_string(path).expect("it runs").trim().to_owned()
+    let all = platform().processes();
+    let children = all.iter().filter(|child| child.parent == process.cast_signed());
+    children.map(|child| child.pid.to_string()).collect::<Vec<_>>().join(" ")
 }
 
 /// Returns the process id of the wrapper's watchdog.
@@ -325,6 +330,17 @@ fn service_signals_reach_only_the_command() {
 }
 
 #[test]
+fn ignored_signal_stays_ignored_in_command() {
+    let cluster = Cluster::shared();
+    // `nohup` starts a program in the same way.
+    let script = r#"trap '' HUP; exec "$0" run run/nohup -- sh -c 'kill -HUP $$; exit 3'"#;
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script, env!("CARGO_BIN_EXE_oarlock")]);
+    let (code, why) = code_of(shell.env("OARLOCK_ENDPOINTS", cluster.api(1)));
+    assert_eq!(code, Some(3), "{why}");
+}
+
+#[test]
 fn orphans_are_reaped_while_command_runs() {
     let cluster = Cluster::shared();
     let file = cluster.dir.path().join("pid");
@@ -472,13 +488,10 @@ fn blocked_stderr_does_not_stop_renewals() {
     let cluster = Cluster::shared();
     let dir = tempfile::tempdir().expect("a directory");
     let done = dir.path().join("done");
-    let (reader, writer) = io::pipe().expect("a pipe");
-    let mut filler = Command::new("yes");
-    let mut filler = filler.stdout(writer.try_clone().expect("a copy")).spawn().expect("it runs");
-    eventually("the pipe is full", || {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", filler.id())).expect("it runs");
-        stat.contains(") S ").then_some(())
-    });
+    let (reader, mut writer) = io::pipe().expect("a pipe");
+    ioctl_fionbio(&writer, true).expect("a non-blocking pipe");
+    while writer.write(b"x").is_ok() {}
+    ioctl_fionbio(&writer, false).expect("a blocking pipe");
     let script = format!("until [ -e {} ]; do sleep 0.05; done", done.display());
     let mut run = oarlock_run(cluster.api(1), &["run/unheard", "--ttl", "6s"], &script);
     let mut run = run.stderr(writer).spawn().expect("it runs");
@@ -495,5 +508,4 @@ fn blocked_stderr_does_not_stop_renewals() {
     drop(reader);
     assert!(run.wait().expect("a status").success());
     assert!(waiter.expect("it runs").wait().expect("a status").success());
-    filler.wait().expect("the pipe is closed");
 }

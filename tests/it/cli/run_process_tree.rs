@@ -1,5 +1,7 @@
 //! Tests that `oarlock run` terminates the command's whole process tree before the lock is granted
 //! again, including processes in other process groups or sessions.
+//!
+//! The fallback for macOS cannot find a daemon, so there the tests expect a warning instead.
 
 use std::fs;
 use std::path::Path;
@@ -19,9 +21,23 @@ const ESCAPES: [&str; 5] = [
     r#"timeout 60 sh -c "$WORK""#,
     r#"setsid --fork --wait sh -c "$WORK"; true"#,
     r#"set -m; sh -c "$WORK" & wait"#,
-    r#"(setsid sh -c "$WORK" &); sleep 60"#,
     r#""$OARLOCK" run "inner/$OARLOCK_TOKEN" --ttl 1m -- sh -c "$WORK""#,
+    // The subshell exits before the worker starts, so the worker is an orphan in its own session.
+    r#"(setsid sh -c "until [ -e $READY ]; do sleep 0.05; done; $WORK" &); touch $READY; sleep 60"#,
 ];
+/// The index of the escape that starts a daemon.
+const DAEMON: usize = 4;
+
+/// Returns true if `oarlock run` should use the fallback. The variable is read here too, so that
+/// the tests fail if the binary ignores it.
+fn is_fallback() -> bool {
+    std::env::var_os("OARLOCK_TEST_PLATFORM").is_some() || !oarlock_platform::platform().is_linux()
+}
+
+/// Returns the escapes that `oarlock run` can follow on this system.
+fn followed_escapes() -> &'static [&'static str] {
+    if is_fallback() { &ESCAPES[..DAEMON] } else { &ESCAPES }
+}
 
 /// Runs `work` through `ESCAPES[number]`. Returns the wrapper and the id of the worker process.
 fn start_escaped(
@@ -33,6 +49,7 @@ fn start_escaped(
 ) -> (Child, String) {
     let mut wrapper = oarlock_run(node, arguments, ESCAPES[number]);
     wrapper.env("OARLOCK", env!("CARGO_BIN_EXE_oarlock"));
+    wrapper.env("READY", file.with_extension("ready"));
     wrapper.env("WORK", format!("echo $$ > {}; {work}", file.display()));
     (wrapper.spawn().expect("it runs"), pid(file))
 }
@@ -42,7 +59,7 @@ fn start_escaped(
 fn process_tree_exits_before_lock_is_granted_again() {
     let cluster = Cluster::shared();
     thread::scope(|scope| {
-        for (number, command) in ESCAPES.iter().enumerate() {
+        for (number, command) in followed_escapes().iter().enumerate() {
             let cluster = &cluster;
             scope.spawn(move || {
                 for how in ["forced", "wrapper-killed", "guard-killed"] {
@@ -85,7 +102,7 @@ fn outlives_lock(cluster: &Cluster, number: usize, how: &str, ttl: &str) -> (boo
 #[test]
 fn sigterm_reaches_escaped_worker_once() {
     let cluster = Cluster::shared();
-    for (number, command) in ESCAPES.iter().enumerate() {
+    for (number, command) in followed_escapes().iter().enumerate() {
         let file = cluster.dir.path().join(number.to_string());
         // The worker delays its exit after SIGTERM. The lock must stay held in the meantime.
         let work = format!(
@@ -104,6 +121,26 @@ fn sigterm_reaches_escaped_worker_once() {
         assert!(!is_held(&cluster, &lock) && !is_running(&process), "{command}");
         let times = fs::read_to_string(&signalled).expect("a file").lines().count();
         assert!(times == 1 || command.starts_with("timeout"), "{command} was told {times} times");
+    }
+}
+
+#[test]
+fn daemon_is_stopped_or_reported() {
+    let cluster = Cluster::shared();
+    for how in ["TERM", "KILL"] {
+        let lock = format!("run/daemon-{how}");
+        let file = cluster.dir.path().join(how);
+        // A surviving daemon must not keep the pipes open.
+        let work = "exec sleep 60 >/dev/null 2>&1";
+        let (wrapper, daemon) = start_escaped(cluster.api(1), &[&lock], DAEMON, work, &file);
+        signal(&wrapper, how);
+
+        let stderr = text(&wrapper.wait_with_output().expect("it ends").stderr);
+        assert_eq!(is_running(&daemon), is_fallback(), "{how}");
+        assert_eq!(stderr.contains("it may still be running"), is_fallback(), "{how}: {stderr}");
+        if is_fallback() {
+            machine::signal(daemon.parse().expect("an id"), "KILL").expect("it runs");
+        }
     }
 }
 
@@ -142,7 +179,9 @@ fn kill_guard_at_start(cluster: &Cluster, lock: &str) {
 fn children_of_crashed_command_exit_before_release() {
     let cluster = Cluster::shared();
     let file = cluster.dir.path().join("left");
-    let script = format!("setsid sleep 60 & echo $! > {}; kill -SEGV $$", file.display());
+    // The crash makes a child in another session a daemon.
+    let child = if is_fallback() { "sleep 60" } else { "setsid sleep 60" };
+    let script = format!("{child} & echo $! > {}; kill -SEGV $$", file.display());
     let (code, why) = code_of(&mut oarlock_run(cluster.api(1), &["run/crashed"], &script));
     assert_eq!(code, Some(139));
     assert!(why.contains("killed by signal 11"), "{why}");
