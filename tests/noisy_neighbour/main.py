@@ -121,8 +121,8 @@ async def run_mistake(cluster: Cluster, mistake: Mistake, is_quick: bool) -> Res
         await use_shared_resources(quiet, result)
         result.steps = steps()
     result.elections = leadership(cluster)[1] - term
-    remove_team(noisy)
-    remove_team(quiet)
+    remove_team(noisy, cluster)
+    remove_team(quiet, cluster)
     return result
 
 
@@ -131,7 +131,7 @@ async def run_all(cluster: Cluster, mistakes: list[Mistake], is_quick: bool) -> 
     baseline = Result()
     team = add_team("baseline", leadership(cluster)[0])
     await measure(team, QUICK_SAMPLES if is_quick else SAMPLES, baseline)
-    remove_team(team)
+    remove_team(team, cluster)
     failures = [f"baseline: {error}" for error in baseline.errors[:3]]
     print(ROW.format("mistake", "times", "median ms", "ratio", "errors", "elections", "largest user"))
     print(ROW.format("none", 0, f"{baseline.median_ms:.1f}", "1.0", len(baseline.errors), "-", "-"), flush=True)

@@ -11,20 +11,21 @@ from testbed import Cluster, Node, eventually
 
 @dataclass(frozen=True)
 class Team:
-    """An identity with permissions under its own name, and the node that it uses."""
+    """An identity with permissions under its own name, and the ports of the node that it uses."""
 
     name: str
     token_id: str
     token: str
-    node: Node
+    http_port: int
+    redis_port: int
 
     def http(self) -> Connection:
         """Returns a new connection to the HTTP API."""
-        return Connection(self.node.port, self.token)
+        return Connection(self.http_port, self.token)
 
     def redis(self) -> Connection:
         """Returns a new connection to the Redis listener."""
-        return Connection(self.node.redis_port, self.token)
+        return Connection(self.redis_port, self.token)
 
 
 def add_team(name: str, node: Node) -> Team:
@@ -32,12 +33,12 @@ def add_team(name: str, node: Node) -> Team:
     prefixes = (f"{name}/", f"redis/0/{name}:", f"terraform/{name}/", f"terraform-state/{name}/")
     rights = [f"{action}:{prefix}" for action in ("acquire", "inspect") for prefix in prefixes]
     created = node.request("POST", "/v1/tokens", {"name": name, "rights": rights}).expect_success()
-    return Team(name, created["token_id"], created["access_token"], node)
+    return Team(name, created["token_id"], created["access_token"], node.port, node.redis_port)
 
 
-def remove_team(team: Team) -> None:
+def remove_team(team: Team, cluster: Cluster) -> None:
     """Revokes a team's access token, which removes the team from the usage report."""
-    team.node.request("DELETE", f"/v1/tokens/{team.token_id}").expect_success()
+    cluster.leader().request("DELETE", f"/v1/tokens/{team.token_id}").expect_success()
 
 
 def leadership(cluster: Cluster) -> tuple[Node, int]:

@@ -144,11 +144,19 @@ class Cluster:
     def wait_for_highest_level(self) -> None:
         """Waits until the nodes have enabled all features of the binary."""
 
-        def has_highest_level(node: Node) -> bool:
-            state = node.request("GET", "/v1/cluster/level").expect_success()
-            return bool(state["level"] == state["highest"])
+        def has_risen() -> bool:
+            nodes = self.responsive_nodes
+            states = [node.request("GET", "/v1/cluster/level").expect_success() for node in nodes]
+            if all(state["level"] == state["highest"] for state in states):
+                return True
 
-        eventually("the feature level has risen", lambda: all(map(has_highest_level, self.responsive_nodes)))
+            # The level rises with the next log entry, and an idle cluster writes none.
+            acquire = {"owner": "testbed", "mode": "shared", "ttl_ms": 60_000}
+            lease = nodes[0].request("POST", "/v1/locks/testbed/level", acquire).expect_success()
+            nodes[0].request("DELETE", f"/v1/leases/{lease['lease_id']}").expect_success()
+            return False
+
+        eventually("the feature level has risen", has_risen)
 
     def get(self, path: str) -> dict[str, Any]:
         """Returns the JSON response of the first node that can serve a GET request."""
