@@ -11,6 +11,8 @@ import http.client
 import itertools
 import json
 import os
+import select
+import socket
 import subprocess
 import tempfile
 import uuid
@@ -186,6 +188,39 @@ def tracker_grpc(ports: Ports) -> Iterator[None]:
             yield
 
 
+def overlapping_connections(port: int, message: bytes, response_start: bytes) -> Iterator[None]:
+    """Sends each message on a new connection, without waiting for the earlier responses.
+
+    The other clients pause while HAProxy connects to a node that does not respond, so they can miss
+    the moment at which that node is marked down.
+    """
+    pending: set[socket.socket] = set()
+    try:
+        while True:
+            connection = socket.create_connection((HOST, port), TIMEOUT_S)
+            pending.add(connection)
+            connection.sendall(message)
+
+            readable, _, _ = select.select(pending, [], [], 0)
+            for connection in readable:
+                expect(connection.recv(4096)[: len(response_start)], response_start)
+                pending.remove(connection)
+                connection.close()
+            yield
+    finally:
+        for connection in pending:
+            connection.close()
+
+
+def redis_overlapping(ports: Ports) -> Iterator[None]:
+    return overlapping_connections(ports.redis, b"EXISTS nothing\r\n", b":0\r\n")
+
+
+def terraform_overlapping(ports: Ports) -> Iterator[None]:
+    message = f"GET /terraform/nothing HTTP/1.1\r\nHost: {HOST}\r\n\r\n"
+    return overlapping_connections(ports.http, message.encode(), b"HTTP/1.1 204")
+
+
 #: Clients that keep their connection appear three times, so that each node is likely to have one.
 CLIENTS: list[Callable[[Ports], Iterator[None]]] = [
     *[redis_lock] * 3,
@@ -195,6 +230,8 @@ CLIENTS: list[Callable[[Ports], Iterator[None]]] = [
     *[terraform_requests] * 3,
     *[tracker_grpc] * 3,
     redis_one_command_per_connection,
+    redis_overlapping,
     terraform,
+    terraform_overlapping,
     tracker_script,
 ]
