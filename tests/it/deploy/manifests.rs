@@ -111,7 +111,7 @@ fn shipped_configurations_are_valid() {
     }
 }
 
-/// All documents that `kubectl apply --filename cluster/kubernetes` reads. `just kubernetes` checks
+/// All documents that `kubectl apply --filename cluster/kubernetes` reads. `tests/kubernetes/run` checks
 /// the components.
 fn manifests() -> Vec<Value> {
     let folder = Path::new(ROOT).join("cluster/kubernetes");

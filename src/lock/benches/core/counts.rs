@@ -67,7 +67,7 @@ fn read(text: &str) -> BTreeMap<&str, u64> {
 }
 
 fn written(counts: &[u64]) -> String {
-    let mut text = "# Instructions for one operation, counted by callgrind; written by `just bench-core-save`.\n\
+    let mut text = "# Instructions for one operation, counted by callgrind; written by `just bench-core --save`.\n\
          # Another compiler or processor moves them a little: save, change, compare on one machine.\n"
         .to_owned();
     for ((name, _), count) in NAMES.iter().zip(counts) {

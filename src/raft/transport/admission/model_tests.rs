@@ -433,7 +433,7 @@ impl World {
     }
 }
 
-/// `OARLOCK_MODEL=COMMITS,RESTARTS` raises the bounds. `just model` runs that in a release build.
+/// `OARLOCK_MODEL=COMMITS,RESTARTS` raises the bounds. `just long admission` runs that in a release build.
 #[test]
 fn rule_allows_no_second_holder_and_no_exit_of_a_healthy_node() {
     let worlds = match std::env::var("OARLOCK_MODEL") {

@@ -8,7 +8,7 @@
 //! A program reads the clock before it queries its client. If the scheduler delays the program, its
 //! recorded interval gets shorter, never longer, so a slow host cannot cause a false failure.
 //!
-//! `just holders 300` runs the test for 300 seconds.
+//! `just long holders 300` runs the test for 300 seconds.
 
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
