@@ -1,5 +1,4 @@
 //! Tests of the fencing middleware: token checks, persistence and error responses.
-#![cfg(feature = "tower")]
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};

@@ -1,0 +1,10 @@
+//! Integration tests of the client. They share one binary, so that they are linked once and run
+//! concurrently. `wait_budget.rs` changes a limit of its process, and has a binary of its own.
+
+mod applications;
+#[cfg(feature = "tower")]
+mod fence;
+mod guard;
+mod released;
+mod shared;
+mod silent_nodes;
