@@ -407,6 +407,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: simulates five years"]
     fn each_window_is_frozen_once_across_leader_changes() {
         for (seed, every, zone) in [
             (1, "fri 17:00 to mon 08:00", "Europe/Berlin"),

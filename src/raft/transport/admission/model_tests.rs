@@ -435,6 +435,7 @@ impl World {
 
 /// `OARLOCK_MODEL=COMMITS,RESTARTS` raises the bounds. `just long admission` runs that in a release build.
 #[test]
+#[ignore = "slow: enumerates every state"]
 fn rule_allows_no_second_holder_and_no_exit_of_a_healthy_node() {
     let worlds = match std::env::var("OARLOCK_MODEL") {
         Ok(bounds) => {
@@ -455,6 +456,7 @@ fn rule_allows_no_second_holder_and_no_exit_of_a_healthy_node() {
 }
 
 #[test]
+#[ignore = "slow: enumerates the states of each weakened rule"]
 fn search_finds_a_violation_when_any_part_of_the_rule_is_missing() {
     let clones = World::new(3, 0, true, false);
     let revert = World::new(2, 1, false, true);

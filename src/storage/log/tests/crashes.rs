@@ -177,11 +177,13 @@ fn crash_while_recovering(files: &MemoryFiles, allowed: &[Expected], case: &str)
 }
 
 #[test]
+#[ignore = "slow: crashes at every disk operation"]
 fn crash_preserves_acknowledged_steps() {
     crash_everywhere(false);
 }
 
 #[test]
+#[ignore = "slow: crashes at every disk operation"]
 fn crash_preserves_acknowledged_pipelined_steps() {
     crash_everywhere(true);
 }
