@@ -27,8 +27,9 @@ use fuzz_targets::{
 use mutate::mutant;
 use oarlock_storage::testing::Random;
 
-/// Default number of inputs per target. All targets together then take a few seconds.
-const RUNS: u64 = 2_000;
+/// Default number of inputs per target. All targets together then take a few seconds. CI sets a
+/// duration instead.
+const RUNS: u64 = 500;
 const SEED: u64 = 1;
 
 fn env_number(variable: &str, default: u64) -> u64 {

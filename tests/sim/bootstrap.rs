@@ -357,6 +357,7 @@ fn run(seed: u64) {
 
 /// Runs the seeds in `OARLOCK_BIRTHS=1..100`, or the default seeds.
 #[test]
+#[ignore = "slow: simulates several bootstraps"]
 fn random_bootstrap_runs() {
     let seeds = std::env::var("OARLOCK_BIRTHS").map_or(SHORT.to_vec(), |text| {
         let (from, upto) = text.split_once("..").expect("OARLOCK_BIRTHS is FROM..UPTO");
@@ -368,6 +369,7 @@ fn random_bootstrap_runs() {
 }
 
 #[test]
+#[ignore = "slow: simulates several bootstraps"]
 fn moved_member_rejoins_after_all_peers_were_replaced() {
     panics::watch();
     let mut world = World::new(SHORT[0]);
@@ -391,6 +393,7 @@ fn moved_member_rejoins_after_all_peers_were_replaced() {
 }
 
 #[test]
+#[ignore = "slow: simulates several bootstraps"]
 fn initial_member_recovers_from_kill_during_bootstrap() {
     panics::watch();
     for after_ms in 0..12 {

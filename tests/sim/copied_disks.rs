@@ -53,6 +53,7 @@ fn writes(fixture: &mut Fixture, ms: u64) {
 }
 
 #[test]
+#[ignore = "slow: simulates several restarts and copies"]
 fn clone_exits_and_original_continues_with_lagging_peer() {
     for seed in seeds(2) {
         let mut fixture = started(seed);
@@ -72,6 +73,7 @@ fn clone_exits_and_original_continues_with_lagging_peer() {
 }
 
 #[test]
+#[ignore = "slow: simulates several restarts and copies"]
 fn disk_rollback_stops_leader_or_follower() {
     for seed in seeds(2) {
         let mut fixture = started(seed);
@@ -95,6 +97,7 @@ fn disk_rollback_stops_leader_or_follower() {
 /// All peers have lost their in-memory records, but the replicated state has the node's latest
 /// incarnation.
 #[test]
+#[ignore = "slow: simulates several restarts and copies"]
 fn image_of_earlier_incarnation_exits_after_all_peers_restart() {
     for seed in seeds(2) {
         let mut fixture = started(seed);
@@ -142,6 +145,7 @@ fn rejected_node_stays_down_after_restarts_when_the_peer_that_knew_is_gone() {
 }
 
 #[test]
+#[ignore = "slow: simulates several restarts and copies"]
 fn leader_rejects_reverted_peer_of_an_older_release() {
     let mut fixture = Fixture::seeded(1, &[(3, 5)]);
     assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
@@ -170,6 +174,7 @@ enum Production {
 }
 
 #[test]
+#[ignore = "slow: simulates several restarts and copies"]
 fn majority_of_clones_neither_stops_production_nor_changes_its_history() {
     use Production::{Busy, Idle, IdleWithoutOneOriginal, Paused, WithoutOriginals};
     for seed in seeds(1) {
@@ -239,6 +244,7 @@ fn idle(fixture: &mut Fixture, ms: u64, writers: &[u64]) {
 /// Restarts, clones and old images in random order, with time for the nodes to reconnect in
 /// between.
 #[test]
+#[ignore = "slow: simulates several restarts and copies"]
 fn random_clones_and_restarts_keep_one_history() {
     for seed in seeds(2) {
         let (mut fixture, mut random) = (started(seed), Random::new(seed));

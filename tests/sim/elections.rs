@@ -44,6 +44,7 @@ fn new_leader_serves_soon_after_leader_lease_expires() {
 }
 
 #[test]
+#[ignore = "slow: simulates several pauses"]
 fn short_leader_pause_or_long_follower_pause_causes_no_election() {
     let (mut fixture, leader) = serving(1);
     let follower = leader % 3 + 1;

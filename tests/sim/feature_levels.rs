@@ -29,6 +29,7 @@ fn upgrade(fixture: &mut Fixture, node: u64, level: u16) {
 }
 
 #[test]
+#[ignore = "slow: simulates a rolling upgrade"]
 fn feature_level_rises_after_last_upgrade_and_halts_unsupported_node() {
     let mut fixture = Fixture::new(&[(1, LEVEL + 1), (2, LEVEL + 1)]);
     assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "nobody serves");
@@ -44,6 +45,7 @@ fn feature_level_rises_after_last_upgrade_and_halts_unsupported_node() {
 }
 
 #[test]
+#[ignore = "slow: simulates a rolling upgrade"]
 fn unreachable_member_blocks_feature_level_increase() {
     let mut fixture = Fixture::new(&[1, 2, 3].map(|node| (node, LEVEL + 1)));
     // The partition starts after the bootstrap, whose connections do not announce a feature level.

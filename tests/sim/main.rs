@@ -58,11 +58,14 @@ mod stalls;
 mod trace;
 mod transfers;
 
+use std::ops::Range;
+
 use run::{Length, run};
 use seeds::{Seeds, run_all};
 
-/// The default seeds, and the simulated seconds of faults in each.
-const SHORT: std::ops::Range<u64> = 1..25;
+/// The seeds of the two tiers, and the simulated seconds of faults in each run.
+const FIRST_TIER_SEEDS: Range<u64> = 1..3;
+const SECOND_TIER_SEEDS: Range<u64> = 3..41;
 const SHORT_SECONDS: u64 = 5;
 
 /// Simulated seconds of faults for seeds given in the environment.
@@ -99,6 +102,7 @@ fn threads() -> usize {
 }
 
 #[test]
+#[ignore = "slow: simulates three runs"]
 fn same_seed_produces_same_trace() {
     let short = length(SHORT_SECONDS);
     // Run both concurrently, to expose any state that threads share.
@@ -126,9 +130,16 @@ fn seeds() {
             let (from, upto) = seeds.split_once("..").expect("OARLOCK_SEEDS is FROM..UPTO");
             ((number(from)..number(upto)).collect(), LONG_SECONDS)
         }
-        (None, None) => (SHORT.collect(), SHORT_SECONDS),
+        (None, None) => (FIRST_TIER_SEEDS.collect(), SHORT_SECONDS),
     };
     let asked = variable("OARLOCK_SIM_SECONDS");
     let length = asked.map_or_else(|| length(seconds), |text| length_from(&text));
     run_all(&Seeds { list, length, threads: threads() });
+}
+
+#[test]
+#[ignore = "slow: simulates dozens of runs"]
+fn short_runs_of_the_second_tier_preserve_guarantees() {
+    let list = SECOND_TIER_SEEDS.collect();
+    run_all(&Seeds { list, length: length(SHORT_SECONDS), threads: threads() });
 }

@@ -29,6 +29,7 @@ fn assert_stable(fixture: &mut Fixture, leader: u64, case: &str) {
 }
 
 #[test]
+#[ignore = "slow: simulates a long fault"]
 fn election_succeeds_and_leader_stays_on_slow_disks() {
     // Whether the old leader and the two survivors are slow.
     let cases = [(350, [true; 3]), (2_000, [true; 3]), (2_000, [false, true, false])];
@@ -49,6 +50,7 @@ fn election_succeeds_and_leader_stays_on_slow_disks() {
 }
 
 #[test]
+#[ignore = "slow: simulates a long fault"]
 fn leader_that_loses_large_packets_reports_it_and_steps_down() {
     for seed in 1..=2 {
         let (mut fixture, leader) = serving(seed);

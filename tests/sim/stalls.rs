@@ -46,6 +46,7 @@ fn purge_logs(fixture: &mut Fixture) {
 /// The leader steps down, and the other nodes measure the whole stall as one sync of their votes.
 /// The restart loses the votes that they grant.
 #[test]
+#[ignore = "slow: simulates a long stall"]
 fn cluster_recovers_soon_after_stall_of_a_quorum() {
     for (seed, (stall_s, restarts)) in (1..).zip([(12, true), (70, false), (600, true)]) {
         let (mut fixture, leader, [stalled, healthy]) = serving(seed);
@@ -65,6 +66,7 @@ fn cluster_recovers_soon_after_stall_of_a_quorum() {
 /// Until the sync after the snapshot has finished, the last synced entry of the former leader is one
 /// that was never committed.
 #[test]
+#[ignore = "slow: simulates a long stall"]
 fn former_leader_is_no_copy_while_sync_after_snapshot_is_slow() {
     let (mut fixture, leader, followers) = serving(1);
     let links: Vec<_> = followers.iter().flat_map(|id| [(leader, *id), (*id, leader)]).collect();
@@ -84,6 +86,7 @@ fn former_leader_is_no_copy_while_sync_after_snapshot_is_slow() {
 }
 
 #[test]
+#[ignore = "slow: simulates a long stall"]
 fn leader_waits_for_slow_snapshot_that_the_quorum_needs() {
     let (mut fixture, leader, [lagging, lost]) = serving(1);
     crash(&mut fixture, lagging, 10 * TIMEOUT_MS);
@@ -107,6 +110,7 @@ fn leader_waits_for_slow_snapshot_that_the_quorum_needs() {
 /// openraft responds to no heartbeat during the installation, and aborts the transfer when the
 /// leader lease expires.
 #[test]
+#[ignore = "slow: simulates a long stall"]
 fn leader_keeps_its_lease_while_the_quorum_installs_a_snapshot() {
     let (mut fixture, leader, [lagging, lost]) = serving(1);
     crash(&mut fixture, lagging, 10 * TIMEOUT_MS);

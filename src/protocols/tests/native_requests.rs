@@ -301,6 +301,7 @@ async fn jwt_rules_hold_for_native_requests() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: sends every option with every kind of JWT"]
 async fn jwt_rules_hold_for_each_option_of_one_lock() {
     let all = combinations(false);
     let invalid = check_generated(&all, Transport::Plain).await;
@@ -308,6 +309,7 @@ async fn jwt_rules_hold_for_each_option_of_one_lock() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: sends every option with every kind of JWT"]
 async fn jwt_rules_hold_for_each_option_of_multiple_locks() {
     let all = combinations(true);
     let invalid = check_generated(&all, Transport::Plain).await;

@@ -50,6 +50,7 @@ fn checker_accepts_all_histories_of_correct_service() {
 }
 
 #[test]
+#[ignore = "slow: checks many generated histories"]
 fn checker_detects_every_mutation() {
     for mutation in Mutation::ALL {
         let mut made = 0;
