@@ -67,7 +67,7 @@ pub(super) fn rejected(rejection: &Rejection) -> Reply {
         }
         Rejection::TransactInvalid => {
             "ERR a command or script can use at most 256 keys, 1 MiB of values and 8 messages; a \
-             script that only reads keys and sets TTLs can use 1024 keys"
+             script can use 1024 keys if it only reads, or only sets TTLs and reads no TTL"
                 .to_owned()
         }
         other => format!("ERR rejected: {}", labels::rejection(other)),

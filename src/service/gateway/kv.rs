@@ -13,14 +13,14 @@
 //! checks this, so a result never depends on a stale read. After a conflict, the leader returns the
 //! current state and latches the keys until the closure has run again.
 //!
-//! One atomic commit does not suit all renewals. A transaction has at most 256 keys, but Redisson
-//! renews more with one script: each of its 100 read locks has a key for every thread that holds
-//! it. On a busy node, such a script can also outlast the latches, and would then lose every
-//! conflict. In both cases, a closure that only sets TTLs ([`TxnDecision::Renews`]) is committed in
-//! parts. It runs on one linearizable read, and takes effect as if it had preceded the writes that
-//! other clients have made since then. If a part fails, the earlier parts stay applied. They
-//! contain only TTLs that the closure has chosen for a consistent state, and neither grant nor
-//! release a lock.
+//! A transaction has at most 256 keys, but Redisson renews more with one script: each of its 100
+//! read locks has a key for every thread that holds it. Such a closure ([`TxnDecision::Renews`]) is
+//! committed in parts. It runs on one linearizable read, and takes effect as if it had preceded the
+//! writes that other clients have made since then. If a part fails, the earlier parts stay applied.
+//!
+//! A commit in parts is not serializable: two closures can both see the same old TTL and replace
+//! it, and `PEXPIRE key ttl NX` would then have two winners. It is therefore used only for a closure
+//! that fits into no transaction, and only if the closure sets TTLs without reading any.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -45,9 +45,6 @@ use crate::rpc::typed::{self, LatchedTxnResult};
 /// Maximum number of conflicts in one `compute`. With latches, a few attempts are enough; the
 /// higher limit is for leaders of older releases, which have no latches.
 const COMPUTE_ATTEMPTS_MAX: usize = 32;
-/// The number of conflicts after which a renewal is committed in parts. The first conflict earns the
-/// latches, so a second one shows that they do not help.
-const ATOMIC_RENEWAL_ATTEMPTS_MAX: usize = 2;
 
 /// Maximum number of keys that one `compute` reads, including those that turn out to be unused.
 pub const KEYS_READ_MAX: usize = 1_536;
@@ -92,7 +89,7 @@ pub struct WriteSet {
 }
 
 impl WriteSet {
-    fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.by_name.is_empty() && self.messages.is_empty()
     }
 
@@ -109,8 +106,8 @@ impl WriteSet {
 pub enum TxnDecision<T> {
     /// Commit these writes and return the value. Other keys that were read stay unchanged.
     Done(T, WriteSet),
-    /// Like `Done`, for writes that [only set TTLs](WriteSet::only_sets_ttls). They may be committed
-    /// in parts.
+    /// Like `Done`, for writes that [only set TTLs](WriteSet::only_sets_ttls) and depend on no TTL.
+    /// They are committed in parts if the keys do not fit into one transaction.
     Renews(T, WriteSet),
     /// Run again after a linearizable read that also includes these keys.
     Reads(Vec<LockName>),
@@ -207,6 +204,9 @@ impl<R: Replicator> Service<R> {
         mut names: BTreeSet<LockName>,
         mut run: impl FnMut(Arc<KeySnapshot>) -> F + Send,
     ) -> Result<Result<Committed<T>, Rejection>, ServiceError> {
+        if names.len() > KEYS_READ_MAX {
+            return Ok(Err(Rejection::TransactInvalid));
+        }
         let read = typed::keys(names.iter().cloned().collect());
         let (reply, _age) = self.read_stale(&request.caller, read).await?;
         let mut keys = Arc::new(as_keys(names.clone(), reply, ReadFreshness::Any));
@@ -216,7 +216,6 @@ impl<R: Replicator> Service<R> {
             let decision = run(Arc::clone(&keys)).await.map_err(|error| progress.failed(error))?;
             let needs_parts = |changes: &WriteSet| {
                 keys.views.len() - changes.unused.len() > STEPS_PER_TRANSACT_MAX_AT_LEVEL_5
-                    || progress.conflicts >= ATOMIC_RENEWAL_ATTEMPTS_MAX
             };
             let proposed = match decision {
                 TxnDecision::Reads(more) => {
@@ -337,7 +336,16 @@ impl<R: Replicator> Service<R> {
             }
         }
 
-        Ok(if needs_rerun { Commit::Conflict(None) } else { Commit::Applied { first_token: None } })
+        if needs_rerun {
+            return Ok(Commit::Conflict(None));
+        }
+        if progress.latch_id.is_some() {
+            // A conflict has left nothing to commit. An empty transaction releases its latches. If
+            // that fails, they time out.
+            let release = Command::Transact(Txn { steps: Vec::new(), messages: Vec::new() });
+            let _ = self.transact_latched(request, progress.latch_id.take(), release).await;
+        }
+        Ok(Commit::Applied { first_token: None })
     }
 
     /// Runs a read-modify-write closure on a fixed set of keys. If the closure fails, nothing is

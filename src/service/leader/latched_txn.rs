@@ -8,7 +8,7 @@ use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Outcome, Rejection, TxnOpResult};
 
 use crate::leader::LeaderService;
-use crate::leader::latches::LatchGuard;
+use crate::leader::latches::{LatchGuard, PARK_TIMEOUT, SLOW_PARK_TIMEOUT};
 use crate::replicator::Replicator;
 use crate::rpc::error::ServiceError;
 use crate::rpc::messages::{ResponseBody, RpcResponse};
@@ -32,7 +32,9 @@ impl<R: Replicator> LeaderService<R> {
         let names: BTreeSet<&LockName> = transact.steps.iter().map(|step| &step.name).collect();
         // The new state may have led the gateway to further keys, such as those of a lock's new
         // readers. It keeps its turn: if it queued again, there would be new readers every time.
-        let mut guard = match latch_id.and_then(|id| self.latches.resume(id)) {
+        let parked = latch_id.and_then(|id| self.latches.resume(id));
+        let has_timed_out = latch_id.is_some() && parked.is_none();
+        let mut guard = match parked {
             Some(guard) => guard,
             None => self.latches.acquire(names.clone()).await,
         };
@@ -62,7 +64,8 @@ impl<R: Replicator> LeaderService<R> {
         }
         let now = self.replicator.lease_now();
         let views = self.replicator.with_machine(|machine| machine.keys_of(transact, now));
-        let id = self.latches.park(guard);
+        let timeout = if has_timed_out { SLOW_PARK_TIMEOUT } else { PARK_TIMEOUT };
+        let id = self.latches.park(guard, timeout);
         Ok(RpcResponse { now, body: ResponseBody::Conflict { id, views } })
     }
 

@@ -23,7 +23,10 @@ use tokio::time::sleep;
 
 /// Maximum time that latches stay parked while a gateway recomputes. Other writers of these locks
 /// wait meanwhile.
-const PARK_TIMEOUT: Duration = Duration::from_millis(200);
+pub(super) const PARK_TIMEOUT: Duration = Duration::from_millis(200);
+/// The same, for a gateway whose previous latches have timed out. On a busy node, a script can wait
+/// longer than [`PARK_TIMEOUT`] for a thread, and would lose every conflict.
+pub(super) const SLOW_PARK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The leader's latches: those that are held or contended, and those parked for a gateway.
 #[derive(Debug, Clone, Default)]
@@ -90,7 +93,7 @@ impl LatchManager {
     }
 
     /// Keeps latches for a gateway that recomputes its transaction. Returns the id for `resume`.
-    pub(super) fn park(&self, guards: LatchGuard) -> u64 {
+    pub(super) fn park(&self, guards: LatchGuard, timeout: Duration) -> u64 {
         let id = {
             let mut state = self.state();
             state.last_id += 1;
@@ -100,7 +103,7 @@ impl LatchManager {
         };
         let latches = self.clone();
         tokio::spawn(async move {
-            sleep(PARK_TIMEOUT).await;
+            sleep(timeout).await;
             drop(latches.resume(id));
         });
         id
@@ -152,12 +155,12 @@ mod tests {
         let mut context = Context::from_waker(Waker::noop());
         assert!(second.as_mut().poll(&mut context).is_pending());
         assert!(third.as_mut().poll(&mut context).is_pending());
-        let id = latches.park(first);
+        let id = latches.park(first, PARK_TIMEOUT);
         assert!(second.as_mut().poll(&mut context).is_pending(), "a kept turn goes on");
         drop(latches.resume(id).expect("the turn"));
         assert!(third.as_mut().poll(&mut context).is_pending(), "the second is before the third");
         let Poll::Ready(second) = second.as_mut().poll(&mut context) else { panic!("its turn") };
-        let id = latches.park(second);
+        let id = latches.park(second, PARK_TIMEOUT);
         // Parked latches time out unless they are resumed.
         drop(third.await);
         assert!(latches.resume(id).is_none());

@@ -2,13 +2,14 @@
 
 use oarlock_core::command::{Mutation, NewTtl, Put};
 use oarlock_core::ids::Payload;
+use oarlock_core::limits::STEPS_PER_TRANSACT_MAX_AT_LEVEL_5;
 use oarlock_core::query::KeyView;
 use oarlock_core::time::PayloadTtl;
 
 use super::*;
 use crate::gateway::kv::{KeySnapshot, ReadFreshness, TxnDecision, WriteSet, token_of};
 
-/// The time of a run that outlasts the leader's latches.
+/// The time of a run that outlasts the latches of its first conflict.
 const SLOW_RUN: Duration = Duration::from_millis(300);
 const RENEWED_TTL_MS: u64 = 60_000;
 
@@ -55,7 +56,8 @@ fn renewal(keys: &KeySnapshot) -> WriteSet {
     WriteSet { by_name, ..WriteSet::default() }
 }
 
-/// Renews `hot` and `quiet` with a slow closure. Returns the number of keys that it found held.
+/// Renews `hot` and `quiet` with a slow closure that reads too many keys for one transaction.
+/// Returns the number of keys that it found held.
 async fn renew_slowly(service: &Service<SingleNode>) -> usize {
     let run = |keys: Arc<KeySnapshot>| async move {
         sleep(SLOW_RUN).await;
@@ -63,7 +65,9 @@ async fn renew_slowly(service: &Service<SingleNode>) -> usize {
         Ok(TxnDecision::Renews(changes.by_name.len(), changes))
     };
     let request = RequestContext::default();
-    let committed = service.compute(&request, [key("hot"), key("quiet")].into(), run).await;
+    let absent = (0..STEPS_PER_TRANSACT_MAX_AT_LEVEL_5).map(|at| key(&format!("absent-{at}")));
+    let names = absent.chain([key("hot"), key("quiet")]).collect();
+    let committed = service.compute(&request, names, run).await;
     committed.expect("no starvation").expect("a commit").value
 }
 
@@ -87,7 +91,27 @@ async fn closure_keeps_its_latches_when_conflict_reveals_further_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_renewal_commits_although_one_key_is_replaced_during_every_run() {
+async fn slow_closure_commits_atomically_although_its_key_is_contended() {
+    for is_renewal in [false, true] {
+        let (_node, service) = leader();
+        start_rival(&service).await;
+        let service = &service;
+        let run = |keys: Arc<KeySnapshot>| async move {
+            sleep(SLOW_RUN).await;
+            let read_token = token_of(&keys.views[&key("hot")]);
+            let is_unchanged = read_token == token_of(&service.local_key(&key("hot")));
+            let decision = if is_renewal { TxnDecision::Renews } else { TxnDecision::Done };
+            Ok(decision(is_unchanged, renewal(&keys)))
+        };
+
+        let request = RequestContext::default();
+        let committed = service.compute(&request, [key("hot")].into(), run).await;
+        assert!(committed.expect("no starvation").expect("a commit").value, "{is_renewal}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_renewal_commits_although_one_key_is_replaced_during_every_run() {
     let (_node, service) = leader();
     start_rival(&service).await;
     replace(&service, &key("quiet"), 30_000).await;
@@ -102,7 +126,18 @@ async fn slow_renewal_commits_although_one_key_is_replaced_during_every_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_renewal_never_reports_key_that_expired_during_its_run() {
+async fn large_renewal_with_nothing_left_to_commit_releases_its_latches() {
+    let (_node, service) = leader();
+    start_rival(&service).await;
+    assert_eq!(renew_slowly(&service).await, 1);
+
+    let started = tokio::time::Instant::now();
+    replace(&service, &key("hot"), 30_000).await;
+    assert!(started.elapsed() < Duration::from_millis(100), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_renewal_never_reports_key_that_expired_during_its_run() {
     // One of these TTLs ends during each run of the closure.
     for ttl_ms in (150..2_000).step_by(300) {
         let (_node, service) = leader();

@@ -39,8 +39,8 @@ use crate::redis::reply::{CommandResult, Reply};
 use crate::redis::script::{Abort, COPIED_BYTES_PER_STEP, Limits, OverBudget};
 use crate::redis::session::{ListenerState, Session};
 
-/// Maximum number of keys that a script may access. Above [`TXN_KEYS_MAX`], it may only read them
-/// and set their TTLs.
+/// Maximum number of keys that a script may access. Above [`TXN_KEYS_MAX`], it may only read them,
+/// or set their TTLs without reading a TTL.
 pub(crate) const SCRIPT_KEYS_MAX: usize = 1_024;
 /// Keys are read on a guess only up to this total, which leaves space for those that are needed.
 const GUESSED_KEYS_MAX: usize = KEYS_READ_MAX - TXN_KEYS_MAX;
@@ -108,7 +108,14 @@ impl From<KeyNotLoaded> for Interruption {
     }
 }
 
-type AttemptResult = Result<(Reply, WriteSet), Interruption>;
+/// The result of an attempt that ran to its end.
+struct Completed {
+    reply: Reply,
+    changes: WriteSet,
+    has_read_ttl: bool,
+}
+
+type AttemptResult = Result<Completed, Interruption>;
 type ProgramFn = dyn Fn(&mut Attempt<'_>) -> Result<Reply, Interruption> + Send + Sync;
 
 /// A program, with a copy of the connection state that it needs on a pool thread.
@@ -145,7 +152,8 @@ impl<R: Replicator> Program<R> {
         }
         let reply = result?;
         let unused = self.unused(keys, |name| overlay.has_accessed(name));
-        Ok((reply, WriteSet { unused, ..overlay.changes() }))
+        let has_read_ttl = overlay.has_read_ttl();
+        Ok(Completed { reply, changes: WriteSet { unused, ..overlay.changes() }, has_read_ttl })
     }
 
     /// Returns the keys to leave out of the commit. Declared keys stay in it if they fit, because a
@@ -241,7 +249,7 @@ impl<R: Replicator> Execution<'_, R> {
             Arc::make_mut(&mut keys).age = ReadFreshness::Leader;
         }
         self.searches().discard_if_outdated(&keys);
-        let (reply, mut changes) = loop {
+        let Completed { reply, mut changes, has_read_ttl } = loop {
             match self.attempt(&keys).await? {
                 Ok(done) => break done,
                 Err(Interruption::Aborted(Abort::NeedsKeys(KeyNotLoaded(name)))) => {
@@ -255,7 +263,8 @@ impl<R: Replicator> Execution<'_, R> {
                         return Err(over_quota.error.clone());
                     }
                     let unused = self.program.unused(&keys, |_| false);
-                    break (reply, WriteSet { unused, ..WriteSet::default() });
+                    let changes = WriteSet { unused, ..WriteSet::default() };
+                    break Completed { reply, changes, has_read_ttl: false };
                 }
                 Err(Interruption::NeedsSearch(pattern)) => {
                     if let Some(over_quota) = &self.over_quota {
@@ -282,7 +291,8 @@ impl<R: Replicator> Execution<'_, R> {
             return Ok(TxnDecision::Reads(vec![guard]));
         }
         changes.unused.retain(|name| !changes.by_name.contains_key(name));
-        Ok(if self.program.kind == ProgramKind::Script && changes.only_sets_ttls() {
+        let may_be_split = changes.is_empty() || changes.only_sets_ttls() && !has_read_ttl;
+        Ok(if self.program.kind == ProgramKind::Script && may_be_split {
             TxnDecision::Renews(reply, changes)
         } else {
             TxnDecision::Done(reply, changes)

@@ -4,7 +4,7 @@
 //! applies each step by the same rules as the state machine. It also merges all steps on a key into
 //! a single change, which leads from the state that was read to the final state.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use oarlock_core::command::{Message, Mutation, NewTtl, Put, TxnOp};
@@ -57,6 +57,7 @@ pub(crate) struct KeyOverlay<'a> {
     accessed: RefCell<BTreeSet<&'a LockName>>,
     /// The keys that were passed to [`Self::assume_absent`], in order.
     assumed: Vec<LockName>,
+    has_read_ttl: Cell<bool>,
 }
 
 impl<'a> KeyOverlay<'a> {
@@ -67,6 +68,7 @@ impl<'a> KeyOverlay<'a> {
             messages: Vec::new(),
             accessed: RefCell::default(),
             assumed: Vec::new(),
+            has_read_ttl: Cell::new(false),
         }
     }
 
@@ -131,7 +133,17 @@ impl<'a> KeyOverlay<'a> {
     /// Returns the lease time to which the remaining TTLs refer. Fails if the keys were read from
     /// this node's state, whose clock does not advance between log entries.
     pub(crate) fn now(&self) -> Result<LeaseTime, KeyNotLoaded> {
+        self.record_ttl_read();
         if self.read.age > ReadFreshness::Any { Ok(self.read.now) } else { Err(KeyNotLoaded(None)) }
+    }
+
+    pub(crate) fn record_ttl_read(&self) {
+        self.has_read_ttl.set(true);
+    }
+
+    /// Whether the computation may depend on the TTL of a key.
+    pub(crate) fn has_read_ttl(&self) -> bool {
+        self.has_read_ttl.get()
     }
 
     /// Applies all steps, or none if a precondition fails. Returns the number of deleted keys.

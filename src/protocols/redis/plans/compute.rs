@@ -98,12 +98,13 @@ impl Operation {
                 Ok(Reply::Bulk(_)) => error_reply.clone(),
                 Ok(reply) | Err(reply) => reply,
             }),
-            Self::Persist => match key {
-                KeyState::Free | KeyState::Held { remaining_ms: None, .. } => Ok(Reply::Integer(0)),
-                KeyState::Held { .. } | KeyState::Other(_) => {
-                    WriteReply::One.run(&[expire(name.clone(), Some(NewTtl::Never))], overlay)
+            Self::Persist => {
+                overlay.record_ttl_read();
+                if matches!(key, KeyState::Free | KeyState::Held { remaining_ms: None, .. }) {
+                    return Ok(Reply::Integer(0));
                 }
-            },
+                WriteReply::One.run(&[expire(name.clone(), Some(NewTtl::Never))], overlay)
+            }
             Self::Expire(ttl, conditions) => {
                 let new_ms = match ttl {
                     Some(NewTtl::Ms(ttl)) => i64::try_from(ttl.ms()).unwrap_or(i64::MAX),

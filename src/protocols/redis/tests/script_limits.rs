@@ -14,7 +14,7 @@ use crate::net::test_identities::Identities;
 use crate::redis::arguments::ttl;
 use crate::redis::dispatch::program::{self, Attempt, Interruption, ProgramKind};
 use crate::redis::keys::steps::{expire, step};
-use crate::redis::keys::value::payload;
+use crate::redis::keys::value::{payload, text};
 use crate::redis::keys::write_reply::WriteReply;
 use crate::redis::reply::{CommandResult, Reply};
 use crate::redis::session::{ListenerState, Session};
@@ -270,25 +270,49 @@ async fn script_restart_pays_for_each_byte_that_is_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn small_renewal_commits_although_its_key_changes_during_every_run() {
+async fn small_renewal_never_commits_over_change_of_its_key() {
+    const CONFLICTS: usize = 5;
     let node = node();
     let mut client = node.connect();
     assert_eq!(client.call(&["set", "k", "0", "ex", "30"]).await, "+OK");
     let solo = Arc::clone(&node.solo);
-    let changes = AtomicUsize::new(0);
     let script = move |attempt: &mut Attempt<'_>| {
-        // This write bypasses the latches, as if they had timed out.
-        let number = changes.fetch_add(1, Ordering::Relaxed) + 1;
-        let payload = payload(number.to_string().as_bytes()).ok();
-        let write = Mutation::Write { payload, ttl: NewTtl::Keep };
-        let steps = vec![step(name_of("k"), Precondition::Held, write)];
-        solo.apply(Command::Transact(Txn { steps, messages: Vec::new() })).expect("an outcome");
+        let version = match attempt.overlay.view(&name_of("k"))? {
+            KeyView::Held { payload, .. } => text(payload).expect("a string").len(),
+            view => panic!("the key is {view:?}"),
+        };
+        if version <= CONFLICTS {
+            // This write bypasses the latches, as if they had timed out.
+            let payload = payload(&vec![b'0'; version + 1]).ok();
+            let write = Mutation::Write { payload, ttl: NewTtl::Keep };
+            let steps = vec![step(name_of("k"), Precondition::Held, write)];
+            solo.apply(Command::Transact(Txn { steps, messages: Vec::new() })).expect("an outcome");
+        }
 
-        Ok(WriteReply::One.run(&[expire(name_of("k"), ttl(60_000))], &mut attempt.overlay)?)
+        WriteReply::One.run(&[expire(name_of("k"), ttl(60_000))], &mut attempt.overlay)?;
+        Ok(Reply::count(version))
     };
 
-    assert_eq!(run_as_script(&node, script).await, Ok(Reply::Integer(1)));
+    assert_eq!(run_as_script(&node, script).await, Ok(Reply::count(CONFLICTS + 1)));
     assert_eq!(client.call(&["ttl", "k"]).await, ":60");
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_that_reads_ttl_is_never_committed_in_parts() {
+    let mut client = node().connect();
+    let read_many = "for i = 1, 300 do redis.call('exists', 'k' .. i) end";
+    assert_eq!(client.call(&["set", "lock", "1", "ex", "30"]).await, "+OK");
+    for last in [
+        "redis.call('expire', 'lock', 60, 'gt')",
+        "redis.call('pexpire', 'lock', redis.call('pttl', 'lock') + 30000)",
+        "redis.call('persist', 'lock')",
+    ] {
+        let reply = client.call(&["eval", &format!("{read_many} {last}"), "0"]).await;
+        assert!(reply.starts_with(TOO_MANY_KEYS), "{last}: {reply}");
+    }
+
+    let only_reads = format!("{read_many} return redis.call('ttl', 'lock')");
+    assert_eq!(client.call(&["eval", &only_reads, "0"]).await, ":30");
 }
 
 #[tokio::test(start_paused = true)]
