@@ -88,17 +88,26 @@ local function rehearse(list, first, last)
   for at = first, last - CHUNK, CHUNK do list_unpack(list, at, at + CHUNK - 1) end
 end
 
--- Shifts are done in small chunks. In a full table with holes, each write can rehash the whole table,
--- and that takes milliseconds if its keys collide.
+-- Returns true if the list has a nil at `first` or behind it. This copies the elements onto themselves,
+-- which takes no instruction for each of them.
+local move, RAISES_AT_HOLE = table.move, { __index = error }
+local function has_holes(list, first)
+  local is_complete = pcall(move, setmetatable(list, RAISES_AT_HOLE), first, #list, first)
+  setmetatable(list, nil)
+  return not is_complete
+end
+
+-- A list with holes is shifted in small chunks. Each write into a hole can rehash the whole table, and
+-- that takes milliseconds if its keys collide.
 local SHIFT_CHUNK <const> = 16
-local tables, move = {}, table.move
+local tables = {}
 function tables.getn(list) return #list end
 function tables.insert(list, ...)
   if select('#', ...) ~= 2 then return insert(list, ...) end
   local first = type(list) == 'table' and to_integer((...))
   if first then
     if first < 1 then error("bad argument #2 to 'insert' (position out of bounds)") end
-    if #list - first > SHIFT_CHUNK then
+    if #list - first > SHIFT_CHUNK and has_holes(list, first) then
       for at = #list, first, -SHIFT_CHUNK do
         local from = at - first < SHIFT_CHUNK and first or at - SHIFT_CHUNK + 1
         move(list, from, at, from + 1)
@@ -114,7 +123,7 @@ function tables.remove(list, at)
   if first then
     -- As in Lua 5.1, a position outside the list is not an error.
     if first < 1 or first > #list then return nil end
-    if #list - first > SHIFT_CHUNK then
+    if #list - first > SHIFT_CHUNK and has_holes(list, first) then
       local removed, last = list[first], #list
       for from = first + 1, last, SHIFT_CHUNK do
         move(list, from, last - from < SHIFT_CHUNK and last or from + SHIFT_CHUNK - 1, from - 1)

@@ -81,6 +81,7 @@ const OTHER_CASES: &[Case] = &[
     ("table.insert", "a", FULL_WITH_HOLES, "table.insert(t, #t - 32700, 1)"),
     ("table.remove", "a", FULL_WITH_HOLES, "table.remove(t, #t - 32699)"),
     ("table.insert", "a", FULL_AND_COLLIDING, "table.insert(t, #t - 250, 1)"),
+    ("table.insert", "a", FLOATS, "table.insert(t, 1, table.remove(t, 1))"),
     ("table.getn", "a", HUGE_LENGTH, "table.getn(t)"),
     ("table.concat", "a", FLOATS, "table.concat(t)"),
     ("table.concat", "a", MANY, "table.concat(t, s)"),
@@ -316,14 +317,25 @@ fn large_string_is_not_built_under_short_limits() {
 /// The time of a shift would make an unreliable test. The instructions show how often the engine can
 /// stop it.
 #[test]
-fn short_shift_is_divided_among_instructions() {
-    let limits = Limits { instructions: 1_500, ..Limits::FULL };
-    for shift in ["table.insert(t, 1, 1)", "table.remove(t, 1)"] {
-        let source = format!("local t = {{{}}} for _ = 1, 20 do {shift} end", "1,".repeat(230));
+fn shift_over_hole_is_divided_among_instructions() {
+    let limits = Limits { instructions: 500, ..Limits::FULL };
+    let arguments = vec![Bytes::new(); 2_000];
+    for shift in ["table.insert(ARGV, 1, 1)", "table.remove(ARGV, 1)"] {
+        let source = format!("ARGV[1000] = nil {shift}");
         let mut command = |_: Vec<Bytes>, _: &Budget| Ok(Reply::Nil);
-        let result = super::super::run(&source.into(), &[], &[], limits, &mut command);
+        let result = super::super::run(&source.into(), &[], &arguments, limits, &mut command);
         assert_eq!(result, Err(OverBudget::Instructions.into()), "{shift}");
     }
+}
+
+#[test]
+fn long_list_can_be_filled_and_emptied_from_its_front() {
+    let source = "local t = {} for i = 1, 1500 do table.insert(t, 1, i) end \
+        for i = 1500, 1, -1 do assert(table.remove(t, 1) == i and t[i] == nil) end return #t";
+    let limits = Limits { cpu_time: Duration::from_mins(1), ..Limits::FULL };
+    let mut command = |_: Vec<Bytes>, _: &Budget| Ok(Reply::Nil);
+    let result = super::super::run(&source.into(), &[], &[], limits, &mut command);
+    assert_eq!(result, Ok(Reply::Integer(0)));
 }
 
 #[test]
