@@ -1,5 +1,5 @@
 //! The connection loop. It parses all commands that have arrived, executes them as one batch, and
-//! sends their replies in one write.
+//! sends their replies in one write, unless they are large.
 //!
 //! The protocol cannot announce a shutdown, and clients do not retry an error reply. Most of them
 //! do reconnect and resend a command that got no reply. A stopping node therefore replies to every
@@ -156,7 +156,7 @@ async fn serve<R: Replicator>(
                 Err(_client_is_gone) => return Ending::Disconnected,
             }
         };
-        let (requests, protocol_error) = match batch {
+        let batch = match batch {
             Ok(batch) => batch,
             Err(error) => {
                 tracing::debug!(peer = %address, %error, "failed to read Redis commands");
@@ -167,25 +167,51 @@ async fn serve<R: Replicator>(
                 return Ending::Disconnected;
             }
         };
-        let reading = read_ahead(stream, &mut input);
-        let ending = execute_batch(session, requests, &mut out, reading, end.as_mut()).await;
-        // After a withheld reply, the client would take the error for that reply.
+        let responding = respond(session, stream, &mut input, &mut out, batch, end.as_mut());
+        if let Some(ending) = responding.await {
+            return ending;
+        }
+    }
+}
+
+/// Executes a batch and writes its replies. Returns the reason if the connection must end.
+///
+/// Large replies are written before the next command starts. Otherwise, a pipeline of a few
+/// kilobytes could make the node buffer gigabytes.
+async fn respond<R: Replicator>(
+    session: &mut Session<R>,
+    stream: &mut WatchedStream,
+    input: &mut InputBuffer,
+    out: &mut Vec<u8>,
+    (requests, protocol_error): (OneOrMany<RawCommand>, Option<Reply>),
+    mut end: Pin<&mut (impl Future<Output = CloseReason> + Send)>,
+) -> Option<Ending> {
+    let mut requests = requests.into_iter();
+    loop {
+        let reading = read_ahead(stream, input);
+        let has_ended = execute_batch(session, &mut requests, out, reading, end.as_mut()).await;
+        let is_complete = requests.as_slice().is_empty();
+        // After a missing reply, the client would take the error for that reply.
         if let Some(protocol_error) = &protocol_error
+            && is_complete
             && !session.is_interrupted()
         {
-            protocol_error.write(session.info.version, &mut out);
+            protocol_error.write(session.info.version, out);
         }
-        if let Err(error) = write(stream, &mut input, &out).await {
+        if let Err(error) = write(stream, input, out).await {
             session.report_unread_replies();
-            tracing::debug!(peer = %address, %error, "failed to write Redis replies");
-            return Ending::Disconnected;
+            tracing::debug!(peer = %session.peer.address, %error, "failed to write Redis replies");
+            return Some(Ending::Disconnected);
         }
-        if protocol_error.is_some() {
-            return Ending::ProtocolError;
+
+        let is_closing = has_ended || session.is_closing || session.is_interrupted();
+        if is_closing || is_complete {
+            return match protocol_error {
+                Some(_) => Some(Ending::ProtocolError),
+                None => is_closing.then_some(Ending::Closing),
+            };
         }
-        if ending || session.is_closing || session.is_interrupted() {
-            return Ending::Closing;
-        }
+        out.clear();
     }
 }
 
@@ -225,7 +251,7 @@ struct InputBuffer {
 /// connection must be closed.
 async fn execute_batch<R: Replicator>(
     session: &mut Session<R>,
-    requests: OneOrMany<RawCommand>,
+    requests: &mut (impl Iterator<Item = RawCommand> + Send),
     out: &mut Vec<u8>,
     reading: impl Future<Output = Infallible>,
     end: Pin<&mut (impl Future<Output = CloseReason> + Send)>,

@@ -4,6 +4,10 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
+/// Maximum size of a reply that repeats or collects values: that of MGET, HMGET or EXEC. A request
+/// of 100 KB could otherwise name one value so often that its reply takes 256 MB.
+pub(super) const REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
+
 /// The reply to a Redis command, before it is encoded as RESP2 or RESP3 for the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Reply {
@@ -65,6 +69,23 @@ impl Reply {
         }
     }
 
+    /// Returns the memory that the reply takes, which is no less than the length of its encoding.
+    pub(super) fn size_bytes(&self) -> usize {
+        let content_bytes = match self {
+            Self::Status(text) => text.len(),
+            Self::Error(text) | Self::Double(text) => text.len(),
+            Self::Bulk(bytes) => bytes.len(),
+            Self::Integer(_) | Self::Nil | Self::NilArray => 0,
+            Self::Array(items) | Self::Set(items) | Self::Push(items) => {
+                items.iter().map(Self::size_bytes).sum()
+            }
+            Self::Map(pairs) | Self::Pairs(pairs) => {
+                pairs.iter().map(|(key, value)| key.size_bytes() + value.size_bytes()).sum()
+            }
+        };
+        size_of::<Self>() + content_bytes
+    }
+
     /// Appends the encoded reply to `out`.
     pub(super) fn write(&self, version: RespVersion, out: &mut Vec<u8>) {
         match self {
@@ -112,6 +133,16 @@ impl Reply {
             }
         }
     }
+}
+
+/// Rejects a reply of this size if it exceeds [`REPLY_BYTES_MAX`].
+pub(super) fn check_size(bytes: usize) -> Result<(), Reply> {
+    if bytes > REPLY_BYTES_MAX {
+        return Err(Reply::Error(format!(
+            "ERR a reply must be at most {REPLY_BYTES_MAX} bytes long; read fewer values at once"
+        )));
+    }
+    Ok(())
 }
 
 /// Appends one protocol line. CR and LF in `text` become spaces, since they would otherwise allow a

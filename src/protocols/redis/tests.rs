@@ -4,6 +4,7 @@ mod connection_limit;
 mod disconnects;
 mod fencing_tokens;
 mod large_values;
+mod memory_limits;
 mod script_limits;
 mod shutdown;
 mod structures;

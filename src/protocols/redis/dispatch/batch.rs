@@ -36,7 +36,7 @@ use crate::redis::keys::write_reply::{WriteReply, wants_free_key};
 use crate::redis::parse::RawCommand;
 use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
-use crate::redis::reply::{Reply, RespVersion};
+use crate::redis::reply::{REPLY_BYTES_MAX, Reply, RespVersion};
 use crate::redis::session::Session;
 
 /// Maximum number of writes per request to the leader.
@@ -46,8 +46,8 @@ const WRITES_MAX: usize = 1_024;
 const READS_MAX: usize = 128;
 /// Maximum total size of the values in one request to the leader.
 const BYTES_MAX: usize = 1024 * 1024;
-/// Once the pending replies exceed this size, a GET of a large value fails with a retryable error.
-const REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Once the pending replies exceed this size, they are sent before the next command starts.
+const SEND_AFTER_BYTES: usize = 1024 * 1024;
 
 /// Consecutive writes or consecutive reads that will be sent to the leader as one request.
 #[derive(Default)]
@@ -111,12 +111,20 @@ fn is_work(request: &[Bytes]) -> bool {
 impl<R: Replicator> Session<R> {
     /// Executes the commands and appends their replies to `out`. Stops early after QUIT, and when
     /// the shutdown has rejected a command.
-    pub(crate) async fn execute(&mut self, requests: OneOrMany<RawCommand>, out: &mut Vec<u8>) {
+    ///
+    /// It also stops when the replies have become large, and leaves the other commands in `requests`.
+    pub(crate) async fn execute(
+        &mut self,
+        requests: &mut (impl Iterator<Item = RawCommand> + Send),
+        out: &mut Vec<u8>,
+    ) {
         self.started = self.shared.clock.time();
         self.request.begin_series();
         self.client.wait_for_disconnect_check().await;
         let mut batch = Batch::default();
-        for request in requests {
+        while out.len() <= SEND_AFTER_BYTES
+            && let Some(request) = requests.next()
+        {
             if self.is_interrupted() {
                 return;
             }
@@ -295,7 +303,9 @@ impl<R: Replicator> Session<R> {
                 Err(error_reply) => error_reply.into(),
             });
             let mut reply = replies.reduce(Reply::and).unwrap_or(Reply::Nil);
-            if must_run_script {
+            if must_run_script && out.len() > REPLY_BYTES_MAX {
+                reply = pipeline_too_large();
+            } else if must_run_script {
                 // The write has been counted already.
                 let done =
                     Box::pin(eval::call(self, &request, || Ok(()))).await.unwrap_or(Ok(reply));
@@ -365,9 +375,7 @@ impl<R: Replicator> Session<R> {
     /// replies.
     async fn large_value_reply(&self, name: &LockName, pending_bytes: usize) -> Reply {
         if pending_bytes > REPLY_BYTES_MAX {
-            return Reply::error(
-                "LOADING the preceding replies in this pipeline are too large; retry the command",
-            );
+            return pipeline_too_large();
         }
         Box::pin(large_values::value(self, name)).await
     }
@@ -422,6 +430,12 @@ impl Batch {
         self.read_keys += names.len();
         self.reads.push((names, read_op));
     }
+}
+
+/// Builds the error for a command whose reply may be large, if the earlier replies of the same
+/// [`Batch`] already exceed [`REPLY_BYTES_MAX`].
+fn pipeline_too_large() -> Reply {
+    Reply::error("LOADING the preceding replies in this pipeline are too large; retry the command")
 }
 
 fn bytes(steps: &[TxnOp]) -> usize {

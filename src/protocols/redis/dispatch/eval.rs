@@ -18,6 +18,7 @@ use bytes::Bytes;
 use oarlock_core::command::{Precondition, Txn};
 use oarlock_core::ids::LockName;
 use oarlock_core::limits::STEPS_PER_TRANSACT_MAX_AT_LEVEL_5;
+use oarlock_service::gateway::kv::KeySnapshot;
 use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 
@@ -41,6 +42,8 @@ use crate::redis::session::Session;
 const SCRIPTS_PREFIX: &str = "redis/scripts/";
 /// TTL of a stored script. Loading it again restarts the TTL.
 const SCRIPT_TTL_MS: i64 = 24 * 60 * 60 * 1_000;
+/// Maximum number of stored scripts in one read, which then carries at most 512 KiB.
+const SCRIPTS_PER_READ: usize = 32;
 
 /// A script invocation: the source, with its KEYS and ARGV.
 pub(crate) struct Eval {
@@ -133,8 +136,7 @@ async fn text<R: Replicator>(
         cache(session, script);
         return Ok(script.clone());
     }
-    let digest = String::from_utf8_lossy(script).to_lowercase();
-    let known = find(session, &digest).await?;
+    let known = find(session, std::slice::from_ref(script)).await?.pop().flatten();
     known.ok_or_else(|| Reply::error("NOSCRIPT No matching script. Please use EVAL."))
 }
 
@@ -154,32 +156,43 @@ fn name_of(digest: &str) -> Option<LockName> {
     is_digest.then(|| LockName::new(&[SCRIPTS_PREFIX, digest].concat()).ok()).flatten()
 }
 
-/// Looks up a script's source in this node's cache, and then in the cluster.
+/// Looks up the sources of scripts in this node's cache, and the rest in the cluster with one read.
 async fn find<R: Replicator>(
     session: &Session<R>,
-    digest: &String,
-) -> Result<Option<Bytes>, ServiceError> {
-    if let Some(script) = session.shared.scripts.get(digest) {
-        return Ok(Some(script.text));
+    digests: &[Bytes],
+) -> Result<Vec<Option<Bytes>>, ServiceError> {
+    let scripts = &session.shared.scripts;
+    let digests: Vec<String> =
+        digests.iter().map(|digest| String::from_utf8_lossy(digest).to_lowercase()).collect();
+    let cached = |digest: &String| scripts.get(digest).map(|script| script.text);
+    let mut texts: Vec<Option<Bytes>> = digests.iter().map(cached).collect();
+
+    let uncached = digests.iter().zip(&texts).filter(|(_, text)| text.is_none());
+    let names: BTreeSet<LockName> = uncached.filter_map(|(digest, _)| name_of(digest)).collect();
+    if names.is_empty() {
+        return Ok(texts);
     }
-    let Some(name) = name_of(digest) else { return Ok(None) };
-    let service = &session.shared.service;
-    let keys = match service.read_keys(&session.request, [name.clone()].into()).await {
+    let keys = match session.shared.service.read_keys(&session.request, names).await {
         // After NOSCRIPT, a client sends the source, which needs no permission.
-        Err(ServiceError::Forbidden(_)) => return Ok(None),
+        Err(ServiceError::Forbidden(_)) => return Ok(texts),
         keys => keys?,
     };
-    let Some(KeyState::Held { payload, .. }) = keys.views.get(&name).map(KeyState::of) else {
-        return Ok(None);
+
+    for (digest, text) in digests.iter().zip(&mut texts) {
+        if let Some(stored) = stored_script(&keys, digest) {
+            cache(session, &stored);
+            *text = Some(stored);
+        }
+    }
+    Ok(texts)
+}
+
+fn stored_script(keys: &KeySnapshot, digest: &str) -> Option<Bytes> {
+    let KeyState::Held { payload, .. } = KeyState::of(keys.views.get(&name_of(digest)?)?) else {
+        return None;
     };
     // Verify the digest, because a client could have stored anything under this lock name.
-    let text = value::text(&payload)
-        .map(Bytes::copy_from_slice)
-        .filter(|text| script::digest(text) == *digest);
-    if let Some(text) = &text {
-        session.shared.scripts.insert(digest.clone(), Script::new(text.clone()));
-    }
-    Ok(text)
+    value::text(&payload).filter(|text| script::digest(text) == digest).map(Bytes::copy_from_slice)
 }
 
 impl Eval {
@@ -280,10 +293,9 @@ async fn script<R: Replicator>(
         }
         [word, digests @ ..] if is(word, "EXISTS") && !digests.is_empty() => {
             let mut found = Vec::with_capacity(digests.len());
-            for digest in digests {
-                let digest = String::from_utf8_lossy(digest).to_lowercase();
-                let is_known = find(session, &digest).await?.is_some();
-                found.push(Reply::Integer(i64::from(is_known)));
+            for digests in digests.chunks(SCRIPTS_PER_READ) {
+                let texts = find(session, digests).await?;
+                found.extend(texts.iter().map(|text| Reply::Integer(text.is_some().into())));
             }
             Ok(Reply::Array(found))
         }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use oarlock_core::ids::LockName;
+use oarlock_core::limits::STEPS_PER_TRANSACT_MAX_AT_LEVEL_5 as TXN_KEYS_MAX;
 use oarlock_core::outcome::Contention;
 use oarlock_core::query::KeyView;
 use oarlock_service::gateway::work_pool::CpuTimer;
@@ -24,12 +25,16 @@ use crate::redis::error;
 use crate::redis::plans::commands::Context;
 use crate::redis::plans::plan::Plan;
 use crate::redis::plans::table;
-use crate::redis::reply::{CommandResult, Reply};
+use crate::redis::reply::{CommandResult, Reply, check_size};
 use crate::redis::script::{Abort, Limits};
 use crate::redis::session::{CommandQueue, Session, Transaction};
 
 /// Maximum total size of the queued commands.
 const BYTES_MAX: usize = 2 * 1024 * 1024;
+/// The least that an argument counts toward [`BYTES_MAX`], because an empty one takes memory too.
+const ARGUMENT_BYTES_MIN: usize = 16;
+/// Maximum number of watched keys that are recorded. With that many, EXEC fails anyway.
+const WATCHED_MAX: usize = TXN_KEYS_MAX + 1;
 /// CPU time limit of a whole transaction, during which it occupies a thread of the work pool.
 const CPU_TIME_MAX: Duration = Duration::from_millis(250);
 
@@ -86,7 +91,7 @@ impl Transaction {
 
 impl CommandQueue {
     fn add(&mut self, request: &[Bytes]) -> Reply {
-        self.bytes += request.iter().map(Bytes::len).sum::<usize>();
+        self.bytes += request.iter().map(|word| word.len().max(ARGUMENT_BYTES_MIN)).sum::<usize>();
         let accepted = if self.bytes > BYTES_MAX {
             Err(Reply::Error(format!("ERR a transaction must be at most {BYTES_MAX} bytes long")))
         } else {
@@ -96,7 +101,8 @@ impl CommandQueue {
             self.has_error = true;
             return error_reply;
         }
-        self.requests.push(request.to_vec());
+        // A slice would retain the connection's whole input buffer.
+        self.requests.push(request.iter().map(|word| Bytes::copy_from_slice(word)).collect());
         Reply::Status("QUEUED".into())
     }
 }
@@ -158,12 +164,16 @@ fn run_all(commands: &[QueuedCommand], attempt: &mut Attempt<'_>) -> Result<Repl
     let time_max = if limits == Limits::FULL { CPU_TIME_MAX } else { limits.cpu_time };
     let mut timer = CpuTimer::start(time_max);
     let mut replies = Vec::new();
+    let mut reply_bytes = 0;
     for command in commands {
         if timer.has_expired() {
             let text = format!("ERR transaction aborted after {CPU_TIME_MAX:?} of CPU time");
             return Err(Interruption::Aborted(Abort::OverLimit(Reply::Error(text))));
         }
-        replies.push(command.run(attempt)?);
+        let reply = command.run(attempt)?;
+        reply_bytes += reply.size_bytes();
+        check_size(reply_bytes).map_err(|error| Interruption::Aborted(Abort::OverLimit(error)))?;
+        replies.push(reply);
     }
     Ok(Reply::Array(replies))
 }
@@ -177,10 +187,15 @@ async fn watch<R: Replicator>(
         return Err(wrong_arity(name));
     }
     let names: BTreeSet<LockName> = session.context().names(keys)?.into_iter().collect();
+    let names = names.into_iter().take(WATCHED_MAX).collect();
     let read = session.shared.service.read_keys(&session.request, names).await?;
+    let watched = &mut session.transaction.watched;
     for (name, view) in read.views {
+        if watched.len() == WATCHED_MAX {
+            break;
+        }
         // If a key is watched twice, the first recorded state applies.
-        session.transaction.watched.entry(name).or_insert(view);
+        watched.entry(name).or_insert(view);
     }
     Ok(Reply::ok())
 }

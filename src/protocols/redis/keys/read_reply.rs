@@ -5,9 +5,9 @@ use oarlock_core::ids::Payload;
 use oarlock_core::time::LeaseTime;
 
 use super::overlay::KeyState;
-use super::value::{Structure, encoding, string, type_of, wrong_type};
+use super::value::{Structure, encoding, string, text, type_of, wrong_type};
 use super::write_reply::holder;
-use crate::redis::reply::{CommandResult, Reply};
+use crate::redis::reply::{CommandResult, Reply, check_size};
 
 /// A read-only Redis command, such as GET or TTL, that is evaluated on the state of its keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,6 +42,7 @@ impl ReadOp {
         Ok(match self {
             Self::Value => get(key)?,
             Self::Values => {
+                check_size(keys.iter().map(string_length).sum())?;
                 let value = |key| match get(key) {
                     Err(error_reply) if error_reply == wrong_type() => Ok(Reply::Nil),
                     value => value,
@@ -106,6 +107,14 @@ fn number(number: u64) -> Reply {
 
 pub(crate) fn get(key: &KeyState<'_>) -> CommandResult {
     Ok(text_of(key)?.map_or(Reply::Nil, |text| Reply::Bulk(text.into())))
+}
+
+/// Returns the length of a key's string, or 0 if it stores none.
+fn string_length(key: &KeyState<'_>) -> usize {
+    match key {
+        KeyState::Held { payload, .. } => text(payload).map_or(0, <[u8]>::len),
+        KeyState::Free | KeyState::Other(_) => 0,
+    }
 }
 
 /// Returns the string value of a key. For a lock that is held through another protocol, the value

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::redis::arguments::{decimal, exact_sum, float, integer, wrong_arity};
 use crate::redis::keys::value::Fields;
-use crate::redis::reply::{CommandResult, Reply};
+use crate::redis::reply::{CommandResult, Reply, check_size};
 
 fn or_nil(value: Option<&Bytes>) -> Reply {
     value.map_or(Reply::Nil, |value| Reply::Bulk(value.clone()))
@@ -17,7 +17,9 @@ pub(crate) fn get(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
 }
 
 pub(crate) fn get_some(fields: &mut Fields, arguments: &[Bytes]) -> CommandResult {
-    Ok(Reply::Array(arguments.iter().map(|field| or_nil(fields.get(field))).collect()))
+    let reply = Reply::Array(arguments.iter().map(|field| or_nil(fields.get(field))).collect());
+    check_size(reply.size_bytes())?;
+    Ok(reply)
 }
 
 pub(crate) fn get_all(fields: &mut Fields, _: &[Bytes]) -> CommandResult {
