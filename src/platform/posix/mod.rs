@@ -70,6 +70,10 @@ impl Platform for Posix {
     }
 
     fn process_group(&self, pid: Pid) -> Option<Pid> {
+        // The parent of an orphan is process 1. Its group can be 0, which `getpgid` cannot return.
+        if pid.is_init() {
+            return None;
+        }
         getpgid(Some(pid)).ok()
     }
 
@@ -158,6 +162,11 @@ fn open_files_max(limit: Rlimit) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn group_of_init_is_unknown() {
+        assert_eq!(Posix.process_group(Pid::INIT), None);
+    }
 
     #[test]
     fn open_file_limit_is_finite_and_never_lowered() {
