@@ -135,7 +135,8 @@ impl ProcessTree {
         for process in all {
             children.entry(process.parent).or_default().push(process);
         }
-        let is_ours = |it: &&Process| !self.excluded.contains(&it.id()) && enters(it);
+        let is_ours =
+            |process: &&Process| !self.excluded.contains(&process.id()) && enters(process);
         let mut of = |parent: i32| children.remove(&parent).unwrap_or_default();
         let mut members: Vec<&Process> =
             of(self.root.as_raw_pid()).into_iter().filter(is_ours).collect();
@@ -184,14 +185,17 @@ impl ProcessTree {
             let _ = send_to_group(self.command_group, signal);
         }
         let mut foreign = ForeignProcesses::new();
-        let tree: BTreeSet<i32> = self.members(&all, |_| true).iter().map(|it| it.id()).collect();
+        let tree: BTreeSet<i32> =
+            self.members(&all, |_| true).into_iter().map(Process::id).collect();
         let is_shared = |group: i32| {
-            let mut members = all.iter().filter(|it| it.group == group);
-            members.any(|it| it.pid != self.root && !tree.contains(&it.id()))
+            let mut members = all.iter().filter(|process| process.group == group);
+            members.any(|process| process.pid != self.root && !tree.contains(&process.id()))
         };
-        for member in self.members(&all, |it| it.name != WATCHDOG_NAME) {
+        for member in self.members(&all, |process| process.name != WATCHDOG_NAME) {
             let group = member.group;
-            let leader = all.iter().find(|it| it.id() == group && it.name == SIGNAL_FORWARDER);
+            let leader = all
+                .iter()
+                .find(|process| process.id() == group && process.name == SIGNAL_FORWARDER);
             if self.reached.contains(&group) || (leader.is_some() && self.led.contains(&group)) {
                 continue;
             }

@@ -27,6 +27,8 @@ const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const LEFTOVER_WARNING_AFTER: Duration = Duration::from_secs(2);
 /// Maximum margin between SIGKILL and the local lease deadline.
 const KILL_BEFORE_MAX: Duration = Duration::from_secs(2);
+/// The same for systems other than Linux, where killing the tree takes several runs of `ps`.
+const SLOW_KILL_BEFORE_MAX: Duration = Duration::from_secs(5);
 
 /// The cause of the command's exit: the command itself, a lost lock, or `--at-most`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -205,6 +207,11 @@ impl<'a> Supervisor<'a> {
                 () = sleep(POLL_INTERVAL), if !self.has_watchdog => self.poll_tree(),
             }
         }
+        self.finish(lock).await
+    }
+
+    /// Reports why the command was stopped, takes the terminal back, and stops the watchdog.
+    async fn finish(&mut self, lock: &LockGuard) -> CommandExit {
         self.report_reason(lock).await;
         if self.is_cut_off() {
             warn_of_untracked_orphans();
@@ -472,7 +479,11 @@ const UNKNOWN_STATUS: i32 = 1 << 8;
 /// Computes the times of SIGTERM and SIGKILL from the local lease deadline.
 fn deadlines(trust: Trust, stop_before: Duration) -> Option<Deadlines> {
     let until = trust.until()?;
-    let kill_before = (stop_before / 5).min(KILL_BEFORE_MAX);
+    let kill_before = if platform().is_linux() {
+        (stop_before / 5).min(KILL_BEFORE_MAX)
+    } else {
+        (stop_before / 2).min(SLOW_KILL_BEFORE_MAX)
+    };
     let before = |span| until.saturating_sub(span);
     Some(Deadlines { stop_at: before(stop_before), kill_at: before(kill_before) })
 }

@@ -30,6 +30,12 @@ pub(crate) fn oarlock_run(node: &str, arguments: &[&str], script: &str) -> Comma
     command
 }
 
+/// Returns true if `oarlock run` should use the fallback. The variable is read here too, so that
+/// the tests fail if the binary ignores it.
+pub(crate) fn is_fallback() -> bool {
+    std::env::var_os("OARLOCK_TEST_PLATFORM").is_some() || !platform().is_linux()
+}
+
 pub(crate) fn signal(child: &Child, signal: &str) {
     machine::signal(child.id(), signal).expect("it runs");
 }
@@ -155,8 +161,8 @@ fn lose_lock(cluster: &Cluster, case: &str) {
     let endpoint = if case == "cut-off" { leader % 3 + 1 } else { leader };
     let file = cluster.dir.path().join(case);
     // SIGKILL is sent 1/15 of the TTL before the lease expires. Use a TTL that leaves a busy host
-    // enough time.
-    let arguments = [case, "--ttl", "9s"];
+    // enough time. The fallback needs more, because it runs `ps` first.
+    let arguments = [case, "--ttl", if is_fallback() { "30s" } else { "9s" }];
     let mut wrapper = oarlock_run(cluster.api(endpoint), &arguments, &ignores_signals(&file));
     let mut wrapper = wrapper.spawn().expect("it runs");
     let pids = [pid(&file), pid(&file.with_extension("child"))];

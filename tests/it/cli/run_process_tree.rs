@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use oarlock_jepsen::machine;
 
-use crate::cli::run::{code_of, is_held, is_running, oarlock_run, pid, signal, text, watchdog_of};
+use crate::cli::run::{
+    code_of, is_fallback, is_held, is_running, oarlock_run, pid, signal, text, watchdog_of,
+};
 use crate::support::cluster::{Cluster, eventually};
 use crate::support::http::send_request;
 
@@ -27,12 +29,6 @@ const ESCAPES: [&str; 5] = [
 ];
 /// The index of the escape that starts a daemon.
 const DAEMON: usize = 4;
-
-/// Returns true if `oarlock run` should use the fallback. The variable is read here too, so that
-/// the tests fail if the binary ignores it.
-fn is_fallback() -> bool {
-    std::env::var_os("OARLOCK_TEST_PLATFORM").is_some() || !oarlock_platform::platform().is_linux()
-}
 
 /// Returns the escapes that `oarlock run` can follow on this system.
 fn followed_escapes() -> &'static [&'static str] {
