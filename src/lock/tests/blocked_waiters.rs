@@ -74,13 +74,15 @@ impl Cluster {
 
 #[test]
 fn freeze_unblocks_all_waiters_behind_frozen_requests() {
-    for size in [1, 100, 2_000] {
+    // The freeze itself re-evaluates 256 claims, and leaves any larger number to `Advance`.
+    for (size, is_immediate) in [(1, true), (128, true), (129, false), (2_000, false)] {
         let mut cluster = Cluster::default();
         cluster.queue_requests(size);
         assert_eq!(cluster.held(size), 0);
         cluster.freeze();
         cluster.machine.check().expect("every invariant holds");
         assert!(cluster.held(size) < 10, "one command lets in a few");
+        assert_eq!(cluster.held(size) > 0, is_immediate, "{size} requests");
         while cluster.machine.next_due().is_some_and(|due| due <= cluster.machine.now()) {
             cluster.apply(Command::Advance);
         }
@@ -91,7 +93,8 @@ fn freeze_unblocks_all_waiters_behind_frozen_requests() {
 
 #[test]
 fn new_request_skips_bounded_number_of_frozen_waiters() {
-    for (size, passes) in [(250, true), (2_000, false)] {
+    // A search checks 512 locks, and each waiter has two.
+    for (size, passes) in [(256, true), (257, false), (2_000, false)] {
         let mut cluster = Cluster::default();
         cluster.acquire(&[name("open")], Mode::Exclusive, 0);
         let freeze = cluster.freeze();

@@ -19,6 +19,8 @@
 //! | `@1000 COMMAND` | a log entry with one command, at 1000 ms of lease time |
 //! | `+@1100 COMMAND` | another command in the entry above |
 //! | `? QUERY` | a read-only query, such as `? lock db` |
+//! | `? preview COMMAND` | what the state machine predicts for a command, without applying it |
+//! | `? flushed` | the kinds of the rows that the last entry wrote or deleted |
 //! | `limits NAME=N …` | continues with an empty state machine that has these limits |
 //! | `level N` | sets the feature level of the following entries |
 //! | `# …` | a comment, copied to the output unchanged |
@@ -32,6 +34,7 @@
 //! flushes the dirty rows. It rebuilds a second state machine from those rows, as a restarted node
 //! would, and that replica must apply the next entry with the same result.
 
+mod large_scripts;
 mod named;
 mod script_syntax;
 
@@ -66,12 +69,15 @@ fn files_under(path: &Path) -> Vec<PathBuf> {
 struct Run {
     machine: Machine,
     stored: BTreeMap<RowKey, Row>,
+    /// The keys of the rows that the last entry wrote or deleted.
+    flushed: Vec<RowKey>,
     limits: Limits,
 }
 
 impl Run {
     fn new(limits: Limits) -> Self {
-        Self { machine: Machine::with_limits(limits), stored: BTreeMap::new(), limits }
+        let machine = Machine::with_limits(limits);
+        Self { machine, stored: BTreeMap::new(), flushed: Vec::new(), limits }
     }
 
     /// Applies an entry, checks the invariants and the rows, and returns the output lines.
@@ -90,7 +96,9 @@ impl Run {
         let early = self.machine.take_some_changes(2);
         assert_eq!(early.len(), marked.min(2), "a partial flush takes up to its limit");
         assert_eq!(self.machine.changed_row_count(), marked - early.len());
+        self.flushed.clear();
         for (key, row) in early.into_iter().chain(self.machine.take_changes()) {
+            self.flushed.push(key.clone());
             match row {
                 Some(row) => self.stored.insert(key, row),
                 None => self.stored.remove(&key),
@@ -137,6 +145,8 @@ fn run(text: &str, mut wall_ms: impl FnMut() -> u64) -> String {
             }
             let entry = Entry { level, wall_ms: wall_ms(), commands };
             output.extend(run.apply(&entry));
+        } else if line == "? flushed" {
+            output.push(format!("  = {}", show::row_kinds(&run.flushed)));
         } else if let Some(query) = line.strip_prefix("? ") {
             let output_lines = show::run_query(&run.machine, query);
             output.extend(output_lines.into_iter().map(|line| format!("  = {line}")));

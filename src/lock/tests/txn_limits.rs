@@ -53,6 +53,9 @@ fn transaction_over_op_or_byte_limit_is_rejected() {
     assert!(is_accepted(fit, &longest, vec![]));
     let message = Message { channel: payload(b""), text: payload(b"1") };
     assert!(!is_accepted(fit, &longest, vec![message]), "messages count");
+    let on_channel = |channel| vec![Message { channel: payload(channel), text: longest.clone() }];
+    assert!(is_accepted(fit - 1, &longest, on_channel(b"")));
+    assert!(!is_accepted(fit - 1, &longest, on_channel(b"1")), "channels count");
     let mut steps: Vec<TxnOp> = (0..fit).map(|number| put(number, &longest)).collect();
     steps[0].expect = Precondition::IsNot(payload(b"1"));
     let rejected = apply(&mut Machine::new(), Txn { steps, messages: vec![] });

@@ -68,3 +68,9 @@ fn manual_run_in_afternoon_does_not_cancel_nightly_tick() {
 fn delayed_start_of_earlier_tick_does_not_run() {
     assert_eq!(runs(10_000, &[20_000, 10_000]), [20_000]);
 }
+
+#[test]
+fn start_an_hour_early_is_new_tick_only_from_period_of_two_hours() {
+    assert_eq!(runs(2 * HOUR, &[0, HOUR - 1, HOUR]), [0, HOUR]);
+    assert_eq!(runs(90 * MINUTE, &[0, HOUR]), [0]);
+}

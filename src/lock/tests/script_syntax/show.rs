@@ -1,6 +1,8 @@
 //! Formats outcomes, events and views as script lines. The matches are exhaustive, so a new variant
 //! does not compile until scripts can show it.
 
+use std::collections::BTreeSet;
+
 use oarlock_core::command::Mode;
 use oarlock_core::event::{Event, EventKind, NoticeKind};
 use oarlock_core::history::PastGrant;
@@ -11,8 +13,10 @@ use oarlock_core::outcome::{
     QueuePosition, Rejection, SessionInfo, TxnOpResult, ValueInfo,
 };
 use oarlock_core::query::{KeyView, LeaseView, LockView};
+use oarlock_core::snapshot::RowKey;
 use oarlock_core::time::LeaseTime;
 
+mod previews;
 mod queries;
 
 pub(crate) use queries::run_query;
@@ -24,6 +28,17 @@ fn stamp(at: LeaseTime) -> String {
 
 fn until(deadline: Option<LeaseTime>) -> String {
     deadline.map_or("without expiry".to_string(), |at| format!("until {}", stamp(at)))
+}
+
+fn or_none(number: Option<impl ToString>) -> String {
+    number.map_or("none".to_string(), |number| number.to_string())
+}
+
+/// Lists the variants of these keys, in alphabetical order.
+pub(crate) fn row_kinds(keys: &[RowKey]) -> String {
+    let kind = |key| format!("{key:?}").chars().take_while(char::is_ascii_alphabetic).collect();
+    let kinds: BTreeSet<String> = keys.iter().map(kind).collect();
+    Vec::from_iter(kinds).join(", ")
 }
 
 fn mode(mode: Mode) -> String {
@@ -400,8 +415,14 @@ pub(crate) fn event(event: &Event) -> String {
             format!("ended {} by {owner}, held {held_ms}{reason}", ended(end))
         }
         EventKind::LeaseChanged { lease_id, name, notice } => {
-            let is_lost = notice.as_ref().is_some_and(|it| it.kind == NoticeKind::CommandExpired);
-            let what = if is_lost { "expired under its grant" } else { "changed" };
+            let what = match notice.as_ref().map(|notice| &notice.kind) {
+                None => "changed".to_string(),
+                Some(NoticeKind::CommandExpired) => "expired under its grant".to_string(),
+                Some(NoticeKind::Edited { ends_in_ms: None }) => "edited".to_string(),
+                Some(NoticeKind::Edited { ends_in_ms: Some(ms) }) => {
+                    format!("edited, ends in {ms}")
+                }
+            };
             format!("lease {} of {name} {what}", { lease_id.0 })
         }
         EventKind::Reopened { name } => format!("{name} reopened"),

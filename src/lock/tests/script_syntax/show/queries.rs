@@ -3,14 +3,17 @@
 use std::ops::ControlFlow;
 
 use oarlock_core::history::PastGrant;
-use oarlock_core::ids::{LeaseId, RequestId, SessionId, Token};
+use oarlock_core::ids::{AccountId, LeaseId, LockName, RequestId, SessionId, Token};
 use oarlock_core::machine::Machine;
 use oarlock_core::query::SessionView;
 use oarlock_core::query::history_search::{HistorySearch, TokenSearch};
 use oarlock_core::query::listing::PageBuilder;
+use oarlock_core::query::recent_grants::{HistoryScope, RecentSearch};
 
+use super::previews::{preview, usage};
 use super::{
-    end_reason, freeze, holder, key, lease, lock, named_holder, named_key, past, session, stamp,
+    end_reason, freeze, holder, key, lease, lock, named_holder, named_key, or_none, past, session,
+    stamp,
 };
 use crate::script_syntax::parse::{Words, holder_id, name, number};
 
@@ -41,6 +44,46 @@ fn holder_named(machine: &Machine, name: &str) -> Vec<String> {
     view.map_or_else(|| vec!["unknown".to_string()], |view| named_holder(&view))
 }
 
+/// Shows each lease of a named holder, and marks the persistent lease that waits for a lock.
+fn holder_leases(machine: &Machine, holder_name: &str) -> Vec<String> {
+    let holder = holder_id(holder_name);
+    let mut lines = Vec::new();
+    for entry in machine.holder_entries(&holder) {
+        let is_kept_waiter = machine.kept_waiter(&holder, entry.name) == Some(entry.lease_id);
+        let wait_end = machine.waits_until(entry.lease_id);
+        lines.push(format!(
+            "lease {} {} {}{}, ttl {}{}",
+            { entry.lease_id.0 },
+            if entry.is_held { "holds" } else { "waits for" },
+            entry.name,
+            wait_end.map(|end| format!(" until {}", stamp(end))).unwrap_or_default(),
+            or_none(entry.ttl_ms),
+            if is_kept_waiter { ", kept waiter" } else { "" },
+        ));
+    }
+    if lines.is_empty() { vec!["nothing".to_string()] } else { lines }
+}
+
+fn lease_limits(machine: &Machine, lease_id: LeaseId) -> String {
+    let Some(limits) = machine.lease_limits(lease_id) else { return "unknown".to_string() };
+    format!(
+        "ttl {}, max {}{}, min {}, delay {}{}",
+        or_none(limits.ttl_ms),
+        or_none(limits.max_hold_ms),
+        limits.latest_end.map(|end| format!(" until {}", stamp(end))).unwrap_or_default(),
+        limits.min_hold_ms,
+        limits.lock_delay_ms,
+        if limits.is_freeze_or_persistent { ", freeze or persistent" } else { "" },
+    )
+}
+
+fn wanted(machine: &Machine, lock: &str) -> String {
+    let Some((next, queue_length, build)) = machine.wanted(&name(lock)) else {
+        return "no eligible waiter".to_string();
+    };
+    format!("next is {}, {queue_length} waiting, highest build {}", next.owner, or_none(build))
+}
+
 fn locks(machine: &Machine, words: &mut Words) -> Vec<String> {
     let prefix = words.take("prefix").unwrap_or_default();
     let limit = words.take("limit").map_or(100, number);
@@ -50,6 +93,38 @@ fn locks(machine: &Machine, words: &mut Words) -> Vec<String> {
     let mut lines: Vec<String> = page.locks.iter().flat_map(lock).collect();
     lines.extend(page.next.map(|next| format!("more after {next}")));
     if lines.is_empty() { vec!["nothing".to_string()] } else { lines }
+}
+
+fn keys(machine: &Machine, words: &mut Words) -> Vec<String> {
+    let prefix = words.take("prefix").unwrap_or_default();
+    let limit = words.take("limit").map_or(100, number);
+    let mut listing = PageBuilder::new(prefix, words.take("after"), limit);
+    let page = machine.list_keys(&mut listing, usize::MAX);
+    let page = page.break_value().expect("a whole page");
+    let mut lines: Vec<String> = page.keys.iter().map(named_key).collect();
+    lines.extend(page.next.map(|next| format!("more after {next}")));
+    if lines.is_empty() { vec!["nothing".to_string()] } else { lines }
+}
+
+fn history(machine: &Machine, words: &mut Words) -> Vec<String> {
+    let before = words.take("before").map(|token| Token(number(token)));
+    let limit = words.take("limit").map_or(100, number);
+    let mut search = HistorySearch::new(name(words.plain(1)), before, limit);
+    let page = machine.search_history(&mut search, usize::MAX);
+    let page = page.break_value().expect("a whole page");
+    let mut lines: Vec<String> = page.grants.iter().map(past).collect();
+    lines.extend(page.next.map(|next| format!("more before {}", next.0)));
+    if lines.is_empty() { vec!["nothing".to_string()] } else { lines }
+}
+
+fn recent(machine: &Machine, prefix: &str) -> Vec<String> {
+    let scope = HistoryScope::Prefix(prefix.to_string());
+    let mut search = RecentSearch::new(scope, 0, usize::MAX, usize::MAX);
+    loop {
+        if let ControlFlow::Break(found) = machine.search_recent(&mut search, usize::MAX) {
+            return found.grants.iter().map(past).collect();
+        }
+    }
 }
 
 fn grant_of_token(machine: &Machine, token: Token) -> Option<PastGrant> {
@@ -63,6 +138,10 @@ fn grant_of_token(machine: &Machine, token: Token) -> Option<PastGrant> {
 
 /// Runs a query line, given without its leading `?`, and returns the result lines.
 pub(crate) fn run_query(machine: &Machine, query: &str) -> Vec<String> {
+    if let Some(command) = query.strip_prefix("preview ") {
+        return vec![preview(machine, command)];
+    }
+
     let mut words = Words::new(query);
     let lines = match words.plain(0) {
         "lock" => {
@@ -74,22 +153,20 @@ pub(crate) fn run_query(machine: &Machine, query: &str) -> Vec<String> {
         "minimum" => {
             vec![machine.is_in_min_hold(&name(words.plain(1)), machine.now()).to_string()]
         }
+        "held-for-minimum" => vec![machine.is_held_for_minimum(&name(words.plain(1))).to_string()],
         "holder" => holder_named(machine, words.plain(1)),
+        "holder-leases" => holder_leases(machine, words.plain(1)),
+        "lease-limits" => vec![lease_limits(machine, LeaseId(number(words.plain(1))))],
+        "usage" => vec![usage(machine.account_usage(AccountId(number(words.plain(1)))))],
+        "freeze-count" => vec![machine.freeze_count().to_string()],
+        "wanted" => vec![wanted(machine, words.plain(1))],
+        "highest-build" => vec![or_none(machine.highest_build(&name(words.plain(1))))],
         "locks" => locks(machine, &mut words),
         "key" => {
-            let asked = name(words.plain(1));
-            machine.keys([&asked].into_iter(), machine.now()).iter().map(key).collect()
+            let names: Vec<LockName> = words.plain[1..].iter().map(|lock| name(lock)).collect();
+            machine.keys(names.iter(), machine.now()).iter().map(key).collect()
         }
-        "keys" => {
-            let prefix = words.take("prefix").unwrap_or_default();
-            let limit = words.take("limit").map_or(100, number);
-            let mut listing = PageBuilder::new(prefix, words.take("after"), limit);
-            let page = machine.list_keys(&mut listing, usize::MAX);
-            let page = page.break_value().expect("a whole page");
-            let mut lines: Vec<String> = page.keys.iter().map(named_key).collect();
-            lines.extend(page.next.map(|next| format!("more after {next}")));
-            if lines.is_empty() { vec!["nothing".to_string()] } else { lines }
-        }
+        "keys" => keys(machine, &mut words),
         "lease" => {
             vec![lease(&machine.lease(LeaseId(number(words.plain(1)))))]
         }
@@ -98,10 +175,7 @@ pub(crate) fn run_query(machine: &Machine, query: &str) -> Vec<String> {
             let lines: Vec<String> = freezes.iter().map(freeze).collect();
             if lines.is_empty() { vec!["nothing".to_string()] } else { lines }
         }
-        "build" => {
-            let newest = machine.newest_build(&name(words.plain(1)));
-            vec![newest.map_or("none".to_string(), |build| build.to_string())]
-        }
+        "build" => vec![or_none(machine.newest_build(&name(words.plain(1))))],
         "session" => {
             vec![match machine.session(SessionId(number(words.plain(1)))) {
                 SessionView::Open(info) => session(&info),
@@ -113,16 +187,8 @@ pub(crate) fn run_query(machine: &Machine, query: &str) -> Vec<String> {
             Ok(held) => vec![format!("holds: {}", holder(&held))],
             Err(view) => [vec!["does not hold".to_string()], lock(&view)].concat(),
         },
-        "history" => {
-            let before = words.take("before").map(|token| Token(number(token)));
-            let limit = words.take("limit").map_or(100, number);
-            let mut search = HistorySearch::new(name(words.plain(1)), before, limit);
-            let page = machine.search_history(&mut search, usize::MAX);
-            let page = page.break_value().expect("a whole page");
-            let mut lines: Vec<String> = page.grants.iter().map(past).collect();
-            lines.extend(page.next.map(|next| format!("more before {}", next.0)));
-            if lines.is_empty() { vec!["nothing".to_string()] } else { lines }
-        }
+        "history" => history(machine, &mut words),
+        "recent" => recent(machine, words.plain(1)),
         "loss" => {
             let searched_max = words.take("searched").map_or(100, number);
             let grant = machine.last_loss(&name(words.plain(1)), searched_max);

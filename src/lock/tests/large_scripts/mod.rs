@@ -1,0 +1,76 @@
+//! Scripts that reach a fixed limit of the state machine, and are too long to record. Each test
+//! generates its script, and checks only the last outcome.
+
+use oarlock_core::limits::{EDGES_PASSED_MAX, ENCLOSING_LEASES_MAX};
+
+/// Applies the commands in one entry of this feature level, and returns the outcome of the last.
+fn last_outcome(level: u16, commands: &[String]) -> String {
+    let script = format!("level {level}\n@0 {}", commands.join("\n+@0 "));
+    let output = crate::run(&script, || 0);
+    let mut outcomes = output.lines().filter_map(|line| line.strip_prefix("  -> "));
+    outcomes.next_back().expect("an outcome").to_string()
+}
+
+/// Freezes the prefixes `1/` to `count/`.
+fn freeze_prefixes(count: usize) -> Vec<String> {
+    (1..=count).map(|number| format!("as freeze:{number}/:{number}")).collect()
+}
+
+#[test]
+fn freeze_limit_depends_on_feature_level() {
+    for (level, limit) in [(5, 1_000), (6, 1_200), (7, 1_800)] {
+        let outcome = last_outcome(level, &freeze_prefixes(limit + 1));
+        assert_eq!(outcome, format!("rejected FreezesFull {limit}"));
+    }
+}
+
+#[test]
+fn inherited_name_with_too_many_enclosing_leases_is_rejected() {
+    let inherit = |count: usize| {
+        let enclosing = vec!["1"; count].join(",");
+        last_outcome(7, &[format!("inherit db:2 as=run in={enclosing}")])
+    };
+
+    assert!(inherit(ENCLOSING_LEASES_MAX).starts_with("granted"));
+    assert_eq!(inherit(ENCLOSING_LEASES_MAX + 1), "rejected ClaimsInvalid");
+}
+
+#[test]
+fn held_keys_bypass_freezes_of_bounded_number_of_prefixes() {
+    // Releases a key under each frozen prefix, and sets a new key under the last.
+    let replace_keys = |count: usize| {
+        let put = |number| format!("transact {number}/old:free:put/{}/x/10s", 100 + number);
+        let mut commands: Vec<String> = (1..=count).map(put).collect();
+        commands.extend(freeze_prefixes(count));
+
+        let releases: Vec<String> =
+            (1..=count).map(|number| format!("{number}/old:held:release")).collect();
+        commands.push(format!("transact {} {count}/new:free:put/200/x/10s", releases.join(" ")));
+        last_outcome(7, &commands)
+    };
+
+    assert!(replace_keys(EDGES_PASSED_MAX).starts_with("transacted"));
+    assert!(replace_keys(EDGES_PASSED_MAX + 1).starts_with("rejected Unexpected"));
+}
+
+#[test]
+fn transaction_compares_freezes_of_bounded_number_of_other_prefixes() {
+    // The held key bypasses the freeze of `prod/`, which the transaction reaches only after it has
+    // read a key under each of `count` unrelated freezes.
+    let put_after_reads = |count: usize| {
+        let mut commands = freeze_prefixes(count);
+        commands.push("transact prod/db/old:free:put/100/x/10s".to_string());
+        commands.push("as freeze:prod/:101".to_string());
+        commands.push("as freeze:prod/db/:102".to_string());
+
+        let reads: Vec<String> =
+            (1..=count).map(|number| format!("{number}/key:other:nothing")).collect();
+        let reads = reads.join(" ");
+        commands
+            .push(format!("transact prod/db/old:held:release {reads} prod/new:free:put/103/x/10s"));
+        last_outcome(7, &commands)
+    };
+
+    assert!(put_after_reads(EDGES_PASSED_MAX - 1).starts_with("transacted"));
+    assert!(put_after_reads(EDGES_PASSED_MAX).starts_with("rejected Unexpected"));
+}
