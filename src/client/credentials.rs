@@ -182,7 +182,8 @@ mod tests {
         Identity::default().with_token(text).expect("a token")
     }
 
-    #[tokio::test]
+    /// A paused clock does not advance during a blocking task, so no reload times out on a slow host.
+    #[tokio::test(start_paused = true)]
     async fn refresh_detects_changed_identity() {
         let next = Arc::new(Mutex::new("oarkey1-a"));
         let source = Arc::clone(&next);
