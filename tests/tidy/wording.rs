@@ -9,10 +9,13 @@ const UNFINISHED: &[&str] = &[
     concat!("to", "do!"),
     concat!("un", "implemented!"),
     concat!("FIX", "ME"),
-    concat!("#[ig", "nore"),
     concat!("#[al", "low("),
     concat!("#![al", "low("),
 ];
+
+/// The attribute of a second-tier test, and the two kinds of reasons that it may give.
+const IGNORE: &str = concat!("#[ig", "nore");
+const IGNORE_REASONS: &[&str] = &[" = \"needs ", " = \"slow: "];
 
 const MACHINE_PATHS: &[&str] =
     &[concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/")];
@@ -41,6 +44,18 @@ fn code_has_no_stubs_or_disabled_checks() {
     }
 }
 
+#[test]
+fn ignored_tests_are_slow_or_have_prerequisites() {
+    passes(ignored_for_other_reasons(&rust()));
+    let check = |reason: &str| {
+        ignored_for_other_reasons(&[File::new("src/a.rs", &format!("    {IGNORE}{reason}]\n"))])
+    };
+    passes(check(" = \"needs root\""));
+    passes(check(" = \"slow: waits for an election\""));
+    fails(check(" = \"flaky\""), "src/a.rs:1");
+    fails(check(""), "src/a.rs:1");
+}
+
 fn machine_paths(files: &[File]) -> Vec<String> {
     find_lines(files, |line| {
         MACHINE_PATHS.iter().any(|place| {
@@ -64,6 +79,13 @@ fn stray_spaces(files: &[File]) -> Vec<String> {
 
 fn unfinished(files: &[File]) -> Vec<String> {
     find_lines(files, |line| UNFINISHED.iter().any(|word| line.contains(word)))
+}
+
+fn ignored_for_other_reasons(files: &[File]) -> Vec<String> {
+    find_lines(files, |line| match line.trim_start().strip_prefix(IGNORE) {
+        Some(rest) => !IGNORE_REASONS.iter().any(|reason| rest.starts_with(reason)),
+        None => false,
+    })
 }
 
 fn find_lines(files: &[File], is_bad: impl Fn(&str) -> bool) -> Vec<String> {
