@@ -18,10 +18,12 @@ mod schedules;
 mod workloads;
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use oarlock_core::command::{Acquire, Command, ForceTarget, LeaseLifetime, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Reason, RequestId};
 use oarlock_core::machine::Machine;
@@ -443,6 +445,23 @@ async fn follower_retries_unsent_request() {
     let pair = follower_of(&[ForwardFailure::NotSent, ForwardFailure::NotSent]);
     assert_eq!(granted(&pair.local, acquire(101, 0, None)).await.token.0, 1);
     assert_eq!(pair.follower.sent().len(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_retries_at_leader_elected_just_before_the_retry() {
+    let pair = follower_of(&[ForwardFailure::NotSent]);
+    let recipients = || pair.follower.sent().into_iter().map(|(to, _)| to).collect::<Vec<_>>();
+    let mut acquiring = pin!(granted(&pair.local, acquire(101, 0, None)));
+    assert!(acquiring.as_mut().now_or_never().is_none());
+
+    // After its backoff, the follower selects node 2 again, and yields before it sends.
+    sleep(Duration::from_millis(100)).await;
+    assert!(acquiring.as_mut().now_or_never().is_none());
+    assert_eq!(recipients(), [2]);
+
+    pair.follower.local.set_leadership(leads(3, 2));
+    acquiring.await;
+    assert_eq!(recipients(), [2, 3]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -437,7 +437,13 @@ impl<R: Replicator> Service<R> {
             if pending.is_cancelled() {
                 return Err(pending.final_error(ServiceError::NoLeader));
             }
-            let term = leadership.borrow().term;
+            // The leader may have changed during the yield. If an attempt at the former leader
+            // carried the new term, the new leader could not prove that it was never applied.
+            let current = *leadership.borrow();
+            if self.leader_in(&current) != Some(leader) {
+                continue;
+            }
+            let term = current.term;
             let sent_to = Some(leader).filter(|leader| *leader != self.node_id);
             pending.is_in_flight = true;
             let result = if leader == self.node_id {
