@@ -319,7 +319,11 @@ impl Machine {
         let opened = sessions.filter(|opened| opened.session.request_id.is_some()).count();
         let known = live.saturating_add(opened).saturating_add(self.dedup.answers.len);
         ensure(self.request_count() == known, "a request ID refers to no lease or session")?;
-        let taken = self.table.leases.len().saturating_add(closed);
+        // One lost lease can leave both a lock-delay and the placeholder of its minimum hold. A
+        // closed lock therefore counts only once it has no holders.
+        let closed_and_empty =
+            locks().filter(|lock| lock.extras().closed_until.is_some() && lock.holders.is_empty());
+        let taken = self.table.leases.len().saturating_add(closed_and_empty.count());
         ensure(taken <= self.limits.leases_max, "too many leases and unavailable locks")?;
         ensure(self.session_count() <= self.limits.sessions_max, "too many sessions")?;
         let shares: usize = self.table.shares.values().map(BTreeSet::len).sum();

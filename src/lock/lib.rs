@@ -171,7 +171,7 @@
 //!    nothing else (P7).
 //! 9. No lease or session is both live and has a tombstone. Tombstones are indexed and in
 //!    chronological order, and all their chunks except the last are full.
-//! 10. No bound in [`limits`] is exceeded. Leases and closed locks share one bound.
+//! 10. No bound in [`limits`] is exceeded. Leases and closed locks without holders share one bound.
 //! 11. The rows are the complete state: the drained dirty rows add up to a full export, and a
 //!     machine built from that export behaves like the original. Tests verify this; `check` does
 //!     not.
