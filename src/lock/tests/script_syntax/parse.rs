@@ -153,7 +153,14 @@ pub(crate) fn command(line: &str) -> (LeaseTime, Command) {
         None => command,
     };
     words.done();
-    (LeaseTime::default().plus_ms(number(at)), command)
+    (timestamp(at), command)
+}
+
+/// Parses a lease time in milliseconds, such as `1000`, or with microseconds, such as `1000.025`.
+fn timestamp(text: &str) -> LeaseTime {
+    let (ms, us) = text.split_once('.').unwrap_or((text, "000"));
+    assert_eq!(us.len(), 3, "a fraction has three digits: {text}");
+    LeaseTime(number::<u64>(ms) * 1_000 + number::<u64>(us))
 }
 
 /// Parses an account. `7:2:-` is account 7, with a quota of 2 leases and unlimited sessions.
@@ -201,8 +208,8 @@ fn acquire_of(words: &mut Words, what: &str, id: &str, name: &LockName) -> Acqui
     }
 }
 
-/// Parses `many a:1 b:2:shared …`. Each argument is `lock:lease_id[:mode]`, and the options are
-/// those of `acquire`.
+/// Parses `many a:1 b:2:shared …`. Each argument is `lock:lease_id[:mode[:lock_delay]]`, and the
+/// options are those of `acquire`.
 fn many(words: &mut Words) -> AcquireMany {
     let mut claims = Vec::new();
     let delay = lock_delay(words.take("delay"));
@@ -218,7 +225,7 @@ fn many(words: &mut Words) -> AcquireMany {
             },
             lease_id: LeaseId(number(part().expect("an id"))),
             mode: mode(part().or(is_freeze.then_some("shared"))),
-            lock_delay: delay,
+            lock_delay: part().map_or(delay, |own| lock_delay(Some(own))),
         });
     }
     let one = acquire_of(words, "many", &{ claims[0].lease_id.0 }.to_string(), &claims[0].name);
@@ -384,8 +391,14 @@ pub(crate) fn limits(line: &str) -> Limits {
     set("recent_ends_max", &mut limits.recent_ends_max);
     set("answers_per_chunk", &mut limits.answers_per_chunk);
     set("chunks_forgotten_per_advance_max", &mut limits.chunks_forgotten_per_advance_max);
-    if let Some(value) = words.take("token_max") {
-        limits.token_max = number(value);
+    for (name, bound) in [
+        ("token_max", &mut limits.token_max),
+        ("build_kept_ms", &mut limits.build_kept_ms),
+        ("answer_kept_ms", &mut limits.answer_kept_ms),
+    ] {
+        if let Some(value) = words.take(name) {
+            *bound = number(value);
+        }
     }
     words.done();
     limits

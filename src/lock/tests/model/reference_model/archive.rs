@@ -28,16 +28,17 @@ impl ReferenceModel {
     fn archive_one(&mut self, grant: PastGrant) {
         let name = grant.name.clone();
         let Some(lock) = self.archive.iter_mut().find(|lock| lock.name == name) else {
-            let since = Token(self.token);
+            let since = self.last_token;
             self.archive.push(ArchivedLock { name: name.clone(), since, grants: vec![grant] });
             if self.archive.len() > self.limits.archived_locks_max {
-                let loser = most_crowded(self.archive.iter().map(|it| &it.name).collect(), &name);
+                let loser =
+                    most_crowded(self.archive.iter().map(|lock| &lock.name).collect(), &name);
                 self.archive.retain(|lock| lock.name != loser);
             }
             return;
         };
         let ring = self.history.iter().flatten();
-        let newer = ring.filter(|it| it.name == name && it.token > lock.since).count();
+        let newer = ring.filter(|grant| grant.name == name && grant.token > lock.since).count();
         lock.grants.push(grant);
         if newer >= self.limits.archived_per_lock_max {
             lock.grants.clear();

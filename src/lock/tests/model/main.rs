@@ -1,0 +1,211 @@
+//! Tests with random scripts, above all the comparison of the state machine with the reference
+//! model.
+//!
+//! `generator` turns a seed into a script that mixes all features. `comparison` applies it to the
+//! state machine and to `reference_model`, which must agree after every command. `coverage` checks
+//! that the scripts have reached the combinations that matter. A mismatch prints a shortened
+//! script that still shows it, which can be saved as a golden script.
+//!
+//! The seeds are fixed, so runs are reproducible. `OARLOCK_RUNS` runs more of them, and
+//! `OARLOCK_SEED` sets the first:
+//!
+//! ```sh
+//! OARLOCK_RUNS=20000 cargo test -p oarlock-core --release --test model
+//! ```
+
+mod comparison;
+mod coverage;
+mod generator;
+mod reference_model;
+mod script;
+#[path = "../script_syntax"]
+mod script_syntax {
+    pub(crate) mod parse;
+}
+
+use std::num::NonZero;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+
+use oarlock_core::command::{Command, Entry, LEVEL};
+use oarlock_core::ids::Token;
+use oarlock_core::limits::{Limits, TOKEN_MAX};
+use oarlock_core::machine::{ApplyResult, Machine, UnknownLevelError};
+use oarlock_core::snapshot::{Row, RowKey};
+use oarlock_core::time::LeaseTime;
+
+use comparison::compare;
+use coverage::{Coverage, Observer};
+use generator::{HOLDERS, generate};
+use script::{Script, Step};
+use script_syntax::parse;
+
+/// The default number of scripts for the comparison, and for each of the other tests.
+const COMPARED_RUNS: u64 = 600;
+const OTHER_RUNS: u64 = 100;
+
+fn variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| parse::number(&text))
+}
+
+/// Runs a test for the script of each seed, on all cores, until it fails.
+fn for_each_script(default_runs: u64, test: impl Fn(Script) + Sync) {
+    let first = variable("OARLOCK_SEED").unwrap_or(1);
+    let end = first + variable("OARLOCK_RUNS").unwrap_or(default_runs);
+    let next_seed = AtomicU64::new(first);
+
+    let run_seeds = || {
+        while let seed = next_seed.fetch_add(1, Ordering::Relaxed)
+            && seed < end
+        {
+            if catch_unwind(AssertUnwindSafe(|| test(generate(seed)))).is_err() {
+                next_seed.store(end, Ordering::Relaxed);
+                panic!("to reproduce: OARLOCK_SEED={seed} OARLOCK_RUNS=1");
+            }
+        }
+    };
+    thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
+            scope.spawn(run_seeds);
+        }
+    });
+}
+
+fn apply(machine: &mut Machine, entry: &Entry) -> ApplyResult {
+    machine.apply(entry).expect("a known level")
+}
+
+#[test]
+fn state_machine_matches_reference_model() {
+    let coverage = Mutex::new(Coverage::default());
+    for_each_script(COMPARED_RUNS, |script| {
+        let mut observer = Observer::default();
+        if compare(&script, Some(&mut observer)).is_err() {
+            let shortest = script.shrink(|script| compare(script, None).is_err());
+            let mismatch = compare(&shortest, None).expect_err("the script still fails");
+            panic!("the state machine differs from the reference model:\n{shortest}\n{mismatch}");
+        }
+        coverage.lock().expect("no panic while counting").add(observer.coverage);
+    });
+
+    // Only a run that includes the default seeds is known to reach every situation.
+    let is_shorter = variable("OARLOCK_RUNS").is_some_and(|runs| runs < COMPARED_RUNS);
+    if !is_shorter && variable("OARLOCK_SEED").is_none() {
+        coverage.lock().expect("no panic while counting").assert_complete();
+    }
+}
+
+#[test]
+fn batching_commands_into_entries_changes_no_result() {
+    for_each_script(OTHER_RUNS, |script| {
+        let mut one_by_one = Machine::with_limits(script.limits());
+        let mut batched = Machine::with_limits(script.limits());
+        for steps in script.steps.chunk_by(|_, next| !next.begins_entry) {
+            let commands = steps.iter().map(|step| (step.at, step.command.clone())).collect();
+            let batch = Entry { commands, ..steps[0].entry() };
+
+            let mut expected = ApplyResult::default();
+            for step in steps {
+                let applied =
+                    apply(&mut one_by_one, &Entry { wall_ms: batch.wall_ms, ..step.entry() });
+                expected.outcomes.extend(applied.outcomes);
+                expected.events.extend(applied.events);
+            }
+            assert_eq!(apply(&mut batched, &batch), expected);
+        }
+        assert!(batched.rows().eq(one_by_one.rows()), "the rows differ");
+    });
+}
+
+/// Applies a step to a state machine and to its replica, which must stay equal. Where the script
+/// flushes, the replica is then rebuilt from the rows, as after a restart.
+fn apply_with_replica(machine: &mut Machine, replica: &mut Machine, limits: Limits, step: &Step) {
+    let entry = step.entry();
+    assert_eq!(apply(replica, &entry), apply(machine, &entry), "after @{}", step.line);
+    assert_eq!(machine.check(), Ok(()), "after @{}", step.line);
+    assert!(replica.rows().eq(machine.rows()), "the rows differ after @{}", step.line);
+    if step.flushes {
+        *replica = rebuilt(machine, limits);
+    }
+}
+
+fn rebuilt(machine: &Machine, limits: Limits) -> Machine {
+    // A state store may return its rows in any order.
+    let rows: Vec<(RowKey, Row)> = machine.rows().collect();
+    let mut replica =
+        Machine::from_rows_with_limits(rows.into_iter().rev(), limits).expect("valid rows");
+    assert_eq!(replica.check(), Ok(()));
+    assert_eq!(replica.take_changes(), []);
+    replica
+}
+
+#[test]
+fn state_machine_rebuilt_from_rows_matches_original() {
+    for_each_script(OTHER_RUNS, |script| {
+        let limits = script.limits();
+        let mut machine = Machine::with_limits(limits);
+        let mut replica = machine.clone();
+        for step in &script.steps {
+            apply_with_replica(&mut machine, &mut replica, limits, step);
+        }
+    });
+}
+
+/// The model has no restore, which is not a command, so only the invariants are checked.
+#[test]
+fn restored_state_preserves_invariants_and_releases_holders() {
+    for_each_script(OTHER_RUNS, |script| {
+        // A restore requires most tokens to be left.
+        let limits = Limits { token_max: TOKEN_MAX, ..script.limits() };
+        let (before, after) = script.steps.split_at(script.steps.len() / 2);
+        let mut machine = Machine::with_limits(limits);
+        for step in before {
+            apply(&mut machine, &step.entry());
+        }
+
+        machine.restored(Token(0)).expect("tokens are left");
+        let mut replica = rebuilt(&machine, limits);
+        for step in after {
+            apply_with_replica(&mut machine, &mut replica, limits, step);
+        }
+
+        for holder in HOLDERS {
+            let commands = vec![parse::command(&format!("0 release-holder as={holder}"))];
+            apply(&mut machine, &Entry { level: LEVEL, wall_ms: 0, commands });
+            assert_eq!(machine.named_holder(&parse::holder_id(holder)), None);
+            assert_eq!(machine.check(), Ok(()));
+        }
+    });
+}
+
+#[test]
+fn entry_of_unknown_feature_level_is_rejected() {
+    let mut machine = Machine::new();
+    for found in [0, LEVEL + 1] {
+        let commands = vec![(LeaseTime(5), Command::Advance)];
+        let result = machine.apply(&Entry { level: found, wall_ms: 0, commands });
+        assert_eq!(result, Err(UnknownLevelError { found, known: LEVEL }));
+    }
+    assert!(machine.rows().eq(Machine::new().rows()));
+}
+
+#[test]
+fn maximum_timestamp_preserves_invariants() {
+    let mut machine = Machine::new();
+    let steps = [
+        (u64::MAX - 1, "acquire a id=1 mode=shared ttl=200ms wait=2s request=1"),
+        (u64::MAX, "acquire a id=2 mode=shared ttl=200ms wait=2s"),
+        (u64::MAX, "acquire b id=3 ttl=none wait=2s"),
+        (0, "detach-all"),
+        (u64::MAX, "renew 1"),
+        (u64::MAX, "release 2"),
+    ];
+    for (at, line) in steps {
+        let (_, command) = parse::command(&format!("0 {line}"));
+        let commands = vec![(LeaseTime(at), command)];
+        apply(&mut machine, &Entry { level: LEVEL, wall_ms: 0, commands });
+        assert_eq!(machine.check(), Ok(()));
+    }
+}

@@ -1,0 +1,304 @@
+//! A reference model of the lock state machine: a second implementation that is slow but simple.
+//!
+//! The real state machine uses indexes, counters, heaps and fingerprints, and each of them can get
+//! out of step with the data. The model has none. It stores one list of [`Lease`]s, and computes
+//! every result by a linear scan: the holders and the queue of a lock, the leases of a session or
+//! named holder, the usage of an account. It shares only the public command, outcome and query
+//! types with the state machine.
+//!
+//! The model implements every command at every feature level, because old log entries must replay
+//! unchanged. A new rule is added here in the same change as in the state machine. Levels are
+//! written as numbers, so that a changed `LEVEL_OF_` constant is detected. The order of the events
+//! of one command is replicated behaviour too, so the model takes its steps in the released order.
+//! A comment that starts with "As released" marks behaviour that the manual would not predict.
+//!
+//! The model omits the bounds that take hundreds of leases to reach, such as those of the deadlock
+//! search and of skipping frozen waiters. The golden scripts and `blocked_waiters.rs` test those.
+//!
+//! | module | rules |
+//! |---|---|
+//! | `request`, `lease` | the one form of all acquire commands, and the leases that it creates |
+//! | `admission`, `acquire` | whether a request is granted, queued or rejected; attach and detach |
+//! | `queue`, `grant_waiters` | the order of waiters; multi-lock and pool grants; the budget |
+//! | `release`, `lock_delay` | the end of a lease; force release; lock-delay and minimum hold |
+//! | `holders`, `joins` | named holders: their TTL, what ends with them, and joins |
+//! | `holder_duplicates`, `holder_commands` | a second acquire, a renewal and a release by name |
+//! | `expiry`, `dedup` | deadlines; request ids and tombstones |
+//! | `history`, `archive`, `queries` | read-only views |
+//! | the others | as named |
+
+mod acquire;
+mod admission;
+mod archive;
+mod builds;
+mod deadlock;
+mod dedup;
+mod edit;
+mod expiry;
+mod freezes;
+mod grant_waiters;
+mod hand_over;
+mod history;
+mod holder_commands;
+mod holder_duplicates;
+mod holders;
+mod joins;
+mod lease;
+mod lock_delay;
+mod queries;
+mod queue;
+mod quotas;
+mod release;
+mod request;
+mod sessions;
+mod system_records;
+mod ticks;
+mod txn;
+mod values;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
+
+use oarlock_core::command::Command;
+use oarlock_core::event::{Event, EventKind};
+use oarlock_core::history::PastGrant;
+use oarlock_core::ids::{AccountId, LeaseId, LockName, RecordKey, Revision, Token};
+use oarlock_core::limits::Limits;
+use oarlock_core::named::HolderId;
+use oarlock_core::outcome::{Outcome, Rejection, TickRun, ValueInfo};
+use oarlock_core::system_records::Record;
+use oarlock_core::time::LeaseTime;
+
+use archive::ArchivedLock;
+use builds::StoredBuild;
+use dedup::Tombstone;
+use freezes::PendingThaw;
+use grant_waiters::GrantBudget;
+pub(crate) use history::history_page;
+use holders::NamedHolder;
+use lease::Lease;
+use lock_delay::Closure;
+use request::Request;
+use sessions::Session;
+
+type CommandResult = Result<Outcome, Rejection>;
+
+/// The entire state of the reference model.
+#[derive(Default)]
+pub(crate) struct ReferenceModel {
+    limits: Limits,
+    level: u16,
+    clock: LeaseTime,
+    last_token: Token,
+    revision: Revision,
+    leases: Vec<Lease>,
+    locks: BTreeMap<LockName, Lock>,
+    sessions: Vec<Session>,
+    holders: BTreeMap<HolderId, NamedHolder>,
+    thaws: Vec<PendingThaw>,
+    /// Chunks of tombstones, oldest first. A chunk is evicted as a whole.
+    tombstones_with_request_id: Vec<Vec<Tombstone>>,
+    other_tombstones: Vec<Vec<Tombstone>>,
+    /// Chunks of ended grants, oldest first.
+    history: Vec<Vec<PastGrant>>,
+    archive: Vec<ArchivedLock>,
+    /// System records, in write order.
+    records: Vec<(RecordKey, Record)>,
+    record_writes: u64,
+
+    // The remaining fields describe the current command.
+    wall_ms: u64,
+    events: Vec<Event>,
+    budget: GrantBudget,
+    /// The first lease of a charged command, which gets its account only after the command.
+    lease_to_charge: Option<(LeaseId, AccountId)>,
+    /// The locks at which the leases of a named holder have changed.
+    changed_holders: BTreeSet<(HolderId, LockName)>,
+    /// The subset of `changed_holders` in which a held lease has ended.
+    vacated_locks: Vec<(HolderId, LockName)>,
+}
+
+/// The state of a lock that cannot be derived from its leases.
+#[derive(Default)]
+struct Lock {
+    revision: Revision,
+    last_token: Option<Token>,
+    /// The limit of the latest request for permits.
+    permit_limit: Option<u32>,
+    closure: Option<Closure>,
+    /// The time at which grants were deferred to an `Advance`.
+    deferred_since: Option<LeaseTime>,
+    build: Option<StoredBuild>,
+    value: Option<Charged<ValueInfo>>,
+    tick: Option<Charged<TickRun>>,
+}
+
+/// An item, and the account against whose quota it counts.
+struct Charged<T> {
+    item: T,
+    account: Option<AccountId>,
+}
+
+/// Returns the earliest deadline. `None` means no deadline.
+fn earliest<const N: usize>(deadlines: [Option<LeaseTime>; N]) -> Option<LeaseTime> {
+    deadlines.into_iter().flatten().min()
+}
+
+impl ReferenceModel {
+    pub(crate) fn new(limits: Limits) -> Self {
+        Self { limits, ..Self::default() }
+    }
+
+    /// Processes due deadlines and then runs the command. Returns its outcome and events.
+    pub(crate) fn apply(
+        &mut self,
+        level: u16,
+        wall_ms: u64,
+        at: LeaseTime,
+        command: &Command,
+    ) -> (Outcome, Vec<Event>) {
+        self.set_level(level);
+        self.wall_ms = wall_ms;
+        self.advance_clock(at, *command == Command::Advance);
+
+        let result = match request::without_account(command) {
+            Some((command, account)) => self.run_charged(&command, account),
+            None => self.run(command),
+        };
+        self.reconcile_holders();
+
+        (result.unwrap_or_else(Outcome::Rejected), std::mem::take(&mut self.events))
+    }
+
+    fn set_level(&mut self, level: u16) {
+        // From level 6 on, waiters skip those that a freeze blocks, so all queues need a rescan.
+        if self.level < 6 && level >= 6 && self.freeze_leases().next().is_some() {
+            self.schedule_thaw("/");
+        }
+        self.level = level;
+        self.evict_surplus_builds();
+    }
+
+    fn run(&mut self, command: &Command) -> CommandResult {
+        match command {
+            Command::Advance => Ok(Outcome::Done),
+            Command::Attach { lease_id } => self.resume(*lease_id, true),
+            Command::Detach { lease_id } => Ok(self.detach(*lease_id)),
+            Command::DetachAll => Ok(self.detach_all()),
+            Command::Renew { lease_id } => self.renew(*lease_id),
+            Command::Release { lease_id } => self.release(*lease_id),
+            Command::ForceRelease { name, target, reason, lock_delay } => {
+                Ok(self.force_release(name, *target, reason, *lock_delay))
+            }
+            Command::HandOver(hand_over) => self.hand_over(hand_over, None),
+            Command::HandOverTo(to) => self.hand_over(&to.hand_over, Some((&to.holder, to.ttl))),
+            Command::Edit(edit) => self.edit(edit),
+            Command::OpenSession(open) => self.open_session(open),
+            Command::RenewSession { session_id } => self.renew_session(*session_id),
+            Command::CloseSession { session_id } => self.close_session(*session_id),
+            Command::RenewHolder(renew) => self.renew_holder(renew, renew.ttl),
+            Command::ReleaseHolder(release) => Ok(self.release_holder(release)),
+            Command::HolderRequest(request) => self.run_holder_request(request),
+            Command::SetValue { name, lease_id, value } => {
+                self.set_value(name, *lease_id, value.as_ref())
+            }
+            Command::DeleteValue { name } => self.delete_value(name),
+            Command::Transact(txn) => self.transact(txn, None),
+            Command::TransactAs(bound) => self.transact_as(&bound.transact, &bound.holder),
+            Command::PutRecord { key, value, expected } => {
+                self.put_record(key, value.as_ref(), *expected)
+            }
+            other => self.acquire(&Request::of(other).expect("all other commands are acquires")),
+        }
+    }
+
+    fn emit(&mut self, kind: EventKind) {
+        self.revision = Revision(self.revision.0 + 1);
+        self.events.push(Event { revision: self.revision, wall_ms: self.wall_ms, kind });
+    }
+
+    /// Emits an event that also becomes the latest change of a lock.
+    fn emit_for_lock(&mut self, name: &LockName, kind: EventKind) {
+        self.emit(kind);
+        self.lock_mut(name).revision = self.revision;
+    }
+
+    fn tokens_left(&self) -> usize {
+        usize::try_from(self.limits.token_max - self.last_token.0).unwrap_or(usize::MAX)
+    }
+
+    fn next_token(&mut self) -> Token {
+        assert!(self.tokens_left() > 0, "the caller must check that a token is left");
+        self.last_token = Token(self.last_token.0 + 1);
+        self.last_token
+    }
+
+    fn lock(&self, name: &LockName) -> &Lock {
+        static FREE: LazyLock<Lock> = LazyLock::new(Lock::default);
+        self.locks.get(name).unwrap_or(&FREE)
+    }
+
+    /// Creates the lock if it does not exist.
+    fn lock_mut(&mut self, name: &LockName) -> &mut Lock {
+        self.locks.entry(name.clone()).or_default()
+    }
+
+    /// Removes a lock that has no state. It loses its revision and its last token.
+    fn remove_if_idle(&mut self, name: &LockName) {
+        let lock = self.lock(name);
+        let has_state = self.leases_at(name).next().is_some()
+            || lock.closure.is_some()
+            || lock.deferred_since.is_some()
+            || lock.build.is_some()
+            || lock.value.is_some()
+            || lock.tick.is_some();
+        if !has_state {
+            self.locks.remove(name);
+        }
+    }
+
+    fn find(&self, id: LeaseId) -> Option<&Lease> {
+        self.leases.iter().find(|lease| lease.id == id)
+    }
+
+    fn lease(&self, id: LeaseId) -> &Lease {
+        self.find(id).expect("the lease exists")
+    }
+
+    fn lease_mut(&mut self, id: LeaseId) -> &mut Lease {
+        self.leases.iter_mut().find(|lease| lease.id == id).expect("the lease exists")
+    }
+
+    /// Returns the lease for a command that requires a held one.
+    fn held_lease(&self, id: LeaseId) -> Result<&Lease, Rejection> {
+        match self.find(id) {
+            Some(lease) if lease.holds() => Ok(lease),
+            Some(_) => Err(Rejection::LeaseWaiting),
+            None => Err(self.lease_gone(id)),
+        }
+    }
+
+    /// Returns the held and waiting leases of a lock.
+    fn leases_at(&self, name: &LockName) -> impl Iterator<Item = &Lease> {
+        self.leases.iter().filter(move |lease| lease.name == *name)
+    }
+
+    /// Returns the grants of a lock in token order. The lease with the lowest id represents each.
+    fn grants_of(&self, name: &LockName) -> Vec<&Lease> {
+        let mut held: Vec<&Lease> = self.leases_at(name).filter(|lease| lease.holds()).collect();
+        held.sort_by_key(|lease| (lease.token(), lease.id));
+        held.dedup_by_key(|lease| lease.token());
+        held
+    }
+
+    /// Returns the leases that share a grant, in id order.
+    fn leases_of_grant(&self, token: Token) -> Vec<LeaseId> {
+        let mut ids = ids_of(self.leases.iter().filter(|lease| lease.token() == Some(token)));
+        ids.sort_unstable();
+        ids
+    }
+}
+
+fn ids_of<'a>(leases: impl IntoIterator<Item = &'a Lease>) -> Vec<LeaseId> {
+    leases.into_iter().map(|lease| lease.id).collect()
+}
