@@ -131,7 +131,7 @@ async fn large_renewal_with_nothing_left_to_commit_releases_its_latches() {
     start_rival(&service).await;
     assert_eq!(renew_slowly(&service).await, 1);
 
-    let started = tokio::time::Instant::now();
+    let started = Instant::now();
     replace(&service, &key("hot"), 30_000).await;
     assert!(started.elapsed() < Duration::from_millis(100), "{:?}", started.elapsed());
 }

@@ -118,7 +118,7 @@ async fn watch_records_only_enough_keys_to_fail_exec() {
 async fn script_exists_finds_scripts_of_another_node_among_many_digests() {
     let node = node();
     let mut client = node.connect();
-    let digest = crate::redis::script::digest(b"return 1");
+    let digest = script::digest(b"return 1");
     let load = command(&["script", "load", "return 1"]);
     client.assert_replies(&load, &format!("$40\r\n{digest}\r\n")).await;
 
