@@ -29,6 +29,7 @@ use oarlock_service::request::{Cancellation, RequestContext};
 use oarlock_service::telemetry::observer::Observer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
 use super::connections::ConnectionSlot;
@@ -131,7 +132,7 @@ impl Client {
     /// returns immediately.
     pub(crate) async fn wait_for_disconnect_check(&self) {
         if self.may_have_timed_out() {
-            Box::pin(sleep(DELAY_AFTER_PAUSE)).await;
+            Box::pin(let_reader_see_eof()).await;
         }
     }
 
@@ -186,6 +187,18 @@ impl Client {
         self.0.is_eof.store(true, Ordering::Release);
         self.0.eof_signal.notify_waiters();
     }
+}
+
+/// Waits until the runtime has polled the socket, and the connection's reader has run since.
+///
+/// One sleep is not enough on a starved host. tokio reads a new connection before it first polls
+/// the socket, so only a later poll reveals the EOF. A worker that is preempted between its poll
+/// and its timers fires the first timer without that poll, but it must poll before the second one.
+async fn let_reader_see_eof() {
+    sleep(DELAY_AFTER_PAUSE / 2).await;
+    sleep(DELAY_AFTER_PAUSE / 2).await;
+    // The reader is in the same task as the request, and is polled only while the request waits.
+    yield_now().await;
 }
 
 /// A client connection that reports EOF and read errors to its [`Client`].
@@ -262,5 +275,28 @@ impl AsyncWrite for WatchedStream {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn request_after_process_pause_outlasts_a_starved_reader() {
+        let pauses = Arc::new(ProcessPauseDetector::default());
+        assert!(pauses.watch().now_or_never().is_none(), "the detector has read the clock once");
+        sleep(Duration::from_secs(1)).await;
+        let client = Client::new(&pauses, &ConnectionSlot::default());
+
+        // However late the task runs again, the reader gets a turn after each of the two timers.
+        let mut check = Box::pin(client.wait_for_disconnect_check());
+        for poll in 1..=3 {
+            assert!(check.as_mut().now_or_never().is_none(), "the request ran at poll {poll}");
+            sleep(Duration::from_secs(1)).await;
+        }
+        check.await;
     }
 }
