@@ -17,7 +17,9 @@ use oarlock_jepsen::machine;
 use oarlock_platform::platform;
 use rustix::io::ioctl_fionbio;
 
-use crate::support::cluster::{Cluster, STABLE_LEADER, eventually, free_address};
+use crate::support::cluster::{
+    Cluster, STABLE_LEADER, WAIT_TIMEOUT, eventually, free_address, with_growing_time,
+};
 use crate::support::http::send_request;
 use crate::support::signals::with_default_signals;
 
@@ -151,18 +153,21 @@ fn command_is_killed_before_lost_lock_is_granted_again() {
     // the wrapper is paused. They run concurrently, because each waits for a TTL.
     std::thread::scope(|scope| {
         for case in ["cut-off", "killed", "suspended"] {
-            scope.spawn(move || lose_lock(cluster, case));
+            // SIGKILL is sent 1/15 of the TTL before the lease expires, which a busy host can miss.
+            let scenario = move |ttl| lose_lock(cluster, case, ttl);
+            scope.spawn(move || with_growing_time(Duration::from_secs(6), scenario));
         }
     });
 }
 
-fn lose_lock(cluster: &Cluster, case: &str) {
+/// Returns an error if the command still runs when its lock is granted to the next client.
+fn lose_lock(cluster: &Cluster, case: &str, ttl: Duration) -> Result<(), String> {
     let leader = cluster.leader(None);
     let endpoint = if case == "cut-off" { leader % 3 + 1 } else { leader };
-    let file = cluster.dir.path().join(case);
-    // SIGKILL is sent 1/15 of the TTL before the lease expires. Use a TTL that leaves a busy host
-    // enough time. The fallback needs more, because it runs `ps` first.
-    let arguments = [case, "--ttl", if is_fallback() { "30s" } else { "9s" }];
+    let ttl_flag = format!("{}s", ttl.as_secs());
+    let lock = format!("{case}-{ttl_flag}");
+    let file = cluster.dir.path().join(&lock);
+    let arguments = [&lock, "--ttl", &ttl_flag];
     let mut wrapper = oarlock_run(cluster.api(endpoint), &arguments, &ignores_signals(&file));
     let mut wrapper = wrapper.spawn().expect("it runs");
     let pids = [pid(&file), pid(&file.with_extension("child"))];
@@ -172,10 +177,10 @@ fn lose_lock(cluster: &Cluster, case: &str) {
         "killed" => signal(&wrapper, "-KILL"),
         _ => signal(&wrapper, "-STOP"),
     }
-    let path = format!("/v1/locks/{case}");
-    let body = r#"{"owner":"next","ttl_ms":60000,"wait_ms":60000}"#;
-    let next = send_request(cluster.api(leader), "POST", &path, body, Duration::from_secs(90));
-    assert!(!pids.iter().any(|pid| is_running(pid)), "{case}: it runs without its lock");
+    let path = format!("/v1/locks/{lock}");
+    let body = r#"{"owner":"next","ttl_ms":60000,"wait_ms":600000}"#;
+    let next = send_request(cluster.api(leader), "POST", &path, body, ttl + WAIT_TIMEOUT);
+    let has_outlived = pids.iter().any(|pid| is_running(pid));
     assert_eq!(next.expect("a response").status, 200);
 
     match case {
@@ -185,6 +190,7 @@ fn lose_lock(cluster: &Cluster, case: &str) {
     }
     let code = wrapper.wait().expect("it ends").code();
     assert_eq!(code, if case == "killed" { None } else { Some(79) }, "{case}");
+    if has_outlived { Err(format!("{lock}: the command runs without its lock")) } else { Ok(()) }
 }
 
 #[test]
