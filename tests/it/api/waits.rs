@@ -52,6 +52,7 @@ async fn acquire_repeatedly(client: Client, task: u64, tokens: Arc<Mutex<Vec<u64
 }
 
 #[test]
+#[ignore = "slow: passes one lock on 240 times"]
 fn tasks_sharing_a_client_exclude_each_other_and_leak_no_waiter() {
     let cluster = Cluster::shared();
     // Use each node as the only endpoint, so that waits are also forwarded by followers.

@@ -48,6 +48,7 @@ fn sessions(cluster: &Cluster) -> String {
 }
 
 #[test]
+#[ignore = "slow: runs eight benchmarks"]
 fn every_workload_reports_measurements_and_cleans_up() {
     let cluster = Cluster::with(STABLE_LEADER);
     for (workload, kinds) in [

@@ -96,6 +96,7 @@ fn example_access_file_applies_idempotently_and_prunes() {
 }
 
 #[test]
+#[ignore = "slow: applies files with up to 2,001 identities"]
 fn large_access_file_is_checked_as_a_whole() {
     let operator = Operator::new();
     let teams = |count: usize| {

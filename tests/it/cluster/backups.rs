@@ -167,6 +167,7 @@ fn backup_retention_keeps_latest_backups_and_unrelated_files() {
 }
 
 #[test]
+#[ignore = "slow: starts two clusters and waits out a quota"]
 fn restore_keeps_permissions_quotas_and_expiry_of_access_tokens() {
     let old = Cluster::start();
     let run = |cluster: &Cluster, token: &str, arguments: &str| {

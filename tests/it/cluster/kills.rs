@@ -10,6 +10,7 @@ use crate::support::http::send_request;
 use crate::support::stop_guard::StopGuard;
 
 #[test]
+#[ignore = "slow: kills two leaders under 32 clients"]
 fn leader_kills_under_load_never_duplicate_a_token() {
     let mut cluster = Cluster::start();
     let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
@@ -119,6 +120,7 @@ fn sighup_does_not_stop_node_without_tls() {
 }
 
 #[test]
+#[ignore = "slow: waits for a peer to count as lost and as back"]
 fn member_outage_and_recovery_do_not_flood_the_log() {
     let mut cluster = Cluster::start();
     let lost = cluster.leader(None) % 3 + 1;

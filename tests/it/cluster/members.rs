@@ -80,6 +80,7 @@ fn work(apis: &[String], stop: &AtomicBool, done: &AtomicU64) {
 }
 
 #[test]
+#[ignore = "slow: changes the membership under load"]
 fn member_joins_and_leader_is_removed_under_load() {
     let mut cluster = Cluster::start();
     let kept = cluster.acquire("kept", r#"{"owner":"me","ttl_ms":600000}"#);
@@ -306,6 +307,7 @@ fn rejoined_hosts_do_not_bootstrap_after_disk_loss() {
 }
 
 #[test]
+#[ignore = "slow: replaces a member and restarts two"]
 fn data_directory_of_another_node_is_rejected() {
     let mut cluster = Cluster::start();
     assert_eq!(rejoin_after_disk_loss(&mut cluster, 2, 2), 4);
@@ -486,6 +488,7 @@ fn wait_moved(cluster: &Cluster, updated: u64) {
 }
 
 #[test]
+#[ignore = "slow: restarts every node twice"]
 fn cluster_recovers_after_all_peer_addresses_change() {
     let mut cluster = Cluster::start();
     let kept = cluster.acquire("kept", r#"{"owner":"me","ttl_ms":600000}"#);

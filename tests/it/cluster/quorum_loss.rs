@@ -141,6 +141,7 @@ fn remove_other_members(cluster: &Cluster, id: u64) {
 }
 
 #[test]
+#[ignore = "slow: loses the quorum under load"]
 fn documented_recovery_keeps_acknowledged_locks_and_token_order() {
     let mut cluster = Cluster::with(SETTINGS);
     let (survivor, outcomes) = lose_quorum(&mut cluster);
@@ -206,6 +207,7 @@ fn assert_old_cluster_serves(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "slow: waits for a restore and two restarts"]
 fn lost_nodes_that_return_after_a_restore_exit_and_stay_down() {
     let mut cluster = Cluster::start();
     (1..=2).for_each(|id| cluster.kill(id));

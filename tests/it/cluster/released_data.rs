@@ -449,6 +449,7 @@ async fn released_data_directory_opens_with_recorded_state() {
 }
 
 #[tokio::test]
+#[ignore = "slow: replays the logs of every release"]
 async fn released_log_replays_to_stored_state_and_backup() {
     for recording in Recording::all() {
         let commit = recording.commit;

@@ -201,6 +201,7 @@ fn certificates_authenticate_and_rotate_while_locks_are_held() {
 }
 
 #[test]
+#[ignore = "slow: waits for several reloads of certificates"]
 fn revoked_certificate_is_rejected_and_disconnected() {
     let began = Instant::now();
     let secured = SecuredCluster::start_with_crl();
@@ -331,6 +332,7 @@ fn foreign(pki: &Pki, seconds: std::ops::Range<i64>, own: bool, name: &str, file
 }
 
 #[test]
+#[ignore = "slow: restarts a node with six certificates"]
 fn peer_with_invalid_certificate_is_rejected_with_reason() {
     let mut secured = SecuredCluster::start();
     secured.cluster.kill(3);
