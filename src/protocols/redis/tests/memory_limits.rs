@@ -9,8 +9,8 @@ use crate::redis::reply::Reply;
 use crate::redis::session::{ListenerState, Session, Transaction};
 
 const REPLY_TOO_LARGE: &str = "-ERR a reply must be at most 16777216 bytes long";
-/// Returns a string of 1 MiB, as four equal parts.
-const LARGE_REPLY: &str = "local s = 'x' for i = 1, 18 do s = s .. s end return {s, s, s, s}";
+/// Returns three strings of 256 KiB.
+const LARGE_REPLY: &str = "local s = 'x' for i = 1, 18 do s = s .. s end return {s, s, s}";
 
 /// Returns the start of a command, followed by copies of one argument.
 fn with_copies<'a>(start: &[&'a str], argument: &'a str, count: usize) -> Vec<&'a str> {
@@ -18,7 +18,7 @@ fn with_copies<'a>(start: &[&'a str], argument: &'a str, count: usize) -> Vec<&'
 }
 
 fn large_reply() -> String {
-    format!("*4\r\n{}", format!("$262144\r\n{}\r\n", "x".repeat(1 << 18)).repeat(4))
+    format!("*3\r\n{}", format!("$262144\r\n{}\r\n", "x".repeat(1 << 18)).repeat(3))
 }
 
 #[tokio::test(start_paused = true)]
@@ -53,14 +53,14 @@ async fn transaction_with_too_large_reply_writes_nothing() {
 async fn pipeline_waits_until_client_reads_large_replies() {
     let node = node();
     let (mut client, mut other) = (node.connect(), node.connect());
-    let pipeline = command(&["eval", LARGE_REPLY, "0"]).repeat(4) + "incr k\r\n*1\r\n:1\r\n";
+    let pipeline = command(&["eval", LARGE_REPLY, "0"]).repeat(6) + "incr k\r\n*1\r\n:1\r\n";
     client.send(pipeline.as_bytes()).await;
 
     client.assert_receives(&large_reply(), "the first script").await;
     assert_eq!(other.call(&["exists", "k"]).await, ":0");
 
     let end = ":1\r\n-ERR Protocol error: expected '$', got ':'\r\n";
-    client.assert_receives(&(large_reply().repeat(3) + end), "the rest").await;
+    client.assert_receives(&(large_reply().repeat(5) + end), "the rest").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -73,8 +73,9 @@ async fn batch_of_release_scripts_has_bounded_replies() {
     let release = |number: usize| command(&["eval", &script, "1", &format!("k{number}"), "me"]);
     client.assert_replies(&release(0), &large_reply()).await;
 
-    let pipeline: String = (0..17).map(release).collect();
-    client.assert_replies(&pipeline, &(large_reply().repeat(16) + "-LOADING")).await;
+    // 22 replies exceed 16 MiB.
+    let pipeline: String = (0..23).map(release).collect();
+    client.assert_replies(&pipeline, &(large_reply().repeat(22) + "-LOADING")).await;
 }
 
 #[tokio::test(start_paused = true)]
