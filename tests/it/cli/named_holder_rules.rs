@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::cli::named_holders::{
-    Shell, UNTIL_GO, assert_contains, output_expecting, wait_expecting,
+    Shell, UNTIL_GO, assert_contains, assert_granted_briefly, output_expecting, wait_expecting,
 };
 use crate::cli::run::{is_held, signal};
 use crate::support::cluster::{Cluster, eventually, with_growing_time};
@@ -384,7 +384,7 @@ fn same_name_of_other_identity_is_explained() {
     };
     let admin: Value = eventually("the first token", || token(&Value::Null, "init"));
     let team = token(&admin, "create team --right acquire --right inspect").expect("a token");
-    output_expecting(0, by(&admin, "acquire env --as run --ttl 100ms"));
+    assert_granted_briefly(&by(&admin, "acquire env --as run --ttl 100ms"));
     assert!(
         !output_expecting(0, by(&team, "run env --as run --wait 1m -- true")).contains("had lost")
     );

@@ -74,6 +74,13 @@ pub(crate) fn wait_expecting(code: i32, child: Child) -> String {
     output_expecting(code, child.wait_with_output().expect("it ends"))
 }
 
+/// Asserts that an acquire with a very short TTL was granted. On a busy host, the lease expires
+/// before the response is sent, and the command reports that instead.
+pub(crate) fn assert_granted_briefly(output: &Output) {
+    let has_expired = text(&output.stderr).contains("it expired");
+    assert!(output.status.success() || has_expired, "{output:?}");
+}
+
 #[track_caller]
 pub(crate) fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in: {text}");
@@ -156,7 +163,8 @@ fn parallel_commands_with_inherited_name_exclude_each_other() {
 #[test]
 fn late_job_detects_that_pipeline_lost_lock() {
     let shell = Shell::new();
-    shell.run_expecting(0, "oarlock acquire late/a --as 'late 1' --ttl 100ms");
+    let mut acquire = shell.command("oarlock acquire late/a --as 'late 1' --ttl 100ms");
+    assert_granted_briefly(&acquire.output().expect("it runs"));
     shell.run_expecting(0, "oarlock acquire late/a --as 'late 2' --wait 1m");
     let rejected =
         shell.run_expecting(79, "oarlock run late/a --as 'late 1' --held -- echo deployed");
