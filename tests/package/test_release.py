@@ -371,7 +371,7 @@ class Manual(unittest.TestCase):
                 for url in map(urlsplit, re.findall(r"\]\(([^)\s]+)", page.read_text()))
                 if url.path and not url.scheme
             ]
-            self.assertIn(copy / "docs/operations/../../cluster/alerts.yml", targets)
+            self.assertIn(copy / "docs/operations" / "../../cluster/alerts.yml", targets)
             self.assertEqual([target for target in targets if not target.is_file()], [])
 
 
