@@ -5,10 +5,8 @@
 //! To run more seeds, starting from a given one:
 //!
 //! ```sh
-//! OARLOCK_RUNS=2000 OARLOCK_SEED=1 cargo test -p oarlock-core --release --test random_runs
+//! OARLOCK_RUNS=2000 OARLOCK_SEED=1 cargo test -p oarlock-core --release random_runs
 //! ```
-
-mod generator;
 
 use std::collections::BTreeMap;
 
@@ -20,8 +18,8 @@ use oarlock_core::outcome::Outcome;
 use oarlock_core::snapshot::{Row, RowKey};
 use oarlock_core::time::LeaseTime;
 
-use generator::oracle::Oracle;
-use generator::{CommandGenerator, NAMES, name};
+use crate::generator::oracle::Oracle;
+use crate::generator::{CommandGenerator, NAMES, name};
 
 const ENTRIES: usize = 300;
 

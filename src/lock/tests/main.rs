@@ -1,0 +1,12 @@
+//! Tests of the state machine through its public interface. They share one binary, so that they are
+//! linked once and run concurrently. The golden scripts (`scripts.rs`) and the reference model
+//! (`model`) have binaries of their own, because they often run alone.
+
+mod blocked_waiters;
+mod encoding;
+mod generator;
+mod history_eviction;
+mod pagination;
+mod random_runs;
+mod restore;
+mod txn_limits;
