@@ -319,12 +319,7 @@ impl Machine {
         let opened = sessions.filter(|opened| opened.session.request_id.is_some()).count();
         let known = live.saturating_add(opened).saturating_add(self.dedup.answers.len);
         ensure(self.request_count() == known, "a request ID refers to no lease or session")?;
-        // One lost lease can leave both a lock-delay and the placeholder of its minimum hold. A
-        // closed lock therefore counts only once it has no holders.
-        let closed_and_empty =
-            locks().filter(|lock| lock.extras().closed_until.is_some() && lock.holders.is_empty());
-        let taken = self.table.leases.len().saturating_add(closed_and_empty.count());
-        ensure(taken <= self.limits.leases_max, "too many leases and unavailable locks")?;
+        self.check_lease_limit()?;
         ensure(self.session_count() <= self.limits.sessions_max, "too many sessions")?;
         let shares: usize = self.table.shares.values().map(BTreeSet::len).sum();
         let holders: usize = locks().map(|lock| lock.holders.len()).sum();
@@ -340,6 +335,18 @@ impl Machine {
         let recent_max = self.limits.recent_ends_max.max(1);
         ensure(self.dedup.recent.len <= recent_max, "too many recent tombstones")?;
         ensure(self.token_last.0 <= self.limits.token_max, "a fencing token exceeds the maximum")
+    }
+
+    /// Checks the limit that leases share with unavailable locks.
+    fn check_lease_limit(&self) -> Result<(), String> {
+        // One lost lease can leave both a lock-delay and the placeholder of its minimum hold. A
+        // closed lock therefore counts only once it has no holders.
+        let locks = self.table.locks.iter().map(|(_, lock)| lock);
+        let closed_and_empty =
+            locks.filter(|lock| lock.extras().closed_until.is_some() && lock.holders.is_empty());
+
+        let taken = self.table.leases.len().saturating_add(closed_and_empty.count());
+        ensure(taken <= self.limits.leases_max, "too many leases and unavailable locks")
     }
 
     /// Rebuilds the freeze index from the leases.

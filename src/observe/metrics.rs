@@ -113,6 +113,11 @@ fn duration() -> Histogram {
     Histogram::new(exponential_buckets(0.001, 4.0, 13))
 }
 
+/// A histogram for batches of 1 to 4,096 items.
+fn batch() -> Histogram {
+    Histogram::new(exponential_buckets(1.0, 2.0, 13))
+}
+
 impl Metrics {
     /// Registers all metrics with their initial values.
     pub fn new() -> Arc<Self> {
@@ -166,12 +171,7 @@ impl Metrics {
                 "Grants that may not have been delivered, because the client disconnected",
             ),
             commit_seconds: add(r, "commit_seconds", "Time from proposal to apply", latency()),
-            commands_per_entry: add(
-                r,
-                "commands_per_entry",
-                "Commands batched into one log entry",
-                Histogram::new(exponential_buckets(1.0, 2.0, 13)),
-            ),
+            commands_per_entry: add(r, "commands_per_entry", "Commands in one log entry", batch()),
             fsync_seconds: add(r, "fsync_seconds", "Duration of an fsync of the log", latency()),
             disk_low: zero(r, "disk_low", "1 if the disk is nearly full"),
             log_bytes: zero(r, "log_bytes", "Size of the log on disk, in bytes"),
