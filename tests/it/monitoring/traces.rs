@@ -256,6 +256,10 @@ fn unsupported_tracing_settings_are_rejected_at_startup() {
     for (name, value, expected) in [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", "https://127.0.0.1:4318", "http://host:port"),
         ("OARLOCK_TRACES_ENDPOINT", "https://127.0.0.1:4318", "http://host:port"),
+        ("OARLOCK_TRACES_ENDPOINT", "otel:4318", "http://host:port"),
+        ("OARLOCK_TRACES_ENDPOINT", "127.0.0.1:4318", "http://host:port"),
+        ("OARLOCK_TRACES_ENDPOINT", "http://", "http://host:port"),
+        ("OARLOCK_TRACES_ENDPOINT", "http://a@b:1", "http://host:port"),
         ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc", "http/protobuf"),
         ("OTEL_TRACES_SAMPLER", "xray", "always_on"),
         ("OTEL_TRACES_EXPORTER", "zipkin", "otlp"),

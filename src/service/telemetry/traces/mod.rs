@@ -104,32 +104,15 @@ fn authority(endpoint: &str) -> Option<String> {
     is_plain.then(|| format!("{host}:{}", url.port_u16().unwrap_or(80)))
 }
 
+// With `otel`, tests/it/monitoring/traces.rs tests the endpoints.
+#[cfg(not(feature = "otel"))]
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    #[cfg(not(feature = "otel"))]
     fn endpoint_is_rejected_by_build_without_tracing() {
         let why = problem("http://127.0.0.1:4318").expect("the build cannot export traces");
         assert!(why.contains("--features otel"), "{why}");
-    }
-
-    #[test]
-    #[cfg(feature = "otel")]
-    fn invalid_or_unsupported_endpoint_is_rejected() {
-        assert_eq!(problem("http://127.0.0.1:4318"), None);
-        for bad in ["https://otel:4318", "otel:4318", "127.0.0.1:4318", "http://", "http://a@b:1"] {
-            assert!(problem(bad).is_some_and(|why| why.contains("http://host:port")), "{bad}");
-        }
-        let told = problem("https://me:secret@otel:4318?key=secret").expect("it is refused");
-        assert!(!told.contains("secret"), "{told}");
-    }
-
-    #[test]
-    fn authority_is_extracted_from_endpoint_url() {
-        assert_eq!(authority("http://otel:4318/v1/traces").as_deref(), Some("otel:4318"));
-        assert_eq!(authority("http://[::1]:4318").as_deref(), Some("[::1]:4318"));
-        assert_eq!(authority("http://otel").as_deref(), Some("otel:80"));
     }
 }
