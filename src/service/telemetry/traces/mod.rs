@@ -104,15 +104,28 @@ fn authority(endpoint: &str) -> Option<String> {
     is_plain.then(|| format!("{host}:{}", url.port_u16().unwrap_or(80)))
 }
 
-// With `otel`, tests/it/monitoring/traces.rs tests the endpoints.
-#[cfg(not(feature = "otel"))]
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// With `otel`, `tests/it/monitoring/traces.rs` tests invalid endpoints.
     #[test]
+    #[cfg(not(feature = "otel"))]
     fn endpoint_is_rejected_by_build_without_tracing() {
         let why = problem("http://127.0.0.1:4318").expect("the build cannot export traces");
         assert!(why.contains("--features otel"), "{why}");
+    }
+
+    #[test]
+    fn rejected_endpoint_is_shown_without_its_secrets() {
+        let why = problem("https://me:secret@otel:4318?key=secret").expect("it is rejected");
+        assert!(!why.contains("secret"), "{why}");
+    }
+
+    #[test]
+    fn authority_is_extracted_from_endpoint_url() {
+        assert_eq!(authority("http://otel:4318/v1/traces").as_deref(), Some("otel:4318"));
+        assert_eq!(authority("http://[::1]:4318").as_deref(), Some("[::1]:4318"));
+        assert_eq!(authority("http://otel").as_deref(), Some("otel:80"));
     }
 }
