@@ -61,8 +61,8 @@ impl Machine {
                     .waiter_terms(lock, *ticket)
                     .is_some_and(|it| self.is_superseded_by(name, terms, Some(it)))
         });
-        let newest = granted.max(waiting.map(|(newest, _)| *newest));
-        if let Some(newer) = newest.filter(|newest| *newest > build)
+        let newer_granted = granted.filter(|granted| *granted > build);
+        if let Some(newer) = newer_granted.max(waiting.map(|(newest, _)| *newest))
             && !terms.overrides()
         {
             return Err(Rejection::Superseded { build: newer });

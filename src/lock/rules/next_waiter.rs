@@ -108,10 +108,7 @@ impl Machine {
     fn ahead<'a>(&self, lock: &'a Lock) -> &'a BTreeSet<u64> {
         static NONE: BTreeSet<u64> = BTreeSet::new();
         let bypassing = &lock.extras().bypassing;
-        if bypassing.is_empty()
-            || self.table.locks.freezes == 0
-            || self.level < LEVEL_OF_SKIPPED_WAITERS
-        {
+        if bypassing.is_empty() || self.level < LEVEL_OF_SKIPPED_WAITERS {
             return &NONE;
         }
         let first = lock.queue.front().and_then(|first| self.table.leases.get(&first));
