@@ -210,7 +210,7 @@ impl<K: GeneratedId, V> IdMap<K, V> {
 
 #[cfg(test)]
 mod tests {
-    use alloc::collections::BTreeMap;
+    use alloc::collections::{BTreeMap, BTreeSet};
 
     use proptest::prelude::*;
 
@@ -229,6 +229,15 @@ mod tests {
             0..200_u128,
             (0..100_u128).prop_map(|it| it.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)),
         ]
+    }
+
+    #[test]
+    fn consecutive_ids_reach_every_bucket() {
+        for buckets in 1..=9 {
+            let used: BTreeSet<usize> =
+                (0..200).map(|id| bucket(SearchKey::new(id), buckets)).collect();
+            assert_eq!(used, (0..buckets).collect());
+        }
     }
 
     proptest! {
