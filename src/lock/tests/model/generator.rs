@@ -75,10 +75,12 @@ const THEMES: &[(RangeInclusive<u16>, &[&str])] = &[
     (3..=4, &["transact", "account"]),
     (5..=5, &["as", "build"]),
     (5..=LEVEL, &["as", "build", "bypass", "freeze"]),
+    (5..=LEVEL, &["transact", "freeze"]),
     (6..=LEVEL, &["keep", "inside", "inherit", "multi", "freeze"]),
     (6..=LEVEL, &["keep", "inside", "inherit", "pool"]),
     (6..=LEVEL, &["keep", "inside", "held", "delay"]),
-    (6..=LEVEL, &["transact", "bind", "by name"]),
+    (6..=LEVEL, &["transact", "bind", "by name", "force"]),
+    (6..=LEVEL, &["hand-over", "account", "session"]),
 ];
 
 /// Each limit, with a value that scripts reach often. The others keep their production values.
@@ -316,16 +318,18 @@ impl Generator {
 
     /// Returns a held lease that suits, with its lock. Falls back to any lease and any lock.
     fn held_lease(&mut self, suits: impl Fn(&str) -> bool) -> (u128, String) {
-        for _ in 0..4 {
-            let id = self.lease();
-            if let LeaseView::Held(grant) = self.machine.lease(LeaseId(id)) {
-                let name = grant.name.as_str().replace('\u{1}', "freeze:");
-                if suits(&name) {
-                    return (id, name);
-                }
+        let mut suitable = Vec::new();
+        for id in &self.live_leases {
+            if let LeaseView::Held(grant) = self.machine.lease(*id) {
+                suitable.push((id.0, grant.name.as_str().replace('\u{1}', "freeze:")));
             }
         }
-        (self.lease(), self.lock().to_owned())
+        suitable.retain(|(_, name)| suits(name));
+
+        if suitable.is_empty() || self.one_in(8) {
+            return (self.lease(), self.lock().to_owned());
+        }
+        suitable.swap_remove(self.index(suitable.len()))
     }
 
     /// Returns any lock. A closed one is more likely, because a lock is closed only briefly.
@@ -518,7 +522,8 @@ impl Generator {
     fn explicit_command(&mut self) -> String {
         let held = self.option("held", 5, &["held=yes"]);
         let ttl = if self.one_in(40) { "none" } else { self.pick(&["1s", "4s"]) };
-        format!("inside {} as={} ttl={ttl} {held}", self.locks_and_options(true), self.holder())
+        let holder = if held.is_empty() { self.holder() } else { self.existing_holder() };
+        format!("inside {} as={holder} ttl={ttl} {held}", self.locks_and_options(true))
     }
 
     fn inherited_command(&mut self) -> String {
@@ -625,7 +630,14 @@ impl Generator {
             1..10 => vec![self.lock_where(is_free_or_key)],
             _ => self.some_locks(are_several),
         };
-        let ops: Vec<String> = locks.into_iter().map(|lock| self.txn_op(lock)).collect();
+        let mut ops: Vec<String> = locks.into_iter().map(|lock| self.txn_op(lock)).collect();
+
+        // A client that releases one key while it sets another bypasses the freezes of the first.
+        if self.one_in(5) {
+            let released = self.lock_where(is_key);
+            let acquired = self.lock_where(has_no_holder);
+            ops = vec![format!("{released}:any:release {acquired}:any:put/{NEW_ID}/x/never/p")];
+        }
         let message = self.pick(&["", "", "", "publish=channel/text"]);
         let txn = format!("{} {message} {}", ops.join(" "), self.account());
         if self.uses("bind", 3) {
@@ -680,6 +692,14 @@ impl Generator {
 
 fn is_closed(machine: &Machine, name: &LockName) -> bool {
     machine.lock(name, 0, 0).closed_until.is_some()
+}
+
+fn has_no_holder(machine: &Machine, name: &LockName) -> bool {
+    machine.lock(name, 0, 0).holder_count == 0
+}
+
+fn is_key(machine: &Machine, name: &LockName) -> bool {
+    matches!(machine.keys([name].into_iter(), machine.now())[0], KeyView::Held { .. })
 }
 
 fn is_free_or_key(machine: &Machine, name: &LockName) -> bool {
