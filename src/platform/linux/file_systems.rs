@@ -6,9 +6,10 @@ use std::path::Path;
 
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags, statfs};
 
-/// File system names by their `statfs` magic number.
+/// File system names by their `statfs` magic number. The number's type depends on the architecture
+/// and the C library, and only `i128` holds all of these types.
 #[rustfmt::skip]
-const NAMES: &[(i64, &str)] = &[
+const NAMES: &[(i128, &str)] = &[
     (0xef53, "ext4"), (0x5846_5342, "xfs"), (0x9123_683e, "btrfs"), (0x2fc1_2fc1, "zfs"),
     (0xf2f5_2010, "f2fs"), (0x794c_7630, "overlay"), (0x0102_1994, "tmpfs"), (0x8584_58f6, "ramfs"),
     (0x6969, "nfs"), (0xff53_4d42, "cifs"), (0xfe53_4d42, "smb2"), (0x6573_5546, "fuse"),
@@ -18,7 +19,7 @@ const NAMES: &[(i64, &str)] = &[
 const UNCOMPRESSED: IFlags = IFlags::from_bits_retain(0x400);
 
 pub(super) fn name(path: &Path) -> io::Result<Option<&'static str>> {
-    let magic = statfs(path)?.f_type;
+    let magic = i128::from(statfs(path)?.f_type);
     Ok(NAMES.iter().find(|(number, _)| *number == magic).map(|(_, name)| *name))
 }
 
