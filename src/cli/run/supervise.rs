@@ -193,10 +193,7 @@ impl<'a> Supervisor<'a> {
                     log_line("the command exceeded --at-most; stopping it");
                     self.end_within(self.stop_before).await;
                 }
-                () = sleep_until_optional(self.kill_at) => {
-                    self.permission_warning.warn_once(&self.tree.kill());
-                    self.kill_at = Some(since_boot() + KILL_EVERY);
-                }
+                () = sleep_until_optional(self.kill_at) => self.kill_tree().await,
                 () = sleep_until_optional(self.warn_at) => self.warn_of_leftovers(),
                 () = sleep_until_optional(self.terminal_check_at) => {
                     self.terminal_check_at = None;
@@ -315,6 +312,17 @@ impl<'a> Supervisor<'a> {
             self.ready.guard.send_command(WatchdogCommand::Track(members)).await;
         }
         self.permission_warning.warn_once(&self.tree.signal(signal));
+    }
+
+    /// Sends SIGKILL to the whole tree, and schedules the next attempt.
+    async fn kill_tree(&mut self) {
+        self.permission_warning.warn_once(&self.tree.kill());
+
+        // The watchdog scans more often, so it may be waiting for an orphan that only it knows.
+        if self.has_watchdog && !platform().can_adopt_orphans() {
+            self.ready.guard.send_command(WatchdogCommand::Kill).await;
+        }
+        self.kill_at = Some(since_boot() + KILL_EVERY);
     }
 
     async fn end_within(&mut self, span: Duration) {

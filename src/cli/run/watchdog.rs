@@ -130,6 +130,7 @@ impl Watchdog {
             }
             Some(WatchdogCommand::End { kill_at }) => self.end(kill_at).await,
             Some(WatchdogCommand::Track(members)) => self.tree.track(members),
+            Some(WatchdogCommand::Kill) => self.permission_warning.warn_once(&self.tree.kill()),
             Some(WatchdogCommand::ReturnTerminal) => {
                 self.return_terminal();
                 self.wrapper.send(&WatchdogReport::TerminalReturned).await;

@@ -51,6 +51,9 @@ pub(super) enum WatchdogCommand {
     /// These descendants may be about to lose their parents. Sent only on systems where the
     /// watchdog cannot adopt them.
     Track(MemberIds),
+    /// Send SIGKILL to all descendants now. Sent only on the same systems, where the watchdog may
+    /// have tracked an orphan that `oarlock run` never saw.
+    Kill,
     /// Make the process group of `oarlock run` the foreground group again.
     ReturnTerminal,
     /// Exit, and leave any remaining processes running.

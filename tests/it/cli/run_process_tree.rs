@@ -4,6 +4,7 @@
 //! The fallback for macOS cannot find a daemon, so there the tests expect a warning instead.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Stdio};
 use std::thread;
@@ -137,6 +138,34 @@ fn daemon_is_stopped_or_reported() {
         if is_fallback() {
             machine::signal(daemon.parse().expect("an id"), "KILL").expect("it runs");
         }
+    }
+}
+
+#[test]
+#[ignore = "slow: waits 30 s for SIGKILL"]
+fn daemon_started_during_shutdown_does_not_keep_lock() {
+    let cluster = Cluster::shared();
+    let file = |name: &str| cluster.dir.path().join(name);
+    // The subshell outlives the command. It stays the daemon's parent for a second, during which
+    // only the watchdog scans the tree.
+    let script = "(trap '' TERM; echo $$ > pid; until [ -e go ]; do sleep 0.05; done; \
+                  setsid sleep 120 & echo $! > daemon; sleep 1) & wait";
+    let mut wrapper = oarlock_run(cluster.api(1), &["run/late-daemon"], script);
+    let mut wrapper = wrapper.current_dir(cluster.dir.path()).spawn().expect("it runs");
+    pid(&file("pid"));
+    signal(&wrapper, "-TERM");
+
+    let mut lines = BufReader::new(wrapper.stderr.take().expect("a pipe")).lines();
+    let warning = lines.next().expect("a line").expect("a text");
+    assert!(warning.contains("holding the lock until"), "{warning}");
+    fs::write(file("go"), "").expect("go");
+    let daemon = pid(&file("daemon"));
+
+    eventually("the wrapper exits", || wrapper.try_wait().expect("its status"));
+    assert!(!is_held(&cluster, "run/late-daemon"));
+    if is_running(&daemon) {
+        machine::signal(daemon.parse().expect("an id"), "KILL").expect("it runs");
+        assert!(is_fallback(), "only the fallback may miss a daemon, on a busy host");
     }
 }
 
