@@ -1,6 +1,7 @@
 # shellcheck shell=bash
 # The start of every test script, which sources this file. It makes errors fatal, changes to the root
-# of the repository, sets `target`, and puts the package `testbed` on the PYTHONPATH.
+# of the repository, and sets `target`. It puts the package `testbed` on the PYTHONPATH, and the
+# programs of `.ci/run tools` on the PATH.
 
 set -euo pipefail
 exec </dev/null
@@ -13,6 +14,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 mkdir -p "$target"
 export PYTHONPATH=$PWD/tests/support PYTHONDONTWRITEBYTECODE=1
+PATH=$target/node/bin:$PATH:$target/tools/bin
 
 fail() {
     echo "$*" >&2
