@@ -139,6 +139,7 @@ impl Coverage {
         }
     }
 
+    #[expect(clippy::print_stdout, reason = "`--nocapture` shows which situations are rare")]
     pub(crate) fn assert_complete(&self) {
         let mut missing = Vec::new();
         for (words, results) in SITUATIONS {

@@ -17,6 +17,7 @@ use super::lease::{Kind, MaxHold};
 
 /// A request for one or more locks.
 #[derive(Clone, PartialEq)]
+#[expect(clippy::struct_field_names, reason = "`request_id` is the name in every command")]
 pub(super) struct Request {
     pub(super) encoding: Encoding,
     pub(super) claims: Vec<Claim>,
