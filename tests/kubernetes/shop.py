@@ -91,9 +91,11 @@ def running(objects: list[dict]) -> list[tuple]:
         stored = api("GET", path_of(thing))
         assert stored, f"{path_of(thing)} does not exist"
         assert "deletionTimestamp" not in stored["metadata"], stored
-        state.append(
-            (stored["metadata"]["uid"], stored.get("spec"), stored.get("data"))
-        )
+
+        # The control plane binds a claim to its volume at any time after its creation.
+        spec = stored.get("spec", {})
+        spec.pop("volumeName", None)
+        state.append((stored["metadata"]["uid"], spec, stored.get("data")))
     return state
 
 
