@@ -4,6 +4,9 @@
 //! access token, a TLS mismatch or an invalid server certificate is not: the user would wait for
 //! the whole timeout and then see only "unreachable". A command that has not finished within a
 //! second therefore probes its endpoints in parallel, and fails early with specific advice.
+//!
+//! The diagnosis must never fail a healthy command. It reports a TLS problem only if the client's
+//! own settings fail to connect, and aborts a command only if every endpoint has such a problem.
 
 use std::fmt;
 use std::path::Path;
@@ -11,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, join_all};
 use oarlock_client::wire::{Cluster, Problem, ProblemExtensions, Stoppage};
-use oarlock_client::{ClientError, Options};
+use oarlock_client::{ClientError, Identity, Options};
 use oarlock_tls::cert_store::authority;
 use oarlock_tls::explain::explain;
 use rustls::Error;
@@ -19,9 +22,10 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
 
 use crate::cli::CliError;
-use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::cluster::global_args::{GlobalArgs, TlsMode};
 use crate::cli::cluster::probe;
-use crate::cli::output::rejection::{TLS_ADVICE, TLS_REQUIRED, sentence};
+use crate::cli::flags::warning::warn;
+use crate::cli::output::rejection::{TLS_ADVICE, TLS_REQUIRED, UNKNOWN, sentence};
 
 /// Time after which the endpoints of an unfinished command are probed.
 const DIAGNOSE_AFTER: Duration = Duration::from_secs(1);
@@ -162,61 +166,126 @@ pub(crate) async fn stoppages<'a>(
 /// Checks an address for a failed connection, a TLS mismatch and an invalid certificate. Returns
 /// `None` if it finds none of these.
 async fn examine(globals: &GlobalArgs, address: &str) -> Option<ProbeError> {
+    // A proxy or a gateway must not be bypassed, so only the client's own way to connect is tested.
     if !globals.is_direct() {
-        return untrusted_certificate(globals, address).await;
+        let error = connection_error(&globals.options().identity, address).await?;
+        return diagnose_certificate(globals, address, &error).await;
     }
+
+    // A timeout proves nothing about the node: it may only be slow.
     if let Err(error) = timeout(NODE_DEADLINE, lookup_host(address)).await.ok()? {
         return Some(ProbeError::NotListening(format!("{address}: {UNRESOLVED}: {error}")));
     }
-    let stream = match timeout(NODE_DEADLINE, TcpStream::connect(address)).await {
-        Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return Some(ProbeError::NotListening(format!("{address}: {error}"))),
-        Err(_) => return None,
+    let stream = match timeout(NODE_DEADLINE, TcpStream::connect(address)).await.ok()? {
+        Ok(stream) => stream,
+        Err(error) => return Some(ProbeError::NotListening(format!("{address}: {error}"))),
     };
+
+    // A load balancer may serve both protocols on one port. That the other protocol works is
+    // therefore a mismatch only if the client's own protocol fails.
     if !globals.uses_tls() {
-        return is_tls(stream, address).await.then_some(ProbeError::TlsRequired);
+        let requires_tls = is_tls(stream, address).await && rejects_plaintext(address).await;
+        return requires_tls.then_some(ProbeError::TlsRequired);
     }
-    if is_plaintext(stream, address).await {
+    let accepts_plaintext =
+        matches!(timeout(NODE_DEADLINE, serves_plaintext(stream, address)).await, Ok(true));
+
+    // If the client can connect, its TLS settings are right.
+    let error = connection_error(&globals.options().identity, address).await?;
+    if accepts_plaintext && certificate_error(&error).is_none() {
         return Some(ProbeError::PlaintextOnly);
     }
-    match globals.authority() {
-        Some(ca) => bad_certificate(&ca, address).await.map(ProbeError::BadCertificate),
-        None => untrusted_certificate(globals, address).await,
+    diagnose_certificate(globals, address, &error).await
+}
+
+/// Connects as a client with this identity does, including the proxy and the TLS handshake. Returns
+/// the error if the node cannot be reached that way.
+async fn connection_error(identity: &Identity, address: &str) -> Option<String> {
+    match identity.connect(address).await {
+        Err(ClientError::Unreachable(error)) => Some(error),
+        Ok(_) | Err(_) => None,
     }
 }
 
-/// Verifies a certificate by connecting as the client does: through the proxy, and with the system's
-/// trust store unless there is a CA. The client reports the TLS error only as text.
-async fn untrusted_certificate(globals: &GlobalArgs, address: &str) -> Option<ProbeError> {
-    let Err(ClientError::Unreachable(why)) = globals.options().identity.connect(address).await
-    else {
+/// Returns the reason why the client rejected a node's certificate, or `None` if the connection
+/// failed for another reason. The client reports the TLS error only as text.
+fn certificate_error(connection_error: &str) -> Option<&str> {
+    let (_, reason) = connection_error.split_once("invalid peer certificate: ")?;
+    Some(reason)
+}
+
+/// Returns a [`ProbeError::BadCertificate`] with advice if the client's connection `error` is a
+/// rejection of the node's certificate.
+async fn diagnose_certificate(
+    globals: &GlobalArgs,
+    address: &str,
+    error: &str,
+) -> Option<ProbeError> {
+    let reason = certificate_error(error)?;
+
+    // The CA may have been rotated since the command started, and a running client follows that.
+    if let Some(reloaded) = globals.identity_with_reloaded_ca()
+        && connection_error(&reloaded, address).await.is_none()
+    {
         return None;
+    }
+
+    let message = match globals.tls_mode() {
+        TlsMode::Pinned(path) => format!(
+            "the node presents a different certificate than {}; if that file has changed, send the \
+             node SIGHUP",
+            path.display()
+        ),
+        TlsMode::Authority => match explain_rejection_by_ca(globals, address).await {
+            Some(explanation) => explanation,
+            None => verification_advice("--ca", reason),
+        },
+        TlsMode::SystemTrustStore | TlsMode::Plaintext => {
+            verification_advice("the system's trust store", reason)
+        }
     };
-    let (_, cause) = why.split_once("invalid peer certificate: ")?;
-    let trusted = if globals.authority().is_some() { "--ca" } else { "the system's trust store" };
-    Some(ProbeError::BadCertificate(format!(
-        "the server certificate failed verification against {trusted} ({cause}); check the host \
+    Some(ProbeError::BadCertificate(message))
+}
+
+fn verification_advice(trusted: &str, reason: &str) -> String {
+    format!(
+        "the server certificate failed verification against {trusted} ({reason}); check the host \
          name, or pass the CA that issued the certificate with --ca FILE"
-    )))
+    )
 }
 
-/// Returns true if a listener serves plaintext HTTP. Sends no credentials.
-async fn is_plaintext(stream: TcpStream, address: &str) -> bool {
-    let response = timeout(NODE_DEADLINE, probe::get(stream, address, "/livez")).await;
-    // Require success: some TLS servers send a plaintext error to a plaintext request.
-    matches!(response, Ok(Ok(response)) if response.starts_with("HTTP/1.1 200"))
-}
+/// Repeats a handshake that the client has rejected, because the error value gives a more precise
+/// message than the client's text. Returns `None` if the rejection cannot be reproduced.
+async fn explain_rejection_by_ca(globals: &GlobalArgs, address: &str) -> Option<String> {
+    if !globals.is_direct() {
+        return None;
+    }
+    let roots = authority(Path::new("--ca"), &globals.authority()?).ok()?;
 
-/// Verifies a node's certificate against the given CA, and describes the failure if there is one.
-async fn bad_certificate(ca: &[u8], address: &str) -> Option<String> {
-    let roots = authority(Path::new("--ca"), ca).ok()?;
-    let handshaking = async {
+    let handshake = async {
         let stream = TcpStream::connect(address).await?;
         probe::handshake(stream, address, Some(roots)).await
     };
-    let error = timeout(NODE_DEADLINE, handshaking).await.ok()?.err()?;
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
-    matches!(inner, Some(Error::InvalidCertificate(_))).then(|| explain(&error))
+    let Ok(Err(error)) = timeout(NODE_DEADLINE, handshake).await else {
+        return None;
+    };
+    let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
+    matches!(tls_error, Some(Error::InvalidCertificate(_))).then(|| explain(&error))
+}
+
+/// Returns true if a listener serves plaintext HTTP. Sends no credentials.
+async fn serves_plaintext(stream: TcpStream, address: &str) -> bool {
+    // Require success: some TLS servers send a plaintext error to a plaintext request.
+    let response = probe::get(stream, address, "/livez").await;
+    response.is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
+}
+
+/// Returns true if a listener fails a plaintext request. A listener that is only slow does not.
+async fn rejects_plaintext(address: &str) -> bool {
+    let Ok(Ok(stream)) = timeout(NODE_DEADLINE, TcpStream::connect(address)).await else {
+        return false;
+    };
+    matches!(timeout(NODE_DEADLINE, serves_plaintext(stream, address)).await, Ok(false))
 }
 
 /// Returns true if a listener takes part in a TLS handshake.
@@ -237,24 +306,49 @@ pub(crate) async fn with_diagnosis<T>(
     globals: &GlobalArgs,
     mut work: LocalBoxFuture<'_, Result<T, CliError>>,
 ) -> Result<T, CliError> {
-    let soon = async {
-        sleep(DIAGNOSE_AFTER).await;
-        mismatch(globals).await
+    let result = tokio::select! {
+        result = &mut work => result,
+        Some(error) = diagnose_slow_command(globals) => return Err(error),
     };
-    let done = tokio::select! {
-        done = &mut work => done,
-        Some(mismatch) = soon => return Err(mismatch),
-    };
-    match done {
-        Err(failure) if failure.is_no_response() => match mismatch(globals).await {
-            Some(mismatch) => Err(mismatch),
-            None => Err(with_first_steps(globals, failure).await),
-        },
-        Err(failure) if failure.kind() == Some("unauthenticated") && globals.is_anonymous() => {
-            Err(failure.with_message(globals.token_advice()))
+
+    match result {
+        Err(error) if error.is_no_response() => Err(diagnose_no_response(globals, error).await),
+        Err(error) if error.kind() == Some("unauthenticated") && globals.is_anonymous() => {
+            Err(error.with_message(globals.token_advice()))
         }
-        done => done,
+        result => result,
     }
+}
+
+/// Waits for [`DIAGNOSE_AFTER`], and returns the error with which to abort a command whose request
+/// no node can have received.
+async fn diagnose_slow_command(globals: &GlobalArgs) -> Option<CliError> {
+    sleep(DIAGNOSE_AFTER).await;
+    let mismatch = find_tls_mismatch(globals).await?;
+
+    // A node that is down now may have received the request first. The command has to continue,
+    // because only the client knows whether its outcome is unknown.
+    if mismatch.has_stopped_node {
+        warn(&mismatch.message);
+        return None;
+    }
+    Some(CliError::usage(mismatch.message))
+}
+
+/// Returns a more specific error for a command that got no usable response.
+async fn diagnose_no_response(globals: &GlobalArgs, error: CliError) -> CliError {
+    let Some(mismatch) = find_tls_mismatch(globals).await else {
+        return with_first_steps(globals, error).await;
+    };
+
+    // An unknown outcome means that a request was sent, and the exit code has to keep saying so.
+    // The exception is a plaintext request to endpoints that all require TLS: none could read it.
+    let was_unreadable = !globals.uses_tls() && !mismatch.has_stopped_node;
+    if error.code == UNKNOWN && !was_unreadable {
+        let message = format!("{}\n  {}", error.text, mismatch.message);
+        return error.with_message(message);
+    }
+    CliError::usage(mismatch.message)
 }
 
 /// Adds getting-started advice to an error if the default endpoints are in use and nothing listens
@@ -275,9 +369,16 @@ async fn with_first_steps(globals: &GlobalArgs, failure: CliError) -> CliError {
     failure.with_message(text)
 }
 
-/// Returns an error if TLS misconfiguration prevents communication with every running node. Returns
-/// `None` if any node may have received the command's request.
-async fn mismatch(globals: &GlobalArgs) -> Option<CliError> {
+/// A TLS misconfiguration that prevents communication with every running node.
+struct TlsMismatch {
+    /// The address of one of the nodes, its problem and the remedy.
+    message: String,
+    /// True if nothing listens at one of the other endpoints.
+    has_stopped_node: bool,
+}
+
+/// Probes the endpoints. Returns `None` if any running node may be able to receive requests.
+async fn find_tls_mismatch(globals: &GlobalArgs) -> Option<TlsMismatch> {
     // Most slow commands are just waiting for a lock, and one probe is enough to confirm that.
     let mut others = globals.addresses();
     let first = others.drain(..1).collect();
@@ -286,15 +387,19 @@ async fn mismatch(globals: &GlobalArgs) -> Option<CliError> {
         return None;
     }
     results.extend(query_all(globals, others).await);
-    let mut found = None;
-    let mut bad = None;
+
+    let mut wrong_protocol = None;
+    let mut bad_certificate = None;
+    let mut has_stopped_node = false;
     for (address, response) in results {
         match response {
             Err(reason @ (ProbeError::TlsRequired | ProbeError::PlaintextOnly)) => {
-                found.get_or_insert_with(|| CliError::usage(format!("{address}: {reason}")));
+                wrong_protocol.get_or_insert_with(|| format!("{address}: {reason}"));
             }
-            Err(ProbeError::NotListening(_)) => {}
-            Err(reason @ ProbeError::BadCertificate(_)) => bad = bad.or(Some((address, reason))),
+            Err(reason @ ProbeError::BadCertificate(_)) => {
+                bad_certificate.get_or_insert_with(|| format!("{address}: {reason}"));
+            }
+            Err(ProbeError::NotListening(_)) => has_stopped_node = true,
             Ok(_)
             | Err(
                 ProbeError::NeedsToken(_) | ProbeError::Rejected(_) | ProbeError::Unresponsive(_),
@@ -303,5 +408,175 @@ async fn mismatch(globals: &GlobalArgs) -> Option<CliError> {
             }
         }
     }
-    found.or_else(|| bad.map(|(address, reason)| CliError::usage(format!("{address}: {reason}"))))
+
+    // Without either, all nodes are down, and TLS is not the problem.
+    let message = wrong_protocol.or(bad_certificate)?;
+    Some(TlsMismatch { message, has_stopped_node })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::sync::Arc;
+
+    use axum::Router;
+    use clap::Parser;
+    use rcgen::{BasicConstraints, Certificate, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+    use rustls::ServerConfig;
+    use rustls::pki_types::PrivateKeyDer;
+    use tempfile::TempDir;
+    use tokio::net::TcpListener;
+    use tokio_rustls::TlsAcceptor;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Arguments {
+        #[command(flatten)]
+        globals: GlobalArgs,
+    }
+
+    /// A new CA, and a certificate for 127.0.0.1 that it has signed.
+    struct Pki {
+        ca_pem: String,
+        certificate: Certificate,
+        key: KeyPair,
+    }
+
+    impl Pki {
+        fn new() -> Self {
+            let mut ca_params = CertificateParams::default();
+            ca_params.distinguished_name.push(DnType::CommonName, "test CA");
+            ca_params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            let ca_key = KeyPair::generate().expect("generate the CA's key");
+            let ca_pem = ca_params.self_signed(&ca_key).expect("sign the CA").pem();
+
+            let key = KeyPair::generate().expect("generate the node's key");
+            let params = CertificateParams::new(["127.0.0.1".to_owned()]).expect("a valid name");
+            let issuer = Issuer::new(ca_params, ca_key);
+            let certificate = params.signed_by(&key, &issuer).expect("sign the certificate");
+            Self { ca_pem, certificate, key }
+        }
+
+        /// Starts a listener that completes TLS handshakes and never responds to a request, like a
+        /// slow node. Returns its address.
+        async fn listen(&self) -> String {
+            let key = PrivateKeyDer::try_from(self.key.serialize_der()).expect("a PKCS 8 key");
+            let config = ServerConfig::builder_with_provider(oarlock_crypto::provider())
+                .with_safe_default_protocol_versions()
+                .expect("the provider supports TLS 1.3")
+                .with_no_client_auth()
+                .with_single_cert(vec![self.certificate.der().clone()], key)
+                .expect("the key matches the certificate");
+            let acceptor = TlsAcceptor::from(Arc::new(config));
+
+            let (listener, address) = bind().await;
+            tokio::spawn(async move {
+                let mut connections = Vec::new();
+                while let Ok((stream, _)) = listener.accept().await {
+                    connections.extend(acceptor.accept(stream).await.ok());
+                }
+            });
+            address
+        }
+    }
+
+    async fn bind() -> (TcpListener, String) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind a port");
+        let address = listener.local_addr().expect("read the address").to_string();
+        (listener, address)
+    }
+
+    /// Starts a plaintext server that responds to every request with 200. Returns its address.
+    async fn listen_in_plaintext() -> String {
+        let (listener, address) = bind().await;
+        let router = Router::new().fallback(async || "ok");
+        tokio::spawn(async move { axum::serve(listener, router).await });
+        address
+    }
+
+    fn write(dir: &TempDir, name: &str, content: &str) -> String {
+        let path = dir.path().join(name);
+        fs::write(&path, content).expect("write the file");
+        path.display().to_string()
+    }
+
+    /// Returns the options of `--endpoint ADDRESS --ca FILE`.
+    fn globals_with_ca(address: &str, ca_file: &str) -> GlobalArgs {
+        let arguments = Arguments::parse_from(["oarlock", "--endpoint", address, "--ca", ca_file]);
+        arguments.globals.with_credentials().expect("valid credentials")
+    }
+
+    /// Returns the options of `tokens init --config FILE` for a node with this certificate.
+    fn globals_with_pinned(dir: &TempDir, address: &str, pki: &Pki) -> GlobalArgs {
+        let certificate = write(dir, "node.crt", &pki.certificate.pem());
+        let key = write(dir, "node.key", &pki.key.serialize_pem());
+        let settings =
+            format!("api_address = '{address}'\ntls_cert = '{certificate}'\ntls_key = '{key}'\n");
+        let config = write(dir, "node.toml", &settings);
+        let arguments = Arguments::parse_from(["oarlock"]);
+        arguments.globals.of_node(Path::new(&config)).expect("a valid configuration")
+    }
+
+    async fn finding(globals: &GlobalArgs, address: &str) -> String {
+        examine(globals, address).await.expect("the diagnosis finds a problem").to_string()
+    }
+
+    #[tokio::test]
+    async fn diagnosis_accepts_pinned_certificate() {
+        let dir = TempDir::new().expect("create a directory");
+        let pki = Pki::new();
+        let address = pki.listen().await;
+
+        let globals = globals_with_pinned(&dir, &address, &pki);
+        assert_eq!(examine(&globals, &address).await, None);
+    }
+
+    #[tokio::test]
+    async fn diagnosis_reports_certificate_other_than_pinned() {
+        let dir = TempDir::new().expect("create a directory");
+        let address = Pki::new().listen().await;
+
+        let globals = globals_with_pinned(&dir, &address, &Pki::new());
+        let message = finding(&globals, &address).await;
+        assert!(message.contains("a different certificate than"), "{message}");
+    }
+
+    #[tokio::test]
+    async fn diagnosis_reports_wrong_ca_until_it_is_replaced() {
+        let dir = TempDir::new().expect("create a directory");
+        let pki = Pki::new();
+        let address = pki.listen().await;
+
+        let globals = globals_with_ca(&address, &write(&dir, "ca.crt", &Pki::new().ca_pem));
+        let message = finding(&globals, &address).await;
+        assert!(message.contains("not signed by the configured CA"), "{message}");
+
+        write(&dir, "ca.crt", &pki.ca_pem);
+        assert_eq!(examine(&globals, &address).await, None);
+    }
+
+    #[tokio::test]
+    async fn diagnosis_reports_plaintext_node_only_to_tls_client() {
+        let dir = TempDir::new().expect("create a directory");
+        let address = listen_in_plaintext().await;
+        let globals = globals_with_ca(&address, &write(&dir, "ca.crt", &Pki::new().ca_pem));
+        assert_eq!(examine(&globals, &address).await, Some(ProbeError::PlaintextOnly));
+
+        // The client of `tokens init --config FILE` ignores `--ca`.
+        let config = write(&dir, "node.toml", &format!("api_address = '{address}'\n"));
+        let arguments = Arguments::parse_from(["oarlock", "--ca", "ca.crt"]);
+        let globals = arguments.globals.of_node(Path::new(&config)).expect("a valid configuration");
+        assert_eq!(examine(&globals, &address).await, None);
+    }
+
+    #[tokio::test]
+    async fn diagnosis_keeps_exit_code_of_unknown_outcome() {
+        let dir = TempDir::new().expect("create a directory");
+        let address = Pki::new().listen().await;
+        let globals = globals_with_ca(&address, &write(&dir, "ca.crt", &Pki::new().ca_pem));
+
+        let error = diagnose_no_response(&globals, CliError::unknown("no response")).await;
+        assert_eq!(error.code, UNKNOWN, "{}", error.text);
+    }
 }

@@ -68,9 +68,9 @@ pub(crate) struct GlobalArgs {
     /// ignored [env: `OARLOCK_PROXY`]
     #[arg(long, value_name = "URL", global = true, help_heading = HEADING)]
     proxy: Option<String>,
-    /// Whether an endpoint was given with `https://`, which enables TLS for all of them.
+    /// How `identity` verifies nodes. The two are always set together.
     #[arg(skip)]
-    has_https: bool,
+    tls_mode: TlsMode,
     #[arg(skip)]
     identity: Identity,
     /// Output format; with json, errors are printed as JSON too
@@ -83,6 +83,19 @@ pub(crate) struct GlobalArgs {
 enum Output {
     Text,
     Json,
+}
+
+/// Whether the client of a command uses TLS, and how it verifies the certificate of a node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum TlsMode {
+    #[default]
+    Plaintext,
+    /// Against the CA in `--ca` or `OARLOCK_CA`.
+    Authority,
+    /// Against the system's trust store, because an endpoint has `https://` and there is no CA.
+    SystemTrustStore,
+    /// The node must present exactly the certificate in this file.
+    Pinned(PathBuf),
 }
 
 impl GlobalArgs {
@@ -106,7 +119,8 @@ impl GlobalArgs {
     }
 
     /// Targets the local node, using its configuration file. The caller can read the node's
-    /// certificate and pins it, so it needs neither a CA nor the node's host name.
+    /// certificate and pins it, so it needs neither a CA nor the node's host name. The flags and
+    /// variables for TLS and for a proxy do not apply.
     pub(crate) fn of_node(mut self, config: &Path) -> Result<Self, CliError> {
         let config = Config::load(Some(config))?;
         let own = [&config.admin_address, &config.api_address];
@@ -116,11 +130,13 @@ impl GlobalArgs {
             .to_socket_addrs()
             .map_err(|error| CliError::usage(format!("cannot resolve {address}: {error}")))?;
         self.endpoints = found.map(|address| address.to_string()).collect();
+        // An empty flag overrides `OARLOCK_PROXY`.
+        self.proxy = Some(String::new());
         if !config.tls_cert.is_empty() {
             let certificate = PathBuf::from(config.tls_cert);
             let identity = Identity::default().with_tls_to(&read(&certificate)?);
             self.identity = identity.map_err(|error| CliError::usage(error.0))?;
-            self.ca = Some(certificate);
+            self.tls_mode = TlsMode::Pinned(certificate);
         }
         Ok(self)
     }
@@ -148,7 +164,13 @@ impl GlobalArgs {
             Some(given) => ("OARLOCK_ENDPOINTS", given),
             None => ("--endpoint", Options::default().endpoints.join(",")),
         };
-        self.has_https = text::list(&given).filter_map(Endpoint::parse).any(|it| it.is_https());
+        // One endpoint with `https://` enables TLS for all of them.
+        let has_https = text::list(&given).filter_map(Endpoint::parse).any(|url| url.is_https());
+        if self.ca().is_some() {
+            self.tls_mode = TlsMode::Authority;
+        } else if has_https {
+            self.tls_mode = TlsMode::SystemTrustStore;
+        }
         self.endpoints = endpoints(source, &given)?;
         let files = self.files()?;
         if files.certified.is_some() && !self.uses_tls() {
@@ -164,6 +186,15 @@ impl GlobalArgs {
             globals.files().ok().filter(has_all)?.identity(&globals).ok()
         });
         Ok(self)
+    }
+
+    /// Returns the identity that a running client has after it has reloaded the CA file, or `None`
+    /// if the client uses no CA file or the credentials cannot be read.
+    pub(crate) fn identity_with_reloaded_ca(&self) -> Option<Identity> {
+        if self.tls_mode != TlsMode::Authority {
+            return None;
+        }
+        self.files().ok()?.identity(self).ok()
     }
 
     /// Returns an identity with only the caller's access token or JWT.
@@ -293,8 +324,12 @@ impl GlobalArgs {
         file(self.ca.as_deref(), "OARLOCK_CA")
     }
 
+    pub(crate) fn tls_mode(&self) -> &TlsMode {
+        &self.tls_mode
+    }
+
     pub(crate) fn uses_tls(&self) -> bool {
-        self.has_https || self.ca().is_some()
+        self.tls_mode != TlsMode::Plaintext
     }
 
     /// The URL of the proxy. `--proxy ''` overrides the variable.
@@ -379,7 +414,7 @@ impl CredentialFiles {
             self.certified.as_ref().map(|(certificate, key)| Certified { certificate, key });
         let secured = match &self.ca {
             Some(ca) => plain.with_tls(ca, certified),
-            None if globals.has_https => plain.with_system_tls(certified),
+            None if globals.tls_mode == TlsMode::SystemTrustStore => plain.with_system_tls(certified),
             None => Ok(plain),
         };
         let mut identity = secured
