@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use oarlock_client::Client;
-use oarlock_client::wire::{AcquireManyRequest, Metadata, WithTerms};
+use oarlock_client::wire::Metadata;
 use oarlock_core::ids::Owner;
 use tokio::time::timeout;
 
@@ -47,17 +47,6 @@ impl Caller {
     pub(crate) fn without_holder(&self) -> Self {
         let owner = self.owner.clone().or_else(|| self.holder.clone());
         Self { owner, holder: None, origin: self.origin.clone() }
-    }
-
-    /// Writes the owner, holder and origin into a request. Metadata set by the user takes
-    /// precedence.
-    pub(crate) fn sign(&self, wanted: &mut WithTerms<AcquireManyRequest>) {
-        wanted.request.owner.clone_from(&self.owner);
-        wanted.terms.holder.clone_from(&self.holder);
-        let metadata = wanted.request.metadata.get_or_insert_default();
-        for (key, value) in &self.origin {
-            metadata.entry(key.clone()).or_insert_with(|| value.clone());
-        }
     }
 }
 

@@ -37,14 +37,14 @@ pub(crate) async fn complete(
     client: &Client,
     ordered: Option<&str>,
     owner: Option<&str>,
-    terms: &mut DeployArgs,
+    options: &mut DeployArgs,
     metadata: &mut Vec<(String, String)>,
 ) -> Result<(), CliError> {
-    if !terms.ci {
+    if !options.ci {
         return Ok(());
     }
     // Jobs identify the builds of their pipeline by these entries.
-    if terms.build.is_none()
+    if options.build.is_none()
         && let Some((key, _)) = metadata.iter().find(|it| it.0 == BUILD_KEY || it.0 == PIPELINE_KEY)
     {
         return Err(CliError::usage(format!(
@@ -61,7 +61,7 @@ pub(crate) async fn complete(
     if owner.is_some() || from_env().is_some() {
         add("job", job.link());
     }
-    if let Some(number) = terms.build {
+    if let Some(number) = options.build {
         add("reason", job.build().ok().and_then(|build| build.reason));
         add(BUILD_KEY, Some(number.to_string()));
         return Ok(());
@@ -83,10 +83,10 @@ pub(crate) async fn complete(
     };
     let seen = SeenBuilds::read(client, lock).await;
     let Some(other) = seen.other_pipeline(&build.pipeline) else {
-        terms.build = Some(build.number);
+        options.build = Some(build.number);
         return Ok(());
     };
-    if let (Some(newer), None) = (seen.newer_than(&build), &terms.overrides) {
+    if let (Some(newer), None) = (seen.newer_than(&build), &options.overrides) {
         let mut failure = CliError::refused(format!(
             "build {newer} of this pipeline was granted {lock} or is waiting for it, so older \
              builds are rejected; {ROLLBACK_ADVICE}"

@@ -414,7 +414,9 @@ impl CredentialFiles {
             self.certified.as_ref().map(|(certificate, key)| Certified { certificate, key });
         let secured = match &self.ca {
             Some(ca) => plain.with_tls(ca, certified),
-            None if globals.tls_mode == TlsMode::SystemTrustStore => plain.with_system_tls(certified),
+            None if globals.tls_mode == TlsMode::SystemTrustStore => {
+                plain.with_system_tls(certified)
+            }
             None => Ok(plain),
         };
         let mut identity = secured

@@ -5,7 +5,9 @@
 //! | `global_args` | endpoints, credentials and output format |
 //! | `caller` | the default owner of a request |
 //! | `ci_env`, `ci_build` | the build number and link of a CI job, for `--ci` |
-//! | `named_holder`, `legacy` | named holders, and their fallback below feature level 7 |
+//! | `lock_request` | the request of every command that acquires locks |
+//! | `legacy` | the fallback of that request below feature level 7 |
+//! | `named_holder` | the leases and lost locks of a named holder |
 //! | `waiting` | waiting in a lock's queue: progress display and cancellation |
 //! | `diagnosis`, `probe` | finding out why no node responds |
 //! | `feature_level` | reporting a pinned feature level |
@@ -17,6 +19,7 @@ pub(super) mod diagnosis;
 pub(super) mod feature_level;
 pub(super) mod global_args;
 pub(super) mod legacy;
+pub(super) mod lock_request;
 pub(super) mod named_holder;
 pub(super) mod probe;
 pub(super) mod waiting;

@@ -7,9 +7,8 @@
 
 use std::time::Duration;
 
-use oarlock_client::wire::{HOLDER_KEY, HolderLease, Lease, PastGrant, Terms};
+use oarlock_client::wire::{HOLDER_KEY, HolderLease, Lease, PastGrant};
 use oarlock_client::{Client, ClientError, HolderClient};
-use oarlock_core::limits::ENCLOSING_LEASES_MAX;
 use tokio::time::timeout;
 
 use crate::cli::note;
@@ -26,14 +25,6 @@ const LOSSES: [&str; 3] = ["expired", "session-expired", "forced"];
 
 pub(crate) fn enclosing_leases() -> Vec<String> {
     std::env::var(ENCLOSING).unwrap_or_default().lines().map(str::to_owned).collect()
-}
-
-/// Marks the holder name of a request as inherited from the environment.
-pub(crate) fn mark_inherited(terms: &mut Terms) {
-    let mut leases = enclosing_leases();
-    leases.drain(..leases.len().saturating_sub(ENCLOSING_LEASES_MAX));
-    terms.inherited = Some(true);
-    terms.enclosing = (!leases.is_empty()).then_some(leases);
 }
 
 /// The leases of a holder on locks, without those of this process.

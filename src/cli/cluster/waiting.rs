@@ -10,12 +10,13 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use oarlock_client::stream::{Cause, Place};
-use oarlock_client::wire::{AcquireManyRequest, Freeze, Lease, Leases, WithTerms};
+use oarlock_client::wire::{Freeze, Lease, Leases};
 use oarlock_client::{AcquireError, Client, ClientError, HolderClient, Queued, Trust};
 use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::cli::cluster::lock_request::LockRequest;
 use crate::cli::flags::time::ms;
 use crate::cli::output::escape::escape_line;
 use crate::cli::output::rejection::{frozen, held_by};
@@ -36,13 +37,6 @@ const LOG_EVERY_MIN: Duration = Duration::from_secs(10);
 const LOG_EVERY: Duration = Duration::from_mins(5);
 /// Terminal control sequence that moves to the start of the line and clears it.
 const CLEAR: &str = "\r\x1b[2K";
-
-/// The request for one or more locks, with its options, that `oarlock acquire` or `oarlock run`
-/// sends and then waits for.
-#[derive(Clone)]
-pub(crate) struct LockRequest {
-    pub(crate) with: WithTerms<AcquireManyRequest>,
-}
 
 /// How the wait of `oarlock acquire` or `oarlock run` for its locks ended: with a grant, an error
 /// or a signal.
@@ -67,8 +61,8 @@ struct QueuePosition {
 }
 
 impl QueuePosition {
-    fn line(&self, wanted: &LockRequest) -> String {
-        line(&self.queued.place, self.queued.freezes.as_deref(), self.at.elapsed(), wanted.choice())
+    fn line(&self, request: &LockRequest) -> String {
+        line(&self.queued.place, self.queued.freezes.as_deref(), self.at.elapsed(), request.pool())
     }
 }
 
@@ -76,24 +70,20 @@ impl QueuePosition {
 type QueuePositions = watch::Sender<BTreeMap<String, QueuePosition>>;
 
 impl LockRequest {
-    fn names(&self) -> String {
-        let names = self.with.request.locks.iter().map(|claim| claim.name.as_str());
-        names.collect::<Vec<_>>().join(", ")
-    }
-
     /// Returns the pool size if this is an `--any` request for multiple locks.
-    fn choice(&self) -> Option<PoolRequest> {
-        let offered = self.with.request.locks.len();
-        let needed = self.with.terms.count.unwrap_or(1);
-        (self.with.terms.any == Some(true) && offered > 1)
-            .then_some(PoolRequest { needed, offered })
+    fn pool(&self) -> Option<PoolRequest> {
+        let offered = self.names.len();
+        match self.options.any {
+            Some(needed) if offered > 1 => Some(PoolRequest { needed, offered }),
+            Some(_) | None => None,
+        }
     }
 
     /// Converts a rejection into an error. For a pool the server reports only one of the locks, so
     /// the message adds that the pool as a whole is unavailable.
     pub(crate) fn failure(&self, failed: AcquireError) -> CliError {
         let failure = CliError::from(failed);
-        match self.choice() {
+        match self.pool() {
             Some(PoolRequest { needed, offered })
                 if matches!(failure.kind(), Some("lock-held" | "frozen" | "wait-timeout")) =>
             {
@@ -114,7 +104,7 @@ impl LockRequest {
     /// and the nearest for a pool.
     fn place<'a>(&self, places: &'a BTreeMap<String, QueuePosition>) -> Option<&'a QueuePosition> {
         let distance = |place: &&QueuePosition| distance(&place.queued.place);
-        match self.choice() {
+        match self.pool() {
             Some(_) => places.values().min_by_key(distance),
             None => places.values().max_by_key(distance),
         }
@@ -122,15 +112,14 @@ impl LockRequest {
 
     /// Returns true if freezes block so many locks that the request cannot be granted.
     fn is_frozen(&self, places: &BTreeMap<String, QueuePosition>) -> bool {
-        let terms = &self.with.terms;
         // `--under` bypasses one freeze. Events do not contain the lease ids that would say which.
-        let bypassed = usize::from(terms.under.is_some());
+        let bypassed = usize::from(self.options.under.is_some());
         let is_blocked = |place: &&QueuePosition| {
             place.queued.freezes.as_ref().is_some_and(|freezes| freezes.len() > bypassed)
         };
         let blocked = places.values().filter(is_blocked).count() as u64;
-        let spare = self.choice().map_or(0, |it| (it.offered as u64).saturating_sub(it.needed));
-        terms.overrides.is_none() && blocked > spare
+        let spare = self.pool().map_or(0, |it| (it.offered as u64).saturating_sub(it.needed));
+        self.options.overrides.is_none() && blocked > spare
     }
 
     /// Returns a copy of the request that waits for at least 1 ms.
@@ -138,10 +127,7 @@ impl LockRequest {
     /// The cluster records the id of a waiting request for deduplication, so a delayed duplicate
     /// cannot acquire the lock afterwards.
     fn deduplicated(&self) -> Self {
-        let mut wanted = self.clone();
-        let wait_ms = &mut wanted.with.request.wait_ms;
-        *wait_ms = Some(wait_ms.unwrap_or_default().max(1));
-        wanted
+        Self { wait_ms: Some(self.wait_ms.unwrap_or_default().max(1)), ..self.clone() }
     }
 
     async fn send(
@@ -150,7 +136,7 @@ impl LockRequest {
         places: &QueuePositions,
     ) -> Result<(Vec<Lease>, Trust), AcquireError> {
         let on_queued = |queued| record_position(places, queued);
-        let (granted, trust) = client.acquire_locks(self.with.clone(), on_queued).await?;
+        let (granted, trust) = client.acquire_locks(self.to_acquire(), on_queued).await?;
         Ok((granted.leases, trust))
     }
 }
@@ -164,25 +150,25 @@ fn record_position(places: &QueuePositions, queued: Queued) {
 /// Acquires persistent locks for a named holder, showing the queue position while it waits.
 pub(crate) async fn acquire_kept(
     holder: &HolderClient,
-    wanted: &LockRequest,
+    request: &LockRequest,
 ) -> Result<Leases, AcquireError> {
     let places = QueuePositions::default();
     let requests =
-        holder.acquire_locks(wanted.with.clone(), |queued| record_position(&places, queued));
+        holder.acquire_locks(request.to_acquire(), |queued| record_position(&places, queued));
     let response = tokio::select! {
         response = requests => response,
-        never = report(&places, wanted) => match never {},
+        never = report(&places, request) => match never {},
     };
     clear(&places);
     response.map(|(granted, _)| granted)
 }
 
 /// Shows the queue position until the future is dropped.
-async fn report(places: &QueuePositions, wanted: &LockRequest) -> Infallible {
+async fn report(places: &QueuePositions, request: &LockRequest) -> Infallible {
     if is_terminal() {
-        show(places.subscribe(), wanted).await
-    } else if wanted.with.request.wait_ms > Some(0) {
-        log(places.subscribe(), wanted).await
+        show(places.subscribe(), request).await
+    } else if request.wait_ms > Some(0) {
+        log(places.subscribe(), request).await
     } else {
         std::future::pending().await
     }
@@ -196,19 +182,19 @@ async fn report(places: &QueuePositions, wanted: &LockRequest) -> Infallible {
 /// position changes, with whether a freeze blocks the request.
 pub(crate) async fn acquire(
     client: &Client,
-    wanted: &LockRequest,
+    request: &LockRequest,
     is_new: bool,
     on_queued: impl Fn(bool),
     interrupted: impl Future<Output = Option<Signal>>,
 ) -> WaitEnd {
     let places = QueuePositions::default();
     let started_at = Instant::now();
-    let deduplicated = is_new.then(|| wanted.deduplicated());
-    let last = deduplicated.as_ref().unwrap_or(wanted);
+    let deduplicated = is_new.then(|| request.deduplicated());
+    let last = deduplicated.as_ref().unwrap_or(request);
     let reporting_places = async {
         let mut changes = places.subscribe();
         while changes.changed().await.is_ok() {
-            on_queued(wanted.is_frozen(&changes.borrow_and_update()));
+            on_queued(request.is_frozen(&changes.borrow_and_update()));
         }
         std::future::pending::<Infallible>().await
     };
@@ -216,7 +202,7 @@ pub(crate) async fn acquire(
         biased;
         signal = interrupted => signal,
         never = reporting_places => match never {},
-        response = wanted.send(client, &places) => {
+        response = request.send(client, &places) => {
             clear(&places);
             return match response {
                 Ok((leases, trust)) => WaitEnd::Granted(leases, trust),
@@ -226,7 +212,7 @@ pub(crate) async fn acquire(
                 Err(failed) => WaitEnd::Failed(failed),
             };
         }
-        never = report(&places, wanted) => match never {},
+        never = report(&places, request) => match never {},
     };
     clear(&places);
     let left = timeout(CANCEL_TIMEOUT, cancel(client, last, &places)).await;
@@ -235,7 +221,7 @@ pub(crate) async fn acquire(
         Ok(false) | Err(_) => format!(
             "interrupted, but no node confirmed that the request was canceled; check {} with \
              `oarlock inspect`",
-            wanted.names()
+            request.names.join(", ")
         ),
     };
     let failure = CliError::interrupted(text);
@@ -255,11 +241,11 @@ fn is_held(failed: &AcquireError) -> bool {
 /// another copy can be granted a moment later, after the holder has released it.
 async fn confirm_rejection(
     client: &Client,
-    wanted: &LockRequest,
+    request: &LockRequest,
     places: &QueuePositions,
     rejected: AcquireError,
 ) -> WaitEnd {
-    match timeout(CANCEL_TIMEOUT, wanted.send(client, places)).await {
+    match timeout(CANCEL_TIMEOUT, request.send(client, places)).await {
         Ok(Ok((leases, trust))) => WaitEnd::Granted(leases, trust),
         Ok(Err(AcquireError { error: ClientError::Refused(it), .. })) if it.status != 429 => {
             WaitEnd::Failed(rejected)
@@ -274,14 +260,14 @@ async fn confirm_rejection(
 
 /// Removes the request from its queues and releases any locks that were granted in the meantime.
 /// Returns true if the cluster confirmed all of it.
-async fn cancel(client: &Client, wanted: &LockRequest, places: &QueuePositions) -> bool {
+async fn cancel(client: &Client, request: &LockRequest, places: &QueuePositions) -> bool {
     let mut known = places.subscribe();
-    let count = wanted.with.request.locks.len();
+    let count = request.names.len();
     if known.borrow().len() < count {
         // Not all lease ids are known yet. A retry with the same request id returns those of the
         // original request.
         tokio::select! {
-            response = wanted.send(client, places) => return match response {
+            response = request.send(client, places) => return match response {
                 Ok((leases, _)) => {
                     release(client, leases.into_iter().map(|lease| lease.lease_id)).await
                 }
@@ -333,11 +319,11 @@ pub(crate) fn clear_line() {
 /// Keeps the status line on the terminal up to date.
 async fn show(
     mut places: watch::Receiver<BTreeMap<String, QueuePosition>>,
-    wanted: &LockRequest,
+    request: &LockRequest,
 ) -> Infallible {
     let mut shown = String::new();
     loop {
-        let place = wanted.place(&places.borrow_and_update()).map(|place| place.line(wanted));
+        let place = request.place(&places.borrow_and_update()).map(|place| place.line(request));
         if let Some(line) = place.filter(|line| *line != shown) {
             // Wrapping is disabled, because a line that wraps cannot be cleared.
             write(&format!("{CLEAR}\x1b[?7l{line}\x1b[?7h"));
@@ -360,18 +346,18 @@ fn distance(place: &Place) -> (bool, u64) {
 /// [`LOG_EVERY`].
 async fn log(
     mut places: watch::Receiver<BTreeMap<String, QueuePosition>>,
-    wanted: &LockRequest,
+    request: &LockRequest,
 ) -> Infallible {
     sleep(LOG_AFTER).await;
     loop {
         let holders = |places: &BTreeMap<String, QueuePosition>| {
-            wanted.place(places).map(|it| blocking_tokens(&it.queued))
+            request.place(places).map(|it| blocking_tokens(&it.queued))
         };
         let (text, logged) = {
             let places = places.borrow_and_update();
-            let line = wanted.place(&places).map(|it| it.line(wanted));
+            let line = request.place(&places).map(|it| it.line(request));
             let no_response =
-                || format!("waiting for {}: no node has responded yet", wanted.names());
+                || format!("waiting for {}: no node has responded yet", request.names.join(", "));
             (line.unwrap_or_else(no_response), holders(&places))
         };
         let next = Instant::now() + LOG_EVERY;
@@ -395,7 +381,7 @@ fn line(
     place: &Place,
     freezes: Option<&[Freeze]>,
     since: Duration,
-    choice: Option<PoolRequest>,
+    pool: Option<PoolRequest>,
 ) -> String {
     let estimate = place.estimate_ms.map(|ms| Duration::from_millis(ms).saturating_sub(since));
     let held = held_by(&place.why.holders);
@@ -420,7 +406,7 @@ fn line(
     };
     let lock = &place.lock;
     let position = place.position;
-    let text = match choice {
+    let text = match pool {
         Some(PoolRequest { needed, offered }) => {
             let needed = if needed == 1 { "one".to_owned() } else { needed.to_string() };
             format!(
@@ -434,8 +420,6 @@ fn line(
 
 #[cfg(test)]
 mod tests {
-    use oarlock_client::wire::{ClaimRequest, Terms};
-
     use super::*;
 
     fn place(estimate_ms: Option<u64>, owners: &[&str]) -> Place {
@@ -453,7 +437,7 @@ mod tests {
     #[test]
     fn status_line_shows_position_estimate_and_holders() {
         let since = Duration::from_secs(5);
-        let line = |place: &Place, since, choice| line(place, Some(&[]), since, choice);
+        let line = |place: &Place, since, pool| line(place, Some(&[]), since, pool);
         let expected = "waiting for a: position 2, about 1 min left; held by ann";
         assert_eq!(line(&place(Some(65_400), &["ann"]), since, None), expected);
         let expected = "waiting for a: position 2, longer than usual; held by ann and 2 more";
@@ -481,14 +465,13 @@ mod tests {
                 "outcome": "not_done", "lock": "a" });
             ClientError::Refused(serde_json::from_value(problem).expect("a problem")).into()
         };
-        let locks = ["a", "b"]
-            .map(|name| ClaimRequest { name: name.to_owned(), ..ClaimRequest::default() });
-        let request = AcquireManyRequest { locks: locks.into(), ..AcquireManyRequest::default() };
-        let mut wanted = LockRequest { with: WithTerms { request, terms: Terms::default() } };
+        let names = vec!["a".to_owned(), "b".to_owned()];
+        let mut request = LockRequest { names, ..LockRequest::default() };
         let text = "timed out waiting for a";
-        assert_eq!(wanted.failure(rejected()).text, text);
-        wanted.with.terms.any = Some(true);
-        assert_eq!(wanted.failure(rejected()).text, format!("none of the 2 locks is free; {text}"));
+        assert_eq!(request.failure(rejected()).text, text);
+        request.options.any = Some(1);
+        let expected = format!("none of the 2 locks is free; {text}");
+        assert_eq!(request.failure(rejected()).text, expected);
     }
 
     #[test]

@@ -6,20 +6,19 @@ use std::future::pending;
 use std::time::Duration;
 
 use clap::{Arg, Args};
-use oarlock_client::wire::{
-    AcquireManyRequest, ClaimRequest, HandOverRequest, Lease, Leases, Metadata, Terms, TtlMs,
-    TtlScope, WithTerms, who,
-};
+use oarlock_client::wire::{Lease, Leases, TtlMs, TtlScope, who};
 use oarlock_client::{Client, ClientError, request_id};
 use oarlock_core::limits;
 use tokio::time::sleep;
 
 use crate::cli::CliError;
 use crate::cli::cluster::caller::{Caller, default_owner, resolve_owner};
+use crate::cli::cluster::ci_build;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::cluster::named_holder::{OtherLeases, enclosing_leases, mark_inherited};
-use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
-use crate::cli::cluster::{ci_build, legacy};
+use crate::cli::cluster::legacy::{self, RequestForm};
+use crate::cli::cluster::lock_request::{HolderLeaseKind, LockRequest};
+use crate::cli::cluster::named_holder::{OtherLeases, enclosing_leases};
+use crate::cli::cluster::waiting::{self, WaitEnd};
 use crate::cli::commands::persistent;
 use crate::cli::flags::checks;
 use crate::cli::flags::holder::{HolderArgs, needed_by, quoted};
@@ -59,7 +58,7 @@ pub(crate) struct AcquireArgs {
     #[arg(required = true, value_name = "LOCK", value_parser = checks::lock_name)]
     names: Vec<String>,
     #[command(flatten)]
-    term: LeaseArgs,
+    lease: LeaseArgs,
     /// Maximum time to wait for the lock. The default is 1h with --ci
     #[arg(short, long, default_value = "0s", default_value_ifs = [("held", "true", "0s"), ("background", "true", "0s"), ("ci", "true", CI_WAIT)], value_name = "TIME", value_parser = time::parse)]
     wait: Duration,
@@ -84,7 +83,7 @@ pub(crate) struct AcquireArgs {
     #[arg(long, value_name = "TIME", value_parser = time::between(0, limits::GRACE_MS_MAX))]
     grace: Option<Duration>,
     #[command(flatten)]
-    terms: DeployArgs,
+    options: DeployArgs,
 }
 
 /// The lifetime and metadata of a lease.
@@ -119,20 +118,39 @@ impl LeaseArgs {
         if self.session.is_some() { Ok(None) } else { self.holder.name() }
     }
 
-    /// Returns the TTL that the flags select. For a persistent lease (`is_kept`) the default is
-    /// left to the server, because it depends on the holder.
-    fn ttl_ms(&self, is_kept: bool) -> Result<TtlMs, CliError> {
-        match self.ttl {
-            _ if self.forever => Ok(TtlMs::Forever),
-            _ if self.session.is_some() => Ok(TtlMs::Absent),
-            Some(ttl) if is_kept => checked_ttl(ttl, limits::MAX_HOLD_MS_MAX),
-            None if is_kept => Ok(TtlMs::Absent),
-            ttl => checked_ttl(ttl.unwrap_or(TTL), limits::TTL_MS_MAX),
-        }
+    /// Returns a request with the lifetime, metadata and request id that the flags select.
+    /// `is_persistent` means that a named holder keeps the leases.
+    fn to_request(&self, is_persistent: bool) -> Result<LockRequest, CliError> {
+        let ttl_ms = self.ttl_ms(is_persistent)?;
+
+        // A script that only inherits the name must not change the TTL of the holder's other locks.
+        let is_ttl_for_lock_only =
+            is_persistent && self.holder.given.is_none() && ttl_ms != TtlMs::Absent;
+        Ok(LockRequest {
+            ttl_ms,
+            ttl_scope: is_ttl_for_lock_only.then_some(TtlScope::Lock),
+            session_id: self.session.clone(),
+            request_id: self.request_id.clone(),
+            metadata: self.metadata.iter().cloned().collect(),
+            ..LockRequest::default()
+        })
     }
 
-    fn metadata(&self) -> Metadata {
-        self.metadata.iter().cloned().collect()
+    fn ttl_ms(&self, is_persistent: bool) -> Result<TtlMs, CliError> {
+        if self.forever {
+            return Ok(TtlMs::Forever);
+        }
+        if self.session.is_some() {
+            return Ok(TtlMs::Absent);
+        }
+        if !is_persistent {
+            return checked_ttl(self.ttl.unwrap_or(TTL), limits::TTL_MS_MAX);
+        }
+        match self.ttl {
+            Some(ttl) => checked_ttl(ttl, limits::MAX_HOLD_MS_MAX),
+            // The default depends on the holder, so it is left to the server.
+            None => Ok(TtlMs::Absent),
+        }
     }
 }
 
@@ -154,61 +172,54 @@ fn checked_ttl(ttl: Duration, max_ms: u64) -> Result<TtlMs, CliError> {
 }
 
 impl AcquireArgs {
-    fn wanted(self, ttl_ms: TtlMs) -> WithTerms<AcquireManyRequest> {
-        let mode = Some(self.mode.mode());
-        let lock_delay_ms = self.lock_delay.map(ms);
-        let ModeArgs { permits, limit, .. } = self.mode;
-        let claim = |name| ClaimRequest { name, mode, permits, limit, lock_delay_ms };
-        let mut metadata = self.term.metadata();
-        let mut terms = self.terms.into_terms(&mut metadata);
-        terms.held = self.held.then_some(true);
-        terms.background = self.background.then_some(true);
-
-        let request = AcquireManyRequest {
-            locks: self.names.into_iter().map(claim).collect(),
+    fn into_request(self, is_persistent: bool) -> Result<LockRequest, CliError> {
+        Ok(LockRequest {
+            names: self.names,
+            mode: Some(self.mode),
+            lock_delay: self.lock_delay,
+            options: self.options,
             owner: self.owner,
-            ttl_ms,
+            must_be_held: self.held,
             wait_ms: Some(ms(self.wait)),
-            session_id: self.term.session,
-            request_id: self.term.request_id,
-            grace_ms: self.grace.map(ms),
-            metadata: Some(metadata),
-        };
-        WithTerms { request, terms }
+            grace: self.grace,
+            is_background: self.background,
+            ..self.lease.to_request(is_persistent)?
+        })
     }
 }
 
-pub(crate) async fn acquire(
-    globals: &GlobalArgs,
-    mut acquire: AcquireArgs,
-) -> Result<(), CliError> {
+pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Result<(), CliError> {
     let client = globals.client();
-    let AcquireArgs { names, mode, held, owner, terms, term, .. } = &mut acquire;
-    let ordered = if *held { None } else { terms.ordered(names, mode.mode()) };
-    ci_build::complete(&client, ordered, owner.as_deref(), terms, &mut term.metadata).await?;
-    let name = acquire.term.holder()?;
-    let is_inherited = acquire.term.holder.given.is_none();
-    let needs_name = acquire.held || acquire.background;
+
+    // `--held` requests no new grant, so the order of builds does not apply.
+    let AcquireArgs { names, mode, held, owner, options, lease, .. } = &mut args;
+    let ordered = if *held { None } else { options.ordered(names, mode.mode()) };
+    ci_build::complete(&client, ordered, owner.as_deref(), options, &mut lease.metadata).await?;
+
     // A script that runs under `oarlock run` may be unaware of the inherited name, and releases its
     // own leases. It joins the holder's locks instead of making them persistent.
+    let holder_name = args.lease.holder()?;
+    let is_inherited = args.lease.holder.given.is_none();
+    let needs_name = args.held || args.background;
     let only_joins = is_inherited && !needs_name && !enclosing_leases().is_empty();
-    if !only_joins && let Some(name) = &name {
-        return acquire_kept(globals, &client, acquire, name).await;
+    if !only_joins && let Some(name) = &holder_name {
+        return acquire_persistent(globals, &client, args, name).await;
     }
     if needs_name {
-        return Err(needed_by(if acquire.held { "--held" } else { "--background" }));
+        return Err(needed_by(if args.held { "--held" } else { "--background" }));
     }
-    acquire.wait = acquire.wait.min(Duration::from_millis(limits::LONG_WAIT_MS_MAX));
-    let ttl_ms = acquire.term.ttl_ms(false)?;
-    let wanted = LockRequest { with: acquire.wanted(ttl_ms) };
-    let joined = match name {
-        Some(name) => join(globals, &client, name, wanted.clone()).await?,
+
+    args.wait = args.wait.min(Duration::from_millis(limits::LONG_WAIT_MS_MAX));
+    let request = args.into_request(false)?;
+    let joined = match holder_name {
+        Some(name) => join(globals, &client, name, request.clone()).await?,
         None => None,
     };
     let leases = match joined {
         Some(leases) => leases,
-        None => acquire_lease(globals, &client, wanted).await?,
+        None => acquire_leases(globals, &client, request).await?,
     };
+
     match leases.as_slice() {
         [lease] => globals.show(lease, granted),
         _ => globals.show(&Leases { leases }, all_granted),
@@ -217,30 +228,27 @@ pub(crate) async fn acquire(
 }
 
 /// Acquires persistent locks, which the named holder keeps after this process exits.
-async fn acquire_kept(
+async fn acquire_persistent(
     globals: &GlobalArgs,
     client: &Client,
-    acquire: AcquireArgs,
+    args: AcquireArgs,
     name: &str,
 ) -> Result<(), CliError> {
-    let caller = Caller::new(globals, acquire.owner.clone(), Some(name.to_owned()));
-    let ttl_ms = acquire.term.ttl_ms(true)?;
-    // A script that only inherits the name must not change the TTL of the holder's other locks.
-    let is_for_lock_only = acquire.term.holder.given.is_none() && ttl_ms != TtlMs::Absent;
-    let mut wanted = acquire.wanted(ttl_ms);
-    wanted.terms.ttl_scope = is_for_lock_only.then_some(TtlScope::Lock);
-    caller.sign(&mut wanted);
+    let caller = Caller::new(globals, args.owner.clone(), Some(name.to_owned()));
+    let mut request = args.into_request(true)?;
+    request.set_caller(&caller);
 
-    let describe = |lease: &Lease| persistent::granted(lease, name);
-    let undo = format!("`oarlock release --as {}` releases all of them", quoted(name));
-    let holder = client.without_upgrade_wait().holder(name);
-    match persistent::take(globals, &holder, wanted.clone(), describe, &undo).await {
-        Err(failure) if failure.may_be_unsupported() => {}
-        result => return result,
-    }
-    let holder = client.holder(name);
-    legacy::choose_ttl(&holder, &mut wanted).await?;
-    persistent::take(globals, &holder, wanted, describe, &undo).await
+    let undo_advice = format!("`oarlock release --as {}` releases all of them", quoted(name));
+    legacy::with_fallback(client, async |sender, form| {
+        let holder = sender.holder(name);
+        let request = match form {
+            RequestForm::Current => request.clone(),
+            RequestForm::Legacy => legacy::downgrade_persistent(&holder, &request).await?,
+        };
+        let describe = |lease: &Lease| persistent::granted(lease, name);
+        persistent::take(globals, &holder, &request, describe, &undo_advice).await
+    })
+    .await
 }
 
 /// Joins the locks of the holder as a nested `oarlock run` would. Returns `None` if the holder has
@@ -248,72 +256,81 @@ async fn acquire_kept(
 async fn join(
     globals: &GlobalArgs,
     client: &Client,
-    name: String,
-    mut wanted: LockRequest,
+    holder_name: String,
+    mut request: LockRequest,
 ) -> Result<Option<Vec<Lease>>, CliError> {
-    let holder = client.holder(&name);
-    let WithTerms { request, terms } = &mut wanted.with;
+    let holder = client.holder(&holder_name);
     let others = OtherLeases::read(&holder, &[]).await?;
-    if !request.locks.iter().any(|claim| others.cover(&claim.name)) {
+    if !request.names.iter().any(|lock| others.cover(lock)) {
         return Ok(None);
     }
-    terms.holder = Some(name);
-    terms.inside = Some(true);
+
+    // A command-scoped lease needs a TTL.
+    request.holder = Some(holder_name);
+    request.lease_kind = HolderLeaseKind::Inherited;
     if request.ttl_ms == TtlMs::Forever {
         request.ttl_ms = TtlMs::Ms(limits::TTL_MS_MAX);
     }
-    let mut inherited = wanted.clone();
-    mark_inherited(&mut inherited.with.terms);
-    match acquire_lease(globals, &client.without_upgrade_wait(), inherited).await {
-        Err(failure) if failure.may_be_unsupported() => {}
-        result => return result.map(Some),
-    }
-    let leases = acquire_lease(globals, client, wanted).await?;
-    let is_shared = legacy::joined_parallel_command(&holder, &leases).await;
-    if matches!(is_shared, Ok(false)) {
-        return Ok(Some(leases));
-    }
-    for lease in &leases {
-        client.release(&lease.lease_id).await?;
-    }
-    Ok(is_shared.map(|_| None)?)
+
+    legacy::with_fallback(client, async |sender, form| {
+        if form == RequestForm::Current {
+            return acquire_leases(globals, sender, request.clone()).await.map(Some);
+        }
+        let leases = acquire_leases(globals, sender, legacy::downgrade(&request)).await?;
+        let is_shared = legacy::joined_parallel_command(&holder, &leases).await;
+        if matches!(is_shared, Ok(false)) {
+            return Ok(Some(leases));
+        }
+
+        // A parallel command shares the grant, or may do so if the check has failed.
+        for lease in &leases {
+            client.release(&lease.lease_id).await?;
+        }
+        is_shared?;
+        Ok(None)
+    })
+    .await
 }
 
 /// Acquires ordinary, non-persistent leases.
-async fn acquire_lease(
+async fn acquire_leases(
     globals: &GlobalArgs,
     client: &Client,
-    mut wanted: LockRequest,
+    mut request: LockRequest,
 ) -> Result<Vec<Lease>, CliError> {
-    let request = &mut wanted.with.request;
     // The id is generated here, so that the error after a lost response can show it to the user.
     let is_new = request.request_id.is_none();
     let mut retry_flags =
         format!("--request-id {}", request.request_id.get_or_insert_with(request_id));
+
     // With a session, the server defaults to the session's owner.
+    let may_wait = request.wait_ms > Some(0);
     if request.owner.is_none() && request.session_id.is_none() {
         // The default owner may contain this process id, and a manual retry must send the same
         // owner.
         let owner = request.owner.insert(default_owner(globals));
-        if request.wait_ms > Some(0) {
+        if may_wait {
             resolve_owner(client, owner).await;
         }
         let _ = write!(retry_flags, " --owner {}", quoted(owner));
     }
-    let session = if request.wait_ms == Some(0) { None } else { request.session_id.clone() };
+
+    let session_id = if may_wait { request.session_id.clone() } else { None };
     let mut signals = Signals::of(&TERMINATION_SIGNALS);
-    let response = tokio::select! {
-        response = waiting::acquire(client, &wanted, is_new, |_| {}, async { Some(signals.next().await) }) => response,
-        never = keep_alive(client, session) => match never {},
+    let interrupted = async { Some(signals.next().await) };
+    let wait_end = tokio::select! {
+        wait_end = waiting::acquire(client, &request, is_new, |_| {}, interrupted) => wait_end,
+        never = keep_alive(client, session_id) => match never {},
     };
-    match response {
+
+    match wait_end {
         WaitEnd::Granted(leases, _) => Ok(leases),
         WaitEnd::Failed(failed) if matches!(failed.error, ClientError::Unknown(_)) => {
             Err(with_retry_advice(failed.error, &retry_flags))
         }
-        WaitEnd::Failed(failed) => Err(wanted.failure(failed)),
+        WaitEnd::Failed(failed) => Err(request.failure(failed)),
         // `acquire` exits with 128 plus the signal number instead of terminating by the signal.
-        WaitEnd::Interrupted(failure) => Err(CliError { signal: None, ..failure }),
+        WaitEnd::Interrupted(error) => Err(CliError { signal: None, ..error }),
     }
 }
 
@@ -375,7 +392,7 @@ pub(crate) struct HandOverArgs {
     #[arg(long)]
     owner: Option<String>,
     #[command(flatten)]
-    term: LeaseArgs,
+    lease: LeaseArgs,
 }
 
 /// Replaces the shared help of `--as`, which here names the recipient and not the caller.
@@ -389,42 +406,32 @@ fn with_recipient_help(option: Arg) -> Arg {
     )
 }
 
-pub(crate) async fn hand_over(
-    globals: &GlobalArgs,
-    hand_over: HandOverArgs,
-) -> Result<(), CliError> {
-    let client = globals.client();
-    let term = &hand_over.term;
-    // An owner names the receiver, whatever name the job has.
-    let name = if hand_over.owner.is_some() { term.holder.given.clone() } else { term.holder()? };
-    if name.is_none() && hand_over.owner.is_none() && term.session.is_none() {
+pub(crate) async fn hand_over(globals: &GlobalArgs, args: HandOverArgs) -> Result<(), CliError> {
+    // `OARLOCK_AS` is the name of the calling job, so it does not apply if `--owner` specifies the
+    // recipient.
+    let holder =
+        if args.owner.is_some() { args.lease.holder.given.clone() } else { args.lease.holder()? };
+    if holder.is_none() && args.owner.is_none() && args.lease.session.is_none() {
         return Err(CliError::usage("specify who receives the lock: --owner, --as or --session"));
     }
-    let ttl_ms = term.ttl_ms(name.is_some())?;
-    let is_for_lock_only = name.is_some() && term.holder.given.is_none() && ttl_ms != TtlMs::Absent;
-    let request_id = term.request_id.clone().unwrap_or_else(request_id);
-    let request = HandOverRequest {
-        ttl_ms,
-        metadata: Some(term.metadata()),
-        owner: hand_over.owner,
-        session_id: hand_over.term.session,
-        request_id: Some(request_id.clone()),
-    };
-    let mut wanted = WithTerms { request: request.clone(), terms: Terms::default() };
-    wanted.terms.holder.clone_from(&name);
-    wanted.terms.ttl_scope = is_for_lock_only.then_some(TtlScope::Lock);
-    let lease_id = &hand_over.lease_id;
-    let mut result = client.without_upgrade_wait().hand_over_with_terms(lease_id, wanted).await;
-    if result.as_ref().is_err_and(ClientError::may_be_unsupported) {
-        let mut request = request;
-        if let (TtlMs::Absent, Some(name)) = (ttl_ms, &name) {
-            let state = client.holder(name).inspect().await?;
-            request.ttl_ms = legacy::default_ttl(state.as_ref(), name)?;
-        }
-        result = client.hand_over_to(lease_id, name.as_deref(), request).await;
-    }
-    let (lease, _) =
-        result.map_err(|error| with_retry_advice(error, &format!("--request-id {request_id}")))?;
+
+    // The id is generated here, so that the error after a lost response can show it to the user.
+    let mut request = args.lease.to_request(holder.is_some())?;
+    request.owner = args.owner;
+    request.holder = holder;
+    let retry_flags =
+        format!("--request-id {}", request.request_id.get_or_insert_with(request_id));
+
+    let (lease, _) = legacy::with_fallback(&globals.client(), async |sender, form| {
+        let request = match form {
+            RequestForm::Current => request.clone(),
+            RequestForm::Legacy => legacy::downgrade_hand_over(sender, &request).await?,
+        };
+        let result = sender.hand_over_with_terms(&args.lease_id, request.to_hand_over()).await;
+        result.map_err(|error| with_retry_advice(error, &retry_flags))
+    })
+    .await?;
+
     globals.show(&lease, |lease| {
         described(lease, &format!("{}'s", who(&lease.owner, &lease.metadata)))
     });

@@ -4,19 +4,19 @@
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use oarlock_client::wire::{
-    AcquireManyRequest, ClaimRequest, Lease, Metadata, Terms, TtlMs, TtlScope, WithTerms,
-};
+use oarlock_client::wire::{Lease, TtlMs, TtlScope};
 use oarlock_client::{Client, HolderClient};
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, MAX_HOLD_MS_MIN};
 
 use crate::cli::CliError;
 use crate::cli::cluster::caller::{self, Caller};
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::cluster::legacy;
+use crate::cli::cluster::legacy::{self, RequestForm};
+use crate::cli::cluster::lock_request::LockRequest;
 use crate::cli::commands::{persistent, renew_release};
 use crate::cli::flags::checks::lock_name;
 use crate::cli::flags::holder::{HolderArgs, quoted};
+use crate::cli::flags::terms::DeployArgs;
 use crate::cli::flags::time::{self, ms};
 use crate::cli::output::time_format::Clock;
 
@@ -89,51 +89,64 @@ pub(crate) async fn lock(globals: &GlobalArgs, args: LockArgs) -> Result<(), Cli
         Some(reason) => Some(reason),
         None => present_reason(&holder, &args.name).await?,
     };
+
     // A take-over waits by default, because leaving the queue would have revoked the holders for
     // nothing.
-    let is_take_over = args.take_over.is_some();
-    let default_wait = if is_take_over { Duration::MAX } else { Duration::ZERO };
-    let request = AcquireManyRequest {
-        locks: vec![ClaimRequest { name: args.name.clone(), ..ClaimRequest::default() }],
+    let default_wait = if args.take_over.is_some() { Duration::MAX } else { Duration::ZERO };
+    let options = DeployArgs {
+        reason,
+        max_hold: args.span,
+        overrides: args.overrides,
+        ..DeployArgs::default()
+    };
+    let mut request = LockRequest {
+        names: vec![args.name.clone()],
+        options,
+        // Nothing renews a reservation, but the holder's other locks must keep their TTL.
         ttl_ms: TtlMs::Forever,
+        ttl_scope: Some(TtlScope::Lock),
         wait_ms: Some(ms(args.wait.unwrap_or(default_wait))),
-        metadata: reason.map(|reason| Metadata::from([("reason".to_owned(), reason)])),
-        ..AcquireManyRequest::default()
+        is_background: args.background,
+        take_over_reason: args.take_over,
+        takes_over_now: args.now,
+        ..LockRequest::default()
     };
-    let mut terms = Terms::default();
-    terms.max_hold_ms = args.span.map(ms);
-    terms.take_over = args.take_over;
-    terms.overrides = args.overrides;
-    terms.now = args.now.then_some(true);
-    terms.background = args.background.then_some(true);
-    let mut wanted = WithTerms { request, terms };
-    Caller::new(globals, None, Some(holder.name().to_owned())).sign(&mut wanted);
+    request.set_caller(&Caller::new(globals, None, Some(holder.name().to_owned())));
 
-    let name = quoted(holder.name());
-    let flag = if args.holder.given.is_some() { format!(" --as {name}") } else { String::new() };
-    let describe = |lease: &Lease| {
-        let end = lease
-            .remaining_ms
-            .map_or_else(|| "until you unlock it".to_owned(), |ms| Clock::local().until(ms));
-        let lock = quoted(&lease.lock);
-        format!(
-            "{} is locked by {} {end}\n  token  {}\n  work under it: oarlock run {lock} --as {name} -- COMMAND\n  \
-             release it: oarlock unlock {lock}{flag}\n",
-            lease.lock,
-            holder.name(),
-            lease.token
-        )
+    // Without `--as`, `oarlock unlock` derives the same name as this command.
+    let as_flag = match &args.holder.given {
+        Some(name) => format!(" --as {}", quoted(name)),
+        None => String::new(),
     };
-    let undo = format!("`oarlock unlock {}{flag}` releases it", quoted(&args.name));
-    let mut scoped = wanted.clone();
-    scoped.terms.ttl_scope = Some(TtlScope::Lock);
-    let sender = client.without_upgrade_wait().holder(holder.name());
-    let mut result = persistent::take(globals, &sender, scoped, describe, &undo).await;
-    if result.as_ref().is_err_and(CliError::may_be_unsupported) {
-        legacy::protect_ttl(&holder, &args.name).await?;
-        result = persistent::take(globals, &holder, wanted, describe, &undo).await;
-    }
-    result
+    let undo_advice = format!("`oarlock unlock {}{as_flag}` releases it", quoted(&args.name));
+
+    legacy::with_fallback(&client, async |sender, form| {
+        let holder = sender.holder(holder.name());
+        let request = match form {
+            RequestForm::Current => request.clone(),
+            RequestForm::Legacy => legacy::downgrade_reservation(&holder, &request).await?,
+        };
+        let describe = |lease: &Lease| describe_reservation(lease, holder.name(), &as_flag);
+        persistent::take(globals, &holder, &request, describe, &undo_advice).await
+    })
+    .await
+}
+
+/// Formats a new reservation, with the commands that use and release it.
+fn describe_reservation(lease: &Lease, holder_name: &str, as_flag: &str) -> String {
+    let end = match lease.remaining_ms {
+        Some(remaining_ms) => Clock::local().until(remaining_ms),
+        None => "until you unlock it".to_owned(),
+    };
+    let lock = quoted(&lease.lock);
+    format!(
+        "{} is locked by {holder_name} {end}\n  token  {}\n  \
+         work under it: oarlock run {lock} --as {} -- COMMAND\n  \
+         release it: oarlock unlock {lock}{as_flag}\n",
+        lease.lock,
+        lease.token,
+        quoted(holder_name)
+    )
 }
 
 pub(crate) async fn unlock(globals: &GlobalArgs, args: UnlockArgs) -> Result<(), CliError> {

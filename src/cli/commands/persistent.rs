@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
-use oarlock_client::wire::{AcquireManyRequest, Lease, Leases, Queued, WithTerms};
+use oarlock_client::wire::{Lease, Leases, Queued};
 use oarlock_client::{AcquireError, ClientError, Enqueued, HolderClient};
 use tokio::time::{sleep, timeout};
 
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::cluster::waiting::{self, LockRequest};
+use crate::cli::cluster::lock_request::LockRequest;
+use crate::cli::cluster::waiting;
 use crate::cli::flags::holder::quoted;
 use crate::cli::output::time_format::span_ms;
 use crate::cli::signals::{Signals, TERMINATION_SIGNALS};
@@ -27,23 +28,22 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn take(
     globals: &GlobalArgs,
     holder: &HolderClient,
-    request: WithTerms<AcquireManyRequest>,
+    request: &LockRequest,
     describe: impl Fn(&Lease) -> String,
     undo: &str,
 ) -> Result<(), CliError> {
-    let wanted = LockRequest { with: request };
     let mut signals = Signals::of(&TERMINATION_SIGNALS);
     let acquiring = async {
-        if wanted.with.terms.background == Some(true) {
-            return holder.enqueue(wanted.with.clone()).await;
+        if request.is_background {
+            return holder.enqueue(request.to_acquire()).await;
         }
-        waiting::acquire_kept(holder, &wanted).await.map(Enqueued::Granted)
+        waiting::acquire_kept(holder, request).await.map(Enqueued::Granted)
     };
     let result = tokio::select! {
         result = acquiring => result,
         signal = signals.next() => {
             waiting::clear_line();
-            let _ = timeout(CANCEL_TIMEOUT, cancel(holder, &wanted)).await;
+            let _ = timeout(CANCEL_TIMEOUT, cancel(holder, request)).await;
             let text = format!(
                 "interrupted; the named holder keeps its locks, possibly including this one: {undo}"
             );
@@ -59,17 +59,17 @@ pub(super) async fn take(
         Err(AcquireError { error: error @ ClientError::Unknown(_), .. }) => {
             return Err(CliError::unknown(format!("{error}; it is safe to retry the command")));
         }
-        Err(failed) => return Err(wanted.failure(failed)),
+        Err(failed) => return Err(request.failure(failed)),
     }
     Ok(())
 }
 
 /// Removes a cancelled wait from its queues. If this fails, the wait ends with its grace period,
 /// and blocks the lock until then if it is granted.
-async fn cancel(holder: &HolderClient, wanted: &LockRequest) {
+async fn cancel(holder: &HolderClient, request: &LockRequest) {
     sleep(DISCONNECT_DELAY).await;
-    for claim in &wanted.with.request.locks {
-        let _ = holder.release_abandoned(&claim.name).await;
+    for name in &request.names {
+        let _ = holder.release_abandoned(name).await;
     }
 }
 

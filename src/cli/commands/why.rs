@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use clap::{Arg, Args};
-use oarlock_client::wire::{AcquireRequest, DryRun, Freezes, Metadata, TtlMs, WithTerms};
+use oarlock_client::wire::{DryRun, Freezes, TtlMs};
 use oarlock_client::{Client, ClientError};
 use serde::Serialize;
 
@@ -12,7 +12,8 @@ use crate::cli::CliError;
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::ci_build;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::cluster::named_holder::mark_inherited;
+use crate::cli::cluster::legacy::{self, RequestForm};
+use crate::cli::cluster::lock_request::{HolderLeaseKind, LockRequest};
 use crate::cli::flags::checks::lock_name;
 use crate::cli::flags::holder::{HolderArgs, quoted};
 use crate::cli::flags::mode::ModeArgs;
@@ -44,7 +45,7 @@ pub(crate) struct WhyArgs {
     #[command(flatten)]
     mode: ModeArgs,
     #[command(flatten)]
-    terms: DeployArgs,
+    options: DeployArgs,
 }
 
 /// Replaces the help of the options shared with `oarlock run`, which describes a real acquire.
@@ -78,47 +79,53 @@ struct MultiLockReport {
     locks: Vec<DryRun>,
 }
 
+impl WhyArgs {
+    /// Returns the request that `oarlock run` would send with these flags.
+    fn into_request(self, globals: &GlobalArgs) -> Result<LockRequest, CliError> {
+        let caller = Caller::new(globals, None, self.holder.name()?);
+        let lease_kind = match self.holder.given {
+            Some(_) => HolderLeaseKind::CommandScoped,
+            None => HolderLeaseKind::Inherited,
+        };
+
+        // A lock that is listed twice must not count twice towards a pool.
+        let mut names = self.names;
+        let mut seen = BTreeSet::new();
+        names.retain(|name| seen.insert(name.clone()));
+
+        let mut request = LockRequest {
+            names,
+            mode: Some(self.mode),
+            options: self.options,
+            lease_kind,
+            ttl_ms: TtlMs::Ms(TTL_MS),
+            ..LockRequest::default()
+        };
+        request.set_caller(&caller);
+        Ok(request)
+    }
+}
+
 pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), CliError> {
-    let ordered = args.terms.ordered(&args.names, args.mode.mode());
-    ci_build::complete(&globals.client(), ordered, None, &mut args.terms, &mut Vec::new()).await?;
-    let Caller { owner, holder, .. } = Caller::new(globals, None, args.holder.name()?);
-    let mut terms = args.terms.into_terms(&mut Metadata::new());
-    terms.inside = holder.is_some().then_some(true);
-    let is_inherited = holder.is_some() && args.holder.given.is_none();
-    terms.holder = holder;
-    let mut names = args.names;
-    let mut seen = BTreeSet::new();
-    names.retain(|name| seen.insert(name.clone()));
-    let count = usize::try_from(terms.count.take().unwrap_or(1)).unwrap_or(usize::MAX);
-    let is_pool = terms.any.take() == Some(true);
-    let needed = if is_pool { count } else { names.len() };
-    if needed > names.len() {
+    let WhyArgs { names, mode, options, .. } = &mut args;
+    let ordered = options.ordered(names, mode.mode());
+    ci_build::complete(&globals.client(), ordered, None, options, &mut Vec::new()).await?;
+    let request = args.into_request(globals)?;
+
+    let needed = match request.options.any {
+        Some(count) => usize::try_from(count).unwrap_or(usize::MAX),
+        None => request.names.len(),
+    };
+    if needed > request.names.len() {
         return Err(CliError::usage(format!(
             "--any {needed} requires at least {needed} lock names"
         )));
     }
-    let request = AcquireRequest {
-        owner,
-        ttl_ms: TtlMs::Ms(TTL_MS),
-        mode: Some(args.mode.mode()),
-        permits: args.mode.permits,
-        limit: args.mode.limit,
-        ..AcquireRequest::default()
-    };
-    let legacy = WithTerms { request, terms };
-    let mut wanted = legacy.clone();
-    wanted.terms.any = is_pool.then_some(true);
-    if is_inherited {
-        mark_inherited(&mut wanted.terms);
-    }
+
     let client = globals.client();
     let mut locks = Vec::new();
-    for name in &names {
-        let mut result = client.without_upgrade_wait().dry_run(name, wanted.clone()).await;
-        if result.as_ref().is_err_and(ClientError::may_be_unsupported) {
-            result = client.dry_run(name, legacy.clone()).await;
-        }
-        locks.push(result.map_err(unchanged)?);
+    for name in &request.names {
+        locks.push(dry_run(&client, name, &request).await?);
     }
     for lock in &mut locks {
         if globals.screen().is_some() {
@@ -129,6 +136,7 @@ pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), C
             add_release_advice(&client, lock).await;
         }
     }
+
     let would_get = locks.iter().filter(|lock| lock.would_get).count() >= needed;
     match locks.as_slice() {
         [lock] => globals.show(lock, human_readable),
@@ -140,12 +148,20 @@ pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), C
     Err(CliError::exit(rejection::RETRY_LATER, "").with_result())
 }
 
-/// Maps an unknown outcome to "not applied", because a dry run changes nothing.
-fn unchanged(error: ClientError) -> ClientError {
-    match error {
-        ClientError::Unknown(why) => ClientError::Unreachable(why),
-        other => other,
-    }
+/// Checks what would block the request at one of its locks.
+async fn dry_run(client: &Client, lock: &str, request: &LockRequest) -> Result<DryRun, CliError> {
+    legacy::with_fallback(client, async |sender, form| {
+        let body = match form {
+            RequestForm::Current => request.to_dry_run(),
+            RequestForm::Legacy => legacy::downgrade_dry_run(request).to_dry_run(),
+        };
+        match sender.dry_run(lock, body).await {
+            // A dry run changes nothing, so an unknown outcome means "not applied".
+            Err(ClientError::Unknown(reason)) => Err(ClientError::Unreachable(reason).into()),
+            result => Ok(result?),
+        }
+    })
+    .await
 }
 
 /// Rewrites the description of a freeze with local times, as in rejections. This is done only for a

@@ -4,15 +4,15 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use oarlock_client::wire::{Metadata, Mode, Terms};
+use oarlock_client::wire::Mode;
 use oarlock_core::limits;
 
 use crate::cli::flags::checks::lease_id;
-use crate::cli::flags::time::{self, ms};
+use crate::cli::flags::time;
 
 // The flags of `oarlock acquire` and `oarlock run` that describe a deployment: its reason and build
 // number, given explicitly or read from the CI environment.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Deployments")]
 pub(crate) struct DeployArgs {
     /// Read the build number, job link and reason from the CI environment, and wait up to 1h.
@@ -30,11 +30,11 @@ pub(crate) struct DeployArgs {
     pub(crate) build: Option<u64>,
     /// Queue priority from 0 (the default) to 9. Higher priorities are granted first
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=i64::from(limits::PRIORITY_MAX)))]
-    priority: Option<u8>,
+    pub(crate) priority: Option<u8>,
     /// Treat the locks as a pool, and acquire the first one that is free. With a number, acquire
     /// that many atomically. If the lock names are numbers, write --any=N
     #[arg(long, value_name = "N", num_args = 0..=1, require_equals = true, default_missing_value = "1", value_parser = clap::value_parser!(u64).range(1..))]
-    any: Option<u64>,
+    pub(crate) any: Option<u64>,
     /// Maximum hold time: the cluster ends the lease this long after the grant, regardless of
     /// renewals. To limit the run time of a command, use `oarlock run --at-most`
     #[arg(long, value_name = "TIME", value_parser = time::between(limits::MAX_HOLD_MS_MIN, limits::MAX_HOLD_MS_MAX))]
@@ -45,7 +45,7 @@ pub(crate) struct DeployArgs {
     pub(crate) min_hold: Option<Duration>,
     /// Bypass the one freeze that has this lease ID, as printed by `oarlock freeze`
     #[arg(long, value_name = "LEASE", value_parser = lease_id, conflicts_with = "overrides")]
-    under: Option<String>,
+    pub(crate) under: Option<String>,
     /// Bypass all freezes and the build order, and record this reason. Requires the `force`
     /// permission
     #[arg(long = "override", value_name = "REASON")]
@@ -63,23 +63,6 @@ impl DeployArgs {
             [name] if self.any.is_none() && mode == Mode::Exclusive => Some(name),
             _ => None,
         }
-    }
-
-    /// Converts the flags into acquire options. The reason goes into `metadata`, so that nodes of
-    /// earlier releases also show it.
-    pub(crate) fn into_terms(self, metadata: &mut Metadata) -> Terms {
-        metadata.extend(self.reason.map(|reason| ("reason".to_owned(), reason)));
-        let mut terms = Terms::default();
-        terms.max_hold_ms = self.max_hold.map(ms);
-        terms.min_hold_ms = self.min_hold.map(ms);
-        terms.build = self.build;
-        terms.priority = self.priority;
-        terms.any = self.any.map(|_| true);
-        // Earlier releases do not support `count`, so the default is omitted.
-        terms.count = self.any.filter(|count| *count > 1);
-        terms.under = self.under;
-        terms.overrides = self.overrides;
-        terms
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use oarlock_client::wire::{AcquireManyRequest, ClaimRequest, Once, TtlMs, WithTerms};
+use oarlock_client::wire::TtlMs;
 use oarlock_client::{
     Client, ClientError, LockGuard, is_tick_taken, request_id, shortest_hold, since_boot,
     tick_of_now,
@@ -17,12 +17,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cli::CliError;
 use crate::cli::cluster::caller::{Caller, resolve_owner};
+use crate::cli::cluster::ci_build;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::cluster::named_holder::{
-    OtherLeases, enclosing_leases, mark_inherited, report_losses,
-};
-use crate::cli::cluster::waiting::{self, LockRequest, WaitEnd};
-use crate::cli::cluster::{ci_build, legacy};
+use crate::cli::cluster::legacy::{self, RequestForm};
+use crate::cli::cluster::lock_request::{HolderLeaseKind, LockRequest};
+use crate::cli::cluster::named_holder::{OtherLeases, enclosing_leases, report_losses};
+use crate::cli::cluster::waiting::{self, WaitEnd};
 use crate::cli::flags::holder::needed_by;
 use crate::cli::flags::time::ms;
 use crate::cli::output::rejection::{RETRY_LATER, is_kept};
@@ -50,22 +50,12 @@ pub(super) struct AcquireContext<'a> {
     pub(super) withdrawn: &'a CancellationToken,
 }
 
-/// Whether `oarlock run` sends its acquire request with all current fields, or only with those that
-/// a cluster at an older feature level supports.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum RequestForm {
-    /// With the tick of `--once-per`, which all attempts share.
-    Current(Option<Once>),
-    /// Only the fields of feature level 6.
-    Legacy,
-}
-
 impl RunArgs {
     /// Fills in the options that `--ci` implies.
     pub(super) async fn complete(&mut self, client: &Client) -> Result<(), CliError> {
-        let Self { names, mode, held, owner, terms, metadata, .. } = self;
-        let ordered = if *held { None } else { terms.ordered(names, mode.mode()) };
-        match ci_build::complete(client, ordered, owner.as_deref(), terms, metadata).await {
+        let Self { names, mode, held, owner, options, metadata, .. } = self;
+        let ordered = if *held { None } else { options.ordered(names, mode.mode()) };
+        match ci_build::complete(client, ordered, owner.as_deref(), options, metadata).await {
             Err(failure) if failure.code == RETRY_LATER => {
                 Err(self.superseded(client, failure).await)
             }
@@ -90,31 +80,37 @@ impl RunArgs {
         mut caller: Caller,
         context: &mut AcquireContext<'_>,
     ) -> Result<(LockGuard, Caller), CliError> {
+        let client = context.client;
         if let Some(name) = &caller.holder {
-            self.reject_nested_keep(context.client, name).await?;
+            self.reject_nested_keep(client, name).await?;
         } else if let Some(owner) = &mut caller.owner
             && !self.wait.is_zero()
         {
-            resolve_owner(context.client, owner).await;
+            resolve_owner(client, owner).await;
         }
-        let mut result = match self.once_per {
-            Some(period) => self.acquire_tick(period, &caller, context).await,
-            None => self.wait_for_locks(RequestForm::Current(None), &caller, context).await,
-        };
-        let is_legacy = result.as_ref().is_err_and(CliError::may_be_unsupported);
-        if is_legacy {
-            result = self.acquire_legacy(&mut caller, context).await;
-        }
+
+        let mut is_legacy = false;
+        let result = legacy::with_fallback(client, async |sender, form| {
+            if form == RequestForm::Legacy {
+                is_legacy = true;
+                return self.acquire_legacy(&mut caller, context).await;
+            }
+            match self.once_per {
+                Some(period) => self.acquire_tick(sender, period, &caller, context).await,
+                None => self.wait_for_locks(sender, self.request(&caller), context).await,
+            }
+        })
+        .await;
         let lock = match result {
             Ok(lock) => lock,
-            Err(failure) => {
-                return Err(self.skip_taken_tick(context.client, failure, is_legacy).await);
-            }
+            Err(error) => return Err(self.skip_taken_tick(client, error, is_legacy).await),
         };
+
+        // With `--held`, a lost lock would have failed the request.
         if let Some(name) = &caller.holder
             && !self.held
         {
-            report_losses(context.client, name, lock.leases()).await;
+            report_losses(client, name, lock.leases()).await;
         }
         Ok((lock, caller))
     }
@@ -142,16 +138,17 @@ impl RunArgs {
     /// them, so this retries for half a period. A later start could cancel the next tick.
     async fn acquire_tick(
         &self,
+        sender: &Client,
         period: Duration,
         caller: &Caller,
         context: &mut AcquireContext<'_>,
     ) -> Result<LockGuard, CliError> {
-        let form = RequestForm::Current(Some(tick_of_now(period)));
+        let request = LockRequest { tick: Some(tick_of_now(period)), ..self.request(caller) };
         let backoff = (period / 20).min(TICK_RETRY_MAX);
         let until = since_boot() + period / 2;
         let mut is_reported = false;
         loop {
-            let result = self.wait_for_locks(form, caller, context).await;
+            let result = self.wait_for_locks(sender, request.clone(), context).await;
             let Err(failure) = &result else { return result };
             let is_behind =
                 failure.kind() == Some("lock-held") && failure.extensions.tick.is_some();
@@ -209,12 +206,13 @@ impl RunArgs {
             let holder = context.client.holder(name);
             // If two commands both released a shared grant, its minimum hold would close the lock
             // although neither ran.
-            let may_use_name = self.terms.min_hold.is_none() || {
+            let may_use_name = self.options.min_hold.is_none() || {
                 let others = OtherLeases::read(&holder, &[]).await?;
                 self.names.iter().any(|lock| others.cover(lock))
             };
             if may_use_name {
-                let lock = self.wait_for_locks(RequestForm::Legacy, caller, context).await?;
+                let request = self.legacy_request(caller);
+                let lock = self.wait_for_locks(context.client, request, context).await?;
                 let is_shared = legacy::joined_parallel_command(&holder, lock.leases()).await;
                 if matches!(is_shared, Ok(false)) {
                     return Ok(lock);
@@ -224,66 +222,63 @@ impl RunArgs {
             }
             *caller = caller.without_holder();
         }
-        self.wait_for_locks(RequestForm::Legacy, caller, context).await
+        self.wait_for_locks(context.client, self.legacy_request(caller), context).await
     }
 
-    fn request(&self, form: RequestForm, caller: &Caller, wait: Duration) -> LockRequest {
-        let mode = self.mode.mode();
-        let claim = |name: &String| ClaimRequest {
-            name: name.clone(),
-            mode: Some(mode),
-            permits: self.mode.permits,
-            limit: self.mode.limit,
-            lock_delay_ms: self.lock_delay.map(ms),
+    /// Returns the request, without the wait and the request id, which differ between attempts.
+    fn request(&self, caller: &Caller) -> LockRequest {
+        let lease_kind = if self.is_inherited() {
+            HolderLeaseKind::Inherited
+        } else {
+            HolderLeaseKind::CommandScoped
         };
-        let mut metadata = self.metadata.iter().cloned().collect();
-        let mut terms = self.terms.clone().into_terms(&mut metadata);
-        terms.inside = caller.holder.is_some().then_some(true);
-        terms.held = self.held.then_some(true);
-        match form {
-            RequestForm::Current(_) if caller.holder.is_some() && self.is_inherited() => {
-                mark_inherited(&mut terms);
-            }
-            RequestForm::Current(tick) => terms.once = tick,
-            RequestForm::Legacy => {
-                terms.min_hold_ms = terms.min_hold_ms.or(self.once_per.map(shortest_hold).map(ms));
-            }
-        }
-        let request = AcquireManyRequest {
-            locks: self.names.iter().map(claim).collect(),
-            owner: None,
+        let mut request = LockRequest {
+            names: self.names.clone(),
+            mode: Some(self.mode.clone()),
+            lock_delay: self.lock_delay,
+            options: self.options.clone(),
+            lease_kind,
+            must_be_held: self.held,
+            metadata: self.metadata.iter().cloned().collect(),
             ttl_ms: TtlMs::Ms(ms(self.ttl)),
-            wait_ms: terms.once.is_none().then_some(ms(wait).min(LONG_WAIT_MS_MAX)),
-            session_id: None,
-            request_id: Some(request_id()),
-            grace_ms: None,
-            metadata: Some(metadata),
+            ..LockRequest::default()
         };
-        let mut wanted = WithTerms { request, terms };
-        caller.sign(&mut wanted);
-        LockRequest { with: wanted }
+        request.set_caller(caller);
+        request
     }
 
-    /// Sends the request, and resends it if it drops out of the queue before `--wait` has elapsed.
+    /// Returns the request for a cluster below feature level 7. It has no ticks, so a minimum hold
+    /// time keeps other hosts from repeating a scheduled run.
+    fn legacy_request(&self, caller: &Caller) -> LockRequest {
+        let mut request = legacy::downgrade(&self.request(caller));
+        if let Some(period) = self.once_per {
+            request.options.min_hold.get_or_insert(shortest_hold(period));
+        }
+        request
+    }
+
+    /// Sends the request through `sender`, and resends it if it drops out of the queue before
+    /// `--wait` has elapsed.
     async fn wait_for_locks(
         &self,
-        form: RequestForm,
-        caller: &Caller,
+        sender: &Client,
+        mut request: LockRequest,
         context: &mut AcquireContext<'_>,
     ) -> Result<LockGuard, CliError> {
         let AcquireContext { client, until, stop_before, terminal, probe, withdrawn, .. } =
             *context;
-        let sender = if form == RequestForm::Legacy {
-            client.clone()
-        } else {
-            client.without_upgrade_wait()
-        };
         loop {
+            // The previous id would return the result of the wait that has just ended. A request
+            // for a tick never queues.
             let left = until.saturating_sub(since_boot());
-            let wanted = self.request(form, caller, left);
+            request.request_id = Some(request_id());
+            if request.tick.is_none() {
+                request.wait_ms = Some(ms(left).min(LONG_WAIT_MS_MAX));
+            }
+
             let acquiring = waiting::acquire(
-                &sender,
-                &wanted,
+                sender,
+                &request,
                 true,
                 |is_frozen| probe.wait(is_frozen),
                 withdrawn.run_until_cancelled(interruption(context.signals, terminal)),
@@ -296,10 +291,11 @@ impl RunArgs {
                 WaitEnd::Failed(failed) => failed,
                 WaitEnd::Interrupted(failure) => return Err(failure),
             };
+
             match &failed.error {
                 // A release by name also ends the waits of the holder.
                 ClientError::Refused(problem) if problem.how.as_deref() == Some("released") => {
-                    return Err(wanted.failure(failed));
+                    return Err(request.failure(failed));
                 }
                 // Below feature level 7, a wait ends after an hour.
                 ClientError::Refused(problem)
@@ -312,7 +308,7 @@ impl RunArgs {
                     let text = format!("{why}; if the lock was granted, it expires after {ttl}");
                     return Err(CliError::unknown(text));
                 }
-                _ => return Err(wanted.failure(failed)),
+                _ => return Err(request.failure(failed)),
             }
         }
     }

@@ -66,7 +66,7 @@ impl RunFreezeArgs {
         request.name.clone_from(covers);
         // The freeze ends with this command, so it does not belong to a named holder.
         request.owner = caller.without_holder().owner.unwrap_or_default();
-        request.reason.clone_from(&run.terms.reason);
+        request.reason.clone_from(&run.options.reason);
         request.metadata = Some(run.metadata.iter().cloned().collect());
         // The freeze and the locks are renewed at different times. The longer TTL keeps the freeze
         // in force for as long as the command may run after this machine is cut off.

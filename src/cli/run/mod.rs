@@ -225,7 +225,7 @@ pub(super) struct RunArgs {
     #[arg(long, value_name = "TIME", value_parser = time::parse, help_heading = COMMAND)]
     stop_before: Option<Duration>,
     #[command(flatten)]
-    terms: DeployArgs,
+    options: DeployArgs,
     /// What to do if a newer build supersedes this one. The default is to fail. With --ci, the
     /// default is to skip if the newer build belongs to the same pipeline
     #[arg(
@@ -272,13 +272,13 @@ impl RunArgs {
     /// Validates the flags, and returns how long before the lease deadline the command gets
     /// SIGTERM.
     fn stop_before(&self) -> Result<Duration, CliError> {
-        self.others.check(self.terms.ci || self.terms.build.is_some())?;
-        if let (Some(least), Some(most)) = (self.at_least, self.terms.max_hold)
+        self.others.check(self.options.ci || self.options.build.is_some())?;
+        if let (Some(least), Some(most)) = (self.at_least, self.options.max_hold)
             && least > most
         {
             return Err(CliError::usage("--at-least must not be longer than --max-hold"));
         }
-        let lives = self.terms.max_hold.map_or(self.ttl, |most| most.min(self.ttl));
+        let lives = self.options.max_hold.map_or(self.ttl, |most| most.min(self.ttl));
         let stop_before = self.stop_before.unwrap_or(lives / 3);
         if stop_before > lives / 2 {
             let most = compact(ms(lives / 2));

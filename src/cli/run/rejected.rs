@@ -33,7 +33,7 @@ impl RunArgs {
         }
         if failure.kind() == Some("superseded") {
             let metadata = self.metadata.iter().cloned().collect();
-            if let (true, None, [lock]) = (self.terms.ci, self.if_superseded, &self.names[..])
+            if let (true, None, [lock]) = (self.options.ci, self.if_superseded, &self.names[..])
                 && !ci_build::is_outdated(client, lock, &metadata).await
             {
                 let text = format!("{}\n{UNKNOWN_PIPELINE}", failure.text);
@@ -53,7 +53,7 @@ impl RunArgs {
 
     /// Fails or skips a build that a newer one has replaced.
     pub(super) async fn superseded(&self, client: &Client, failure: CliError) -> CliError {
-        let default = if self.terms.ci { IfHeld::Skip } else { IfHeld::Fail };
+        let default = if self.options.ci { IfHeld::Skip } else { IfHeld::Fail };
         if self.if_superseded.unwrap_or(default) == IfHeld::Fail {
             return CliError { code: SUPERSEDED, ..failure };
         }

@@ -178,7 +178,7 @@ impl<'a> Supervisor<'a> {
                 }
                 Some(wanted) = requests.next(), if !is_lost => {
                     let others = &self.run.others;
-                    let build = self.run.terms.build;
+                    let build = self.run.options.build;
                     if others.report_waiter(&wanted, build, &names(lock)) && self.stop_signal.is_none() {
                         self.gives_way = true;
                         self.terminate_tree(Signal::TERM).await;
