@@ -17,7 +17,7 @@ use clap::Args;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
 use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
-use oarlock_node::https::{self, Sender};
+use oarlock_node::http_client::{self, Sender};
 use oarlock_text::text;
 use oarlock_tls::pem::certificates;
 use serde_json::Value;
@@ -235,7 +235,7 @@ impl ApiServer {
             .uri(format!("{}{path}", self.base_url))
             .header(ACCEPT, "application/json")
             .header(CONTENT_TYPE, content_type)
-            .header(USER_AGENT, https::AGENT);
+            .header(USER_AGENT, http_client::AGENT);
         if self.is_tls {
             head = head.header(AUTHORIZATION, format!("Bearer {}", self.read_token().await?));
         }
@@ -267,7 +267,7 @@ impl ApiServer {
                 .map_err(|error| KubernetesError::Credentials(format!("--kube-ca {error}")))?;
             authorities.extend(parsed.iter().map(|der| der.to_vec()));
         }
-        let send = https::pooled_sender(authorities).map_err(|error| {
+        let send = http_client::pooled_sender(authorities).map_err(|error| {
             KubernetesError::Credentials(format!("--kube-ca {}: {error}", self.ca_file.display()))
         })?;
         Ok(ConnectionPool { ca, send })
@@ -275,7 +275,7 @@ impl ApiServer {
 
     /// Converts the error of a request that got no response.
     fn explain(&self, error: &(dyn Error + 'static)) -> KubernetesError {
-        let cause = https::chain(error).last().unwrap_or(error);
+        let cause = http_client::chain(error).last().unwrap_or(error);
         if !cause.is::<rustls::Error>() {
             return self.unreachable(cause);
         }

@@ -24,7 +24,7 @@ pub mod config;
 mod disk;
 mod error;
 mod host;
-pub mod https;
+pub mod http_client;
 mod listeners;
 mod local_peers;
 mod process;

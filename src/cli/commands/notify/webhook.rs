@@ -11,7 +11,7 @@ use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, USER_AGENT};
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
 use oarlock_crypto::sha256;
-use oarlock_node::https::{self, Sender};
+use oarlock_node::http_client::{self, Sender};
 use oarlock_text::text;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -58,7 +58,7 @@ impl Webhook {
     /// Reads the URL from `file` or, without one, from the environment.
     pub(super) fn open(file: Option<&Path>, form: PayloadFormat) -> Result<Self, CliError> {
         let url = url(file)?;
-        let sender = https::sender(&url, Vec::new()).map_err(|error| {
+        let sender = http_client::sender(&url, Vec::new()).map_err(|error| {
             CliError::usage(format!("cannot read the system's CA certificates: {error}"))
         })?;
         Ok(Self { url, form, sender, next_post_at: Cell::new(Instant::now()) })
@@ -124,7 +124,7 @@ impl Webhook {
             .method(Method::POST)
             .uri(request_url(&self.url, self.form))
             .header(CONTENT_TYPE, "application/json")
-            .header(USER_AGENT, https::AGENT)
+            .header(USER_AGENT, http_client::AGENT)
             .body(Full::from(body))
             .map_err(|_| WebhookError::transient("request cannot be built".to_owned()))?;
         // Redirects are not followed, because they could leak the secret URL or a notification to
@@ -134,7 +134,7 @@ impl Webhook {
                 "did not respond within {}",
                 span(ATTEMPT_MAX)
             ))),
-            Ok(Err(error)) => Err(WebhookError::transient(https::cause(&error).to_owned())),
+            Ok(Err(error)) => Err(WebhookError::transient(http_client::cause(&error).to_owned())),
             Ok(Ok(response)) => classify_response(response.status(), response.headers()),
         }
     }
