@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
 use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
-use oarlock_node::http_client::{self, Sender};
+use oarlock_node::http_client::{self, HttpClient};
 use oarlock_text::text;
 use oarlock_tls::pem::certificates;
 use serde_json::Value;
@@ -158,7 +158,7 @@ pub(super) struct ApiServer {
 struct ConnectionPool {
     /// The content of the CA file, or `None` without TLS.
     ca: Option<Vec<u8>>,
-    send: Sender,
+    client: HttpClient,
 }
 
 impl ApiServer {
@@ -251,13 +251,12 @@ impl ApiServer {
             Some(pool) if pool.ca == ca => pool,
             _ => self.new_pool(ca)?,
         };
-        let responding = (pool.send)(request);
+        let responding = pool.client.send(request);
         self.pool.replace(Some(pool));
 
-        let (head, body) = responding.await.map_err(|error| self.explain(&error))?.into_parts();
-        let collected = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-        let bytes = collected.map_err(|error| self.unreachable(error))?.to_bytes();
-        Ok(Response::from_parts(head, bytes))
+        let response = responding.await.map_err(|error| self.explain(&error))?;
+        let result = http_client::read_body(response, RESPONSE_BYTES_MAX).await;
+        result.map_err(|error| self.unreachable(error))
     }
 
     fn new_pool(&self, ca: Option<Vec<u8>>) -> Result<ConnectionPool, KubernetesError> {
@@ -267,15 +266,15 @@ impl ApiServer {
                 .map_err(|error| KubernetesError::Credentials(format!("--kube-ca {error}")))?;
             authorities.extend(parsed.iter().map(|der| der.to_vec()));
         }
-        let send = http_client::pooled_sender(authorities).map_err(|error| {
+        let client = HttpClient::pooled(authorities).map_err(|error| {
             KubernetesError::Credentials(format!("--kube-ca {}: {error}", self.ca_file.display()))
         })?;
-        Ok(ConnectionPool { ca, send })
+        Ok(ConnectionPool { ca, client })
     }
 
     /// Converts the error of a request that got no response.
     fn explain(&self, error: &(dyn Error + 'static)) -> KubernetesError {
-        let cause = http_client::chain(error).last().unwrap_or(error);
+        let cause = http_client::root_cause(error);
         if !cause.is::<rustls::Error>() {
             return self.unreachable(cause);
         }

@@ -1,16 +1,24 @@
-//! The HTTPS client for other services. It never follows a redirect.
+//! The HTTP client for single requests to other services. Lock requests use `oarlock-client`.
 //!
-//! With [`sender`], a node fetches the keys of JWT issuers, and `oarlock notify` posts to webhooks.
-//! With [`pooled_sender`], the commands that run in a pod reach the Kubernetes API.
+//! | constructor | users | proxy | connections |
+//! |---|---|---|---|
+//! | [`HttpClient::for_url`] | JWT issuers, webhooks | `HTTPS_PROXY` | one per request |
+//! | [`HttpClient::pooled`] | the Kubernetes API | none | reused |
+//! | [`HttpClient::plaintext`] | the trace collector, health checks | none | one per request |
+//! | [`HttpClient::with_tls`] | health checks of nodes | none | one per request |
+//!
+//! The client never follows a redirect. It has no timeout and no limit on the size of a response,
+//! because each caller has its own.
 
 use std::error::Error;
 use std::io;
 use std::iter::successors;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
-use hyper::header::{ACCEPT, USER_AGENT};
-use hyper::{Request, StatusCode, Uri};
+use futures_util::future::BoxFuture;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::body::Incoming;
+use hyper::{Request, Response, Uri};
 use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::legacy::connect::{Connect, HttpConnector};
@@ -18,89 +26,152 @@ use hyper_util::client::legacy::{Client, ResponseFuture};
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioExecutor;
 use oarlock_crypto::provider;
-use oarlock_service::workload::discovery::DocumentRequest;
 use rustls::{ClientConfig, RootCertStore};
 
-/// The `User-Agent` header of all requests.
+/// The `User-Agent` header for services that are not part of the deployment.
 pub const AGENT: &str = concat!("oarlock/", env!("CARGO_PKG_VERSION"));
 
-/// Sends one request.
-pub type Sender = Box<dyn Fn(Request<Full<Bytes>>) -> ResponseFuture + Send + Sync>;
+/// The result of [`describe_without_address`] for a certificate that fails verification.
+pub(crate) const UNTRUSTED: &str = "presented a certificate that this system does not trust for \
+                                    its host name; set `SSL_CERT_FILE` to use other CAs";
 
-/// Builds a client for the server of this URL. It trusts `authorities`, which are certificates in
-/// DER format, or without any, the system's CAs. It uses the proxy in `HTTPS_PROXY`.
-///
-/// Each request gets a new connection. An idle connection may be dead, and it would then be unknown
-/// whether the request arrived.
-pub fn sender(url: &Uri, authorities: Vec<Vec<u8>>) -> io::Result<Sender> {
-    if url.scheme_str() == Some("http") {
-        return Ok(through(tcp(), 0));
-    }
-    let builder = HttpsConnectorBuilder::new();
-    let trusting = if authorities.is_empty() {
-        builder.with_provider_and_native_roots(provider())?
-    } else {
-        builder.with_tls_config(config_trusting(authorities)?)
-    };
-    let tls = trusting.https_only().enable_http1();
-    let Some(proxy) = Matcher::from_env().intercept(url) else {
-        return Ok(through(tls.wrap_connector(tcp()), 0));
-    };
-    let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp());
-    if let Some(credentials) = proxy.basic_auth() {
-        tunnel = tunnel.with_auth(credentials.clone());
-    }
-    Ok(through(tls.wrap_connector(tunnel), 0))
+type BoxError = Box<dyn Error + Send + Sync>;
+
+/// An HTTP/1.1 client with a fixed policy for TLS, proxies and the reuse of connections.
+pub struct HttpClient {
+    /// Hides the type of the connector, which differs between the policies.
+    send: Box<dyn Fn(Request<Full<Bytes>>) -> ResponseFuture + Send + Sync>,
 }
 
-/// Builds a client that reuses its connections, for requests that are safe to retry. It trusts only
-/// `authorities`, which are certificates in DER format, and uses no proxy. The caller bounds the
-/// number of connections, by bounding its concurrent requests.
-pub fn pooled_sender(authorities: Vec<Vec<u8>>) -> io::Result<Sender> {
-    let trusting = HttpsConnectorBuilder::new().with_tls_config(config_trusting(authorities)?);
-    Ok(through(trusting.https_or_http().enable_http1().wrap_connector(tcp()), usize::MAX))
+impl HttpClient {
+    /// Builds a client for the server of this URL. It trusts `authorities`, which are certificates
+    /// in DER format, or without any, the system's CAs. For an `https` URL, it uses the proxy in
+    /// `HTTPS_PROXY`.
+    ///
+    /// Each request gets a new connection. An idle connection may be dead, and it would then be
+    /// unknown whether the request arrived.
+    pub fn for_url(url: &Uri, authorities: Vec<Vec<u8>>) -> io::Result<Self> {
+        if url.scheme_str() == Some("http") {
+            return Ok(Self::plaintext());
+        }
+
+        let builder = HttpsConnectorBuilder::new();
+        let builder = if authorities.is_empty() {
+            builder.with_provider_and_native_roots(provider())?
+        } else {
+            builder.with_tls_config(tls_config(authorities)?)
+        };
+        let tls = builder.https_only().enable_http1();
+
+        let Some(proxy) = Matcher::from_env().intercept(url) else {
+            return Ok(Self::new(tls.wrap_connector(tcp_connector()), 0));
+        };
+        let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp_connector());
+        if let Some(credentials) = proxy.basic_auth() {
+            tunnel = tunnel.with_auth(credentials.clone());
+        }
+        Ok(Self::new(tls.wrap_connector(tunnel), 0))
+    }
+
+    /// Builds a client that reuses its connections, for requests that are safe to retry. It trusts
+    /// only `authorities`, which are certificates in DER format. The caller bounds the number of
+    /// connections, by bounding its concurrent requests.
+    pub fn pooled(authorities: Vec<Vec<u8>>) -> io::Result<Self> {
+        let builder = HttpsConnectorBuilder::new().with_tls_config(tls_config(authorities)?);
+        let connector = builder.https_or_http().enable_http1().wrap_connector(tcp_connector());
+        Ok(Self::new(connector, usize::MAX))
+    }
+
+    /// Builds a client for `http` URLs only.
+    pub fn plaintext() -> Self {
+        let mut connector = tcp_connector();
+        connector.enforce_http(true);
+        Self::new(connector, 0)
+    }
+
+    /// Builds a client for `https` URLs only, with the caller's TLS configuration.
+    pub fn with_tls(config: ClientConfig) -> Self {
+        let builder = HttpsConnectorBuilder::new().with_tls_config(config);
+        Self::new(builder.https_only().enable_http1().wrap_connector(tcp_connector()), 0)
+    }
+
+    fn new<C>(connector: C, idle_connections_max: usize) -> Self
+    where
+        C: Connect + Clone + Send + Sync + 'static,
+    {
+        let client = Client::builder(TokioExecutor::new())
+            .pool_max_idle_per_host(idle_connections_max)
+            .build(connector);
+        Self { send: Box::new(move |request| client.request(request)) }
+    }
+
+    /// Sends a request that has an absolute URL. The future completes with the head of the
+    /// response, and does not borrow the client.
+    pub fn send(&self, request: Request<Full<Bytes>>) -> ResponseFuture {
+        (self.send)(request)
+    }
 }
 
-fn tcp() -> HttpConnector {
+fn tcp_connector() -> HttpConnector {
     let mut connector = HttpConnector::new();
+    // The TLS connector passes `https` URLs on to this one.
     connector.enforce_http(false);
     connector.set_nodelay(true);
     connector
 }
 
-fn config_trusting(authorities: Vec<Vec<u8>>) -> io::Result<ClientConfig> {
+fn tls_config(authorities: Vec<Vec<u8>>) -> io::Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
     for der in authorities {
         roots.add(der.into()).map_err(io::Error::other)?;
     }
+
     let builder = ClientConfig::builder_with_provider(provider());
-    let versions = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
-    Ok(versions.with_root_certificates(roots).with_no_client_auth())
+    let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
+    Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
-fn through<C: Connect + Clone + Send + Sync + 'static>(connector: C, idle_max: usize) -> Sender {
-    let client =
-        Client::builder(TokioExecutor::new()).pool_max_idle_per_host(idle_max).build(connector);
-    Box::new(move |request| client.request(request))
+/// Reads the body of a response. Fails with `LengthLimitError` if it exceeds `bytes_max`.
+pub async fn read_body(
+    response: Response<Incoming>,
+    bytes_max: usize,
+) -> Result<Response<Bytes>, BoxError> {
+    let (head, body) = response.into_parts();
+    let body = Limited::new(body, bytes_max).collect().await?;
+    Ok(Response::from_parts(head, body.to_bytes()))
 }
 
-/// Returns an error, followed by the errors that caused it.
-pub fn chain<'a>(
-    error: &'a (dyn Error + 'static),
-) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    successors(Some(error), |&error| {
-        // TLS errors are wrapped in `io::Error`, whose `source` skips the wrapped error.
-        match error.downcast_ref().and_then(io::Error::get_ref) {
-            Some(inner) => Some(inner as &(dyn Error + 'static)),
-            None => error.source(),
-        }
+/// Sends one plaintext request on a new connection, and reads a response of at most `bytes_max`.
+/// This is the transport of the trace exporter, whose package opens no sockets itself.
+pub fn exchange_plaintext(
+    request: Request<Bytes>,
+    bytes_max: usize,
+) -> BoxFuture<'static, Result<Response<Bytes>, BoxError>> {
+    Box::pin(async move {
+        let responding = HttpClient::plaintext().send(request.map(Full::new));
+        let error = match responding.await {
+            Ok(response) => return read_body(response, bytes_max).await,
+            Err(error) => error,
+        };
+
+        // The client's own message says only in which phase the request failed.
+        let message = match error.source() {
+            Some(source) if !error.is_connect() => source.to_string(),
+            Some(_) | None => root_cause(&error).to_string(),
+        };
+        Err(message.into())
     })
+}
+
+/// Returns the innermost error, such as the I/O error or the TLS error of a failed connection.
+pub fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    error_chain(error).last().unwrap_or(error)
 }
 
 /// Describes a connection error as a phrase that can follow the name of the server. It reveals no
 /// host names or addresses, because the URL of a webhook is a secret.
-pub fn cause(error: &(dyn Error + 'static)) -> &'static str {
-    for error in chain(error) {
+pub fn describe_without_address(error: &(dyn Error + 'static)) -> &'static str {
+    for error in error_chain(error) {
         match error.downcast_ref() {
             Some(rustls::Error::InvalidCertificate(_)) => return UNTRUSTED,
             Some(_) => return "failed the TLS handshake",
@@ -115,45 +186,17 @@ pub fn cause(error: &(dyn Error + 'static)) -> &'static str {
     "is unreachable, or sent no valid HTTP response"
 }
 
-const UNTRUSTED: &str = "presented a certificate that this system does not trust for its host \
-                         name; set `SSL_CERT_FILE` to use other CAs";
-
-/// Downloads a document of a JWT issuer. The caller limits the time.
-pub(crate) async fn get_document(document: DocumentRequest) -> Result<Vec<u8>, String> {
-    let DocumentRequest { url, authorities, bytes_max } = document;
-    let request = Request::get(url)
-        .header(ACCEPT, "application/json, application/jwk-set+json")
-        .header(USER_AGENT, AGENT)
-        .body(Full::default())
-        .map_err(|_| "is not a valid URL")?;
-    let uri = request.uri().clone();
-    // Loading the system's CAs reads hundreds of files.
-    let built = tokio::task::spawn_blocking(move || sender(&uri, authorities)).await;
-    let send = built
-        .unwrap_or_else(|error| Err(error.into()))
-        .map_err(|error| format!("cannot be fetched, because no CA is usable: {error}"))?;
-    let response = send(request).await.map_err(|error| match cause(&error) {
-        UNTRUSTED => {
-            "presented a certificate that is expired, for another host name or from an unknown CA; \
-             for a private CA, add the issuer with `--issuer-ca FILE`"
+/// Returns an error, followed by the errors that caused it.
+fn error_chain<'a>(
+    error: &'a (dyn Error + 'static),
+) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    successors(Some(error), |&error| {
+        // TLS errors are wrapped in `io::Error`, whose `source` skips the wrapped error.
+        match error.downcast_ref().and_then(io::Error::get_ref) {
+            Some(inner) => Some(inner as &(dyn Error + 'static)),
+            None => error.source(),
         }
-        other => other,
-    })?;
-    let advice = match response.status().as_u16() {
-        300..=399 => "; redirects are not followed",
-        401 | 403 => "; allow anonymous access to it, or supply the keys with `--keys FILE`",
-        _ => "",
-    };
-    if response.status() != StatusCode::OK {
-        return Err(format!("returned HTTP {}{advice}", response.status().as_u16()));
-    }
-    match Limited::new(response.into_body(), bytes_max).collect().await {
-        Ok(body) => Ok(body.to_bytes().into()),
-        Err(error) if error.is::<LengthLimitError>() => {
-            Err(format!("is larger than {} KiB", bytes_max / 1024))
-        }
-        Err(error) => Err(cause(error.as_ref()).to_owned()),
-    }
+    })
 }
 
 #[cfg(test)]
@@ -164,9 +207,9 @@ mod tests {
     fn nested_certificate_error_is_detected() {
         let error = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
         let error = io::Error::other(io::Error::new(io::ErrorKind::InvalidData, error));
-        assert!(cause(&error).contains("certificate"));
+        assert!(describe_without_address(&error).contains("certificate"));
         assert_eq!(
-            cause(&io::Error::from(io::ErrorKind::ConnectionRefused)),
+            describe_without_address(&io::Error::from(io::ErrorKind::ConnectionRefused)),
             "refused the connection"
         );
     }

@@ -15,6 +15,7 @@
 //!   lock systems, and `local_peers` restricts a plaintext peer listener on loopback.
 //! - `certificates` and `break_glass` reload credentials while the node runs.
 //! - `disk` reacts to low disk space, and `systemd` reports readiness.
+//! - [`http_client`] sends requests to other services, such as the downloads of `issuer_documents`.
 //! - [`restore()`] prepares a data directory from a backup, while the node is stopped.
 
 mod break_glass;
@@ -25,6 +26,7 @@ mod disk;
 mod error;
 mod host;
 pub mod http_client;
+mod issuer_documents;
 mod listeners;
 mod local_peers;
 mod process;

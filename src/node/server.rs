@@ -56,7 +56,7 @@ use crate::error::{NodeError, context};
 use crate::host::Host;
 use crate::startup::{self, FirstStart, own_addresses};
 use crate::store::{Store, first_members};
-use crate::{disk, http_client};
+use crate::{disk, issuer_documents};
 
 /// Time limit for flushing the state store at shutdown. The next start replays the rest from the
 /// log.
@@ -238,7 +238,7 @@ fn spawn_service_tasks(
             counts.write_counts_periodically(|| meters.meter_readings(), clock::wall_ms).await;
         });
     }
-    service.fetch_keys_with(Box::new(|document| Box::pin(http_client::get_document(document))));
+    service.fetch_keys_with(Box::new(|document| Box::pin(issuer_documents::download(document))));
     let clocks = Arc::clone(service);
     tasks.spawn(async move { clocks.watch_clocks().await });
     let expires = Arc::clone(service);

@@ -13,6 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, join_all};
+use hyper::StatusCode;
 use oarlock_client::wire::{Cluster, Problem, ProblemExtensions, Stoppage};
 use oarlock_client::{ClientError, Identity, Options};
 use oarlock_tls::cert_store::authority;
@@ -184,15 +185,15 @@ async fn examine(globals: &GlobalArgs, address: &str) -> Option<ProbeError> {
     // A load balancer may serve both protocols on one port. That the other protocol works is
     // therefore a mismatch only if the client's own protocol fails.
     if !globals.uses_tls() {
-        let requires_tls = is_tls(stream, address).await && rejects_plaintext(address).await;
+        let requires_tls =
+            is_tls(stream, address).await && serves_plaintext(address).await == Some(false);
         return requires_tls.then_some(ProbeError::TlsRequired);
     }
-    let accepts_plaintext =
-        matches!(timeout(NODE_DEADLINE, serves_plaintext(stream, address)).await, Ok(true));
+    drop(stream);
 
     // If the client can connect, its TLS settings are right.
     let error = connection_error(&globals.options().identity, address).await?;
-    if accepts_plaintext && certificate_error(&error).is_none() {
+    if certificate_error(&error).is_none() && serves_plaintext(address).await == Some(true) {
         return Some(ProbeError::PlaintextOnly);
     }
     diagnose_certificate(globals, address, &error).await
@@ -273,19 +274,13 @@ async fn explain_rejection_by_ca(globals: &GlobalArgs, address: &str) -> Option<
     matches!(tls_error, Some(Error::InvalidCertificate(_))).then(|| explain(&error))
 }
 
-/// Returns true if a listener serves plaintext HTTP. Sends no credentials.
-async fn serves_plaintext(stream: TcpStream, address: &str) -> bool {
-    // Require success: some TLS servers send a plaintext error to a plaintext request.
-    let response = probe::get(stream, address, "/livez").await;
-    response.is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
-}
+/// Returns whether a listener serves plaintext HTTP, or `None` if it is too slow to tell. Sends no
+/// credentials.
+async fn serves_plaintext(address: &str) -> Option<bool> {
+    let response = timeout(NODE_DEADLINE, probe::get(address, "/livez", false)).await.ok()?;
 
-/// Returns true if a listener fails a plaintext request. A listener that is only slow does not.
-async fn rejects_plaintext(address: &str) -> bool {
-    let Ok(Ok(stream)) = timeout(NODE_DEADLINE, TcpStream::connect(address)).await else {
-        return false;
-    };
-    matches!(timeout(NODE_DEADLINE, serves_plaintext(stream, address)).await, Ok(false))
+    // Require success: some TLS servers send a plaintext error to a plaintext request.
+    Some(response.is_ok_and(|response| response.status() == StatusCode::OK))
 }
 
 /// Returns true if a listener takes part in a TLS handshake.

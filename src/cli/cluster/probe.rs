@@ -1,21 +1,44 @@
 //! Unauthenticated probes of a node's readiness and TLS support.
 
+use std::error::Error as StdError;
 use std::io;
 use std::sync::Arc;
 
+use http_body_util::{BodyExt as _, Full};
+use hyper::header::{CONNECTION, HOST};
+use hyper::{Request, Response, StatusCode};
 use oarlock_crypto::provider;
+use oarlock_node::http_client::{HttpClient, root_cause};
 use oarlock_text::text;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// Maximum number of response bytes to read. Enough for the status line and an error detail.
-const RESPONSE_BYTES_MAX: u64 = 4096;
+/// Maximum number of bytes to read from a response body. Enough for an error detail.
+const BODY_BYTES_MAX: usize = 4096;
+
+/// The reason why a probe got no HTTP response.
+#[derive(Debug)]
+pub(crate) enum NoResponse {
+    /// Connecting or the TLS handshake failed, or the connection broke.
+    ConnectionFailed(String),
+    /// The listener closed the connection, or sent something other than HTTP.
+    NotHttp(String),
+}
+
+impl NoResponse {
+    fn new(error: &(dyn StdError + 'static)) -> Self {
+        let cause = root_cause(error);
+        if cause.is::<hyper::Error>() {
+            return Self::NotHttp(cause.to_string());
+        }
+        Self::ConnectionFailed(cause.to_string())
+    }
+}
 
 /// Converts a listen address into one that can be connected to from the same host.
 pub(crate) fn local_address(address: &str) -> String {
@@ -26,14 +49,42 @@ pub(crate) fn local_address(address: &str) -> String {
     }
 }
 
-/// Requests `/readyz` and returns the raw HTTP response.
-pub(crate) async fn get_readiness(address: &str, over_tls: bool) -> io::Result<String> {
-    let stream = TcpStream::connect(address).await?;
-    if over_tls {
-        get(handshake(stream, address, None).await?, address, "/readyz").await
+/// Returns true if the node at this address reports that it is ready.
+pub(crate) async fn is_ready(address: &str, over_tls: bool) -> bool {
+    let response = get(address, "/readyz", over_tls).await;
+    response.is_ok_and(|response| response.status() == StatusCode::OK)
+}
+
+/// Sends an unauthenticated `GET`, and returns the response with the start of its body. It uses no
+/// proxy, and accepts any certificate. The caller limits the time.
+pub(crate) async fn get(
+    address: &str,
+    path: &str,
+    over_tls: bool,
+) -> Result<Response<String>, NoResponse> {
+    let (scheme, client) = if over_tls {
+        let config = tls_config(None).map_err(|error| NoResponse::new(&error))?;
+        ("https", HttpClient::with_tls(config))
     } else {
-        get(stream, address, "/readyz").await
+        ("http", HttpClient::plaintext())
+    };
+    let request = Request::get(format!("{scheme}://{address}{path}"))
+        .header(HOST, address)
+        .header(CONNECTION, "close")
+        .body(Full::default())
+        .map_err(|error| NoResponse::new(&error))?;
+    let mut response = client.send(request).await.map_err(|error| NoResponse::new(&error))?;
+
+    // Another service may listen at the address. Its long response is cut, and is not an error.
+    let mut body = Vec::new();
+    while body.len() < BODY_BYTES_MAX
+        && let Some(frame) = response.body_mut().frame().await
+    {
+        let frame = frame.map_err(|error| NoResponse::new(&error))?;
+        body.extend(frame.into_data().unwrap_or_default());
     }
+    body.truncate(BODY_BYTES_MAX);
+    Ok(response.map(|_| String::from_utf8_lossy(&body).into_owned()))
 }
 
 /// Performs a TLS handshake without a client certificate. The server certificate is verified only
@@ -43,32 +94,22 @@ pub(crate) async fn handshake(
     address: &str,
     authority: Option<Arc<RootCertStore>>,
 ) -> io::Result<TlsStream<TcpStream>> {
+    let config = tls_config(authority)?;
+    let name = ServerName::try_from(text::host(address).to_owned()).map_err(io::Error::other)?;
+    TlsConnector::from(Arc::new(config)).connect(name, stream).await
+}
+
+fn tls_config(authority: Option<Arc<RootCertStore>>) -> io::Result<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(io::Error::other)?;
-    let config = match authority {
+    Ok(match authority {
         Some(roots) => builder.with_root_certificates(roots).with_no_client_auth(),
         None => builder
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(AcceptAnyCert(provider())))
             .with_no_client_auth(),
-    };
-    let name = ServerName::try_from(text::host(address).to_owned()).map_err(io::Error::other)?;
-    TlsConnector::from(Arc::new(config)).connect(name, stream).await
-}
-
-/// Sends an unauthenticated `GET` and returns the start of the raw response.
-pub(crate) async fn get(
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    host: &str,
-    path: &str,
-) -> io::Result<String> {
-    let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    stream.flush().await?;
-    let mut bytes = Vec::new();
-    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut bytes).await?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    })
 }
 
 /// A verifier that accepts any server certificate. This is safe because probes send no secrets.

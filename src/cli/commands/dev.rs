@@ -237,8 +237,7 @@ async fn wait_ready(nodes: &mut [Node]) -> Result<(), CliError> {
 }
 
 async fn is_ready(address: &str) -> bool {
-    let response = timeout(Duration::from_secs(2), probe::get_readiness(address, false)).await;
-    matches!(response, Ok(Ok(response)) if response.starts_with("HTTP/1.1 200"))
+    timeout(Duration::from_secs(2), probe::is_ready(address, false)).await.unwrap_or(false)
 }
 
 fn tail(path: &Path) -> String {

@@ -194,11 +194,11 @@ async fn is_any_node_ready(globals: &GlobalArgs) -> Option<bool> {
     }
     let addresses = globals.addresses();
     let probes = addresses.iter().map(async |address| {
-        let probe = probe::get_readiness(address, globals.uses_tls());
+        let probe = probe::get(address, "/readyz", globals.uses_tls());
         let response = timeout(NODE_DEADLINE, probe).await.ok()?.ok()?;
-        match response.split(' ').nth(1) {
-            Some("200") => Some(true),
-            Some("503") => Some(false),
+        match response.status().as_u16() {
+            200 => Some(true),
+            503 => Some(false),
             _ => None,
         }
     });

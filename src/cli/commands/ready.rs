@@ -8,11 +8,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use hyper::StatusCode;
 use oarlock_node::config::Config;
 use tokio::time::timeout;
 
 use crate::cli::CliError;
-use crate::cli::cluster::probe::{get_readiness, local_address};
+use crate::cli::cluster::probe::{self, NoResponse};
 
 /// Timeout of the check. The container image's health check allows 10 s.
 const DEADLINE: Duration = Duration::from_secs(8);
@@ -36,25 +37,18 @@ pub(crate) async fn run(ready: ReadyArgs) -> Result<(), CliError> {
     // would probe the wrong address.
     let file = ready.config.as_deref().filter(|path| path.try_exists().unwrap_or(true));
     let config = Config::load(file)?;
-    let address = local_address(&config.api_address);
-    let response =
-        match timeout(DEADLINE, get_readiness(&address, !config.tls_cert.is_empty())).await {
-            Ok(Ok(response)) => response,
-            Ok(Err(error)) => {
-                let text = format!(
-                    "cannot connect to {address}: {error}; check that the node is running, and \
-                         that --config is its configuration file"
-                );
-                return Err(CliError::unreachable(text));
-            }
-            Err(_) => {
-                let text = format!("{address} did not respond within {} s", DEADLINE.as_secs());
-                return Err(CliError::unreachable(text));
-            }
-        };
-    if response.starts_with("HTTP/1.1 200 ") {
-        return Ok(());
-    }
-    let (_, body) = response.split_once("\r\n\r\n").unwrap_or(("", &response));
-    Err(CliError::unreachable(format!("{address} is not ready: {body}")))
+    let address = probe::local_address(&config.api_address);
+
+    let request = probe::get(&address, "/readyz", !config.tls_cert.is_empty());
+    let message = match timeout(DEADLINE, request).await {
+        Ok(Ok(response)) if response.status() == StatusCode::OK => return Ok(()),
+        Ok(Ok(response)) => format!("{address} is not ready: {}", response.body()),
+        Ok(Err(NoResponse::NotHttp(reason))) => format!("{address} is not ready: {reason}"),
+        Ok(Err(NoResponse::ConnectionFailed(reason))) => format!(
+            "cannot connect to {address}: {reason}; check that the node is running, and that \
+             --config is its configuration file"
+        ),
+        Err(_) => format!("{address} did not respond within {} s", DEADLINE.as_secs()),
+    };
+    Err(CliError::unreachable(message))
 }

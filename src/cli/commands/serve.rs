@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use oarlock_node::FirstStart;
 use oarlock_node::config::{Config, LogFormat};
+use oarlock_node::{FirstStart, http_client};
 use oarlock_platform::platform;
 use oarlock_service::telemetry::traces::{Settings, Traces};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -183,6 +183,7 @@ pub(crate) async fn run(serve: ServeArgs, mut config: Config) -> Result<(), CliE
         sample_ratio: config.traces_sample_ratio,
         service_name: &config.traces_service_name,
         node_id: oarlock_node::node_id(&config, &first_start)?,
+        transport: http_client::exchange_plaintext,
     })
     .map_err(CliError::usage)?;
     let ended = oarlock_node::run(config, first_start, &traces, stop).await;

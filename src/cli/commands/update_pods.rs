@@ -21,7 +21,7 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cli::cluster::probe::get_readiness;
+use crate::cli::cluster::probe;
 use crate::cli::flags::time;
 use crate::cli::kubernetes::{self, ApiServer, KubernetesArgs, KubernetesError, socket_address};
 use crate::cli::output::time_format::span;
@@ -115,8 +115,8 @@ async fn advance(api: &ApiServer, namespace: &str) -> Result<UpdateStep, Kuberne
     let step = next_step(&set, &pods);
     let UpdateStep::Evict(index) = step else { return Ok(step) };
     for pod in pods.iter().filter(|pod| pod.is_ready) {
-        let response = timeout(READY_DEADLINE, get_readiness(&pod.address, pod.uses_tls)).await;
-        if !matches!(response, Ok(Ok(text)) if text.starts_with("HTTP/1.1 200 ")) {
+        let is_ready = timeout(READY_DEADLINE, probe::is_ready(&pod.address, pod.uses_tls)).await;
+        if !is_ready.unwrap_or(false) {
             return Ok(UpdateStep::Wait(format!("{} is not ready at {}", pod.name, pod.address)));
         }
     }

@@ -5,15 +5,13 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::Args;
-use http_body_util::Empty;
+use http_body_util::Full;
 use hyper::header::HOST;
 use hyper::{Request, StatusCode, Uri};
-use hyper_util::rt::TokioIo;
+use oarlock_node::http_client::HttpClient;
 use oarlock_text::text;
 use tokio::net::TcpStream;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Timeout of one check.
@@ -81,19 +79,9 @@ impl ReadinessCheck {
     }
 }
 
-/// Sends a `GET` request and returns the response status.
+/// Sends a `GET` request and returns the response status, or `None` if there is no response.
 async fn status_of(url: &Uri) -> Option<StatusCode> {
-    let host = url.host()?.trim_matches(['[', ']']);
-    let stream = TcpStream::connect((host, url.port_u16().unwrap_or(80))).await.ok()?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
-    // Dropping the set closes the connection.
-    let mut driver = JoinSet::new();
-    driver.spawn(connection);
-    let path = url.path_and_query().map_or("/", |it| it.as_str());
-    let request = Request::get(path)
-        .header(HOST, url.authority()?.as_str())
-        .body(Empty::<Bytes>::new())
-        .ok()?;
-    sender.send_request(request).await.ok().map(|response| response.status())
+    let request = Request::get(url).header(HOST, url.authority()?.as_str()).body(Full::default());
+    let response = HttpClient::plaintext().send(request.ok()?).await.ok()?;
+    Some(response.status())
 }

@@ -4,6 +4,8 @@
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
+use hyper::HeaderMap;
+use hyper::header::DATE;
 use tokio::time::{Instant, timeout};
 
 use super::{Finding, pass, warn};
@@ -19,16 +21,15 @@ pub(super) async fn examine(addresses: Vec<&str>, over_tls: bool) -> Option<Find
     let requests = addresses.into_iter().map(async |address| {
         let sent_at = Instant::now();
         let response =
-            timeout(DEADLINE, probe::get_readiness(address, over_tls)).await.ok()?.ok()?;
-        Some((address, date_in(&response)?, SystemTime::now() - sent_at.elapsed() / 2))
+            timeout(DEADLINE, probe::get(address, "/readyz", over_tls)).await.ok()?.ok()?;
+        Some((address, date_in(response.headers())?, SystemTime::now() - sent_at.elapsed() / 2))
     });
     let dates: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
     (!dates.is_empty()).then(|| compare(&dates))
 }
 
-fn date_in(response: &str) -> Option<SystemTime> {
-    let mut headers = response.lines().filter_map(|line| line.split_once(':'));
-    let (_, date) = headers.find(|(name, _)| name.eq_ignore_ascii_case("date"))?;
+fn date_in(headers: &HeaderMap) -> Option<SystemTime> {
+    let date = headers.get(DATE)?.to_str().ok()?;
     httpdate::parse_http_date(date.trim()).ok()
 }
 
@@ -63,8 +64,8 @@ mod tests {
 
     #[test]
     fn large_clock_skew_is_reported() {
-        let there = date_in("HTTP/1.1 503 No\r\ndate: Thu, 17 Dec 2026 19:27:16 GMT\r\n\r\n")
-            .expect("a date");
+        let date = "Thu, 17 Dec 2026 19:27:16 GMT".parse().expect("a header value");
+        let there = date_in(&HeaderMap::from_iter([(DATE, date)])).expect("a date");
         let hour = Duration::from_hours(1);
         assert_eq!(compare(&[("a:1", there, there + SKEW_MAX)]).verdict, Verdict::Pass);
         let found = compare(&[("a:1", there, there + hour), ("b:1", there, there - hour)]).found;

@@ -11,7 +11,7 @@ use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, USER_AGENT};
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
 use oarlock_crypto::sha256;
-use oarlock_node::http_client::{self, Sender};
+use oarlock_node::http_client::{self, HttpClient};
 use oarlock_text::text;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -39,7 +39,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
 pub(super) struct Webhook {
     url: Uri,
     form: PayloadFormat,
-    sender: Sender,
+    client: HttpClient,
     next_post_at: Cell<Instant>,
 }
 
@@ -58,10 +58,10 @@ impl Webhook {
     /// Reads the URL from `file` or, without one, from the environment.
     pub(super) fn open(file: Option<&Path>, form: PayloadFormat) -> Result<Self, CliError> {
         let url = url(file)?;
-        let sender = http_client::sender(&url, Vec::new()).map_err(|error| {
+        let client = HttpClient::for_url(&url, Vec::new()).map_err(|error| {
             CliError::usage(format!("cannot read the system's CA certificates: {error}"))
         })?;
-        Ok(Self { url, form, sender, next_post_at: Cell::new(Instant::now()) })
+        Ok(Self { url, form, client, next_post_at: Cell::new(Instant::now()) })
     }
 
     /// Returns the earliest time at which the service's rate limit allows another message.
@@ -129,12 +129,15 @@ impl Webhook {
             .map_err(|_| WebhookError::transient("request cannot be built".to_owned()))?;
         // Redirects are not followed, because they could leak the secret URL or a notification to
         // another host.
-        match timeout(ATTEMPT_MAX, (self.sender)(request)).await {
+        match timeout(ATTEMPT_MAX, self.client.send(request)).await {
             Err(_) => Err(WebhookError::transient(format!(
                 "did not respond within {}",
                 span(ATTEMPT_MAX)
             ))),
-            Ok(Err(error)) => Err(WebhookError::transient(http_client::cause(&error).to_owned())),
+            Ok(Err(error)) => {
+                let reason = http_client::describe_without_address(&error);
+                Err(WebhookError::transient(reason.to_owned()))
+            }
             Ok(Ok(response)) => classify_response(response.status(), response.headers()),
         }
     }

@@ -30,6 +30,11 @@ mod off;
 #[cfg(not(feature = "otel"))]
 pub use off::{RequestTracer, Span, Traces, carried, record, step};
 
+use std::error::Error;
+
+use futures_util::future::BoxFuture;
+use hyper::body::Bytes;
+use hyper::{Request, Response};
 use oarlock_core::ids::LockName;
 use oarlock_text::text;
 
@@ -47,7 +52,14 @@ pub struct Settings<'a> {
     pub sample_ratio: f64,
     pub service_name: &'a str,
     pub node_id: u64,
+    pub transport: HttpTransport,
 }
+
+/// Sends one HTTP request to the collector, and reads a response of at most the given number of
+/// bytes. The node supplies it, so that this package needs no HTTP client.
+pub type HttpTransport = fn(Request<Bytes>, usize) -> BoxFuture<'static, HttpResult>;
+
+type HttpResult = Result<Response<Bytes>, Box<dyn Error + Send + Sync>>;
 
 /// A stage of a request that gets its own span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

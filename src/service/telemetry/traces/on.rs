@@ -63,7 +63,7 @@ impl Traces {
         };
         variables::check()?;
         let deadline = variables::deadline()?;
-        let client = Collector::new(authority.clone(), deadline);
+        let client = Collector::new(authority.clone(), deadline, settings.transport);
         let exporter = SpanExporter::builder()
             .with_http()
             .with_protocol(Protocol::HttpBinary)
