@@ -8,13 +8,13 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `commands` | one module per command or group of commands |
+//! | `commands` | one folder per subject, with one module per command or group of commands |
 //! | `run` | `oarlock run`, which supervises a child process under a lock |
 //! | `flags` | flags and value parsers that commands share |
 //! | `cluster` | endpoints, credentials, default owners, waiting, connection diagnosis |
 //! | `output` | errors and exit codes, tables, time formats, escaping |
 //! | `help`, `signals` | help pages and signal handling |
-//! | `http_server`, `kubernetes` | health checks and the Kubernetes API, for commands in a pod |
+//! | `http_server` | health checks and metrics of long-running client commands |
 //! | `reference` | test that generates `docs/reference/cli.md` |
 //!
 //! # Running a command
@@ -42,7 +42,6 @@ mod commands;
 mod flags;
 mod help;
 mod http_server;
-mod kubernetes;
 mod output;
 #[cfg(test)]
 mod reference;
@@ -63,12 +62,17 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::cluster::diagnosis;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::commands::{
-    acquire, audit, backup, bench, completions, dev, doctor, fence, force_release, freezes, gate,
-    history, id_token, inspect, issuers, list, lock_unlock, members, notify, offboard, pki, prove,
-    ready, renew_release, restore, serve, session, status, tokens, transfer, update_pods, usage,
-    value, watch, whoami, why,
+use crate::cli::commands::access::{id_token, issuers, offboard, pki, tokens, usage, whoami};
+use crate::cli::commands::backups::{backup, restore};
+use crate::cli::commands::cluster_admin::{doctor, members, status, transfer_leadership};
+use crate::cli::commands::kubernetes::{gate, update_pods};
+use crate::cli::commands::load_tests::{bench, guarantee_check};
+use crate::cli::commands::locks::{
+    acquire, fence, force_release, lock_unlock, renew_release, session, value,
 };
+use crate::cli::commands::monitoring::{history, inspect, list, notify, watch, why};
+use crate::cli::commands::node::{audit, dev, ready, serve};
+use crate::cli::commands::{completions, freezes};
 pub(crate) use crate::cli::output::error::CliError;
 use crate::cli::output::escape::escape_text;
 use crate::cli::output::{advice, stderr};
@@ -151,7 +155,7 @@ enum CliCommand {
     /// Verify the audit log of a node
     #[command(subcommand)]
     Audit(audit::AuditCommand),
-    Transfer(transfer::TransferArgs),
+    Transfer(transfer_leadership::TransferArgs),
     /// Manage the members of the cluster
     ///
     /// Adding a node takes three steps. `members add` prints a join token. On the new host,
@@ -177,7 +181,7 @@ enum CliCommand {
     Backup(backup::BackupArgs),
     Restore(restore::RestoreArgs),
     Bench(bench::BenchArgs),
-    Prove(prove::ProveArgs),
+    Prove(guarantee_check::ProveArgs),
     Completions(completions::CompletionsArgs),
     /// Print the manual page
     ///
@@ -199,7 +203,7 @@ enum CliCommand {
 
 /// Parses the arguments and runs the command.
 pub fn main() -> ExitCode {
-    let arguments = flags::terms::join_any_count(std::env::args_os().collect());
+    let arguments = flags::acquire_options::join_any_count(std::env::args_os().collect());
     if let Err(failure) = help::reject_command_after_lock(&arguments) {
         return failure.report(wants_json(&arguments));
     }
@@ -332,7 +336,7 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         CliCommand::RunGuard => on_runtime(1, run::run_watchdog()),
         // The load generators use all cores. One thread is enough for other client commands.
         CliCommand::Bench(bench) => as_client(0, globals, bench::run(globals, bench)),
-        CliCommand::Prove(prove) => as_client(0, globals, prove::run(globals, prove)),
+        CliCommand::Prove(prove) => as_client(0, globals, guarantee_check::run(globals, prove)),
         CliCommand::Acquire(args) => acquire_as_client(globals, args),
         CliCommand::HandOver(args) => as_client(1, globals, acquire::hand_over(globals, args)),
         CliCommand::Freeze(args) => as_client(1, globals, freezes::freeze(globals, args)),
@@ -357,7 +361,9 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         CliCommand::ForceRelease(force) => {
             as_client(1, globals, force_release::force_release(globals, force))
         }
-        CliCommand::Transfer(args) => as_client(1, globals, transfer::transfer(globals, args)),
+        CliCommand::Transfer(args) => {
+            as_client(1, globals, transfer_leadership::transfer(globals, args))
+        }
         CliCommand::Members(args) => as_client(1, globals, members::run(globals, args)),
         CliCommand::Issuers(args) => as_client(1, globals, issuers::run(globals, args)),
         CliCommand::Tokens(args) => as_client(1, globals, tokens::run(globals, args)),

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::cli::cluster::ci_env;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::flags::checks::trimmed_value;
+use crate::cli::flags::parsers::trimmed_value;
 
 /// Maximum time that looking up the credential's name may delay a request.
 const WHOAMI_DEADLINE: Duration = Duration::from_secs(2);

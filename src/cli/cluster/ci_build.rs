@@ -16,9 +16,9 @@ use tokio::time::timeout;
 
 use crate::cli::cluster::caller::from_env;
 use crate::cli::cluster::ci_env;
-use crate::cli::flags::terms::DeployArgs;
+use crate::cli::flags::acquire_options::AcquireOptionArgs;
 use crate::cli::output::escape::escape_line;
-use crate::cli::output::names::BUILD_KEY;
+use crate::cli::output::owners::BUILD_KEY;
 use crate::cli::output::rejection::ROLLBACK_ADVICE;
 use crate::cli::{CliError, note};
 
@@ -37,7 +37,7 @@ pub(crate) async fn complete(
     client: &Client,
     ordered: Option<&str>,
     owner: Option<&str>,
-    options: &mut DeployArgs,
+    options: &mut AcquireOptionArgs,
     metadata: &mut Vec<(String, String)>,
 ) -> Result<(), CliError> {
     if !options.ci {

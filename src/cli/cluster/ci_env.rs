@@ -10,7 +10,7 @@
 use oarlock_core::ids::Owner;
 use serde_json::Value;
 
-use crate::cli::flags::checks::trimmed_value;
+use crate::cli::flags::parsers::trimmed_value;
 
 /// Variables that contain the complete job link, for GitLab, Jenkins, `CircleCI`, Buildkite and
 /// Drone.

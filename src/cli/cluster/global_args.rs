@@ -16,11 +16,11 @@ use oarlock_text::{pem, text};
 use serde::Serialize;
 
 use crate::cli::cluster::probe;
-use crate::cli::flags::checks::trimmed_value;
-use crate::cli::flags::time;
+use crate::cli::flags::duration;
+use crate::cli::flags::parsers::trimmed_value;
 use crate::cli::flags::warning::warn;
 use crate::cli::output::escape::escape_json;
-use crate::cli::output::names::short;
+use crate::cli::output::owners::short;
 use crate::cli::output::screen::Screen;
 use crate::cli::{CliError, print, print_text};
 
@@ -42,7 +42,7 @@ pub(crate) struct GlobalArgs {
     #[arg(long = "endpoint", alias = "endpoints", value_name = "HOST:PORT", global = true, help_heading = HEADING)]
     endpoints: Vec<String>,
     /// Time limit of a request, excluding --wait; for `watch`, the time limit for reconnecting
-    #[arg(long, default_value = "15s", value_parser = time::parse, global = true, help_heading = HEADING)]
+    #[arg(long, default_value = "15s", value_parser = duration::parse, global = true, help_heading = HEADING)]
     timeout: Duration,
     /// File with your access token or JWT [env: `OARLOCK_TOKEN_FILE`, or the token itself in `OARLOCK_ACCESS_TOKEN`]
     #[arg(long, value_name = "FILE", global = true, help_heading = HEADING)]

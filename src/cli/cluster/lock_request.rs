@@ -14,9 +14,9 @@ use oarlock_core::limits::ENCLOSING_LEASES_MAX;
 
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::named_holder::enclosing_leases;
+use crate::cli::flags::acquire_options::AcquireOptionArgs;
+use crate::cli::flags::duration::ms;
 use crate::cli::flags::mode::ModeArgs;
-use crate::cli::flags::terms::DeployArgs;
-use crate::cli::flags::time::ms;
 
 /// A request for one or more locks, independent of the API operation that carries it.
 #[derive(Debug, Clone, Default)]
@@ -25,7 +25,7 @@ pub(crate) struct LockRequest {
     /// `None` leaves the mode to the server, whose default is exclusive.
     pub(crate) mode: Option<ModeArgs>,
     pub(crate) lock_delay: Option<Duration>,
-    pub(crate) options: DeployArgs,
+    pub(crate) options: AcquireOptionArgs,
 
     /// If `None`, the server uses the holder name or the owner of the session.
     pub(crate) owner: Option<String>,
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn dry_run_of_pool_has_no_count() {
-        let options = DeployArgs { any: Some(2), ..DeployArgs::default() };
+        let options = AcquireOptionArgs { any: Some(2), ..AcquireOptionArgs::default() };
         let request = LockRequest { options, ..LockRequest::default() };
         assert_eq!(request.to_acquire().terms.count, Some(2));
 

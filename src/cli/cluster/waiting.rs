@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::cli::cluster::lock_request::LockRequest;
-use crate::cli::flags::time::ms;
+use crate::cli::flags::duration::ms;
 use crate::cli::output::escape::escape_line;
 use crate::cli::output::rejection::{frozen, held_by};
 use crate::cli::output::time_format::{Clock, span};

@@ -1,53 +1,27 @@
-//! The commands, with one module per command or group of commands. `oarlock run` is in the sibling
-//! module `run`.
+//! The commands, with one folder per subject. `oarlock run` is in the sibling module `run`.
+//!
+//! | folder | commands |
+//! |---|---|
+//! | `locks` | `acquire`, `lock`, `renew`, `release`, `hand-over`, `session`, `value`, `fence` |
+//! | `freezes` | `freeze`, `thaw`, `freezes` |
+//! | `monitoring` | `inspect`, `list`, `why`, `history`, `watch`, `notify` |
+//! | `access` | `tokens`, `issuers`, `pki`, `whoami`, `id-token`, `usage`, `offboard` |
+//! | `cluster_admin` | `status`, `doctor`, `members`, `transfer` |
+//! | `node` | `serve`, `dev`, `ready`, `audit` |
+//! | `backups` | `backup`, `restore` |
+//! | `kubernetes` | `gate`, `update-pods` |
+//! | `load_tests` | `bench`, `prove` |
+//! | `completions` | `completions`, `man` |
 
-pub(super) mod acquire;
-pub(super) mod audit;
-pub(super) mod backup;
-mod backup_dir;
-pub(super) mod bench;
+pub(super) mod access;
+pub(super) mod backups;
+pub(super) mod cluster_admin;
 pub(super) mod completions;
-pub(super) mod dev;
-pub(super) mod doctor;
-pub(super) mod fence;
-pub(super) mod force_release;
-mod freeze_apply;
-mod freeze_file;
-mod freeze_pacing;
-mod freeze_preflight;
-pub(super) mod freeze_schedule;
-pub(super) mod freeze_scope;
 pub(super) mod freezes;
-pub(super) mod gate;
-pub(super) mod graph;
-pub(super) mod history;
-pub(super) mod id_token;
-pub(super) mod inspect;
-pub(super) mod issuers;
-pub(super) mod list;
-pub(super) mod lock_unlock;
-mod log_filter;
-pub(super) mod members;
-pub(super) mod notify;
-pub(super) mod offboard;
-mod persistent;
-pub(super) mod pki;
-pub(super) mod prove;
-pub(super) mod ready;
-pub(super) mod renew_release;
-mod renewal_reminder;
-pub(super) mod restore;
-pub(super) mod serve;
-pub(super) mod session;
-pub(super) mod status;
+pub(super) mod kubernetes;
+pub(super) mod load_tests;
+pub(super) mod locks;
+pub(super) mod monitoring;
+pub(super) mod node;
 mod tables;
-pub(super) mod timeline;
-pub(super) mod tokens;
 mod toml_file;
-pub(super) mod transfer;
-pub(super) mod update_pods;
-pub(super) mod usage;
-pub(super) mod value;
-pub(super) mod watch;
-pub(super) mod whoami;
-pub(super) mod why;

@@ -6,7 +6,7 @@ use oarlock_client::wire::{Freeze, Freezes, History, Member, Members, PastGrant,
 use oarlock_core::history::{BUILD_KEY, MAX_HOLD_KEY};
 
 use crate::cli::output::escape::partial_view_note;
-use crate::cli::output::names::{self, short};
+use crate::cli::output::owners::{self, short};
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Cell, Fit, Table};
 use crate::cli::output::time_format::{Clock, span_ms};
@@ -34,10 +34,10 @@ pub(super) fn history(page: &History, screen: &Screen) -> String {
         let text = |key: &str| grant.metadata.get(key).cloned();
         [
             plain(clock.moment_of(&grant.since)),
-            plain(text(BUILD_KEY).or_else(|| text(names::BUILD_KEY)).unwrap_or_default()),
+            plain(text(BUILD_KEY).or_else(|| text(owners::BUILD_KEY)).unwrap_or_default()),
             plain(text("reason").unwrap_or_default()),
             plain(short(&grant.owner, &grant.metadata)),
-            plain(names::workload(&grant.metadata)),
+            plain(owners::workload(&grant.metadata)),
             plain(span_ms(grant.held_ms)),
             (style, ended(grant)),
             (Style::Faint, grant.token.to_string()),

@@ -4,7 +4,7 @@ use clap::Args;
 use oarlock_core::ids::Owner;
 
 use crate::cli::CliError;
-use crate::cli::flags::checks::trimmed_value;
+use crate::cli::flags::parsers::trimmed_value;
 
 /// The environment variable that sets the holder name for all commands of a job.
 pub(crate) const VARIABLE: &str = "OARLOCK_AS";

@@ -4,7 +4,7 @@
 pub(super) mod advice;
 pub(super) mod error;
 pub(super) mod escape;
-pub(super) mod names;
+pub(super) mod owners;
 pub(super) mod rejection;
 pub(super) mod screen;
 pub(super) mod stderr;

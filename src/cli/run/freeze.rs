@@ -18,9 +18,9 @@ use tokio::time::sleep;
 use crate::cli::CliError;
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::named_holder::enclosing_leases;
-use crate::cli::commands::freeze_scope::warn_of_missing_slash;
-use crate::cli::flags::checks;
-use crate::cli::flags::time::ms;
+use crate::cli::commands::freezes::scope::warn_of_missing_slash;
+use crate::cli::flags::duration::ms;
+use crate::cli::flags::parsers;
 use crate::cli::run::acquire::AcquireContext;
 use crate::cli::run::finish::{as_lease_end, release};
 use crate::cli::run::setup::interruption;
@@ -40,7 +40,7 @@ const NAMED_MAX: usize = 5;
 pub(super) struct RunFreezeArgs {
     /// Freeze this lock while the command runs. A name that ends in a slash freezes all locks under
     /// that prefix
-    #[arg(long = "freeze", value_name = "NAME", value_parser = checks::covered)]
+    #[arg(long = "freeze", value_name = "NAME", value_parser = parsers::covered)]
     covers: Option<String>,
     /// Before starting the command, wait up to --wait until no frozen lock is held by another
     /// client or in lock-delay. If the freeze is lifted, the command does not start, or is treated

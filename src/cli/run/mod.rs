@@ -29,15 +29,16 @@
 //! and SIGKILL shortly before that deadline. If the whole host is suspended, the command can still
 //! run briefly after its lease has expired. Only the fencing token protects against that.
 //!
-//! `probe` serves health checks for `--probe`, `readiness` checks the application, and `sidecar`
-//! holds the lock without a command.
+//! `probe_server` serves health checks for `--probe`, `readiness` checks the application, and
+//! `sidecar` holds the lock without a command.
 
 mod acquire;
 mod children;
 mod finish;
 mod freeze;
+mod give_way;
 mod keep_on_failure;
-mod probe;
+mod probe_server;
 mod process_tree;
 mod program;
 mod readiness;
@@ -50,7 +51,6 @@ mod supervise;
 mod terminal;
 mod watchdog;
 mod watchdog_ipc;
-mod yield_flags;
 
 use std::convert::Infallible;
 use std::ffi::OsString;
@@ -66,24 +66,24 @@ use tokio_util::sync::CancellationToken;
 use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::global_args::{FALLBACK_ID_TOKEN, GlobalArgs};
 use crate::cli::cluster::{diagnosis, named_holder};
-use crate::cli::commands::acquire::key_value;
-use crate::cli::commands::freeze_schedule;
-use crate::cli::flags::checks;
+use crate::cli::commands::freezes::schedule;
+use crate::cli::commands::locks::acquire::key_value;
+use crate::cli::flags::acquire_options::{AcquireOptionArgs, CI_WAIT};
+use crate::cli::flags::duration::{self, ms};
 use crate::cli::flags::holder::{self as named, HolderArgs};
 use crate::cli::flags::mode::ModeArgs;
-use crate::cli::flags::terms::{CI_WAIT, DeployArgs};
-use crate::cli::flags::time::{self, ms};
+use crate::cli::flags::parsers;
 use crate::cli::output::time_format::compact;
 use crate::cli::{CliError, note};
 
 use acquire::AcquireContext;
 use finish::{release, release_after_at_least, result};
 use freeze::RunFreezeArgs;
-use probe::ProbeArgs;
+use give_way::YieldArgs;
+use probe_server::ProbeArgs;
 use setup::RunSetup;
 use supervise::{CommandExit, Supervisor, names};
 pub(super) use watchdog::run_watchdog;
-use yield_flags::YieldArgs;
 
 /// `EX_UNAVAILABLE` of sysexits.h.
 const NO_CLUSTER: u8 = 69;
@@ -175,23 +175,23 @@ Exit codes:
 #[command(group(ArgGroup::new("about_the_command").multiple(true).requires("command").args(["at_least", "at_most", "covers", "give_way", "on_failure", "on_lost"])))]
 pub(super) struct RunArgs {
     /// Locks to acquire, such as deploy/prod
-    #[arg(required = true, value_name = "LOCK", value_parser = checks::lock_name_before_command)]
+    #[arg(required = true, value_name = "LOCK", value_parser = parsers::lock_name_before_command)]
     names: Vec<String>,
     /// Command to run, and its arguments
     #[arg(required_unless_present = "probe", last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
     /// Maximum time to wait for the lock. The default is 1h with --ci, and unlimited with --probe
-    #[arg(short, long, default_value = "0s", default_value_if("probe", ArgPredicate::IsPresent, "10years"), default_value_ifs = [("held", "true", "0s"), ("ci", "true", CI_WAIT)], value_name = "TIME", value_parser = time::parse, help_heading = LOCK)]
+    #[arg(short, long, default_value = "0s", default_value_if("probe", ArgPredicate::IsPresent, "10years"), default_value_ifs = [("held", "true", "0s"), ("ci", "true", CI_WAIT)], value_name = "TIME", value_parser = duration::parse, help_heading = LOCK)]
     wait: Duration,
     /// What to do if the lock is still held after --wait
     #[arg(long, value_enum, default_value_t = IfHeld::Fail, value_name = "fail|skip", help_heading = LOCK)]
     if_held: IfHeld,
     /// Start each scheduled run of a job on only one host, given the period of its schedule. The
     /// other hosts print who ran it and exit with 0, even if it failed. To rerun it, omit this option
-    #[arg(long, value_name = "TIME", value_parser = time::between(MAX_HOLD_MS_MIN, MAX_HOLD_MS_MAX), conflicts_with_all = ["as", "ci", "held", "wait", "if_held", "min_hold", "shared", "permits", "any", "probe", "drain"], help_heading = LOCK)]
+    #[arg(long, value_name = "TIME", value_parser = duration::between(MAX_HOLD_MS_MIN, MAX_HOLD_MS_MAX), conflicts_with_all = ["as", "ci", "held", "wait", "if_held", "min_hold", "shared", "permits", "any", "probe", "drain"], help_heading = LOCK)]
     once_per: Option<Duration>,
     /// TTL of the lease, which is how long the lock stays held if this host dies
-    #[arg(long, default_value = "30s", value_name = "TIME", value_parser = time::between(1_000, TTL_MS_MAX), help_heading = LOCK)]
+    #[arg(long, default_value = "30s", value_name = "TIME", value_parser = duration::between(1_000, TTL_MS_MAX), help_heading = LOCK)]
     ttl: Duration,
     #[command(flatten, next_help_heading = LOCK)]
     mode: ModeArgs,
@@ -208,24 +208,24 @@ pub(super) struct RunArgs {
     metadata: Vec<(String, String)>,
     /// Lock-delay: keep the lock unavailable for this long after the lease expires, for example
     /// because this host died
-    #[arg(long, value_name = "TIME", value_parser = time::between(0, LOCK_DELAY_MS_MAX), help_heading = LOCK)]
+    #[arg(long, value_name = "TIME", value_parser = duration::between(0, LOCK_DELAY_MS_MAX), help_heading = LOCK)]
     lock_delay: Option<Duration>,
     /// Stop the command if it runs longer than this, and exit with 124
-    #[arg(long, value_name = "TIME", value_parser = time::parse, help_heading = COMMAND)]
+    #[arg(long, value_name = "TIME", value_parser = duration::parse, help_heading = COMMAND)]
     at_most: Option<Duration>,
     /// Stay alive and hold the lock until this long after the grant, even if the command exits
     /// earlier. A signal ends the wait. Prefer --min-hold, or --once-per for a scheduled job
-    #[arg(long, value_name = "TIME", value_parser = time::parse, help_heading = COMMAND)]
+    #[arg(long, value_name = "TIME", value_parser = duration::parse, help_heading = COMMAND)]
     at_least: Option<Duration>,
     /// What to do with the command if the lock is lost
     #[arg(long, value_enum, default_value_t = OnLost::End, value_name = "end|warn", help_heading = COMMAND)]
     on_lost: OnLost,
     /// If renewals fail, send SIGTERM this long before the lease expires. The default is a third of
     /// --ttl, or of the remaining maximum hold time if that is shorter
-    #[arg(long, value_name = "TIME", value_parser = time::parse, help_heading = COMMAND)]
+    #[arg(long, value_name = "TIME", value_parser = duration::parse, help_heading = COMMAND)]
     stop_before: Option<Duration>,
     #[command(flatten)]
-    options: DeployArgs,
+    options: AcquireOptionArgs,
     /// What to do if a newer build supersedes this one. The default is to fail. With --ci, the
     /// default is to skip if the newer build belongs to the same pipeline
     #[arg(
@@ -350,7 +350,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut run: RunArgs) -> Result<(), Cl
         }
     };
     if let Some(name) = run.names.first() {
-        drop(tokio::spawn(freeze_schedule::warn_of_next(client.clone(), name.clone())));
+        drop(tokio::spawn(schedule::warn_of_next(client.clone(), name.clone())));
     }
     // With `--on-lost warn`, the report of a lost freeze must not hide a later loss of the lock.
     let needs_freeze = run.freeze.drain && run.on_lost == OnLost::End;
@@ -396,7 +396,7 @@ async fn conclude(
             .await
     } else {
         if let (true, Some(holder)) = (ended.gave_way, &caller.holder) {
-            children.reap_during(yield_flags::release_kept(client, holder, &lock)).await;
+            children.reap_during(give_way::release_kept(client, holder, &lock)).await;
         }
         let release_after_at_least =
             release_after_at_least(client, lock, keep_until, &mut signals, terminal.as_ref());

@@ -24,7 +24,7 @@ use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::output::time_format::span;
 use crate::cli::run::acquire::AcquireContext;
 use crate::cli::run::finish::release;
-use crate::cli::run::probe::Probe;
+use crate::cli::run::probe_server::Probe;
 use crate::cli::run::readiness::ReadinessCheck;
 use crate::cli::run::setup::interruption;
 use crate::cli::run::supervise::names;

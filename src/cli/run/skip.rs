@@ -13,7 +13,7 @@ use oarlock_core::history;
 use tokio::time::timeout;
 
 use crate::cli::output::escape::escape_line;
-use crate::cli::output::names::BUILD_KEY;
+use crate::cli::output::owners::BUILD_KEY;
 use crate::cli::output::stderr;
 use crate::cli::output::time_format::{Clock, span_ms};
 use crate::cli::{CliError, note};

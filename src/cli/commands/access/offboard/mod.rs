@@ -1,0 +1,115 @@
+//! `oarlock offboard`: removes a team's identities and everything under its prefixes.
+//!
+//! The command uses the ordinary API, one request for each item, so it is not atomic. It stays safe
+//! through its order. The identities are revoked first, so that their clients create nothing new.
+//! Waiters go before holders and freezes, because the next waiter would otherwise be granted the
+//! lock and start its work. Each run reads the current state, so an interrupted run can be retried.
+//!
+//! - `scope`: the prefixes, and the identities that belong to them.
+//! - `inventory`: finds and removes what is stored under the prefixes.
+//! - `report`: the output.
+
+mod inventory;
+mod report;
+mod scope;
+
+use clap::Args;
+use oarlock_client::wire::IdentitiesRequest;
+use oarlock_core::ids::Reason;
+
+use self::inventory::Inventory;
+use self::report::{Items, OffboardReport};
+use self::scope::Scope;
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::commands::access::tokens::submit::submit;
+
+/// Maximum number of passes. A further pass removes what was created or granted during the last.
+const PASSES_MAX: usize = 3;
+
+/// Remove a team: revoke its identities, and delete everything under its prefixes
+///
+/// Prints a preview and changes nothing, unless you pass --yes. Progress goes to stderr.
+///
+/// First revokes each identity whose permissions all lie within the prefixes, apart from
+/// `redis/scripts/` and `redis/parts/`. Identities that also have other permissions are only
+/// listed. Then removes all waiters, held locks, lock-delays, values, freezes and scheduled
+/// freezes. No lock-delay follows, so stop the team's jobs first.
+///
+/// A prefix such as `shop/` includes the same prefix under `terraform/`, `terraform-state/`,
+/// `tracker/`, `lockgate/` and `werf/`. Terraform states are deleted, so take a backup first. Name
+/// a Redis database as a further prefix.
+///
+/// Requires the `admin` permission, and `acquire`, `inspect` and `force` on all these prefixes. It
+/// is safe to run again. The exit code is 1 if anything is left, which includes build numbers and
+/// tick records: they cannot be removed, and expire by themselves.
+///
+/// Example: oarlock offboard shop/ redis/3/
+///
+/// Example: oarlock offboard shop/ redis/3/ --yes
+#[derive(Debug, Args)]
+pub(crate) struct OffboardArgs {
+    /// Prefixes of the team's lock names. A missing trailing slash is added
+    #[arg(required = true, value_name = "PREFIX", value_parser = scope::prefix)]
+    prefixes: Vec<String>,
+    /// Remove everything that the preview lists
+    #[arg(long)]
+    yes: bool,
+    /// Reason, which is sent to the affected clients and recorded in the audit log
+    #[arg(long, default_value = "offboarded", value_parser = reason)]
+    reason: String,
+}
+
+fn reason(given: &str) -> Result<String, String> {
+    Reason::new(given).map(|_| given.to_owned()).map_err(|invalid| invalid.0)
+}
+
+pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result<(), CliError> {
+    let client = globals.client();
+    let scope = Scope::new(&args.prefixes);
+    let caller = client.credential().await?;
+    scope.check_permissions(&caller)?;
+    let (own, shared) = scope.identities(&client, &caller).await?;
+    let mut inventory = Inventory::read(&client, &scope).await?;
+
+    let mut removal = IdentitiesRequest::default();
+    removal.remove.clone_from(&own);
+    submit(globals.options(), Vec::new(), removal, !args.yes).await?;
+    let mut report = OffboardReport {
+        dry_run: !args.yes,
+        prefixes: scope.prefixes().to_vec(),
+        revoked_identities: own,
+        kept_identities: shared,
+        removed: Items::removable(&inventory),
+        left: Items::default(),
+    };
+    if args.yes {
+        for _ in 0..PASSES_MAX {
+            inventory.remove(&client, &args.reason).await.map_err(partial_failure)?;
+            inventory = Inventory::read(&client, &scope).await.map_err(partial_failure)?;
+            report.left = Items::removable(&inventory);
+            if report.left.is_empty() {
+                break;
+            }
+        }
+    }
+    let has_returned = !report.left.is_empty();
+    report.left.add_expiring(&inventory);
+    globals.show(&report, report::text);
+    if report.dry_run || report.left.is_empty() {
+        return Ok(());
+    }
+    let why = if has_returned {
+        "a client keeps using these prefixes; remove its permissions with `oarlock tokens edit`, \
+         and run the command again"
+    } else {
+        "everything was removed, except for records that expire by themselves"
+    };
+    Err(CliError::refused(why).with_result())
+}
+
+fn partial_failure(error: oarlock_client::ClientError) -> CliError {
+    let failure = CliError::from(error);
+    let text = format!("{}; the offboarding is incomplete, so run the command again", failure.text);
+    failure.with_message(text)
+}

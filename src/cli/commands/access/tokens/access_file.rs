@@ -1,0 +1,354 @@
+//! Parses and validates the file of `oarlock tokens apply`.
+//!
+//! ```toml
+//! [defaults]
+//! locks = 1000
+//!
+//! [identity.shop]
+//! permissions = ["acquire:shop/", "inspect:shop/"]
+//! payload_bytes = "8MiB"
+//! issuer = "github"
+//! audience = "oarlock:shop"
+//! claims = { repository_id = "456789" }
+//!
+//! [issuer.github]
+//! url = "https://token.actions.githubusercontent.com"
+//! ```
+//!
+//! The file is the complete definition of its identities, so each entry sets all quotas. One that
+//! neither the entry nor `[defaults]` has is removed. So are the conditions for JWTs.
+
+use std::collections::BTreeMap;
+
+use oarlock_client::wire::{IdentitySettings, JwtConditions};
+use oarlock_service::accounts::Resource;
+use oarlock_service::auth::credential::{NAME_BYTES_MAX, is_name};
+use oarlock_service::auth::permission::Permission;
+use oarlock_service::workload::issuer::validate_url;
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use super::quota;
+use crate::cli::commands::access::issuers::IssuerArgs;
+use crate::cli::commands::toml_file::{self, at_line, describe_syntax_error};
+
+/// Maximum number of errors in one message.
+const ERRORS_MAX: usize = 10;
+
+type Quotas = BTreeMap<String, Option<u32>>;
+
+/// The keys of an identity that define its JWTs.
+const JWT_KEYS: [&str; 3] = ["issuer", "audience", "claims"];
+
+/// The content of an access file, ordered by name.
+#[derive(Debug)]
+pub(super) struct AccessFile {
+    pub(super) issuers: Vec<IssuerArgs>,
+    pub(super) identities: Vec<IdentitySettings>,
+}
+
+/// Parses an access file. The error lists the invalid lines.
+pub(super) fn read(bytes: &[u8]) -> Result<AccessFile, String> {
+    toml_file::read(bytes, |text| {
+        let root = DeTable::parse(text).map_err(|error| describe_syntax_error(text, &error))?;
+        let mut parser = Parser { text, errors: BTreeMap::new() };
+        let file = parser.file(root.get_ref());
+        let more = parser.errors.len().saturating_sub(ERRORS_MAX);
+        let mut errors: Vec<String> = parser.errors.into_values().take(ERRORS_MAX).collect();
+        errors.extend((more > 0).then(|| format!("and {more} more errors")));
+        if errors.is_empty() { Ok(file) } else { Err(errors.join("; ")) }
+    })
+}
+
+/// Walks the parsed TOML and collects all errors, so that one run reports them together.
+struct Parser<'a> {
+    text: &'a str,
+    /// By position in the text.
+    errors: BTreeMap<usize, String>,
+}
+
+impl Parser<'_> {
+    fn reject<T>(&mut self, at: &Spanned<T>, why: &str) {
+        let span = at.span();
+        self.errors.entry(span.start).or_insert_with(|| at_line(self.text, &span, why));
+    }
+
+    fn file(&mut self, root: &DeTable<'_>) -> AccessFile {
+        let mut defaults: Quotas =
+            Resource::WITH_QUOTA.iter().map(|it| (it.label().to_owned(), None)).collect();
+        let mut entries = Vec::new();
+        let mut issuers = Vec::new();
+        for (key, value) in root {
+            match (key.get_ref().as_ref(), value.get_ref().as_table()) {
+                ("defaults", Some(table)) => {
+                    for (key, value) in table {
+                        self.quota(key, value, &mut defaults, "");
+                    }
+                }
+                ("identity", Some(table)) => entries.extend(table),
+                ("issuer", Some(table)) => {
+                    issuers.extend(table.iter().map(|(name, entry)| self.issuer(name, entry)));
+                }
+                (other, _) => self.reject(
+                    key,
+                    &format!("expected a table [identity.NAME], [issuer.NAME] or [defaults], found `{other}`"),
+                ),
+            }
+        }
+        let identities = entries.into_iter().map(|(name, it)| self.identity(name, it, &defaults));
+        AccessFile { issuers, identities: identities.collect() }
+    }
+
+    fn name(&mut self, key: &Spanned<impl AsRef<str>>) -> String {
+        let name = key.get_ref().as_ref();
+        if !is_name(name) {
+            let allowed = "letters, digits, dots, hyphens and underscores";
+            self.reject(key, &format!("the name {name:?} must be 1 to {NAME_BYTES_MAX} {allowed}"));
+        }
+        name.to_owned()
+    }
+
+    fn string(&mut self, key: &str, value: &Spanned<DeValue<'_>>) -> String {
+        let text = value.get_ref().as_str();
+        if text.is_none() {
+            self.reject(value, &format!("`{key}` must be a string in quotes"));
+        }
+        text.unwrap_or_default().to_owned()
+    }
+
+    fn issuer(
+        &mut self,
+        key: &Spanned<impl AsRef<str>>,
+        entry: &Spanned<DeValue<'_>>,
+    ) -> IssuerArgs {
+        let mut issuer = IssuerArgs { name: self.name(key), ..IssuerArgs::default() };
+        for (field, value) in entry.get_ref().as_table().into_iter().flatten() {
+            match field.get_ref().as_ref() {
+                "url" => issuer.url = self.string("url", value),
+                "keys" => issuer.keys = Some(self.string("keys", value).into()),
+                "ca" => issuer.issuer_ca = Some(self.string("ca", value).into()),
+                other => {
+                    self.reject(field, &format!("unknown key `{other}`, expected url, keys or ca"));
+                }
+            }
+        }
+        if let Err(why) = validate_url(&issuer.url, issuer.keys.is_none()) {
+            self.reject(key, &format!("[issuer.{}]: {why}", issuer.name));
+        }
+        issuer
+    }
+
+    /// Returns the conditions for the JWTs of an identity, or `None` if its table has none.
+    fn jwt<K>(&mut self, key: &Spanned<K>, table: &DeTable<'_>) -> Option<JwtConditions> {
+        let values = JWT_KEYS.map(|name| table.get(name));
+        let [Some(issuer), Some(audience), Some(claims)] = values else {
+            if values.iter().any(Option::is_some) {
+                self.reject(
+                    key,
+                    "an identity needs all or none of the keys `issuer`, `audience` and `claims`",
+                );
+            }
+            return None;
+        };
+        let issuer_name = self.string("issuer", issuer);
+        Some(JwtConditions::new(
+            issuer_name,
+            self.string("audience", audience),
+            self.claims(claims),
+        ))
+    }
+
+    fn claims(&mut self, claims: &Spanned<DeValue<'_>>) -> BTreeMap<String, String> {
+        let entries = claims.get_ref().as_table().into_iter().flatten();
+        let mut patterns = BTreeMap::new();
+        for (name, value) in entries {
+            let pattern = match value.get_ref() {
+                DeValue::String(text) => text.to_string(),
+                DeValue::Integer(number) if number.radix() == 10 => number.as_str().to_owned(),
+                DeValue::Boolean(truth) => truth.to_string(),
+                _ => {
+                    let example = "\"/kubernetes.io/namespace\" = \"shop\"";
+                    self.reject(value, &format!("a claim has one value, as in {example}"));
+                    String::new()
+                }
+            };
+            patterns.insert(name.get_ref().to_string(), pattern);
+        }
+        if patterns.is_empty() {
+            self.reject(
+                claims,
+                "`claims` must have at least one entry, as in { project_id = \"42\" }",
+            );
+        }
+        patterns
+    }
+
+    fn identity(
+        &mut self,
+        key: &Spanned<impl AsRef<str>>,
+        entry: &Spanned<DeValue<'_>>,
+        defaults: &Quotas,
+    ) -> IdentitySettings {
+        let name = key.get_ref().as_ref();
+        let mut identity = IdentitySettings::default();
+        identity.name = self.name(key);
+        identity.quotas = defaults.clone();
+        let Some(table) = entry.get_ref().as_table() else {
+            self.reject(key, &format!("expected a table [identity.NAME], found `{name}`"));
+            return identity;
+        };
+        identity.jwt = Some(self.jwt(key, table));
+        let others =
+            table.iter().filter(|(field, _)| !JWT_KEYS.contains(&field.get_ref().as_ref()));
+        for (field, value) in others {
+            let field_name = field.get_ref().as_ref();
+            if field_name == "permissions" {
+                identity.rights = Some(self.permissions(value));
+            } else if value.get_ref().is_table() {
+                let quoted = format!("[identity.\"{name}.{field_name}\"]");
+                self.reject(
+                    key,
+                    &format!(
+                        "an identity has no table `{field_name}`; if the name contains a dot, \
+                         write {quoted}"
+                    ),
+                );
+            } else {
+                self.quota(
+                    field,
+                    value,
+                    &mut identity.quotas,
+                    "permissions, issuer, audience, claims, ",
+                );
+            }
+        }
+        if identity.rights.is_none() {
+            let example = format!("permissions = [\"acquire:{name}/\"]");
+            self.reject(key, &format!("`{name}` has no permissions; add a line such as {example}"));
+        }
+        identity
+    }
+
+    fn permissions(&mut self, value: &Spanned<DeValue<'_>>) -> Vec<String> {
+        let items = value.get_ref().as_array().map_or(&[][..], |items| items);
+        if items.is_empty() {
+            self.reject(value, "`permissions` must be a list such as [\"acquire:shop/\"]");
+        }
+        let mut permissions = Vec::new();
+        for item in items {
+            let Some(text) = item.get_ref().as_str() else {
+                self.reject(item, "a permission must be a string such as \"acquire:shop/\"");
+                continue;
+            };
+            for text in Permission::split_list(text) {
+                match permission(text.trim()) {
+                    Ok(permission) => permissions.push(permission),
+                    Err(why) => self.reject(item, &why),
+                }
+            }
+        }
+        permissions
+    }
+
+    /// Adds one line to `quotas`. `other_keys` lists the table's keys that are not quotas.
+    fn quota(
+        &mut self,
+        key: &Spanned<impl AsRef<str>>,
+        value: &Spanned<DeValue<'_>>,
+        quotas: &mut Quotas,
+        other_keys: &str,
+    ) {
+        let label = key.get_ref().as_ref();
+        let Some(resource) = Resource::WITH_QUOTA.into_iter().find(|it| it.label() == label) else {
+            let known = Resource::WITH_QUOTA.map(Resource::label).join(", ");
+            return self
+                .reject(key, &format!("unknown key `{label}`, expected {other_keys}{known}"));
+        };
+        let text = match value.get_ref() {
+            DeValue::String(text) => text.to_string(),
+            DeValue::Integer(number) => i128::from_str_radix(number.as_str(), number.radix())
+                .map_or_else(|_| String::new(), |number| number.to_string()),
+            _ => String::new(),
+        };
+        match quota::parse(resource, &text) {
+            Ok(quota) => drop(quotas.insert(label.to_owned(), quota.0)),
+            Err(why) => self.reject(value, &format!("`{label}`: {why}")),
+        }
+    }
+}
+
+/// Validates one permission. An empty prefix is an error here, and not only a warning, because it
+/// typically comes from a template with an unset variable.
+fn permission(text: &str) -> Result<String, String> {
+    let permission = Permission::for_new(text).map_err(|error| error.0)?;
+    let Permission { verb, prefix } = &permission;
+    if prefix.is_empty() && text.ends_with(':') {
+        return Err(format!("`{text}` has no prefix; to grant all lock names, write `{verb}`"));
+    }
+    if prefix.starts_with(char::is_whitespace) {
+        return Err(format!("`{text}` has a space after the colon; remove it"));
+    }
+    Ok(permission.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SHOP: &str = "[identity.shop]\npermissions = ['acquire:shop/']\n";
+
+    #[test]
+    fn entry_overrides_defaults_and_omitted_quota_is_removed() {
+        let text = format!(
+            "\u{feff}{SHOP}locks = 'none'\r\npayload_bytes = '8MiB'\r\n\
+             [defaults]\nlocks = 5\nsessions = 1_000\n"
+        );
+        let shop = read(text.as_bytes()).expect("a valid file").identities.remove(0);
+        assert_eq!(shop.rights, Some(vec!["acquire:shop/".to_owned()]));
+        let quotas = ["locks", "payload_bytes", "sessions", "streams"].map(|it| shop.quotas[it]);
+        assert_eq!(quotas, [None, Some(8 << 20), Some(1_000), None]);
+    }
+
+    #[test]
+    fn claims_accept_numbers_and_booleans() {
+        let text = format!(
+            "{SHOP}issuer = 'gitlab'\naudience = 'shop'\n\
+             [identity.shop.claims]\nproject_id = 1_234\nref_protected = true\n\
+             [issuer.gitlab]\nurl = 'https://gitlab.example'\nca = 'ca.pem'\n"
+        );
+        let file = read(text.as_bytes()).expect("a valid file");
+        let conditions = file.identities[0].jwt.clone().flatten().expect("conditions");
+        assert_eq!(conditions.claims.values().collect::<Vec<_>>(), ["1234", "true"]);
+        assert_eq!(file.issuers[0].issuer_ca, Some("ca.pem".into()));
+        assert_eq!(read(SHOP.as_bytes()).expect("a valid file").identities[0].jwt, Some(None));
+    }
+
+    #[test]
+    fn invalid_line_is_reported_with_its_number() {
+        for (lines, expected) in [
+            ("lock = 5", "line 3: unknown key `lock`"),
+            ("locks = -1", "line 3: `locks`: expected a whole number"),
+            ("locks = 1.5", "line 3: `locks`: expected a whole number"),
+            ("payload_bytes = '8M'", "line 3: `payload_bytes`"),
+            ("locks\u{a0}= 5", "a no-break space"),
+            ("issuer = 'a'\naudience = 'b'", "line 1: an identity needs all or none"),
+            ("issuer = 'a'\naudience = 'b'\nclaims = {}", "line 5: `claims` must have"),
+            ("issuer = 'a'\naudience = 'b'\nclaims.ref = ['a']", "line 5: a claim has one value"),
+            ("[issuer.a]\nurl = 'http://a'", "line 3: [issuer.a]: `url` must start with https"),
+            ("[issuer.a]\nurl = 'https://a'\nkey = 'b'", "line 5: unknown key `key`"),
+            ("[identity.shop]", "line 3: duplicate key"),
+            ("[identities.a]", "line 3: expected a table [identity.NAME]"),
+            ("[defaults]\npermissions = ['inspect']", "line 4: unknown key `permissions`"),
+            ("[identity.a]\nlocks = 1", "line 3: `a` has no permissions"),
+            ("[identity.a.ci]\npermissions = ['inspect']", "[identity.\"a.ci\"]"),
+            ("[identity.'a b']\npermissions = ['inspect']", "line 3: the name"),
+            ("[identity.a]\npermissions = []", "line 4: `permissions` must be a list"),
+            ("[identity.a]\npermissions = [\n'inspect',\n'acquire:']", "line 6: `acquire:` has no"),
+            ("[identity.a]\npermissions = ['acquire: a/']", "a space after the colon"),
+            ("[identity.a]\npermissions = ['acquire:a/*']", "without `*`"),
+        ] {
+            let error = read(format!("{SHOP}{lines}").as_bytes()).expect_err(lines);
+            assert!(error.contains(expected), "{lines}: {error}");
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Prints the changes that `tokens apply` and `tokens edit` made to identities.
+
+use std::fmt::Write as _;
+
+use oarlock_client::wire::{IdentitiesChanged, IdentityChange, IssuerChanged};
+use serde::Serialize;
+
+use super::submit::AccessChanges;
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::commands::access::issuers::describe_change;
+use crate::cli::flags::warning::warn;
+
+/// The changes that a command made, or would make in a dry run.
+#[derive(Serialize)]
+struct ChangeReport<'a> {
+    dry_run: bool,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    issuers: &'a [IssuerChanged],
+    #[serde(flatten)]
+    changed: &'a IdentitiesChanged,
+}
+
+pub(super) fn show(globals: &GlobalArgs, all: &AccessChanges, dry_run: bool) {
+    let AccessChanges { issuers, identities: changed } = all;
+    globals.show(&ChangeReport { dry_run, issuers, changed }, text);
+    for warning in &changed.warnings {
+        warn(warning);
+    }
+}
+
+fn text(report: &ChangeReport<'_>) -> String {
+    let mut text: String = report.issuers.iter().map(describe_change).collect();
+    for IdentityChange { name, action, details, .. } in &report.changed.changes {
+        let _ = writeln!(text, "{action:<7} {name}");
+        for detail in details {
+            let _ = writeln!(text, "          {detail}");
+        }
+    }
+    match (text.is_empty(), report.dry_run) {
+        (true, _) => "no changes\n".to_owned(),
+        (false, true) => text + "dry run: nothing was changed\n",
+        (false, false) => text,
+    }
+}

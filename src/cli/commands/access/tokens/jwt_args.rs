@@ -1,0 +1,72 @@
+//! The flags of `oarlock tokens create` that bind a credential to the JWTs of a workload.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use oarlock_client::wire::{IdentitySettings, JwtConditions};
+use oarlock_service::auth::jwt_conditions;
+use oarlock_service::auth::shared_issuers::open_credential_warning;
+
+use crate::cli::CliError;
+use crate::cli::commands::access::issuers::IssuerArgs;
+
+// The conditions that a JWT must meet.
+#[derive(Debug, Args)]
+pub(super) struct JwtArgs {
+    /// Grant the permissions to JWTs from this issuer, instead of creating an access token. Requires
+    /// --audience and --claim
+    #[arg(long, value_name = "NAME", requires = "audience", conflicts_with = "certificate")]
+    issuer: Option<String>,
+    /// Audience (`aud`) that the JWT must have. It selects the credential, so it must be unique in
+    /// the cluster
+    #[arg(long, value_name = "AUDIENCE", requires = "issuer")]
+    audience: Option<String>,
+    /// Claim that the JWT must have. NAME can be a JSON pointer such as /kubernetes.io/namespace, and
+    /// a final `*` in VALUE matches any rest. Can be repeated; all claims must match
+    #[arg(long = "claim", value_name = "NAME=VALUE", requires = "issuer", value_parser = claim)]
+    claims: Vec<(String, String)>,
+}
+
+fn claim(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE, such as project_id=42")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+impl JwtArgs {
+    /// Returns `None` if the flags are absent.
+    pub(super) fn conditions(self) -> Result<Option<JwtConditions>, CliError> {
+        let Some((issuer, audience)) = self.issuer.zip(self.audience) else { return Ok(None) };
+        let mut claims = BTreeMap::new();
+        for (name, value) in self.claims {
+            if claims.insert(name.clone(), value).is_some() {
+                return Err(CliError::usage(format!(
+                    "--claim {name:?} is given twice, but all claims must match; use a prefix that \
+                     ends in `*`, or a second identity with its own audience"
+                )));
+            }
+        }
+        Ok(Some(JwtConditions::new(issuer, audience, claims)))
+    }
+}
+
+/// Describes conditions in one line, such as `issuer github, audience shop, repository_id=7`.
+pub(super) fn describe(JwtConditions { issuer, audience, claims, .. }: &JwtConditions) -> String {
+    let pairs = claims.iter().map(|(name, value)| format!("{name}={value}"));
+    let origin = [format!("issuer {issuer}"), format!("audience {audience}")];
+    origin.into_iter().chain(pairs).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the warnings about open credentials whose issuer is defined in the same access file. In a
+/// dry run, the node does not know the URL of such an issuer, and cannot warn.
+pub(super) fn open_credential_warnings(
+    identities: &[IdentitySettings],
+    issuers: &[IssuerArgs],
+) -> Vec<String> {
+    let warning = |identity: &IdentitySettings| {
+        let JwtConditions { issuer, audience, claims, .. } = identity.jwt.clone().flatten()?;
+        let url = &issuers.iter().find(|defined| defined.name == issuer)?.url;
+        let conditions = jwt_conditions::JwtConditions { issuer, audience, claims };
+        open_credential_warning(&identity.name, &conditions, url)
+    };
+    identities.iter().filter_map(warning).collect()
+}

@@ -1,0 +1,239 @@
+//! `oarlock tokens`: manages access tokens, and the permissions and quotas of their identities. A
+//! secret is printed to stdout once, when it is created.
+
+mod access_file;
+mod apply;
+mod changes;
+mod edit;
+mod jwt_args;
+mod list;
+mod quota;
+mod revoke;
+pub(super) mod submit;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use oarlock_client::wire::{AccessToken, AccessTokenRequest, CredentialRequest, JwtConditions};
+use oarlock_service::auth::access_token;
+use oarlock_service::auth::credential::hex;
+use oarlock_service::auth::permission::{Action, Permission};
+use oarlock_service::gateway::tokens::{TTL_MS_MAX, TTL_MS_MIN};
+
+use super::renewal_reminder::reminder;
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::flags::duration::{self, ms};
+use crate::cli::flags::warning::warn;
+use crate::cli::{CliError, note, print};
+
+/// Subcommands of `oarlock tokens`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum TokensCommand {
+    /// Create the first access token, with all permissions, and enable authentication
+    ///
+    /// Run this on the host of a node, as root or as the node's user. It works only while the
+    /// cluster has no administrator.
+    ///
+    /// Example: oarlock tokens init --config /etc/oarlock/oarlock.toml
+    Init {
+        /// Configuration file of the local node, from which its address is read [default:
+        /// --endpoint]
+        #[arg(long, value_name = "FILE")]
+        config: Option<PathBuf>,
+        /// Identity of the administrator, as shown in logs
+        #[arg(long, default_value = "admin")]
+        name: String,
+    },
+    /// Create an access token, and print its secret once
+    ///
+    /// Tokens with the same name are one identity, and share its quotas and named holders. A new
+    /// token inherits the permissions and quotas that `oarlock tokens apply` or `oarlock tokens
+    /// edit` has set for its name. Only those commands set the quotas of CPU time, connections,
+    /// payload bytes and freezes.
+    ///
+    /// Example: oarlock tokens create ci --right acquire:deploy/ --ttl 90d
+    ///
+    /// Example: (umask 077; oarlock tokens create shop > shop.token)
+    ///
+    /// With --issuer, there is no secret. CI jobs or pods authenticate with a JWT from that issuer.
+    ///
+    /// Example: oarlock tokens create shop --right acquire:deploy/ --issuer github --audience
+    /// oarlock:locks/shop --claim repository_id=456789 --claim ref=refs/heads/main
+    #[expect(clippy::doc_markdown, reason = "this is the text of --help")]
+    Create(Box<CreateTokenArgs>),
+    Edit(edit::EditArgs),
+    Apply(apply::ApplyArgs),
+    /// Generate an emergency access token, in case all admin tokens are lost
+    ///
+    /// Works offline. Prints the token to standard output, and a `break_glass_hash` line for a
+    /// node's configuration to standard error. After SIGHUP or a restart, a node with that line
+    /// accepts the token with all permissions, and records every use in its log and audit file.
+    BreakGlass,
+    /// List the access tokens with their permissions and quotas, without secrets
+    List,
+    /// Revoke an access token, or all tokens of an identity
+    ///
+    /// The streams of a revoked token are closed. The identity keeps its stored permissions and
+    /// quotas, its locks and its freezes. `oarlock offboard` removes these too.
+    Revoke {
+        /// ID of the access token, as shown by `oarlock tokens list`, or name of the identity
+        #[arg(value_name = "ID|NAME")]
+        id: String,
+    },
+}
+
+// Arguments of `oarlock tokens create`: the name, permissions, lifetime and quotas of a new
+// credential.
+#[derive(Debug, Args)]
+pub(crate) struct CreateTokenArgs {
+    /// Identity of the client, as shown in logs
+    name: String,
+    /// Permission to grant: `acquire`, `inspect` or `force`, on all locks or on those with the name
+    /// prefix PREFIX; or `backup` or `admin`. Can be repeated [default: the stored permissions of
+    /// the identity]
+    #[arg(long = "right", value_name = "VERB[:PREFIX]")]
+    rights: Vec<String>,
+    /// Lifetime of the access token [default: unlimited]
+    #[arg(long, value_parser = duration::between(TTL_MS_MIN, TTL_MS_MAX))]
+    ttl: Option<Duration>,
+    /// Grant the permissions to client certificates with this name, instead of creating an access
+    /// token
+    #[arg(long)]
+    certificate: bool,
+    #[command(flatten)]
+    jwt: jwt_args::JwtArgs,
+    /// Quota of requests per second, per node
+    #[arg(long, value_name = "N")]
+    requests_per_second: Option<u32>,
+    /// Quota of concurrently waiting requests, per node
+    #[arg(long, value_name = "N")]
+    waiting: Option<u32>,
+    /// Quota of open streams, per node
+    #[arg(long, value_name = "N")]
+    streams: Option<u32>,
+    /// Quota of locks held or waited for, in the whole cluster
+    #[arg(long, value_name = "N")]
+    locks: Option<u32>,
+    /// Quota of open sessions, in the whole cluster
+    #[arg(long, value_name = "N")]
+    sessions: Option<u32>,
+}
+
+pub(crate) async fn run(globals: &GlobalArgs, args: TokensCommand) -> Result<(), CliError> {
+    let client = globals.client();
+    match args {
+        TokensCommand::BreakGlass => break_glass()?,
+        TokensCommand::Init { name, config: _ } => {
+            show_made(globals, &client.first_token(&name).await?, None);
+        }
+        TokensCommand::Create(new) => create(globals, *new).await?,
+        TokensCommand::Edit(args) => edit::edit(globals, args).await?,
+        TokensCommand::Apply(args) => apply::apply(globals, args).await?,
+        TokensCommand::List => list::list(globals).await?,
+        TokensCommand::Revoke { id } => revoke::revoke(globals, &id).await?,
+    }
+    Ok(())
+}
+
+async fn create(globals: &GlobalArgs, new: CreateTokenArgs) -> Result<(), CliError> {
+    let settings = AccessTokenRequest {
+        name: new.name,
+        rights: new.rights,
+        certificate: new.certificate.then_some(true),
+        ttl_ms: new.ttl.map(ms),
+        requests_per_second: new.requests_per_second,
+        waiting: new.waiting,
+        streams: new.streams,
+        locks: new.locks,
+        sessions: new.sessions,
+    };
+    let request = CredentialRequest::new(settings, new.jwt.conditions()?);
+    let issued = globals.client().create_credential(&request).await?;
+    show_made(globals, &issued.token, request.jwt.as_ref());
+    // An older node does not return the permissions.
+    let rights = if issued.rights.is_empty() { &request.settings.rights } else { &issued.rights };
+    let described: Vec<String> = rights.iter().map(|it| describe_permission(it)).collect();
+    note(&format!("Permissions: {}", described.join(", ")));
+    for warning in issued.warnings.iter().chain(&partial_segment_warnings(rights)) {
+        warn(warning);
+    }
+    Ok(())
+}
+
+/// Formats a permission, and points out one that no prefix limits.
+fn describe_permission(right: &str) -> String {
+    match right.parse() {
+        Ok(Permission {
+            verb: verb @ (Action::Acquire | Action::Inspect | Action::Force),
+            prefix,
+        }) if prefix.is_empty() => {
+            format!("{verb} (all locks)")
+        }
+        _ => right.to_owned(),
+    }
+}
+
+/// Returns a warning for each permission whose prefix does not end with a slash, and so also
+/// matches sibling names.
+fn partial_segment_warnings(rights: &[String]) -> Vec<String> {
+    let warning = |right: &str| {
+        let (_, prefix) = right.split_once(':')?;
+        (!prefix.is_empty() && !prefix.ends_with('/')).then(|| {
+            format!(
+                "`{right}` matches every name that starts with `{prefix}`, such as `{prefix}2`; to \
+                 match only the names under it, use `{right}/`"
+            )
+        })
+    };
+    rights.iter().flat_map(|it| Permission::split_list(it)).filter_map(warning).collect()
+}
+
+/// Prints a new token. Only the secret goes to stdout, so that redirected output works as a
+/// `--token-file`.
+fn show_made(globals: &GlobalArgs, token: &AccessToken, jwt: Option<&JwtConditions>) {
+    globals.show(token, |token| made(token, jwt));
+    if token.access_token.is_some() {
+        note(&format!(
+            "This access token for `{}` is shown only once. Store it securely, and pass the file \
+             with --token-file,\n\
+             or set OARLOCK_ACCESS_TOKEN. Its ID is {}.",
+            token.name, token.token_id
+        ));
+    }
+    // A token for a day or less is meant for one job, and needs no renewal reminder.
+    let life = token.expires_in_ms.map(Duration::from_millis);
+    if let Some(life) = life.filter(|life| *life > Duration::from_hours(24)) {
+        note(&reminder("The access token", life));
+    }
+}
+
+/// Generates a break-glass token offline. Only the secret goes to stdout.
+pub(crate) fn break_glass() -> Result<(), CliError> {
+    let failed = |error| CliError::usage(format!("cannot generate an access token: {error}"));
+    let [mut first, mut second] = [[0; 16]; 2];
+    getrandom::fill(&mut first).map_err(failed)?;
+    getrandom::fill(&mut second).map_err(failed)?;
+    let key =
+        access_token::AccessToken::new(u128::from_be_bytes(first), u128::from_be_bytes(second));
+    print(&format!("{}\n", key.to_text()));
+    note(&format!(
+        "This break-glass token is shown only once. Store it securely. To enable it, add this line \
+         to a node's configuration\n\
+         and send the node SIGHUP. After creating a new admin token, remove the line and send \
+         SIGHUP again.\n\n\
+         break_glass_hash = \"{}\"",
+        hex(&key.hash())
+    ));
+    Ok(())
+}
+
+fn made(token: &AccessToken, jwt: Option<&JwtConditions>) -> String {
+    let AccessToken { token_id, name, access_token, .. } = token;
+    let clients = match (access_token, jwt) {
+        (Some(secret), _) => return format!("{secret}\n"),
+        (None, Some(conditions)) => format!("JWTs with {}", jwt_args::describe(conditions)),
+        (None, None) => format!("client certificates for `{name}`"),
+    };
+    format!("granted these permissions to {clients}; ID {token_id}\n")
+}

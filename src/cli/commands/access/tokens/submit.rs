@@ -1,0 +1,125 @@
+//! Sends a change of issuers and identities.
+//!
+//! All identities go into one request, so that the leader checks every rule that spans them. Each
+//! issuer needs a request of its own before that. Everything is therefore sent as a dry run first,
+//! and an invalid identity leaves the issuers unchanged too.
+
+use oarlock_client::wire::{IdentitiesChanged, IdentitiesRequest, IssuerChanged, IssuerRequest};
+use oarlock_client::{Client, ClientError, Options};
+use oarlock_service::rpc::messages::identities_write_time;
+
+use crate::cli::CliError;
+
+/// The size of a request that nodes of every release accept.
+const PORTABLE_BYTES_MAX: usize = 64 * 1024;
+
+/// The changes that the cluster has made or would make, ordered by name.
+#[derive(Default)]
+pub(crate) struct AccessChanges {
+    pub(super) issuers: Vec<IssuerChanged>,
+    pub(super) identities: IdentitiesChanged,
+}
+
+/// Applies the issuers and then the request, or only checks them.
+pub(crate) async fn submit(
+    mut options: Options,
+    mut issuers: Vec<IssuerRequest>,
+    mut request: IdentitiesRequest,
+    dry_run: bool,
+) -> Result<AccessChanges, CliError> {
+    let checked = send(&Client::new(options.clone()), &mut issuers, &mut request, true)
+        .await
+        .map_err(|error| failed_check(error, &request))?;
+    if dry_run {
+        return Ok(checked);
+    }
+    let count = request.identities.len() + request.remove.len();
+    options.deadline = options.deadline.saturating_add(identities_write_time(count, request.prune));
+    let applied = send(&Client::new(options), &mut issuers, &mut request, false).await;
+    applied.map_err(|error| {
+        with_advice(error, "some identities may have been changed, so run the command again")
+    })
+}
+
+async fn send(
+    client: &Client,
+    issuers: &mut [IssuerRequest],
+    request: &mut IdentitiesRequest,
+    dry_run: bool,
+) -> Result<AccessChanges, ClientError> {
+    let mut all = AccessChanges::default();
+    for issuer in issuers {
+        issuer.dry_run = dry_run;
+        let mut changed = client.put_issuer(issuer).await?;
+        all.identities.warnings.append(&mut changed.warnings);
+        all.issuers.extend((changed.action != "none").then_some(changed));
+    }
+    if request.identities.is_empty() && request.remove.is_empty() {
+        return Ok(all);
+    }
+    request.dry_run = dry_run;
+    request.planned_issuers = all.issuers.iter().map(|issuer| issuer.name.clone()).collect();
+    let changed = client.change_identities(request).await?;
+    all.identities.changes = changed.changes;
+    all.identities.changes.sort_by(|one, other| one.name.cmp(&other.name));
+    all.identities.warnings.extend(changed.warnings);
+    Ok(all)
+}
+
+/// Explains a failed dry run that may be due to the size of the request. A node closes the
+/// connection if a request is far too large, so its response can be lost.
+fn failed_check(error: ClientError, request: &IdentitiesRequest) -> CliError {
+    let bytes = serde_json::to_vec(request).map_or(0, |json| json.len());
+    let may_be_too_large = match &error {
+        ClientError::Refused(problem) => problem.kind == "body-too-large",
+        ClientError::Unknown(_) | ClientError::Protocol(_) => true,
+        ClientError::Unreachable(_) | ClientError::Insecure(_) => false,
+    };
+    if !may_be_too_large || bytes <= PORTABLE_BYTES_MAX {
+        return error.into();
+    }
+    let advice = format!(
+        "nothing was changed. The identities need a request of {} KiB. Nodes accept 10 MiB from \
+         release 0.4.0 on, and 64 KiB before; upgrade older nodes, and check the limit of any proxy",
+        bytes.div_ceil(1024)
+    );
+    with_advice(error, &advice)
+}
+
+fn with_advice(error: ClientError, advice: &str) -> CliError {
+    // The usual advice for an unknown outcome applies only to locks.
+    if matches!(error, ClientError::Unknown(_)) {
+        return CliError::unknown(format!("{error}; {advice}"));
+    }
+    let failure = CliError::from(error);
+    let text = format!("{}; {advice}", failure.text);
+    failure.with_message(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use oarlock_client::wire::Problem;
+
+    use super::*;
+
+    #[test]
+    fn failed_check_of_large_request_suggests_upgrade() {
+        let small = IdentitiesRequest::default();
+        let mut large = IdentitiesRequest::default();
+        large.remove = vec!["x".repeat(64); 1_000];
+        let rejected =
+            |kind| ClientError::Refused(Problem::new(kind, "", 400, String::new()).into());
+        let lost = || ClientError::Unknown("broken pipe".to_owned());
+        let suggests = |error, request| failed_check(error, request).text.contains("upgrade older");
+        assert!(suggests(rejected("body-too-large"), &large) && suggests(lost(), &large));
+        assert!(!suggests(rejected("bad-request"), &large));
+        assert!(!suggests(lost(), &small));
+    }
+
+    #[test]
+    fn unknown_outcome_gets_no_advice_about_locks() {
+        let failure = with_advice(ClientError::Unknown("broken pipe".to_owned()), "run it again");
+        assert!(failure.text.ends_with("run it again"), "{}", failure.text);
+        assert!(!failure.text.contains("oarlock inspect"), "{}", failure.text);
+    }
+}

@@ -1,0 +1,173 @@
+//! Checks for shared limits that are nearly exhausted, and for identities that are being rejected.
+//! The threshold matches `cluster/alerts.yml`.
+
+use std::collections::BTreeMap;
+
+use oarlock_client::wire::Usage;
+use oarlock_service::accounts::Resource;
+
+use super::metrics::{NodePage, labelled, series};
+use super::{Finding, NAMED_MAX, pass, warn};
+use crate::cli::commands::access::usage::{amount, largest_user, rejected};
+
+const WARN_PERCENT: i64 = 80;
+
+const QUOTA_ADVICE: &str = "at the limit, requests are rejected; find the responsible identity \
+                            with `oarlock usage`, and give it a quota with `oarlock tokens edit`";
+
+/// Returns the resource that a label of `oarlock_limit_used` measures, if identities are charged
+/// for it.
+fn resource_of(limit: &str) -> Option<Resource> {
+    Some(match limit {
+        "leases" => Resource::Locks,
+        "sessions" => Resource::Sessions,
+        "answers" => Resource::RequestIds,
+        "values" => Resource::Values,
+        "payload-bytes" => Resource::PayloadBytes,
+        "waiting-calls" => Resource::Waiting,
+        "streams" => Resource::Streams,
+        "builds" => Resource::Builds,
+        "freezes" => Resource::Freezes,
+        "scheduled-freezes" => Resource::ScheduledFreezes,
+        "connections" | "redis-connections" => Resource::Connections,
+        _ => return None,
+    })
+}
+
+fn advice_for(limit: &str) -> &'static str {
+    match limit {
+        "access-tokens" | "records" => {
+            "at the limit, no access tokens can be created; revoke unused ones (`oarlock tokens \
+             list`), and create those for jobs with a --ttl"
+        }
+        "issuer-keys" => {
+            "at the limit, issuers cannot be added or rotate their keys; remove unused ones with \
+             `oarlock issuers remove`"
+        }
+        "join-tokens" => {
+            "at the limit, no join tokens can be created; look for a script that keeps running \
+             `oarlock members add`"
+        }
+        "identities" => {
+            "at the limit, no identities can be added; remove unused ones with `oarlock tokens \
+             apply --prune` or `oarlock offboard`"
+        }
+        "connections" | "redis-connections" => {
+            "at the limit, the node closes idle connections or rejects new ones; look for a \
+             connection leak, and set a quota with `oarlock tokens edit NAME --connections N`, or \
+             raise connections_max"
+        }
+        "streams" => {
+            "at the limit, new watches and subscriptions are rejected; look for a client that \
+             leaves them open, and set a quota with `oarlock tokens edit NAME --streams N`"
+        }
+        "builds" => {
+            "at the limit, the largest user loses its oldest build numbers, so an outdated build \
+             can get those locks; look for a job that passes --build with a new lock name each time"
+        }
+        "freezes" => {
+            "at the limit, only identities with the `force` permission can freeze; lift unused \
+             freezes (`oarlock freezes`), or set a quota with `oarlock tokens edit NAME --freezes N`"
+        }
+        "scheduled-freezes" => {
+            "at the limit, only identities with the `force` permission can schedule a freeze; \
+             remove unused schedules (`oarlock freezes`)"
+        }
+        _ => QUOTA_ADVICE,
+    }
+}
+
+/// Reports each limit that is nearly full, with the node where it is fullest and its largest user.
+pub(super) fn utilization(pages: &[NodePage<'_>], usage: &Usage) -> Finding {
+    let mut high: BTreeMap<&str, (i64, i64, u64)> = BTreeMap::new();
+    for (node, page) in pages {
+        for (limit, used) in series(page, "oarlock_limit_used") {
+            let max = labelled(page, "oarlock_limit_max", limit).unwrap_or(i64::MAX);
+            if used.saturating_mul(100) >= max.saturating_mul(WARN_PERCENT) {
+                let fullest = high.entry(limit).or_default();
+                *fullest = (*fullest).max((used, max, *node));
+            }
+        }
+    }
+    if high.is_empty() {
+        return pass(format!("all are below {WARN_PERCENT} %"));
+    }
+    let mut found = Vec::new();
+    let mut advice = Vec::new();
+    for (limit, (used, max, node)) in high {
+        let resource = resource_of(limit);
+        let is_per_node = matches!(resource, Some(Resource::Connections | Resource::Streams));
+        let place = if is_per_node { format!(" on node {node}") } else { String::new() };
+        let user = resource.and_then(|resource| {
+            let (name, own) = largest_user(usage, resource)?;
+            let used = amount(resource.label(), own.used);
+            is_complete(usage).then(|| format!(", largest user `{name}` with {used}"))
+        });
+        found.push(format!("{limit}: {used} of {max}{place}{}", user.unwrap_or_default()));
+        if !advice.contains(&advice_for(limit)) {
+            advice.push(advice_for(limit));
+        }
+    }
+    warn(found.join("; "), advice.join("; "))
+}
+
+/// Reports the identities that a quota or share has rejected. Returns `None` if nothing is known.
+pub(super) fn rejections(usage: &Usage) -> Option<Finding> {
+    let all = rejected(usage);
+    if all.is_empty() {
+        return is_complete(usage).then(|| pass("no identity was rejected in the last minute"));
+    }
+    let named = all.iter().take(NAMED_MAX);
+    let mut found: Vec<String> =
+        named.map(|(name, label, it)| format!("`{name}` for {label} ({})", it.rejected)).collect();
+    found.extend((all.len() > NAMED_MAX).then(|| format!("and {} more", all.len() - NAMED_MAX)));
+    Some(warn(
+        format!("rejected in the last minute: {}", found.join(", ")),
+        "see `oarlock usage NAME`; have the team fix its client, or raise its quota with `oarlock \
+         tokens edit`",
+    ))
+}
+
+/// A caller with few permissions sees only its own identity, which says nothing about the others.
+fn is_complete(usage: &Usage) -> bool {
+    usage.identities.len() > 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::commands::access::usage::tests::thirty_teams;
+    use crate::cli::commands::cluster_admin::doctor::Verdict;
+
+    fn page(limit: &str, used: i64, max: i64) -> String {
+        let line = |metric, value| format!("oarlock_limit_{metric}{{limit=\"{limit}\"}} {value}\n");
+        line("used", used) + &line("max", max)
+    }
+
+    #[test]
+    fn limit_warns_at_80_percent() {
+        let checked =
+            |used| utilization(&[(1, &page("access-tokens", used, 5_000))], &thirty_teams());
+        assert_eq!(checked(3_999).verdict, Verdict::Pass);
+        let high = checked(4_000);
+        assert_eq!((high.verdict, &*high.found), (Verdict::Warn, "access-tokens: 4000 of 5000"));
+    }
+
+    #[test]
+    fn full_limit_names_fullest_node_and_largest_user() {
+        let pages = [35, 39, 33].map(|used| page("connections", used, 40));
+        let pages = [(1, &*pages[0]), (2, &*pages[1]), (3, &*pages[2])];
+        let mut usage = thirty_teams();
+        let high = utilization(&pages, &usage);
+        assert_eq!(high.found, "connections: 39 of 40 on node 2, largest user `team-30` with 30");
+        usage.identities.truncate(1);
+        assert_eq!(utilization(&pages, &usage).found, "connections: 39 of 40 on node 2");
+    }
+
+    #[test]
+    fn rejected_identity_is_reported() {
+        let found = rejections(&thirty_teams()).expect("a finding").found;
+        assert_eq!(found, "rejected in the last minute: `team-17` for payload_bytes (35)");
+        assert_eq!(rejections(&Usage::default()), None);
+    }
+}

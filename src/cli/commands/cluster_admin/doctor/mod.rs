@@ -1,0 +1,137 @@
+//! `oarlock doctor`: checks this host or a running cluster, and gives advice for each problem.
+//!
+//! Its only side effect is a small temporary file in the data directory. Every check has a timeout,
+//! so that a hung disk or node produces a finding instead of blocking the command.
+
+mod capacity;
+mod certificates;
+mod clock_skew;
+mod cluster;
+mod disk;
+mod host;
+mod metric_alerts;
+mod metrics;
+
+use std::fmt::Write as _;
+use std::path::PathBuf;
+
+use clap::Args;
+use serde::Serialize;
+
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
+
+/// Maximum number of names in one finding.
+const NAMED_MAX: usize = 5;
+
+const EXAMPLES: &str = "\
+Without --config, checks the cluster at the endpoints: reachability, leader, quorum, alarms,
+members, versions, limits, rejected identities, JWT credentials that strangers can use, and the
+expiry of access tokens and certificates.
+
+With --config, checks this host for a node with that configuration: settings, disk, clocks,
+limits, certificates, authentication, peers and audit log. The node need not be running.
+
+Each finding is `pass`, `warn` (works, but needs attention) or `FAIL` (does not work, or puts
+a guarantee at risk). The exit code is 1 if a check fails, and otherwise 0.
+
+Examples:
+  oarlock doctor --config /etc/oarlock/oarlock.toml
+  oarlock doctor --endpoint 10.0.0.1:7400,10.0.0.2:7400 --output json";
+
+/// Check a cluster or this host for problems, and suggest fixes
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct DoctorArgs {
+    /// Check this host for a node with this configuration file, instead of the cluster
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+}
+
+/// The severity that `oarlock doctor` assigns to the result of one health check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Verdict {
+    Pass,
+    Warn,
+    Fail,
+}
+
+/// The result of one `oarlock doctor` health check: a verdict, what was observed, and advice on how
+/// to fix it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+struct Finding {
+    verdict: Verdict,
+    found: String,
+    /// The suggested remedy. `None` if the check passed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    advice: Option<String>,
+}
+
+impl Finding {
+    fn named(self, check: &'static str) -> Check {
+        Check { check, finding: self }
+    }
+}
+
+/// One entry in the report of `oarlock doctor`: the name of a health check and its result.
+#[derive(Debug, Serialize)]
+struct Check {
+    check: &'static str,
+    #[serde(flatten)]
+    finding: Finding,
+}
+
+fn pass(found: impl Into<String>) -> Finding {
+    Finding { verdict: Verdict::Pass, found: found.into(), advice: None }
+}
+
+fn warn(found: impl Into<String>, advice: impl Into<String>) -> Finding {
+    Finding { verdict: Verdict::Warn, found: found.into(), advice: Some(advice.into()) }
+}
+
+fn fail(found: impl Into<String>, advice: impl Into<String>) -> Finding {
+    Finding { verdict: Verdict::Fail, found: found.into(), advice: Some(advice.into()) }
+}
+
+/// The output of `oarlock doctor`: the result of every health check, and the numbers of warnings
+/// and failures.
+#[derive(Serialize)]
+struct DoctorReport {
+    findings: Vec<Check>,
+    warnings: usize,
+    failures: usize,
+}
+
+pub(crate) async fn run(globals: &GlobalArgs, args: DoctorArgs) -> Result<(), CliError> {
+    let findings = match &args.config {
+        Some(path) => host::examine(path, globals.authority()).await,
+        None => cluster::examine(globals).await,
+    };
+    let count = |verdict| findings.iter().filter(|it| it.finding.verdict == verdict).count();
+    let warnings = count(Verdict::Warn);
+    let failures = count(Verdict::Fail);
+    let findings = DoctorReport { findings, warnings, failures };
+    globals.show(&findings, described);
+    match failures {
+        0 => Ok(()),
+        1 => Err(CliError::refused("one check failed").with_result()),
+        many => Err(CliError::refused(format!("{many} checks failed")).with_result()),
+    }
+}
+
+fn described(findings: &DoctorReport) -> String {
+    let mut text = String::new();
+    for Check { check, finding } in &findings.findings {
+        let verdict = match finding.verdict {
+            Verdict::Pass => "pass",
+            Verdict::Warn => "warn",
+            Verdict::Fail => "FAIL",
+        };
+        let _ = writeln!(text, "{verdict}  {check:<14} {}", finding.found);
+        if let Some(advice) = &finding.advice {
+            let _ = writeln!(text, "      {:<14} -> {advice}", "");
+        }
+    }
+    text
+}

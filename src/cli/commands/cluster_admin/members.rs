@@ -1,0 +1,285 @@
+//! `oarlock members`: lists and changes the cluster membership. A change is retried until it is
+//! possible, with progress on stderr.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use clap::Subcommand;
+use futures_util::future::join_all;
+use oarlock_client::wire::{InvitationRequest, Members, MembersChanged};
+use oarlock_client::{Client, ClientError};
+use oarlock_service::members::{INVITATION_MS_MAX, INVITATION_MS_MIN};
+use tokio::time::timeout;
+
+use crate::cli::cluster::diagnosis::NODE_DEADLINE;
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::cluster::probe;
+use crate::cli::commands::cluster_admin::status;
+use crate::cli::commands::tables;
+use crate::cli::flags::duration::{self, ms};
+use crate::cli::output::time_format::span_ms;
+use crate::cli::{CliError, note};
+
+/// Time between two attempts of a membership change.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum time that a removal waits for another membership change to finish.
+const REMOVAL_MAX: Duration = Duration::from_secs(30);
+
+/// Timeout for querying the leader. Other nodes also list the members, but without their
+/// replication lag.
+const LEADER_DEADLINE: Duration = Duration::from_secs(3);
+
+/// Subcommands of `oarlock members`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum MembersCommand {
+    /// List the members, with their roles and replication lag
+    List,
+    /// Create a join token for a new node
+    ///
+    /// The join token is printed once and admits one node, which joins as a learner. Make the node
+    /// a voter with `oarlock members promote` or `oarlock members replace`.
+    ///
+    /// Example: oarlock members add --ttl 1h
+    Add {
+        /// ID of the new node; must be higher than all IDs used so far [default: the next ID]
+        #[arg(long, value_name = "N")]
+        id: Option<u64>,
+        /// Lifetime of the join token, at most 24h
+        #[arg(long, default_value = "15m", value_parser = duration::between(INVITATION_MS_MIN, INVITATION_MS_MAX))]
+        ttl: Duration,
+    },
+    /// Promote a learner to a voter, once it has caught up
+    ///
+    /// Example: oarlock members promote 4
+    Promote {
+        /// ID of the learner
+        id: u64,
+        /// Maximum time to wait for the change
+        #[arg(long, default_value = "10m", value_parser = duration::parse)]
+        within: Duration,
+    },
+    /// Remove a member permanently
+    ///
+    /// The node shuts down, and its ID can never be used again.
+    ///
+    /// Example: oarlock members remove 2
+    Remove {
+        /// ID of the member
+        id: u64,
+        /// Remove the member even if fewer than three voters remain, or too few of them are
+        /// reachable
+        #[arg(long)]
+        force: bool,
+    },
+    /// Remove a member and promote a learner in a single change
+    ///
+    /// Example: oarlock members replace 2 4
+    Replace {
+        /// ID of the member to remove
+        old: u64,
+        /// ID of the replacement, which must have joined the cluster
+        new: u64,
+        /// Maximum time to wait for the change
+        #[arg(long, default_value = "10m", value_parser = duration::parse)]
+        within: Duration,
+    },
+}
+
+pub(crate) async fn run(globals: &GlobalArgs, args: MembersCommand) -> Result<(), CliError> {
+    let client = globals.client();
+    match args {
+        MembersCommand::List => list(globals, &client).await?,
+        MembersCommand::Add { id, ttl } => {
+            let request = InvitationRequest { node_id: id, ttl_ms: Some(ms(ttl)) };
+            let invitation = client.invite(&request).await?;
+            globals.show(&invitation, |it| {
+                format!(
+                    "node {} can join within {}. In its configuration, set node_id = {}; with TLS, \
+                     install all files that `oarlock pki node {}` creates. Then run on that \
+                     host:\n\n  \
+                     OARLOCK_JOIN_TOKEN={} oarlock serve --config node{}.toml\n\n\
+                     This join token is shown only once, and admits one node. Keep it secret.\n",
+                    it.node_id,
+                    span_ms(it.expires_in_ms),
+                    it.node_id,
+                    it.node_id,
+                    it.join_token,
+                    it.node_id
+                )
+            });
+        }
+        MembersCommand::Promote { id, within } => {
+            let promoted = retry_change(within, || client.promote(id)).await?;
+            globals.show(&promoted, changed);
+        }
+        MembersCommand::Remove { id, force } => {
+            let removed = retry_change(REMOVAL_MAX, || client.remove_member(id, force)).await;
+            if let Err(failure) = removed {
+                return Err(may_be_forced(&client, id, force, failure).await);
+            }
+            globals.show(&removed?, changed);
+        }
+        MembersCommand::Replace { old, new, within } => {
+            let replaced = retry_change(within, || client.replace_member(old, new)).await?;
+            globals.show(&replaced, changed);
+        }
+    }
+    Ok(())
+}
+
+async fn list(globals: &GlobalArgs, client: &Client) -> Result<(), CliError> {
+    let mut members = members_from_leader(globals, client).await?;
+    // A leader that has lost its quorum still reports itself as the leader.
+    let has_quorum = match members.leader_id {
+        Some(_) => has_quorum(globals, client).await,
+        None => Some(false),
+    };
+    if has_quorum == Some(false) {
+        members.leader_id = None;
+    }
+    globals.draw(&members, tables::members, table);
+    match has_quorum {
+        Some(true) => {}
+        Some(false) => {
+            note("no leader with a quorum, so this list may be stale; see `oarlock status`");
+        }
+        None => note(
+            "cannot check that this list is current; run `oarlock status`, which requires the \
+             `inspect` permission",
+        ),
+    }
+    Ok(())
+}
+
+/// Fetches the member list from the leader, falling back to the first node that responds.
+async fn members_from_leader(
+    globals: &GlobalArgs,
+    client: &Client,
+) -> Result<Members, ClientError> {
+    let found = client.members().await?;
+    let is_the_leaders = |it: &Members| it.members.iter().any(|it| it.lag_entries.is_some());
+    if is_the_leaders(&found) {
+        return Ok(found);
+    }
+    let leader = found.members.iter().find(|member| Some(member.id) == found.leader_id);
+    // The leader may be reachable from here at a different address than the one it advertises.
+    let mut addresses = globals.addresses();
+    if !globals.has_gateway() {
+        addresses.extend(leader.map(|leader| leader.api_address.clone()));
+    }
+    let requests = addresses
+        .iter()
+        .map(async |address| globals.client_at(address, LEADER_DEADLINE).members().await.ok());
+    let results = join_all(requests).await.into_iter().flatten();
+    Ok(results.into_iter().find(is_the_leaders).unwrap_or(found))
+}
+
+/// Returns whether there is a leader with a quorum, or `None` if no node has told. One ready node
+/// proves that; otherwise all endpoints are queried.
+async fn has_quorum(globals: &GlobalArgs, client: &Client) -> Option<bool> {
+    match client.cluster().await {
+        Ok(cluster) if cluster.ready => Some(true),
+        // The `admin` permission lists the members, but does not include the cluster status.
+        Err(ClientError::Refused(problem)) if problem.status == 403 => {
+            is_any_node_ready(globals).await
+        }
+        Ok(_) | Err(_) => status::has_leader(globals).await,
+    }
+}
+
+/// Probes `/readyz`, which needs no permission. Returns `None` if no node responds.
+async fn is_any_node_ready(globals: &GlobalArgs) -> Option<bool> {
+    if !globals.is_direct() {
+        return None;
+    }
+    let addresses = globals.addresses();
+    let probes = addresses.iter().map(async |address| {
+        let probe = probe::get(address, "/readyz", globals.uses_tls());
+        let response = timeout(NODE_DEADLINE, probe).await.ok()?.ok()?;
+        match response.status().as_u16() {
+            200 => Some(true),
+            503 => Some(false),
+            _ => None,
+        }
+    });
+    join_all(probes).await.into_iter().flatten().max()
+}
+
+/// Suggests `--force` for a rejected removal, unless the member is the last voter, which cannot be
+/// removed at all.
+async fn may_be_forced(client: &Client, id: u64, force: bool, failure: CliError) -> CliError {
+    if failure.kind() != Some("quorum-at-risk") {
+        return failure;
+    }
+    let Ok(Members { members, .. }) = client.members().await else { return failure };
+    let is_left = members.iter().any(|member| member.voter && member.id != id);
+    if force || !is_left {
+        return failure
+            .with_message(format!("node {id} is the last voter and cannot be removed"))
+            .permanent();
+    }
+    failure.with_message(format!(
+        "removing node {id} would leave too few reachable voters to survive another failure; add \
+         and promote a member first, or use --force"
+    ))
+}
+
+/// Retries a membership change until it succeeds, fails with a non-transient error, or `within`
+/// elapses.
+async fn retry_change<T, F>(within: Duration, send: impl Fn() -> F) -> Result<T, CliError>
+where
+    F: Future<Output = Result<T, ClientError>>,
+{
+    let mut last_detail = String::new();
+    let requests = async {
+        loop {
+            match send().await {
+                Err(ClientError::Refused(problem)) if is_transient(&problem.kind) => {
+                    if last_detail != problem.detail {
+                        note(&format!("waiting: {}", problem.detail));
+                        last_detail.clone_from(&problem.detail);
+                    }
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+                response => return response,
+            }
+        }
+    };
+    match timeout(within, requests).await {
+        Ok(response) => Ok(response?),
+        Err(_) if last_detail.is_empty() => Err(CliError::unknown(
+            "timed out, and the change may have been applied; check with `oarlock members list`",
+        )),
+        Err(_) => Err(CliError::refused(format!("timed out waiting: {last_detail}"))),
+    }
+}
+
+fn is_transient(kind: &str) -> bool {
+    matches!(kind, "member-behind" | "members-busy")
+}
+
+fn changed(changed: &MembersChanged) -> String {
+    match changed.is_now.as_str() {
+        "voter" => format!("node {} is now a voter\n", changed.node_id),
+        _ => format!("node {} was removed permanently\n", changed.node_id),
+    }
+}
+
+fn table(members: &Members) -> String {
+    let mut text = format!("{:>6}  {:<8} {:<24} {:<24} BEHIND\n", "ID", "ROLE", "API", "PEERS");
+    for member in &members.members {
+        let role = match (members.leader_id == Some(member.id), member.voter) {
+            (true, _) => "leader",
+            (false, true) => "voter",
+            (false, false) => "learner",
+        };
+        let behind = member.lag_entries.map_or("-".to_owned(), |lag| lag.to_string());
+        let _ = writeln!(
+            text,
+            "{:>6}  {role:<8} {:<24} {:<24} {behind}",
+            member.id, member.api_address, member.peer_address
+        );
+    }
+    text
+}

@@ -1,0 +1,7 @@
+//! The commands with which an operator checks and changes a cluster: its health (`status`,
+//! `doctor`), its members and its leader.
+
+pub(crate) mod doctor;
+pub(crate) mod members;
+pub(crate) mod status;
+pub(crate) mod transfer_leadership;

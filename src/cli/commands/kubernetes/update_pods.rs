@@ -1,0 +1,246 @@
+//! `oarlock update-pods`: the upgrade hook of the Helm chart. It replaces the outdated pods of the
+//! `StatefulSet` `oarlock`, one at a time.
+//!
+//! The rolling update of Kubernetes can stop a second node while one is down, so the manifests turn
+//! it off. This command follows the same rules as the script `cluster/kubernetes/update`, which
+//! cannot run in a hook because the image has neither a shell nor `kubectl`:
+//!
+//! - A ready pod is replaced only while all pods have been ready for `minReadySeconds`.
+//! - A pod that is not ready may still vote, so it is replaced only if the others form a quorum.
+//! - Kubernetes reports the pods of a dead host as ready for almost a minute, so each node is also
+//!   queried directly.
+//! - Pods are evicted, not deleted, so the disruption budget covers a concurrent host drain.
+//!
+//! `helm rollback` can also lower the number of replicas by accident. The node of the removed pod
+//! then still counts towards the quorum, so the hook replaces no further pod.
+
+use std::time::Duration;
+
+use clap::Args;
+use hyper::StatusCode;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cli::cluster::probe;
+use crate::cli::commands::kubernetes::api_client::{
+    self, ApiServer, KubernetesArgs, KubernetesError, socket_address,
+};
+use crate::cli::flags::duration;
+use crate::cli::output::time_format::span;
+use crate::cli::{CliError, note};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout of the direct readiness check of a node.
+const READY_DEADLINE: Duration = Duration::from_secs(8);
+/// The port of `api_address` in the manifests.
+const API_PORT: u16 = 7400;
+
+/// Replace the outdated pods of a cluster in Kubernetes, one at a time, for the Helm chart
+#[derive(Debug, Args)]
+pub(crate) struct UpdatePodsArgs {
+    /// Namespace of the cluster
+    #[arg(long, value_parser = api_client::namespace)]
+    namespace: String,
+    /// Fail after this long without progress
+    #[arg(long, default_value = "10m", value_name = "TIME", value_parser = duration::parse)]
+    patience: Duration,
+    #[command(flatten)]
+    kubernetes: KubernetesArgs,
+}
+
+/// The pod of one node, as Kubernetes reports it.
+#[derive(Debug)]
+struct NodePod {
+    name: String,
+    uid: String,
+    address: String,
+    uses_tls: bool,
+    is_ready: bool,
+    is_outdated: bool,
+}
+
+/// The next action of a rolling update.
+#[derive(Debug, PartialEq, Eq)]
+enum UpdateStep {
+    Done,
+    /// Evict the pod with this index.
+    Evict(usize),
+    /// Wait for this obstacle to disappear.
+    Wait(String),
+}
+
+pub(crate) async fn run(args: UpdatePodsArgs) -> Result<(), CliError> {
+    let api = ApiServer::new(args.kubernetes)?;
+    let mut progress_at = Instant::now();
+    let mut obstacle = String::new();
+    while progress_at.elapsed() < args.patience {
+        let step = match advance(&api, &args.namespace).await {
+            Ok(step) => step,
+            Err(error) if error.is_permanent() => return Err(CliError::usage(error.to_string())),
+            Err(error) => UpdateStep::Wait(error.to_string()),
+        };
+        match step {
+            UpdateStep::Done => {
+                note("all pods are up to date and ready");
+                return Ok(());
+            }
+            UpdateStep::Evict(_) => progress_at = Instant::now(),
+            UpdateStep::Wait(why) if why != obstacle => {
+                note(&format!("waiting: {why}"));
+                obstacle = why;
+            }
+            UpdateStep::Wait(_) => {}
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Err(CliError::refused(format!(
+        "no progress for {}: {obstacle}; check `kubectl describe pod` and `kubectl logs`, and then \
+         run `helm rollback`, or `helm upgrade` with corrected values",
+        span(args.patience)
+    )))
+}
+
+/// Reads the pods, and evicts one if that is safe. Returns the step that it took.
+async fn advance(api: &ApiServer, namespace: &str) -> Result<UpdateStep, KubernetesError> {
+    let core = format!("/api/v1/namespaces/{namespace}");
+    let set_path = format!("/apis/apps/v1/namespaces/{namespace}/statefulsets/oarlock");
+    let set = api.get(&set_path).await?;
+    for (path, why) in signs_of_membership_change(&set) {
+        match api.get(&format!("{core}/{path}")).await {
+            Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => {}
+            Err(error) => return Err(error),
+            Ok(_) => return Ok(UpdateStep::Wait(why)),
+        }
+    }
+    let list_path = format!("{core}/pods?labelSelector=app.kubernetes.io%2Fname%3Doarlock");
+    let pods = node_pods(&set, &api.get(&list_path).await?);
+    let step = next_step(&set, &pods);
+    let UpdateStep::Evict(index) = step else { return Ok(step) };
+    for pod in pods.iter().filter(|pod| pod.is_ready) {
+        let is_ready = timeout(READY_DEADLINE, probe::is_ready(&pod.address, pod.uses_tls)).await;
+        if !is_ready.unwrap_or(false) {
+            return Ok(UpdateStep::Wait(format!("{} is not ready at {}", pod.name, pod.address)));
+        }
+    }
+    let NodePod { name, uid, .. } = &pods[index];
+    let eviction = json!({
+        "apiVersion": "policy/v1",
+        "kind": "Eviction",
+        "metadata": { "name": name },
+        "deleteOptions": { "preconditions": { "uid": uid } },
+    });
+    api.post(&format!("{core}/pods/{name}/eviction"), &eviction).await?;
+    note(&format!("{name} is being replaced"));
+    Ok(step)
+}
+
+/// Returns the objects that exist while the pods may differ from the voters, each with the remedy.
+/// The hook has no credential with which it could list the members.
+fn signs_of_membership_change(set: &Value) -> [(String, String); 2] {
+    let joining = "a pod that joins is ready before it votes: replace or promote it, then delete \
+                   secret/oarlock-join";
+    // Kubernetes keeps the volume of a pod that a lower number of replicas has removed.
+    let surplus = set["spec"]["replicas"].as_u64().unwrap_or_default() + 1;
+    let leaving = format!(
+        "the pod oarlock-{surplus} is gone, but its node may still vote: raise the replicas again, \
+         or run `oarlock members remove` and delete pvc/data-oarlock-{surplus}"
+    );
+    [
+        ("secrets/oarlock-join".to_owned(), joining.to_owned()),
+        (format!("persistentvolumeclaims/data-oarlock-{surplus}"), leaving),
+    ]
+}
+
+/// Returns the pods of a list that are not terminating.
+fn node_pods(set: &Value, list: &Value) -> Vec<NodePod> {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let node_pod = |pod: &Value| {
+        let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+        let revision = &pod["metadata"]["labels"]["controller-revision-hash"];
+        NodePod {
+            name: text(&pod["metadata"]["name"]),
+            uid: text(&pod["metadata"]["uid"]),
+            address: socket_address(&text(&pod["status"]["podIP"]), API_PORT),
+            uses_tls: oarlock_container(pod)["readinessProbe"]["httpGet"]["scheme"] == "HTTPS",
+            is_ready: conditions.any(|it| it["type"] == "Ready" && it["status"] == "True"),
+            is_outdated: *revision != set["status"]["updateRevision"],
+        }
+    };
+    let pods = list["items"].as_array().into_iter().flatten();
+    pods.filter(|pod| pod["metadata"]["deletionTimestamp"].is_null()).map(node_pod).collect()
+}
+
+/// Finds the container by name, because a service mesh may have inserted another before it.
+fn oarlock_container(pod: &Value) -> &Value {
+    let mut containers = pod["spec"]["containers"].as_array().into_iter().flatten();
+    containers.find(|it| it["name"] == "oarlock").unwrap_or(&Value::Null)
+}
+
+fn next_step(set: &Value, pods: &[NodePod]) -> UpdateStep {
+    if set["status"]["observedGeneration"] != set["metadata"]["generation"] {
+        return UpdateStep::Wait("Kubernetes has not read the new StatefulSet".to_owned());
+    }
+    let replicas = set["spec"]["replicas"].as_u64().unwrap_or_default();
+    let available = set["status"]["availableReplicas"].as_u64().unwrap_or_default();
+    let ready = pods.iter().filter(|pod| pod.is_ready).count() as u64;
+    let broken = pods.iter().rposition(|pod| pod.is_outdated && !pod.is_ready);
+    match broken {
+        Some(index) if 2 * ready > replicas => UpdateStep::Evict(index),
+        _ if ready != replicas || available != replicas => UpdateStep::Wait(format!(
+            "not all {replicas} pods have been ready for a while ({ready} are ready)"
+        )),
+        _ => {
+            pods.iter().rposition(|pod| pod.is_outdated).map_or(UpdateStep::Done, UpdateStep::Evict)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the step for three pods. Each word is a revision, with `!` if the pod is not ready
+    /// and `-` if it is terminating.
+    fn step(pods: &str, available: u64, observed_generation: u64) -> UpdateStep {
+        let set = json!({
+            "metadata": { "generation": 2 },
+            "spec": { "replicas": 3 },
+            "status": {
+                "observedGeneration": observed_generation,
+                "availableReplicas": available,
+                "updateRevision": "new",
+            },
+        });
+        let pod = |word: &str| {
+            let status = if word.ends_with('!') { "False" } else { "True" };
+            json!({
+                "metadata": {
+                    "labels": { "controller-revision-hash": word.trim_end_matches(['!', '-']) },
+                    "deletionTimestamp": word.ends_with('-').then_some("now"),
+                },
+                "status": { "conditions": [{ "type": "Ready", "status": status }] },
+            })
+        };
+        let list = json!({ "items": pods.split(' ').map(pod).collect::<Vec<_>>() });
+        next_step(&set, &node_pods(&set, &list))
+    }
+
+    #[test]
+    fn update_pods_evicts_only_if_a_quorum_remains() {
+        assert_eq!(step("old old old", 3, 2), UpdateStep::Evict(2));
+        assert_eq!(step("old old new", 3, 2), UpdateStep::Evict(1));
+        assert_eq!(step("old! old old", 2, 2), UpdateStep::Evict(0));
+        assert_eq!(step("new new new", 3, 2), UpdateStep::Done);
+        for (pods, available, observed_generation) in [
+            ("new new new", 3, 1),
+            ("old old old-", 3, 2),
+            ("old old new!", 2, 2),
+            ("old old new", 2, 2),
+            ("old! old! old", 1, 2),
+            ("new new new!", 2, 2),
+        ] {
+            let step = step(pods, available, observed_generation);
+            assert!(matches!(step, UpdateStep::Wait(_)), "{pods}: {step:?}");
+        }
+    }
+}

@@ -1,0 +1,439 @@
+//! The commands that create leases: `acquire`, for one or more locks, and `hand-over`.
+
+use std::convert::Infallible;
+use std::fmt::Write as _;
+use std::future::pending;
+use std::time::Duration;
+
+use clap::{Arg, Args};
+use oarlock_client::wire::{Lease, Leases, TtlMs, TtlScope, who};
+use oarlock_client::{Client, ClientError, request_id};
+use oarlock_core::limits;
+use tokio::time::sleep;
+
+use crate::cli::CliError;
+use crate::cli::cluster::caller::{Caller, default_owner, resolve_owner};
+use crate::cli::cluster::ci_build;
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::cluster::legacy::{self, RequestForm};
+use crate::cli::cluster::lock_request::{HolderLeaseKind, LockRequest};
+use crate::cli::cluster::named_holder::{OtherLeases, enclosing_leases};
+use crate::cli::cluster::waiting::{self, WaitEnd};
+use crate::cli::commands::locks::persistent;
+use crate::cli::flags::acquire_options::{AcquireOptionArgs, CI_WAIT};
+use crate::cli::flags::duration::{self, ms};
+use crate::cli::flags::holder::{HolderArgs, needed_by, quoted};
+use crate::cli::flags::mode::ModeArgs;
+use crate::cli::flags::parsers;
+use crate::cli::output::time_format::{compact, span_ms};
+use crate::cli::signals::{Signals, TERMINATION_SIGNALS};
+
+/// The default TTL of a lease without a named holder.
+const TTL: Duration = Duration::from_secs(30);
+/// Minimum interval between two renewals of a session.
+const RENEW_INTERVAL_MIN: Duration = Duration::from_millis(50);
+
+/// Acquire a lock and print its lease ID and fencing token
+///
+/// The lock is held until its TTL expires. Extend it with `oarlock renew`, and release it with
+/// `oarlock release`. To hold a lock while a command runs, use `oarlock run` instead. Multiple
+/// locks are acquired atomically: none of them is held during the wait.
+///
+/// With --as, the lock belongs to a named holder. Later commands use that name instead of the lease
+/// ID to run under the lock, renew it or release it. Acquiring again returns the same lease, and
+/// each use of the name renews all its locks.
+///
+/// If the name comes from `OARLOCK_AS`, --ttl and --forever neither shorten nor remove the TTL of
+/// the holder's other locks. The lock is still shared with parallel `oarlock acquire` and `oarlock
+/// run` commands that use the name, so unset the variable for a script that relies on mutual
+/// exclusion. Inside an `oarlock run`, the command joins locks that the holder already has, with a
+/// separate lease, and acquires other locks without the name.
+///
+/// Example: oarlock acquire deploy/prod --ttl 30s --wait 5m
+///
+/// Example: oarlock acquire deploy/prod --as "run 17" --ttl 15m --wait 2h
+#[derive(Debug, Args)]
+pub(crate) struct AcquireArgs {
+    /// Locks to acquire, such as deploy/prod
+    #[arg(required = true, value_name = "LOCK", value_parser = parsers::lock_name)]
+    names: Vec<String>,
+    #[command(flatten)]
+    lease: LeaseArgs,
+    /// Maximum time to wait for the lock. The default is 1h with --ci
+    #[arg(short, long, default_value = "0s", default_value_ifs = [("held", "true", "0s"), ("background", "true", "0s"), ("ci", "true", CI_WAIT)], value_name = "TIME", value_parser = duration::parse)]
+    wait: Duration,
+    /// With --as: fail if the named holder no longer has the lock, instead of acquiring it again
+    #[arg(long)]
+    held: bool,
+    /// With --as: join the queue and return immediately. The request stays queued for --ttl, and
+    /// `oarlock notify` reports the grant
+    #[arg(long, conflicts_with_all = ["wait", "held", "grace"])]
+    background: bool,
+    /// Label that other clients see as the owner. Unlike --as, it has no effect on locking [env:
+    /// `OARLOCK_OWNER`]
+    #[arg(long)]
+    owner: Option<String>,
+    #[command(flatten)]
+    mode: ModeArgs,
+    /// Lock-delay: keep the lock unavailable for this long if the lease expires or is
+    /// force-released
+    #[arg(long, value_name = "TIME", value_parser = duration::between(0, limits::LOCK_DELAY_MS_MAX))]
+    lock_delay: Option<Duration>,
+    /// Keep the queue position for this long if the connection is lost
+    #[arg(long, value_name = "TIME", value_parser = duration::between(0, limits::GRACE_MS_MAX))]
+    grace: Option<Duration>,
+    #[command(flatten)]
+    options: AcquireOptionArgs,
+}
+
+/// The lifetime and metadata of a lease.
+#[derive(Debug, Args)]
+struct LeaseArgs {
+    #[command(flatten)]
+    holder: HolderArgs,
+    /// Time until the lock expires unless it is renewed [default: 30s; with --as, the current TTL
+    /// of the holder, or 15m]
+    #[arg(long, value_name = "TIME", value_parser = duration::parse, conflicts_with_all = ["forever", "session"])]
+    ttl: Option<Duration>,
+    /// Hold the lock without a TTL, until it is released or force-released
+    #[arg(long, conflicts_with = "session")]
+    forever: bool,
+    /// Attach the lock to this session instead of giving it a TTL. The session is renewed while the
+    /// command waits
+    #[arg(long, value_name = "ID", conflicts_with = "as")]
+    session: Option<String>,
+    /// Request ID that makes retries safe: a retry with the same UUID does not create a second
+    /// lease. Also pass --owner, because the default owner contains the process ID
+    #[arg(long, value_name = "UUID")]
+    request_id: Option<String>,
+    /// Metadata shown to other clients, such as a link to the job. Can be repeated
+    #[arg(long = "metadata", value_name = "KEY=VALUE", value_parser = key_value)]
+    metadata: Vec<(String, String)>,
+}
+
+impl LeaseArgs {
+    /// Returns the holder name. `--session` overrides a name that is inherited from the
+    /// environment.
+    fn holder(&self) -> Result<Option<String>, CliError> {
+        if self.session.is_some() { Ok(None) } else { self.holder.name() }
+    }
+
+    /// Returns a request with the lifetime, metadata and request id that the flags select.
+    /// `is_persistent` means that a named holder keeps the leases.
+    fn to_request(&self, is_persistent: bool) -> Result<LockRequest, CliError> {
+        let ttl_ms = self.ttl_ms(is_persistent)?;
+
+        // A script that only inherits the name must not change the TTL of the holder's other locks.
+        let is_ttl_for_lock_only =
+            is_persistent && self.holder.given.is_none() && ttl_ms != TtlMs::Absent;
+        Ok(LockRequest {
+            ttl_ms,
+            ttl_scope: is_ttl_for_lock_only.then_some(TtlScope::Lock),
+            session_id: self.session.clone(),
+            request_id: self.request_id.clone(),
+            metadata: self.metadata.iter().cloned().collect(),
+            ..LockRequest::default()
+        })
+    }
+
+    fn ttl_ms(&self, is_persistent: bool) -> Result<TtlMs, CliError> {
+        if self.forever {
+            return Ok(TtlMs::Forever);
+        }
+        if self.session.is_some() {
+            return Ok(TtlMs::Absent);
+        }
+        if !is_persistent {
+            return checked_ttl(self.ttl.unwrap_or(TTL), limits::TTL_MS_MAX);
+        }
+        match self.ttl {
+            Some(ttl) => checked_ttl(ttl, limits::MAX_HOLD_MS_MAX),
+            // The default depends on the holder, so it is left to the server.
+            None => Ok(TtlMs::Absent),
+        }
+    }
+}
+
+pub(crate) fn key_value(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+/// Validates `--ttl`, whose upper bound depends on `--as`.
+fn checked_ttl(ttl: Duration, max_ms: u64) -> Result<TtlMs, CliError> {
+    if (limits::TTL_MS_MIN..=max_ms).contains(&ms(ttl)) {
+        return Ok(TtlMs::Ms(ms(ttl)));
+    }
+    let [min, max, longest, given] =
+        [limits::TTL_MS_MIN, limits::TTL_MS_MAX, limits::MAX_HOLD_MS_MAX, ms(ttl)].map(compact);
+    Err(CliError::usage(format!(
+        "--ttl must be between {min} and {max} ({longest} with --as), not {given}"
+    )))
+}
+
+impl AcquireArgs {
+    fn into_request(self, is_persistent: bool) -> Result<LockRequest, CliError> {
+        Ok(LockRequest {
+            names: self.names,
+            mode: Some(self.mode),
+            lock_delay: self.lock_delay,
+            options: self.options,
+            owner: self.owner,
+            must_be_held: self.held,
+            wait_ms: Some(ms(self.wait)),
+            grace: self.grace,
+            is_background: self.background,
+            ..self.lease.to_request(is_persistent)?
+        })
+    }
+}
+
+pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Result<(), CliError> {
+    let client = globals.client();
+
+    // `--held` requests no new grant, so the order of builds does not apply.
+    let AcquireArgs { names, mode, held, owner, options, lease, .. } = &mut args;
+    let ordered = if *held { None } else { options.ordered(names, mode.mode()) };
+    ci_build::complete(&client, ordered, owner.as_deref(), options, &mut lease.metadata).await?;
+
+    // A script that runs under `oarlock run` may be unaware of the inherited name, and releases its
+    // own leases. It joins the holder's locks instead of making them persistent.
+    let holder_name = args.lease.holder()?;
+    let is_inherited = args.lease.holder.given.is_none();
+    let needs_name = args.held || args.background;
+    let only_joins = is_inherited && !needs_name && !enclosing_leases().is_empty();
+    if !only_joins && let Some(name) = &holder_name {
+        return acquire_persistent(globals, &client, args, name).await;
+    }
+    if needs_name {
+        return Err(needed_by(if args.held { "--held" } else { "--background" }));
+    }
+
+    args.wait = args.wait.min(Duration::from_millis(limits::LONG_WAIT_MS_MAX));
+    let request = args.into_request(false)?;
+    let joined = match holder_name {
+        Some(name) => join(globals, &client, name, request.clone()).await?,
+        None => None,
+    };
+    let leases = match joined {
+        Some(leases) => leases,
+        None => acquire_leases(globals, &client, request).await?,
+    };
+
+    match leases.as_slice() {
+        [lease] => globals.show(lease, granted),
+        _ => globals.show(&Leases { leases }, all_granted),
+    }
+    Ok(())
+}
+
+/// Acquires persistent locks, which the named holder keeps after this process exits.
+async fn acquire_persistent(
+    globals: &GlobalArgs,
+    client: &Client,
+    args: AcquireArgs,
+    name: &str,
+) -> Result<(), CliError> {
+    let caller = Caller::new(globals, args.owner.clone(), Some(name.to_owned()));
+    let mut request = args.into_request(true)?;
+    request.set_caller(&caller);
+
+    let undo_advice = format!("`oarlock release --as {}` releases all of them", quoted(name));
+    legacy::with_fallback(client, async |sender, form| {
+        let holder = sender.holder(name);
+        let request = match form {
+            RequestForm::Current => request.clone(),
+            RequestForm::Legacy => legacy::downgrade_persistent(&holder, &request).await?,
+        };
+        let describe = |lease: &Lease| persistent::granted(lease, name);
+        persistent::take(globals, &holder, &request, describe, &undo_advice).await
+    })
+    .await
+}
+
+/// Joins the locks of the holder as a nested `oarlock run` would. Returns `None` if the holder has
+/// none of them: the leases must then outlive the pipeline, so they are acquired without its name.
+async fn join(
+    globals: &GlobalArgs,
+    client: &Client,
+    holder_name: String,
+    mut request: LockRequest,
+) -> Result<Option<Vec<Lease>>, CliError> {
+    let holder = client.holder(&holder_name);
+    let others = OtherLeases::read(&holder, &[]).await?;
+    if !request.names.iter().any(|lock| others.cover(lock)) {
+        return Ok(None);
+    }
+
+    // A command-scoped lease needs a TTL.
+    request.holder = Some(holder_name);
+    request.lease_kind = HolderLeaseKind::Inherited;
+    if request.ttl_ms == TtlMs::Forever {
+        request.ttl_ms = TtlMs::Ms(limits::TTL_MS_MAX);
+    }
+
+    legacy::with_fallback(client, async |sender, form| {
+        if form == RequestForm::Current {
+            return acquire_leases(globals, sender, request.clone()).await.map(Some);
+        }
+        let leases = acquire_leases(globals, sender, legacy::downgrade(&request)).await?;
+        let is_shared = legacy::joined_parallel_command(&holder, &leases).await;
+        if matches!(is_shared, Ok(false)) {
+            return Ok(Some(leases));
+        }
+
+        // A parallel command shares the grant, or may do so if the check has failed.
+        for lease in &leases {
+            client.release(&lease.lease_id).await?;
+        }
+        is_shared?;
+        Ok(None)
+    })
+    .await
+}
+
+/// Acquires ordinary, non-persistent leases.
+async fn acquire_leases(
+    globals: &GlobalArgs,
+    client: &Client,
+    mut request: LockRequest,
+) -> Result<Vec<Lease>, CliError> {
+    // The id is generated here, so that the error after a lost response can show it to the user.
+    let is_new = request.request_id.is_none();
+    let mut retry_flags =
+        format!("--request-id {}", request.request_id.get_or_insert_with(request_id));
+
+    // With a session, the server defaults to the session's owner.
+    let may_wait = request.wait_ms > Some(0);
+    if request.owner.is_none() && request.session_id.is_none() {
+        // The default owner may contain this process id, and a manual retry must send the same
+        // owner.
+        let owner = request.owner.insert(default_owner(globals));
+        if may_wait {
+            resolve_owner(client, owner).await;
+        }
+        let _ = write!(retry_flags, " --owner {}", quoted(owner));
+    }
+
+    let session_id = if may_wait { request.session_id.clone() } else { None };
+    let mut signals = Signals::of(&TERMINATION_SIGNALS);
+    let interrupted = async { Some(signals.next().await) };
+    let wait_end = tokio::select! {
+        wait_end = waiting::acquire(client, &request, is_new, |_| {}, interrupted) => wait_end,
+        never = keep_alive(client, session_id) => match never {},
+    };
+
+    match wait_end {
+        WaitEnd::Granted(leases, _) => Ok(leases),
+        WaitEnd::Failed(failed) if matches!(failed.error, ClientError::Unknown(_)) => {
+            Err(with_retry_advice(failed.error, &retry_flags))
+        }
+        WaitEnd::Failed(failed) => Err(request.failure(failed)),
+        // `acquire` exits with 128 plus the signal number instead of terminating by the signal.
+        WaitEnd::Interrupted(error) => Err(CliError { signal: None, ..error }),
+    }
+}
+
+/// Keeps the session of a waiting request alive. The calling script is blocked on this command and
+/// may be unable to renew the session itself.
+async fn keep_alive(client: &Client, session_id: Option<String>) -> Infallible {
+    let Some(session_id) = session_id else { return pending().await };
+    loop {
+        // Errors are ignored, because the acquire request fails if the session has ended.
+        let ttl_ms = client.renew_session(&session_id).await.map_or(0, |session| session.ttl_ms);
+        sleep(Duration::from_millis(ttl_ms / 3).max(RENEW_INTERVAL_MIN)).await;
+    }
+}
+
+/// If the outcome is unknown, adds the flags with which the command can be retried idempotently.
+fn with_retry_advice(error: ClientError, retry_flags: &str) -> CliError {
+    match error {
+        ClientError::Unknown(_) => CliError::unknown(format!(
+            "{error}; to retry safely, run the command again with {retry_flags}"
+        )),
+        error => error.into(),
+    }
+}
+
+/// Formats a lease. `whose` describes the holder, for example "yours".
+fn described(lease: &Lease, whose: &str) -> String {
+    let left = lease
+        .remaining_ms
+        .map_or_else(|| "until released".to_owned(), |ms| format!("for {}", span_ms(ms)));
+    format!(
+        "{} is {whose} {left}\n  lease  {}\n  token  {}\n",
+        lease.lock, lease.lease_id, lease.token
+    )
+}
+
+pub(crate) fn granted(lease: &Lease) -> String {
+    format!("{}release it: oarlock release {}\n", described(lease, "yours"), lease.lease_id)
+}
+
+fn all_granted(granted: &Leases) -> String {
+    let leases = granted.leases.iter().map(|lease| described(lease, "yours"));
+    leases.chain(["release each: oarlock release LEASE\n".to_owned()]).collect()
+}
+
+/// Transfer a lock that you hold to another owner
+///
+/// Atomically ends your lease and grants a new one with a new fencing token, ahead of all waiters.
+/// Pass the printed lease ID to the new owner. With --as, the lock goes to that named holder, which
+/// needs no lease ID.
+///
+/// Example: oarlock hand-over LEASE --owner blue --ttl 10m
+#[derive(Debug, Args)]
+#[command(mut_args = with_recipient_help)]
+pub(crate) struct HandOverArgs {
+    /// Lease ID, as printed by `oarlock acquire`
+    #[arg(value_name = "LEASE", value_parser = parsers::lease_id)]
+    lease_id: String,
+    /// New owner. Required unless --as or --session is given
+    #[arg(long)]
+    owner: Option<String>,
+    #[command(flatten)]
+    lease: LeaseArgs,
+}
+
+/// Replaces the shared help of `--as`, which here names the recipient and not the caller.
+fn with_recipient_help(option: Arg) -> Arg {
+    if option.get_id() != "as" {
+        return option;
+    }
+    option.help(
+        "Named holder that receives the lock, such as \"run 17\". With --owner or --session, the \
+         variable is ignored [env: `OARLOCK_AS`]",
+    )
+}
+
+pub(crate) async fn hand_over(globals: &GlobalArgs, args: HandOverArgs) -> Result<(), CliError> {
+    // `OARLOCK_AS` is the name of the calling job, so it does not apply if `--owner` specifies the
+    // recipient.
+    let holder =
+        if args.owner.is_some() { args.lease.holder.given.clone() } else { args.lease.holder()? };
+    if holder.is_none() && args.owner.is_none() && args.lease.session.is_none() {
+        return Err(CliError::usage("specify who receives the lock: --owner, --as or --session"));
+    }
+
+    // The id is generated here, so that the error after a lost response can show it to the user.
+    let mut request = args.lease.to_request(holder.is_some())?;
+    request.owner = args.owner;
+    request.holder = holder;
+    let retry_flags =
+        format!("--request-id {}", request.request_id.get_or_insert_with(request_id));
+
+    let (lease, _) = legacy::with_fallback(&globals.client(), async |sender, form| {
+        let request = match form {
+            RequestForm::Current => request.clone(),
+            RequestForm::Legacy => legacy::downgrade_hand_over(sender, &request).await?,
+        };
+        let result = sender.hand_over_with_terms(&args.lease_id, request.to_hand_over()).await;
+        result.map_err(|error| with_retry_advice(error, &retry_flags))
+    })
+    .await?;
+
+    globals.show(&lease, |lease| {
+        described(lease, &format!("{}'s", who(&lease.owner, &lease.metadata)))
+    });
+    Ok(())
+}

@@ -1,0 +1,154 @@
+//! `oarlock force-release`: revokes a lock from its holders, or removes one of its waiters.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+use oarlock_client::wire::{ForceReleased, InspectedLock};
+use oarlock_core::ids::WaiterId;
+use oarlock_core::limits;
+use oarlock_text::text;
+use tokio::time::timeout;
+
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::flags::duration;
+use crate::cli::flags::duration::ms;
+use crate::cli::flags::holder::quoted;
+use crate::cli::flags::parsers::lock_name;
+use crate::cli::output::escape::escape_line;
+use crate::cli::output::rejection::DelayCause;
+use crate::cli::output::time_format::span_ms;
+
+/// Maximum time that reading the previous state of the lock may delay the force release.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Revoke a lock from its holder, or remove a waiter from its queue
+///
+/// Requires the `force` permission. The former holder may still be working, so a lock-delay
+/// follows: no client can acquire the lock until the revoked lease would have expired. A lease
+/// without expiry is followed only by the lock-delay that its holder set, which is none by default.
+///
+/// If you know that the holder has stopped, pass --lock-delay 0s. With the fencing token of the
+/// last holder, this also ends a lock-delay or minimum hold time that is already running. If
+/// another client has acquired the lock in the meantime, nothing changes.
+///
+/// Example: oarlock force-release deploy/prod --token 4711 --reason "runner 7 hangs"
+///
+/// Example: oarlock force-release deploy/prod --waiter 9f3c0a7be214 --reason "stuck pipeline"
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("target").args(["token", "all", "waiter"]).required(true))]
+pub(crate) struct ForceReleaseArgs {
+    /// Name of the lock
+    #[arg(value_parser = lock_name)]
+    name: String,
+    /// Revoke only the grant with this fencing token, as shown by `oarlock inspect`
+    #[arg(long)]
+    token: Option<u64>,
+    /// Revoke all grants, including any made since you inspected the lock
+    #[arg(long)]
+    all: bool,
+    /// Remove the waiter with this ID, as shown by `oarlock inspect`, from all its queues
+    #[arg(long, value_name = "ID", value_parser = waiter_id, conflicts_with = "lock_delay")]
+    waiter: Option<WaiterId>,
+    /// Reason, which is sent to the affected client and recorded in the audit log
+    #[arg(long)]
+    reason: String,
+    /// Time until the lock can be acquired again [default: the remaining time of the lease, or its
+    /// own lock-delay if that is longer or the lease has no expiry]
+    #[arg(long, value_parser = duration::between(0, limits::LOCK_DELAY_MS_MAX))]
+    lock_delay: Option<Duration>,
+}
+
+fn waiter_id(given: &str) -> Result<WaiterId, String> {
+    text::value(given).to_lowercase().parse::<WaiterId>().map_err(|invalid| invalid.0)
+}
+
+pub(crate) async fn force_release(
+    globals: &GlobalArgs,
+    args: ForceReleaseArgs,
+) -> Result<(), CliError> {
+    let ForceReleaseArgs { name, token, waiter, reason, lock_delay, .. } = &args;
+    let client = globals.client();
+    // The response does not say whether `--lock-delay` replaced a delay that was already running.
+    let before = match lock_delay {
+        Some(_) => timeout(INSPECT_TIMEOUT, client.inspect_all(name, false))
+            .await
+            .ok()
+            .and_then(Result::ok),
+        None => None,
+    };
+    let forced = match waiter {
+        Some(id) => client.remove_waiter(name, &id.to_string(), reason).await?,
+        None => client.force_release(name, *token, reason, lock_delay.map(ms)).await?,
+    };
+    // Show the resulting state, because the lock-delay may be longer than the operator expects.
+    let state = client.inspect_all(name, false).await.ok();
+    globals.show(&forced, |forced| describe(&args, forced, before.as_ref(), state.as_ref()));
+    Ok(())
+}
+
+fn describe(
+    args: &ForceReleaseArgs,
+    forced: &ForceReleased,
+    before: Option<&InspectedLock>,
+    state: Option<&InspectedLock>,
+) -> String {
+    let result = match (args.waiter, forced.released.len()) {
+        (Some(id), 0) => format!("waiter {id} is not in the queue; nothing was removed"),
+        (Some(id), _) => format!("removed waiter {id}"),
+        (None, 0) => {
+            format!("no matching holder to release; {}", delay_effect(args, before, state))
+        }
+        (None, 1) => "force-released 1 holder".to_owned(),
+        (None, count) => format!("force-released {count} holders"),
+    };
+    let mut text = format!("{}: {result}\n", forced.lock);
+    let Some(state) = state else { return text };
+    if let Some(why) = &state.lock.why {
+        let _ = writeln!(text, "  now: {}", escape_line(&why.text));
+    }
+    if let (None, Some(target)) = (args.waiter, lock_delay_target(state)) {
+        let _ = writeln!(
+            text,
+            "  once the former holder has stopped, you can end the lock-delay: \
+             oarlock force-release {} {target} --reason TEXT --lock-delay 0s",
+            quoted(&forced.lock)
+        );
+    }
+    text
+}
+
+/// Describes what `--lock-delay` did in a force release that revoked no grant.
+fn delay_effect(
+    args: &ForceReleaseArgs,
+    before: Option<&InspectedLock>,
+    after: Option<&InspectedLock>,
+) -> String {
+    let Some(chosen_ms) = args.lock_delay.map(ms) else { return "nothing changed".to_owned() };
+    let (Some(before), Some(after)) = (before, after) else {
+        return "--lock-delay may have replaced a running lock-delay or minimum hold time"
+            .to_owned();
+    };
+    let left_ms = |state: &InspectedLock| state.lock.why.as_ref()?.reopens_in_ms;
+    let is_target = args.all || !before.lock.held && before.lock.last_token == args.token;
+    // A cluster at an old feature level leaves a running delay in place.
+    let is_applied = is_target && left_ms(after).unwrap_or(0) <= chosen_ms;
+    let delay = DelayCause::of(before).name();
+    match chosen_ms {
+        _ if left_ms(before).is_none() || !is_applied => "--lock-delay had no effect".to_owned(),
+        0 => format!("--lock-delay ended the {delay}"),
+        _ => format!("--lock-delay changed the rest of the {delay} to {}", span_ms(chosen_ms)),
+    }
+}
+
+/// Returns the option that ends the current lock-delay without affecting a holder. There is none
+/// while a shared lock has other holders.
+fn lock_delay_target(state: &InspectedLock) -> Option<String> {
+    let lock = &state.lock;
+    // A cluster below feature level 7 reports only that the lock is unavailable, not why.
+    let delay_ms = state.lock_delay_ms.or(lock.why.as_ref()?.reopens_in_ms)?;
+    let token = lock.last_token?;
+    let is_in_lock_delay = delay_ms > 0 && !lock.held && !state.in_shortest_hold;
+    is_in_lock_delay.then(|| format!("--token {token}"))
+}

@@ -1,0 +1,106 @@
+//! `oarlock history`: shows the past grants of a lock.
+
+pub(crate) mod timeline;
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use clap::Args;
+use oarlock_client::wire::{PastGrant, who};
+
+use crate::cli::CliError;
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::commands::tables;
+use crate::cli::flags::duration;
+use crate::cli::flags::parsers::covered;
+use crate::cli::output::escape::escape_line;
+use crate::cli::output::owners;
+use crate::cli::output::screen::Screen;
+use crate::cli::output::time_format::compact;
+
+/// Show who held a lock, when, and how each grant ended
+///
+/// Example: oarlock history deploy/prod
+///
+/// Example: oarlock history deploy/ --timeline
+#[derive(Debug, Args)]
+pub(crate) struct HistoryArgs {
+    /// Name of the lock. With --timeline, also a prefix that ends in a slash, or / for all locks
+    #[arg(required_unless_present = "token", conflicts_with = "token", value_parser = covered)]
+    name: Option<String>,
+    /// Draw holders, waiters and freezes on a timeline
+    #[arg(long, conflicts_with_all = ["token", "limit", "before"])]
+    timeline: bool,
+    /// Maximum time range of the timeline
+    #[arg(long, value_name = "TIME", default_value = "6h", requires = "timeline", value_parser = duration::between(60_000, 31 * 86_400_000))]
+    last: Duration,
+    /// Show the grant with this fencing token, of any lock
+    #[arg(long)]
+    token: Option<u64>,
+    /// Show at most N grants
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    limit: u32,
+    /// Show the next page: the grants before this fencing token
+    #[arg(long, value_name = "TOKEN", conflicts_with = "token")]
+    before: Option<u64>,
+}
+
+pub(crate) async fn history(globals: &GlobalArgs, args: HistoryArgs) -> Result<(), CliError> {
+    let client = globals.client();
+    match (args.name, args.token) {
+        (_, Some(token)) => {
+            let grant = client.grant_of_token(token).await?;
+            globals.show(&grant, |grant| format!("{}\n{}", grant.lock, grants(&[grant])));
+        }
+        (Some(name), None) if args.timeline => timeline::show(globals, &name, args.last).await?,
+        (Some(name), None) if name.ends_with('/') => {
+            return Err(CliError::usage(
+                "history requires the name of one lock; for all locks under a prefix, add \
+                 --timeline",
+            ));
+        }
+        (Some(name), None) => {
+            let page = client.history(&name, args.before, args.limit).await?;
+            if let (Some(screen), false) = (globals.screen(), page.grants.is_empty()) {
+                Screen::print(&tables::history(&page, &screen));
+                return Ok(());
+            }
+            globals.show(&page, |page| {
+                if page.grants.is_empty() {
+                    return format!("no history for {}\n", page.lock);
+                }
+                let mut text = grants(&page.grants.iter().collect::<Vec<_>>());
+                if let Some(next) = page.next {
+                    let _ = writeln!(text, "more: --before {next}");
+                }
+                text
+            });
+        }
+        (None, None) => return Err(CliError::usage("specify a lock or --token")),
+    }
+    Ok(())
+}
+
+/// Formats the plain text table that scripts parse. It keeps the columns of the first release;
+/// build and reason appear only on a terminal. The verified subject of a workload ends its line.
+fn grants(grants: &[&PastGrant]) -> String {
+    let row = |[token, owner, since, held, ended]: [&str; 5]| {
+        let line = format!("{token:>10}  {owner:<24} {since:<26} {held:<14} {ended}");
+        format!("{}\n", escape_line(&line))
+    };
+    let mut text = row(["TOKEN", "OWNER", "SINCE", "HELD", "ENDED"]);
+    for grant in grants {
+        let how = grant.how.as_deref().unwrap_or("still held");
+        let reason = grant.reason.as_ref().map_or(String::new(), |why| format!(": {why}"));
+        let workload = owners::workload(&grant.metadata);
+        let origin = if workload.is_empty() { workload } else { format!("  ({workload})") };
+        text += &row([
+            &grant.token.to_string(),
+            &who(&grant.owner, &grant.metadata),
+            &grant.since,
+            &compact(grant.held_ms),
+            &format!("{how}{reason}{origin}"),
+        ]);
+    }
+    text
+}

@@ -1,0 +1,217 @@
+//! `oarlock notify`: posts lock events to a webhook.
+//!
+//! ```text
+//! event watch --+
+//!               +--> notifications --> webhook     (only the instance that holds the lock)
+//! list scan ----+                         | accepted
+//!                                         v
+//!                       cursor, stored as the lock's value --> next instance
+//! ```
+//!
+//! Multiple instances can run for high availability. They elect the one that posts by acquiring a
+//! lock. That instance stores the last posted revision, the cursor, as the value of the lock, and
+//! its successor resumes from there.
+//!
+//! Delivery is at least once: a crash between the webhook's response and the write of the cursor
+//! causes duplicates. Notifications are not buffered. While the webhook is failing, the watch is
+//! not read, and it resumes later at the same revision. If the cluster has discarded those events
+//! by then, a gap notification is posted.
+//!
+//! `watcher` and `thresholds` decide what to report, `message` and `payload` format it, and
+//! `webhook` delivers it. `permissions` chooses the lock, `cursor` stores the progress, and
+//! `lockless` keeps posting while the lock is blocked.
+
+mod cursor;
+mod lockless;
+mod message;
+mod payload;
+mod permissions;
+mod thresholds;
+mod watcher;
+mod webhook;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use oarlock_client::{Client, LockGuard, request_id};
+use oarlock_core::limits::MAX_HOLD_MS_MAX;
+use tokio::time::{sleep, timeout};
+
+use crate::cli::cluster::caller::{default_owner, resolve_owner};
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::flags::{duration, parsers};
+use crate::cli::output::escape::escape_line;
+use crate::cli::output::rejection::{PERMANENT, held_by};
+use crate::cli::{CliError, note, stop_signal};
+
+use lockless::INSTANCE_KEY;
+use payload::PayloadFormat;
+use watcher::EventWatcher;
+use webhook::Webhook;
+
+/// The prefix of all notifier locks. Their events cause no notifications.
+const LOCK_PREFIX: &str = "oarlock/notify/";
+/// The TTL of the notifier's lock, which bounds how long a dead instance holds it.
+const TTL: Duration = Duration::from_secs(15);
+/// Time before a failed request to the cluster is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time spent on releasing the lock.
+const RELEASE_MAX: Duration = Duration::from_secs(2);
+
+/// Post lock events to a chat or another webhook
+///
+/// Reports freezes, force releases, expired leases, overrides, and long waits and holds. For high
+/// availability, run two instances: they use a lock to elect the one that posts, and the standby
+/// resumes where the other stopped. If a freeze or another program blocks that lock, one instance
+/// reports this and posts without the lock.
+///
+/// Example: oarlock notify prod/ --to-file hook-url.txt --format slack --waiting 10m --held 24h
+#[derive(Debug, Args)]
+pub(crate) struct NotifyArgs {
+    /// Report only locks with this name prefix
+    #[arg(default_value = "", value_parser = parsers::prefix)]
+    prefix: String,
+    /// File that contains the secret webhook URL [env: `OARLOCK_WEBHOOK`, with the URL itself]
+    #[arg(long, value_name = "FILE")]
+    to_file: Option<PathBuf>,
+    /// Payload format of the webhook
+    #[arg(long, value_enum, default_value_t = PayloadFormat::Json)]
+    format: PayloadFormat,
+    /// Comma-separated events to report
+    #[arg(
+        long,
+        value_name = "EVENTS",
+        value_enum,
+        value_delimiter = ',',
+        default_value = "frozen,thawed,forced,expired,override,granted"
+    )]
+    on: Vec<EventFilter>,
+    /// Report locks with a waiter that has been queued for this long
+    #[arg(long, value_name = "TIME", value_parser = duration::between(1_000, MAX_HOLD_MS_MAX))]
+    waiting: Option<Duration>,
+    /// Report locks that have been held for this long, and again each day
+    #[arg(long, value_name = "TIME", value_parser = duration::between(1_000, MAX_HOLD_MS_MAX))]
+    held: Option<Duration>,
+    /// Lock that elects the posting instance [default: one per prefix and URL, under
+    /// `oarlock/notify/`]
+    #[arg(long, value_name = "NAME", value_parser = parsers::lock_name)]
+    lock: Option<String>,
+    /// Print new notifications instead of posting them
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// A value of `oarlock notify --on`: a kind of lock event to post to the webhook.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum EventFilter {
+    /// A freeze starts
+    Frozen,
+    /// A freeze is lifted or ends
+    Thawed,
+    /// A lock is force-released
+    Forced,
+    /// A lease expires or reaches its maximum hold time
+    Expired,
+    /// A client overrides a freeze or a newer build number
+    Override,
+    /// A background waiter acquires its lock, or leaves the queue without it
+    Granted,
+}
+
+pub(crate) async fn run(globals: &GlobalArgs, notify: NotifyArgs) -> Result<(), CliError> {
+    if notify.prefix.contains("://") {
+        return Err(CliError::usage(
+            "the argument must be a lock prefix, not a URL; put the webhook URL in a file, and \
+             pass the file with --to-file",
+        ));
+    }
+    let client = globals.client();
+    let stopped = stop_signal();
+    tokio::pin!(stopped);
+    if notify.dry_run {
+        let watcher = EventWatcher::new(&client, &notify, None, LOCK_PREFIX);
+        return tokio::select! {
+            () = stopped => Ok(()),
+            failure = watcher.follow(None) => Err(failure),
+        };
+    }
+    let webhook = Webhook::open(notify.to_file.as_deref(), notify.format)?;
+    let mark = webhook.mark(&notify.prefix);
+    let own = tokio::select! {
+        () = &mut stopped => return Ok(()),
+        own = retry(|| permissions::choose_lock(&client, &notify, &mark)) => own?,
+    };
+    let watcher = EventWatcher::new(&client, &notify, Some(&webhook), &own);
+    let instance = request_id();
+    loop {
+        let election = tokio::select! {
+            () = &mut stopped => Ok(None),
+            guard = election(&client, &own, default_owner(globals), &instance) => guard.map(Some),
+            failure = lockless::post_without_lock(&watcher, &instance) => Err(failure),
+        };
+        let Ok(Some(guard)) = election else {
+            // Leave the queue, so that the lock is not granted to an instance that has exited.
+            let _ = timeout(RELEASE_MAX, client.given_back()).await;
+            return election.map(drop);
+        };
+        let lease_id =
+            guard.leases().first().map(|lease| lease.lease_id.clone()).unwrap_or_default();
+        let ended = tokio::select! {
+            () = &mut stopped => None,
+            // Abandon any pending webhook request, because another instance may already be posting
+            // it.
+            lost = guard.lost() => Some(CliError::refused(format!("lost the lock {own}: {lost}"))),
+            failure = watcher.work(&lease_id) => Some(failure),
+        };
+        // The lock may have been lost already.
+        let _ = timeout(RELEASE_MAX, guard.release()).await;
+        let Some(failure) = ended else { return Ok(()) };
+        if failure.code == PERMANENT {
+            return Err(failure);
+        }
+        note(&format!("oarlock: {}; retrying", failure.text));
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Waits indefinitely for the notifier's lock. `OARLOCK_AS` is ignored, because instances with the
+/// same holder name would all hold the lock and all post.
+async fn election(
+    client: &Client,
+    own: &str,
+    mut owner: String,
+    instance: &str,
+) -> Result<LockGuard, CliError> {
+    resolve_owner(client, &mut owner).await;
+    retry(|| async {
+        let name = own.to_owned();
+        let mut is_logged = false;
+        let builder = client.lock(own).owner(&owner).metadata(INSTANCE_KEY, instance);
+        let request = builder.ttl(TTL).wait(Duration::MAX).on_queued(move |queued| {
+            if !std::mem::replace(&mut is_logged, true) {
+                let why = &queued.place.why;
+                let state = held_by(&why.holders).unwrap_or_else(|| escape_line(&why.text));
+                note(&format!("oarlock: this instance is on standby, waiting for {name}; {state}"));
+            }
+        });
+        Ok(request.acquire().await?)
+    })
+    .await
+}
+
+/// Retries `attempt` until it succeeds or fails permanently.
+async fn retry<T, F>(attempt: impl Fn() -> F) -> Result<T, CliError>
+where
+    F: Future<Output = Result<T, CliError>>,
+{
+    loop {
+        match attempt().await {
+            Err(failure) if failure.code != PERMANENT => {
+                note(&format!("oarlock: {}; retrying", failure.text));
+            }
+            done => return done,
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}

@@ -1,0 +1,128 @@
+//! `oarlock watch`: streams lock events.
+//!
+//! The client resumes a broken stream, at another node if necessary. With `--output json`, each
+//! line is one event as the API sends it.
+
+use std::fmt::Write as _;
+
+use clap::Args;
+use oarlock_client::StreamEvent;
+use oarlock_client::stream::Only;
+
+use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::flags::parsers;
+use crate::cli::output::escape::{escape_line, partial_view_note};
+use crate::cli::output::time_format::{Clock, compact};
+use crate::cli::{CliError, is_stdout_broken, note, stop_signal};
+
+/// Stream lock events
+///
+/// Each line begins with the local time of the event. With `--output json`, each line is one event in
+/// the format of the HTTP API.
+///
+/// Example: oarlock watch deploy/
+#[derive(Debug, Args)]
+pub(crate) struct WatchArgs {
+    /// Watch only locks whose names start with this prefix
+    #[arg(default_value = "", hide_default_value = true, value_parser = parsers::prefix)]
+    prefix: String,
+    /// Start at this revision, if the node still retains it [default: new events only]
+    #[arg(long, value_name = "REVISION")]
+    from_revision: Option<u64>,
+    /// Exit after N events
+    #[arg(long, value_name = "N")]
+    count: Option<u64>,
+}
+
+pub(crate) async fn run(globals: &GlobalArgs, watch: WatchArgs) -> Result<(), CliError> {
+    let client = globals.client();
+    let mut events = client.watch(&watch.prefix, watch.from_revision);
+    let stopped = stop_signal();
+    tokio::pin!(stopped);
+    let mut left = watch.count;
+    while left != Some(0) {
+        tokio::select! {
+            () = &mut stopped => return Ok(()),
+            event = events.next() => {
+                let event = event?;
+                if event.kind == "only" {
+                    let only = serde_json::from_value(event.data).map(|Only { only }| only);
+                    note(partial_view_note(&only.unwrap_or_default()).trim_end());
+                    continue;
+                }
+                globals.show(&event.data, |_| format!("{}  {}", time(&event, &Clock::local()), line(&event)));
+                left = left.map(|left| left - 1);
+                if is_stdout_broken() {
+                    return Ok(());
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Formats the time of an event. Gaps and events from earlier releases have none, and use the
+/// current time.
+fn time(event: &StreamEvent, clock: &Clock) -> String {
+    let at = event.data["at"].as_str().and_then(|at| at.parse().ok());
+    clock.stamp(at.unwrap_or_else(|| clock.now()))
+}
+
+fn line(event: &StreamEvent) -> String {
+    if event.kind == "gap" {
+        let oldest = &event.data["oldest_revision"];
+        return format!(
+            "missed the events before revision {oldest}; `oarlock list` shows the current state\n"
+        );
+    }
+    let text = |field: &str| event.data[field].as_str().unwrap_or_default().to_owned();
+    let mut line = format!("{:<16} {:<32}", event.kind, text("lock"));
+    for (field, word) in [("token", "token"), ("queue_length", "waiting")] {
+        if let Some(number) = event.data[field].as_u64() {
+            let _ = write!(line, "  {word} {number}");
+        }
+    }
+    if let Some(held_ms) = event.data["held_ms"].as_u64() {
+        let _ = write!(line, "  held {}", compact(held_ms));
+    }
+    if let Some(ends_in_ms) = event.data["ends_in_ms"].as_u64() {
+        let _ = write!(line, "  ends in {}", compact(ends_in_ms));
+    }
+    for field in ["as", "owner", "how", "reason"] {
+        let text = text(field);
+        if !text.is_empty() {
+            let _ = write!(line, "  {field} {text}");
+        }
+    }
+    format!("{}\n", escape_line(line.trim_end()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::output::time_format::tests::berlin;
+
+    #[test]
+    fn event_time_falls_back_to_current_time() {
+        let event = |data| StreamEvent { kind: "granted".to_owned(), revision: Some(7), data };
+        let old = event(serde_json::json!({ "at": "2026-12-21T08:00:05.123Z" }));
+        assert_eq!(time(&old, &berlin()), "2026-12-21 09:00:05");
+        assert_eq!(time(&event(serde_json::json!({})), &berlin()), "2026-12-22 12:44:03");
+    }
+
+    #[test]
+    fn event_is_one_line_and_gap_has_advice() {
+        let event = |kind: &str, data: &str| StreamEvent {
+            kind: kind.to_owned(),
+            revision: Some(7),
+            data: serde_json::from_str(data).expect("JSON"),
+        };
+        let granted = line(&event("granted", r#"{"lock":"a","token":5,"owner":"me"}"#));
+        assert!(granted.starts_with("granted") && granted.ends_with("  token 5  owner me\n"));
+        let ended = line(&event("released", r#"{"lock":"a","token":5,"held_ms":61000}"#));
+        assert!(ended.ends_with("  token 5  held 1m 1s\n"), "{ended}");
+        let frozen = line(&event("frozen", r#"{"lock":"a","reason":"b\ngranted c"}"#));
+        assert!(frozen.ends_with("  reason b\\ngranted c\n"), "{frozen}");
+        assert!(line(&event("gap", r#"{"oldest_revision":9}"#)).contains("oarlock list"));
+    }
+}

@@ -1,0 +1,107 @@
+//! Translates module paths of earlier releases in the `log_level` setting.
+//!
+//! A log line's target is the path of the module that writes it, and users name these paths in
+//! filters such as `info,oarlock_raft::birth=debug`. When a module that logs is moved or renamed,
+//! it needs an entry here, or such a filter would silently stop matching.
+
+/// The modules of the releases that had a single crate, and the crates that they became.
+const SINGLE_CRATE: &[(&str, &str)] = &[
+    ("oarlock::api", "oarlock_surfaces"),
+    ("oarlock::auth", "oarlock_service::auth"),
+    ("oarlock::config", "oarlock_node::config"),
+    ("oarlock::net", "oarlock_surfaces::net"),
+    ("oarlock::node", "oarlock_node"),
+    ("oarlock::observe", "oarlock_observe"),
+    ("oarlock::raft", "oarlock_raft"),
+    ("oarlock::raft::store", "oarlock_storage"),
+    ("oarlock::service", "oarlock_service"),
+    ("oarlock::tls", "oarlock_tls"),
+    ("oarlock::traces", "oarlock_service::traces"),
+];
+
+/// The modules of release `0a61229` that have moved, and their current paths.
+const MOVED: &[(&str, &str)] = &[
+    ("oarlock::cli::commands::serve", "oarlock::cli::commands::node::serve"),
+    ("oarlock_node::arrival", "oarlock_node::startup"),
+    ("oarlock_node::assembly", "oarlock_node::server"),
+    ("oarlock_node::neighbours", "oarlock_node::local_peers"),
+    ("oarlock_raft::birth", "oarlock_raft::startup::bootstrap"),
+    ("oarlock_raft::join", "oarlock_raft::startup::join"),
+    ("oarlock_raft::presence", "oarlock_raft::startup::peer_check"),
+    ("oarlock_raft::replicator::accounts", "oarlock_raft::replicator::incarnations"),
+    ("oarlock_raft::replicator::agreement", "oarlock_raft::replicator::hash_check"),
+    ("oarlock_raft::replicator::leaders", "oarlock_raft::replicator::leader_change_logging"),
+    ("oarlock_raft::replicator::lookout", "oarlock_raft::replicator::tick"),
+    ("oarlock_raft::transport::contact", "oarlock_raft::transport::reachability"),
+    ("oarlock_raft::transport::inbound", "oarlock_raft::transport::server"),
+    ("oarlock_raft::transport::link", "oarlock_raft::transport::channel"),
+    ("oarlock_service::break_glass", "oarlock_service::access::break_glass"),
+    ("oarlock_service::called", "oarlock_service::gateway"),
+    ("oarlock_service::called::addresses", "oarlock_service::gateway::advertise"),
+    ("oarlock_service::called::cancelled", "oarlock_service::gateway::cancellation"),
+    (
+        "oarlock_service::leader::members::moving",
+        "oarlock_service::leader::members::address_change",
+    ),
+    ("oarlock_service::leader::plans", "oarlock_service::leader::freeze_scheduler"),
+    ("oarlock_service::traces", "oarlock_service::telemetry::traces"),
+    ("oarlock_storage::faults", "oarlock_storage::disk::faults"),
+    ("oarlock_storage::machine", "oarlock_storage::state_machine"),
+    ("oarlock_storage::reserve", "oarlock_storage::disk::reserve"),
+    ("oarlock_storage::sled_trees", "oarlock_storage::state_store::sled_kv"),
+    ("oarlock_storage::snapshots", "oarlock_storage::snapshot::store"),
+    ("oarlock_storage::start", "oarlock_storage::state_machine::recovery"),
+    ("oarlock_storage::tree_threads", "oarlock_storage::state_store::watchdog"),
+    ("oarlock_storage::view_dirs", "oarlock_storage::state_store::generations"),
+    ("oarlock_storage::writer", "oarlock_storage::state_machine::flusher"),
+    ("oarlock_storage::writer_thread", "oarlock_storage::state_store::flusher_thread"),
+    ("oarlock_surfaces", "oarlock_protocols"),
+    ("oarlock_surfaces::http::calls", "oarlock_protocols::http::handlers"),
+    ("oarlock_surfaces::net::client", "oarlock_protocols::net::disconnect"),
+    ("oarlock_surfaces::net::surface", "oarlock_protocols::net::protocol"),
+];
+
+/// Returns the filter with the current path for each target.
+pub(super) fn with_current_targets(filter: &str) -> String {
+    let translate = |directive| rename(&rename(directive, SINGLE_CRATE), MOVED);
+    filter.split(',').map(translate).collect::<Vec<_>>().join(",")
+}
+
+/// Replaces the longest listed path with which the directive's target starts. Only whole path
+/// segments match, so an entry for `writer` leaves `writer_thread` alone.
+fn rename(directive: &str, table: &[(&str, &str)]) -> String {
+    let matches = table.iter().filter_map(|(former, current)| {
+        let rest = directive.trim_start().strip_prefix(former)?;
+        (!rest.starts_with(|next: char| next.is_alphanumeric() || next == '_'))
+            .then_some((current, rest))
+    });
+    let longest = matches.min_by_key(|(_, rest)| rest.len());
+    longest.map_or_else(|| directive.to_owned(), |(current, rest)| format!("{current}{rest}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filters_of_earlier_releases_get_the_current_targets() {
+        for (former, current) in [
+            ("error,oarlock::raft=info", "error,oarlock_raft=info"),
+            ("oarlock::raft::store::log=debug", "oarlock_storage::log=debug"),
+            ("oarlock::net::client=debug", "oarlock_protocols::net::disconnect=debug"),
+            ("oarlock_surfaces::redis", "oarlock_protocols::redis"),
+            ("oarlock_raft::birth[{peer}]=off", "oarlock_raft::startup::bootstrap[{peer}]=off"),
+            ("oarlock::cli=warn,openraft=warn", "oarlock::cli=warn,openraft=warn"),
+        ] {
+            assert_eq!(with_current_targets(former), current);
+        }
+    }
+
+    #[test]
+    fn no_entry_rewrites_the_result_of_another() {
+        for (former, current) in MOVED {
+            assert_eq!(with_current_targets(former), *current);
+            assert_eq!(with_current_targets(current), *current);
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! `oarlock serve`: runs a node, and sets up its process: logging, limits and signals.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use oarlock_node::config::{Config, LogFormat};
+use oarlock_node::{FirstStart, http_client};
+use oarlock_platform::platform;
+use oarlock_service::telemetry::traces::{Settings, Traces};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::io::AsyncReadExt;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+use tracing_subscriber::EnvFilter;
+
+use crate::cli::commands::node::log_filter::with_current_targets;
+use crate::cli::flags::parsers::trimmed_value;
+use crate::cli::output::escape::{escape_json, escape_text};
+use crate::cli::output::stderr::EscapedLog;
+use crate::cli::{CliError, stop_signal};
+
+/// Run a node of a cluster
+///
+/// An environment variable can override each setting in the file: `OARLOCK_NODE_ID=2` overrides
+/// `node_id`. See docs/reference/configuration.md for all settings.
+///
+/// Example: oarlock serve --config /etc/oarlock/oarlock.toml
+#[derive(Debug, Args)]
+pub(crate) struct ServeArgs {
+    /// Configuration file, in TOML [default: the built-in defaults]
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Data directory; overrides the `data_dir` setting
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Join a running cluster with a join token from `oarlock members add`. Needed only at the
+    /// first start. Prefer the environment variable, because other users of the host can see
+    /// arguments [env: `OARLOCK_JOIN_TOKEN`]
+    #[arg(long, value_name = "TOKEN")]
+    join: Option<String>,
+    /// Bootstrap an empty cluster, even if members of an older cluster still connect to this node.
+    /// Fencing tokens restart at 1. Use it once, on the initial member with the lowest ID
+    #[arg(long, conflicts_with = "join")]
+    new_cluster: bool,
+    /// Shut down when standard input is closed, so that the node exits with its parent process
+    #[arg(long, hide = true)]
+    exit_with_stdin: bool,
+}
+
+impl ServeArgs {
+    /// Merges the configuration file, the environment and the flags.
+    pub(crate) fn config(&self) -> Result<Config, CliError> {
+        let mut config = Config::load(self.config.as_deref())?;
+        if let Some(dir) = &self.data_dir {
+            config.data_dir.clone_from(dir);
+        } else if let Some(dirs) = std::env::var_os("STATE_DIRECTORY")
+            && let Some(dir) = std::env::split_paths(&dirs).next()
+        {
+            apply_state_directory(&mut config, dir)?;
+        }
+        Ok(config)
+    }
+}
+
+/// Uses systemd's state directory as the default `data_dir`.
+///
+/// Fails if an explicit `data_dir` is empty while the state directory contains data, because the
+/// node would start without its locks.
+fn apply_state_directory(config: &mut Config, dir: PathBuf) -> Result<(), CliError> {
+    let has_data = |dir: &Path| dir.join("identity").exists();
+    if has_data(&config.data_dir) {
+        return Ok(());
+    }
+    if config.data_dir == Config::default().data_dir {
+        config.data_dir = dir;
+    } else if has_data(&dir) {
+        return Err(CliError::usage(format!(
+            "data_dir is {}, which contains no data, but this node has data in {}; correct \
+             data_dir, or move the data",
+            config.data_dir.display(),
+            dir.display()
+        )));
+    }
+    Ok(())
+}
+
+/// Disables transparent huge pages, which increase memory use by 50 % on systems that enable them
+/// globally. Only `serve` does this, because the command of `oarlock run` would inherit the
+/// setting. Must be called before any other thread starts.
+pub(crate) fn avoid_huge_pages() {
+    platform().disable_huge_pages();
+}
+
+/// File descriptors that a node needs in addition to client connections.
+const FILES_OF_NODE: usize = 512;
+
+/// Raises the open file limit as far as possible, and lowers `connections_max` to fit. Most shells
+/// and containers start with 1,024, and clients must not use up the descriptors that the log needs.
+fn raise_file_limit(config: &mut Config) {
+    let limit = getrlimit(Resource::Nofile);
+    // If this fails, the current limit stays in effect.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: platform().open_files_max(), ..limit });
+    let Some(most) = getrlimit(Resource::Nofile).current else { return };
+    let spare = usize::try_from(most).unwrap_or(usize::MAX).saturating_sub(FILES_OF_NODE);
+    // The Redis listener has its own `connections_max` connections.
+    let available = (if config.redis_address.is_empty() { spare } else { spare / 2 }).max(1);
+    if config.connections_max > available {
+        tracing::warn!(
+            connections_max = available,
+            "connections_max was lowered, because this process can open only {most} files; raise \
+             `ulimit -Hn` or LimitNOFILE="
+        );
+        config.connections_max = available;
+    }
+}
+
+/// Maximum duration of a shutdown. It takes less than 10 s unless the disk hangs, and systemd and
+/// Docker wait for 20 s.
+const STOP_MAX: Duration = Duration::from_secs(15);
+
+/// Exits the process if a shutdown takes too long. The timer runs on a separate thread, because
+/// closing the log blocks a worker thread, which may be the only one.
+async fn enforce_stop_timeout(stop: CancellationToken) {
+    stop.cancelled().await;
+    tokio::task::spawn_blocking(exit_when_overdue);
+}
+
+fn exit_when_overdue() {
+    // Nothing is ever sent: the channel only provides a timed wait.
+    let (_sender_guard, never) = std::sync::mpsc::sync_channel::<()>(0);
+    let _ = never.recv_timeout(STOP_MAX);
+    tracing::error!("shutdown timed out, exiting now; check the disk");
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "everything acknowledged is on disk, and the rest may wait for a disk that hangs"
+    )]
+    std::process::exit(70);
+}
+
+/// Runs a node until SIGTERM or SIGINT. A second signal exits immediately.
+pub(crate) async fn run(serve: ServeArgs, mut config: Config) -> Result<(), CliError> {
+    // From here on, SIGHUP only reloads the certificates and no longer terminates the process. The
+    // handler stays installed after its stream is dropped.
+    let _ = signal(SignalKind::hangup());
+    log_to_stderr(&config)?;
+    let version = env!("CARGO_PKG_VERSION");
+    tracing::info!(version, data_dir = %config.data_dir.display(), "starting oarlock");
+    if !platform().is_linux() {
+        tracing::warn!("this node is for development only; run production nodes on Linux");
+    }
+    config.doubts.iter().for_each(|doubt| tracing::warn!("{doubt}"));
+    raise_file_limit(&mut config);
+    #[cfg(feature = "proof")]
+    require_test_environment()?;
+    let stop = CancellationToken::new();
+    tokio::spawn(enforce_stop_timeout(stop.clone()));
+    let signals = stop.clone();
+    tokio::spawn(async move {
+        stop_signal().await;
+        signals.cancel();
+        tracing::info!("stopping");
+        stop_signal().await;
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "a second signal requests an immediate exit; everything acknowledged is on disk"
+        )]
+        std::process::exit(130);
+    });
+    if serve.exit_with_stdin {
+        // This task is never joined. The read ends when the parent or this process exits.
+        let parent = stop.clone();
+        tokio::spawn(async move {
+            let mut byte = [0; 1];
+            while matches!(tokio::io::stdin().read(&mut byte).await, Ok(read) if read > 0) {}
+            parent.cancel();
+        });
+    }
+    let first_start =
+        FirstStart { join_token: join_token(serve.join), new_cluster: serve.new_cluster };
+    let traces = Traces::start(&Settings {
+        endpoint: &config.traces_endpoint,
+        sample_ratio: config.traces_sample_ratio,
+        service_name: &config.traces_service_name,
+        node_id: oarlock_node::node_id(&config, &first_start)?,
+        transport: http_client::exchange_plaintext,
+    })
+    .map_err(CliError::usage)?;
+    let ended = oarlock_node::run(config, first_start, &traces, stop).await;
+    traces.finish().await;
+    Ok(ended?)
+}
+
+/// Returns the join token from the flag or the environment. An empty value is treated as unset.
+fn join_token(argument: Option<String>) -> Option<String> {
+    trimmed_value(&argument.or_else(|| std::env::var("OARLOCK_JOIN_TOKEN").ok())?)
+}
+
+/// A fault injection build refuses to start unless `OARLOCK_PROOF` is set.
+#[cfg(feature = "proof")]
+fn require_test_environment() -> Result<(), CliError> {
+    if std::env::var_os("OARLOCK_PROOF").is_none() {
+        return Err(CliError::usage(
+            "this is a fault injection build; install a build without the `proof` feature, or set \
+             OARLOCK_PROOF=1 to test with this one",
+        ));
+    }
+    tracing::warn!("THIS IS A FAULT INJECTION BUILD: do not use it in production");
+    Ok(())
+}
+
+fn log_to_stderr(config: &Config) -> Result<(), CliError> {
+    // openraft and sled are muted unless `log_level` names them. openraft logs an error for each
+    // message that arrives during shutdown, and sled for each write to a full disk. The node logs
+    // the relevant conditions itself.
+    let level = match config.log_level.as_str() {
+        "debug" | "trace" => "warn",
+        _ => "off",
+    };
+    let directives =
+        format!("openraft={level},sled={level},{}", with_current_targets(&config.log_level));
+    let filter = EnvFilter::try_new(directives)
+        .map_err(|error| CliError::usage(format!("invalid log_level: {error}")))?;
+    let builder = tracing_subscriber::fmt().with_env_filter(filter);
+    let set = match config.log_format {
+        LogFormat::Text => {
+            builder.with_ansi(false).with_writer(|| EscapedLog(escape_text)).try_init()
+        }
+        LogFormat::Json => builder.json().with_writer(|| EscapedLog(escape_json)).try_init(),
+    };
+    set.map_err(|error| CliError::usage(format!("cannot start logging: {error}")))
+}

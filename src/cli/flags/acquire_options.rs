@@ -1,0 +1,99 @@
+//! The flags for the options of an acquire: reason, build number, priority, pool, hold limits, and
+//! bypassing a freeze.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::Args;
+use oarlock_client::wire::Mode;
+use oarlock_core::limits;
+
+use crate::cli::flags::duration;
+use crate::cli::flags::parsers::lease_id;
+
+// The acquire options that `oarlock acquire`, `oarlock run` and `oarlock why` share. `--ci` reads
+// the reason and the build number from the CI environment.
+#[derive(Debug, Clone, Default, Args)]
+#[command(next_help_heading = "Deployments")]
+pub(crate) struct AcquireOptionArgs {
+    /// Read the build number, job link and reason from the CI environment, and wait up to 1h.
+    /// Supports GitHub, GitLab, Jenkins, Buildkite, Azure Pipelines, Forgejo and Gitea. Explicit
+    /// options take precedence. Builds are ordered only for branch pushes and pull requests, within
+    /// one pipeline and branch, which requires the `inspect` permission
+    #[arg(long)]
+    pub(crate) ci: bool,
+    /// Reason for holding the lock, shown to blocked clients
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) reason: Option<String>,
+    /// Build number, such as `$GITHUB_RUN_NUMBER`. The request replaces waiting requests with a
+    /// lower number, and later requests with a lower number are rejected
+    #[arg(long, value_name = "N")]
+    pub(crate) build: Option<u64>,
+    /// Queue priority from 0 (the default) to 9. Higher priorities are granted first
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=i64::from(limits::PRIORITY_MAX)))]
+    pub(crate) priority: Option<u8>,
+    /// Treat the locks as a pool, and acquire the first one that is free. With a number, acquire
+    /// that many atomically. If the lock names are numbers, write --any=N
+    #[arg(long, value_name = "N", num_args = 0..=1, require_equals = true, default_missing_value = "1", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) any: Option<u64>,
+    /// Maximum hold time: the cluster ends the lease this long after the grant, regardless of
+    /// renewals. To limit the run time of a command, use `oarlock run --at-most`
+    #[arg(long, value_name = "TIME", value_parser = duration::between(limits::MAX_HOLD_MS_MIN, limits::MAX_HOLD_MS_MAX))]
+    pub(crate) max_hold: Option<Duration>,
+    /// Minimum hold time: the lock or its permits stay unavailable until this long after the grant,
+    /// even if you release earlier
+    #[arg(long, value_name = "TIME", value_parser = duration::between(0, limits::MIN_HOLD_MS_MAX))]
+    pub(crate) min_hold: Option<Duration>,
+    /// Bypass the one freeze that has this lease ID, as printed by `oarlock freeze`
+    #[arg(long, value_name = "LEASE", value_parser = lease_id, conflicts_with = "overrides")]
+    pub(crate) under: Option<String>,
+    /// Bypass all freezes and the build order, and record this reason. Requires the `force`
+    /// permission
+    #[arg(long = "override", value_name = "REASON")]
+    pub(crate) overrides: Option<String>,
+}
+
+/// The default of `--wait` with `--ci`.
+pub(crate) const CI_WAIT: &str = "1h";
+
+impl AcquireOptionArgs {
+    /// Returns the lock name if build numbers apply to the request, which requires a single
+    /// exclusive lock.
+    pub(crate) fn ordered<'a>(&self, names: &'a [String], mode: Mode) -> Option<&'a str> {
+        match names {
+            [name] if self.any.is_none() && mode == Mode::Exclusive => Some(name),
+            _ => None,
+        }
+    }
+}
+
+/// Rewrites `--any 2` to `--any=2` before parsing.
+///
+/// A bare `--any` may precede a lock name, so clap cannot be allowed to consume the next word. A
+/// number that is followed by another number, as in `--any 1 2 3`, remains a lock name.
+pub(crate) fn join_any_count(mut arguments: Vec<OsString>) -> Vec<OsString> {
+    let number = |at: usize| arguments.get(at)?.to_str()?.parse::<u64>().ok();
+    let mut own = arguments.iter().take_while(|word| *word != "--");
+    if let Some(at) = own.position(|word| word == "--any")
+        && let (Some(count), None) = (number(at + 1), number(at + 2))
+    {
+        arguments[at] = format!("--any={count}").into();
+        arguments.remove(at + 1);
+    }
+    arguments
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn single_number_after_any_is_parsed_as_count() {
+        let joined = |line: &str| join_any_count(line.split(' ').map(Into::into).collect());
+        assert_eq!(joined("run a b c --any 2 -- x"), ["run", "a", "b", "c", "--any=2", "--", "x"]);
+        assert_eq!(joined("run --any 2 a b"), ["run", "--any=2", "a", "b"]);
+        for line in ["run --any a b", "run --any 1 2 3", "run a b --any", "run a -- x --any 2"] {
+            assert_eq!(joined(line), line.split(' ').collect::<Vec<_>>());
+        }
+    }
+}
