@@ -68,7 +68,7 @@ use crate::cli::commands::cluster_admin::{doctor, members, status, transfer_lead
 use crate::cli::commands::kubernetes::{gate, update_pods};
 use crate::cli::commands::load_tests::{bench, guarantee_check};
 use crate::cli::commands::locks::{
-    acquire, fence, force_release, lock_unlock, renew_release, session, value,
+    acquire, fence, force_release, hand_over, lock_unlock, renew_release, session, value,
 };
 use crate::cli::commands::monitoring::{history, inspect, list, notify, watch, why};
 use crate::cli::commands::node::{audit, dev, ready, serve};
@@ -99,7 +99,7 @@ enum CliCommand {
     Dev(dev::DevArgs),
     Serve(serve::ServeArgs),
     Acquire(acquire::AcquireArgs),
-    HandOver(acquire::HandOverArgs),
+    HandOver(hand_over::HandOverArgs),
     Freeze(freezes::FreezeArgs),
     Thaw(freezes::ThawArgs),
     Freezes(freezes::FreezesArgs),
@@ -338,7 +338,7 @@ fn dispatch(globals: &GlobalArgs, command: CliCommand) -> Result<(), CliError> {
         CliCommand::Bench(bench) => as_client(0, globals, bench::run(globals, bench)),
         CliCommand::Prove(prove) => as_client(0, globals, guarantee_check::run(globals, prove)),
         CliCommand::Acquire(args) => acquire_as_client(globals, args),
-        CliCommand::HandOver(args) => as_client(1, globals, acquire::hand_over(globals, args)),
+        CliCommand::HandOver(args) => as_client(1, globals, hand_over::hand_over(globals, args)),
         CliCommand::Freeze(args) => as_client(1, globals, freezes::freeze(globals, args)),
         CliCommand::Thaw(args) => as_client(1, globals, freezes::thaw(globals, args)),
         CliCommand::Freezes(args) => as_client(1, globals, freezes::list(globals, args)),

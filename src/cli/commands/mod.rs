@@ -23,5 +23,4 @@ pub(super) mod load_tests;
 pub(super) mod locks;
 pub(super) mod monitoring;
 pub(super) mod node;
-mod tables;
 mod toml_file;

@@ -1,4 +1,5 @@
-//! Value parsers for names and ids. Validating them locally lets the error name the argument.
+//! Value parsers for names, ids and metadata. Validating them locally lets the error name the
+//! argument.
 
 use std::convert::Infallible;
 
@@ -98,6 +99,12 @@ pub(crate) fn session_id(given: &str) -> Result<String, String> {
         "expected a session ID (32 hexadecimal digits), as printed by `oarlock session open`"
             .to_owned()
     })
+}
+
+/// Parses one entry of `--metadata`.
+pub(crate) fn key_value(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
+    Ok((key.to_owned(), value.to_owned()))
 }
 
 #[cfg(test)]

@@ -26,6 +26,11 @@ pub(crate) enum Fit {
 
 pub(crate) type Cell = (Style, String);
 
+/// Returns a cell without a style.
+pub(crate) fn plain(text: impl Into<String>) -> Cell {
+    (Style::Plain, text.into())
+}
+
 /// A table with `N` columns. Columns whose cells are all empty are omitted.
 pub(crate) struct Table<const N: usize> {
     heads: [(&'static str, Fit); N],
@@ -107,7 +112,7 @@ fn total(widths: &[usize]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::output::screen::tests::plain;
+    use crate::cli::output::screen;
 
     fn drawn(rows: &[[&str; 4]], width: usize) -> String {
         let heads = [
@@ -117,7 +122,7 @@ mod tests {
             ("AGE", Fit::Whole),
         ];
         let cells = |row: &[&str; 4]| row.map(|text| (Style::Plain, text.to_owned()));
-        Table::new(heads, rows.iter().map(cells)).draw(&plain(width))
+        Table::new(heads, rows.iter().map(cells)).draw(&screen::tests::plain(width))
     }
 
     #[test]

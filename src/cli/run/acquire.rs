@@ -123,7 +123,7 @@ impl RunArgs {
     /// `--on-failure keep` hands the whole grant over, which fails while an enclosing command
     /// shares it.
     async fn reject_nested_keep(&self, client: &Client, name: &str) -> Result<(), CliError> {
-        if !self.others.keeps_after_failure() || enclosing_leases().is_empty() {
+        if !self.on_failure.keeps_lock() || enclosing_leases().is_empty() {
             return Ok(());
         }
         let others = OtherLeases::read(&client.holder(name), &[]).await?;

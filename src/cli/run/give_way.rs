@@ -1,5 +1,4 @@
-//! `--give-way` and `--on-failure`: yielding the lock to a waiter, and retaining it after a
-//! failure.
+//! `--give-way`: stops the command and yields its lock when another client is waiting.
 
 use clap::{Args, ValueEnum};
 use oarlock_client::wire::{Wanted, who};
@@ -10,19 +9,14 @@ use crate::cli::cluster::named_holder::OtherLeases;
 use crate::cli::output::escape::escape_line;
 use crate::cli::run::log_line;
 
-// The flags of `oarlock run` that release the lock early for a waiter (`--give-way`) or keep it
-// after the command fails (`--on-failure`).
+// The flag of `oarlock run` that releases the lock early for a waiter.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Deployments")]
-pub(super) struct YieldArgs {
+pub(super) struct GiveWayArgs {
     /// Send SIGTERM to the command when another client (`any`) or a newer build (`newer`) is
     /// waiting for the lock
     #[arg(long, value_enum, value_name = "any|newer", hide_possible_values = true, conflicts_with_all = ["shared", "permits"])]
     give_way: Option<GiveWay>,
-    /// What to do with the lock if the command fails. With `keep`, it stays locked until someone
-    /// releases it
-    #[arg(long, value_enum, default_value_t = OnFailure::Release, value_name = "release|keep", hide_possible_values = true, conflicts_with = "max_hold")]
-    on_failure: OnFailure,
 }
 
 /// The value of `oarlock run --give-way`: the waiters for which the running command is asked to
@@ -33,15 +27,7 @@ enum GiveWay {
     Newer,
 }
 
-/// The value of `oarlock run --on-failure`: whether the lock is released when the command fails, or
-/// stays held so that someone can investigate first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum OnFailure {
-    Release,
-    Keep,
-}
-
-impl YieldArgs {
+impl GiveWayArgs {
     /// Rejects `--give-way newer` without a build number to compare with.
     pub(super) fn check(&self, has_build: bool) -> Result<(), CliError> {
         if self.give_way == Some(GiveWay::Newer) && !has_build {
@@ -70,10 +56,6 @@ impl YieldArgs {
         let end = if gives_way { "; stopping the command (--give-way)" } else { "" };
         log_line(&format!("{}{end}", escape_line(&text)));
         gives_way
-    }
-
-    pub(super) fn keeps_after_failure(&self) -> bool {
-        self.on_failure == OnFailure::Keep
     }
 }
 

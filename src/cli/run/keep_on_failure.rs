@@ -3,6 +3,7 @@
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
+use clap::{Args, ValueEnum};
 use oarlock_client::wire::{
     BACKGROUND_KEY, HOLDER_KEY, HandOverRequest, HolderLease, Problem, TtlMs,
 };
@@ -20,6 +21,30 @@ const DEADLINE: Duration = Duration::from_secs(5);
 const ATTEMPTS_MAX: u32 = 3;
 /// Maximum time that checking the new holder name may delay the first attempt.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+// The flag of `oarlock run` that keeps the lock after the command fails.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Deployments")]
+pub(super) struct OnFailureArgs {
+    /// What to do with the lock if the command fails. With `keep`, it stays locked until someone
+    /// releases it
+    #[arg(long, value_enum, default_value_t = OnFailure::Release, value_name = "release|keep", hide_possible_values = true, conflicts_with = "max_hold")]
+    on_failure: OnFailure,
+}
+
+/// The value of `oarlock run --on-failure`: whether the lock is released when the command fails, or
+/// stays held so that someone can investigate first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum OnFailure {
+    Release,
+    Keep,
+}
+
+impl OnFailureArgs {
+    pub(super) fn keeps_lock(&self) -> bool {
+        self.on_failure == OnFailure::Keep
+    }
+}
 
 /// Describes the failure of the command. Returns `None` if it succeeded, lost its lock, or was told
 /// to stop by a signal.

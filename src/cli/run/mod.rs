@@ -67,19 +67,20 @@ use crate::cli::cluster::caller::Caller;
 use crate::cli::cluster::global_args::{FALLBACK_ID_TOKEN, GlobalArgs};
 use crate::cli::cluster::{diagnosis, named_holder};
 use crate::cli::commands::freezes::schedule;
-use crate::cli::commands::locks::acquire::key_value;
 use crate::cli::flags::acquire_options::{AcquireOptionArgs, CI_WAIT};
 use crate::cli::flags::duration::{self, ms};
 use crate::cli::flags::holder::{self as named, HolderArgs};
 use crate::cli::flags::mode::ModeArgs;
 use crate::cli::flags::parsers;
+use crate::cli::flags::parsers::key_value;
 use crate::cli::output::time_format::compact;
 use crate::cli::{CliError, note};
 
 use acquire::AcquireContext;
 use finish::{release, release_after_at_least, result};
 use freeze::RunFreezeArgs;
-use give_way::YieldArgs;
+use give_way::GiveWayArgs;
+use keep_on_failure::OnFailureArgs;
 use probe_server::ProbeArgs;
 use setup::RunSetup;
 use supervise::{CommandExit, Supervisor, names};
@@ -237,7 +238,9 @@ pub(super) struct RunArgs {
     )]
     if_superseded: Option<IfHeld>,
     #[command(flatten)]
-    others: YieldArgs,
+    give_way: GiveWayArgs,
+    #[command(flatten)]
+    on_failure: OnFailureArgs,
     #[command(flatten)]
     freeze: RunFreezeArgs,
     #[command(flatten)]
@@ -272,7 +275,7 @@ impl RunArgs {
     /// Validates the flags, and returns how long before the lease deadline the command gets
     /// SIGTERM.
     fn stop_before(&self) -> Result<Duration, CliError> {
-        self.others.check(self.options.ci || self.options.build.is_some())?;
+        self.give_way.check(self.options.ci || self.options.build.is_some())?;
         if let (Some(least), Some(most)) = (self.at_least, self.options.max_hold)
             && least > most
         {
@@ -388,8 +391,7 @@ async fn conclude(
     let at_least = if is_interrupted { Duration::ZERO } else { run.at_least.unwrap_or_default() };
     let names = names(&lock);
     let keep_until = taken_at.saturating_add(at_least);
-    let failure =
-        if run.others.keeps_after_failure() { keep_on_failure::failure(ended) } else { None };
+    let failure = if run.on_failure.keeps_lock() { keep_on_failure::failure(ended) } else { None };
     let gone = if let Some(why) = failure {
         children
             .reap_during(keep_on_failure::keep(client, lock, caller.holder.as_deref(), &why))

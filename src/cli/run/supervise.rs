@@ -177,9 +177,9 @@ impl<'a> Supervisor<'a> {
                     }
                 }
                 Some(wanted) = requests.next(), if !is_lost => {
-                    let others = &self.run.others;
+                    let give_way = &self.run.give_way;
                     let build = self.run.options.build;
-                    if others.report_waiter(&wanted, build, &names(lock)) && self.stop_signal.is_none() {
+                    if give_way.report_waiter(&wanted, build, &names(lock)) && self.stop_signal.is_none() {
                         self.gives_way = true;
                         self.terminate_tree(Signal::TERM).await;
                     }

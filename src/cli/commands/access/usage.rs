@@ -16,7 +16,7 @@ use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::warning::warn;
 use crate::cli::output::screen::{Screen, Style};
-use crate::cli::output::table::{Cell, Fit, Table};
+use crate::cli::output::table::{Cell, Fit, Table, plain};
 
 /// Usage from this part of a quota or limit is highlighted, as in `oarlock doctor`.
 const WARN_PERCENT: u64 = 80;
@@ -259,10 +259,6 @@ fn highlight(percent: u64) -> Style {
 
 fn percent(part: u64, whole: u64) -> u64 {
     part.saturating_mul(100) / whole.max(1)
-}
-
-fn plain(text: impl Into<String>) -> Cell {
-    (Style::Plain, text.into())
 }
 
 #[cfg(test)]

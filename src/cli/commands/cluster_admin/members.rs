@@ -14,8 +14,7 @@ use tokio::time::timeout;
 use crate::cli::cluster::diagnosis::NODE_DEADLINE;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::cluster::probe;
-use crate::cli::commands::cluster_admin::status;
-use crate::cli::commands::tables;
+use crate::cli::commands::cluster_admin::{member_table, status};
 use crate::cli::flags::duration::{self, ms};
 use crate::cli::output::time_format::span_ms;
 use crate::cli::{CliError, note};
@@ -138,7 +137,7 @@ async fn list(globals: &GlobalArgs, client: &Client) -> Result<(), CliError> {
     if has_quorum == Some(false) {
         members.leader_id = None;
     }
-    globals.draw(&members, tables::members, table);
+    globals.draw(&members, member_table::draw, table);
     match has_quorum {
         Some(true) => {}
         Some(false) => {

@@ -2,6 +2,7 @@
 //! `doctor`), its members and its leader.
 
 pub(crate) mod doctor;
+mod member_table;
 pub(crate) mod members;
 pub(crate) mod status;
 pub(crate) mod transfer_leadership;

@@ -12,7 +12,7 @@ use serde::Serialize;
 use crate::cli::cluster::diagnosis::{NODE_DEADLINE, ProbeError, query_all, stoppages};
 use crate::cli::cluster::feature_level::{held, level_of};
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::commands::tables;
+use crate::cli::commands::cluster_admin::member_table;
 use crate::cli::output::error::{PEER_PORT_ADVICE, is_peer_port};
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Fit, Table};
@@ -206,7 +206,7 @@ fn drawn(status: &Status, screen: &Screen) -> String {
             (None, Some(0)) => (Style::Good, "up to date".to_owned()),
             (None, Some(lag)) => (Style::Warning, format!("{lag} entries behind")),
         };
-        let role = tables::role(member, cluster.leader_id);
+        let role = member_table::role(member, cluster.leader_id);
         [
             (Style::Plain, member.id.to_string()),
             role,

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `schedule` | scheduled and recurring freezes |
 //! | `scope` | the warning about a prefix without its trailing slash |
+//! | `table` | the terminal output of `oarlock freezes` |
 //! | `apply`, `file`, `preflight`, `pacing` | `oarlock freeze --apply` |
 
 mod apply;
@@ -13,6 +14,7 @@ mod pacing;
 mod preflight;
 pub(crate) mod schedule;
 pub(crate) mod scope;
+pub(crate) mod table;
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -32,7 +34,6 @@ use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::freezes::schedule::ScheduleArgs;
 use crate::cli::commands::freezes::scope::warn_of_missing_slash;
 use crate::cli::commands::locks::renew_release;
-use crate::cli::commands::tables;
 use crate::cli::flags::duration::{self, ms};
 use crate::cli::flags::holder::{holder_name, quoted};
 use crate::cli::flags::parsers;
@@ -335,7 +336,7 @@ pub(crate) async fn list(globals: &GlobalArgs, list: FreezesArgs) -> Result<(), 
     };
     freezes.freezes.retain(|freeze| concerns(&freeze.name));
     freezes.plans.retain(|plan| concerns(&plan.name));
-    globals.draw(&freezes, tables::freezes, |Freezes { freezes, plans, only, .. }| {
+    globals.draw(&freezes, table::draw, |Freezes { freezes, plans, only, .. }| {
         let frozen = match (freezes.as_slice(), only.as_slice()) {
             ([], []) => "nothing is frozen\n".to_owned(),
             ([], _) => "no freezes on the locks that you may inspect\n".to_owned(),

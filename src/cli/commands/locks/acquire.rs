@@ -1,12 +1,12 @@
-//! The commands that create leases: `acquire`, for one or more locks, and `hand-over`.
+//! `oarlock acquire`: acquires one or more locks, and exits while they are held.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::future::pending;
 use std::time::Duration;
 
-use clap::{Arg, Args};
-use oarlock_client::wire::{Lease, Leases, TtlMs, TtlScope, who};
+use clap::Args;
+use oarlock_client::wire::{Lease, Leases, TtlMs};
 use oarlock_client::{Client, ClientError, request_id};
 use oarlock_core::limits;
 use tokio::time::sleep;
@@ -19,17 +19,16 @@ use crate::cli::cluster::legacy::{self, RequestForm};
 use crate::cli::cluster::lock_request::{HolderLeaseKind, LockRequest};
 use crate::cli::cluster::named_holder::{OtherLeases, enclosing_leases};
 use crate::cli::cluster::waiting::{self, WaitEnd};
+use crate::cli::commands::locks::lease_args::LeaseArgs;
 use crate::cli::commands::locks::persistent;
 use crate::cli::flags::acquire_options::{AcquireOptionArgs, CI_WAIT};
 use crate::cli::flags::duration::{self, ms};
-use crate::cli::flags::holder::{HolderArgs, needed_by, quoted};
+use crate::cli::flags::holder::{needed_by, quoted};
 use crate::cli::flags::mode::ModeArgs;
 use crate::cli::flags::parsers;
-use crate::cli::output::time_format::{compact, span_ms};
+use crate::cli::output::time_format::span_ms;
 use crate::cli::signals::{Signals, TERMINATION_SIGNALS};
 
-/// The default TTL of a lease without a named holder.
-const TTL: Duration = Duration::from_secs(30);
 /// Minimum interval between two renewals of a session.
 const RENEW_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
@@ -84,91 +83,6 @@ pub(crate) struct AcquireArgs {
     grace: Option<Duration>,
     #[command(flatten)]
     options: AcquireOptionArgs,
-}
-
-/// The lifetime and metadata of a lease.
-#[derive(Debug, Args)]
-struct LeaseArgs {
-    #[command(flatten)]
-    holder: HolderArgs,
-    /// Time until the lock expires unless it is renewed [default: 30s; with --as, the current TTL
-    /// of the holder, or 15m]
-    #[arg(long, value_name = "TIME", value_parser = duration::parse, conflicts_with_all = ["forever", "session"])]
-    ttl: Option<Duration>,
-    /// Hold the lock without a TTL, until it is released or force-released
-    #[arg(long, conflicts_with = "session")]
-    forever: bool,
-    /// Attach the lock to this session instead of giving it a TTL. The session is renewed while the
-    /// command waits
-    #[arg(long, value_name = "ID", conflicts_with = "as")]
-    session: Option<String>,
-    /// Request ID that makes retries safe: a retry with the same UUID does not create a second
-    /// lease. Also pass --owner, because the default owner contains the process ID
-    #[arg(long, value_name = "UUID")]
-    request_id: Option<String>,
-    /// Metadata shown to other clients, such as a link to the job. Can be repeated
-    #[arg(long = "metadata", value_name = "KEY=VALUE", value_parser = key_value)]
-    metadata: Vec<(String, String)>,
-}
-
-impl LeaseArgs {
-    /// Returns the holder name. `--session` overrides a name that is inherited from the
-    /// environment.
-    fn holder(&self) -> Result<Option<String>, CliError> {
-        if self.session.is_some() { Ok(None) } else { self.holder.name() }
-    }
-
-    /// Returns a request with the lifetime, metadata and request id that the flags select.
-    /// `is_persistent` means that a named holder keeps the leases.
-    fn to_request(&self, is_persistent: bool) -> Result<LockRequest, CliError> {
-        let ttl_ms = self.ttl_ms(is_persistent)?;
-
-        // A script that only inherits the name must not change the TTL of the holder's other locks.
-        let is_ttl_for_lock_only =
-            is_persistent && self.holder.given.is_none() && ttl_ms != TtlMs::Absent;
-        Ok(LockRequest {
-            ttl_ms,
-            ttl_scope: is_ttl_for_lock_only.then_some(TtlScope::Lock),
-            session_id: self.session.clone(),
-            request_id: self.request_id.clone(),
-            metadata: self.metadata.iter().cloned().collect(),
-            ..LockRequest::default()
-        })
-    }
-
-    fn ttl_ms(&self, is_persistent: bool) -> Result<TtlMs, CliError> {
-        if self.forever {
-            return Ok(TtlMs::Forever);
-        }
-        if self.session.is_some() {
-            return Ok(TtlMs::Absent);
-        }
-        if !is_persistent {
-            return checked_ttl(self.ttl.unwrap_or(TTL), limits::TTL_MS_MAX);
-        }
-        match self.ttl {
-            Some(ttl) => checked_ttl(ttl, limits::MAX_HOLD_MS_MAX),
-            // The default depends on the holder, so it is left to the server.
-            None => Ok(TtlMs::Absent),
-        }
-    }
-}
-
-pub(crate) fn key_value(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
-    Ok((key.to_owned(), value.to_owned()))
-}
-
-/// Validates `--ttl`, whose upper bound depends on `--as`.
-fn checked_ttl(ttl: Duration, max_ms: u64) -> Result<TtlMs, CliError> {
-    if (limits::TTL_MS_MIN..=max_ms).contains(&ms(ttl)) {
-        return Ok(TtlMs::Ms(ms(ttl)));
-    }
-    let [min, max, longest, given] =
-        [limits::TTL_MS_MIN, limits::TTL_MS_MAX, limits::MAX_HOLD_MS_MAX, ms(ttl)].map(compact);
-    Err(CliError::usage(format!(
-        "--ttl must be between {min} and {max} ({longest} with --as), not {given}"
-    )))
 }
 
 impl AcquireArgs {
@@ -346,7 +260,7 @@ async fn keep_alive(client: &Client, session_id: Option<String>) -> Infallible {
 }
 
 /// If the outcome is unknown, adds the flags with which the command can be retried idempotently.
-fn with_retry_advice(error: ClientError, retry_flags: &str) -> CliError {
+pub(super) fn with_retry_advice(error: ClientError, retry_flags: &str) -> CliError {
     match error {
         ClientError::Unknown(_) => CliError::unknown(format!(
             "{error}; to retry safely, run the command again with {retry_flags}"
@@ -356,7 +270,7 @@ fn with_retry_advice(error: ClientError, retry_flags: &str) -> CliError {
 }
 
 /// Formats a lease. `whose` describes the holder, for example "yours".
-fn described(lease: &Lease, whose: &str) -> String {
+pub(super) fn described(lease: &Lease, whose: &str) -> String {
     let left = lease
         .remaining_ms
         .map_or_else(|| "until released".to_owned(), |ms| format!("for {}", span_ms(ms)));
@@ -373,67 +287,4 @@ pub(crate) fn granted(lease: &Lease) -> String {
 fn all_granted(granted: &Leases) -> String {
     let leases = granted.leases.iter().map(|lease| described(lease, "yours"));
     leases.chain(["release each: oarlock release LEASE\n".to_owned()]).collect()
-}
-
-/// Transfer a lock that you hold to another owner
-///
-/// Atomically ends your lease and grants a new one with a new fencing token, ahead of all waiters.
-/// Pass the printed lease ID to the new owner. With --as, the lock goes to that named holder, which
-/// needs no lease ID.
-///
-/// Example: oarlock hand-over LEASE --owner blue --ttl 10m
-#[derive(Debug, Args)]
-#[command(mut_args = with_recipient_help)]
-pub(crate) struct HandOverArgs {
-    /// Lease ID, as printed by `oarlock acquire`
-    #[arg(value_name = "LEASE", value_parser = parsers::lease_id)]
-    lease_id: String,
-    /// New owner. Required unless --as or --session is given
-    #[arg(long)]
-    owner: Option<String>,
-    #[command(flatten)]
-    lease: LeaseArgs,
-}
-
-/// Replaces the shared help of `--as`, which here names the recipient and not the caller.
-fn with_recipient_help(option: Arg) -> Arg {
-    if option.get_id() != "as" {
-        return option;
-    }
-    option.help(
-        "Named holder that receives the lock, such as \"run 17\". With --owner or --session, the \
-         variable is ignored [env: `OARLOCK_AS`]",
-    )
-}
-
-pub(crate) async fn hand_over(globals: &GlobalArgs, args: HandOverArgs) -> Result<(), CliError> {
-    // `OARLOCK_AS` is the name of the calling job, so it does not apply if `--owner` specifies the
-    // recipient.
-    let holder =
-        if args.owner.is_some() { args.lease.holder.given.clone() } else { args.lease.holder()? };
-    if holder.is_none() && args.owner.is_none() && args.lease.session.is_none() {
-        return Err(CliError::usage("specify who receives the lock: --owner, --as or --session"));
-    }
-
-    // The id is generated here, so that the error after a lost response can show it to the user.
-    let mut request = args.lease.to_request(holder.is_some())?;
-    request.owner = args.owner;
-    request.holder = holder;
-    let retry_flags =
-        format!("--request-id {}", request.request_id.get_or_insert_with(request_id));
-
-    let (lease, _) = legacy::with_fallback(&globals.client(), async |sender, form| {
-        let request = match form {
-            RequestForm::Current => request.clone(),
-            RequestForm::Legacy => legacy::downgrade_hand_over(sender, &request).await?,
-        };
-        let result = sender.hand_over_with_terms(&args.lease_id, request.to_hand_over()).await;
-        result.map_err(|error| with_retry_advice(error, &retry_flags))
-    })
-    .await?;
-
-    globals.show(&lease, |lease| {
-        described(lease, &format!("{}'s", who(&lease.owner, &lease.metadata)))
-    });
-    Ok(())
 }

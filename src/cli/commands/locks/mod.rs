@@ -7,6 +7,8 @@
 pub(crate) mod acquire;
 pub(crate) mod fence;
 pub(crate) mod force_release;
+pub(crate) mod hand_over;
+mod lease_args;
 pub(crate) mod lock_unlock;
 mod persistent;
 pub(crate) mod renew_release;

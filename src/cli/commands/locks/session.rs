@@ -9,9 +9,8 @@ use oarlock_core::limits::{TTL_MS_MAX, TTL_MS_MIN};
 use crate::cli::CliError;
 use crate::cli::cluster::caller::default_owner;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::commands::locks::acquire::key_value;
 use crate::cli::flags::duration::{self, ms};
-use crate::cli::flags::parsers::session_id;
+use crate::cli::flags::parsers::{key_value, session_id};
 use crate::cli::output::time_format::span_ms;
 
 /// Sessions, each of which keeps many leases alive with one renewal.

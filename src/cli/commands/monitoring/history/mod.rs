@@ -1,6 +1,7 @@
 //! `oarlock history`: shows the past grants of a lock.
 
-pub(crate) mod timeline;
+mod table;
+mod timeline;
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -10,7 +11,6 @@ use oarlock_client::wire::{PastGrant, who};
 
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::commands::tables;
 use crate::cli::flags::duration;
 use crate::cli::flags::parsers::covered;
 use crate::cli::output::escape::escape_line;
@@ -62,7 +62,7 @@ pub(crate) async fn history(globals: &GlobalArgs, args: HistoryArgs) -> Result<(
         (Some(name), None) => {
             let page = client.history(&name, args.before, args.limit).await?;
             if let (Some(screen), false) = (globals.screen(), page.grants.is_empty()) {
-                Screen::print(&tables::history(&page, &screen));
+                Screen::print(&table::draw(&page, &screen));
                 return Ok(());
             }
             globals.show(&page, |page| {

@@ -10,9 +10,9 @@ use oarlock_client::wire::{Freeze, Lock, PastGrant, RecentGrants};
 
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::commands::tables::{TIMELINE_MARGIN as MARGIN, painted_timeline};
 use crate::cli::flags::duration::ms;
 use crate::cli::output::escape::{escape_line, partial_view_note};
+use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::time_format::{Clock, from_wall_ms, now_ms, span_ms, wall_ms};
 
 /// Maximum number of locks in the chart, and of locks that are listed to find current waiters.
@@ -23,6 +23,8 @@ const HELD_MAX: usize = 1_000;
 /// The default width without a terminal, and the range to which a terminal's width is clamped.
 const WIDTH: usize = 80;
 const WIDTHS: Range<usize> = 40..200;
+/// Width of the label column.
+const MARGIN: usize = 10;
 /// Minimum number of characters between two labels of the time axis.
 const TICK: u64 = 10;
 /// The possible intervals between axis labels, in minutes. Longer intervals are whole days.
@@ -371,6 +373,28 @@ fn line(text: &mut String, what: &str, cells: &str) {
     if !cells.trim().is_empty() {
         let _infallible = writeln!(text, "  {what:<8}{}", cells.trim_end());
     }
+}
+
+/// Colours the rows of a timeline. These are the indented lines after a lock's heading, which
+/// itself follows an empty line.
+fn painted_timeline(text: &str, screen: &Screen) -> String {
+    let paint = |what: &str, cell: u8| match (what.trim(), cell) {
+        (_, b' ') | ("held", b'#' | b'*') => Style::Plain,
+        ("waiting", _) => Style::Warning,
+        ("frozen", _) => Style::Alarm,
+        ("held", letter @ b'a'..=b'z') => Style::Series(letter - b'a'),
+        _ => Style::Faint,
+    };
+    let line = |(before, line): (&str, &str)| match line.split_at_checked(MARGIN) {
+        Some((what, cells)) if !before.is_empty() && line.starts_with("  ") && line.is_ascii() => {
+            let runs = cells.as_bytes().chunk_by(|a, b| paint(what, *a) == paint(what, *b));
+            let painted =
+                runs.map(|run| screen.paint(paint(what, run[0]), &String::from_utf8_lossy(run)));
+            format!("{what}{}\n", painted.collect::<String>())
+        }
+        _ => screen.paint(Style::Plain, line) + "\n",
+    };
+    [""].into_iter().chain(text.lines()).zip(text.lines()).map(line).collect()
 }
 
 #[cfg(test)]

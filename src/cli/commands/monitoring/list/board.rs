@@ -13,8 +13,8 @@ use tokio::time::timeout;
 
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
+use crate::cli::commands::freezes::table::{covered, plan_times};
 use crate::cli::commands::monitoring::list::ListArgs;
-use crate::cli::commands::tables::{covered, plan_times};
 use crate::cli::output::escape::partial_view_note;
 use crate::cli::output::owners::short;
 use crate::cli::output::rejection::{DelayCause, KEPT, keeper};
