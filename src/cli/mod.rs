@@ -286,10 +286,10 @@ impl CliCommand {
 fn run(globals: GlobalArgs, command: CliCommand) -> Result<(), CliError> {
     let globals = &match &command {
         CliCommand::Tokens(tokens::TokensCommand::Init { config: Some(config), .. }) => {
-            globals.of_node(config)?
+            globals.for_local_node(config)?
         }
         CliCommand::Status(status::StatusArgs { config: Some(config) }) => {
-            globals.of_members(config)?
+            globals.for_members(config)?
         }
         // Here the flag describes a credential. The caller is an admin, who never has a JWT.
         CliCommand::Tokens(_) if command.needs_cluster() => {

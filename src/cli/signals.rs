@@ -20,7 +20,7 @@ pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 impl Signals {
     /// Registers handlers for `signals`. A signal that was inherited as ignored, as under `nohup`
     /// or in a script's background job, stays ignored in this process and its children.
-    pub(super) fn of(signals: &[Signal]) -> Self {
+    pub(super) fn register(signals: &[Signal]) -> Self {
         let ignored = platform().ignored_signals();
         let handled = signals.iter().filter(|it| !ignored.contains(it.as_raw()));
         let stream = |it: &Signal| Some((*it, signal(SignalKind::from_raw(it.as_raw())).ok()?));

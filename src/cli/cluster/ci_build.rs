@@ -86,8 +86,8 @@ pub(crate) async fn complete(
         options.build = Some(build.number);
         return Ok(());
     };
-    if let (Some(newer), None) = (seen.newer_than(&build), &options.overrides) {
-        let mut failure = CliError::refused(format!(
+    if let (Some(newer), None) = (seen.newer_than(&build), &options.override_reason) {
+        let mut failure = CliError::rejected(format!(
             "build {newer} of this pipeline was granted {lock} or is waiting for it, so older \
              builds are rejected; {ROLLBACK_ADVICE}"
         ));

@@ -26,7 +26,7 @@ use crate::cli::CliError;
 use crate::cli::cluster::global_args::{GlobalArgs, TlsMode};
 use crate::cli::cluster::probe;
 use crate::cli::flags::warning::warn;
-use crate::cli::output::rejection::{TLS_ADVICE, TLS_REQUIRED, UNKNOWN, sentence};
+use crate::cli::output::rejection::{self, TLS_ADVICE, TLS_REQUIRED, UNKNOWN};
 
 /// Time after which the endpoints of an unfinished command are probed.
 const DIAGNOSE_AFTER: Duration = Duration::from_secs(1);
@@ -66,7 +66,7 @@ impl fmt::Display for ProbeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Rejected(problem) => {
-                f.write_str(&sentence(problem, &ProblemExtensions::default()))
+                f.write_str(&rejection::describe(problem, &ProblemExtensions::default()))
             }
             Self::TlsRequired => f.write_str(TLS_ADVICE),
             Self::PlaintextOnly => f.write_str(PLAINTEXT_ADVICE),
@@ -169,7 +169,7 @@ pub(crate) async fn stoppages<'a>(
 async fn examine(globals: &GlobalArgs, address: &str) -> Option<ProbeError> {
     // A proxy or a gateway must not be bypassed, so only the client's own way to connect is tested.
     if !globals.is_direct() {
-        let error = connection_error(&globals.options().identity, address).await?;
+        let error = connection_error(&globals.client_options().identity, address).await?;
         return diagnose_certificate(globals, address, &error).await;
     }
 
@@ -192,7 +192,7 @@ async fn examine(globals: &GlobalArgs, address: &str) -> Option<ProbeError> {
     drop(stream);
 
     // If the client can connect, its TLS settings are right.
-    let error = connection_error(&globals.options().identity, address).await?;
+    let error = connection_error(&globals.client_options().identity, address).await?;
     if certificate_error(&error).is_none() && serves_plaintext(address).await == Some(true) {
         return Some(ProbeError::PlaintextOnly);
     }
@@ -237,7 +237,7 @@ async fn diagnose_certificate(
              node SIGHUP",
             path.display()
         ),
-        TlsMode::Authority => match explain_rejection_by_ca(globals, address).await {
+        TlsMode::Ca => match explain_rejection_by_ca(globals, address).await {
             Some(explanation) => explanation,
             None => verification_advice("--ca", reason),
         },
@@ -261,7 +261,7 @@ async fn explain_rejection_by_ca(globals: &GlobalArgs, address: &str) -> Option<
     if !globals.is_direct() {
         return None;
     }
-    let roots = authority(Path::new("--ca"), &globals.authority()?).ok()?;
+    let roots = authority(Path::new("--ca"), &globals.ca_pem()?).ok()?;
 
     let handshake = async {
         let stream = TcpStream::connect(address).await?;
@@ -339,8 +339,8 @@ async fn diagnose_no_response(globals: &GlobalArgs, error: CliError) -> CliError
     // An unknown outcome means that a request was sent, and the exit code has to keep saying so.
     // The exception is a plaintext request to endpoints that all require TLS: none could read it.
     let was_unreadable = !globals.uses_tls() && !mismatch.has_stopped_node;
-    if error.code == UNKNOWN && !was_unreadable {
-        let message = format!("{}\n  {}", error.text, mismatch.message);
+    if error.exit_code == UNKNOWN && !was_unreadable {
+        let message = format!("{}\n  {}", error.message, mismatch.message);
         return error.with_message(message);
     }
     CliError::usage(mismatch.message)
@@ -359,7 +359,7 @@ async fn with_first_steps(globals: &GlobalArgs, failure: CliError) -> CliError {
     }
     let text = format!(
         "{}\n  No node is running on this host. Start a cluster with `oarlock dev`, or set OARLOCK_ENDPOINTS",
-        failure.text
+        failure.message
     );
     failure.with_message(text)
 }
@@ -510,7 +510,7 @@ mod tests {
             format!("api_address = '{address}'\ntls_cert = '{certificate}'\ntls_key = '{key}'\n");
         let config = write(dir, "node.toml", &settings);
         let arguments = Arguments::parse_from(["oarlock"]);
-        arguments.globals.of_node(Path::new(&config)).expect("a valid configuration")
+        arguments.globals.for_local_node(Path::new(&config)).expect("a valid configuration")
     }
 
     async fn finding(globals: &GlobalArgs, address: &str) -> String {
@@ -561,7 +561,7 @@ mod tests {
         // The client of `tokens init --config FILE` ignores `--ca`.
         let config = write(&dir, "node.toml", &format!("api_address = '{address}'\n"));
         let arguments = Arguments::parse_from(["oarlock", "--ca", "ca.crt"]);
-        let globals = arguments.globals.of_node(Path::new(&config)).expect("a valid configuration");
+        let globals = arguments.globals.for_local_node(Path::new(&config)).expect("a valid file");
         assert_eq!(examine(&globals, &address).await, None);
     }
 
@@ -572,6 +572,6 @@ mod tests {
         let globals = globals_with_ca(&address, &write(&dir, "ca.crt", &Pki::new().ca_pem));
 
         let error = diagnose_no_response(&globals, CliError::unknown("no response")).await;
-        assert_eq!(error.code, UNKNOWN, "{}", error.text);
+        assert_eq!(error.exit_code, UNKNOWN, "{}", error.message);
     }
 }

@@ -20,7 +20,7 @@ use crate::cli::flags::duration;
 use crate::cli::flags::parsers::trimmed_value;
 use crate::cli::flags::warning::warn;
 use crate::cli::output::escape::escape_json;
-use crate::cli::output::owners::short;
+use crate::cli::output::owners::short_name;
 use crate::cli::output::screen::Screen;
 use crate::cli::{CliError, print, print_text};
 
@@ -91,7 +91,7 @@ pub(crate) enum TlsMode {
     #[default]
     Plaintext,
     /// Against the CA in `--ca` or `OARLOCK_CA`.
-    Authority,
+    Ca,
     /// Against the system's trust store, because an endpoint has `https://` and there is no CA.
     SystemTrustStore,
     /// The node must present exactly the certificate in this file.
@@ -100,7 +100,7 @@ pub(crate) enum TlsMode {
 
 impl GlobalArgs {
     /// Returns the endpoints, credentials and deadline for a client.
-    pub(crate) fn options(&self) -> Options {
+    pub(crate) fn client_options(&self) -> Options {
         Options {
             endpoints: self.endpoints.clone(),
             deadline: self.timeout,
@@ -109,19 +109,19 @@ impl GlobalArgs {
     }
 
     pub(crate) fn client(&self) -> Client {
-        Client::new(self.options())
+        Client::new(self.client_options())
     }
 
     /// Creates a client that contacts only the given node.
     pub(crate) fn client_at(&self, address: &str, deadline: Duration) -> Client {
         let endpoints = vec![address.to_owned()];
-        Client::new(Options { endpoints, deadline, ..self.options() })
+        Client::new(Options { endpoints, deadline, ..self.client_options() })
     }
 
     /// Targets the local node, using its configuration file. The caller can read the node's
     /// certificate and pins it, so it needs neither a CA nor the node's host name. The flags and
     /// variables for TLS and for a proxy do not apply.
-    pub(crate) fn of_node(mut self, config: &Path) -> Result<Self, CliError> {
+    pub(crate) fn for_local_node(mut self, config: &Path) -> Result<Self, CliError> {
         let config = Config::load(Some(config))?;
         let own = [&config.admin_address, &config.api_address];
         let address =
@@ -143,7 +143,7 @@ impl GlobalArgs {
 
     /// Targets the members listed in a node's configuration file. `--endpoint` overrides the member
     /// addresses, and `--ca` or `OARLOCK_CA` overrides the CA.
-    pub(crate) fn of_members(mut self, config: &Path) -> Result<Self, CliError> {
+    pub(crate) fn for_members(mut self, config: &Path) -> Result<Self, CliError> {
         let config = Config::load(Some(config))?;
         if self.endpoints.is_empty() {
             self.endpoints = config.members.into_iter().map(|it| it.api_address).collect();
@@ -167,13 +167,13 @@ impl GlobalArgs {
         // One endpoint with `https://` enables TLS for all of them.
         let has_https = text::list(&given).filter_map(Endpoint::parse).any(|url| url.is_https());
         if self.ca().is_some() {
-            self.tls_mode = TlsMode::Authority;
+            self.tls_mode = TlsMode::Ca;
         } else if has_https {
             self.tls_mode = TlsMode::SystemTrustStore;
         }
         self.endpoints = endpoints(source, &given)?;
         let files = self.files()?;
-        if files.certified.is_some() && !self.uses_tls() {
+        if files.client_certificate.is_some() && !self.uses_tls() {
             let text =
                 "a client certificate requires TLS: add --ca FILE, or use https:// endpoints";
             return Err(CliError::usage(text));
@@ -191,7 +191,7 @@ impl GlobalArgs {
     /// Returns the identity that a running client has after it has reloaded the CA file, or `None`
     /// if the client uses no CA file or the credentials cannot be read.
     pub(crate) fn identity_with_reloaded_ca(&self) -> Option<Identity> {
-        if self.tls_mode != TlsMode::Authority {
+        if self.tls_mode != TlsMode::Ca {
             return None;
         }
         self.files().ok()?.identity(self).ok()
@@ -260,10 +260,11 @@ impl GlobalArgs {
             let text = "a client certificate requires both --cert and --key";
             return Err(CliError::usage(text));
         }
-        let certified =
+        let client_certificate =
             cert.zip(key).map(|(cert, key)| Ok::<_, CliError>((pem(&cert)?, pem(&key)?)));
         let ca = self.ca().map(|ca| pem(&ca)).transpose()?;
-        Ok(CredentialFiles { ca, certified: certified.transpose()?, token: self.token()? })
+        let client_certificate = client_certificate.transpose()?;
+        Ok(CredentialFiles { ca, client_certificate, token: self.token()? })
     }
 
     fn token(&self) -> Result<Option<String>, CliError> {
@@ -349,7 +350,7 @@ impl GlobalArgs {
     }
 
     /// Returns the CA certificates in PEM format.
-    pub(crate) fn authority(&self) -> Option<Vec<u8>> {
+    pub(crate) fn ca_pem(&self) -> Option<Vec<u8>> {
         pem(&self.ca()?).ok()
     }
 
@@ -368,8 +369,11 @@ impl GlobalArgs {
     }
 
     /// Formats a holder or waiter: abbreviated on a terminal, and in full for scripts.
-    pub(crate) fn who(&self, owner: &str, metadata: &Metadata) -> String {
-        if self.screen().is_some() { short(owner, metadata) } else { who(owner, metadata).into() }
+    pub(crate) fn display_name(&self, owner: &str, metadata: &Metadata) -> String {
+        if self.screen().is_some() {
+            return short_name(owner, metadata);
+        }
+        who(owner, metadata).into()
     }
 
     /// Like [`Self::show`], but renders the value with `drawn` on a terminal. Piped output uses
@@ -400,7 +404,7 @@ impl GlobalArgs {
 struct CredentialFiles {
     ca: Option<Vec<u8>>,
     /// The client certificate and its private key.
-    certified: Option<(Vec<u8>, Vec<u8>)>,
+    client_certificate: Option<(Vec<u8>, Vec<u8>)>,
     token: Option<String>,
 }
 
@@ -410,8 +414,8 @@ impl CredentialFiles {
         let plain = Identity::default().with_proxy(&proxy).map_err(|error| {
             CliError::usage(format!("{error}; check --proxy and OARLOCK_PROXY"))
         })?;
-        let certified =
-            self.certified.as_ref().map(|(certificate, key)| Certified { certificate, key });
+        let pem_pair = self.client_certificate.as_ref();
+        let certified = pem_pair.map(|(certificate, key)| Certified { certificate, key });
         let secured = match &self.ca {
             Some(ca) => plain.with_tls(ca, certified),
             None if globals.tls_mode == TlsMode::SystemTrustStore => {
@@ -514,13 +518,13 @@ mod tests {
         assert!(pem(key).is_ok_and(|clean| clean.ends_with(b"-----END PRIVATE KEY-----\n")));
         let cut = Path::new("-----BEGIN PRIVATE KEY-----\\nsecret");
         for message in [read(token).map(drop), pem(cut).map(drop)] {
-            let message = message.expect_err("it is no path").text;
+            let message = message.expect_err("the secret is not a path").message;
             assert!(!message.contains("secret"), "{message}");
         }
     }
 
     #[derive(clap::Parser)]
-    struct Given {
+    struct Arguments {
         #[command(flatten)]
         globals: GlobalArgs,
     }
@@ -531,8 +535,9 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), text).expect("written");
         for given in [text, file.path().to_str().expect("UTF-8")] {
-            let Given { globals } = clap::Parser::parse_from(["oarlock", &format!("--ca={given}")]);
-            assert_eq!(globals.authority().as_deref(), Some(text.as_bytes()), "{given}");
+            let flag = format!("--ca={given}");
+            let Arguments { globals } = clap::Parser::parse_from(["oarlock", &flag]);
+            assert_eq!(globals.ca_pem().as_deref(), Some(text.as_bytes()), "{given}");
         }
     }
 

@@ -159,7 +159,7 @@ impl LockRequest {
         wire.any = self.options.any.is_some().then_some(true);
         wire.count = self.options.any.filter(|count| *count > 1);
         wire.under.clone_from(&self.options.under);
-        wire.overrides.clone_from(&self.options.overrides);
+        wire.overrides.clone_from(&self.options.override_reason);
         wire.take_over.clone_from(&self.take_over_reason);
         wire.now = self.takes_over_now.then_some(true);
         wire.once = self.tick;

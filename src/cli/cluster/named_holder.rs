@@ -54,7 +54,7 @@ impl OtherLeases {
     }
 
     /// Releases the kept leases on a lock. Commands that run under it keep their own leases.
-    pub(crate) async fn release_kept(
+    pub(crate) async fn release_persistent(
         &self,
         client: &Client,
         lock: &str,

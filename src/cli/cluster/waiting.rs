@@ -81,17 +81,17 @@ impl LockRequest {
 
     /// Converts a rejection into an error. For a pool the server reports only one of the locks, so
     /// the message adds that the pool as a whole is unavailable.
-    pub(crate) fn failure(&self, failed: AcquireError) -> CliError {
+    pub(crate) fn to_error(&self, failed: AcquireError) -> CliError {
         let failure = CliError::from(failed);
         match self.pool() {
             Some(PoolRequest { needed, offered })
                 if matches!(failure.kind(), Some("lock-held" | "frozen" | "wait-timeout")) =>
             {
                 let text = match needed {
-                    1 => format!("none of the {offered} locks is free; {}", failure.text),
+                    1 => format!("none of the {offered} locks is free; {}", failure.message),
                     _ => format!(
                         "fewer than {needed} of the {offered} locks are free; {}",
-                        failure.text
+                        failure.message
                     ),
                 };
                 failure.with_message(text)
@@ -119,7 +119,7 @@ impl LockRequest {
         };
         let blocked = places.values().filter(is_blocked).count() as u64;
         let spare = self.pool().map_or(0, |it| (it.offered as u64).saturating_sub(it.needed));
-        self.options.overrides.is_none() && blocked > spare
+        self.options.override_reason.is_none() && blocked > spare
     }
 
     /// Returns a copy of the request that waits for at least 1 ms.
@@ -148,7 +148,7 @@ fn record_position(places: &QueuePositions, queued: Queued) {
 }
 
 /// Acquires persistent locks for a named holder, showing the queue position while it waits.
-pub(crate) async fn acquire_kept(
+pub(crate) async fn acquire_persistent(
     holder: &HolderClient,
     request: &LockRequest,
 ) -> Result<Leases, AcquireError> {
@@ -468,10 +468,10 @@ mod tests {
         let names = vec!["a".to_owned(), "b".to_owned()];
         let mut request = LockRequest { names, ..LockRequest::default() };
         let text = "timed out waiting for a";
-        assert_eq!(request.failure(rejected()).text, text);
+        assert_eq!(request.to_error(rejected()).message, text);
         request.options.any = Some(1);
         let expected = format!("none of the 2 locks is free; {text}");
-        assert_eq!(request.failure(rejected()).text, expected);
+        assert_eq!(request.to_error(rejected()).message, expected);
     }
 
     #[test]

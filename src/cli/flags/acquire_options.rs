@@ -45,12 +45,12 @@ pub(crate) struct AcquireOptionArgs {
     #[arg(long, value_name = "TIME", value_parser = duration::between(0, limits::MIN_HOLD_MS_MAX))]
     pub(crate) min_hold: Option<Duration>,
     /// Bypass the one freeze that has this lease ID, as printed by `oarlock freeze`
-    #[arg(long, value_name = "LEASE", value_parser = lease_id, conflicts_with = "overrides")]
+    #[arg(long, value_name = "LEASE", value_parser = lease_id, conflicts_with = "override_reason")]
     pub(crate) under: Option<String>,
     /// Bypass all freezes and the build order, and record this reason. Requires the `force`
     /// permission
     #[arg(long = "override", value_name = "REASON")]
-    pub(crate) overrides: Option<String>,
+    pub(crate) override_reason: Option<String>,
 }
 
 /// The default of `--wait` with `--ci`.
@@ -59,7 +59,7 @@ pub(crate) const CI_WAIT: &str = "1h";
 impl AcquireOptionArgs {
     /// Returns the lock name if build numbers apply to the request, which requires a single
     /// exclusive lock.
-    pub(crate) fn ordered<'a>(&self, names: &'a [String], mode: Mode) -> Option<&'a str> {
+    pub(crate) fn ordered_lock<'a>(&self, names: &'a [String], mode: Mode) -> Option<&'a str> {
         match names {
             [name] if self.any.is_none() && mode == Mode::Exclusive => Some(name),
             _ => None,

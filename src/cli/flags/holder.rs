@@ -16,15 +16,15 @@ pub(crate) struct HolderArgs {
     /// Act as this named holder, such as "run 17". Commands that use the same name and the same
     /// identity count as one holder and share its locks [env: `OARLOCK_AS`]
     #[arg(long = "as", id = "as", value_name = "HOLDER", value_parser = holder_name)]
-    pub(crate) given: Option<String>,
+    pub(crate) explicit_name: Option<String>,
 }
 
 impl HolderArgs {
     /// Returns the holder name from the flag or the environment. An empty variable is treated as
     /// unset.
     pub(crate) fn name(&self) -> Result<Option<String>, CliError> {
-        if self.given.is_some() {
-            return Ok(self.given.clone());
+        if self.explicit_name.is_some() {
+            return Ok(self.explicit_name.clone());
         }
         let wrong = |why: &str| CliError::usage(format!("{VARIABLE}: {why}"));
         let variable = std::env::var_os(VARIABLE).unwrap_or_default();

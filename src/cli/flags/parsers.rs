@@ -46,7 +46,7 @@ fn valid_name(given: &str) -> Result<String, String> {
 }
 
 /// Parses the scope of a freeze: a lock name, or a prefix with a trailing slash.
-pub(crate) fn covered(given: &str) -> Result<String, String> {
+pub(crate) fn freeze_scope(given: &str) -> Result<String, String> {
     if given != "/" {
         valid_name(given.strip_suffix('/').unwrap_or(given))?;
     }

@@ -31,8 +31,8 @@ pub(crate) fn add(mut failure: CliError, accepts: impl Fn(&str) -> bool) -> CliE
     let options: Vec<String> =
         options.iter().map(|(words, purpose)| format!("{words} {purpose}")).collect();
     if !options.is_empty() {
-        let joint = if failure.text.ends_with(ROLLBACK_ADVICE) { ", or" } else { ";" };
-        failure.text = format!("{}{joint} add {}", failure.text, options.join(", or "));
+        let joint = if failure.message.ends_with(ROLLBACK_ADVICE) { ", or" } else { ";" };
+        failure.message = format!("{}{joint} add {}", failure.message, options.join(", or "));
     }
     if let Some(lock) = in_long_delay(&failure) {
         let lock = quoted(lock);
@@ -41,8 +41,11 @@ pub(crate) fn add(mut failure: CliError, accepts: impl Fn(&str) -> bool) -> CliE
         } else {
             DelayCause::LockDelay
         };
-        failure.text =
-            format!("{}; `oarlock why {lock}` shows how to end a {}", failure.text, delay.name());
+        failure.message = format!(
+            "{}; `oarlock why {lock}` shows how to end a {}",
+            failure.message,
+            delay.name()
+        );
     }
     failure
 }
@@ -142,7 +145,7 @@ mod tests {
 
     fn message(line: &str, failure: CliError) -> String {
         let arguments: Vec<_> = format!("oarlock {line}").split(' ').map(Into::into).collect();
-        add(failure, |words| accepts(&arguments, words)).text
+        add(failure, |words| accepts(&arguments, words)).message
     }
 
     fn suggested(line: &str, failure: CliError) -> String {

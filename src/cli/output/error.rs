@@ -28,8 +28,8 @@ const INTERRUPTED: u8 = 130;
 /// The error of a command: an exit code, a message, and the server's rejection if there was one.
 #[derive(Debug)]
 pub(crate) struct CliError {
-    pub(crate) code: u8,
-    pub(crate) text: String,
+    pub(crate) exit_code: u8,
+    pub(crate) message: String,
     /// The rejection that the cluster returned.
     pub(crate) problem: Option<Box<Problem>>,
     /// The additional fields of that rejection.
@@ -41,46 +41,46 @@ pub(crate) struct CliError {
 }
 
 impl CliError {
-    pub(crate) fn exit(code: u8, text: impl Into<String>) -> Self {
-        let text = text.into();
+    pub(crate) fn exit(exit_code: u8, message: impl Into<String>) -> Self {
+        let message = message.into();
         let extensions = Box::default();
-        Self { code, text, problem: None, extensions, has_result: false, signal: None }
+        Self { exit_code, message, problem: None, extensions, has_result: false, signal: None }
     }
 
     /// A permanent error: the command or its configuration has to be changed.
-    pub(crate) fn usage(text: impl Into<String>) -> Self {
-        Self::exit(PERMANENT, text)
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        Self::exit(PERMANENT, message)
     }
 
     /// A rejection that depends on the current state. A later retry may succeed.
-    pub(crate) fn refused(text: impl Into<String>) -> Self {
-        Self::exit(RETRY_LATER, text)
+    pub(crate) fn rejected(message: impl Into<String>) -> Self {
+        Self::exit(RETRY_LATER, message)
     }
 
     /// The request may or may not have been applied.
-    pub(crate) fn unknown(text: impl Into<String>) -> Self {
-        Self::exit(UNKNOWN, text)
+    pub(crate) fn unknown(message: impl Into<String>) -> Self {
+        Self::exit(UNKNOWN, message)
     }
 
     /// No node or no leader was reachable, and the request was not applied.
-    pub(crate) fn unreachable(text: impl Into<String>) -> Self {
-        Self::exit(NOT_DONE, text)
+    pub(crate) fn unreachable(message: impl Into<String>) -> Self {
+        Self::exit(NOT_DONE, message)
     }
 
     /// A node failed to start or to keep running.
-    pub(crate) fn node(text: impl Into<String>) -> Self {
-        Self::exit(NODE, text)
+    pub(crate) fn node(message: impl Into<String>) -> Self {
+        Self::exit(NODE, message)
     }
 
     /// A signal interrupted the command.
-    pub(crate) fn interrupted(text: impl Into<String>) -> Self {
-        Self::exit(INTERRUPTED, text)
+    pub(crate) fn interrupted(message: impl Into<String>) -> Self {
+        Self::exit(INTERRUPTED, message)
     }
 
     /// Exits with the given code without printing anything, for example to pass on a child's
     /// status.
-    pub(crate) fn status(code: u8) -> Self {
-        Self::exit(code, "").with_result()
+    pub(crate) fn status(exit_code: u8) -> Self {
+        Self::exit(exit_code, "").with_result()
     }
 
     /// Suppresses the JSON problem, because the result on stdout already describes the error.
@@ -91,18 +91,18 @@ impl CliError {
 
     /// Makes the process terminate by `signal`, which shells report as 128 plus the signal number.
     pub(crate) fn by_signal(self, signal: Signal) -> Self {
-        Self { code: exit_code(signal), signal: Some(signal), ..self }
+        Self { exit_code: exit_code(signal), signal: Some(signal), ..self }
     }
 
     /// Replaces the message, keeping the exit code and the problem.
-    pub(crate) fn with_message(mut self, text: impl Into<String>) -> Self {
-        self.text = text.into();
+    pub(crate) fn with_message(mut self, message: impl Into<String>) -> Self {
+        self.message = message.into();
         self
     }
 
     /// Marks the error as permanent: retrying the same command cannot succeed.
     pub(crate) fn permanent(mut self) -> Self {
-        self.code = PERMANENT;
+        self.exit_code = PERMANENT;
         self
     }
 
@@ -118,7 +118,7 @@ impl CliError {
 
     /// Returns true if no node returned a usable response.
     pub(crate) fn is_no_response(&self) -> bool {
-        self.problem.is_none() && matches!(self.code, NOT_DONE | UNKNOWN)
+        self.problem.is_none() && matches!(self.exit_code, NOT_DONE | UNKNOWN)
     }
 
     /// Prints the error and returns the exit code. Does not return if the process terminates by a
@@ -127,14 +127,14 @@ impl CliError {
         if is_json && !self.has_result {
             print(&escape_json(&jwt::mask(&format!("{}\n", self.as_json()))));
         }
-        if !self.text.is_empty() {
-            note(&format!("oarlock: {}", self.text));
+        if !self.message.is_empty() {
+            note(&format!("oarlock: {}", self.message));
             stderr::finish();
         }
         if let Some(signal) = self.signal {
             exit_by_signal(signal);
         }
-        ExitCode::from(self.code)
+        ExitCode::from(self.exit_code)
     }
 
     /// Returns the server's problem object or, for a local error, one in the same format with the
@@ -143,7 +143,7 @@ impl CliError {
         if let Some(problem) = &self.problem {
             return json!(ProblemBody { problem, extensions: &self.extensions });
         }
-        let (kind, title, status) = match self.code {
+        let (kind, title, status) = match self.exit_code {
             RETRY_LATER => ("refused", "The command was rejected", 409),
             PERMANENT => ("usage", "The command or its configuration is wrong", 400),
             NOT_DONE => ("unreachable", "No node or no leader was reached", 503),
@@ -151,10 +151,10 @@ impl CliError {
             NODE => ("node-failed", "The node could not start or go on", 500),
             _ => ("interrupted", "The command was interrupted", 500),
         };
-        let is_unknown = matches!(self.code, UNKNOWN | INTERRUPTED);
+        let is_unknown = matches!(self.exit_code, UNKNOWN | INTERRUPTED);
         let outcome = if is_unknown { "unknown" } else { "not_done" };
         json!({
-            "type": kind, "title": title, "status": status, "detail": self.text,
+            "type": kind, "title": title, "status": status, "detail": self.message,
             "outcome": outcome,
         })
     }
@@ -189,9 +189,9 @@ impl From<AcquireError> for CliError {
         let AcquireError { error, extensions, .. } = failed;
         match error {
             ClientError::Refused(problem) => {
-                let text = rejection::sentence(&problem, &extensions);
-                let failure = Self::exit(rejection::exit_code(&problem), text);
-                Self { problem: Some(problem), extensions: Box::new(extensions), ..failure }
+                let message = rejection::describe(&problem, &extensions);
+                let error = Self::exit(rejection::exit_code(&problem), message);
+                Self { problem: Some(problem), extensions: Box::new(extensions), ..error }
             }
             ClientError::Unreachable(_) if error.is_out_of_descriptors() => {
                 Self::unreachable(error.to_string())
@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn local_errors_serialize_as_api_problems() {
         let made = [
-            (CliError::refused("a"), "refused", "not_done"),
+            (CliError::rejected("a"), "refused", "not_done"),
             (CliError::usage("a"), "usage", "not_done"),
             (CliError::unreachable("a"), "unreachable", "not_done"),
             (CliError::unknown("a"), "unknown-outcome", "unknown"),

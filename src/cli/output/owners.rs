@@ -11,7 +11,7 @@ pub(crate) const BUILD_KEY: &str = "build";
 
 /// Returns a short display name: the holder name if there is one, a form such as `acme/shop #41`
 /// for a job link, and otherwise the owner without its process id.
-pub(crate) fn short(owner: &str, metadata: &Metadata) -> String {
+pub(crate) fn short_name(owner: &str, metadata: &Metadata) -> String {
     if let Some(name) = metadata.get(HOLDER_KEY) {
         return name.clone();
     }
@@ -73,11 +73,11 @@ mod tests {
             ("anna@vm:17", "anna@vm"),
             ("db:5432", "db:5432"),
         ] {
-            assert_eq!(short(owner, &Metadata::new()), expected);
+            assert_eq!(short_name(owner, &Metadata::new()), expected);
         }
         let with = |key: &str| {
             let metadata = Metadata::from([(key.to_owned(), "41".to_owned())]);
-            short("https://github.com/acme/shop/actions/runs/9823412345", &metadata)
+            short_name("https://github.com/acme/shop/actions/runs/9823412345", &metadata)
         };
         assert_eq!([with(BUILD_KEY), with(HOLDER_KEY)], ["acme/shop #41", "41"]);
     }

@@ -68,7 +68,7 @@ fn exit_code_for_status(status: u16) -> u8 {
 
 /// Returns the message for a rejection. Falls back to the server's `detail` for types that need no
 /// rephrasing.
-pub(crate) fn sentence(problem: &Problem, extensions: &ProblemExtensions) -> String {
+pub(crate) fn describe(problem: &Problem, extensions: &ProblemExtensions) -> String {
     let static_message = static_message(&problem.kind).map(str::to_owned);
     static_message
         .or_else(|| message_from_fields(problem, extensions))
@@ -444,17 +444,17 @@ mod tests {
 
     #[test]
     fn rejection_messages_are_built_from_fields() {
-        let sentence = |problem: &Problem| sentence(problem, &ProblemExtensions::default());
+        let describe = |problem: &Problem| describe(problem, &ProblemExtensions::default());
         let why = json!({ "cause": "held", "text": "held by\nci", "holders": [], "ahead": 0 });
         let fields = json!({ "lock": "a", "why": why });
-        let held = sentence(&problem("lock-held", 409, fields.clone()));
+        let held = describe(&problem("lock-held", 409, fields.clone()));
         assert_eq!(held, "a: held by\\nci");
-        assert!(sentence(&problem("wait-timeout", 409, fields)).contains("waiting for a: held by"));
-        let limit = sentence(&problem("permit-limit-differs", 409, json!({ "limit": 5 })));
+        assert!(describe(&problem("wait-timeout", 409, fields)).contains("waiting for a: held by"));
+        let limit = describe(&problem("permit-limit-differs", 409, json!({ "limit": 5 })));
         assert!(limit.contains("a limit of 5"), "{limit}");
         // The server's text is used if fields are missing or the type is unknown.
         for kind in ["lock-held", "deadlock", "frozen", "superseded", "lock-frozen"] {
-            assert_eq!(sentence(&problem(kind, 409, json!({}))), "as the API says");
+            assert_eq!(describe(&problem(kind, 409, json!({}))), "as the API says");
         }
     }
 }

@@ -33,17 +33,17 @@ pub(crate) fn plain(text: impl Into<String>) -> Cell {
 
 /// A table with `N` columns. Columns whose cells are all empty are omitted.
 pub(crate) struct Table<const N: usize> {
-    heads: [(&'static str, Fit); N],
+    headers: [(&'static str, Fit); N],
     rows: Vec<[Cell; N]>,
 }
 
 impl<const N: usize> Table<N> {
     pub(crate) fn new(
-        heads: [(&'static str, Fit); N],
+        headers: [(&'static str, Fit); N],
         rows: impl IntoIterator<Item = [Cell; N]>,
     ) -> Self {
         let escaped = |row: [Cell; N]| row.map(|(style, text)| (style, escape_line(&text)));
-        Self { heads, rows: rows.into_iter().map(escaped).collect() }
+        Self { headers, rows: rows.into_iter().map(escaped).collect() }
     }
 
     /// Renders the header and the rows. A table without rows renders as an empty string.
@@ -52,17 +52,17 @@ impl<const N: usize> Table<N> {
             return String::new();
         }
         let widths = self.widths(screen.width);
-        let head = self.heads.map(|(head, _)| (Style::Faint, head.to_owned()));
-        [&head].into_iter().chain(&self.rows).map(|row| self.row(row, &widths, screen)).collect()
+        let header = self.headers.map(|(header, _)| (Style::Faint, header.to_owned()));
+        [&header].into_iter().chain(&self.rows).map(|row| self.row(row, &widths, screen)).collect()
     }
 
     /// Returns the width of each column, with 0 for omitted columns.
     fn widths(&self, available: usize) -> [usize; N] {
-        let fit = |at: usize| self.heads[at].1;
+        let fit = |at: usize| self.headers[at].1;
         let mut widths: [usize; N] =
             std::array::from_fn(|at| match self.rows.iter().map(|row| columns(&row[at].1)).max() {
                 None | Some(0) => 0,
-                Some(widest) => widest.max(self.heads[at].0.len()).min(available),
+                Some(widest) => widest.max(self.headers[at].0.len()).min(available),
             });
         let least = |at: usize, width: usize| match fit(at) {
             Fit::Whole | Fit::Optional => width,
@@ -87,7 +87,7 @@ impl<const N: usize> Table<N> {
     }
 
     fn row(&self, cells: &[Cell; N], widths: &[usize; N], screen: &Screen) -> String {
-        let lines: [Vec<String>; N] = std::array::from_fn(|at| match self.heads[at].1 {
+        let lines: [Vec<String>; N] = std::array::from_fn(|at| match self.headers[at].1 {
             _ if widths[at] == 0 => Vec::new(),
             Fit::Name => vec![abridged(&cells[at].1, widths[at])],
             Fit::Lines(lines_max) => wrapped(&cells[at].1, widths[at], lines_max),
@@ -115,14 +115,14 @@ mod tests {
     use crate::cli::output::screen;
 
     fn drawn(rows: &[[&str; 4]], width: usize) -> String {
-        let heads = [
+        let headers = [
             ("LOCK", Fit::Name),
             ("REASON", Fit::Lines(2)),
             ("TOKEN", Fit::Optional),
             ("AGE", Fit::Whole),
         ];
         let cells = |row: &[&str; 4]| row.map(|text| (Style::Plain, text.to_owned()));
-        Table::new(heads, rows.iter().map(cells)).draw(&screen::tests::plain(width))
+        Table::new(headers, rows.iter().map(cells)).draw(&screen::tests::plain(width))
     }
 
     #[test]

@@ -12,14 +12,14 @@ pub(crate) use oarlock_text::duration::{compact, span, span_ms};
 pub(crate) struct Clock {
     now: Zoned,
     /// True if times include the zone abbreviation, because the reader may be in a different zone.
-    names_zone: bool,
+    shows_zone: bool,
 }
 
 impl Clock {
     /// Uses the local time zone. The zone is printed unless stdout is a terminal, because logs are
     /// read elsewhere.
     pub(crate) fn local() -> Self {
-        Self { now: Zoned::now(), names_zone: !std::io::stdout().is_terminal() }
+        Self { now: Zoned::now(), shows_zone: !std::io::stdout().is_terminal() }
     }
 
     /// Uses the given time zone, and always prints it.
@@ -29,7 +29,7 @@ impl Clock {
 
     /// Creates a clock that is fixed at `now` and always prints its zone.
     pub(crate) fn at(now: Timestamp, zone: TimeZone) -> Self {
-        Self { now: now.to_zoned(zone), names_zone: true }
+        Self { now: now.to_zoned(zone), shows_zone: true }
     }
 
     pub(crate) fn now(&self) -> Timestamp {
@@ -115,7 +115,7 @@ impl Clock {
     }
 
     fn with_zone(&self, text: String, at: &Zoned) -> String {
-        if self.names_zone { format!("{text} {}", at.strftime("%Z")) } else { text }
+        if self.shows_zone { format!("{text} {}", at.strftime("%Z")) } else { text }
     }
 }
 
@@ -173,7 +173,7 @@ pub(crate) mod tests {
         ] {
             assert_eq!(berlin().moment_of(time), text);
         }
-        let at_terminal = Clock { names_zone: false, ..berlin() };
+        let at_terminal = Clock { shows_zone: false, ..berlin() };
         assert_eq!(at_terminal.moment_of("2026-12-24T17:00:00Z"), "Thu 24 Dec 18:00");
     }
 

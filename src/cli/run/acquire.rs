@@ -54,9 +54,9 @@ impl RunArgs {
     /// Fills in the options that `--ci` implies.
     pub(super) async fn complete(&mut self, client: &Client) -> Result<(), CliError> {
         let Self { names, mode, held, owner, options, metadata, .. } = self;
-        let ordered = if *held { None } else { options.ordered(names, mode.mode()) };
+        let ordered = if *held { None } else { options.ordered_lock(names, mode.mode()) };
         match ci_build::complete(client, ordered, owner.as_deref(), options, metadata).await {
-            Err(failure) if failure.code == RETRY_LATER => {
+            Err(failure) if failure.exit_code == RETRY_LATER => {
                 Err(self.superseded(client, failure).await)
             }
             completed => completed,
@@ -117,7 +117,7 @@ impl RunArgs {
 
     /// Whether the holder name, if there is one, only comes from `OARLOCK_AS`.
     fn is_inherited(&self) -> bool {
-        self.holder.given.is_none() && !self.held
+        self.holder.explicit_name.is_none() && !self.held
     }
 
     /// `--on-failure keep` hands the whole grant over, which fails while an enclosing command
@@ -295,7 +295,7 @@ impl RunArgs {
             match &failed.error {
                 // A release by name also ends the waits of the holder.
                 ClientError::Refused(problem) if problem.how.as_deref() == Some("released") => {
-                    return Err(request.failure(failed));
+                    return Err(request.to_error(failed));
                 }
                 // Below feature level 7, a wait ends after an hour.
                 ClientError::Refused(problem)
@@ -308,7 +308,7 @@ impl RunArgs {
                     let text = format!("{why}; if the lock was granted, it expires after {ttl}");
                     return Err(CliError::unknown(text));
                 }
-                _ => return Err(request.failure(failed)),
+                _ => return Err(request.to_error(failed)),
             }
         }
     }

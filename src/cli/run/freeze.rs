@@ -40,7 +40,7 @@ const NAMED_MAX: usize = 5;
 pub(super) struct RunFreezeArgs {
     /// Freeze this lock while the command runs. A name that ends in a slash freezes all locks under
     /// that prefix
-    #[arg(long = "freeze", value_name = "NAME", value_parser = parsers::covered)]
+    #[arg(long = "freeze", value_name = "NAME", value_parser = parsers::freeze_scope)]
     covers: Option<String>,
     /// Before starting the command, wait up to --wait until no frozen lock is held by another
     /// client or in lock-delay. If the freeze is lifted, the command does not start, or is treated

@@ -62,11 +62,11 @@ impl GiveWayArgs {
 /// Releases the leases with which a named holder keeps the locks of a command that gave way.
 /// Otherwise the command would have been ended, and the waiting client would still not get the
 /// lock.
-pub(super) async fn release_kept(client: &Client, holder: &str, lock: &LockGuard) {
+pub(super) async fn release_persistent(client: &Client, holder: &str, lock: &LockGuard) {
     let released: Result<(), ClientError> = async {
         let others = OtherLeases::read(&client.holder(holder), lock.leases()).await?;
         for lease in lock.leases() {
-            others.release_kept(client, &lease.lock).await?;
+            others.release_persistent(client, &lease.lock).await?;
         }
         Ok(())
     }

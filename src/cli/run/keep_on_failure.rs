@@ -87,7 +87,7 @@ pub(super) async fn keep(
             && !others.on(&lease.lock).any(is_parallel)
         {
             // If this fails, so does the hand-over, which reports it.
-            let _ = others.release_kept(client, &lease.lock).await;
+            let _ = others.release_persistent(client, &lease.lock).await;
         }
         let mut metadata = lease.metadata.clone();
         metadata.retain(|key, _| ![HOLDER_KEY, BACKGROUND_KEY].contains(&key.as_str()));

@@ -369,7 +369,7 @@ pub(super) async fn run(globals: &GlobalArgs, mut run: RunArgs) -> Result<(), Cl
     probe.leave();
     let result = conclude(&run, &client, job.ready, ended, lock, &caller, taken_at).await;
     let was_lifted = lift(freeze).await;
-    let is_false_success = was_lifted && needs_freeze && result.code == 0;
+    let is_false_success = was_lifted && needs_freeze && result.exit_code == 0;
     Err(if is_false_success { CliError::status(LOST) } else { result })
 }
 
@@ -398,7 +398,7 @@ async fn conclude(
             .await
     } else {
         if let (true, Some(holder)) = (ended.gave_way, &caller.holder) {
-            children.reap_during(give_way::release_kept(client, holder, &lock)).await;
+            children.reap_during(give_way::release_persistent(client, holder, &lock)).await;
         }
         let release_after_at_least =
             release_after_at_least(client, lock, keep_until, &mut signals, terminal.as_ref());

@@ -36,30 +36,30 @@ impl RunArgs {
             if let (true, None, [lock]) = (self.options.ci, self.if_superseded, &self.names[..])
                 && !ci_build::is_outdated(client, lock, &metadata).await
             {
-                let text = format!("{}\n{UNKNOWN_PIPELINE}", failure.text);
-                return CliError { code: SUPERSEDED, ..failure.with_message(text) };
+                let text = format!("{}\n{UNKNOWN_PIPELINE}", failure.message);
+                return CliError { exit_code: SUPERSEDED, ..failure.with_message(text) };
             }
             return self.superseded(client, failure).await;
         }
-        let code = match (failure.kind(), failure.code) {
+        let exit_code = match (failure.kind(), failure.exit_code) {
             (Some("forbidden" | "unauthenticated"), _) => NOT_ALLOWED,
             (Some("not-held"), _) => LOST,
             (_, RETRY_LATER) => HELD,
             (_, NOT_DONE | UNKNOWN) => NO_CLUSTER,
             (_, code) => code,
         };
-        CliError { code, ..failure }
+        CliError { exit_code, ..failure }
     }
 
     /// Fails or skips a build that a newer one has replaced.
     pub(super) async fn superseded(&self, client: &Client, failure: CliError) -> CliError {
         let default = if self.options.ci { IfHeld::Skip } else { IfHeld::Fail };
         if self.if_superseded.unwrap_or(default) == IfHeld::Fail {
-            return CliError { code: SUPERSEDED, ..failure };
+            return CliError { exit_code: SUPERSEDED, ..failure };
         }
         skip::skipped(&match (self.names.first(), failure.extensions.newer_build) {
             (Some(lock), Some(build)) => skip::superseded_by(client, lock, build).await,
-            _ => failure.text,
+            _ => failure.message,
         })
     }
 }

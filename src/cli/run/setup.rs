@@ -32,7 +32,7 @@ pub(super) struct RunSetup {
 impl RunSetup {
     pub(super) fn new() -> Result<Self, CliError> {
         // Register the handlers first, so that no later signal is missed.
-        let signals = Signals::of(&FORWARDED_SIGNALS);
+        let signals = Signals::register(&FORWARDED_SIGNALS);
         let children = Children::new()
             .map_err(|error| CliError::node(format!("cannot monitor child processes: {error}")))?;
         let earlier_processes = platform().processes();

@@ -42,7 +42,7 @@ pub(super) async fn campaign(
 ) -> CliError {
     let client = globals.client();
     let readiness = &run.probe.readiness;
-    let mut signals = Signals::of(&FORWARDED_SIGNALS);
+    let mut signals = Signals::register(&FORWARDED_SIGNALS);
     loop {
         probe.leave();
         tokio::select! {

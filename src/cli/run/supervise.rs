@@ -179,7 +179,8 @@ impl<'a> Supervisor<'a> {
                 Some(wanted) = requests.next(), if !is_lost => {
                     let give_way = &self.run.give_way;
                     let build = self.run.options.build;
-                    if give_way.report_waiter(&wanted, build, &names(lock)) && self.stop_signal.is_none() {
+                    let must_yield = give_way.report_waiter(&wanted, build, &names(lock));
+                    if must_yield && self.stop_signal.is_none() {
                         self.gives_way = true;
                         self.terminate_tree(Signal::TERM).await;
                     }

@@ -156,7 +156,7 @@ impl Watchdog {
                 self.command = Some(pid);
                 WatchdogReport::Started(pid.as_raw_pid())
             }
-            Err(failure) => WatchdogReport::NotStarted(failure.code, failure.text),
+            Err(failure) => WatchdogReport::NotStarted(failure.exit_code, failure.message),
         };
         self.wrapper.send(&report).await;
     }

@@ -33,7 +33,7 @@ struct WhoAmIReport {
 pub(crate) async fn whoami(globals: &GlobalArgs) -> Result<(), CliError> {
     let client = globals.client();
     let credential = client.credential().await?;
-    let holder = lock_unlock::holder(globals, &client, &HolderArgs { given: None }).await?;
+    let holder = lock_unlock::holder(globals, &client, &HolderArgs { explicit_name: None }).await?;
     globals.show(&WhoAmIReport { credential, holder: holder.name().to_owned() }, text);
     Ok(())
 }

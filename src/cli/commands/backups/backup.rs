@@ -115,7 +115,7 @@ async fn request_backup(client: &Client) -> Result<Copy, CliError> {
         let text = format!(
             "{}; if the quorum is lost permanently, restore a new cluster from the data directory \
              of a surviving node (see `oarlock restore --help`)",
-            failure.text
+            failure.message
         );
         failure.with_message(text)
     })

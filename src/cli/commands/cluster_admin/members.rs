@@ -250,7 +250,7 @@ where
         Err(_) if last_detail.is_empty() => Err(CliError::unknown(
             "timed out, and the change may have been applied; check with `oarlock members list`",
         )),
-        Err(_) => Err(CliError::refused(format!("timed out waiting: {last_detail}"))),
+        Err(_) => Err(CliError::rejected(format!("timed out waiting: {last_detail}"))),
     }
 }
 

@@ -84,7 +84,7 @@ pub(crate) async fn status(globals: &GlobalArgs) -> Result<(), CliError> {
     globals.draw(&status, drawn, text);
     if let Some(Stoppage { detail, advice, .. }) = status.stoppages.iter().flatten().next() {
         let text = format!("an alarm blocks all grants: {detail}. To fix this, {advice}");
-        return Err(CliError::refused(text).with_result());
+        return Err(CliError::rejected(text).with_result());
     }
     if serves {
         return Ok(());

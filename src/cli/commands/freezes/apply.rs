@@ -150,8 +150,10 @@ async fn lift(client: &Client, old: &FreezeChange) -> Result<(), ClientError> {
 
 fn partial_failure(holder: &str, error: ClientError) -> CliError {
     let failure = CliError::from(error);
-    let text =
-        format!("{holder}: {}; the file may be partially applied, so apply it again", failure.text);
+    let text = format!(
+        "{holder}: {}; the file may be partially applied, so apply it again",
+        failure.message
+    );
     failure.with_message(text)
 }
 

@@ -28,7 +28,7 @@ use crate::cli::commands::toml_file::{self, describe_syntax_error};
 use crate::cli::flags::date_time::{LocalTime, WrittenTime, weekly};
 use crate::cli::flags::duration::ms;
 use crate::cli::flags::holder::holder_name;
-use crate::cli::flags::parsers::covered;
+use crate::cli::flags::parsers::freeze_scope;
 
 /// A freeze that ends within this time is treated as expired, because the cluster could reject it
 /// by the time it arrives.
@@ -125,7 +125,7 @@ fn parse(text: &str, now: Timestamp) -> Result<FreezeFile, String> {
 
 /// Parses the scope of a freeze or an exception by the rules that nodes apply to new names.
 fn new_scope(given: &str) -> Result<String, String> {
-    let scope = covered(given)?;
+    let scope = freeze_scope(given)?;
     LockName::new(&scope).map_err(|invalid| invalid.0)?;
     name_validation::check(&scope)?;
     Ok(scope)

@@ -63,7 +63,7 @@ const STALE_DEADLINE: Duration = Duration::from_secs(1);
 #[command(group(ArgGroup::new("end")))]
 pub(crate) struct FreezeArgs {
     /// Lock name, a prefix that ends in a slash, or / for all locks
-    #[arg(value_name = "NAME", required_unless_present = "apply", value_parser = parsers::covered)]
+    #[arg(value_name = "NAME", required_unless_present = "apply", value_parser = parsers::freeze_scope)]
     name: Option<String>,
     /// Lift the freeze automatically this long after it starts
     #[arg(long = "for", value_name = "TIME", group = "end", value_parser = duration::between(limits::MAX_HOLD_MS_MIN, limits::MAX_HOLD_MS_MAX))]
@@ -75,7 +75,7 @@ pub(crate) struct FreezeArgs {
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     /// Exempt this lock or prefix from the freeze. Can be repeated
-    #[arg(long, value_name = "NAME", value_parser = parsers::covered)]
+    #[arg(long, value_name = "NAME", value_parser = parsers::freeze_scope)]
     except: Vec<String>,
     /// Label that other clients see as the owner of the freeze [env: `OARLOCK_OWNER`]
     #[arg(long)]
@@ -197,10 +197,12 @@ fn by_name(error: ClientError) -> CliError {
             "your own freeze does not require this permission: select it with --lease, or with \
              --as if you created it with --as"
         }
-        Some("bad-request") if failure.text.contains("`token`") => "select the freeze with --token",
+        Some("bad-request") if failure.message.contains("`token`") => {
+            "select the freeze with --token"
+        }
         Some(_) | None => return failure,
     };
-    let text = format!("{}; {advice}", failure.text);
+    let text = format!("{}; {advice}", failure.message);
     failure.with_message(text)
 }
 
@@ -208,7 +210,7 @@ fn by_name(error: ClientError) -> CliError {
 async fn lease_of(client: &Client, holder: &str, name: &str) -> Result<String, CliError> {
     let mut leases = client.holder(holder).inspect().await?.into_iter().flat_map(|it| it.leases);
     let found = leases.find(|it| it.freeze.as_deref() == Some(name)).ok_or_else(|| {
-        CliError::refused(format!(
+        CliError::rejected(format!(
             "{holder} has no freeze of {name}; `oarlock freezes` lists all freezes"
         ))
     })?;
@@ -229,7 +231,10 @@ fn describe_frozen(
     let running = frozen
         .running
         .iter()
-        .map(|it| format!("{} ({})", it.lock, globals.who(&it.holder.owner, &it.holder.metadata)))
+        .map(|running| {
+            let holder = &running.holder;
+            format!("{} ({})", running.lock, globals.display_name(&holder.owner, &holder.metadata))
+        })
         .collect::<Vec<_>>()
         .join(", ");
     if !running.is_empty() {
@@ -257,7 +262,7 @@ fn describe_frozen(
 #[command(group(ArgGroup::new("which").required(true)), group(ArgGroup::new("why")))]
 pub(crate) struct ThawArgs {
     /// Frozen lock or prefix, exactly as it was given to `oarlock freeze`
-    #[arg(value_name = "NAME", group = "which", requires = "why", value_parser = parsers::covered)]
+    #[arg(value_name = "NAME", group = "which", requires = "why", value_parser = parsers::freeze_scope)]
     name: Option<String>,
     /// Reason for lifting the freeze, shown in the history and in notifications
     #[arg(long, value_name = "TEXT", group = "why")]
@@ -361,7 +366,7 @@ async fn with_last_known(
     let concerned = old.freezes.iter().filter(|freeze| concerns(&freeze.name));
     let lines: String =
         concerned.map(|freeze| "  last known: ".to_owned() + &line(freeze)).collect();
-    let text = format!("{}\n{lines}", failure.text);
+    let text = format!("{}\n{lines}", failure.message);
     failure.with_message(text.trim_end())
 }
 

@@ -76,7 +76,7 @@ fn check_limit(
     let shared = usage.limits.get(label).map(|it| it.limit.saturating_sub(it.used));
     match own.or(shared) {
         Some(available) if usize::try_from(available).is_ok_and(|it| it < needed) => {
-            Err(CliError::refused(format!(
+            Err(CliError::rejected(format!(
                 "the file needs {needed} more {}, but quotas and limits allow {available}; nothing \
                  was changed. New entries are created before removed ones are lifted, and `oarlock \
                  usage` shows what is in use",

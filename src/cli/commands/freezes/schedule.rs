@@ -239,7 +239,7 @@ mod tests {
             (Some("2026-12-25"), "2026-12-24", "--until must be later than --from"),
             (None, "2028-01-01", "at most 366 days: use an earlier --until"),
         ] {
-            let text = check_end(from.map(at), at(until), &berlin()).expect_err(until).text;
+            let text = check_end(from.map(at), at(until), &berlin()).expect_err(until).message;
             assert!(text.contains(advice), "{text}");
         }
     }
@@ -261,9 +261,9 @@ mod tests {
         assert!(
             moment("--from", "tomorrow", &berlin, Timestamp::now())
                 .expect_err("a word")
-                .text
+                .message
                 .contains("--from tomorrow")
         );
-        assert!(zone(Some("Berlin")).expect_err("a city").text.contains("Europe/Berlin"));
+        assert!(zone(Some("Berlin")).expect_err("a city").message.contains("Europe/Berlin"));
     }
 }

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use oarlock_client::wire::{Freeze, Freezes, Plan, PlanState};
 
 use crate::cli::output::escape::partial_view_note;
-use crate::cli::output::owners::short;
+use crate::cli::output::owners::short_name;
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Fit, Table, plain};
 use crate::cli::output::time_format::Clock;
@@ -17,7 +17,7 @@ pub(super) fn draw(all: &Freezes, screen: &Screen) -> String {
             (Style::Alarm, covered(&freeze.name, &freeze.except)),
             plain(clock.until_lifted(freeze.ends_in_ms)),
             plain(freeze.reason.clone().unwrap_or_default()),
-            plain(short(&freeze.owner, &freeze.metadata)),
+            plain(short_name(&freeze.owner, &freeze.metadata)),
         ]
     };
     let planned = |plan: &Plan| {
@@ -31,7 +31,7 @@ pub(super) fn draw(all: &Freezes, screen: &Screen) -> String {
             (Style::Warning, covered(&plan.name, &plan.except)),
             (style, plan_times(plan, &clock) + &every.collect::<String>()),
             plain(plan.reason.clone().unwrap_or_default()),
-            plain(short(&plan.owner, &plan.metadata)),
+            plain(short_name(&plan.owner, &plan.metadata)),
             (Style::Faint, plan.plan.clone()),
         ]
     };

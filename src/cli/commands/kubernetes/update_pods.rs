@@ -93,7 +93,7 @@ pub(crate) async fn run(args: UpdatePodsArgs) -> Result<(), CliError> {
         }
         sleep(POLL_INTERVAL).await;
     }
-    Err(CliError::refused(format!(
+    Err(CliError::rejected(format!(
         "no progress for {}: {obstacle}; check `kubectl describe pod` and `kubectl logs`, and then \
          run `helm rollback`, or `helm upgrade` with corrected values",
         span(args.patience)

@@ -122,7 +122,7 @@ pub(crate) async fn run(globals: &GlobalArgs, bench: BenchArgs) -> Result<(), Cl
 impl BenchArgs {
     fn plan(&self, globals: &GlobalArgs) -> BenchPlan {
         BenchPlan {
-            options: globals.options(),
+            options: globals.client_options(),
             leader_only: self.leader_only,
             workload: self.workload,
             clients: self.clients,

@@ -142,7 +142,7 @@ pub(crate) async fn run(globals: &GlobalArgs, prove: ProveArgs) -> Result<(), Cl
     let why = || summary.why.clone().unwrap_or_default();
     match summary.verdict {
         "ok" => Ok(()),
-        "violation" => Err(CliError::refused(why()).with_result()),
+        "violation" => Err(CliError::rejected(why()).with_result()),
         _ => Err(CliError::usage(why()).with_result()),
     }
 }
@@ -182,7 +182,7 @@ impl ProveArgs {
         Ok(Plan {
             redis: Vec::new(),
             endpoints: globals.addresses(),
-            identity: globals.options().identity,
+            identity: globals.client_options().identity,
             locks: Locks::new(&prefix, self.clients),
             clients: self.clients,
             rate: Some(self.rate),

@@ -107,13 +107,13 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
 
     // `--held` requests no new grant, so the order of builds does not apply.
     let AcquireArgs { names, mode, held, owner, options, lease, .. } = &mut args;
-    let ordered = if *held { None } else { options.ordered(names, mode.mode()) };
+    let ordered = if *held { None } else { options.ordered_lock(names, mode.mode()) };
     ci_build::complete(&client, ordered, owner.as_deref(), options, &mut lease.metadata).await?;
 
     // A script that runs under `oarlock run` may be unaware of the inherited name, and releases its
     // own leases. It joins the holder's locks instead of making them persistent.
     let holder_name = args.lease.holder()?;
-    let is_inherited = args.lease.holder.given.is_none();
+    let is_inherited = args.lease.holder.explicit_name.is_none();
     let needs_name = args.held || args.background;
     let only_joins = is_inherited && !needs_name && !enclosing_leases().is_empty();
     if !only_joins && let Some(name) = &holder_name {
@@ -230,7 +230,7 @@ async fn acquire_leases(
     }
 
     let session_id = if may_wait { request.session_id.clone() } else { None };
-    let mut signals = Signals::of(&TERMINATION_SIGNALS);
+    let mut signals = Signals::register(&TERMINATION_SIGNALS);
     let interrupted = async { Some(signals.next().await) };
     let wait_end = tokio::select! {
         wait_end = waiting::acquire(client, &request, is_new, |_| {}, interrupted) => wait_end,
@@ -242,7 +242,7 @@ async fn acquire_leases(
         WaitEnd::Failed(failed) if matches!(failed.error, ClientError::Unknown(_)) => {
             Err(with_retry_advice(failed.error, &retry_flags))
         }
-        WaitEnd::Failed(failed) => Err(request.failure(failed)),
+        WaitEnd::Failed(failed) => Err(request.to_error(failed)),
         // `acquire` exits with 128 plus the signal number instead of terminating by the signal.
         WaitEnd::Interrupted(error) => Err(CliError { signal: None, ..error }),
     }

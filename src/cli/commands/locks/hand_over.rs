@@ -45,8 +45,10 @@ fn with_recipient_help(option: Arg) -> Arg {
 pub(crate) async fn hand_over(globals: &GlobalArgs, args: HandOverArgs) -> Result<(), CliError> {
     // `OARLOCK_AS` is the name of the calling job, so it does not apply if `--owner` specifies the
     // recipient.
-    let holder =
-        if args.owner.is_some() { args.lease.holder.given.clone() } else { args.lease.holder()? };
+    let holder = match args.owner {
+        Some(_) => args.lease.holder.explicit_name.clone(),
+        None => args.lease.holder()?,
+    };
     if holder.is_none() && args.owner.is_none() && args.lease.session.is_none() {
         return Err(CliError::usage("specify who receives the lock: --owner, --as or --session"));
     }

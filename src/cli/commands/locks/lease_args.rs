@@ -55,7 +55,7 @@ impl LeaseArgs {
 
         // A script that only inherits the name must not change the TTL of the holder's other locks.
         let is_ttl_for_lock_only =
-            is_persistent && self.holder.given.is_none() && ttl_ms != TtlMs::Absent;
+            is_persistent && self.holder.explicit_name.is_none() && ttl_ms != TtlMs::Absent;
         Ok(LockRequest {
             ttl_ms,
             ttl_scope: is_ttl_for_lock_only.then_some(TtlScope::Lock),

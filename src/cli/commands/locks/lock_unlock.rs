@@ -65,7 +65,7 @@ pub(crate) struct LockArgs {
     now: bool,
     /// Bypass all freezes, and record this reason. Requires the `force` permission
     #[arg(long = "override", value_name = "REASON")]
-    overrides: Option<String>,
+    override_reason: Option<String>,
     #[command(flatten)]
     holder: HolderArgs,
 }
@@ -96,7 +96,7 @@ pub(crate) async fn lock(globals: &GlobalArgs, args: LockArgs) -> Result<(), Cli
     let options = AcquireOptionArgs {
         reason,
         max_hold: args.span,
-        overrides: args.overrides,
+        override_reason: args.override_reason,
         ..AcquireOptionArgs::default()
     };
     let mut request = LockRequest {
@@ -114,7 +114,7 @@ pub(crate) async fn lock(globals: &GlobalArgs, args: LockArgs) -> Result<(), Cli
     request.set_caller(&Caller::new(globals, None, Some(holder.name().to_owned())));
 
     // Without `--as`, `oarlock unlock` derives the same name as this command.
-    let as_flag = match &args.holder.given {
+    let as_flag = match &args.holder.explicit_name {
         Some(name) => format!(" --as {}", quoted(name)),
         None => String::new(),
     };

@@ -32,12 +32,12 @@ pub(super) async fn take(
     describe: impl Fn(&Lease) -> String,
     undo: &str,
 ) -> Result<(), CliError> {
-    let mut signals = Signals::of(&TERMINATION_SIGNALS);
+    let mut signals = Signals::register(&TERMINATION_SIGNALS);
     let acquiring = async {
         if request.is_background {
             return holder.enqueue(request.to_acquire()).await;
         }
-        waiting::acquire_kept(holder, request).await.map(Enqueued::Granted)
+        waiting::acquire_persistent(holder, request).await.map(Enqueued::Granted)
     };
     let result = tokio::select! {
         result = acquiring => result,
@@ -59,7 +59,7 @@ pub(super) async fn take(
         Err(AcquireError { error: error @ ClientError::Unknown(_), .. }) => {
             return Err(CliError::unknown(format!("{error}; it is safe to retry the command")));
         }
-        Err(failed) => return Err(request.failure(failed)),
+        Err(failed) => return Err(request.to_error(failed)),
     }
     Ok(())
 }

@@ -86,7 +86,7 @@ impl SubjectArgs {
         for_reservation: impl Fn(&str) -> String,
     ) -> Result<Subject, CliError> {
         let word = self.word.as_deref();
-        if let (None, Some(Ok(id))) = (&self.holder.given, word.map(lease_id)) {
+        if let (None, Some(Ok(id))) = (&self.holder.explicit_name, word.map(lease_id)) {
             return Ok(Subject::Lease(id));
         }
         match (self.holder.name()?, word) {

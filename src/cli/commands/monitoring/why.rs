@@ -62,7 +62,7 @@ fn with_dry_run_help(option: Arg) -> Arg {
              that many. If the lock names are numbers, write --any=N"
         }
         "under" => "Check a request that bypasses the one freeze that has this lease ID",
-        "overrides" => "Check a request that bypasses all freezes and the build order",
+        "override_reason" => "Check a request that bypasses all freezes and the build order",
         "reason" | "max_hold" | "min_hold" => "Accepted as in `oarlock run`, but has no effect",
         _ => return option,
     };
@@ -83,7 +83,7 @@ impl WhyArgs {
     /// Returns the request that `oarlock run` would send with these flags.
     fn into_request(self, globals: &GlobalArgs) -> Result<LockRequest, CliError> {
         let caller = Caller::new(globals, None, self.holder.name()?);
-        let lease_kind = match self.holder.given {
+        let lease_kind = match self.holder.explicit_name {
             Some(_) => HolderLeaseKind::CommandScoped,
             None => HolderLeaseKind::Inherited,
         };
@@ -108,7 +108,7 @@ impl WhyArgs {
 
 pub(crate) async fn why(globals: &GlobalArgs, mut args: WhyArgs) -> Result<(), CliError> {
     let WhyArgs { names, mode, options, .. } = &mut args;
-    let ordered = options.ordered(names, mode.mode());
+    let ordered = options.ordered_lock(names, mode.mode());
     ci_build::complete(&globals.client(), ordered, None, options, &mut Vec::new()).await?;
     let request = args.into_request(globals)?;
 

@@ -104,7 +104,7 @@ pub(crate) fn run(globals: &GlobalArgs, args: &AuditCommand) -> Result<(), CliEr
         let file = BufReader::new(file);
         let verified = chain::verify(file, before.as_ref()).map_err(|error| match error {
             VerifyError::Unreadable(error) => unreadable(&path, &error),
-            VerifyError::Broken(ChainBreak { line_in_file: line, why }) => CliError::refused(
+            VerifyError::Broken(ChainBreak { line_in_file: line, why }) => CliError::rejected(
                 format!("{name}: the first invalid record is on line {line}: {why}"),
             ),
         })?;

@@ -74,7 +74,7 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
 
     let mut removal = IdentitiesRequest::default();
     removal.remove.clone_from(&own);
-    submit(globals.options(), Vec::new(), removal, !args.yes).await?;
+    submit(globals.client_options(), Vec::new(), removal, !args.yes).await?;
     let mut report = OffboardReport {
         dry_run: !args.yes,
         prefixes: scope.prefixes().to_vec(),
@@ -105,11 +105,12 @@ pub(crate) async fn offboard(globals: &GlobalArgs, args: OffboardArgs) -> Result
     } else {
         "everything was removed, except for records that expire by themselves"
     };
-    Err(CliError::refused(why).with_result())
+    Err(CliError::rejected(why).with_result())
 }
 
 fn partial_failure(error: oarlock_client::ClientError) -> CliError {
     let failure = CliError::from(error);
-    let text = format!("{}; the offboarding is incomplete, so run the command again", failure.text);
+    let text =
+        format!("{}; the offboarding is incomplete, so run the command again", failure.message);
     failure.with_message(text)
 }

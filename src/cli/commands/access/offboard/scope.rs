@@ -8,7 +8,7 @@ use oarlock_service::auth::permission::{self, Action, Permission, allow};
 use oarlock_text::name_validation;
 
 use crate::cli::CliError;
-use crate::cli::flags::parsers::covered;
+use crate::cli::flags::parsers::freeze_scope;
 
 pub(super) const TERRAFORM_STATES: &str = "terraform-state/";
 /// The prefixes that other protocols put before the names that their clients choose.
@@ -33,7 +33,7 @@ pub(super) fn prefix(given: &str) -> Result<String, String> {
             .to_owned());
     }
     name_validation::check(name)?;
-    let prefix = covered(&format!("{name}/"))?;
+    let prefix = freeze_scope(&format!("{name}/"))?;
     // `redis/` covers the common prefixes, and `terraform/` the locks of all teams.
     let is_common = |it: &&str| it.starts_with(&prefix) || prefix.starts_with(it);
     if NAMESPACES.contains(&prefix.as_str()) || COMMON_PREFIXES.iter().any(is_common) {

@@ -255,7 +255,7 @@ mod tests {
         // Omitting node 1 from the configurations would make the others bootstrap a different
         // cluster.
         fs::write(dir.join("node-1.crt"), "damaged").expect("written");
-        let next_steps = node(dir, 2, &[], 9).expect_err("node 1 is missing").text;
+        let next_steps = node(dir, 2, &[], 9).expect_err("node 1 is missing").message;
         assert!(next_steps.contains("node-1.crt"), "{next_steps}");
     }
 

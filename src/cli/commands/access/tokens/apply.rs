@@ -95,7 +95,7 @@ pub(super) async fn apply(globals: &GlobalArgs, args: ApplyArgs) -> Result<(), C
     let mut request = IdentitiesRequest::default();
     request.identities = identities;
     request.prune = prune;
-    let mut changes = submit(globals.options(), issuer_requests, request, dry_run).await?;
+    let mut changes = submit(globals.client_options(), issuer_requests, request, dry_run).await?;
     hints.retain(|hint| !changes.identities.warnings.contains(hint));
     changes.identities.warnings.extend(hints);
     changes::show(globals, &changes, dry_run);

@@ -58,7 +58,7 @@ async fn revoke_all(client: &Client, token_ids: &[String]) -> Result<(), CliErro
             && !is_unknown(&error)
         {
             let failure = CliError::from(error);
-            let text = format!("{}; revoked {done} of {} tokens", failure.text, token_ids.len());
+            let text = format!("{}; revoked {done} of {} tokens", failure.message, token_ids.len());
             return Err(failure.with_message(text));
         }
     }

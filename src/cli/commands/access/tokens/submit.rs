@@ -92,7 +92,7 @@ fn with_advice(error: ClientError, advice: &str) -> CliError {
         return CliError::unknown(format!("{error}; {advice}"));
     }
     let failure = CliError::from(error);
-    let text = format!("{}; {advice}", failure.text);
+    let text = format!("{}; {advice}", failure.message);
     failure.with_message(text)
 }
 
@@ -110,7 +110,8 @@ mod tests {
         let rejected =
             |kind| ClientError::Refused(Problem::new(kind, "", 400, String::new()).into());
         let lost = || ClientError::Unknown("broken pipe".to_owned());
-        let suggests = |error, request| failed_check(error, request).text.contains("upgrade older");
+        let suggests =
+            |error, request| failed_check(error, request).message.contains("upgrade older");
         assert!(suggests(rejected("body-too-large"), &large) && suggests(lost(), &large));
         assert!(!suggests(rejected("bad-request"), &large));
         assert!(!suggests(lost(), &small));
@@ -119,7 +120,7 @@ mod tests {
     #[test]
     fn unknown_outcome_gets_no_advice_about_locks() {
         let failure = with_advice(ClientError::Unknown("broken pipe".to_owned()), "run it again");
-        assert!(failure.text.ends_with("run it again"), "{}", failure.text);
-        assert!(!failure.text.contains("oarlock inspect"), "{}", failure.text);
+        assert!(failure.message.ends_with("run it again"), "{}", failure.message);
+        assert!(!failure.message.contains("oarlock inspect"), "{}", failure.message);
     }
 }

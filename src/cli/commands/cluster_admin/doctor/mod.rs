@@ -105,7 +105,7 @@ struct DoctorReport {
 
 pub(crate) async fn run(globals: &GlobalArgs, args: DoctorArgs) -> Result<(), CliError> {
     let findings = match &args.config {
-        Some(path) => host::examine(path, globals.authority()).await,
+        Some(path) => host::examine(path, globals.ca_pem()).await,
         None => cluster::examine(globals).await,
     };
     let count = |verdict| findings.iter().filter(|it| it.finding.verdict == verdict).count();
@@ -115,8 +115,8 @@ pub(crate) async fn run(globals: &GlobalArgs, args: DoctorArgs) -> Result<(), Cl
     globals.show(&findings, described);
     match failures {
         0 => Ok(()),
-        1 => Err(CliError::refused("one check failed").with_result()),
-        many => Err(CliError::refused(format!("{many} checks failed")).with_result()),
+        1 => Err(CliError::rejected("one check failed").with_result()),
+        many => Err(CliError::rejected(format!("{many} checks failed")).with_result()),
     }
 }
 

@@ -138,7 +138,7 @@ impl GatedNamespace {
 
 pub(crate) async fn run(globals: &GlobalArgs, gate: GateArgs) -> Result<(), CliError> {
     let api = ApiServer::new(gate.kubernetes)?;
-    let options = globals.options();
+    let options = globals.client_options();
     let client = Client::new(Options { deadline: options.deadline.min(READ_DEADLINE), ..options });
     let namespaces = group(gate.mappings);
     let work = async {

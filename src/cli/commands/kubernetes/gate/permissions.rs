@@ -62,7 +62,7 @@ async fn check_lock(globals: &GlobalArgs, client: &Client, lock: &str) -> Option
         }
         error => {
             let failure = CliError::from(error);
-            (failure.code == PERMANENT).then_some(failure.text)
+            (failure.exit_code == PERMANENT).then_some(failure.message)
         }
     }
 }

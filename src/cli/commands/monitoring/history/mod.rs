@@ -12,7 +12,7 @@ use oarlock_client::wire::{PastGrant, who};
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::duration;
-use crate::cli::flags::parsers::covered;
+use crate::cli::flags::parsers::freeze_scope;
 use crate::cli::output::escape::escape_line;
 use crate::cli::output::owners;
 use crate::cli::output::screen::Screen;
@@ -26,7 +26,7 @@ use crate::cli::output::time_format::compact;
 #[derive(Debug, Args)]
 pub(crate) struct HistoryArgs {
     /// Name of the lock. With --timeline, also a prefix that ends in a slash, or / for all locks
-    #[arg(required_unless_present = "token", conflicts_with = "token", value_parser = covered)]
+    #[arg(required_unless_present = "token", conflicts_with = "token", value_parser = freeze_scope)]
     name: Option<String>,
     /// Draw holders, waiters and freezes on a timeline
     #[arg(long, conflicts_with_all = ["token", "limit", "before"])]

@@ -3,7 +3,7 @@
 use oarlock_client::wire::{History, PastGrant};
 use oarlock_core::history::{BUILD_KEY, MAX_HOLD_KEY};
 
-use crate::cli::output::owners::{self, short};
+use crate::cli::output::owners::{self, short_name};
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Fit, Table, plain};
 use crate::cli::output::time_format::{Clock, span_ms};
@@ -26,7 +26,7 @@ pub(super) fn draw(page: &History, screen: &Screen) -> String {
             plain(clock.moment_of(&grant.since)),
             plain(text(BUILD_KEY).or_else(|| text(owners::BUILD_KEY)).unwrap_or_default()),
             plain(text("reason").unwrap_or_default()),
-            plain(short(&grant.owner, &grant.metadata)),
+            plain(short_name(&grant.owner, &grant.metadata)),
             plain(owners::workload(&grant.metadata)),
             plain(span_ms(grant.held_ms)),
             (style, ended(grant)),

@@ -76,7 +76,7 @@ fn show_holders(globals: &GlobalArgs, recent: &mut RecentGrants, locks: &mut [Lo
         holders.chain(lock.waiters.iter_mut().map(|it| (&mut it.owner, &it.metadata)))
     });
     for (owner, metadata) in grants.chain(present) {
-        *owner = globals.who(owner, metadata);
+        *owner = globals.display_name(owner, metadata);
     }
 }
 

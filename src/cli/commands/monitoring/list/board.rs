@@ -16,7 +16,7 @@ use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::commands::freezes::table::{covered, plan_times};
 use crate::cli::commands::monitoring::list::ListArgs;
 use crate::cli::output::escape::partial_view_note;
-use crate::cli::output::owners::short;
+use crate::cli::output::owners::short_name;
 use crate::cli::output::rejection::{DelayCause, KEPT, keeper};
 use crate::cli::output::screen::{Screen, Style};
 use crate::cli::output::table::{Cell, Fit, Table};
@@ -176,7 +176,7 @@ impl Board {
         };
         let mut lines = vec![(Style::Strong, format!("{held} held, {waiting} waiting{frozen}"))];
         lines.extend(longest.as_ref().map(|it| {
-            let who = short(&it.waiter.owner, &it.waiter.metadata);
+            let who = short_name(&it.waiter.owner, &it.waiter.metadata);
             let waited = span_ms(it.waiter.waiting_ms);
             (Style::Warning, format!("Longest wait: {who} for {}, {waited}", it.lock))
         }));
@@ -207,7 +207,7 @@ impl Board {
             (None, Some(freeze)) => freeze.reason.clone(),
             (None, None) => self.describe_delay(listed, clock),
         };
-        let frozen_by = freeze.map(|it| short(&it.owner, &it.metadata));
+        let frozen_by = freeze.map(|it| short_name(&it.owner, &it.metadata));
         let waiting = lock.waiters.iter().map(|it| it.waiting_ms).max();
         [
             (style, state.to_owned()),
@@ -298,7 +298,7 @@ fn age(ms: u64) -> String {
 
 fn holders(lock: &Lock) -> Option<String> {
     let first = lock.holders.first()?;
-    let name = short(&first.owner, &first.metadata);
+    let name = short_name(&first.owner, &first.metadata);
     let others =
         if lock.holder_count > 1 { format!(" +{}", lock.holder_count - 1) } else { String::new() };
     Some(match first.mode {
@@ -315,7 +315,7 @@ fn holders(lock: &Lock) -> Option<String> {
 fn frozen(freeze: &Freeze, clock: &Clock) -> String {
     let what = if freeze.name == "/" { "everything" } else { &freeze.name };
     let reason = freeze.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-    let who = short(&freeze.owner, &freeze.metadata);
+    let who = short_name(&freeze.owner, &freeze.metadata);
     let end = clock.until_lifted(freeze.ends_in_ms);
     format!("FROZEN {} {end}, by {who}{reason}", covered(what, &freeze.except))
 }

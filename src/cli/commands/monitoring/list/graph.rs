@@ -98,9 +98,9 @@ fn edges_of(globals: &GlobalArgs, inspected: &InspectedLock) -> impl Iterator<It
     let lock = &inspected.lock;
     let obstacle = obstacle(inspected);
     let held_by: Vec<String> =
-        lock.holders.iter().map(|it| globals.who(&it.owner, &it.metadata)).collect();
+        lock.holders.iter().map(|it| globals.display_name(&it.owner, &it.metadata)).collect();
     lock.waiters.iter().map(move |waiter| Edge {
-        owner: globals.who(&waiter.owner, &waiter.metadata),
+        owner: globals.display_name(&waiter.owner, &waiter.metadata),
         waits_for: lock.lock.clone(),
         position: waiter.position,
         waiting_ms: waiter.waiting_ms,

@@ -56,8 +56,8 @@ pub(super) async fn post_without_lock(watcher: &EventWatcher<'_>, instance: &str
                 note("oarlock: this instance has stopped posting without its lock");
                 is_announced = false;
             }
-            Some(failure) if failure.code == PERMANENT => return failure,
-            Some(failure) => note(&format!("oarlock: {}; retrying", failure.text)),
+            Some(failure) if failure.exit_code == PERMANENT => return failure,
+            Some(failure) => note(&format!("oarlock: {}; retrying", failure.message)),
         }
     }
 }

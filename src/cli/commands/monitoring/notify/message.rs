@@ -8,7 +8,7 @@ use oarlock_core::history::MAX_HOLD_KEY;
 
 use super::EventFilter;
 use crate::cli::output::escape::escape_line;
-use crate::cli::output::owners::short;
+use crate::cli::output::owners::short_name;
 use crate::cli::output::time_format::{Clock, from_wall_ms, now_ms, span_ms, wall_ms};
 
 /// Maximum number of notifications in one message.
@@ -234,7 +234,7 @@ fn client(owner: &str, metadata: &Metadata) -> String {
 /// Formats an owner. A job link is abbreviated if the notification carries the link separately.
 fn named(owner: &str, metadata: &Metadata) -> String {
     let is_linked = link(metadata, Some(owner)).as_deref() == Some(owner);
-    part(&if is_linked { short(owner, metadata) } else { owner.to_owned() })
+    part(&if is_linked { short_name(owner, metadata) } else { owner.to_owned() })
 }
 
 fn name(lock: &str) -> String {

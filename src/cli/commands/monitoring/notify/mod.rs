@@ -161,16 +161,16 @@ pub(crate) async fn run(globals: &GlobalArgs, notify: NotifyArgs) -> Result<(), 
             () = &mut stopped => None,
             // Abandon any pending webhook request, because another instance may already be posting
             // it.
-            lost = guard.lost() => Some(CliError::refused(format!("lost the lock {own}: {lost}"))),
+            lost = guard.lost() => Some(CliError::rejected(format!("lost the lock {own}: {lost}"))),
             failure = watcher.work(&lease_id) => Some(failure),
         };
         // The lock may have been lost already.
         let _ = timeout(RELEASE_MAX, guard.release()).await;
         let Some(failure) = ended else { return Ok(()) };
-        if failure.code == PERMANENT {
+        if failure.exit_code == PERMANENT {
             return Err(failure);
         }
-        note(&format!("oarlock: {}; retrying", failure.text));
+        note(&format!("oarlock: {}; retrying", failure.message));
         sleep(RETRY_INTERVAL).await;
     }
 }
@@ -207,8 +207,8 @@ where
 {
     loop {
         match attempt().await {
-            Err(failure) if failure.code != PERMANENT => {
-                note(&format!("oarlock: {}; retrying", failure.text));
+            Err(failure) if failure.exit_code != PERMANENT => {
+                note(&format!("oarlock: {}; retrying", failure.message));
             }
             done => return done,
         }

@@ -80,9 +80,11 @@ impl<'a> EventWatcher<'a> {
                 }
             };
             match done {
-                Err(failure) if position.is_some() || failure.code == PERMANENT => return failure,
+                Err(failure) if position.is_some() || failure.exit_code == PERMANENT => {
+                    return failure;
+                }
                 Err(failure) => {
-                    note(&format!("oarlock: {}; retrying", failure.text));
+                    note(&format!("oarlock: {}; retrying", failure.message));
                     sleep(RETRY_INTERVAL).await;
                 }
                 Ok(()) => {}
