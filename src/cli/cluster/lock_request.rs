@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use oarlock_client::wire::{
-    AcquireManyRequest, AcquireRequest, ClaimRequest, HandOverRequest, Metadata, Once, Terms, TtlMs,
-    TtlScope, WithTerms,
+    AcquireManyRequest, AcquireRequest, ClaimRequest, HandOverRequest, Metadata, Once, Terms,
+    TtlMs, TtlScope, WithTerms,
 };
 use oarlock_core::limits::ENCLOSING_LEASES_MAX;
 

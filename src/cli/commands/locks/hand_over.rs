@@ -57,8 +57,7 @@ pub(crate) async fn hand_over(globals: &GlobalArgs, args: HandOverArgs) -> Resul
     let mut request = args.lease.to_request(holder.is_some())?;
     request.owner = args.owner;
     request.holder = holder;
-    let retry_flags =
-        format!("--request-id {}", request.request_id.get_or_insert_with(request_id));
+    let retry_flags = format!("--request-id {}", request.request_id.get_or_insert_with(request_id));
 
     let (lease, _) = legacy::with_fallback(&globals.client(), async |sender, form| {
         let request = match form {
