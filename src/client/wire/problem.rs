@@ -119,6 +119,10 @@ pub struct ProblemExtensions {
     /// Older nodes omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth_error: Option<String>,
+    /// For `bad-request` and `not-upgraded`: the feature level of the cluster. Send an older form
+    /// of the request only if the level is too low for it, or is missing. Older nodes omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feature_level: Option<u16>,
 }
 
 impl ProblemExtensions {

@@ -31,7 +31,7 @@ use super::mounts::{self, MountedProtocols};
 use super::request::{ApiRequest, AuthorizedContext};
 use super::route::{LEASE, LEASE_RENEW, LOCK, Route, SESSION_RENEW, UNKNOWN};
 use super::ui;
-use super::wire::error::{ApiError, unexpected};
+use super::wire::error::{ApiError, add_feature_level, unexpected};
 use super::wire::problems;
 use crate::net::credentials;
 use crate::net::protocol::Peer;
@@ -426,7 +426,7 @@ impl<R: Replicator> Api<R> {
 }
 
 /// The middleware of every route. Runs the handler if the request is authorized, adds the
-/// `Oarlock-Leader` header, and records metrics and the trace.
+/// `Oarlock-Leader` header and an error's feature level, and records metrics and the trace.
 async fn admit<R: Replicator>(
     State(route): State<Route>,
     mut request: HttpRequest,
@@ -455,6 +455,7 @@ async fn admit<R: Replicator>(
         }
     };
     let mut response = span.around(handling).await;
+    add_feature_level(&service, &mut response);
     add_leader_header(&service, response.headers_mut());
     let status = response.status().as_u16();
     span.answered(status);

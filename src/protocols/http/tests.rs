@@ -13,6 +13,7 @@ mod disconnects;
 mod dry_run;
 mod edits;
 mod endpoints;
+mod feature_level;
 mod force_release;
 mod freezes;
 mod half_closed;

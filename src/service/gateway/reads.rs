@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use oarlock_core::acquire_options::AcquireOptions;
-use oarlock_core::command::{Acquire, Command};
+use oarlock_core::command::{Acquire, Command, LEVEL};
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{LeaseId, LockName, SessionId, Token};
 use oarlock_core::machine::Machine;
@@ -171,6 +171,17 @@ impl<R: Replicator> Service<R> {
     /// queue.
     pub fn first_waiter(&self, name: &LockName) -> Option<(WaiterView, u64, Option<u64>)> {
         self.replicator.with_machine(|machine| machine.wanted(name))
+    }
+
+    /// Returns the cluster's feature level, according to the entries that this node has applied.
+    ///
+    /// A node that has applied nothing yet returns the highest level that it supports. A client
+    /// then does not replace its request with an older form that the cluster may not need.
+    pub fn feature_level(&self) -> u16 {
+        match self.replicator.with_machine(Machine::level) {
+            0 => LEVEL,
+            level => level,
+        }
     }
 
     /// Whether the log is known to be below this feature level. A node that has applied nothing yet

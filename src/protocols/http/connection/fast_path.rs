@@ -161,7 +161,7 @@ pub(crate) async fn write_error<R: Replicator>(
     closes: bool,
     text: &mut Vec<u8>,
 ) -> bool {
-    let (head, body) = error.into_response().into_parts();
+    let (head, body) = error.with_feature_level(&app.service).into_response().into_parts();
     let _ = write!(text, "HTTP/1.1 {}\r\n", head.status);
     for (name, value) in head.headers.iter().filter(|(name, _)| **name != CONNECTION) {
         for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {

@@ -130,7 +130,7 @@ impl<R: Replicator, T> Wait<R, T> {
             self.has_started = true;
             tokio::select! {
                 biased;
-                result = &mut self.result => return WaitStep::Finished(Box::new(result)),
+                result = &mut self.result => return self.finish(result),
                 () = tokio::time::sleep(FIRST_EVENT_DELAY) => {}
             }
             self.subscribe_to_positions();
@@ -140,7 +140,7 @@ impl<R: Replicator, T> Wait<R, T> {
         loop {
             tokio::select! {
                 biased;
-                result = &mut self.result => return WaitStep::Finished(Box::new(result)),
+                result = &mut self.result => return self.finish(result),
                 (at, snapshot) = next_snapshot(&mut self.trackers) => {
                     let is_queued = |it: &PositionTracker| snapshot.position(it.lease_id).is_some();
                     if !self.trackers.get(at).is_some_and(is_queued) {
@@ -154,6 +154,11 @@ impl<R: Replicator, T> Wait<R, T> {
                 () = &mut ping => return WaitStep::Ping,
             }
         }
+    }
+
+    fn finish(&self, result: AcquireResult<T>) -> WaitStep<T> {
+        let result = result.map_err(|error| error.with_feature_level(&self.app.service));
+        WaitStep::Finished(Box::new(result))
     }
 
     /// If this acquire is a retry, switches to the lease ids of the original request, under which

@@ -61,7 +61,9 @@ async fn fast_path_and_router_agree_on_every_path() {
         };
         let (status, json) = match result {
             Ok(response) => (response.status.as_u16(), response.json),
-            Err(error) => (error.status(), encode(error.problem())),
+            Err(error) => {
+                (error.status(), encode(error.with_feature_level(&node.service).problem()))
+            }
         };
         let routed = Node::new().send(method.as_str(), path, "").await;
         assert_eq!(routed.status.as_u16(), status, "{method} {path}");

@@ -11,6 +11,8 @@ use axum::response::{IntoResponse, Response};
 use oarlock_client::stream::Why;
 use oarlock_client::wire::{Fate, Freeze, Obstacle, Problem, ProblemExtensions};
 use oarlock_core::ids::ValidationError;
+use oarlock_service::Service;
+use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::workload::rejection::Recovery;
 use oarlock_text::escape::escape_line;
@@ -37,7 +39,7 @@ struct ErrorParts {
 
 /// The `application/problem+json` body of an HTTP API error: the common fields, and the extensions
 /// for the specific error.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[cfg_attr(test, schemars(rename = "Problem"))]
 pub(crate) struct ProblemBody {
@@ -45,6 +47,15 @@ pub(crate) struct ProblemBody {
     problem: Problem,
     #[serde(flatten)]
     extensions: ProblemExtensions,
+}
+
+impl ProblemBody {
+    /// Whether a client could respond to this error with an older form of its request. It needs the
+    /// cluster's feature level to tell an old cluster from an invalid request.
+    fn needs_feature_level(&self) -> bool {
+        let kinds = [problems::BAD_REQUEST.name, problems::NOT_UPGRADED.name];
+        kinds.contains(&self.problem.kind.as_str())
+    }
 }
 
 impl ProblemKind {
@@ -142,6 +153,14 @@ impl ApiError {
         self
     }
 
+    /// Adds the cluster's feature level, if this type of error has that field.
+    pub(crate) fn with_feature_level<R: Replicator>(mut self, service: &Service<R>) -> Self {
+        if self.0.problem.needs_feature_level() {
+            self.0.problem.extensions.feature_level = Some(service.feature_level());
+        }
+        self
+    }
+
     /// Tells the client how it can recover from the rejection of its JWT, if it can.
     fn with_recovery(mut self, recovery: Option<Recovery>) -> Self {
         let auth_error = match recovery {
@@ -220,8 +239,21 @@ impl IntoResponse for ApiError {
         if closes {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
+        if problem.needs_feature_level() {
+            response.extensions_mut().insert(problem);
+        }
         response
     }
+}
+
+/// Does the work of [`ApiError::with_feature_level`] for the response of an axum handler.
+///
+/// axum converts a handler's error without access to the service. The conversion therefore attaches
+/// the problem document to the response, and this function encodes it again.
+pub(crate) fn add_feature_level<R: Replicator>(service: &Service<R>, response: &mut Response) {
+    let Some(mut problem) = response.extensions_mut().remove::<ProblemBody>() else { return };
+    problem.extensions.feature_level = Some(service.feature_level());
+    *response.body_mut() = encode(&problem).into();
 }
 
 impl From<ValidationError> for ApiError {
