@@ -40,7 +40,7 @@ type request struct {
 	// sent.
 	atMostOnce bool
 	// hasFallback is true if the request needs feature level 7 and has an older form in legacy.go.
-	// "not-upgraded" is then returned to the caller instead of being retried.
+	// "not-upgraded" from an older cluster is then returned to the caller instead of being retried.
 	hasFallback bool
 	// isLeaseRenewal allows retries until the very deadline: even the last one can save a lock.
 	isLeaseRenewal bool

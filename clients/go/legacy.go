@@ -12,7 +12,14 @@ import (
 // The client does not probe versions. It sends the current form of a request, and an older cluster
 // rejects it without applying anything: an old node with "bad-request", and a new node in a cluster
 // with old members with "not-upgraded". The client then sends the older form, and reports its
-// result. A request that is really invalid is rejected in both forms.
+// result.
+//
+// A current cluster also responds with "bad-request", if the request is invalid. The older form
+// could then be granted with another meaning, for example without the holder name. The client
+// therefore falls back only if the rejection reports a feature level below 7, or none.
+
+// featureLevel is the feature level of the newest requests that this client sends.
+const featureLevel = 7
 
 // legacyWaitMax is the time after which the wait of one request ends below feature level 7.
 const legacyWaitMax = time.Hour
@@ -21,8 +28,15 @@ const legacyWaitMax = time.Hour
 // old.
 func (r *request) needsFallback(err error) bool {
 	var rejection *Refused
-	return r.hasFallback && errors.As(err, &rejection) &&
-		(rejection.Type == typeBadRequest || rejection.Type == typeNotUpgraded)
+	if !r.hasFallback || !errors.As(err, &rejection) {
+		return false
+	}
+	if rejection.Type != typeBadRequest && rejection.Type != typeNotUpgraded {
+		return false
+	}
+	// Older nodes do not report the level.
+	level, isReported := rejection.Fields["feature_level"].(float64)
+	return !isReported || level < featureLevel
 }
 
 // legacyAcquire builds the older form of an acquire. It keeps the request id, because a new node

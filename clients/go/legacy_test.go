@@ -3,16 +3,21 @@ package oarlock
 import (
 	"errors"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
 
-// withOldNodes runs a test for both ways in which a cluster below feature level 7 rejects new
+// withOldNodes runs a test for each way in which a cluster below feature level 7 rejects new
 // fields. start returns a node that passes all other requests to handler.
 func withOldNodes(t *testing.T, test func(t *testing.T, start func(handler func(*received) responder) *node)) {
-	for kind, status := range map[string]int{typeBadRequest: 400, typeNotUpgraded: 503} {
-		unsupported := rejects(problem(kind, status))
-		t.Run(kind, func(t *testing.T) {
+	for name, rejection := range map[string]fields{
+		"old node":       problem(typeBadRequest, 400),
+		"mixed cluster":  problem(typeNotUpgraded, 503),
+		"pinned cluster": problem(typeNotUpgraded, 503).with(fields{"feature_level": 6}),
+	} {
+		unsupported := rejects(rejection)
+		t.Run(name, func(t *testing.T) {
 			test(t, func(handler func(*received) responder) *node {
 				return newNode(t, func(request *received) responder {
 					body := request.body
@@ -105,4 +110,43 @@ func TestLegacyReleaseAndNewTTLAreSentOnce(t *testing.T) {
 			t.Fatal(count, "requests instead of two of each form")
 		}
 	})
+}
+
+func TestInvalidRequestIsNotResentInOlderFormToCurrentCluster(t *testing.T) {
+	t.Setenv("OARLOCK_AS", "run 7")
+	for _, level := range []int{7, 8} {
+		invalid := rejects(problem(typeBadRequest, 400).with(fields{"feature_level": level}))
+		node := newNode(t, func(*received) responder { return invalid })
+		client := newClient(t, node.endpoint)
+
+		lockErr := client.Do(ctx, "a", nothing)
+		waitErr := client.Do(ctx, "a", nothing, Unnamed(), Wait(Forever))
+		_, onceErr := client.Once(ctx, "a", time.Hour, nothing)
+		_, releaseErr := client.Holder("").ReleaseAll(ctx)
+		for _, err := range []error{lockErr, waitErr, onceErr, releaseErr} {
+			var rejection *Refused
+			if !errors.As(err, &rejection) || rejection.Type != typeBadRequest {
+				t.Fatal(level, err)
+			}
+		}
+		if posts, gets := node.requests("POST", ""), node.requests("GET", "/holders"); len(posts) != 4 || len(gets) != 0 {
+			t.Fatalf("level %d: sent %v and %v", level, posts, gets)
+		}
+	}
+}
+
+func TestNotUpgradedFromCurrentClusterIsRetriedInSameForm(t *testing.T) {
+	var hasRejected atomic.Bool
+	node := newNode(t, func(request *received) responder {
+		if !hasRejected.Swap(true) {
+			return rejects(problem(typeNotUpgraded, 503).with(fields{"feature_level": 7}))
+		}
+		return healthy(request)
+	})
+	if ran, err := newClient(t, node.endpoint).Once(ctx, "a", time.Hour, nothing); !ran || err != nil {
+		t.Fatal(ran, err)
+	}
+	if sent := node.requests("POST", "/locks/"); len(sent) < 2 || sent[1].body["once"] == nil {
+		t.Fatalf("sent %v", sent)
+	}
 }

@@ -129,7 +129,8 @@ impl Client {
 
     /// Returns a clone that reports `not-upgraded` immediately, as [`ClientError::Refused`]. By
     /// default, such a request is retried until its deadline. Use the clone for a request that has
-    /// a fallback for older clusters; see [`ClientError::may_be_unsupported`].
+    /// a fallback for older clusters. The clone still retries if the node reports a feature level
+    /// that needs no fallback; see [`ClientError::may_be_unsupported`].
     ///
     /// [`ClientError::Refused`]: crate::ClientError::Refused
     /// [`ClientError::may_be_unsupported`]: crate::ClientError::may_be_unsupported

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use hyper::StatusCode;
+use oarlock_core::command::{LEVEL, LEVEL_OF_HOLDER_RULES};
 use oarlock_text::escape::escape_line;
 use oarlock_text::jwt;
 
@@ -27,6 +28,8 @@ pub(crate) const PROXY_LOGIN: &str =
     "the proxy requires authentication (status 407); check the user and password in the proxy URL";
 /// Precedes the operator's reason in the `detail` of `lease-gone`.
 const FORCED: &str = "force-released: ";
+/// Precedes the cluster's feature level at the end of a `title`; see [`record_feature_level`].
+const AT_FEATURE_LEVEL: &str = " (feature level ";
 
 /// A failed request. The variant indicates whether the request may have been applied.
 #[derive(Debug, Clone)]
@@ -50,6 +53,15 @@ impl ClientError {
     pub(crate) fn uncertified(detail: String) -> Self {
         let title = "The nodes rejected the client certificate";
         Self::Refused(Box::new(Problem::new(CERTIFICATE_REFUSED, title, 401, detail)))
+    }
+
+    /// Creates the error for a request that fails the client's own checks. It is the error that a
+    /// current cluster would return, so it causes no fallback to an older form of the request.
+    pub(crate) fn invalid(mut problem: Box<Problem>) -> Self {
+        if has_feature_level(&problem) {
+            record_feature_level(&mut problem, LEVEL);
+        }
+        Self::Refused(problem)
     }
 
     /// Whether a node kept rejecting the request until the deadline because it or the cluster is
@@ -89,11 +101,17 @@ impl ClientError {
         force_reason(problem)
     }
 
-    /// Whether the cluster may be too old for a field of the request. An old node responds with
-    /// `bad-request`, and a new node in a cluster with old members with `not-upgraded`. Nothing was
-    /// applied, so the caller can send an older form of the request.
+    /// Whether the cluster may be too old for a field of the request. Nothing was applied, so the
+    /// caller can send an older form of the request.
+    ///
+    /// An old node rejects an unknown field with `bad-request`, and a new node in a cluster with
+    /// old members responds with `not-upgraded`. The result is false if the node reports feature
+    /// level 7 or higher, which supports every request of this library. Such a cluster could grant
+    /// the older form of an invalid request, with another meaning.
     pub fn may_be_unsupported(&self) -> bool {
-        matches!(self, Self::Refused(it) if ["bad-request", "not-upgraded"].contains(&it.kind.as_str()))
+        let Self::Refused(problem) = self else { return false };
+        has_feature_level(problem)
+            && recorded_feature_level(problem).is_none_or(|level| level < LEVEL_OF_HOLDER_RULES)
     }
 
     /// Whether retries cannot succeed with the current client certificate.
@@ -153,6 +171,36 @@ fn with_force_reason(mut problem: Problem, body: &[u8]) -> Problem {
     problem
 }
 
+/// Whether a current node reports the cluster's feature level with this type of error.
+pub(crate) fn has_feature_level(problem: &Problem) -> bool {
+    matches!(problem.kind.as_str(), "bad-request" | "not-upgraded")
+}
+
+/// Appends the cluster's feature level to the title: "Invalid request (feature level 7)".
+///
+/// [`ClientError::may_be_unsupported`] needs the level, but neither [`ClientError`] nor [`Problem`]
+/// can gain a field. The title is text for people, and unlike `detail` it is in no error message.
+fn record_feature_level(problem: &mut Problem, level: u16) {
+    problem.title = format!("{}{AT_FEATURE_LEVEL}{level})", problem.title);
+}
+
+/// Returns the level that [`record_feature_level`] has appended, if any.
+fn recorded_feature_level(problem: &Problem) -> Option<u16> {
+    let (_, level) = problem.title.strip_suffix(')')?.rsplit_once(AT_FEATURE_LEVEL)?;
+    level.parse().ok()
+}
+
+/// Keeps the field `feature_level` of an error response, which [`Problem`] lacks.
+fn with_feature_level(mut problem: Problem, body: &[u8]) -> Problem {
+    if has_feature_level(&problem)
+        && let Ok(ProblemExtensions { feature_level: Some(level), .. }) =
+            serde_json::from_slice(body)
+    {
+        record_feature_level(&mut problem, level);
+    }
+    problem
+}
+
 /// Converts an unsuccessful response to an error. The response may quote the request, so JWTs in it
 /// are masked.
 pub(crate) fn response_error(status: StatusCode, body: &[u8]) -> ClientError {
@@ -163,7 +211,10 @@ pub(crate) fn response_error(status: StatusCode, body: &[u8]) -> ClientError {
         Ok(problem) if status.is_server_error() && problem.outcome == Fate::Unknown => {
             ClientError::Unknown(problem.detail)
         }
-        Ok(problem) => ClientError::Refused(Box::new(with_force_reason(problem, body))),
+        Ok(problem) => {
+            let problem = with_feature_level(problem, body);
+            ClientError::Refused(Box::new(with_force_reason(problem, body)))
+        }
         Err(_) if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED => {
             ClientError::Unreachable(PROXY_LOGIN.to_owned())
         }
@@ -266,6 +317,29 @@ impl From<IdTokenError> for BadIdentity {
 mod tests {
     use super::*;
     use crate::keeper::Loss;
+
+    #[test]
+    fn request_may_be_unsupported_only_if_feature_level_is_missing_or_too_low() {
+        let may_be_unsupported = |kind: &str, status: StatusCode, level: Option<u16>| {
+            let body = serde_json::json!({
+                "type": kind, "title": "t", "status": status.as_u16(), "outcome": "not_done",
+                "detail": "d", "feature_level": level,
+            });
+            let error = response_error(status, body.to_string().as_bytes());
+            assert_eq!(error.to_string(), "d");
+            error.may_be_unsupported()
+        };
+
+        let levels = [None, Some(6), Some(7), Some(8)];
+        for (kind, status, expected) in [
+            ("bad-request", StatusCode::BAD_REQUEST, [true, true, false, false]),
+            ("not-upgraded", StatusCode::SERVICE_UNAVAILABLE, [true, true, false, false]),
+            ("bad-name", StatusCode::BAD_REQUEST, [false; 4]),
+        ] {
+            let actual = levels.map(|level| may_be_unsupported(kind, status, level));
+            assert_eq!(actual, expected, "{kind}");
+        }
+    }
 
     #[test]
     fn force_reason_is_exact_but_escaped_in_messages() {

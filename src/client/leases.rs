@@ -86,7 +86,7 @@ impl Client {
         id_source: IdSource,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Lease, Trust), AcquireError> {
-        check_acquire(name, request).map_err(ClientError::Refused)?;
+        check_acquire(name, request).map_err(ClientError::invalid)?;
         let wait = Duration::from_millis(request.wait_ms.unwrap_or(0));
         let path = lock_path(name);
         let key = self.lock_key([name]);
@@ -474,6 +474,8 @@ mod tests {
 
     const BAD_REQUEST: &str =
         r#"{"type":"bad-request","title":"t","status":400,"detail":"d","outcome":"not_done"}"#;
+    const TICK_DONE: &str =
+        r#"{"type":"tick-done","title":"t","status":409,"detail":"d","outcome":"not_done"}"#;
 
     fn body(request: &str) -> serde_json::Value {
         serde_json::from_str(request.split_once("\r\n\r\n").expect("a body").1).expect("JSON")
@@ -500,6 +502,51 @@ mod tests {
         let requests = node.await.expect("it ended");
         assert_eq!(body(&requests[0])["once"]["period_ms"], 10_000);
         assert_eq!(body(&requests[1])["min_hold_ms"], 9_000);
+    }
+
+    /// The body of an error from a cluster at this feature level.
+    fn rejection_at_level(kind: &str, status: u16, level: u16) -> (u16, String) {
+        let problem = serde_json::json!({
+            "type": kind, "title": "t", "status": status, "detail": "d", "outcome": "not_done",
+            "feature_level": level,
+        });
+        (status, problem.to_string())
+    }
+
+    #[tokio::test]
+    async fn invalid_long_wait_is_not_shortened_for_current_cluster() {
+        let invalid = rejection_at_level("bad-request", 400, 7);
+        let (address, _node) = node(vec![invalid, (200, GRANT.into())]).await;
+        let too_long = AcquireRequest { wait_ms: Some(u64::MAX), ..request() };
+        let result = client(vec![address]).acquire("a", too_long).await;
+        assert!(matches!(result, Err(ClientError::Refused(_))), "{result:?}");
+    }
+
+    #[tokio::test]
+    async fn invalid_once_does_not_fall_back_on_current_cluster() {
+        let invalid = rejection_at_level("bad-request", 400, 7);
+        let (address, _node) = node(vec![invalid, (409, TICK_DONE.into())]).await;
+        let result = client(vec![address]).once("a", Duration::ZERO).await;
+        assert!(matches!(result, Err(ClientError::Refused(_))), "{result:?}");
+    }
+
+    #[tokio::test]
+    async fn not_upgraded_causes_fallback_only_below_level_7() {
+        for (level, is_same_form) in [(6, false), (7, true)] {
+            let not_upgraded = rejection_at_level("not-upgraded", 503, level);
+            let (address, node) = node(vec![not_upgraded, (409, TICK_DONE.into())]).await;
+            let result = client(vec![address]).once("a", Duration::from_secs(10)).await;
+            assert!(matches!(result, Ok(None)), "{result:?}");
+            let requests = node.await.expect("the node does not panic");
+            assert_eq!(body(&requests[1])["once"].is_object(), is_same_form, "level {level}");
+        }
+    }
+
+    #[tokio::test]
+    async fn rejection_by_client_itself_is_not_unsupported() {
+        let invalid = AcquireRequest { owner: Some(String::new()), ..request() };
+        let error = client(Vec::new()).acquire("a", invalid).await.expect_err("no owner");
+        assert!(matches!(error, ClientError::Refused(_)) && !error.may_be_unsupported(), "{error}");
     }
 
     fn with_token(endpoints: Vec<String>, identity: fn(Identity) -> Identity) -> Client {

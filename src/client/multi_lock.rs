@@ -95,7 +95,7 @@ impl Client {
         id_source: IdSource,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), AcquireError> {
-        check_acquire_many(&request.request).map_err(ClientError::Refused)?;
+        check_acquire_many(&request.request).map_err(ClientError::invalid)?;
         let wait = Duration::from_millis(request.request.wait_ms.unwrap_or(0));
         let key = self.lock_key(request.request.locks.iter().map(|claim| claim.name.as_str()));
         let call = AcquireCall { path: "/v1/locks", body: encode(request)?, wait, id_source, key };

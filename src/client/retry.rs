@@ -320,9 +320,10 @@ impl Client {
         hedge(&self.nodes, hedge_config, report, attempt).await
     }
 
-    /// Applies [`classify`], but treats `not-upgraded` as final if this client does not wait for
-    /// upgrades, and retries the rejection of an expired ID token. While the cluster fetches the key
-    /// of the JWT, which can take longer than a short TTL, the retry uses the last accepted JWT.
+    /// Applies [`classify`], but treats `not-upgraded` from an older cluster as final if this
+    /// client does not wait for upgrades, and retries the rejection of an expired ID token. While
+    /// the cluster fetches the key of the JWT, which can take longer than a short TTL, the retry
+    /// uses the last accepted JWT.
     pub(crate) fn classify(&self, reply: RawResponse) -> Result<RawResponse, AttemptError> {
         let (status, body) = &reply;
         if *status == StatusCode::UNAUTHORIZED

@@ -90,7 +90,9 @@ impl Client {
     ) -> Result<RawResponse, ClientError> {
         let reply =
             self.acquire_with_reauth(path, body.clone(), wait, on_queued, id_source).await?;
-        if reply.0 != StatusCode::BAD_REQUEST || ms(wait) <= WAIT_MS_MAX {
+        let (status, response_body) = &reply;
+        let may_be_too_long = *status == StatusCode::BAD_REQUEST && ms(wait) > WAIT_MS_MAX;
+        if !may_be_too_long || !response_error(*status, response_body).may_be_unsupported() {
             return Ok(reply);
         }
         let shortened = with_wait(&body, WAIT_MS_MAX)?;

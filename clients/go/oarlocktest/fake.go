@@ -37,6 +37,9 @@ func NewFake(t testing.TB) *Cluster {
 // another process.
 func NewHandler() http.Handler { return newFake() }
 
+// featureLevel is the level that the fake reports, so that clients do not take it for an old node.
+const featureLevel = 7
+
 // object is a JSON object in a response of the fake server for unit tests.
 type object = map[string]any
 
@@ -50,9 +53,13 @@ type response struct {
 func ok(body object) *response { return &response{http.StatusOK, body} }
 
 func problem(status int, kind, format string, values ...any) *response {
-	return &response{status, object{
+	body := object{
 		"type": kind, "title": kind, "status": status, "outcome": "not_done", "detail": fmt.Sprintf(format, values...),
-	}}
+	}
+	if kind == "bad-request" {
+		body["feature_level"] = featureLevel
+	}
+	return &response{status, body}
 }
 
 func invalid(flaw *validate.Problem) *response {

@@ -81,3 +81,31 @@ class MixedCluster(OldNode):
     """A current node in a cluster that still has old members."""
 
     unsupported = problem("not-upgraded", 503)
+
+
+class PinnedCluster(OldNode):
+    """Current nodes that report a feature level below 7."""
+
+    unsupported = problem("not-upgraded", 503, feature_level=6)
+
+
+class CurrentCluster(WithNodes):
+    """A cluster at feature level 7 or higher, which needs no fallback."""
+
+    def test_invalid_request_is_not_resent_in_older_form(self) -> None:
+        for level in (7, 8):
+            invalid = problem("bad-request", 400, detail="too large", feature_level=level)
+            node = self.node(mock.Mock(return_value=invalid))
+            with mock.patch.dict(os.environ, OARLOCK_AS="run 7"):
+                client = Client(node.endpoint)
+            self.assertRaisesRegex(Refused, "too large", client.lock("a").acquire)
+            self.assertRaisesRegex(Refused, "too large", client.once, "a", 600, self.fail)
+            self.assertRaisesRegex(Refused, "too large", client.holder().release)
+            self.assertEqual([it.method for it in node.received], ["POST"] * 3)
+
+    def test_not_upgraded_is_retried_in_same_form(self) -> None:
+        replies = [problem("not-upgraded", 503, feature_level=7)]
+        node = self.node(lambda request: replies.pop() if replies else healthy(request))
+        self.assertTrue(Client(node.endpoint).once("a", 600, bool))
+        first, second = (it.body for it in node.requests("POST", "/locks/"))
+        self.assertEqual(second, first)

@@ -20,6 +20,7 @@ const {
 } = require("./connection.js");
 const { OarlockError, Refused, rejectionError } = require("./errors.js");
 const { maskJwts } = require("./jwt.js");
+const { needsFallback } = require("./legacy.js");
 const { recordExhaustion } = require("./limits.js");
 
 /** @typedef {import("node:http").IncomingMessage} IncomingMessage */
@@ -397,7 +398,7 @@ class Attempt {
         return { data, sentAt };
       }
       if (status >= 400 && "type" in data && "outcome" in data) {
-        const isUnsupported = this.#request.hasFallback && data.type === "not-upgraded";
+        const rejection = rejectionError(data);
         const why = `${this.endpoint.text}: ${data.detail}`;
         const isDone = data.outcome === "not_done" ? false : undefined;
         const { credentials } = this.#connections;
@@ -407,7 +408,7 @@ class Attempt {
           // That also applies if the client has got a newer JWT of the same key meanwhile.
           credentials.fallBack(credentials.settings);
         }
-        if ((status === 408 || status >= 500) && !isUnsupported) {
+        if ((status === 408 || status >= 500) && !needsFallback(this.#request, rejection)) {
           throw new AttemptError(why, { isDone });
         }
         const { idToken } = credentials;
@@ -417,7 +418,7 @@ class Attempt {
           const cause = idToken.error || "waiting for a new ID token";
           throw new AttemptError(`${why}; ${cause}`, { isDone });
         }
-        throw rejectionError(data);
+        throw rejection;
       }
     }
     const start = JSON.stringify(body.slice(0, 200).split(/\s+/).join(" ").slice(0, 80));

@@ -574,6 +574,8 @@ export interface Problem {
   holders?: Holder[] | null;
   /** The freezes that block the lock, if the type is `frozen`. */
   freezes?: Freeze[];
+  /** The cluster's feature level, if the type is `bad-request` or `not-upgraded`. */
+  feature_level?: number;
   [field: string]: unknown;
 }
 

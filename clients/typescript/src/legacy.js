@@ -3,7 +3,11 @@
 // The client does not probe versions. It sends the current form of a request, and an older cluster
 // rejects it without applying anything: an old node with `bad-request`, and a new node in a cluster
 // with old members with `not-upgraded`. The client then sends the older form, and reports its
-// result. A request that is really invalid is rejected in both forms.
+// result.
+//
+// A current cluster also responds with `bad-request`, if the request is invalid. The older form
+// could then be granted with another meaning, for example without the holder name. The client
+// therefore falls back only if the rejection reports a feature level below 7, or none.
 
 "use strict";
 
@@ -15,6 +19,8 @@ const { holderState } = require("./requests.js");
 /** @typedef {import("./requests.js").AcquireSpec} AcquireSpec */
 /** @typedef {import("./requests.js").Request} Request */
 
+/** The feature level of the newest requests that this client sends. */
+const FEATURE_LEVEL = 7;
 /** Below feature level 7, the wait of one request ends after this many milliseconds. */
 const LEGACY_WAIT_MAX = 3_600_000;
 /**
@@ -29,8 +35,15 @@ const MIN_HOLD_FRACTION = 0.9;
  * @param {unknown} error
  */
 function needsFallback({ hasFallback = false }, error) {
-  return hasFallback && error instanceof Refused &&
-    ["bad-request", "not-upgraded"].includes(error.type);
+  if (!hasFallback || !(error instanceof Refused)) {
+    return false;
+  }
+  if (error.type !== "bad-request" && error.type !== "not-upgraded") {
+    return false;
+  }
+  // Older nodes do not report the level.
+  const level = error.problem.feature_level;
+  return typeof level !== "number" || level < FEATURE_LEVEL;
 }
 
 /**
@@ -98,4 +111,4 @@ async function sendByName(nodes, request, timeout, purpose) {
   return await nodes.send(older, timeout, { purpose });
 }
 
-module.exports = { LEGACY_WAIT_MAX, legacyAcquire, needsFallback, sendByName };
+module.exports = { FEATURE_LEVEL, LEGACY_WAIT_MAX, legacyAcquire, needsFallback, sendByName };

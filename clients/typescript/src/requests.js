@@ -24,7 +24,7 @@ const { validateAcquire, validateName, validatePrefix, validateReason } = requir
  * @property {boolean} [isFresh] The request is never retried, so it avoids pooled connections.
  * @property {boolean} [isStream] The reply is the open response, with its events unread.
  * @property {boolean} [hasFallback] The request needs feature level 7, and has an older form in
- *   legacy.js. `not-upgraded` is then thrown to the caller instead of being retried.
+ *   legacy.js. `not-upgraded` from an older cluster is then thrown instead of being retried.
  */
 
 /**

@@ -8,10 +8,13 @@ import { CUT, healthy, problem, start } from "./mock-node.js";
 
 const nothing = () => {};
 
-// An old node, and a current node in a cluster that still has old members.
-for (const unsupported of [problem("bad-request", 400), problem("not-upgraded", 503)]) {
-  const { type } = unsupported.body;
+const OLDER_CLUSTERS = {
+  "old node": problem("bad-request", 400),
+  "mixed cluster": problem("not-upgraded", 503),
+  "pinned cluster": problem("not-upgraded", 503, { feature_level: 6 }),
+};
 
+for (const [cluster, unsupported] of Object.entries(OLDER_CLUSTERS)) {
   /** Starts a node that rejects new fields, and passes all other requests to `handler`. */
   const oldNode = (t, handler = healthy) =>
     start(t, (received) => {
@@ -22,14 +25,14 @@ for (const unsupported of [problem("bad-request", 400), problem("not-upgraded", 
     });
   const acquires = (node) => node.requests("POST", "/locks/").map(({ body }) => body);
 
-  test(`${type}: once falls back to a min hold with the same request id`, async (t) => {
+  test(`${cluster}: once falls back to a min hold with the same request id`, async (t) => {
     const node = await oldNode(t);
     assert.equal(await new Client({ endpoints: node.endpoint }).once("a", 600, nothing), true);
     const [current, older] = acquires(node);
     assert.deepEqual([older.min_hold_ms, older.request_id], [540_000, current.request_id]);
   });
 
-  test(`${type}: once skips only for an unnamed holder or a min hold`, async (t) => {
+  test(`${cluster}: once skips only for an unnamed holder or a min hold`, async (t) => {
     const once = async (fields) => {
       const node = await oldNode(t, () => problem("lock-held", 409, fields));
       return await new Client({ endpoints: node.endpoint }).once("a", 600, assert.fail);
@@ -40,7 +43,7 @@ for (const unsupported of [problem("bad-request", 400), problem("not-upgraded", 
     await assert.rejects(once({ why: { cause: "lock-delay" } }), LockHeld);
   });
 
-  test(`${type}: inherited name is sent only for locks of its holder`, async (t) => {
+  test(`${cluster}: inherited name is sent only for locks of its holder`, async (t) => {
     const body = { leases: [{ lock: "a" }, { lock: "c", freeze: "c" }], waiting: [{ lock: "b" }] };
     const node = await oldNode(
       t,
@@ -58,14 +61,14 @@ for (const unsupported of [problem("bad-request", 400), problem("not-upgraded", 
     }
   });
 
-  test(`${type}: long wait is shortened to an hour`, async (t) => {
+  test(`${cluster}: long wait is shortened to an hour`, async (t) => {
     const node = await oldNode(t);
     await new Client({ endpoints: node.endpoint }).lock("a", { wait: Infinity }, nothing);
     const [current, older] = acquires(node);
     assert.deepEqual(older, { ...current, wait_ms: 3_600_000 });
   });
 
-  test(`${type}: release and new TTL without an id are sent once`, async (t) => {
+  test(`${cluster}: release and new TTL without an id are sent once`, async (t) => {
     const node = await oldNode(t, () => CUT);
     const holder = new Client({ endpoints: node.endpoint }).holder("b");
     await assert.rejects(holder.release(), UnknownOutcome);
@@ -74,3 +77,26 @@ for (const unsupported of [problem("bad-request", 400), problem("not-upgraded", 
     assert.deepEqual(hasIds, [true, false, true, false]);
   });
 }
+
+test("current cluster: an invalid request is not resent in an older form", async (t) => {
+  for (const feature_level of [7, 8]) {
+    const node = await start(t, () => problem("bad-request", 400, { feature_level }));
+    process.env.OARLOCK_AS = "run 7";
+    const client = new Client({ endpoints: node.endpoint });
+    delete process.env.OARLOCK_AS;
+    const invalid = { code: "bad-request" };
+    await assert.rejects(client.lock("a", nothing), invalid);
+    await assert.rejects(client.lock("a", { as: false, wait: Infinity }, nothing), invalid);
+    await assert.rejects(client.once("a", 600, nothing), invalid);
+    await assert.rejects(client.holder().release(), invalid);
+    assert.deepEqual(node.received.map(({ method }) => method), ["POST", "POST", "POST", "POST"]);
+  }
+});
+
+test("current cluster: not-upgraded is retried in the same form", async (t) => {
+  const replies = [problem("not-upgraded", 503, { feature_level: 7 })];
+  const node = await start(t, (received) => replies.pop() ?? healthy(received));
+  assert.equal(await new Client({ endpoints: node.endpoint }).once("a", 600, nothing), true);
+  const [first, second] = node.requests("POST", "/locks/");
+  assert.deepEqual(second.body, first.body);
+});

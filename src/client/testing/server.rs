@@ -15,6 +15,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use oarlock_core::command::LEVEL;
 use oarlock_core::ids::Reason;
 use oarlock_core::limits::NAME_BYTES_MAX;
 use oarlock_core::time::LockDelay;
@@ -28,6 +29,7 @@ use tokio::time::timeout;
 use super::table::{Outcome, Progress, Table, problem};
 use crate::acquire::to_multi_lock;
 use crate::connection::EVENT_STREAM;
+use crate::error::has_feature_level;
 use crate::time::{ms, since_boot};
 use crate::validation::{self, check, check_name};
 use crate::wire::{AcquireManyRequest, AcquireRequest, Lease, Problem, Terms, WithTerms};
@@ -57,7 +59,7 @@ impl FakeNode {
             let node = self.clone();
             async move {
                 let reply = node.route(request).await;
-                Ok::<_, Infallible>(reply.unwrap_or_else(|it| json_reply(it.status, &json!(it))))
+                Ok::<_, Infallible>(reply.unwrap_or_else(|problem| error_reply(&problem)))
             }
         });
         // A client that disconnects is not an error of the fake.
@@ -240,6 +242,15 @@ fn unsupported(what: &str) -> Box<Problem> {
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Outcome<T> {
     serde_json::from_slice(body).map_err(bad_request)
+}
+
+/// Encodes an error like a node of a current cluster.
+fn error_reply(problem: &Problem) -> Reply {
+    let mut body = json!(problem);
+    if has_feature_level(problem) {
+        body["feature_level"] = LEVEL.into();
+    }
+    json_reply(problem.status, &body)
 }
 
 fn json_reply(status: u16, value: &Value) -> Reply {

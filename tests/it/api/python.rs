@@ -2,9 +2,10 @@
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::{fs, thread};
 
+use crate::support::cluster::Cluster;
 use crate::support::requires::{PYTHON, require};
 use crate::support::signals::with_default_signals;
 
@@ -36,6 +37,26 @@ fn python_client_test_suite_passes() -> Result<(), &'static str> {
     if reports.is_empty() { Ok(()) } else { Err("tests of the Python client failed") }
 }
 
+#[test]
+#[ignore = "needs Python"]
+fn python_client_does_not_drop_holder_name_from_rejected_request() {
+    require(&[PYTHON]);
+    let cluster = Cluster::single();
+
+    // The metadata passes the client's own check, and is too large once the node adds the name.
+    let program = "import oarlock
+oarlock.Client().lock('a', metadata={'host': 'h', 'k': 'x' * 4085}).acquire()";
+    let output = python()
+        .args(["-c", program])
+        .env("OARLOCK_ENDPOINTS", cluster.api(1))
+        .env("OARLOCK_AS", "pipeline-17")
+        .output()
+        .expect("python3 runs");
+
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(errors.contains("Refused: `metadata` is too large once the holder name"), "{output:?}");
+}
+
 /// Extracts the failed test names, their exceptions and the final result from a `unittest` report.
 fn headlines(report: &str) -> impl Iterator<Item = &str> {
     let failures = report.split_once("\n======").map_or(report, |(_, failures)| failures);
@@ -43,22 +64,28 @@ fn headlines(report: &str) -> impl Iterator<Item = &str> {
     failures.lines().filter(starts_with_word).filter(|line| !line.starts_with("Traceback"))
 }
 
-/// Runs one test file. Returns its report if a test failed or was skipped.
-fn failure(client: &Path, file: &OsStr) -> Option<String> {
-    let mut tests = with_default_signals("python3");
+/// Returns a Python command that can import the client, without the variables that configure it.
+fn python() -> Command {
+    let mut python = with_default_signals("python3");
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("OARLOCK_") {
-            tests.env_remove(name);
+            python.env_remove(name);
         }
     }
-    let output = tests
+    python
+        .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/python/src"))
+        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .stdin(Stdio::null());
+    python
+}
+
+/// Runs one test file. Returns its report if a test failed or was skipped.
+fn failure(client: &Path, file: &OsStr) -> Option<String> {
+    let output = python()
         .args(["-m", "unittest", "discover", "tests", "-p"])
         .arg(file)
         .current_dir(client)
-        .env("PYTHONPATH", client.join("src"))
-        .env("PYTHONDONTWRITEBYTECODE", "1")
         .env("OARLOCK_BIN", env!("CARGO_BIN_EXE_oarlock"))
-        .stdin(Stdio::null())
         .output()
         .expect("python3 runs");
     let report = String::from_utf8_lossy(&output.stderr);

@@ -6,8 +6,9 @@ use oarlock_client::testing::TestCluster;
 use oarlock_client::wire::{AcquireManyRequest, AcquireRequest, WithTerms};
 use oarlock_client::{ClientError, blocking};
 use oarlock_core::limits::{
-    GRACE_MS_MAX, LOCK_DELAY_MS_MAX, LOCKS_PER_ACQUIRE_MAX, METADATA_BYTES_MAX, NAME_BYTES_MAX,
-    OWNER_BYTES_MAX, PERIOD_MS_MAX, PERMITS_MAX, REASON_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN,
+    GRACE_MS_MAX, LOCK_DELAY_MS_MAX, LOCKS_PER_ACQUIRE_MAX, LONG_WAIT_MS_MAX, METADATA_BYTES_MAX,
+    NAME_BYTES_MAX, OWNER_BYTES_MAX, PERIOD_MS_MAX, PERMITS_MAX, REASON_BYTES_MAX, TTL_MS_MAX,
+    TTL_MS_MIN,
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
@@ -20,7 +21,16 @@ type Rejection = Option<(u16, String, String, String)>;
 
 fn of_node(response: &Response) -> Rejection {
     let text = |field| response.text(field);
-    (response.status != 200).then(|| (response.status, text("type"), text("title"), text("detail")))
+    if response.status == 200 {
+        return None;
+    }
+
+    // `Problem` has no field for the feature level, so the client appends it to the title.
+    let title = match response.body["feature_level"].as_u64() {
+        Some(level) => format!("{} (feature level {level})", text("title")),
+        None => text("title"),
+    };
+    Some((response.status, text("type"), title, text("detail")))
 }
 
 fn of_fake<T>(result: Result<T, ClientError>) -> Rejection {
@@ -46,8 +56,7 @@ fn request(fields: &Value) -> Value {
     request
 }
 
-/// Pairs of fields, of which the first are just valid and the second are not. `wait_ms` is missing,
-/// because the client shortens a wait that is too long.
+/// Pairs of fields, of which the first are just valid and the second are not.
 fn limits_of_acquire() -> Vec<[Value; 2]> {
     let text = |bytes: usize| "x".repeat(bytes);
     let around = |field: &str, valid: u64, invalid: u64| {
@@ -69,6 +78,7 @@ fn limits_of_acquire() -> Vec<[Value; 2]> {
         [permits(1, 1), permits(0, 1)],
         around("ttl_ms", TTL_MS_MIN, TTL_MS_MIN - 1),
         around("ttl_ms", TTL_MS_MAX, TTL_MS_MAX + 1),
+        around("wait_ms", LONG_WAIT_MS_MAX, LONG_WAIT_MS_MAX + 1),
         around("grace_ms", GRACE_MS_MAX, GRACE_MS_MAX + 1),
         around("lock_delay_ms", LOCK_DELAY_MS_MAX, LOCK_DELAY_MS_MAX + 1),
     ]

@@ -395,6 +395,14 @@ fn same_name_of_other_identity_is_explained() {
 }
 
 #[test]
+fn run_with_malformed_enclosing_lease_does_not_fall_back_on_current_cluster() {
+    let shell = Shell::new();
+    let variables = "OARLOCK_AS=malformed OARLOCK_ENCLOSING_LEASES=nonsense";
+    shell.run_expecting(2, &format!("{variables} oarlock run malformed/web -- touch ran"));
+    shell.run_expecting(0, "test ! -e ran");
+}
+
+#[test]
 fn commands_fall_back_on_cluster_at_level_6() {
     let shell = Shell::new();
     let cluster = Cluster::single_with("behaviour_level_max = 6");

@@ -319,7 +319,7 @@ class Attempt:
             if 200 <= status < 300 and self._request.expects in data:
                 return Reply(data, sent_at)
             if status >= 400 and "type" in data and "outcome" in data:
-                is_unsupported = self._request.has_fallback and data["type"] == "not-upgraded"
+                is_unsupported = self._request.needs_fallback(data)
                 why = f"{self.endpoint}: {data.get('detail')}"
                 ambiguous = data["outcome"] != "not_done"
                 credentials, auth_error = self._connections.credentials, _auth_error_of(data)

@@ -3,7 +3,11 @@
 The client does not probe versions. It sends the current form of a request, and an older cluster
 rejects it without applying anything: an old node with `bad-request`, and a new node in a cluster
 with old members with `not-upgraded`. The client then sends the older form, and reports its result.
-A request that is really invalid is rejected in both forms.
+
+A current cluster also responds with `bad-request`, if the request is invalid. The older form could
+then be granted with another meaning, for example without the holder name. The client therefore
+falls back only if the rejection reports a feature level below 7, or none: see
+`Request.needs_fallback`.
 """
 
 from __future__ import annotations
@@ -19,11 +23,6 @@ from ._terms import Terms
 #: Without ticks, a minimum hold time of this fraction of the period blocks the other starts. The
 #: rest allows for a timer that fires early.
 _MIN_HOLD_FRACTION = 0.9
-
-
-def needs_fallback(request: Request, rejected: Refused) -> bool:
-    """Returns whether the cluster may have rejected the request only because it is too old."""
-    return request.has_fallback and rejected.type in ("bad-request", "not-upgraded")
 
 
 async def acquire_request(
@@ -66,7 +65,7 @@ async def send(nodes: Nodes, request: Request, timeout: float) -> Reply:
     try:
         return await nodes.send(request, timeout)
     except Refused as rejected:
-        if not needs_fallback(request, rejected):
+        if not request.needs_fallback(rejected.problem):
             raise
     body = {name: value for name, value in (request.body or {}).items() if name != "request_id"}
     older = replace(request, body=body, idempotent=False, has_fallback=False)

@@ -212,7 +212,7 @@ async def _send_acquire(
     try:
         return await send(request, is_legacy=False)
     except Refused as rejected:
-        if not _legacy.needs_fallback(request, rejected):
+        if not request.needs_fallback(rejected.problem):
             raise
     older = await _legacy.acquire_request(nodes, spec, wait, request_id, timeout)
     return await send(older, is_legacy=True)

@@ -24,6 +24,8 @@ HOLDER_TTL_MAX = 366 * 86_400.0
 RENEWED_TTL_MIN = 0.5
 #: The longest wait that one request can specify: ten years.
 REQUEST_WAIT_MAX = 3_660 * 86_400.0
+#: The feature level of the newest requests that this client sends.
+FEATURE_LEVEL = 7
 #: Below feature level 7, the wait of one request ends after an hour.
 LEGACY_WAIT_MAX = 3_600.0
 LOCK_DELAY_MAX = 3_600.0
@@ -46,7 +48,7 @@ class Request:
     #: Whether it is safe to send the request more than once.
     idempotent: bool = True
     #: Whether the request needs feature level 7, and has an older form in `_legacy.py`. If so,
-    #: `not-upgraded` is returned to the caller instead of being retried.
+    #: `not-upgraded` from an older cluster is returned to the caller instead of being retried.
     has_fallback: bool = False
     #: Whether the request releases or renews, and so must not wait behind acquires and reads.
     maintains_lease: bool = False
@@ -55,6 +57,14 @@ class Request:
     def is_write(self) -> bool:
         """Whether the request modifies the state of the cluster."""
         return self.method != "GET"
+
+    def needs_fallback(self, problem: Mapping[str, Any]) -> bool:
+        """Returns whether the cluster may have rejected the request only because it is too old."""
+        if not self.has_fallback or problem.get("type") not in ("bad-request", "not-upgraded"):
+            return False
+        # Older nodes do not report the level.
+        level = problem.get("feature_level")
+        return not isinstance(level, int) or level < FEATURE_LEVEL
 
     def with_wait(self, wait: float) -> Request:
         """Returns a copy of an acquire with the same request id and a different wait."""

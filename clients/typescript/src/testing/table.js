@@ -4,6 +4,7 @@
 "use strict";
 
 const { crypto, performance } = require("../builtins.js");
+const { FEATURE_LEVEL } = require("../legacy.js");
 
 /**
  * @typedef {object} Claim One lock of a request.
@@ -28,7 +29,9 @@ class Rejection extends Error {
    */
   constructor(status, type, detail, fields) {
     super(detail);
-    this.problem = { type, title: type, status, detail, outcome: "not_done", ...fields };
+    // Without the level, a client would take the fake for an old node.
+    const level = type === "bad-request" ? { feature_level: FEATURE_LEVEL } : {};
+    this.problem = { type, title: type, status, detail, outcome: "not_done", ...level, ...fields };
   }
 }
 

@@ -13,6 +13,7 @@ from datetime import datetime, timezone
 from typing import Any, Callable
 
 from .. import _clock
+from .._requests import FEATURE_LEVEL
 
 Json = dict[str, Any]
 
@@ -24,6 +25,8 @@ class ProblemError(Exception):
         super().__init__(detail)
         common = {"type": kind, "title": kind, "status": status, "outcome": "not_done"}
         self.body: Json = {**common, "detail": detail, **fields}
+        if kind == "bad-request":
+            self.body["feature_level"] = FEATURE_LEVEL
 
 
 def _milliseconds(seconds: float) -> int:
