@@ -25,49 +25,54 @@ use tokio::time::Instant;
 /// local monotonic time during one leadership, to timestamp each proposed command.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseClock {
-    running: Option<ClockState>,
+    /// `None` while the clock is stopped.
+    state: Option<ClockState>,
     /// Maximum time that one reading may add. It equals the minimum election timeout.
     step_max: Duration,
 }
 
-/// A running lease clock: it showed `now` at the monotonic time `seen_at`.
+/// A running lease clock: it showed `lease_time` at the monotonic time `read_at`.
 #[derive(Debug)]
 struct ClockState {
-    now: LeaseTime,
-    seen_at: Instant,
-    /// End of the leader lease, as it was known at `seen_at`.
+    lease_time: LeaseTime,
+    read_at: Instant,
+    /// End of the leader lease, as it was known at `read_at`.
     lease_end: Instant,
 }
 
 impl LeaseClock {
     /// Creates a stopped clock.
     pub(crate) fn new(step_max: Duration) -> Self {
-        Self { running: None, step_max }
+        Self { state: None, step_max }
     }
 
     /// Starts the clock at `base`, the state machine's time after the first entry of this
     /// leadership. Time after `lease_end` is not counted.
-    pub(crate) fn start(&mut self, base: LeaseTime, at: Instant, lease_end: Instant) {
-        self.running = Some(ClockState { now: base, seen_at: at, lease_end });
+    pub(crate) fn start(&mut self, base: LeaseTime, now: Instant, lease_end: Instant) {
+        self.state = Some(ClockState { lease_time: base, read_at: now, lease_end });
     }
 
     /// Stops the clock when leadership ends.
     pub(crate) fn stop(&mut self) {
-        self.running = None;
+        self.state = None;
     }
 
-    /// Returns the lease time at `at`, or `None` if the clock is stopped.
+    /// Returns the lease time at `now`, or `None` if the clock is stopped.
     ///
     /// `lease_end` is the current end of the leader lease, and bounds the next reading. The caller
     /// must read at least once per leader lease, or the clock falls behind.
-    pub(crate) fn read(&mut self, at: Instant, lease_end: Instant) -> Option<LeaseTime> {
-        let running = self.running.as_mut()?;
-        let counted = at.min(running.lease_end).saturating_duration_since(running.seen_at);
-        let step_us = u64::try_from(counted.min(self.step_max).as_micros()).unwrap_or(u64::MAX);
-        running.now = LeaseTime(running.now.0.saturating_add(step_us));
-        running.seen_at = running.seen_at.max(at);
-        running.lease_end = lease_end;
-        Some(running.now)
+    pub(crate) fn read(&mut self, now: Instant, lease_end: Instant) -> Option<LeaseTime> {
+        let state = self.state.as_mut()?;
+
+        // The lease end of the previous reading applies, so that a late acknowledgement cannot
+        // count an outage retroactively. The limit on the step keeps a process pause from counting.
+        let elapsed = now.min(state.lease_end).saturating_duration_since(state.read_at);
+        let step_us = u64::try_from(elapsed.min(self.step_max).as_micros()).unwrap_or(u64::MAX);
+
+        state.lease_time = LeaseTime(state.lease_time.0.saturating_add(step_us));
+        state.read_at = state.read_at.max(now);
+        state.lease_end = lease_end;
+        Some(state.lease_time)
     }
 }
 
@@ -85,8 +90,8 @@ pub(crate) fn timer_now() -> Instant {
 }
 
 /// Returns the time elapsed since one of openraft's instants.
-pub(crate) fn age_of(at: impl openraft::async_runtime::Instant) -> Duration {
-    let age = at.elapsed();
+pub(crate) fn age_of(instant: impl openraft::async_runtime::Instant) -> Duration {
+    let age = instant.elapsed();
     #[cfg(feature = "proof")]
     let age = faults::clock::shown_age(age);
     age

@@ -19,8 +19,8 @@ pub fn to_applied_entry<'a>(entry: &'a LogEntry, applied: &'a ApplyResult) -> Ap
 }
 
 /// Converts the service's description of a member to the node record in Raft's membership.
-pub(crate) fn to_raft_member(known: KnownMember) -> Member {
-    let KnownMember { node_id: _, peer_address, api_address, instance_id } = known;
+pub(crate) fn to_raft_member(member: KnownMember) -> Member {
+    let KnownMember { node_id: _, peer_address, api_address, instance_id } = member;
     Member { peer_address, api_address, instance_id }
 }
 

@@ -35,25 +35,28 @@ pub(crate) async fn purge(
     snapshots: Arc<Snapshots>,
     log_bytes: impl Fn() -> u64,
 ) {
-    let mut newest = snapshots.watch();
-    while newest.changed().await.is_ok() {
-        let retained_bytes_max =
-            newest.borrow().as_ref().map_or(0, SnapshotFile::bytes).max(RETAINED_BYTES_MIN);
+    let mut latest_snapshot = snapshots.watch();
+    while latest_snapshot.changed().await.is_ok() {
+        // A member that is receiving a snapshot needs the entries after it.
+        let snapshot_bytes = latest_snapshot.borrow().as_ref().map_or(0, SnapshotFile::bytes);
         let responsive = acknowledged_within(&raft, UNRESPONSIVE_AFTER);
-        if log_bytes() < retained_bytes_max
-            && needs_snapshot(&raft.data_metrics().borrow_watched(), &responsive)
-        {
+        let may_grow = log_bytes() < snapshot_bytes.max(RETAINED_BYTES_MIN);
+        if may_grow && needs_snapshot(&raft.data_metrics().borrow_watched(), &responsive) {
             continue;
         }
-        let upto = match snapshots.index_before() {
+
+        let purge_index = match snapshots.index_before() {
             Ok(Some(index)) => index,
+            // If the only snapshot is corrupt at startup, the node needs the whole log.
             Ok(None) => continue,
             Err(error) => {
                 tracing::warn!(%error, "cannot list the snapshots; the log is not purged");
                 continue;
             }
         };
-        if raft.trigger().purge_log(upto).await.is_err() {
+
+        // This fails only if Raft has shut down.
+        if raft.trigger().purge_log(purge_index).await.is_err() {
             return;
         }
     }
@@ -61,8 +64,8 @@ pub(crate) async fn purge(
 
 /// Returns whether any of `members` is missing entries that the leader has already purged.
 fn needs_snapshot(metrics: &RaftDataMetrics<TypeConfig>, members: &[NodeId]) -> bool {
-    let mut matched = metrics.replication.iter().flatten();
-    matched.any(|(id, last)| *last < metrics.purged && members.contains(id))
+    let mut progress = metrics.replication.iter().flatten();
+    progress.any(|(id, last_matched)| *last_matched < metrics.purged && members.contains(id))
 }
 
 #[cfg(test)]

@@ -18,9 +18,10 @@ pub fn random_u128() -> u128 {
             if let Some(number) = unused.pop() {
                 return number;
             }
+
             let mut bytes = [0; 16 * BATCH_SIZE];
-            let filled = getrandom::fill(&mut bytes);
-            assert!(filled.is_ok(), "the system's random number generator failed: {filled:?}");
+            let result = getrandom::fill(&mut bytes);
+            assert!(result.is_ok(), "the system's random number generator failed: {result:?}");
             unused.extend(bytes.as_chunks().0.iter().copied().map(u128::from_le_bytes));
         }
     })

@@ -41,16 +41,17 @@ pub fn build(
     machine: StateMachine,
 ) -> BoxFuture<Result<RaftHandle, RaftError<TypeConfig, ConfigError>>> {
     let config = Arc::new(config(timing, snapshot_log_entries));
-    let built = RaftHandle::build(node_id, config, network, log, machine);
-    Box::pin(SeededRuntime::scope(seed, built))
+    let build_raft = RaftHandle::build(node_id, config, network, log, machine);
+    Box::pin(SeededRuntime::scope(seed, build_raft))
 }
 
 pub(crate) fn config(timing: Timing, snapshot_log_entries: u64) -> Config {
     // Retry at every heartbeat, without a growing backoff. Replication to a returning member then
     // resumes within two heartbeats, even if another member is lost at that time.
-    let retry = format!("{0}ms {0}ms {0}ms", timing.heartbeat_interval_ms);
+    let backoff = format!("{0}ms {0}ms {0}ms", timing.heartbeat_interval_ms);
+
     Config {
-        backoff: Some(retry),
+        backoff: Some(backoff),
         cluster_name: "oarlock".to_owned(),
         heartbeat_interval: timing.heartbeat_interval_ms,
         election_timeout_min: timing.election_timeout_min_ms,
