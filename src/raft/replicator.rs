@@ -61,6 +61,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::vote::RaftLeaderId;
 use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use self::commit_stall::StallDetector;
 use self::elections::ElectionBlocks;
@@ -107,7 +108,8 @@ pub struct RaftReplicator {
     leader_lease: Duration,
     batcher: Arc<Batcher>,
     leadership: watch::Sender<Leadership>,
-    alone: Arc<AtomicBool>,
+    /// Whether this node is the only voter. It is then a quorum without any acknowledgement.
+    is_only_voter: Arc<AtomicBool>,
     /// The leadership that is being transferred. This node no longer serves under it.
     transferring: watch::Sender<Option<CommittedLeaderId>>,
     staleness_tracker: Mutex<StalenessTracker>,
@@ -124,67 +126,43 @@ pub struct RaftReplicator {
 
 impl RaftReplicator {
     /// Builds the replicator. Nothing runs before [`Self::run`].
-    pub fn new(parts: ReplicatorParams) -> Arc<Self> {
-        let node_id = parts.peers.local.node_id;
-        let leader_lease = parts.election_timeout_max;
-        let alone = Arc::new(AtomicBool::new(false));
-        let lease_end = {
-            let raft = parts.raft.clone();
-            let alone = Arc::clone(&alone);
-            let metrics = raft.data_metrics();
-            Box::new(move || {
-                if alone.load(Ordering::Acquire) {
-                    return clock::now() + leader_lease;
-                }
-                let acked = metrics.borrow_watched().last_quorum_acked;
-                acked.map_or_else(clock::now, |acked| {
-                    clock::now() - clock::age_of(acked.into_inner()) + leader_lease
-                })
-            })
-        };
-        let lease_clock = LeaseClock::new(parts.election_timeout_min);
-        let level = {
-            let raft = parts.raft.clone();
-            let peers = Arc::clone(&parts.peers);
-            Box::new(move || {
-                peers.local.levels.to_write(|| {
-                    let here = acknowledged_within(&raft, leader_lease);
-                    let watched = raft.server_metrics();
-                    let metrics = watched.borrow_watched();
-                    let members = metrics.membership_config.nodes().map(|(id, _)| *id);
-                    let others = members.filter(|id| *id != node_id);
-                    others.map(|id| here.contains(&id).then_some(id)).collect()
-                })
-            })
-        };
-        let wall_ms = parts.wall_ms;
-        let observe = parts.observe_commit;
-        let machine = parts.machine.clone();
+    pub fn new(params: ReplicatorParams) -> Arc<Self> {
+        let node_id = params.peers.local.node_id;
+        let leader_lease = params.election_timeout_max;
+        let is_only_voter = Arc::new(AtomicBool::new(false));
+
+        // The replicator owns the batcher, so the batcher reads Raft's state through callbacks.
+        let lease_clock = LeaseClock::new(params.election_timeout_min);
+        let lease_end = lease_end_reader(&params.raft, Arc::clone(&is_only_voter), leader_lease);
+        let level = common_level_reader(&params.raft, Arc::clone(&params.peers), leader_lease);
+        let wall_ms = params.wall_ms;
+        let observe = params.observe_commit;
+        let machine = params.machine.clone();
         let ahead = Box::new(move |acquire: &Acquire| machine.with(|it| it.waiters_ahead(acquire)));
         let batcher = Batcher::new(lease_clock, lease_end, level, wall_ms, ahead, observe);
+
+        let staleness_tracker = StalenessTracker::new(params.heartbeat_interval, clock::now());
         let replicator = Self {
-            raft: parts.raft,
+            raft: params.raft,
             wall_ms,
-            machine: parts.machine,
-            peers: parts.peers,
+            machine: params.machine,
+            peers: params.peers,
             node_id,
-            heartbeat_interval: parts.heartbeat_interval,
+            heartbeat_interval: params.heartbeat_interval,
             leader_lease,
             batcher,
             leadership: watch::Sender::new(Leadership::default()),
-            alone,
+            is_only_voter,
             transferring: watch::Sender::new(None),
-            staleness_tracker: Mutex::new(StalenessTracker::new(
-                parts.heartbeat_interval,
-                clock::now(),
-            )),
+            staleness_tracker: Mutex::new(staleness_tracker),
             hash_check: Mutex::default(),
             stall_detector: Mutex::default(),
-            is_saving_vote: parts.is_saving_vote,
+            is_saving_vote: params.is_saving_vote,
             election_blocks: Mutex::default(),
             vote_sync_time: Mutex::default(),
-            disk_is_low: parts.disk_is_low,
+            disk_is_low: params.disk_is_low,
         };
+
         // The transport needs the removed members and the recorded incarnations before any peer
         // connects.
         replicator.publish_members(&mut Revision::default());
@@ -212,7 +190,7 @@ impl RaftReplicator {
     }
 
     async fn run_all(self: Arc<Self>) {
-        let parts = [
+        let loops = [
             Arc::clone(&self.batcher).run(self.raft.clone()).boxed(),
             self.follow_leadership().boxed(),
             self.campaign_after_leader_loss().boxed(),
@@ -227,65 +205,81 @@ impl RaftReplicator {
             self.record_incarnations().boxed(),
             self.report_disk().boxed(),
         ];
-        // `FuturesUnordered` polls only the future that was woken. `select!` would poll all of them
-        // for each entry.
-        FuturesUnordered::from_iter(parts).next().await;
+
+        // A loop returns only if Raft has stopped. `FuturesUnordered` polls only the future that
+        // was woken, while `select!` would poll all of them for each entry.
+        FuturesUnordered::from_iter(loops).next().await;
+
         self.log_end();
         self.batcher.end();
-        self.leadership.send_modify(|known| {
-            *known = Leadership { leader_id: None, serving_here: false, ..*known };
+        self.leadership.send_modify(|leadership| {
+            leadership.leader_id = None;
+            leadership.serving_here = false;
         });
     }
 
     /// At every heartbeat, advances the lease clock and sends a beacon to the followers.
     async fn send_beacons(&self) {
-        let mut ticks = tokio::time::interval(self.heartbeat_interval);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = ticks_every(self.heartbeat_interval);
         loop {
             ticks.tick().await;
             lock(&self.staleness_tracker).wake(clock::now());
             self.batcher.reject_if_quorum_lost();
-            if let Some(lease_time) = self.batcher.lease_now() {
-                let leadership = *self.leadership.borrow();
-                let beacon = Beacon {
-                    leader_id: self.node_id,
-                    term: leadership.term,
-                    quorum_age_ms: self.quorum_age().map(ms),
-                    lease_time,
-                    applied_index: self.applied_index(),
-                };
-                self.peers.broadcast_beacon(&beacon);
-                self.receive_beacon(beacon);
-            }
+
+            // The lease clock runs only on the leader.
+            let Some(lease_time) = self.batcher.lease_now() else { continue };
+            let leadership = *self.leadership.borrow();
+            let beacon = Beacon {
+                leader_id: self.node_id,
+                term: leadership.term,
+                quorum_age_ms: self.quorum_age().map(ms),
+                lease_time,
+                applied_index: self.applied_index(),
+            };
+            self.peers.broadcast_beacon(&beacon);
+
+            // The leader's own beacons bound the age of its state after it has stepped down.
+            self.receive_beacon(beacon);
         }
     }
 
+    /// Starts to serve when this node wins an election, and stops when it loses or transfers the
+    /// leadership. Returns when Raft has stopped, which closes the channel of its metrics.
     async fn follow_leadership(&self) {
         let mut metrics = self.raft.server_metrics();
         let mut transferring = self.transferring.subscribe();
-        let mut served: Option<CommittedLeaderId> = None;
+        let mut serving_as: Option<CommittedLeaderId> = None;
         loop {
-            let leads = own_leader_id(&metrics.borrow_watched().vote, self.node_id);
-            let is_transferring = leads.is_some() && *transferring.borrow_and_update() == leads;
-            if served.is_some() && (leads != served || is_transferring) {
+            let elected_as = own_leader_id(&metrics.borrow_watched().vote, self.node_id);
+            let is_transferring =
+                elected_as.is_some() && *transferring.borrow_and_update() == elected_as;
+
+            // Timestamps are valid only in the leadership that issued them, so the batcher also
+            // ends if this node has been re-elected.
+            if serving_as.is_some() && (elected_as != serving_as || is_transferring) {
                 self.batcher.end();
-                served = None;
+                serving_as = None;
             }
-            self.publish(served.is_some());
-            if let Some(leader) = leads
-                && served.is_none()
+            self.publish(serving_as.is_some());
+
+            // Initialize a new leadership. Any change may have ended it, so start over after one.
+            if let Some(leader) = elected_as
+                && serving_as.is_none()
                 && !is_transferring
             {
                 tokio::select! {
-                    () = self.begin(leader) => { served = Some(leader); continue; }
+                    () = self.initialize_leadership(leader) => serving_as = Some(leader),
                     changed = metrics.changed() => {
                         self.batcher.end();
-                        if changed.is_err() { return; }
-                        continue;
+                        if changed.is_err() {
+                            return;
+                        }
                     }
-                    _ = transferring.changed() => { self.batcher.end(); continue; }
+                    _ = transferring.changed() => self.batcher.end(),
                 }
+                continue;
             }
+
             tokio::select! {
                 changed = metrics.changed() => if changed.is_err() { return; },
                 // Never fails: `self` owns the sender.
@@ -296,34 +290,41 @@ impl RaftReplicator {
 
     /// Publishes the leader to the service and the members to the transport.
     fn publish(&self, serving_here: bool) {
-        let metrics = self.raft.server_metrics();
-        let now = {
-            let metrics = metrics.borrow_watched();
-            self.peers.set_members(metrics.membership_config.nodes().map(|(id, node)| (*id, node)));
-            let mut voters = metrics.membership_config.voter_ids();
-            let alone = voters.next() == Some(self.node_id) && voters.next().is_none();
-            self.alone.store(alone, Ordering::Release);
+        let metrics_watch = self.raft.server_metrics();
+        let leadership = {
+            let metrics = metrics_watch.borrow_watched();
+            let membership = &metrics.membership_config;
+            self.peers.set_members(membership.nodes().map(|(id, member)| (*id, member)));
+
+            let is_only_voter = membership.voter_ids().eq([self.node_id]);
+            self.is_only_voter.store(is_only_voter, Ordering::Release);
+
             Leadership {
                 leader_id: metrics.current_leader,
                 term: metrics.vote.leader_id().term,
                 serving_here,
             }
         };
-        self.leadership.send_if_modified(|known| std::mem::replace(known, now) != now);
+        send_if_changed(&self.leadership, leadership);
     }
 
     /// Returns the alarms that forbid the state to grow: this leader's state has diverged from the
     /// quorum, so it may be missing holders, or its disk is nearly full.
     fn growth_alarms(&self) -> impl Iterator<Item = Alarm> {
-        let doubt = lock(&self.hash_check).lacks_quorum.then_some(Alarm::StatesDiffer);
-        doubt.into_iter().chain((self.disk_is_low)().then_some(Alarm::DiskFull))
+        let states_differ = lock(&self.hash_check).lacks_quorum.then_some(Alarm::StatesDiffer);
+        let disk_full = (self.disk_is_low)().then_some(Alarm::DiskFull);
+        states_differ.into_iter().chain(disk_full)
     }
 
     /// Rejects a command that would grow the state while an alarm forbids that.
     fn check_may_grow(&self, command: &Command) -> Result<(), ProposeError> {
         let is_known = |id| self.with_machine(|machine| machine.is_duplicate_request(id));
-        let stoppage = self.growth_alarms().find(|_| needs_disk_space(command, is_known));
-        stoppage.map_or(Ok(()), |it| Err(ProposeError::NotDone(it.detail())))
+        if let Some(alarm) = self.growth_alarms().next()
+            && needs_disk_space(command, is_known)
+        {
+            return Err(ProposeError::NotDone(alarm.detail()));
+        }
+        Ok(())
     }
 
     /// Returns the time since a quorum acknowledged this leader, or `None` on a follower.
@@ -334,27 +335,89 @@ impl RaftReplicator {
         if !self.leadership.borrow().serving_here {
             return None;
         }
-        if self.alone.load(Ordering::Acquire) {
+        if self.is_only_voter.load(Ordering::Acquire) {
             return Some(Duration::ZERO);
         }
-        let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked?;
-        let stalled_for = lock(&self.stall_detector).stalled_for();
-        Some(clock::age_of(acked.into_inner()).max(stalled_for.unwrap_or_default()))
+
+        // Raft has no such time if it has lost the leadership, and that is not published yet.
+        let acknowledged_at = self.raft.data_metrics().borrow_watched().last_quorum_acked?;
+        let stalled_for = lock(&self.stall_detector).stalled_for().unwrap_or_default();
+        Some(clock::age_of(acknowledged_at.into_inner()).max(stalled_for))
     }
 
     fn applied_index(&self) -> u64 {
-        self.machine.with_position(|_, at| at.last_log_id.map_or(0, |id| id.index))
+        self.machine.with_position(|_, position| index_or_zero(position.last_log_id))
     }
 
     /// Returns an upper bound of the age of a follower's state, based on the latest beacon whose
-    /// applied index this node has reached.
+    /// applied index this node has reached. Returns `None` if it has reached no beacon yet.
     fn beacon_age(&self) -> Option<Duration> {
-        let applied = self.applied_index();
+        let applied_index = self.applied_index();
         let mut staleness_tracker = lock(&self.staleness_tracker);
-        let (beacon, sent_at) = staleness_tracker.reached(applied)?;
+        let (beacon, sent_at) = staleness_tracker.reached(applied_index)?;
+
+        // The leader's own state was certain to be current only when a quorum last acknowledged it.
         let quorum_age = Duration::from_millis(beacon.quorum_age_ms?);
         Some(quorum_age + clock::now().saturating_duration_since(*sent_at))
     }
+}
+
+/// Returns a function that computes the current end of the leader lease.
+fn lease_end_reader(
+    raft: &RaftHandle,
+    is_only_voter: Arc<AtomicBool>,
+    leader_lease: Duration,
+) -> Box<dyn Fn() -> Instant + Send + Sync> {
+    let metrics = raft.data_metrics();
+    Box::new(move || {
+        if is_only_voter.load(Ordering::Acquire) {
+            return clock::now() + leader_lease;
+        }
+
+        let last_quorum_acked = metrics.borrow_watched().last_quorum_acked;
+        match last_quorum_acked {
+            Some(instant) => clock::now() - clock::age_of(instant.into_inner()) + leader_lease,
+            // No quorum has acknowledged this node as its leader, so it has no lease.
+            None => clock::now(),
+        }
+    })
+}
+
+/// Returns a function that computes the highest feature level that all members support.
+fn common_level_reader(
+    raft: &RaftHandle,
+    peers: Arc<Peers>,
+    leader_lease: Duration,
+) -> Box<dyn Fn() -> u16 + Send + Sync> {
+    let raft = raft.clone();
+    Box::new(move || {
+        let local = &peers.local;
+        local.levels.to_write(|| other_members_if_responsive(&raft, local.node_id, leader_lease))
+    })
+}
+
+/// Returns the members other than the leader `node_id`, or `None` if any of them has not
+/// acknowledged it within the leader lease.
+fn other_members_if_responsive(
+    raft: &RaftHandle,
+    node_id: NodeId,
+    leader_lease: Duration,
+) -> Option<Vec<NodeId>> {
+    let responsive = acknowledged_within(raft, leader_lease);
+    let metrics_watch = raft.server_metrics();
+    let metrics = metrics_watch.borrow_watched();
+
+    let mut other_members = Vec::new();
+    for (&id, _) in metrics.membership_config.nodes() {
+        if id == node_id {
+            continue;
+        }
+        if !responsive.contains(&id) {
+            return None;
+        }
+        other_members.push(id);
+    }
+    Some(other_members)
 }
 
 /// Returns the leader id if `vote` makes `node_id` the leader.
@@ -363,14 +426,37 @@ impl RaftReplicator {
 /// reads metrics that are updated later, so a new leader could miss its own election.
 fn own_leader_id(vote: &Vote, node_id: NodeId) -> Option<CommittedLeaderId> {
     let leader = vote.leader_id();
-    let leads = vote.is_committed() && *leader.node_id() == node_id;
-    leads.then(|| leader.to_committed())
+    let is_leader = vote.is_committed() && *leader.node_id() == node_id;
+    is_leader.then(|| leader.to_committed())
+}
+
+/// Returns a timer for a background loop. It skips the ticks that it missed during a pause.
+fn ticks_every(period: Duration) -> Interval {
+    let mut ticks = tokio::time::interval(period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
+}
+
+/// Stores `value` in a watch channel, and wakes the receivers only if it differs from the last one.
+fn send_if_changed<T: Copy + PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|current| std::mem::replace(current, value) != value);
+}
+
+fn index_or_zero(log_id: Option<LogId>) -> u64 {
+    log_id.map_or(0, |log_id| log_id.index)
+}
+
+/// Returns whether a log that ends at `last` has an entry at `index`.
+fn has_reached(last: Option<LogId>, index: u64) -> bool {
+    last.is_some_and(|last| last.index >= index)
 }
 
 fn as_backup(file: SnapshotFile) -> Backup {
-    let applied_index = file.meta().last_log_id.map_or(0, |id| id.index);
-    let bytes = file.bytes();
-    Backup { applied_index, bytes, read_at: Box::new(move |buffer, at| file.read_at(buffer, at)) }
+    Backup {
+        applied_index: index_or_zero(file.meta().last_log_id),
+        bytes: file.bytes(),
+        read_at: Box::new(move |buffer, offset| file.read_at(buffer, offset)),
+    }
 }
 
 impl Replicator for RaftReplicator {
@@ -382,25 +468,32 @@ impl Replicator for RaftReplicator {
     }
 
     async fn propose_all(&self, commands: Vec<Command>) -> Vec<Result<Outcome, ProposeError>> {
-        let mut submitted = Vec::with_capacity(commands.len());
-        let mut outcomes = Vec::with_capacity(commands.len());
+        // An alarm rejects only the commands that would grow the state.
+        let mut accepted = Vec::with_capacity(commands.len());
+        let mut receivers = Vec::with_capacity(commands.len());
         for command in commands {
-            outcomes.push(self.check_may_grow(&command).map(|()| {
-                let (reply, outcome) = oneshot::channel();
-                submitted.push((command, Some(reply)));
-                outcome
-            }));
+            if let Err(error) = self.check_may_grow(&command) {
+                receivers.push(Err(error));
+                continue;
+            }
+            let (reply, receiver) = oneshot::channel();
+            accepted.push((command, Some(reply)));
+            receivers.push(Ok(receiver));
         }
-        let is_submitted = self.batcher.submit_all(submitted);
-        let mut results = Vec::with_capacity(outcomes.len());
-        for outcome in outcomes {
-            results.push(match (outcome, &is_submitted) {
-                (Err(error), _) => Err(error),
-                (Ok(_), Err(error)) => Err(error.clone()),
-                (Ok(outcome), Ok(())) => {
-                    outcome.await.unwrap_or(Err(ProposeError::Unknown(STOPPING)))
-                }
-            });
+
+        // The batcher queues either all of the accepted commands or none.
+        let submit_result = self.batcher.submit_all(accepted);
+
+        let mut results = Vec::with_capacity(receivers.len());
+        for receiver in receivers {
+            let result = match receiver {
+                Ok(receiver) => match &submit_result {
+                    Ok(()) => receiver.await.unwrap_or(Err(ProposeError::Unknown(STOPPING))),
+                    Err(error) => Err(error.clone()),
+                },
+                Err(error) => Err(error),
+            };
+            results.push(result);
         }
         results
     }
@@ -443,19 +536,26 @@ impl Replicator for RaftReplicator {
     }
 
     async fn backup(&self, applied_index: u64) -> Result<Backup, ProposeError> {
-        let stopping = || ProposeError::NotDone(STOPPING);
-        let reached = |id: Option<LogId>| id.is_some_and(|id| id.index >= applied_index);
+        // A snapshot can contain only the entries that this node has applied.
         let mut applied = self.machine.applied();
-        applied.wait_for(|id| reached(*id)).await.map_err(|_| stopping())?;
+        if applied.wait_for(|last| has_reached(*last, applied_index)).await.is_err() {
+            return Err(ProposeError::NotDone(STOPPING));
+        }
+
+        // A snapshot waits for the flusher, which is not throttled while this guard exists.
         let snapshots = self.machine.snapshots();
-        let newest = || snapshots.current().filter(|file| reached(file.meta().last_log_id));
-        let _hurry_guard = self.machine.await_snapshot();
+        let _wait_guard = self.machine.await_snapshot();
         loop {
-            if let Some(file) = newest() {
+            if let Some(file) = snapshots.current()
+                && has_reached(file.meta().last_log_id, applied_index)
+            {
                 return Ok(as_backup(file));
             }
+
             // openraft ignores the request while it is building another snapshot, so retry.
-            self.raft.trigger().snapshot().await.map_err(|_| stopping())?;
+            if self.raft.trigger().snapshot().await.is_err() {
+                return Err(ProposeError::NotDone(STOPPING));
+            }
             tokio::time::sleep(BACKUP_RETRY).await;
         }
     }
@@ -477,48 +577,56 @@ impl Replicator for RaftReplicator {
     }
 
     fn lease_now(&self) -> LeaseTime {
+        // A follower has no lease clock, and uses the time of the last applied command.
         self.batcher.lease_now().unwrap_or_else(|| self.machine.with(Machine::now))
     }
 
     async fn forward(
         &self,
         to: NodeId,
-        by: Option<String>,
-        call: RpcRequest,
+        credential_id: Option<String>,
+        request: RpcRequest,
     ) -> Result<RpcResponse, ForwardError> {
-        self.peers.forward(to, by, call).await
+        self.peers.forward(to, credential_id, request).await
     }
 
     fn status(&self) -> ClusterStatus {
         let leadership = *self.leadership.borrow();
         let members = self.members();
         let applied_index = self.applied_index();
+
         // Call this before the metrics are borrowed below. It borrows them too, and a second borrow
         // deadlocks while openraft waits to write them.
         let quorum_age = self.staleness();
-        let answering = Some(if leadership.serving_here {
+
+        // Only a leader receives acknowledgements. A follower goes by its connections.
+        let responsive = if leadership.serving_here {
             acknowledged_within(&self.raft, self.leader_lease)
         } else {
             self.peers.connected()
-        });
+        };
+
+        let local = &self.peers.local;
         let stalled_recently = lock(&self.stall_detector).stalled_recently();
-        let conflicting = self.peers.local.admission.conflicting_peers();
+        let conflicting = local.admission.conflicting_peers();
         // Read this before the borrow as well: it may wait for the log.
-        let cluster_id = self.peers.local.identity().map(|identity| identity.cluster_id);
-        let level = self.peers.local.levels.status(self.node_id, members.iter().map(|it| it.id));
-        let watched = self.raft.data_metrics();
-        let data = watched.borrow_watched();
+        let cluster_id = local.identity().map(|identity| identity.cluster_id);
+        let level = local.levels.status(self.node_id, members.iter().map(|member| member.id));
+
+        let metrics_watch = self.raft.data_metrics();
+        let metrics = metrics_watch.borrow_watched();
         ClusterStatus {
             cluster_id,
             node_id: self.node_id,
             leader_id: leadership.leader_id,
             term: leadership.term,
-            last_log_index: data.last_log.as_ref().map_or(0, |id| id.index),
+            last_log_index: index_or_zero(metrics.last_log),
             applied_index,
-            snapshot_index: data.snapshot.as_ref().map_or(0, |id| id.index),
+            snapshot_index: index_or_zero(metrics.snapshot),
             members,
             quorum_age,
-            answering,
+            answering: Some(responsive),
+            // A follower may still have the result of a check from its time as the leader.
             different: if leadership.serving_here {
                 lock(&self.hash_check).different.iter().copied().collect()
             } else {
@@ -532,15 +640,16 @@ impl Replicator for RaftReplicator {
     }
 
     fn alarms(&self) -> Vec<Alarm> {
-        let mut stoppages: Vec<Alarm> = self.growth_alarms().collect();
+        let mut alarms: Vec<Alarm> = self.growth_alarms().collect();
+
+        // Older members cannot decode `CommitStalled`, so they get `LogBehind` instead.
         let is_stalled = self.is_commit_stalled();
-        // Older members cannot decode `CommitStalled`.
         if is_stalled && self.peers.local.levels.in_use() >= LEVEL_OF_INCUMBENTS {
-            stoppages.push(Alarm::CommitStalled);
+            alarms.push(Alarm::CommitStalled);
         } else if is_stalled || self.batcher.is_full() {
-            stoppages.push(Alarm::LogBehind);
+            alarms.push(Alarm::LogBehind);
         }
-        stoppages
+        alarms
     }
 
     fn is_commit_stalled(&self) -> bool {

@@ -19,7 +19,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
 use super::slow_votes::DISK_WAIT_MAX;
-use super::{RaftReplicator, own_leader_id};
+use super::{RaftReplicator, index_or_zero, own_leader_id, ticks_every};
 use crate::clock;
 
 /// Shortest time without a commit that is reported as a stall.
@@ -77,7 +77,8 @@ pub(super) struct StallDetector {
 }
 
 impl StallDetector {
-    /// Takes one sample. `vote_sync_time` is the only measurement of the disks that a new leader has.
+    /// Takes one sample, and returns the current stall. `pending` is `None` if no commit is due.
+    /// `vote_sync_time` is the only measurement of the disks that a new leader has.
     fn observe(
         &mut self,
         pending: Option<PendingCommit>,
@@ -85,13 +86,16 @@ impl StallDetector {
         vote_sync_time: Duration,
         now: Instant,
     ) -> Option<Stall> {
+        // The previous wait has ended if the log has advanced, or if nothing is pending any more.
         let pending_index = pending.map(|pending| pending.applied_index);
         if let Some(ended) = self.wait.take_if(|wait| Some(wait.applied_index) != pending_index) {
             // A stall says nothing about the speed of the disks.
-            self.latency = self.stalled_for.is_none().then_some((now - ended.since, now));
+            let was_stalled = self.stalled_for.is_some();
+            self.latency = if was_stalled { None } else { Some((now - ended.since, now)) };
         }
         self.stalled_for = None;
 
+        // Start or continue the wait for the pending commit.
         let PendingCommit { applied_index, needs_snapshot } = pending?;
         let new_wait = CommitWait { applied_index, since: now, unexplained_since: now };
         let wait = self.wait.get_or_insert(new_wait);
@@ -99,15 +103,23 @@ impl StallDetector {
             wait.unexplained_since = now;
         }
 
-        let recent = self.latency.filter(|(_, at)| now - *at < LATENCY_RETENTION);
-        let disk_wait = recent.map_or(vote_sync_time, |(latency, _)| latency.max(vote_sync_time));
+        // Slow disks raise the threshold, because another leader would be no faster.
+        let mut disk_wait = vote_sync_time;
+        if let Some((latency, measured_at)) = self.latency
+            && now - measured_at < LATENCY_RETENTION
+        {
+            disk_wait = disk_wait.max(latency);
+        }
         let threshold = threshold_min + 2 * disk_wait.min(DISK_WAIT_MAX);
-        if now - wait.since < threshold {
+        let waited = now - wait.since;
+        if waited < threshold {
             return None;
         }
+        self.stalled_for = Some(waited);
 
-        self.stalled_for = Some(now - wait.since);
-        let Some(overdue) = (now - wait.unexplained_since).checked_sub(threshold) else {
+        // After the transfer of a snapshot, the leader has the usual time to commit.
+        let unexplained_for = now - wait.unexplained_since;
+        let Some(overdue) = unexplained_for.checked_sub(threshold) else {
             return Some(Stall::Snapshot);
         };
         self.last_stalled_at = Some(now);
@@ -128,20 +140,22 @@ impl StallDetector {
 
     /// Returns whether this node stalled as leader within the last five minutes.
     pub(super) fn stalled_recently(&self) -> bool {
-        self.last_stalled_at.is_some_and(|at| clock::timer_now() - at < REPORT_RETENTION)
+        self.last_stalled_at
+            .is_some_and(|stalled_at| clock::timer_now() - stalled_at < REPORT_RETENTION)
     }
 }
 
 impl RaftReplicator {
     /// Watches the commits of this node while it leads. Never returns.
     pub(super) async fn watch_commits(&self) {
-        let mut ticks = tokio::time::interval(self.heartbeat_interval);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut previous = None;
+        let mut ticks = ticks_every(self.heartbeat_interval);
+        let threshold_min = STALL_MIN.max(3 * self.leader_lease);
+        let mut previous_stall = None;
         loop {
             ticks.tick().await;
             let pending = self.pending_commit();
-            let threshold_min = STALL_MIN.max(3 * self.leader_lease);
+
+            // A leader that serves has committed, so it has a newer measurement than its vote.
             let is_serving = self.leadership.borrow().serving_here;
             let vote_sync_time =
                 if is_serving { Duration::ZERO } else { *lock(&self.vote_sync_time) };
@@ -149,8 +163,12 @@ impl RaftReplicator {
             let stall =
                 lock(&self.stall_detector).observe(pending, threshold_min, vote_sync_time, now);
 
-            log_new_stall(std::mem::replace(&mut previous, stall), stall);
-            if matches!(stall, Some(Stall::Unexplained { overdue }) if overdue >= STEP_DOWN_AFTER) {
+            log_new_stall(previous_stall, stall);
+            previous_stall = stall;
+
+            if let Some(Stall::Unexplained { overdue }) = stall
+                && overdue >= STEP_DOWN_AFTER
+            {
                 self.step_down().await;
             }
         }
@@ -158,17 +176,22 @@ impl RaftReplicator {
 
     /// Returns `None` unless this node leads a quorum and has unapplied entries.
     fn pending_commit(&self) -> Option<PendingCommit> {
+        // Only a leader commits.
         let vote = self.raft.server_metrics().borrow_watched().vote;
         own_leader_id(&vote, self.node_id)?;
 
+        // The borrow must end before `quorum_needs_snapshot`, because a second one can deadlock.
         let applied_index = {
-            let watched = self.raft.data_metrics();
-            let data = watched.borrow_watched();
-            let quorum_age = clock::age_of(data.last_quorum_acked?.into_inner());
-            if data.last_applied >= data.last_log || quorum_age > self.leader_lease {
+            let metrics_watch = self.raft.data_metrics();
+            let metrics = metrics_watch.borrow_watched();
+
+            // Without a quorum no leader can commit, so that wait is not a stall.
+            let quorum_age = clock::age_of(metrics.last_quorum_acked?.into_inner());
+            let is_idle = metrics.last_applied >= metrics.last_log;
+            if is_idle || quorum_age > self.leader_lease {
                 return None;
             }
-            data.last_applied.map_or(0, |id| id.index)
+            index_or_zero(metrics.last_applied)
         };
         Some(PendingCommit { applied_index, needs_snapshot: self.quorum_needs_snapshot() })
     }
@@ -176,9 +199,12 @@ impl RaftReplicator {
     /// Returns whether the responsive voters form a quorum only with those that receive a snapshot.
     fn quorum_needs_snapshot(&self) -> bool {
         let followers = self.successors();
-        let receiving = followers.iter().filter(|id| self.peers.is_sending_snapshot(**id)).count();
-        let others_with_leader = followers.len() - receiving + 1;
-        receiving > 0 && others_with_leader <= self.voter_count() / 2
+        let receiving_count =
+            followers.iter().filter(|id| self.peers.is_sending_snapshot(**id)).count();
+
+        // The leader itself is one of the voters that need no snapshot.
+        let ready_count = followers.len() - receiving_count + 1;
+        receiving_count > 0 && ready_count <= self.voter_count() / 2
     }
 
     fn voter_count(&self) -> usize {
@@ -195,7 +221,8 @@ impl RaftReplicator {
         let successors = self.successors();
         let vote = self.raft.server_metrics().borrow_watched().vote;
         let is_transferring = *self.transferring.borrow() == own_leader_id(&vote, self.node_id);
-        if successors.len() <= self.voter_count() / 2 || is_transferring {
+        let others_have_quorum = successors.len() > self.voter_count() / 2;
+        if !others_have_quorum || is_transferring {
             return;
         }
 
@@ -204,11 +231,13 @@ impl RaftReplicator {
         // The transfer fails only if this node is stopping.
         let _ = self.trigger_transfer(successors[0]).await;
         lock(&self.stall_detector).end_stall();
+
         tokio::time::sleep(STEP_DOWN_LEASES * self.leader_lease).await;
         self.update_election_blocks(|blocks| blocks.is_stepping_down = false);
     }
 }
 
+/// Logs a stall when it starts, and again if a snapshot no longer explains it.
 fn log_new_stall(previous: Option<Stall>, current: Option<Stall>) {
     match (previous, current) {
         (None, Some(Stall::Snapshot)) => tracing::warn!(

@@ -40,11 +40,27 @@ struct FollowerState {
     rank: ElectionRank,
 }
 
-/// A follower's position in the election order: `ahead` of the `all` voting followers precede it.
+impl FollowerState {
+    /// Returns `None` unless `node_id` is a voter that follows an elected leader.
+    fn read(node_id: NodeId, state: &RaftState<TypeConfig>) -> Option<Self> {
+        // An uncommitted vote names a candidate, and not a leader.
+        let vote = state.vote_ref();
+        if !vote.is_committed() {
+            return None;
+        }
+
+        let voters = state.membership_state.effective().voter_ids();
+        let rank = ElectionRank::of(node_id, *vote.leader_id().node_id(), voters)?;
+        Some(Self { contact_at: state.vote_last_modified()?, rank })
+    }
+}
+
+/// A follower's place in the order in which the voting followers campaign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ElectionRank {
-    ahead: u32,
-    all: u32,
+    /// Number of followers that campaign before this one.
+    position: u32,
+    follower_count: u32,
 }
 
 impl ElectionRank {
@@ -52,14 +68,20 @@ impl ElectionRank {
     /// `None` for the leader and for learners.
     fn of(node_id: NodeId, leader: NodeId, voters: impl Iterator<Item = NodeId>) -> Option<Self> {
         let followers: Vec<NodeId> = voters.filter(|id| *id != leader).collect();
-        let ahead = followers.iter().filter(|id| **id > node_id).count().try_into().ok()?;
-        let all = followers.len().try_into().ok()?;
-        followers.contains(&node_id).then_some(Self { ahead, all })
+        if !followers.contains(&node_id) {
+            return None;
+        }
+
+        let position = followers.iter().filter(|id| **id > node_id).count();
+        Some(Self {
+            position: position.try_into().ok()?,
+            follower_count: followers.len().try_into().ok()?,
+        })
     }
 
     /// Returns this node's slots, in steps after the end of the leader lease.
     fn slots(self) -> impl Iterator<Item = u32> {
-        (0..ROUNDS).map(move |round| round * self.all + self.ahead + 1)
+        (0..ROUNDS).map(move |round| round * self.follower_count + self.position + 1)
     }
 }
 
@@ -95,39 +117,42 @@ impl RaftReplicator {
                 sleep(self.leader_lease / 2).await;
                 continue;
             };
-            let silence = || clock::age_of(follower_state.contact_at);
-            sleep(slot.saturating_sub(silence())).await;
+            sleep(slot.saturating_sub(clock::age_of(follower_state.contact_at))).await;
+
+            // The slot is void if a leader has been in contact meanwhile, or the rank has changed.
+            if self.follower_state().await != Some(follower_state) {
+                continue;
+            }
+
             // If this task wakes late, the process was paused, and the leader's messages may be
             // waiting in the socket buffers.
-            if self.follower_state().await == Some(follower_state)
-                && silence() < slot + self.heartbeat_interval
-                && lock(&self.election_blocks).may_campaign()
-            {
+            let silence = clock::age_of(follower_state.contact_at);
+            let is_on_time = silence < slot + self.heartbeat_interval;
+            if is_on_time && lock(&self.election_blocks).may_campaign() {
                 // This fails only if the node is stopping.
                 let _ = self.raft.trigger().elect(true).await;
             }
         }
     }
 
-    /// Returns this node's next slot, as the time since the last contact with the leader.
+    /// Returns this node's next slot, as the time since the last contact with the leader. Returns
+    /// `None` if this node is no voting follower, or if all its slots have passed.
     async fn next_slot(&self) -> Option<(FollowerState, Duration)> {
         let follower_state = self.follower_state().await?;
         let silence = clock::age_of(follower_state.contact_at);
+
         let step = self.heartbeat_interval / STEPS_PER_HEARTBEAT;
         let mut slots = follower_state.rank.slots().map(|steps| self.leader_lease + step * steps);
-        Some((follower_state, slots.find(|slot| *slot > silence)?))
+        let next_slot = slots.find(|slot| *slot > silence)?;
+        Some((follower_state, next_slot))
     }
 
     /// Returns `None` unless this node is a voter that follows an elected leader.
     async fn follower_state(&self) -> Option<FollowerState> {
         let node_id = self.node_id;
-        let read = move |state: &RaftState<TypeConfig>| {
-            let vote = Some(state.vote_ref()).filter(|vote| vote.is_committed())?;
-            let voters = state.membership_state.effective().voter_ids();
-            let rank = ElectionRank::of(node_id, *vote.leader_id().node_id(), voters)?;
-            Some(FollowerState { contact_at: state.vote_last_modified()?, rank })
-        };
-        self.raft.with_raft_state(read).await.ok().flatten()
+        let state = self.raft.with_raft_state(move |state| FollowerState::read(node_id, state));
+        // This fails only if the node is stopping.
+        state.await.ok().flatten()
     }
 }
 

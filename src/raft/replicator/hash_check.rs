@@ -19,7 +19,7 @@ use oarlock_service::rpc::messages::{NodeId, ResponseBody, RpcRequest, RpcRespon
 use oarlock_storage::mutex::lock;
 use oarlock_storage::state_machine::StateHash;
 
-use super::RaftReplicator;
+use super::{RaftReplicator, ticks_every};
 use crate::convert::id_list;
 
 /// Interval between two periodic checks.
@@ -46,56 +46,84 @@ pub(super) struct HashCheckResult {
     successor: Option<NodeId>,
 }
 
+/// The recent hashes of the leader and of each member that has responded, oldest first.
 type MemberHashes = BTreeMap<NodeId, Vec<StateHash>>;
 
+/// The voters for whose hashes a check waits, as long as none of them differs from the leader.
+#[derive(Clone, Copy)]
+enum CheckScope {
+    AllVoters,
+    Quorum,
+}
+
 /// Compares two members at the latest index for which both have a hash. Returns `None` if there is
-/// no such index.
-fn agree(one: &[StateHash], other: &[StateHash]) -> Option<bool> {
-    let sum_at = |index| other.iter().rev().find(|(at, _)| *at == index).map(|(_, sum)| *sum);
-    one.iter().rev().find_map(|(index, sum)| Some(sum_at(*index)? == *sum))
+/// no such index, or if one of them has not responded.
+fn agree(hashes: &MemberHashes, first: NodeId, second: NodeId) -> Option<bool> {
+    let first_hashes = hashes.get(&first)?;
+    let second_hashes = hashes.get(&second)?;
+
+    for (first_index, first_hash) in first_hashes.iter().rev() {
+        for (second_index, second_hash) in second_hashes.iter().rev() {
+            if first_index == second_index {
+                return Some(first_hash == second_hash);
+            }
+        }
+    }
+    None
 }
 
-/// Evaluates the collected hashes from the point of view of the leader `own`.
-fn evaluate(own: NodeId, sums: &MemberHashes, voters: &BTreeSet<NodeId>) -> HashCheckResult {
-    let compare = |one: NodeId, other: NodeId| agree(sums.get(&one)?, sums.get(&other)?);
-    let supporters = |of: NodeId| {
-        voters.iter().filter(|id| **id == of || compare(of, **id) == Some(true)).count()
-    };
-    let different: BTreeSet<NodeId> =
-        sums.keys().copied().filter(|id| *id != own && compare(own, *id) == Some(false)).collect();
-    let needed = voters.len() / 2 + 1;
-    let lacks_quorum = !different.is_empty() && supporters(own) < needed;
-    let mut others = different.iter().copied().filter(|id| voters.contains(id));
-    let successor = others.find(|id| lacks_quorum && supporters(*id) >= needed);
-    HashCheckResult { different, lacks_quorum, successor }
+/// Returns whether a quorum of the voters is known to have the state of `member`.
+fn quorum_agrees_with(member: NodeId, hashes: &MemberHashes, voters: &BTreeSet<NodeId>) -> bool {
+    let agreeing = voters
+        .iter()
+        .filter(|&&voter| voter == member || agree(hashes, member, voter) == Some(true));
+    agreeing.count() > voters.len() / 2
 }
 
-/// Returns whether any member differs from `own`, in which case all voters have to be queried.
-fn any_differs(own: NodeId, sums: &MemberHashes) -> bool {
-    sums.values().any(|other| agree(&sums[&own], other) == Some(false))
+/// Evaluates the collected hashes from the point of view of the leader.
+fn evaluate(leader: NodeId, hashes: &MemberHashes, voters: &BTreeSet<NodeId>) -> HashCheckResult {
+    let different: BTreeSet<NodeId> = hashes
+        .keys()
+        .copied()
+        .filter(|&id| id != leader && agree(hashes, leader, id) == Some(false))
+        .collect();
+
+    // Missing hashes alone raise no alarm, because the members may run an older release.
+    if different.is_empty() || quorum_agrees_with(leader, hashes, voters) {
+        return HashCheckResult { different, lacks_quorum: false, successor: None };
+    }
+
+    let successor = different
+        .iter()
+        .copied()
+        .find(|&id| voters.contains(&id) && quorum_agrees_with(id, hashes, voters));
+    HashCheckResult { different, lacks_quorum: true, successor }
+}
+
+/// Returns whether any member differs from the leader, in which case all voters have to be queried.
+fn any_differs(leader: NodeId, hashes: &MemberHashes) -> bool {
+    hashes.keys().any(|&id| agree(hashes, leader, id) == Some(false))
 }
 
 /// Returns whether a voter that differed in the previous check could not be compared in this one.
 /// The previous result then remains in force.
 fn is_inconclusive(
-    before: &HashCheckResult,
-    own: NodeId,
-    sums: &MemberHashes,
+    previous: &HashCheckResult,
+    leader: NodeId,
+    hashes: &MemberHashes,
     voters: &BTreeSet<NodeId>,
 ) -> bool {
-    let compared = |id| sums.get(id).and_then(|other| agree(&sums[&own], other));
-    before.different.iter().any(|id| voters.contains(id) && compared(id).is_none())
+    previous.different.iter().any(|&id| voters.contains(&id) && agree(hashes, leader, id).is_none())
 }
 
 impl RaftReplicator {
     /// Checks the hashes periodically while this node is the leader. Never returns.
     pub(super) async fn check_hashes_periodically(&self) {
-        let mut ticks = tokio::time::interval(INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = ticks_every(INTERVAL);
         loop {
             ticks.tick().await;
             if self.leadership.borrow().serving_here {
-                self.compare(|voters| voters).await;
+                self.check_hashes(CheckScope::AllVoters).await;
             }
         }
     }
@@ -103,57 +131,76 @@ impl RaftReplicator {
     /// Checks the hashes before a new leader serves. Returns when a quorum was compared, or after
     /// [`FIRST_DEADLINE`], because clients are waiting.
     pub(super) async fn check_hashes_before_serving(&self) {
+        // Discard the result of an earlier leadership.
         *lock(&self.hash_check) = HashCheckResult::default();
-        let compared = async {
-            while !self.compare(|voters| voters / 2 + 1).await {
+
+        let quorum_compared = async {
+            while !self.check_hashes(CheckScope::Quorum).await {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
         // The leader also serves if the deadline passes.
-        let _ = tokio::time::timeout(FIRST_DEADLINE, compared).await;
+        let _ = tokio::time::timeout(FIRST_DEADLINE, quorum_compared).await;
     }
 
-    /// Queries voters until `enough(voters)` have responded, the leader included, or all of them if
-    /// one differs.
+    /// Collects the hashes of the voters, and acts on the result.
     ///
     /// Returns false if a response had no index in common with the leader, so that a retry may
     /// help. A member that is down or runs an older release does not cause a retry.
-    async fn compare(&self, enough: impl Fn(usize) -> usize) -> bool {
+    async fn check_hashes(&self, scope: CheckScope) -> bool {
         let voters: BTreeSet<NodeId> =
             self.members().iter().filter(|member| member.voter).map(|member| member.id).collect();
-        let mut sums = MemberHashes::from([(self.node_id, self.machine.sums())]);
-        let others = voters.iter().copied().filter(|id| *id != self.node_id);
-        let mut requests: FuturesUnordered<_> = others.map(|id| self.fetch_hashes(id)).collect();
-        while (sums.len() < enough(voters.len()) || any_differs(self.node_id, &sums))
-            && let Some((id, found)) = requests.next().await
-        {
-            sums.extend(found.map(|found| (id, found)));
+        let hashes = self.collect_hashes(&voters, scope).await;
+        let is_comparable = hashes.keys().all(|&id| agree(&hashes, self.node_id, id).is_some());
+
+        let previous = lock(&self.hash_check).clone();
+        if !is_inconclusive(&previous, self.node_id, &hashes, &voters) {
+            self.apply_hash_check(evaluate(self.node_id, &hashes, &voters)).await;
         }
-        drop(requests);
-        let own = &sums[&self.node_id];
-        let waits = sums.values().any(|other| agree(own, other).is_none());
-        let before = lock(&self.hash_check).clone();
-        if !is_inconclusive(&before, self.node_id, &sums, &voters) {
-            self.conclude(evaluate(self.node_id, &sums, &voters)).await;
-        }
-        !waits
+        is_comparable
     }
 
+    /// Queries the voters until those of `scope` have responded, the leader included. If one
+    /// differs, waits for all of them, because it then matters which side has a quorum.
+    async fn collect_hashes(&self, voters: &BTreeSet<NodeId>, scope: CheckScope) -> MemberHashes {
+        let responses_min = match scope {
+            CheckScope::AllVoters => voters.len(),
+            CheckScope::Quorum => voters.len() / 2 + 1,
+        };
+
+        let mut hashes = MemberHashes::from([(self.node_id, self.machine.sums())]);
+        let other_voters = voters.iter().copied().filter(|id| *id != self.node_id);
+        let mut requests: FuturesUnordered<_> =
+            other_voters.map(|id| self.fetch_hashes(id)).collect();
+
+        while hashes.len() < responses_min || any_differs(self.node_id, &hashes) {
+            let Some((id, response)) = requests.next().await else { break };
+            if let Some(member_hashes) = response {
+                hashes.insert(id, member_hashes);
+            }
+        }
+        hashes
+    }
+
+    /// Requests a member's hashes. There are none if it is down, slow or runs an older release.
     async fn fetch_hashes(&self, id: NodeId) -> (NodeId, Option<Vec<StateHash>>) {
         let request = self.peers.forward(id, None, RpcRequest::StateHashes);
         let response = tokio::time::timeout(RESPONSE_DEADLINE, request).await;
-        let found = match response {
-            Ok(Ok(RpcResponse { body: ResponseBody::StateHashes(found), .. })) => Some(found),
+        let hashes = match response {
+            Ok(Ok(RpcResponse { body: ResponseBody::StateHashes(hashes), .. })) => Some(hashes),
             Ok(Ok(_) | Err(_)) | Err(_) => None,
         };
-        (id, found)
+        (id, hashes)
     }
 
-    async fn conclude(&self, result: HashCheckResult) {
-        let before = std::mem::replace(&mut *lock(&self.hash_check), result.clone());
-        if before == result {
+    /// Stores the result of a check. If it has changed, logs it, and transfers leadership to a
+    /// member with which a quorum agrees.
+    async fn apply_hash_check(&self, result: HashCheckResult) {
+        let previous = std::mem::replace(&mut *lock(&self.hash_check), result.clone());
+        if previous == result {
             return;
         }
+
         let HashCheckResult { different, lacks_quorum, successor } = result;
         if different.is_empty() {
             tracing::info!("the state hashes of all members match again");
@@ -197,7 +244,7 @@ mod tests {
         assert_eq!(
             result([same, &[], &[]]),
             HashCheckResult::default(),
-            "they may run an older build"
+            "the other members may run an older release"
         );
         assert_eq!(result([same, &[(9, 1)], &[]]), HashCheckResult::default(), "no common entry");
         let one = HashCheckResult { different: BTreeSet::from([3]), ..HashCheckResult::default() };
@@ -211,7 +258,7 @@ mod tests {
         assert_eq!(result([same, other, third]), HashCheckResult { successor: None, ..outvoted });
         let alone =
             HashCheckResult { different: BTreeSet::from([2]), lacks_quorum: true, successor: None };
-        assert_eq!(result([same, other, &[]]), alone, "the third one may be down");
+        assert_eq!(result([same, other, &[]]), alone, "node 3 may be down");
     }
 
     #[test]
@@ -225,7 +272,7 @@ mod tests {
         assert!(silent(MemberHashes::from([own.clone(), (2, vec![(9, 5)])])), "no common entry");
         assert!(
             !silent(MemberHashes::from([own.clone(), (2, vec![(1_024, 5)])])),
-            "it was replaced"
+            "node 2 has a matching hash again"
         );
         assert!(any_differs(1, &MemberHashes::from([own.clone(), (2, vec![(1_024, 7)])])));
         assert!(!any_differs(1, &MemberHashes::from([own, (2, vec![(1_024, 5)])])));

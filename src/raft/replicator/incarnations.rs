@@ -17,7 +17,7 @@ use oarlock_service::replicator::Replicator;
 use oarlock_service::rpc::messages::NodeId;
 use oarlock_storage::incarnation::Incarnation;
 
-use super::RaftReplicator;
+use super::{RaftReplicator, ticks_every};
 
 /// Delay after a record was rejected, for example because the cluster has too many records.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -28,23 +28,24 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 impl RaftReplicator {
     /// Records the members' incarnations while this node is the leader. Never returns.
     pub(super) async fn record_incarnations(&self) {
-        let mut ticks = tokio::time::interval(self.heartbeat_interval);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = ticks_every(self.heartbeat_interval);
         loop {
             ticks.tick().await;
             if !self.leadership.borrow().serving_here {
                 continue;
             }
-            for (member, incarnation) in
-                self.peers.local.admission.incarnations_to_record(self.node_id)
-            {
+
+            let unrecorded = self.peers.local.admission.incarnations_to_record(self.node_id);
+            for (member, incarnation) in unrecorded {
+                // The handshake also admits a node that is not in the membership.
                 if !self.is_member(member) {
                     continue;
                 }
-                if let Err(why) = self.record_incarnation(member, incarnation).await {
+
+                if let Err(reason) = self.record_incarnation(member, incarnation).await {
                     tracing::warn!(
                         member,
-                        why,
+                        why = reason,
                         "cannot record a member's restart in the log; retrying"
                     );
                     tokio::time::sleep(RETRY_INTERVAL).await;
@@ -57,6 +58,7 @@ impl RaftReplicator {
         self.members().iter().any(|member| member.id == id)
     }
 
+    /// Proposes the record of one incarnation. Fails only if an immediate retry would not help.
     async fn record_incarnation(
         &self,
         member: NodeId,
@@ -77,20 +79,25 @@ impl RaftReplicator {
     /// Reports this node's durable state to the followers while it is the leader. Never returns.
     pub(super) async fn report_disk(&self) {
         let mut applied = self.machine.applied();
-        let mut reported = None;
+        let mut reported_mark = None;
         loop {
             // The leader's own fsync may finish after the quorum's, so also poll without a new
             // entry.
-            let grown = tokio::time::timeout(self.heartbeat_interval, applied.changed()).await;
-            if matches!(grown, Ok(Err(_))) {
+            let changed = tokio::time::timeout(self.heartbeat_interval, applied.changed()).await;
+            let is_machine_closed = matches!(changed, Ok(Err(_)));
+            if is_machine_closed {
                 return std::future::pending().await;
             }
+
+            // Each leadership starts with a report, even if the disk has not changed.
             if !self.leadership.borrow().serving_here {
-                reported = None;
+                reported_mark = None;
                 continue;
             }
+
             let mark = self.peers.local.admission.durable_mark();
-            if reported.replace(mark) != Some(mark) {
+            if reported_mark != Some(mark) {
+                reported_mark = Some(mark);
                 self.peers.report();
                 tokio::time::sleep(REPORT_INTERVAL).await;
             }

@@ -12,7 +12,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
 use tokio::time::Instant;
 
-use super::RaftReplicator;
+use super::{RaftReplicator, ticks_every};
 use crate::clock;
 
 /// Maximum age of the last contact at which a leader is considered reachable, as for `/readyz`.
@@ -27,8 +27,16 @@ const STARTUP_GRACE: Duration = Duration::from_secs(10);
 /// A leader and its term.
 type Leader = (NodeId, u64);
 
+/// A change in the contact with a leader that has a quorum, with the duration of the outage.
+#[derive(Debug, PartialEq, Eq)]
+enum ContactChange {
+    Lost(Duration),
+    Restored(Duration),
+}
+
 /// Tracks what was logged about leaders, so that each event is logged once.
 struct LeaderLog {
+    /// The leader that was logged last.
     leader: Option<Leader>,
     /// The time since which no leader with a quorum has been reachable.
     lost_at: Option<Instant>,
@@ -36,6 +44,7 @@ struct LeaderLog {
     /// reports falls back to an older contact.
     reached_at: Instant,
     is_loss_logged: bool,
+    /// Time for which an outage is not logged.
     grace: Duration,
 }
 
@@ -57,44 +66,55 @@ impl LeaderLog {
         leader: Leader,
         transfers: [Option<Leader>; 2],
     ) -> Option<String> {
-        let before = self.leader.replace(leader);
-        if before == Some(leader) {
+        let previous = self.leader.replace(leader);
+        if previous == Some(leader) {
             return None;
         }
-        let (id, term) = leader;
+
         // A transfer explains the change only if no later leader was seen after it.
-        let is_cause = |(from, at): &Leader| {
-            *from != id && *at < term && before.is_none_or(|(_, known)| known <= *at)
+        let (leader_id, term) = leader;
+        let previous_term = previous.map_or(0, |(_, previous_term)| previous_term);
+        for (source, transfer_term) in transfers.into_iter().flatten() {
+            if source != leader_id && (previous_term..term).contains(&transfer_term) {
+                return Some(format!("transferred from node {source}"));
+            }
+        }
+
+        let cause = match previous {
+            Some((previous_id, _)) if previous_id == leader_id => "re-elected".to_owned(),
+            Some((previous_id, _)) => format!("lost contact with node {previous_id}"),
+            None => "first leader since startup".to_owned(),
         };
-        Some(match (transfers.into_iter().flatten().find(is_cause), before) {
-            (Some((from, _)), _) => format!("transferred from node {from}"),
-            (_, Some((last, _))) if last != id => format!("lost contact with node {last}"),
-            (_, Some(_)) => "re-elected".to_owned(),
-            (_, None) => "first leader since startup".to_owned(),
-        })
+        Some(cause)
     }
 
-    /// Records the age of the last contact with a leader that has a quorum. If a line has to be
-    /// logged, returns the duration of the outage and whether it has ended.
-    fn observe_contact(&mut self, age: Option<Duration>, now: Instant) -> Option<(Duration, bool)> {
+    /// Records the age of the last contact with a leader that has a quorum. Returns the change that
+    /// has to be logged, if there is one.
+    fn observe_contact(&mut self, age: Option<Duration>, now: Instant) -> Option<ContactChange> {
         // A new leader has no quorum age yet.
         let contact_at = now.checked_sub(age.unwrap_or_default()).unwrap_or(now);
-        if age.is_some_and(|age| age <= CONTACT_AGE_MAX) {
+
+        let is_reachable = age.is_some_and(|age| age <= CONTACT_AGE_MAX);
+        if is_reachable {
             self.reached_at = contact_at;
-            let lost_at = self.lost_at.take();
             self.grace = ELECTION_GRACE;
-            if !std::mem::take(&mut self.is_loss_logged) {
+            let lost_at = self.lost_at.take();
+
+            // The end of an outage is logged only if its start was.
+            if !self.is_loss_logged {
                 return None;
             }
-            return lost_at.map(|at| (now.saturating_duration_since(at), true));
+            self.is_loss_logged = false;
+            return Some(ContactChange::Restored(now.saturating_duration_since(lost_at?)));
         }
+
         let lost_at = *self.lost_at.get_or_insert(contact_at.max(self.reached_at));
-        let lasted = now.saturating_duration_since(lost_at);
-        if self.is_loss_logged || lasted < self.grace {
+        let outage = now.saturating_duration_since(lost_at);
+        if self.is_loss_logged || outage < self.grace {
             return None;
         }
         self.is_loss_logged = true;
-        Some((lasted, false))
+        Some(ContactChange::Lost(outage))
     }
 }
 
@@ -108,36 +128,39 @@ impl RaftReplicator {
     /// Logs leader changes and outages. Never returns.
     pub(super) async fn log_leaders(&self) {
         let mut leadership = self.leadership.subscribe();
-        let mut ticks = tokio::time::interval(self.heartbeat_interval);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut logged = LeaderLog::new(clock::now());
+        let mut ticks = ticks_every(self.heartbeat_interval);
+        let mut leader_log = LeaderLog::new(clock::now());
         loop {
             let Leadership { leader_id, term, serving_here } = *leadership.borrow_and_update();
-            // A node that won an election is logged as the leader only once it serves.
-            let leader = leader_id.filter(|id| *id != self.node_id || serving_here);
             let transfers = self.peers.local.last_transfers();
             let contact_age = self.contact_age();
+
+            // A node that won an election is logged as the leader only once it serves.
+            let is_initializing = leader_id == Some(self.node_id) && !serving_here;
             // After a restart, the stored vote may name a leader that no longer exists.
-            let is_confirmed = logged.leader.is_some() || contact_age.is_some();
-            if let Some(leader) = leader
+            let is_confirmed = leader_log.leader.is_some() || contact_age.is_some();
+            if let Some(leader) = leader_id
+                && !is_initializing
                 && is_confirmed
-                && let Some(why) = logged.describe_change((leader, term), transfers)
+                && let Some(cause) = leader_log.describe_change((leader, term), transfers)
             {
-                tracing::info!(leader, term, "leader elected: node {leader} ({why})");
+                tracing::info!(leader, term, "leader elected: node {leader} ({cause})");
             }
-            match logged.observe_contact(contact_age, clock::now()) {
-                Some((lasted, false)) => tracing::warn!(
+
+            match leader_log.observe_contact(contact_age, clock::now()) {
+                Some(ContactChange::Lost(outage)) => tracing::warn!(
                     "no leader with a quorum for {} s; this node cannot grant or release locks. \
                      Start the nodes that are down. If they are lost permanently, see \"Recover \
                      from a lost quorum\" in docs/operations/backup.md",
-                    lasted.as_secs()
+                    outage.as_secs()
                 ),
-                Some((lasted, true)) => tracing::info!(
+                Some(ContactChange::Restored(outage)) => tracing::info!(
                     "contact with a leader that has a quorum was restored after {} s",
-                    lasted.as_secs()
+                    outage.as_secs()
                 ),
                 None => {}
             }
+
             tokio::select! {
                 // Never fails: `self` owns the sender.
                 _ = leadership.changed() => {}
@@ -148,8 +171,8 @@ impl RaftReplicator {
 
     /// Logs the error that stopped Raft, unless it was a regular shutdown.
     pub(super) fn log_end(&self) {
-        let watched = self.raft.metrics();
-        let metrics = watched.borrow_watched();
+        let metrics_watch = self.raft.metrics();
+        let metrics = metrics_watch.borrow_watched();
         if let Err(error) = &metrics.running_state
             && !matches!(error, Fatal::Stopped)
         {
@@ -191,9 +214,10 @@ mod tests {
         assert_eq!(logged.observe_contact(None, at(9)), None, "a new leader");
         assert_eq!(logged.observe_contact(fresh, at(10)), None);
         assert_eq!(logged.observe_contact(old, at(14)), None);
-        assert_eq!(logged.observe_contact(old, at(15)), Some((ELECTION_GRACE, false)));
+        assert_eq!(logged.observe_contact(old, at(15)), Some(ContactChange::Lost(ELECTION_GRACE)));
         assert_eq!(logged.observe_contact(old, at(20)), None);
-        assert_eq!(logged.observe_contact(fresh, at(30)), Some((Duration::from_secs(20), true)));
+        let restored = ContactChange::Restored(Duration::from_secs(20));
+        assert_eq!(logged.observe_contact(fresh, at(30)), Some(restored));
         assert_eq!(logged.observe_contact(fresh, at(31)), None);
         let before_loss = Some(Duration::from_secs(22));
         assert_eq!(
@@ -202,6 +226,6 @@ mod tests {
             "deposed right after its return"
         );
         let mut alone = LeaderLog::new(started);
-        assert_eq!(alone.observe_contact(None, at(10)), Some((STARTUP_GRACE, false)));
+        assert_eq!(alone.observe_contact(None, at(10)), Some(ContactChange::Lost(STARTUP_GRACE)));
     }
 }

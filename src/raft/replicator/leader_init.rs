@@ -10,43 +10,51 @@ use openraft::async_runtime::WatchReceiver;
 use super::RaftReplicator;
 
 /// Delay before the first command of a leadership is proposed again after a failure.
-const BEGIN_RETRY: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 impl RaftReplicator {
     /// Waits until the blank entry of this leadership is applied, starts the lease clock from the
     /// state machine's time, commits `DetachAll` and checks the state hashes. The caller drops this
     /// future if the leadership changes.
-    pub(super) async fn begin(&self, leader: CommittedLeaderId) {
+    pub(super) async fn initialize_leadership(&self, leader: CommittedLeaderId) {
+        // Until the blank entry is applied, the state machine may be missing entries of earlier
+        // leaders, and the lease clock would start too early.
         let mut metrics = self.raft.data_metrics();
         loop {
-            let applied = metrics.borrow_watched().last_applied;
-            if applied.is_some_and(|id| *id.committed_leader_id() == leader) {
+            let last_applied = metrics.borrow_watched().last_applied;
+            if last_applied.is_some_and(|log_id| *log_id.committed_leader_id() == leader) {
                 break;
             }
+            // Raft has stopped, which the caller notices too. Returning would mean success.
             if metrics.changed().await.is_err() {
                 return std::future::pending().await;
             }
         }
+
         loop {
             let (base, level) = self.machine.with(|machine| (machine.now(), machine.level()));
             self.peers.local.levels.applied(level);
-            if base == LeaseTime(0) {
+            let is_new_cluster = base == LeaseTime(0);
+            if is_new_cluster {
                 self.await_feature_levels().await;
             }
+
             match self.batcher.begin(leader, base, level).await {
                 Ok(Ok(_)) => {
                     self.check_hashes_before_serving().await;
-                    return self.batcher.open(leader);
+                    self.batcher.open(leader);
+                    return;
                 }
                 // Leadership is already being transferred to another node.
-                Ok(Err(ProposeError::NotLeader(Some(to)))) if to != self.node_id => {
+                Ok(Err(ProposeError::NotLeader(Some(successor)))) if successor != self.node_id => {
                     self.batcher.end();
                     self.transferring.send_replace(Some(leader));
                     return std::future::pending().await;
                 }
+                // The leader may have no quorum at the moment, and still keep its leadership.
                 Ok(Err(_)) | Err(_) => self.batcher.end(),
             }
-            tokio::time::sleep(BEGIN_RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -55,12 +63,13 @@ impl RaftReplicator {
     /// The log then starts at the level of this release. Otherwise a node could report that it is
     /// ready and still reject commands that need a higher level.
     async fn await_feature_levels(&self) {
-        let all_know = async {
+        let all_announced = async {
             while self.batcher.common_level() < self.peers.local.levels.target() {
                 tokio::time::sleep(self.heartbeat_interval / 4).await;
             }
         };
+
         // A member that is down or runs an older release must not keep the cluster from serving.
-        let _ = tokio::time::timeout(2 * self.leader_lease, all_know).await;
+        let _ = tokio::time::timeout(2 * self.leader_lease, all_announced).await;
     }
 }

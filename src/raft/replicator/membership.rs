@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use oarlock_service::replicator::{MemberChange, MemberStatus, ProposeError};
-use oarlock_service::rpc::messages::{MembershipError, NodeId, TransferResult};
+use oarlock_service::rpc::messages::{KnownMember, MembershipError, NodeId, TransferResult};
 use oarlock_storage::types::{Member, StoredMembership, TypeConfig};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
@@ -17,7 +17,7 @@ use openraft::metrics::RaftDataMetrics;
 use tokio::time::timeout;
 
 use super::transfer::acknowledged_within;
-use super::{RaftReplicator, STOPPING};
+use super::{RaftReplicator, STOPPING, index_or_zero};
 use crate::convert::to_raft_member;
 
 /// Maximum wait for a learner to catch up before its promotion. The client may retry.
@@ -36,23 +36,16 @@ type ChangeResult = Result<Result<(), MembershipError>, ProposeError>;
 type WriteError = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
 
 impl RaftReplicator {
+    /// Returns the voters and learners, ordered by id.
     pub(super) fn members(&self) -> Vec<MemberStatus> {
-        let watched_server = self.raft.server_metrics();
-        let watched_data = self.raft.data_metrics();
-        let server = watched_server.borrow_watched();
-        let data = watched_data.borrow_watched();
-        let last = data.last_log.as_ref().map_or(0, |id| id.index);
-        let voters: Vec<NodeId> = server.membership_config.voter_ids().collect();
-        let lag = |id: NodeId| {
-            if id == self.node_id {
-                return data.replication.as_ref().map(|_| 0);
-            }
-            // A new leader does not know a member's progress until that member responds.
-            let matched = data.replication.as_ref()?.get(&id)?.as_ref()?.index;
-            Some(last.saturating_sub(matched))
-        };
-        let mut members: Vec<_> = server
-            .membership_config
+        let server_watch = self.raft.server_metrics();
+        let data_watch = self.raft.data_metrics();
+        let server_metrics = server_watch.borrow_watched();
+        let data_metrics = data_watch.borrow_watched();
+
+        let membership = &server_metrics.membership_config;
+        let voters: Vec<NodeId> = membership.voter_ids().collect();
+        let mut members: Vec<_> = membership
             .nodes()
             .map(|(&id, member)| MemberStatus {
                 id,
@@ -60,162 +53,210 @@ impl RaftReplicator {
                 peer_address: member.peer_address.clone(),
                 voter: voters.contains(&id),
                 instance_id: member.instance_id,
-                lag_entries: lag(id),
+                lag_entries: self.lag_entries(&data_metrics, id),
             })
             .collect();
+
         members.sort_by_key(|member| member.id);
         members
     }
 
+    /// Returns the number of entries that a member is missing, if that is known.
+    fn lag_entries(&self, metrics: &RaftDataMetrics<TypeConfig>, id: NodeId) -> Option<u64> {
+        let is_leader = metrics.replication.is_some();
+        if is_leader && id == self.node_id {
+            return Some(0);
+        }
+
+        let matched_index = matched_index(metrics, id)?;
+        Some(index_or_zero(metrics.last_log).saturating_sub(matched_index))
+    }
+
     /// Performs a membership change, unless it would endanger the quorum.
+    ///
+    /// A change may be retried after a lost response, so it succeeds if it is already in effect.
     pub(super) async fn change(&self, change: MemberChange) -> ChangeResult {
+        // A joint configuration means that the previous change has not completed.
         let Some(membership) = self.settled_membership() else {
             return Ok(Err(MembershipError::Busy));
         };
-        let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
-        let is_member = |id: NodeId| membership.nodes().any(|(known, _)| *known == id);
+
         match change {
             MemberChange::Add(member) => {
-                self.write(ChangeMembers::AddNodes(
-                    [(member.node_id, to_raft_member(member))].into(),
-                ))
-                .await
+                let nodes = [(member.node_id, to_raft_member(member))];
+                self.write(ChangeMembers::AddNodes(nodes.into())).await
             }
-            MemberChange::Move(member) => {
-                let mut nodes = membership.nodes();
-                let is_same = nodes.any(|(id, known)| {
-                    *id == member.node_id && known.instance_id == member.instance_id
-                });
-                if !is_same {
-                    return Ok(Err(MembershipError::NoSuchMember(member.node_id)));
-                }
-                // openraft warns against this change because a different node could respond at the
-                // new address. This transport verifies the node id and instance id on every
-                // connection.
-                self.write(ChangeMembers::SetNodes(
-                    [(member.node_id, to_raft_member(member))].into(),
-                ))
-                .await
-            }
-            MemberChange::Promote(id) if !is_member(id) => {
-                Ok(Err(MembershipError::NoSuchMember(id)))
-            }
-            MemberChange::Promote(id) if voters.contains(&id) => Ok(Ok(())),
-            MemberChange::Promote(id) => {
-                let behind = self.catch_up(id).await?;
-                if behind.is_err() {
-                    return Ok(behind);
-                }
-                self.write(ChangeMembers::AddVoterIds([id].into())).await
-            }
-            MemberChange::Remove { node_id, .. } if !is_member(node_id) => Ok(Ok(())),
-            MemberChange::Remove { node_id, .. } if !voters.contains(&node_id) => {
-                self.write(ChangeMembers::RemoveNodes([node_id].into())).await
-            }
+            MemberChange::Move(member) => self.change_address(&membership, member).await,
+            MemberChange::Promote(id) => self.promote(&membership, id).await,
             MemberChange::Remove { node_id, force } => {
-                let left = voters.iter().copied().filter(|id| *id != node_id).collect();
-                if let Some(error) = self.check_remaining_voters(&left, force) {
-                    return Ok(Err(error));
-                }
-                self.step_down_if(node_id).await?;
-                self.write(ChangeMembers::RemoveVoters([node_id].into())).await
+                self.remove(&membership, node_id, force).await
             }
-            MemberChange::Replace { old, new } => {
-                self.replace(old, new, &voters, is_member(old), is_member(new)).await
-            }
+            MemberChange::Replace { old, new } => self.replace(&membership, old, new).await,
         }
     }
 
-    async fn replace(
+    /// Stores the new addresses of a member.
+    async fn change_address(
         &self,
-        old: NodeId,
-        new: NodeId,
-        voters: &BTreeSet<NodeId>,
-        is_old: bool,
-        is_new: bool,
+        membership: &StoredMembership,
+        member: KnownMember,
     ) -> ChangeResult {
-        if !is_old && voters.contains(&new) {
+        // Another data directory must not take the member's place by changing its address.
+        let is_same_instance = membership
+            .nodes()
+            .any(|(id, stored)| *id == member.node_id && stored.instance_id == member.instance_id);
+        if !is_same_instance {
+            return Ok(Err(MembershipError::NoSuchMember(member.node_id)));
+        }
+
+        // openraft warns against this change because a different node could respond at the new
+        // address. This transport verifies the node id and instance id on every connection.
+        let nodes = [(member.node_id, to_raft_member(member))];
+        self.write(ChangeMembers::SetNodes(nodes.into())).await
+    }
+
+    /// Makes a learner a voter.
+    async fn promote(&self, membership: &StoredMembership, id: NodeId) -> ChangeResult {
+        if !is_member(membership, id) {
+            return Ok(Err(MembershipError::NoSuchMember(id)));
+        }
+        if is_voter(membership, id) {
             return Ok(Ok(()));
         }
-        if let Some(missing) = [(old, is_old), (new, is_new)].iter().find(|(_, known)| !known) {
-            return Ok(Err(MembershipError::NoSuchMember(missing.0)));
-        }
-        let behind = self.catch_up(new).await?;
-        if behind.is_err() {
-            return Ok(behind);
-        }
-        let others = voters.iter().copied().filter(|id| *id != old);
-        let left = others.chain([new]).collect();
-        // The number of voters does not shrink, so only check that a quorum is responsive.
-        if let Some(error) = self.check_quorum_responds(&left) {
+
+        // A voter that lags behind would stall every commit for which it is needed.
+        if let Err(error) = self.await_catch_up(id).await? {
             return Ok(Err(error));
         }
+        self.write(ChangeMembers::AddVoterIds([id].into())).await
+    }
+
+    /// Removes a voter or a learner.
+    async fn remove(&self, membership: &StoredMembership, id: NodeId, force: bool) -> ChangeResult {
+        if !is_member(membership, id) {
+            return Ok(Ok(()));
+        }
+
+        // A learner is part of no quorum, so its removal needs no check.
+        if !is_voter(membership, id) {
+            return self.write(ChangeMembers::RemoveNodes([id].into())).await;
+        }
+
+        let remaining_voters = membership.voter_ids().filter(|voter| *voter != id).collect();
+        if let Err(error) = self.check_remaining_voters(&remaining_voters, force) {
+            return Ok(Err(error));
+        }
+
+        self.step_down_if(id).await?;
+        self.write(ChangeMembers::RemoveVoters([id].into())).await
+    }
+
+    /// Makes the member `new` a voter and removes the member `old`, in one change.
+    async fn replace(
+        &self,
+        membership: &StoredMembership,
+        old: NodeId,
+        new: NodeId,
+    ) -> ChangeResult {
+        let is_replaced = !is_member(membership, old) && is_voter(membership, new);
+        if is_replaced {
+            return Ok(Ok(()));
+        }
+        for id in [old, new] {
+            if !is_member(membership, id) {
+                return Ok(Err(MembershipError::NoSuchMember(id)));
+            }
+        }
+
+        // A voter that lags behind would stall every commit for which it is needed.
+        if let Err(error) = self.await_catch_up(new).await? {
+            return Ok(Err(error));
+        }
+
+        // The number of voters does not shrink, so only check that a quorum is responsive.
+        let new_voters = membership.voter_ids().filter(|id| *id != old).chain([new]).collect();
+        if let Err(error) = self.check_quorum_responds(&new_voters) {
+            return Ok(Err(error));
+        }
+
         self.step_down_if(old).await?;
-        let mut steps = vec![ChangeMembers::AddVoterIds([new].into())];
-        steps.push(if voters.contains(&old) {
+        let promotion = ChangeMembers::AddVoterIds([new].into());
+        let removal = if is_voter(membership, old) {
             ChangeMembers::RemoveVoters([old].into())
         } else {
             ChangeMembers::RemoveNodes([old].into())
-        });
-        self.write(ChangeMembers::Batch(steps)).await
+        };
+        self.write(ChangeMembers::Batch(vec![promotion, removal])).await
     }
 
     /// Returns the membership, or `None` during joint consensus.
     fn settled_membership(&self) -> Option<StoredMembership> {
-        let watched = self.raft.server_metrics();
-        let metrics = watched.borrow_watched();
+        let metrics_watch = self.raft.server_metrics();
+        let metrics = metrics_watch.borrow_watched();
         let membership = metrics.membership_config.as_ref();
-        let joint = membership.membership().get_joint_config().len() > 1;
-        (!joint).then(|| membership.clone())
+        let is_joint = membership.membership().get_joint_config().len() > 1;
+        if is_joint { None } else { Some(membership.clone()) }
     }
 
     /// Waits until a member has replicated the leader's current last entry.
-    async fn catch_up(&self, id: NodeId) -> ChangeResult {
+    async fn await_catch_up(&self, id: NodeId) -> ChangeResult {
         let mut metrics = self.raft.data_metrics();
-        let wanted = metrics.borrow_watched().last_log.as_ref().map_or(0, |id| id.index);
-        let matched = |metrics: &RaftDataMetrics<TypeConfig>| {
-            let of = metrics.replication.as_ref()?.get(&id)?.as_ref()?;
-            Some(of.index)
-        };
+        let target_index = index_or_zero(metrics.borrow_watched().last_log);
+
+        // Only the leader sees a member's progress, so the next leader has to continue the wait.
         let caught_up = async {
-            while matched(&metrics.borrow_watched()).is_none_or(|index| index < wanted) {
+            while matched_index(&metrics.borrow_watched(), id) < Some(target_index) {
                 if metrics.changed().await.is_err() || !self.leadership.borrow().serving_here {
                     return Err(ProposeError::NotLeader(None));
                 }
             }
-            Ok(())
+            Ok(Ok(()))
         };
-        if let Ok(done) = timeout(CATCH_UP_MAX, caught_up).await {
-            return done.map(Ok);
+        if let Ok(result) = timeout(CATCH_UP_MAX, caught_up).await {
+            return result;
         }
+
+        // The wait has timed out. Only a node that still leads can blame the member for that.
         if !self.leadership.borrow().serving_here {
             return Err(ProposeError::NotLeader(None));
         }
-        let metrics = self.raft.data_metrics();
-        let matched = matched(&metrics.borrow_watched());
-        let entries = matched.map(|index| wanted.saturating_sub(index));
+        let matched_index = matched_index(&self.raft.data_metrics().borrow_watched(), id);
+        let entries = matched_index.map(|index| target_index.saturating_sub(index));
         Ok(Err(MembershipError::Behind { node_id: id, entries }))
     }
 
-    /// Returns the reason why the cluster must not be reduced to the voters in `left`, if any.
+    /// Fails if the cluster must not be reduced to these voters.
     fn check_remaining_voters(
         &self,
-        left: &BTreeSet<NodeId>,
+        voters: &BTreeSet<NodeId>,
         force: bool,
-    ) -> Option<MembershipError> {
-        if left.is_empty() || (left.len() < VOTERS_MIN && !force) {
-            return Some(MembershipError::TooFew { left: left.len() as u64 });
+    ) -> Result<(), MembershipError> {
+        // An operator may accept the risk of an outage, but a cluster cannot exist without a voter.
+        let voters_min = if force { 1 } else { VOTERS_MIN };
+        if voters.len() < voters_min {
+            return Err(MembershipError::TooFew { left: voters.len() as u64 });
         }
-        if force { None } else { self.check_quorum_responds(left) }
+
+        if !force {
+            self.check_quorum_responds(voters)?;
+        }
+        Ok(())
     }
 
-    /// Returns an error if fewer than a quorum of `voters` acknowledged this leader recently.
-    fn check_quorum_responds(&self, voters: &BTreeSet<NodeId>) -> Option<MembershipError> {
+    /// Fails if fewer than a quorum of `voters` acknowledged this leader recently.
+    fn check_quorum_responds(&self, voters: &BTreeSet<NodeId>) -> Result<(), MembershipError> {
         let responsive = acknowledged_within(&self.raft, self.leader_lease);
-        let responds = |id: &NodeId| *id == self.node_id || responsive.contains(id);
-        let answer = voters.iter().filter(|id| responds(id)).count() as u64;
-        let needed = voters.len() as u64 / 2 + 1;
-        (answer < needed).then_some(MembershipError::OutOfTouch { answer, needed })
+        let responsive_count =
+            voters.iter().filter(|&id| *id == self.node_id || responsive.contains(id)).count();
+
+        let quorum_size = voters.len() / 2 + 1;
+        if responsive_count < quorum_size {
+            return Err(MembershipError::OutOfTouch {
+                answer: responsive_count as u64,
+                needed: quorum_size as u64,
+            });
+        }
+        Ok(())
     }
 
     /// If `id` is this node, transfers leadership and fails with `NotLeader`, so that the request
@@ -224,6 +265,7 @@ impl RaftReplicator {
         if id != self.node_id {
             return Ok(());
         }
+
         match self.transfer(None, "this node is being removed from the cluster").await? {
             TransferResult::To(leader) => Err(ProposeError::NotLeader(Some(leader))),
             // There is no other voter, or none took over.
@@ -248,8 +290,10 @@ impl RaftReplicator {
         let mut metrics = self.raft.server_metrics();
         let mut leadership = self.leadership.subscribe();
         loop {
-            if self.settled_membership().is_some() || !self.leadership.borrow().serving_here {
+            let is_joint = self.settled_membership().is_none();
+            if !is_joint || !self.leadership.borrow().serving_here {
                 tokio::select! {
+                    // An error means that Raft has stopped.
                     changed = metrics.changed() => if changed.is_err() {
                         return std::future::pending().await;
                     },
@@ -258,31 +302,52 @@ impl RaftReplicator {
                 }
                 continue;
             }
-            let before = self.raft.server_metrics().borrow_watched().membership_config.clone();
+
+            // The request that started the change may still be running, and complete it.
+            let joint = self.raft.server_metrics().borrow_watched().membership_config.clone();
             tokio::time::sleep(self.leader_lease * JOINT_CONFIG_LEASES).await;
-            if self.raft.server_metrics().borrow_watched().membership_config == before {
-                // An empty change only leaves the joint configuration, and keeps the new set of
-                // voters.
-                let finish = ChangeMembers::AddVoterIds(BTreeSet::new());
-                // The loop retries after a failure.
-                let _ = timeout(self.leader_lease, self.write(finish)).await;
+            if self.raft.server_metrics().borrow_watched().membership_config != joint {
+                continue;
             }
+
+            // An empty change only leaves the joint configuration, and keeps the new set of voters.
+            // The loop retries after a failure.
+            let empty_change = ChangeMembers::AddVoterIds(BTreeSet::new());
+            let _ = timeout(self.leader_lease, self.write(empty_change)).await;
         }
     }
 }
 
+fn is_member(membership: &StoredMembership, id: NodeId) -> bool {
+    membership.nodes().any(|(member, _)| *member == id)
+}
+
+fn is_voter(membership: &StoredMembership, id: NodeId) -> bool {
+    membership.voter_ids().any(|voter| voter == id)
+}
+
+/// Returns the index up to which a member has replicated the log. Only a leader knows it, and only
+/// once that member has responded.
+fn matched_index(metrics: &RaftDataMetrics<TypeConfig>, id: NodeId) -> Option<u64> {
+    let last_matched = metrics.replication.as_ref()?.get(&id)?.as_ref()?;
+    Some(last_matched.index)
+}
+
 /// Converts openraft's error for a membership change to the service's result.
-fn map_write_error(error: WriteError, own: NodeId) -> ChangeResult {
+fn map_write_error(error: WriteError, own_id: NodeId) -> ChangeResult {
     let error = match error {
         RaftError::Fatal(_) => return Err(ProposeError::NotDone(STOPPING)),
         RaftError::APIError(error) => error,
     };
+
     match error {
         ClientWriteError::ForwardToLeader(forward) => {
-            Err(ProposeError::NotLeader(forward.leader_id.filter(|id| *id != own)))
+            Err(ProposeError::NotLeader(forward.leader_id.filter(|id| *id != own_id)))
         }
         ClientWriteError::ChangeMembershipError(error) => Ok(Err(match error {
-            ChangeMembershipError::LearnerNotFound(it) => MembershipError::NoSuchMember(it.node_id),
+            ChangeMembershipError::LearnerNotFound(learner) => {
+                MembershipError::NoSuchMember(learner.node_id)
+            }
             ChangeMembershipError::EmptyMembership(_) => MembershipError::TooFew { left: 0 },
             _ => MembershipError::Busy,
         })),

@@ -36,10 +36,12 @@ impl RaftReplicator {
         while is_saving.wait_for(|is_saving| *is_saving).await.is_ok() {
             let started_at = clock::timer_now();
             self.set_elections_paused(true);
+
             // An error means that the log is closed, which ends the loop as well.
             let _ = is_saving.wait_for(|is_saving| !is_saving).await;
             let sync_time = clock::timer_now() - started_at;
-            self.note_vote_sync(sync_time);
+            self.record_vote_sync(sync_time);
+
             // Resume elections even if another sync has started. That sync can finish before the
             // loop condition reads the flag again, and nothing else would end the pause.
             tokio::select! {
@@ -50,18 +52,24 @@ impl RaftReplicator {
             }
             self.set_elections_paused(false);
         }
+
         std::future::pending::<()>().await;
     }
 
+    /// Stops or resumes both the granting of pre-votes and this node's own campaigns.
     fn set_elections_paused(&self, is_paused: bool) {
         self.peers.local.are_elections_paused.store(is_paused, Ordering::Relaxed);
         self.update_election_blocks(|blocks| blocks.is_waiting_for_disks = is_paused);
     }
 
-    fn note_vote_sync(&self, sync_time: Duration) {
-        let bounded = sync_time.min(DISK_WAIT_MAX);
-        let previous = std::mem::replace(&mut *lock(&self.vote_sync_time), bounded);
-        if sync_time > self.leader_lease / 4 && previous <= self.leader_lease / 4 {
+    /// Stores the duration of a vote's sync, and warns at the first of a series of slow ones.
+    fn record_vote_sync(&self, sync_time: Duration) {
+        let bounded_time = sync_time.min(DISK_WAIT_MAX);
+        let previous_time = std::mem::replace(&mut *lock(&self.vote_sync_time), bounded_time);
+
+        // The four syncs of an election should fit into one leader lease.
+        let slow_threshold = self.leader_lease / 4;
+        if sync_time > slow_threshold && previous_time <= slow_threshold {
             tracing::warn!(
                 "fsync of a vote took {} ms, which slows down elections; measure the disk with \
                  `oarlock doctor --config FILE`",

@@ -41,6 +41,7 @@ const PAUSED_HEARTBEATS: u32 = 4;
 pub(super) struct StalenessTracker {
     /// The latest beacon whose applied index this node has reached.
     reached: Option<(Beacon, Instant)>,
+    /// The later beacons with their send times, oldest first.
     pending: VecDeque<(Beacon, Instant)>,
     /// The term of the latest beacon.
     term: u64,
@@ -52,15 +53,15 @@ pub(super) struct StalenessTracker {
 
 impl StalenessTracker {
     pub(super) fn new(heartbeat_interval: Duration, now: Instant) -> Self {
-        let paused_min = PAUSED_HEARTBEATS * heartbeat_interval;
+        let pause_min = PAUSED_HEARTBEATS * heartbeat_interval;
+        let reference_spacing = heartbeat_interval.max(REFERENCE_SPACING);
         Self {
             reached: None,
             pending: VecDeque::new(),
             term: 0,
             references: VecDeque::new(),
-            references_max: 1 + REFERENCE_WINDOW.as_millis()
-                / heartbeat_interval.max(REFERENCE_SPACING).as_millis(),
-            pauses: PauseDetector { paused_min, last: now, pause: None },
+            references_max: 1 + REFERENCE_WINDOW.as_millis() / reference_spacing.as_millis(),
+            pauses: PauseDetector { pause_min, last_wake_at: now, last_pause: None },
         }
     }
 
@@ -69,19 +70,25 @@ impl StalenessTracker {
         self.pauses.wake(now);
     }
 
-    /// Records a beacon that was read at `at`. A leader that is not serving yet sends no quorum
-    /// age, and the bound from the previous leader then remains in force.
-    pub(super) fn receive_beacon(&mut self, beacon: Beacon, at: Instant) {
-        let sent_at = self.sent_at(&beacon, at);
+    /// Records a beacon that was read from its connection at `now`.
+    pub(super) fn receive_beacon(&mut self, beacon: Beacon, now: Instant) {
+        let sent_at = self.estimate_send_time(&beacon, now);
+
+        // A leader that is not serving yet sends no quorum age. The bound from the previous leader
+        // then remains in force.
         if beacon.quorum_age_ms.is_none() {
             return;
         }
+
+        // Keep the oldest beacons, because a lagging follower reaches those first. The last place
+        // always has the latest one, for `contact_age`.
         if self.pending.len() == BEACONS_PENDING_MAX {
             self.pending.pop_back();
         }
         self.pending.push_back((beacon, sent_at));
     }
 
+    /// Returns the latest beacon that a node at `applied_index` has reached, and its send time.
     pub(super) fn reached(&mut self, applied_index: u64) -> Option<&(Beacon, Instant)> {
         while let Some((beacon, _)) = self.pending.front()
             && beacon.applied_index <= applied_index
@@ -95,7 +102,8 @@ impl StalenessTracker {
     /// this node has not reached its applied index.
     pub(super) fn contact_age(&self, now: Instant) -> Option<Duration> {
         let (beacon, sent_at) = self.pending.back().or(self.reached.as_ref())?;
-        Some(Duration::from_millis(beacon.quorum_age_ms?) + now.saturating_duration_since(*sent_at))
+        let quorum_age = Duration::from_millis(beacon.quorum_age_ms?);
+        Some(quorum_age + now.saturating_duration_since(*sent_at))
     }
 
     /// Returns the term of the latest beacon; zero before the first.
@@ -108,20 +116,31 @@ impl StalenessTracker {
         self.references.back().map_or(LeaseTime(0), |(lease_time, _)| *lease_time)
     }
 
-    /// Estimates the send time of a beacon that was read at `at`, and keeps it as a reference.
-    fn sent_at(&mut self, beacon: &Beacon, at: Instant) -> Instant {
+    /// Estimates the send time of a beacon that was read at `now`, and keeps it as a reference.
+    fn estimate_send_time(&mut self, beacon: &Beacon, now: Instant) -> Instant {
+        // A new leader restarts the lease clock from the log, so earlier beacons are no reference.
         if self.term != beacon.term {
             self.references.clear();
             self.term = beacon.term;
         }
-        let since = |earlier: LeaseTime| {
-            Duration::from_micros(beacon.lease_time.0.saturating_sub(earlier.0))
-        };
-        let first = self.references.is_empty().then(|| self.pauses.read_since(at));
-        let by_others = self.references.iter().map(|(earlier, read_at)| *read_at + since(*earlier));
-        let sent_at = by_others.chain(first).fold(at, Instant::min);
-        if self.references.back().is_none_or(|(last, _)| since(*last) >= REFERENCE_SPACING) {
-            self.references.push_back((beacon.lease_time, first.unwrap_or(at)));
+
+        // Without a reference, assume the worst: the beacon was buffered during a recent pause.
+        let arrived_at =
+            if self.references.is_empty() { self.pauses.earliest_arrival(now) } else { now };
+
+        // Each reference predicts when the beacon would have arrived with the same delay. The
+        // earliest prediction comes from the reference that was delayed least.
+        let mut sent_at = now.min(arrived_at);
+        for (reference_time, reference_arrived_at) in &self.references {
+            let elapsed = lease_time_between(*reference_time, beacon.lease_time);
+            sent_at = sent_at.min(*reference_arrived_at + elapsed);
+        }
+
+        let is_reference_due = self.references.back().is_none_or(|(reference_time, _)| {
+            lease_time_between(*reference_time, beacon.lease_time) >= REFERENCE_SPACING
+        });
+        if is_reference_due {
+            self.references.push_back((beacon.lease_time, arrived_at));
         }
         if self.references.len() as u128 > self.references_max {
             self.references.pop_front();
@@ -130,29 +149,38 @@ impl StalenessTracker {
     }
 }
 
+/// Returns the lease time from `start` to `end`, or zero if `end` is earlier.
+fn lease_time_between(start: LeaseTime, end: LeaseTime) -> Duration {
+    Duration::from_micros(end.0.saturating_sub(start.0))
+}
+
 /// Detects pauses of this process from gaps between heartbeat ticks.
 struct PauseDetector {
-    paused_min: Duration,
-    last: Instant,
+    /// Shortest gap that counts as a pause.
+    pause_min: Duration,
+    last_wake_at: Instant,
     /// Start and end of the latest pause.
-    pause: Option<(Instant, Instant)>,
+    last_pause: Option<(Instant, Instant)>,
 }
 
 impl PauseDetector {
     fn wake(&mut self, now: Instant) {
-        if now.saturating_duration_since(self.last) >= self.paused_min {
-            self.pause = Some((self.last, now));
+        if now.saturating_duration_since(self.last_wake_at) >= self.pause_min {
+            self.last_pause = Some((self.last_wake_at, now));
         }
-        self.last = now;
+        self.last_wake_at = now;
     }
 
     /// Returns the earliest time at which a message that is read now may have arrived: the start of
     /// a recent pause, or else `now`.
-    fn read_since(&mut self, now: Instant) -> Instant {
+    fn earliest_arrival(&mut self, now: Instant) -> Instant {
+        // After a pause, the message may be read before the next heartbeat tick has run.
         self.wake(now);
-        let just_ended =
-            |(_, end): &(Instant, Instant)| now.saturating_duration_since(*end) < REFERENCE_WINDOW;
-        self.pause.filter(just_ended).map_or(now, |(begin, _)| begin)
+
+        match self.last_pause {
+            Some((start, end)) if now.saturating_duration_since(end) < REFERENCE_WINDOW => start,
+            Some(_) | None => now,
+        }
     }
 }
 
@@ -289,7 +317,7 @@ mod tests {
             tracker.wake(at(beat));
             tracker.receive_beacon(sent(1, beat), at(beat));
         }
-        assert!(tracker.reached(0).is_none(), "its state is far behind");
+        assert!(tracker.reached(0).is_none(), "the follower's state is far behind");
         assert_eq!(tracker.contact_age(at(20_000)), Some(HEARTBEAT));
     }
 }

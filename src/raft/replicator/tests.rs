@@ -194,7 +194,7 @@ impl Node {
         node.raft.initialize(members).await.expect("a cluster");
         let mut leadership = node.replicator.leadership();
         let serving = leadership.wait_for(|now| now.serving_here);
-        tokio::time::timeout(TIMEOUT, serving).await.expect("it leads").expect("it runs");
+        tokio::time::timeout(TIMEOUT, serving).await.expect("a leader").expect("Raft runs");
         node
     }
 }
@@ -208,7 +208,7 @@ async fn deposed_leader_has_staleness_bound() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(TIMEOUT, has_beaten).await.expect("it hears itself");
+    tokio::time::timeout(TIMEOUT, has_beaten).await.expect("the leader records its own beacon");
     let response = node.raft.append_entries(AppendEntriesRequest {
         vote: Vote::new_committed(9, 2),
         prev_log_id: None,
@@ -218,7 +218,7 @@ async fn deposed_leader_has_staleness_bound() {
     assert!(response.await.expect("Raft runs").is_ok());
     let mut leadership = node.replicator.leadership();
     let follows = leadership.wait_for(|now| !now.serving_here);
-    tokio::time::timeout(TIMEOUT, follows).await.expect("in time").expect("it runs");
+    tokio::time::timeout(TIMEOUT, follows).await.expect("in time").expect("Raft runs");
     assert!(node.replicator.staleness().is_some_and(|age| age < TIMEOUT));
     node.stop().await;
 }
@@ -282,7 +282,7 @@ async fn status_reads_do_not_deadlock_raft() {
     let disk = Disk::new();
     let node = Node::alone(&disk).await;
     // A single voter would skip reading the quorum age.
-    node.replicator.alone.store(false, Ordering::Release);
+    node.replicator.is_only_voter.store(false, Ordering::Release);
     let replicator = Arc::clone(&node.replicator);
     let reader = std::thread::spawn(move || {
         for _ in 0..50_000 {
@@ -343,7 +343,7 @@ async fn leadership_is_not_transferred_to_unresponsive_voter() {
     let disk = Disk::new();
     let node = Node::alone(&disk).await;
     let learner = openraft::ChangeMembers::AddNodes([(2, member("p2:1"))].into());
-    node.raft.change_membership(learner, false).await.expect("it is a learner");
+    node.raft.change_membership(learner, false).await.expect("node 2 becomes a learner");
     let raft = node.raft.clone();
     // The change never commits, because the second voter does not respond, but it takes effect
     // immediately.
@@ -354,7 +354,7 @@ async fn leadership_is_not_transferred_to_unresponsive_voter() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(TIMEOUT, is_voter).await.expect("it votes");
+    tokio::time::timeout(TIMEOUT, is_voter).await.expect("node 2 becomes a voter");
     for to in [None, Some(2)] {
         assert_eq!(
             node.replicator.transfer_leader(to).await,
@@ -388,5 +388,5 @@ fn only_committed_own_vote_means_leadership() {
     let leads = |vote| own_leader_id(&vote, 1).map(|id| id.term);
     assert_eq!(leads(Vote::new_committed(3, 1)), Some(3));
     assert_eq!(leads(Vote::new(3, 1)), None, "a candidate does not lead");
-    assert_eq!(leads(Vote::new_committed(3, 2)), None, "another one does");
+    assert_eq!(leads(Vote::new_committed(3, 2)), None, "another node leads");
 }

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 
 use oarlock_core::ids::Revision;
 use oarlock_core::machine::Machine;
-use oarlock_service::replicator::{Leadership, MemberStatus};
+use oarlock_service::replicator::MemberStatus;
 use oarlock_service::rpc::messages::NodeId;
 
-use super::RaftReplicator;
 use super::transfer::acknowledged_within;
+use super::{RaftReplicator, ticks_every};
 use crate::clock;
 use crate::convert::id_list;
 use crate::startup::peer_check;
@@ -23,21 +23,23 @@ const LEADERLESS_LEASES: u32 = 4;
 impl RaftReplicator {
     /// Runs the housekeeping loop. Never returns.
     pub(super) async fn run_ticks(&self) {
-        let mut ticks = tokio::time::interval(self.heartbeat_interval);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = ticks_every(self.heartbeat_interval);
         // The first round of dialing happens before this node can win an election.
-        let mut dialed_at = None;
-        let mut seen_at = Revision::default();
-        let mut unlisted = BTreeSet::new();
+        let mut last_dialed_at = None;
+        let mut published_revision = Revision::default();
+        let mut unlisted_members = BTreeSet::new();
         loop {
             ticks.tick().await;
             self.peers.local.levels.applied(self.machine.with(Machine::level));
-            self.publish_members(&mut seen_at);
-            self.warn_of_unlisted(&mut unlisted);
-            let is_due = |at| clock::now().saturating_duration_since(at) > self.leader_lease;
-            if dialed_at.is_none_or(is_due) {
+            self.publish_members(&mut published_revision);
+            self.warn_of_unlisted(&mut unlisted_members);
+
+            let is_dial_due = last_dialed_at.is_none_or(|dialed_at| {
+                clock::now().saturating_duration_since(dialed_at) > self.leader_lease
+            });
+            if is_dial_due {
                 self.dial_idle_peers().await;
-                dialed_at = Some(clock::now());
+                last_dialed_at = Some(clock::now());
             }
         }
     }
@@ -45,8 +47,7 @@ impl RaftReplicator {
     /// Keeps a control connection to every other member, also on followers. The connections show
     /// which process responds at each address, and which members are down. Never returns.
     pub(super) async fn keep_connected(&self) {
-        let mut ticks = tokio::time::interval(self.heartbeat_interval);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = ticks_every(self.heartbeat_interval);
         loop {
             ticks.tick().await;
             for member in self.members().iter().filter(|member| member.id != self.node_id) {
@@ -56,13 +57,13 @@ impl RaftReplicator {
     }
 
     /// Passes the removed members and the recorded incarnations to the transport, if any cluster
-    /// record was written since the revision `known`.
-    pub(super) fn publish_members(&self, known: &mut Revision) {
+    /// record was written since `published_revision`.
+    pub(super) fn publish_members(&self, published_revision: &mut Revision) {
         let revision = self.machine.with(Machine::record_revision);
-        if std::mem::replace(known, revision) == revision {
-            return;
+        if revision != *published_revision {
+            *published_revision = revision;
+            peer_check::sync_member_records(&self.peers, &self.machine);
         }
-        peer_check::sync_member_records(&self.peers, &self.machine);
     }
 
     /// Performs handshakes with peers that receive no other messages.
@@ -75,53 +76,71 @@ impl RaftReplicator {
     /// removed id. That address is dialed unless the member is responsive, because after a disk
     /// loss the host would accept only the old id.
     async fn dial_idle_peers(&self) {
-        let Leadership { serving_here, .. } = *self.leadership.borrow();
+        let is_leader = self.leadership.borrow().serving_here;
         let beacon_age = self.beacon_age();
-        let lacks_leader_for = |leases: u32| {
-            !serving_here && beacon_age.is_none_or(|age| age > leases * self.leader_lease)
-        };
-        if !serving_here && !lacks_leader_for(1) {
+
+        // A follower leaves the dialing to its leader.
+        let has_recent_beacon = beacon_age.is_some_and(|age| age <= self.leader_lease);
+        if !is_leader && has_recent_beacon {
             return;
         }
+
+        // Only the leader knows which other members are responsive.
         let mut responsive = vec![self.node_id];
-        if serving_here {
+        if is_leader {
             responsive.extend(acknowledged_within(&self.raft, self.leader_lease));
         }
-        let members = self.members().into_iter().filter(|member| responsive.contains(&member.id));
-        let in_use = members.map(|member| member.peer_address).collect();
-        if lacks_leader_for(LEADERLESS_LEASES) {
-            tokio::join!(self.peers.handshake_with_all(), self.peers.dial_removed_members(&in_use));
+        let addresses_in_use = self
+            .members()
+            .into_iter()
+            .filter(|member| responsive.contains(&member.id))
+            .map(|member| member.peer_address)
+            .collect();
+
+        let may_be_removed =
+            !is_leader && beacon_age.is_none_or(|age| age > LEADERLESS_LEASES * self.leader_lease);
+        if may_be_removed {
+            tokio::join!(
+                self.peers.handshake_with_all(),
+                self.peers.dial_removed_members(&addresses_in_use)
+            );
         } else {
-            self.peers.dial_removed_members(&in_use).await;
+            self.peers.dial_removed_members(&addresses_in_use).await;
         }
     }
 
     /// Warns when the cluster gains members that this node's configuration does not list.
     ///
     /// If all listed hosts lost their disks, they would bootstrap a second cluster next to the
-    /// unlisted members. A host that rejoined under a new id is recognized by its address.
-    fn warn_of_unlisted(&self, known: &mut BTreeSet<NodeId>) {
-        let first_members = &self.peers.local.first_members;
-        let unlisted: BTreeSet<NodeId> = {
-            let is_listed = |member: &MemberStatus| {
-                let mut listed = first_members.iter();
-                listed.any(|(id, at)| *id == member.id || *at == member.peer_address)
-            };
-            let members = self.members().into_iter().filter(|it| !is_listed(it));
-            members.map(|member| member.id).collect()
-        };
+    /// unlisted members.
+    fn warn_of_unlisted(&self, previously_unlisted: &mut BTreeSet<NodeId>) {
+        let unlisted: BTreeSet<NodeId> = self
+            .members()
+            .iter()
+            .filter(|member| !self.is_listed(member))
+            .map(|member| member.id)
+            .collect();
+
+        // A node that its own configuration does not list takes part in no bootstrap.
         if unlisted.contains(&self.node_id) {
             return;
         }
-        if unlisted != *known {
-            if !unlisted.is_subset(known) {
-                tracing::warn!(
-                    missing = %id_list(&unlisted),
-                    "some cluster members are missing from the `members` setting of this node; add \
-                     them on all nodes"
-                );
-            }
-            *known = unlisted;
+
+        let has_new_member = !unlisted.is_subset(previously_unlisted);
+        if has_new_member {
+            tracing::warn!(
+                missing = %id_list(&unlisted),
+                "some cluster members are missing from the `members` setting of this node; add \
+                 them on all nodes"
+            );
         }
+        *previously_unlisted = unlisted;
+    }
+
+    /// Returns whether this node's configuration lists the member. A host that rejoined under a new
+    /// id is recognized by its address.
+    fn is_listed(&self, member: &MemberStatus) -> bool {
+        let mut listed = self.peers.local.first_members.iter();
+        listed.any(|(id, address)| *id == member.id || *address == member.peer_address)
     }
 }
