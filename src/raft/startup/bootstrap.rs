@@ -81,23 +81,31 @@ pub async fn bootstrap_cluster(
     peers: &Peers,
     handlers: &Handlers,
 ) -> io::Result<Identity> {
-    let (offered, offers) = mpsc::channel(OFFERS_MAX);
-    let _ = handlers.bootstrap.set(Box::new(move |identity| {
-        let offered = offered.clone();
-        Box::pin(async move {
-            let (reply, reply_rx) = oneshot::channel();
-            let sent = offered.send((identity, reply)).await;
-            sent.map_err(|_| "the peer already has an identity")?;
-            reply_rx.await.unwrap_or_else(|_| Err("the peer already has an identity".to_owned()))
-        })
-    }));
+    let (offer_sender, offers) = mpsc::channel(OFFERS_MAX);
+    let _ = handlers
+        .bootstrap
+        .set(Box::new(move |identity| Box::pin(queue_offer(offer_sender.clone(), identity))));
+
     tokio::select! {
         // Stop probing as soon as an offer is accepted. The next probe response could come from the
         // cluster that was just bootstrapped, and would look like proof of a lost disk.
         biased;
-        bootstrapped = accept_offers(params, &peers.local, offers) => bootstrapped,
-        bootstrapped = probe_initial_members(params, peers) => bootstrapped,
+        result = accept_offers(params, &peers.local, offers) => result,
+        result = probe_initial_members(params, peers) => result,
     }
+}
+
+/// Passes an offer from the peer listener to [`accept_offers`], and returns its decision.
+async fn queue_offer(offers: mpsc::Sender<Offer>, identity: Identity) -> Result<(), String> {
+    let (reply, reply_rx) = oneshot::channel();
+    if offers.send((identity, reply)).await.is_ok()
+        && let Ok(decision) = reply_rx.await
+    {
+        return decision;
+    }
+
+    // Both channels close when the bootstrap has ended.
+    Err("the peer already has an identity".to_owned())
 }
 
 /// Probes the other initial members until a bootstrap is safe, and then performs it. On all nodes
@@ -108,38 +116,55 @@ async fn probe_initial_members(
 ) -> io::Result<Identity> {
     let BootstrapParams { first_members, is_forced, leader_lease, save, random } = *params;
     let local = &peers.local;
-    let lowest = first_members.keys().next() == Some(&local.node_id);
+    let has_lowest_id = first_members.keys().next() == Some(&local.node_id);
+
     let mut rounds = 0_u32;
-    let mut created = None;
+    let mut offered_identity = None;
     // The time since which all initial members have been reachable and empty.
-    let mut agreed_at: Option<Instant> = None;
+    let mut all_empty_since: Option<Instant> = None;
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;
         let replies = probe_all(peers, rounds).await;
         rounds = rounds.saturating_add(1);
+
         // A peer rejects this node permanently if its id was removed.
         peer_check::check_not_rejected(local)?;
-        replies.iter().try_for_each(|reply| check_probe_reply(local, reply))?;
-        if replies.len() + 1 < first_members.len()
-            || is_blocked_by_foreign_cluster(params, local, rounds)
-        {
-            agreed_at = None;
+        for reply in &replies {
+            check_probe_reply(local, reply)?;
+        }
+
+        // A quorum is not enough: the member that is missing may be the one that still has data.
+        let is_member_missing = replies.len() + 1 < first_members.len();
+        if is_member_missing || is_blocked_by_foreign_cluster(params, local, rounds) {
+            all_empty_since = None;
             continue;
         }
+
+        // Give an existing cluster time to connect, unless the operator wants a new one anyway.
         let now = clock::timer_now();
-        let listened = now - *agreed_at.get_or_insert(now);
-        if lowest && (is_forced || listened >= 2 * leader_lease + FOREIGN_CLUSTER_WAIT) {
-            let found = replies.iter().find_map(|reply| reply.identity.clone());
-            let begun = found.filter(|identity| !identity.joined).or(created);
-            let chosen = begun.unwrap_or_else(|| new_identity(first_members, is_forced, random));
-            let identity = Identity { node_id: local.node_id, joined: false, ..chosen };
-            created = Some(identity.clone());
-            if offer_all(peers, &identity, is_forced).await {
-                save(identity.clone()).await?;
-                local.set_identity(identity.clone());
-                log_bootstrap(is_forced);
-                return Ok(identity);
+        let waited = now - *all_empty_since.get_or_insert(now);
+        let may_bootstrap = is_forced || waited >= 2 * leader_lease + FOREIGN_CLUSTER_WAIT;
+        if !has_lowest_id || !may_bootstrap {
+            continue;
+        }
+
+        // A peer that has accepted one identity rejects any other, so continue an earlier attempt.
+        // After a restart of this node, only the peers still have that identity.
+        let identity = match replies.iter().find_map(|reply| reply.identity.clone()) {
+            Some(accepted) if !accepted.joined => accepted,
+            Some(_) | None => {
+                offered_identity.unwrap_or_else(|| new_identity(first_members, is_forced, random))
             }
+        };
+        let identity = Identity { node_id: local.node_id, joined: false, ..identity };
+        offered_identity = Some(identity.clone());
+
+        // A node with a stored identity skips the bootstrap, so this node stores its own last.
+        if offer_all(peers, &identity, is_forced).await {
+            save(identity.clone()).await?;
+            local.set_identity(identity.clone());
+            log_bootstrap(is_forced);
+            return Ok(identity);
         }
     }
 }
@@ -154,29 +179,43 @@ async fn accept_offers(
     mut offers: mpsc::Receiver<Offer>,
 ) -> io::Result<Identity> {
     while let Some((offer, reply)) = offers.recv().await {
-        let is_forced = offer.joined;
-        let rejection = match local.foreign_cluster.first() {
-            Some(foreign) if !is_forced => {
-                format!("the peer was contacted by the running cluster {:032x}", foreign.cluster_id)
+        // Sending the decision fails if the sender has timed out.
+        match accept_offer(params, local, offer).await {
+            Ok(identity) => {
+                let _ = reply.send(Ok(()));
+                return Ok(identity);
             }
-            Some(_) | None => {
-                let identity = Identity { node_id: local.node_id, joined: false, ..offer };
-                match (params.save)(identity.clone()).await {
-                    Ok(()) => {
-                        local.set_identity(identity.clone());
-                        log_bootstrap(is_forced);
-                        // The sender may have timed out.
-                        let _ = reply.send(Ok(()));
-                        return Ok(identity);
-                    }
-                    Err(error) => format!("the peer cannot write its identity file: {error}"),
-                }
+            Err(reason) => {
+                let _ = reply.send(Err(reason));
             }
-        };
-        // The sender may have timed out.
-        let _ = reply.send(Err(rejection));
+        }
     }
     Err(io::Error::other("the bootstrap handler has stopped"))
+}
+
+/// Persists an offered identity as this node's own, or returns the reason for rejecting it.
+async fn accept_offer(
+    params: &BootstrapParams<'_>,
+    local: &LocalNode,
+    offer: Identity,
+) -> Result<Identity, String> {
+    // In an offer, `joined` means that the bootstrap is forced.
+    let is_forced = offer.joined;
+
+    // A running cluster may have connected since the sender's last probe.
+    if let Some(ForeignCluster { cluster_id, .. }) = local.foreign_cluster.first()
+        && !is_forced
+    {
+        return Err(format!("the peer was contacted by the running cluster {cluster_id:032x}"));
+    }
+
+    let identity = Identity { node_id: local.node_id, joined: false, ..offer };
+    if let Err(error) = (params.save)(identity.clone()).await {
+        return Err(format!("the peer cannot write its identity file: {error}"));
+    }
+    local.set_identity(identity.clone());
+    log_bootstrap(is_forced);
+    Ok(identity)
 }
 
 /// Logs the bootstrap. An automatic one is a warning, because it may hide the loss of a cluster.
@@ -200,23 +239,24 @@ fn is_blocked_by_foreign_cluster(
     local: &LocalNode,
     rounds: u32,
 ) -> bool {
-    let Some(ForeignCluster { cluster_id, by }) = local.foreign_cluster.first() else {
+    let Some(ForeignCluster { cluster_id, member_id }) = local.foreign_cluster.first() else {
         return false;
     };
     if params.is_forced {
         return false;
     }
+
     if rounds.is_power_of_two() {
-        let lowest = params.first_members.keys().next().copied().unwrap_or_default();
+        let lowest_id = params.first_members.keys().next().copied().unwrap_or_default();
         tracing::error!(
             cluster = format!("{cluster_id:032x}"),
-            by,
-            "BOOTSTRAP BLOCKED: node {by} of a running cluster is connecting to these nodes. They \
-             were members that lost their disks or were removed, or they use the address of such a \
-             member. Join them to that cluster under new IDs, with join tokens from `oarlock \
-             members add`. If that cluster has lost its quorum permanently, stop its nodes and \
-             restore a backup. To discard its locks and restart fencing tokens at 1, start node \
-             {lowest} once with --new-cluster"
+            by = member_id,
+            "BOOTSTRAP BLOCKED: node {member_id} of a running cluster is connecting to these \
+             nodes. They were members that lost their disks or were removed, or they use the \
+             address of such a member. Join them to that cluster under new IDs, with join tokens \
+             from `oarlock members add`. If that cluster has lost its quorum permanently, stop its \
+             nodes and restore a backup. To discard its locks and restart fencing tokens at 1, \
+             start node {lowest_id} once with --new-cluster"
         );
     }
     true
@@ -229,12 +269,13 @@ fn is_wait_logged(round: u32) -> bool {
     round == 0 || (round >= 64 && round.is_power_of_two())
 }
 
-async fn probe_all(peers: &Peers, rounds: u32) -> Vec<ProbeReply> {
+/// Probes the other initial members, and returns the responses of those that are reachable.
+async fn probe_all(peers: &Peers, round: u32) -> Vec<ProbeReply> {
     let mut replies = Vec::new();
     for id in peers.configured() {
         match replaced_members::probe(peers, id).await {
             Ok(reply) => replies.push(reply),
-            Err(error) if is_wait_logged(rounds) => {
+            Err(error) if is_wait_logged(round) => {
                 tracing::info!(
                     peer = id,
                     %error,
@@ -251,21 +292,22 @@ async fn probe_all(peers: &Peers, rounds: u32) -> Vec<ProbeReply> {
 /// Fails if the peer already runs a cluster or has a different list of initial members. If the peer
 /// reports that a running cluster has contacted it, records that cluster.
 fn check_probe_reply(local: &LocalNode, reply: &ProbeReply) -> io::Result<()> {
-    match &reply.identity {
-        Some(Identity { joined: true, cluster_id, node_id, members, .. }) if members.is_empty() => {
-            local.foreign_cluster.note(ForeignCluster { cluster_id: *cluster_id, by: *node_id });
-        }
-        Some(Identity { joined: true, cluster_id, .. }) => {
+    // An identity whose log is unused belongs to a bootstrap that has not completed.
+    if let Some(Identity { joined: true, cluster_id, node_id, members, .. }) = &reply.identity {
+        // An identity without members is not the peer's own: the peer relays a foreign cluster.
+        let is_own_identity = !members.is_empty();
+        if is_own_identity {
             return Err(io::Error::other(format!(
                 "node {} already runs cluster {cluster_id:032x}, but this node has no data. To \
-                 join under a new ID, start this node {JOIN_HINT}. If \
-                 this host was node {} and lost its disk, it also lost its stored vote, and must \
-                 not vote under that ID again",
+                 join under a new ID, start this node {JOIN_HINT}. If this host was node {} and \
+                 lost its disk, it also lost its stored vote, and must not vote under that ID \
+                 again",
                 reply.node_id, local.node_id
             )));
         }
-        Some(_) | None => {}
+        local.foreign_cluster.note(ForeignCluster { cluster_id: *cluster_id, member_id: *node_id });
     }
+
     if reply.first_members != local.first_members {
         return Err(io::Error::other(format!(
             "node {} is configured with different initial members; make the `members` setting \
@@ -279,20 +321,22 @@ fn check_probe_reply(local: &LocalNode, reply: &ProbeReply) -> io::Result<()> {
 /// Creates the identity of a new cluster. The lowest bit of the cluster id is set if the bootstrap
 /// was forced; `stop_if_older_cluster_returns` reads it.
 fn new_identity(
-    first_members: &BTreeMap<NodeId, Member>,
+    initial_members: &BTreeMap<NodeId, Member>,
     is_forced: bool,
     random: &(dyn Fn() -> u128 + Send + Sync),
 ) -> Identity {
-    let with_instance = |member: &Member| Member { instance_id: random(), ..member.clone() };
-    Identity {
-        cluster_id: random() & !1 | u128::from(is_forced),
-        members: first_members.iter().map(|(id, m)| (*id, with_instance(m))).collect(),
-        ..Identity::default()
-    }
+    let cluster_id = (random() & !1) | u128::from(is_forced);
+    let members = initial_members
+        .iter()
+        .map(|(id, member)| (*id, Member { instance_id: random(), ..member.clone() }))
+        .collect();
+    Identity { cluster_id, members, ..Identity::default() }
 }
 
+/// Offers the identity to the other initial members. Returns whether all have persisted it.
 async fn offer_all(peers: &Peers, identity: &Identity, is_forced: bool) -> bool {
     for id in peers.configured() {
+        // In an offer, `joined` means that the bootstrap is forced.
         let offer = Identity { joined: is_forced, ..identity.clone() };
         if let Err(error) = peers.offer_identity(id, offer).await {
             tracing::warn!(

@@ -32,6 +32,7 @@ use crate::startup::replaced_members;
 use crate::transport::Peers;
 use crate::transport::local_node::LocalNode;
 use crate::transport::server::Handlers;
+use crate::transport::wire::JoinReply;
 
 /// Interval between two rounds of join requests.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -59,70 +60,75 @@ impl StartingNode<'_> {
     /// token, and otherwise takes part in a bootstrap.
     pub async fn join_or_bootstrap(
         self,
-        known: Option<Identity>,
+        stored_identity: Option<Identity>,
         peers: &Peers,
         handlers: &Handlers,
     ) -> io::Result<Identity> {
+        if let Some(identity) = stored_identity {
+            return Ok(identity);
+        }
+
+        if let Some(token) = self.token {
+            let address = self.address.map_err(NodeRejectedError)?;
+            check_address_not_taken(peers, self.number, &self.first_members).await?;
+
+            // The token is bound to the first instance that uses it, so the instance id must be
+            // durable before it is sent.
+            let dir = &*self.dir;
+            let identity = save_pending_identity(dir, &token, &address, self.number, self.random)?;
+            return await_admission(dir, peers, &token, &address, identity).await;
+        }
+
         let node_id = peers.local.node_id;
-        match (known, self.token) {
-            (Some(identity), _) => Ok(identity),
-            (None, Some(token)) => {
-                let address = self.address.map_err(NodeRejectedError)?;
-                check_address_not_taken(peers, self.number, &self.first_members).await?;
-                let dir = &*self.dir;
-                let identity =
-                    save_pending_identity(dir, &token, &address, self.number, self.random)?;
-                await_admission(dir, peers, &token, &address, identity).await
-            }
-            (None, None) if !self.first_members.contains_key(&node_id) => Err(rejected(format!(
+        if !self.first_members.contains_key(&node_id) {
+            return Err(rejected(format!(
                 "node {node_id} is not one of the initial members in `members`; to join a running \
                  cluster, start it {JOIN_HINT}"
-            ))),
-            (None, None) => {
-                let dir = self.dir;
-                let save = move |identity: Identity| -> BoxFuture<io::Result<()>> {
-                    let dir = Arc::clone(&dir);
-                    Box::pin(blocking(move || identity.save(&*dir)))
-                };
-                let params = BootstrapParams {
-                    first_members: &self.first_members,
-                    is_forced: self.force_new_cluster,
-                    leader_lease: self.leader_lease,
-                    save: &save,
-                    random: self.random,
-                };
-                bootstrap::bootstrap_cluster(&params, peers, handlers).await
-            }
+            )));
         }
+
+        let dir = self.dir;
+        let save = move |identity: Identity| -> BoxFuture<io::Result<()>> {
+            let dir = Arc::clone(&dir);
+            Box::pin(blocking(move || identity.save(&*dir)))
+        };
+        let params = BootstrapParams {
+            first_members: &self.first_members,
+            is_forced: self.force_new_cluster,
+            leader_lease: self.leader_lease,
+            save: &save,
+            random: self.random,
+        };
+        bootstrap::bootstrap_cluster(&params, peers, handlers).await
     }
 }
 
 /// Creates the error for a start that cannot succeed until the operator changes something.
-fn rejected(why: impl Display) -> io::Error {
-    NodeRejectedError(why.to_string()).into()
+fn rejected(reason: impl Display) -> io::Error {
+    NodeRejectedError(reason.to_string()).into()
 }
 
 /// Fails if another node responds at the address that `members` lists for the configured `node_id`.
 /// The other members would dial that address to reach this node.
 async fn check_address_not_taken(
     peers: &Peers,
-    number: NodeId,
-    first_members: &BTreeMap<NodeId, Member>,
+    configured_id: NodeId,
+    initial_members: &BTreeMap<NodeId, Member>,
 ) -> io::Result<()> {
-    let own = peers.local.node_id;
-    if number == own {
+    // Only a configuration that was written for another id can select another node's address.
+    let token_id = peers.local.node_id;
+    if configured_id == token_id {
         return Ok(());
     }
-    let Some(listed) = first_members.get(&number) else { return Ok(()) };
+    let Some(listed) = initial_members.get(&configured_id) else { return Ok(()) };
+
     // If the address is this node's own, the probe is rejected, because the id differs.
-    match replaced_members::probe(peers, number).await {
-        Ok(there) => Err(rejected(format!(
-            "node_id = {number} selects the address {} in `members`, but node {} is running there; \
-             set node_id = {own}",
-            listed.peer_address, there.node_id
-        ))),
-        Err(_) => Ok(()),
-    }
+    let Ok(reply) = replaced_members::probe(peers, configured_id).await else { return Ok(()) };
+    Err(rejected(format!(
+        "node_id = {configured_id} selects the address {} in `members`, but node {} is running \
+         there; set node_id = {token_id}",
+        listed.peer_address, reply.node_id
+    )))
 }
 
 /// Sends join requests until the cluster adds this node or rejects it permanently.
@@ -133,27 +139,26 @@ async fn await_admission(
     address: &Member,
     identity: Identity,
 ) -> io::Result<Identity> {
-    let join = JoinRequest {
+    let request = JoinRequest {
         token: token.clone(),
         instance_id: identity.instance_id(),
         peer_address: address.peer_address.clone(),
         api_address: address.api_address.clone(),
     };
-    let mut logged = BTreeMap::new();
+
+    let mut logged_reasons = BTreeMap::new();
     loop {
         for id in peers.configured() {
-            let mut response = peers.join(id, join.clone()).await;
-            if let Err(error) = &response
-                && let Some(other) = replaced_members::find(peers, id, error)
-            {
-                response = peers.join(other, join.clone()).await;
-            }
-            let why = match response {
+            let retry_reason = match send_join_request(peers, id, &request).await {
                 Ok(Ok(MembershipResponse::Joined(members))) => {
-                    let members =
-                        members.into_iter().map(|it| (it.node_id, to_raft_member(it))).collect();
+                    let members = members
+                        .into_iter()
+                        .map(|member| (member.node_id, to_raft_member(member)))
+                        .collect();
                     return peers.local.adopt(Identity { members, ..identity }, dir);
                 }
+
+                // Only the operator can fix a token or an address, so a retry would not help.
                 Ok(Ok(MembershipResponse::Rejected(MembershipError::Token(problem)))) => {
                     return Err(rejected(explain_token_problem(problem, token)));
                 }
@@ -165,24 +170,47 @@ async fn await_admission(
                         token.node_id
                     )));
                 }
+
                 Ok(Ok(MembershipResponse::Rejected(_))) => {
                     "another membership change is in progress".to_owned()
                 }
                 Ok(Ok(MembershipResponse::Invited { .. } | MembershipResponse::Changed)) => {
                     "unexpected response".to_owned()
                 }
-                Ok(Err(why)) => why,
+                Ok(Err(reason)) => reason,
                 Err(error) => error.to_string(),
             };
+
+            // The handshake fails permanently if the token's node was removed.
             peer_check::check_not_rejected(&peers.local)?;
+
             // Log a reason only when it changes.
-            if logged.get(&id) != Some(&why) {
-                tracing::info!(asked = id, why, "join request not accepted yet; retrying");
-                logged.insert(id, why);
+            if logged_reasons.get(&id) != Some(&retry_reason) {
+                tracing::info!(
+                    asked = id,
+                    why = retry_reason,
+                    "join request not accepted yet; retrying"
+                );
+                logged_reasons.insert(id, retry_reason);
             }
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Sends a join request to a configured member, or to the member that has replaced it.
+async fn send_join_request(
+    peers: &Peers,
+    listed_id: NodeId,
+    request: &JoinRequest,
+) -> io::Result<JoinReply> {
+    let response = peers.join(listed_id, request.clone()).await;
+    if let Err(error) = &response
+        && let Some(replacement_id) = replaced_members::find(peers, listed_id, error)
+    {
+        return peers.join(replacement_id, request.clone()).await;
+    }
+    response
 }
 
 /// Persists the identity with which the node requests to join. The instance id of an earlier
@@ -191,21 +219,28 @@ fn save_pending_identity(
     dir: &dyn Files,
     token: &JoinToken,
     address: &Member,
-    number: NodeId,
+    configured_id: NodeId,
     random: &dyn Fn() -> u128,
 ) -> io::Result<Identity> {
-    let begun = Identity::load(dir)?;
-    let same = |it: &Identity| it.cluster_id == token.cluster_id && it.node_id == token.node_id;
-    let instance_id = begun.filter(same).map_or_else(random, |it| it.instance_id());
-    let own = Member { instance_id, ..address.clone() };
+    let instance_id = if let Some(earlier) = Identity::load(dir)?
+        && earlier.cluster_id == token.cluster_id
+        && earlier.node_id == token.node_id
+    {
+        earlier.instance_id()
+    } else {
+        random()
+    };
+
+    let own_member = Member { instance_id, ..address.clone() };
     let identity = Identity {
         cluster_id: token.cluster_id,
         node_id: token.node_id,
-        members: vec![(token.node_id, own)],
+        members: vec![(token.node_id, own_member)],
         joined: false,
         invited: true,
     };
-    save_configured_id(number, dir)?;
+
+    save_configured_id(configured_id, dir)?;
     identity.save(dir)?;
     Ok(identity)
 }
@@ -233,18 +268,23 @@ pub async fn save_joined_when_durable(
     if local.identity().is_some_and(|identity| identity.joined) {
         return;
     }
+
+    // The wait fails only if Raft stops before it has an entry.
+    let wait = raft.wait(None);
+    let first_entry = wait.metrics(|metrics| metrics.last_log_index.is_some(), "first log entry");
+    if first_entry.await.is_err() {
+        return;
+    }
+
     // openraft reports the entry before it is durable.
-    let used = raft.wait(None).metrics(|m| m.last_log_index.is_some(), "first log entry").await;
-    if used.is_ok()
-        && let Err(error) = synced().await.and_then(|_| save())
-    {
+    if let Err(error) = synced().await.and_then(|_| save()) {
         tracing::error!(%error, "cannot write the identity file");
     }
 }
 
 /// Builds the message for a rejected join token, including the operator's next step.
 fn explain_token_problem(problem: JoinTokenError, token: &JoinToken) -> String {
-    let why = match problem {
+    let reason = match problem {
         JoinTokenError::OtherCluster => {
             return "the join token belongs to a different cluster than the nodes in `members`; \
                  correct `members`, or create a join token for their cluster with `oarlock members \
@@ -259,7 +299,7 @@ fn explain_token_problem(problem: JoinTokenError, token: &JoinToken) -> String {
         }
     };
     format!(
-        "node {} cannot join: {why}; create a new join token with `oarlock members add`",
+        "node {} cannot join: {reason}; create a new join token with `oarlock members add`",
         token.node_id
     )
 }

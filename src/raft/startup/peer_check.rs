@@ -4,10 +4,12 @@
 //! removed, if a restore replaced its cluster, or if its newly bootstrapped cluster is contacted by
 //! an older one.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
 
+use oarlock_core::machine::Machine;
 use oarlock_core::time::LeaseTime;
 use oarlock_service::members::{REMOVED, STARTED, removed_address, removed_id, started};
 use oarlock_service::restore::replaced_clusters;
@@ -45,8 +47,8 @@ impl OwnDisk for LogAndSnapshots {
     /// snapshot can be ahead of the log.
     fn durable(&self) -> DurableState {
         let DurableState { vote, last, committed } = self.log.durable();
-        let snapshot = self.snapshots.current().and_then(|file| file.meta().last_log_id);
-        DurableState { vote, last: last.max(snapshot), committed: committed.max(snapshot) }
+        let snapshot_end = self.snapshots.current().and_then(|file| file.meta().last_log_id);
+        DurableState { vote, last: last.max(snapshot_end), committed: committed.max(snapshot_end) }
     }
 
     fn committed_near(&self, index: u64) -> Vec<LogId> {
@@ -101,8 +103,8 @@ pub async fn handshake_with_members(
 ) -> Result<(), NodeRejectedError> {
     if identity.joined {
         sync_member_records(peers, machine);
-        let members = machine.with_position(|_, at| at.last_membership.clone());
-        peers.set_members(members.nodes().map(|(id, member)| (*id, member)));
+        let membership = machine.with_position(|_, position| position.last_membership.clone());
+        peers.set_members(membership.nodes().map(|(id, member)| (*id, member)));
         peers.handshake_with_all().await;
     }
     check_not_rejected(&peers.local)
@@ -111,43 +113,51 @@ pub async fn handshake_with_members(
 /// Copies the removed members, the replaced clusters and each member's latest incarnation from the
 /// state machine to the transport.
 pub(crate) fn sync_member_records(peers: &Peers, machine: &MachineHandle) {
-    let removed: Vec<(NodeId, Option<String>)> = machine.with(|machine| {
-        let records = machine.cluster_records(REMOVED);
-        let removed = records.filter_map(|(key, record)| {
-            Some((removed_id(key)?, removed_address(record).map(str::to_owned)))
-        });
-        removed.collect()
-    });
-    for (id, address) in &removed {
+    let removed_members = machine.with(removed_members);
+    for (id, address) in &removed_members {
         if let Some(address) = address {
             peers.add_removed_member(*id, address);
         }
     }
-    let incarnations = machine.with(|machine| {
-        let incarnations =
-            machine.cluster_records(STARTED).filter_map(|(key, it)| started(key, it));
-        incarnations
-            .map(|(member, number, process)| (member, Incarnation { number, process }))
-            .collect()
-    });
-    peers.local.admission.set_recorded(incarnations);
+
+    peers.local.admission.set_recorded(machine.with(recorded_incarnations));
     peers.local.set_replaced_clusters(machine.with(replaced_clusters));
-    peers.set_removed(removed.into_iter().map(|(id, _)| id).collect());
+    peers.set_removed(removed_members.into_iter().map(|(id, _)| id).collect());
+}
+
+/// Returns the removed members with their last peer addresses. Early releases stored no address.
+fn removed_members(machine: &Machine) -> Vec<(NodeId, Option<String>)> {
+    let mut members = Vec::new();
+    for (key, record) in machine.cluster_records(REMOVED) {
+        if let Some(id) = removed_id(key) {
+            members.push((id, removed_address(record).map(str::to_owned)));
+        }
+    }
+    members
+}
+
+fn recorded_incarnations(machine: &Machine) -> BTreeMap<NodeId, Incarnation> {
+    machine
+        .cluster_records(STARTED)
+        .filter_map(|(key, record)| started(key, record))
+        .map(|(member, number, process)| (member, Incarnation { number, process }))
+        .collect()
 }
 
 /// Fails if this node was rejected permanently.
 pub fn check_not_rejected(local: &LocalNode) -> Result<(), NodeRejectedError> {
     match local.rejection.reason() {
-        Some(why) => Err(explain_rejection(&why, local.identity().is_some())),
+        Some(reason) => Err(explain_rejection(&reason, local.identity().is_some())),
         None => Ok(()),
     }
 }
 
 /// Adds the operator's next step to the reason for a permanent rejection.
-pub fn explain_rejection(why: &str, has_data: bool) -> NodeRejectedError {
-    NodeRejectedError(if why.starts_with(OLDER_CLUSTER) {
-        why.to_owned()
-    } else if let Some(cluster) = why.strip_prefix(REPLACED) {
+pub fn explain_rejection(reason: &str, has_data: bool) -> NodeRejectedError {
+    let message = if reason.starts_with(OLDER_CLUSTER) {
+        // This node wrote the reason itself, and included the next step.
+        reason.to_owned()
+    } else if let Some(cluster) = reason.strip_prefix(REPLACED) {
         format!(
             "a restore has replaced this node's cluster{cluster}, and both clusters would grant \
              the same locks. To add this host to the restored cluster, empty its data directory \
@@ -156,25 +166,27 @@ pub fn explain_rejection(why: &str, has_data: bool) -> NodeRejectedError {
              and delete the file `rejected` in this node's data directory. After any such use, \
              this node's cluster lacks the new locks and would issue lower fencing tokens"
         )
-    } else if is_removal(why) && !has_data {
+    } else if is_removal(reason) && !has_data {
         format!(
-            "a peer rejected this node: {why}. This node has no data. To join under a new ID, \
+            "a peer rejected this node: {reason}. This node has no data. To join under a new ID, \
              start it {JOIN_HINT}"
         )
-    } else if is_removal(why) {
+    } else if is_removal(reason) {
         format!(
-            "a peer rejected this node: {why}. Its data is no longer needed. To add this host \
+            "a peer rejected this node: {reason}. Its data is no longer needed. To add this host \
              again, empty the data directory and rejoin under a new ID, with a join token from \
              `oarlock members add`"
         )
     } else {
+        // The remaining reason is a reverted or copied disk.
         format!(
-            "this node is rejected: {why}. Its disk is missing votes or entries that it \
+            "this node is rejected: {reason}. Its disk is missing votes or entries that it \
              acknowledged, so it must never vote under this ID again. If this node is a copy, \
              leave the original running. Otherwise put the latest data directory back, or move \
              this one away and rejoin under a new ID, with a join token from `oarlock members add`"
         )
-    })
+    };
+    NodeRejectedError(message)
 }
 
 /// Waits for a permanent rejection and then stops the node.
@@ -182,12 +194,13 @@ pub fn explain_rejection(why: &str, has_data: bool) -> NodeRejectedError {
 /// A rejection can arrive long after startup, if the peer that has the evidence was unreachable.
 /// Raft is shut down immediately, because this node's votes and acknowledgements are unreliable.
 pub async fn stop_if_rejected(local: Arc<LocalNode>, raft: RaftHandle, stop: CancellationToken) {
-    let why = local.rejection.wait().await;
-    if is_removal(&why) {
-        tracing::warn!(why, "shutting down: this node was removed from the cluster");
+    let reason = local.rejection.wait().await;
+    if is_removal(&reason) {
+        tracing::warn!(why = reason, "shutting down: this node was removed from the cluster");
     } else {
-        tracing::error!(why, "shutting down: this node was rejected by its cluster");
+        tracing::error!(why = reason, "shutting down: this node was rejected by its cluster");
     }
+
     stop.cancel();
     if let Err(error) = raft.shutdown().await {
         tracing::warn!(%error, "Raft did not stop cleanly");
@@ -200,18 +213,29 @@ pub async fn stop_if_rejected(local: Arc<LocalNode>, raft: RaftHandle, stop: Can
 /// members were down. Both clusters would grant the same locks and fencing tokens, so the younger
 /// one stops. It keeps running if the bootstrap was forced, or if its `age` has reached 15 minutes.
 pub async fn stop_if_older_cluster_returns(local: Arc<LocalNode>, age: impl Fn() -> LeaseTime) {
-    let ForeignCluster { cluster_id, by } = local.foreign_cluster.wait_for_first().await;
-    let own = local.identity().unwrap_or_default();
-    let formed_by_itself = own.cluster_id & 1 == 0 && !own.invited;
-    if formed_by_itself && age() < YIELDING_AGE_MAX {
-        local.reject(&format!(
-            "{OLDER_CLUSTER}: node {by} of cluster {cluster_id:032x} is connecting to this node, \
-             whose cluster {:032x} was bootstrapped while the older cluster was down. Both would \
-             grant the same locks and fencing tokens. To keep the older cluster, empty the data \
-             directories of the newer one and join its hosts with join tokens from `oarlock \
-             members add`. To keep the newer cluster, stop the nodes of the older one and delete \
-             the file `rejected` in this node's data directory",
-            own.cluster_id
-        ));
+    let ForeignCluster { cluster_id, member_id } = local.foreign_cluster.wait_for_first().await;
+
+    // A forced bootstrap sets the lowest bit of the cluster id. A node that joined with a token
+    // took part in no bootstrap.
+    let identity = local.identity().unwrap_or_default();
+    let was_forced = identity.cluster_id & 1 == 1;
+    if was_forced || identity.invited {
+        return;
     }
+
+    // An established cluster never stops, or a test cluster with a wrong address could stop
+    // production.
+    if age() >= YIELDING_AGE_MAX {
+        return;
+    }
+
+    local.reject(&format!(
+        "{OLDER_CLUSTER}: node {member_id} of cluster {cluster_id:032x} is connecting to this \
+         node, whose cluster {:032x} was bootstrapped while the older cluster was down. Both would \
+         grant the same locks and fencing tokens. To keep the older cluster, empty the data \
+         directories of the newer one and join its hosts with join tokens from `oarlock members \
+         add`. To keep the newer cluster, stop the nodes of the older one and delete the file \
+         `rejected` in this node's data directory",
+        identity.cluster_id
+    ));
 }

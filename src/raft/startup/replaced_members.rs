@@ -14,41 +14,53 @@ use crate::transport::local_node::ACTUAL_NODE_ID;
 use crate::transport::wire::ProbeReply;
 
 /// Probes a configured member, or the member that has replaced it at its address.
-pub(crate) async fn probe(peers: &Peers, listed: NodeId) -> io::Result<ProbeReply> {
-    let error = match peers.probe(listed).await {
+pub(crate) async fn probe(peers: &Peers, listed_id: NodeId) -> io::Result<ProbeReply> {
+    let error = match peers.probe(listed_id).await {
+        Ok(reply) => return Ok(reply),
         Err(error) => error,
-        reply => return reply,
     };
-    let Some(other) = find(peers, listed, &error) else { return Err(error) };
+    let Some(replacement_id) = find(peers, listed_id, &error) else { return Err(error) };
+
     // A node without an identity is about to join a cluster, and takes no part in a bootstrap.
-    let reply = peers.probe(other).await?;
+    let reply = peers.probe(replacement_id).await?;
     if reply.identity.is_some() { Ok(reply) } else { Err(error) }
 }
 
-/// Returns the id of the node that responded at the address of the member `listed`, given the
-/// `error` of a request to that member. Registers the address for the returned id.
-pub(crate) fn find(peers: &Peers, listed: NodeId, error: &io::Error) -> Option<NodeId> {
-    let first_members = &peers.local.first_members;
-    let found = responder_id(error, listed).filter(|id| *id != peers.local.node_id)?;
-    if first_members.iter().any(|(id, _)| *id == found) {
+/// Returns the id of the node that has replaced the member `listed_id` at its address, if the
+/// `error` of a request to that member names one. Registers the address for the returned id.
+pub(crate) fn find(peers: &Peers, listed_id: NodeId, error: &io::Error) -> Option<NodeId> {
+    let responder_id = responder_id(error, listed_id)?;
+
+    // This node is no peer, and another listed member keeps the address that is listed for it.
+    let local = &peers.local;
+    if responder_id == local.node_id || local.configured_address(responder_id).is_some() {
         return None;
     }
-    let (_, address) = first_members.iter().find(|(id, _)| *id == listed)?;
-    let member = Member { peer_address: address.clone(), ..Member::default() };
-    peers.set_members([(found, &member)].into_iter());
-    Some(found)
+
+    let peer_address = local.configured_address(listed_id)?.to_owned();
+    let member = Member { peer_address, ..Member::default() };
+    peers.set_members([(responder_id, &member)].into_iter());
+    Some(responder_id)
 }
 
 /// Extracts the responder's id from a peer's rejection, or from a TLS error about the name in its
 /// certificate.
-fn responder_id(error: &io::Error, wanted: NodeId) -> Option<NodeId> {
-    let text = error.to_string();
-    if let Some((_, id)) = text.rsplit_once(ACTUAL_NODE_ID) {
+fn responder_id(error: &io::Error, expected_id: NodeId) -> Option<NodeId> {
+    let message = error.to_string();
+    if let Some((_, id)) = message.rsplit_once(ACTUAL_NODE_ID) {
         return id.parse().ok();
     }
-    let names = text.split("node-").skip(1);
-    let mut ids = names.filter_map(|name| name.split_once('.')?.0.parse().ok());
-    ids.find(|id| *id != wanted)
+
+    // A TLS error has both the expected and the presented name, as in `node-2.locks.oarlock`.
+    for name in message.split("node-").skip(1) {
+        if let Some((id, _)) = name.split_once('.')
+            && let Ok(id) = id.parse::<NodeId>()
+            && id != expected_id
+        {
+            return Some(id);
+        }
+    }
+    None
 }
 
 #[cfg(test)]

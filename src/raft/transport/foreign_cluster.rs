@@ -14,15 +14,15 @@ use crate::transport::wire::Hello;
 pub struct ForeignCluster {
     pub cluster_id: u128,
     /// The member that connected to this node or to another initial member.
-    pub by: NodeId,
+    pub member_id: NodeId,
 }
 
 impl ForeignCluster {
     /// Returns the sender's cluster, unless its log is empty and the cluster is not running yet.
     pub(super) fn of(hello: &Hello) -> Option<Self> {
-        let has_log = hello.mark.is_some_and(|mark| mark.last.is_some());
         let cluster_id = hello.cluster_id?;
-        has_log.then_some(Self { cluster_id, by: hello.from })
+        let has_log = hello.mark.is_some_and(|state| state.last.is_some());
+        has_log.then_some(Self { cluster_id, member_id: hello.from })
     }
 }
 
@@ -34,10 +34,12 @@ pub struct ForeignClusterSlot(watch::Sender<Option<ForeignCluster>>);
 impl ForeignClusterSlot {
     /// Records a foreign cluster, unless one is already recorded.
     pub fn note(&self, foreign: ForeignCluster) {
-        self.0.send_if_modified(|known| {
-            let is_first = known.is_none();
-            known.get_or_insert(foreign);
-            is_first
+        self.0.send_if_modified(|recorded| {
+            if recorded.is_some() {
+                return false;
+            }
+            *recorded = Some(foreign);
+            true
         });
     }
 

@@ -80,6 +80,12 @@ impl LocalNode {
         lock(&self.identity).clone()
     }
 
+    /// Returns the peer address that this node's configuration lists for an initial member.
+    pub(crate) fn configured_address(&self, id: NodeId) -> Option<&str> {
+        let (_, address) = self.first_members.iter().find(|(listed_id, _)| *listed_id == id)?;
+        Some(address)
+    }
+
     /// Checks an offered identity against the one that this node already has. Returns `None` if it
     /// has none.
     pub fn confirm(&self, offer: &Identity) -> Option<Result<(), String>> {
@@ -128,7 +134,7 @@ impl LocalNode {
     /// contacted it, encoded as an identity without members.
     pub(super) fn probe(&self) -> ProbeReply {
         let relayed = || {
-            let ForeignCluster { cluster_id, by: node_id } = self.foreign_cluster.first()?;
+            let ForeignCluster { cluster_id, member_id: node_id } = self.foreign_cluster.first()?;
             Some(Identity { cluster_id, node_id, joined: true, ..Identity::default() })
         };
         ProbeReply {

@@ -161,7 +161,7 @@ impl Node {
         // The timeout, in paused time, fails a test whose node would probe forever.
         tokio::time::timeout(Duration::from_mins(5), bootstrapped)
             .await
-            .expect("it is born or refuses")
+            .expect("the bootstrap succeeds or fails in time")
     }
 
     fn on_disk(&self) -> Option<Identity> {
@@ -181,7 +181,7 @@ async fn empty_nodes_bootstrap_one_cluster() {
     let network = Arc::new(Network::default());
     let [a, b, c] = [1, 2, 3].map(|id| Node::start(&network, id, members(1..=3)));
     let (one, two, three) = tokio::join!(a.bootstrapped(), b.bootstrapped(), c.bootstrapped());
-    let bootstrapped = [one, two, three].map(|bootstrapped| bootstrapped.expect("it is born"));
+    let bootstrapped = [one, two, three].map(|result| result.expect("a bootstrap"));
     let instances: BTreeSet<_> = bootstrapped.iter().map(Identity::instance_id).collect();
     assert_eq!(instances.len(), 3, "each has an instance of its own");
     assert!(!instances.contains(&0));
@@ -200,7 +200,7 @@ async fn empty_nodes_bootstrap_one_cluster() {
 async fn single_initial_member_bootstraps() {
     let network = Arc::new(Network::default());
     let node = Node::start(&network, 4, members([4]));
-    let bootstrapped = node.bootstrapped().await.expect("it is born");
+    let bootstrapped = node.bootstrapped().await.expect("a bootstrap");
     assert_eq!((bootstrapped.node_id, node.on_disk()), (4, Some(bootstrapped.clone())));
 }
 
@@ -210,7 +210,7 @@ async fn empty_node_exits_if_peer_runs_cluster() {
     let [a, b] = [1, 2].map(|id| Node::start(&network, id, members(1..=3)));
     let c = Node::start(&network, 3, members(1..=3));
     let bootstrapped = tokio::join!(a.bootstrapped(), b.bootstrapped(), c.bootstrapped());
-    join(&a, &bootstrapped.0.expect("it is born"));
+    join(&a, &bootstrapped.0.expect("a bootstrap"));
     // Node 3 loses its disk, and node 2 is down. The response of node 1 is sufficient.
     drop(b.kill());
     drop(c.kill());
@@ -225,7 +225,7 @@ async fn empty_node_exits_if_peer_runs_cluster() {
     let network = Arc::new(Network::default());
     let [a, b] = [1, 2].map(|id| Node::start(&network, id, members(1..=2)));
     let bootstrapped = tokio::join!(a.bootstrapped(), b.bootstrapped());
-    join(&b, &bootstrapped.1.expect("it is born"));
+    join(&b, &bootstrapped.1.expect("a bootstrap"));
     drop(a.kill());
     let emptied = Node::start(&network, 1, members(1..=2));
     let why = emptied.bootstrapped().await.expect_err("it must not mint").to_string();
@@ -287,7 +287,7 @@ async fn bootstrap_waits_for_all_initial_members() {
     assert_eq!((a.on_disk(), b.on_disk()), (None, None), "a majority is not enough");
     let c = Node::start(&network, 3, members(1..=3));
     let ((one, two), three) = tokio::join!(others, c.bootstrapped());
-    let ids = [one, two, three].map(|bootstrapped| bootstrapped.expect("it is born").cluster_id);
+    let ids = [one, two, three].map(|result| result.expect("a bootstrap").cluster_id);
     assert_eq!(ids, [ids[0]; 3]);
 }
 
@@ -298,7 +298,7 @@ async fn interrupted_bootstrap_resumes_with_same_identity() {
     // Node 1 crashes after node 2 has accepted. Identities are offered in the order of node ids.
     let first = tokio::select! {
         biased;
-        bootstrapped = b.bootstrapped() => bootstrapped.expect("it is born"),
+        bootstrapped = b.bootstrapped() => bootstrapped.expect("a bootstrap"),
         bootstrapped = a.bootstrapped() => panic!("node 3 never agreed: {bootstrapped:?}"),
     };
     assert_eq!((a.on_disk(), c.on_disk()), (None, None));
@@ -306,7 +306,7 @@ async fn interrupted_bootstrap_resumes_with_same_identity() {
     // Node 2 restarts, too. It has its identity and probes no peer.
     let b = Node::start_in(&network, 2, members(1..=3), b.kill());
     let (one, three) = tokio::join!(a.bootstrapped(), c.bootstrapped());
-    let (one, three) = (one.expect("it is born"), three.expect("it is born"));
+    let (one, three) = (one.expect("a bootstrap"), three.expect("a bootstrap"));
     for identity in [&one, &three] {
         assert_eq!(identity.cluster_id, first.cluster_id);
         assert_eq!(identity.members, first.members, "the instances stay");
@@ -336,7 +336,7 @@ async fn accepted_offer_cancels_pending_probe() {
     let (bootstrapped, offered) =
         tokio::join!(bootstrapped, peers.offer_identity(2, identity.clone()));
     offered.expect("it agrees");
-    let bootstrapped = bootstrapped.expect("it is born");
+    let bootstrapped = bootstrapped.expect("a bootstrap");
     assert_eq!((bootstrapped.cluster_id, bootstrapped.node_id), (identity.cluster_id, 2));
     drop(receiver);
 }
@@ -382,7 +382,7 @@ async fn foreign_cluster_prevents_bootstrap_unless_forced() {
         () = calls => {}
     }
     assert_eq!([&a, &b, &c].map(Node::on_disk), [None, None, None]);
-    let foreign = Some(ForeignCluster { cluster_id: OLDER, by: 4 });
+    let foreign = Some(ForeignCluster { cluster_id: OLDER, member_id: 4 });
     assert_eq!(
         [&a, &b, &c].map(|node| node.local.foreign_cluster.first()),
         [foreign; 3],
@@ -395,7 +395,7 @@ async fn foreign_cluster_prevents_bootstrap_unless_forced() {
     survivor(&network, 4, 3).handshake_with_all().await;
     let (one, two, three) =
         tokio::join!(a.bootstrapped_with(true), b.bootstrapped(), c.bootstrapped());
-    let ids = [one, two, three].map(|bootstrapped| bootstrapped.expect("it is born").cluster_id);
+    let ids = [one, two, three].map(|result| result.expect("a bootstrap").cluster_id);
     assert_eq!(ids, [ids[0]; 3]);
 }
 
@@ -406,12 +406,12 @@ async fn automatic_bootstrap_waits_for_foreign_cluster() {
     let began = clock::timer_now();
     let both = async { tokio::join!(a.bootstrapped(), b.bootstrapped()) };
     let (one, two) = both.await;
-    assert_eq!(one.expect("it is born").cluster_id, two.expect("it is born").cluster_id);
+    assert_eq!(one.expect("a bootstrap").cluster_id, two.expect("a bootstrap").cluster_id);
     let took = clock::timer_now() - began;
     assert!(took >= 2 * LEASE + FOREIGN_CLUSTER_WAIT && took < Duration::from_secs(4), "{took:?}");
 
     let (alone, began) = (Node::start(&network, 4, members([4])), clock::timer_now());
-    alone.bootstrapped_with(true).await.expect("it is born");
+    alone.bootstrapped_with(true).await.expect("a bootstrap");
     assert!(clock::timer_now() - began < LEASE, "a person asked for it");
 }
 
@@ -433,7 +433,7 @@ async fn bootstrap_retries_offer_same_identity() {
     let takes_long =
         move |offer| -> BoxFuture<_> { Box::pin(std::future::ready(takes_long(offer))) };
     assert!(b.handlers.bootstrap.set(Box::new(takes_long)).is_ok());
-    let bootstrapped = a.bootstrapped().await.expect("it is born");
+    let bootstrapped = a.bootstrapped().await.expect("a bootstrap");
     let offers = lock(&offers).clone();
     assert_eq!(offers.len(), 3);
     assert!(offers.iter().all(|offer| offer.cluster_id == bootstrapped.cluster_id), "{offers:?}");
@@ -455,7 +455,7 @@ async fn concurrent_offer_does_not_replace_identity() {
         peers.peers.offer_identity(2, first.clone()).await
     };
     let (bootstrapped, known) = tokio::join!(node.bootstrapped(), offers);
-    assert_eq!(bootstrapped.expect("it is born").cluster_id, first.cluster_id);
+    assert_eq!(bootstrapped.expect("a bootstrap").cluster_id, first.cluster_id);
     assert_eq!(known.map_err(|error| error.to_string()), Ok(()));
     assert_eq!(node.on_disk().map(|it| it.cluster_id), Some(first.cluster_id));
 }
