@@ -30,6 +30,12 @@ struct Conflict {
     is_diverged: bool,
 }
 
+impl Conflict {
+    fn is_recent(&self, now: Instant) -> bool {
+        now - self.last_seen < RETENTION
+    }
+}
+
 /// The peer processes that this node recently rejected as members, by member ID and process ID. The
 /// log, `oarlock doctor` and an alert report them, so that an operator stops them.
 #[derive(Default)]
@@ -38,7 +44,7 @@ pub(in crate::transport) struct Conflicts(Mutex<BTreeMap<(NodeId, u64), Conflict
 impl Conflicts {
     /// Records a process whose committed history differs from this node's.
     pub(in crate::transport) fn diverged(&self, peer: NodeId, process: u64) {
-        if self.note(peer, process, true) {
+        if self.record(peer, process, true) {
             tracing::error!(
                 peer,
                 "a process that claims to be node {peer} has committed other entries than this \
@@ -50,7 +56,7 @@ impl Conflicts {
 
     /// Records a process that contradicts the processes at the members' addresses.
     pub(in crate::transport) fn duplicate(&self, peer: NodeId, process: u64) {
-        if self.note(peer, process, false) {
+        if self.record(peer, process, false) {
             tracing::error!(
                 peer,
                 "a process that claims to be node {peer} keeps connecting, and is rejected. It \
@@ -60,26 +66,36 @@ impl Conflicts {
         }
     }
 
-    /// Returns true if the conflict has to be reported now.
-    fn note(&self, peer: NodeId, process: u64, is_diverged: bool) -> bool {
+    /// Records that a process was rejected. Returns true if the conflict has to be reported now.
+    fn record(&self, peer: NodeId, process: u64, is_diverged: bool) -> bool {
         let now = clock::timer_now();
         let mut conflicts = lock(&self.0);
-        conflicts.retain(|_, conflict| now - conflict.last_seen < RETENTION);
+
+        // Bound the table. The reported conflicts stay, because they keep the alert raised.
+        conflicts.retain(|_, conflict| conflict.is_recent(now));
         if conflicts.len() >= PROCESSES_MAX {
             conflicts.retain(|_, conflict| conflict.is_reported);
         }
         if conflicts.len() >= PROCESSES_MAX {
             return false;
         }
-        let new =
-            Conflict { first_seen: now, last_seen: now, is_reported: false, is_diverged: false };
-        let conflict = conflicts.entry((peer, process)).or_insert(new);
+
+        let conflict = conflicts.entry((peer, process)).or_insert(Conflict {
+            first_seen: now,
+            last_seen: now,
+            is_reported: false,
+            is_diverged: false,
+        });
         conflict.last_seen = now;
         conflict.is_diverged |= is_diverged;
+
+        // A node that has only restarted can look like a duplicate for a while.
         let is_certain = is_diverged || now - conflict.first_seen >= DUPLICATE_GRACE;
-        let is_due = is_certain && !conflict.is_reported;
-        conflict.is_reported |= is_due;
-        is_due
+        if !is_certain || conflict.is_reported {
+            return false;
+        }
+        conflict.is_reported = true;
+        true
     }
 
     /// Ends the conflict with a process, because both sides have accepted a new handshake.
@@ -93,20 +109,21 @@ impl Conflicts {
     /// Returns the processes of a member that were recently rejected for a diverged history.
     pub(super) fn diverged_processes(&self, peer: NodeId) -> Vec<u64> {
         let now = clock::timer_now();
-        let conflicts = lock(&self.0);
-        let of_peer = conflicts.range((peer, 0)..=(peer, u64::MAX));
-        let diverged = of_peer.filter(|(_, it)| it.is_diverged && now - it.last_seen < RETENTION);
-        diverged.map(|((_, process), _)| *process).collect()
+        lock(&self.0)
+            .range((peer, 0)..=(peer, u64::MAX))
+            .filter(|(_, conflict)| conflict.is_diverged && conflict.is_recent(now))
+            .map(|((_, process), _)| *process)
+            .collect()
     }
 
     /// Returns the members that have a reported conflict.
     pub(super) fn recent(&self) -> Vec<NodeId> {
         let now = clock::timer_now();
-        let conflicts = lock(&self.0);
-        let recent = conflicts
+        let members: BTreeSet<NodeId> = lock(&self.0)
             .iter()
-            .filter(|(_, conflict)| conflict.is_reported && now - conflict.last_seen < RETENTION);
-        let members: BTreeSet<NodeId> = recent.map(|((peer, _), _)| *peer).collect();
+            .filter(|(_, conflict)| conflict.is_reported && conflict.is_recent(now))
+            .map(|((peer, _), _)| *peer)
+            .collect();
         members.into_iter().collect()
     }
 }

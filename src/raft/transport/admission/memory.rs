@@ -49,14 +49,20 @@ impl PeerMemory {
     pub(in crate::transport) fn acknowledged(&self, peer: NodeId, ack: AppendAck) {
         let mut peers = lock(&self.0);
         let peer = peers.entry(peer).or_default();
+
+        // A later leader may truncate the entries that are not committed yet.
         peer.raise(DurableMark { vote: Some(ack.vote), entry: ack.last.min(ack.committed) });
+
         // An append that probes for the common prefix of both logs names an older entry.
         peer.last = peer.last.max(ack.last);
     }
 
     /// Returns the bound for a peer. `committed` is this node's commit position.
-    pub(super) fn of(&self, peer: NodeId, committed: Option<LogId>) -> DurableMark {
-        lock(&self.0).get(&peer).map(|peer| peer.bound(committed)).unwrap_or_default()
+    pub(super) fn lower_bound(&self, peer: NodeId, committed: Option<LogId>) -> DurableMark {
+        match lock(&self.0).get(&peer) {
+            Some(peer) => peer.lower_bound(committed),
+            None => DurableMark::default(),
+        }
     }
 
     /// Fails if the hello of a new process shows less than earlier processes acknowledged.
@@ -72,7 +78,7 @@ impl PeerMemory {
         let mut peers = lock(&self.0);
         let peer = peers.entry(id).or_default();
         if peer.checked_process != Some(state.process) {
-            rule::check_not_behind(id, peer.bound(committed), state.vote, state.last)?;
+            rule::check_not_behind(id, peer.lower_bound(committed), state.vote, state.last)?;
             peer.checked_process = Some(state.process);
         }
         Ok(())
@@ -87,15 +93,19 @@ impl Peer {
         self.durable.entry = self.durable.entry.max(mark.entry);
     }
 
-    /// The last acknowledged entry counts only if its own leader committed it. Otherwise a later
-    /// leader may have truncated it, and the peer would be right not to have it.
-    fn bound(&self, committed: Option<LogId>) -> DurableMark {
-        let is_committed = |entry: &LogId| {
-            committed.is_some_and(|it| {
-                it.committed_leader_id() == entry.committed_leader_id() && it.index >= entry.index
-            })
-        };
-        let entry = self.durable.entry.max(self.last.filter(is_committed));
-        DurableMark { entry, ..self.durable }
+    /// Returns the state that the peer must still have. `committed` is this node's commit position.
+    fn lower_bound(&self, committed: Option<LogId>) -> DurableMark {
+        let mut bound = self.durable;
+
+        // The last acknowledged entry counts only if its own leader committed it. Otherwise a later
+        // leader may have truncated it, and the peer would be right not to have it.
+        if let Some(last) = self.last
+            && let Some(committed) = committed
+            && committed.committed_leader_id() == last.committed_leader_id()
+            && committed.index >= last.index
+        {
+            bound.entry = bound.entry.max(Some(last));
+        }
+        bound
     }
 }

@@ -118,6 +118,7 @@ impl OwnDisk for DurableState {
 /// The state that a node tracks about the processes and disks of the members, itself included.
 #[derive(Default)]
 pub struct Admission {
+    /// This node's incarnations and disk. Not set until startup has opened the log.
     own: OnceLock<(IncarnationLog, Box<dyn OwnDisk>)>,
     /// The latest incarnation of each member according to the replicated state.
     recorded: Mutex<BTreeMap<NodeId, Incarnation>>,
@@ -141,13 +142,17 @@ impl Admission {
 
     /// Returns the incarnation of this process.
     pub(super) fn incarnation(&self) -> Incarnation {
-        self.own.get().map(|(incarnations, _)| incarnations.current()).unwrap_or_default()
+        match self.own.get() {
+            Some((incarnations, _)) => incarnations.current(),
+            None => Incarnation::default(),
+        }
     }
 
     /// Returns this node's synced vote and committed entry.
     pub(crate) fn durable_mark(&self) -> DurableMark {
-        let disk = self.own.get().map(|(_, disk)| disk.durable()).unwrap_or_default();
-        DurableMark { vote: disk.vote, entry: disk.committed }
+        let Some((_, disk)) = self.own.get() else { return DurableMark::default() };
+        let durable = disk.durable();
+        DurableMark { vote: durable.vote, entry: durable.committed }
     }
 
     /// Stores the incarnations in the replicated state, and disconnects the processes that they
@@ -161,10 +166,14 @@ impl Admission {
         lock(&self.recorded).get(&member).copied()
     }
 
-    /// Returns the incarnations that the leader `own` has to record in the replicated state.
-    pub(crate) fn incarnations_to_record(&self, own: NodeId) -> Vec<(NodeId, Incarnation)> {
+    /// Returns the incarnations that this node, as the leader, has to record in the replicated
+    /// state.
+    pub(crate) fn incarnations_to_record(&self, own_id: NodeId) -> Vec<(NodeId, Incarnation)> {
         let mut incarnations = self.processes.confirmed();
-        incarnations.push((own, self.incarnation()));
+        incarnations.push((own_id, self.incarnation()));
+
+        // An incarnation has no number if the peer sends no reports, or if its disk was full at
+        // startup. It then has no place in the member's history.
         incarnations.retain(|(member, incarnation)| {
             incarnation.number > 0 && self.recorded(*member) != Some(*incarnation)
         });
@@ -174,53 +183,58 @@ impl Admission {
     /// Returns the incarnations that this node has recorded or is connected to.
     pub(super) fn known_incarnations(&self) -> Vec<(NodeId, Incarnation)> {
         let mut incarnations = self.processes.confirmed();
-        incarnations.extend(
-            lock(&self.recorded).iter().map(|(member, incarnation)| (*member, *incarnation)),
-        );
+        for (member, incarnation) in &*lock(&self.recorded) {
+            incarnations.push((*member, *incarnation));
+        }
         incarnations
     }
 
     /// Builds the report for a peer.
-    pub(super) fn report(&self, to: NodeId) -> PeerReport {
-        let durable = self.durable_mark();
-        let yours = self.memory.of(to, durable.entry);
+    pub(super) fn report(&self, peer: NodeId) -> PeerReport {
+        let own_mark = self.durable_mark();
+        let peer_mark = self.memory.lower_bound(peer, own_mark.entry);
         PeerReport {
             incarnation: self.incarnation(),
-            durable,
-            yours,
-            your_incarnation: self.recorded(to),
+            durable: own_mark,
+            yours: peer_mark,
+            your_incarnation: self.recorded(peer),
         }
     }
 
-    /// Compares a peer's report with the disk of this node, whose id is `own`.
+    /// Compares a peer's report with the disk of this node.
     pub(super) fn check_report(
         &self,
-        own: NodeId,
+        own_id: NodeId,
         report: &PeerReport,
     ) -> Result<(), Contradiction> {
+        // A node that has not opened its log yet has nothing to compare.
         let Some((incarnations, disk)) = self.own.get() else { return Ok(()) };
-        rule::check_report(own, incarnations, self.recorded(own), disk.as_ref(), report)
+        rule::check_report(own_id, incarnations, self.recorded(own_id), disk.as_ref(), report)
     }
 
     /// Like [`Self::check_report`], but also considers earlier handshakes with the member `peer`.
-    ///
-    /// A divergence ends when a later report refutes it, so that a false alarm does not last. It
-    /// does not end because the log was purged since. The report of a member with another history
-    /// can also look as if this node had been reverted, so that member cannot make this node exit.
     pub(super) fn check_peer(
         &self,
-        own: NodeId,
+        own_id: NodeId,
         peer: NodeId,
         report: &PeerReport,
     ) -> Result<(), Contradiction> {
-        let diverged = self.conflicts.diverged_processes(peer);
-        if let Err(contradiction) = self.check_report(own, report) {
-            return Err(if diverged.is_empty() { contradiction } else { Contradiction::Diverged });
+        let diverged_processes = self.conflicts.diverged_processes(peer);
+
+        // The report of a member with another history can look as if this node had been reverted.
+        // That member must not make this node exit.
+        match self.check_report(own_id, report) {
+            Ok(()) => {}
+            Err(contradiction) if diverged_processes.is_empty() => return Err(contradiction),
+            Err(_) => return Err(Contradiction::Diverged),
         }
 
-        let Some((_, disk)) = self.own.get() else { return Ok(()) };
-        let has_diverged = diverged.contains(&report.incarnation.process);
-        if has_diverged && rule::is_inconclusive(disk.as_ref(), report) {
+        // A divergence ends when a later report refutes it, so that a false alarm does not last. It
+        // does not end because the evidence was purged from the log.
+        if let Some((_, disk)) = self.own.get()
+            && diverged_processes.contains(&report.incarnation.process)
+            && rule::is_inconclusive(disk.as_ref(), report)
+        {
             return Err(Contradiction::Diverged);
         }
         Ok(())

@@ -57,24 +57,26 @@ pub(in crate::transport) struct ConnectionGuard {
 impl ConnectionGuard {
     /// Records that the peer has accepted this node.
     pub(in crate::transport) fn confirm(&self) {
-        let mut state = lock(&self.processes.0);
-        if let Some(admitted) = self.admitted(&mut state) {
+        let mut table = lock(&self.processes.0);
+        if let Some(admitted) = self.admitted(&mut table) {
             admitted.is_confirmed = true;
         }
     }
 
-    fn admitted<'a>(&self, state: &'a mut ProcessTable) -> Option<&'a mut AdmittedProcess> {
-        if self.displaced.is_cancelled() { None } else { state.admitted.get_mut(&self.peer) }
+    /// Returns the table's entry for this connection's process. After the process was displaced,
+    /// the member's entry belongs to its successor.
+    fn admitted<'a>(&self, table: &'a mut ProcessTable) -> Option<&'a mut AdmittedProcess> {
+        if self.displaced.is_cancelled() { None } else { table.admitted.get_mut(&self.peer) }
     }
 }
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        let mut state = lock(&self.processes.0);
-        if let Some(admitted) = self.admitted(&mut state) {
+        let mut table = lock(&self.processes.0);
+        if let Some(admitted) = self.admitted(&mut table) {
             admitted.connections -= 1;
             if admitted.connections == 0 {
-                state.admitted.remove(&self.peer);
+                table.admitted.remove(&self.peer);
             }
         }
     }
@@ -92,8 +94,8 @@ impl Processes {
     /// Records the process that answered at a member's address. A welcome carries no incarnation
     /// number (zero), so it does not overwrite the number from an earlier report.
     pub(in crate::transport) fn set_incumbent(&self, peer: NodeId, incarnation: Incarnation) {
-        let mut state = lock(&self.0);
-        let incumbent = state.incumbents.entry(peer).or_insert(incarnation);
+        let mut table = lock(&self.0);
+        let incumbent = table.incumbents.entry(peer).or_insert(incarnation);
         if incumbent.process != incarnation.process || incarnation.number > 0 {
             *incumbent = incarnation;
         }
@@ -105,33 +107,32 @@ impl Processes {
     }
 
     pub(in crate::transport) fn is_incumbent(&self, peer: NodeId, process: u64) -> bool {
-        lock(&self.0)
-            .incumbents
-            .get(&peer)
-            .is_some_and(|incarnation| incarnation.process == process)
+        let table = lock(&self.0);
+        table.incumbents.get(&peer).is_some_and(|incumbent| incumbent.process == process)
     }
 
     /// Admits a connection of a process, or returns `None` if the process is a duplicate.
     ///
-    /// `known` has the incarnations that the process knows, and `own` is this node's.
+    /// `known_incarnations` are those that the process knows, and `own` is this node's.
     pub(in crate::transport) async fn admit(
         self: &Arc<Self>,
         peer: NodeId,
         incarnation: Incarnation,
-        known: &[(NodeId, Incarnation)],
+        known_incarnations: &[(NodeId, Incarnation)],
         own: (NodeId, Incarnation),
     ) -> Option<ConnectionGuard> {
+        // A peer that has restarted looks like a duplicate until its address was redialed.
         let deadline = clock::timer_now() + REDIAL_WAIT;
         loop {
-            if let Some(displaced) = self.try_admit(peer, incarnation, known, own) {
-                let processes = Arc::clone(self);
+            if let Some(displaced) = self.try_admit(peer, incarnation, known_incarnations, own) {
                 return Some(ConnectionGuard {
-                    processes,
+                    processes: Arc::clone(self),
                     peer,
                     process: incarnation.process,
                     displaced,
                 });
             }
+
             if clock::timer_now() >= deadline {
                 return None;
             }
@@ -139,30 +140,37 @@ impl Processes {
         }
     }
 
+    /// Counts a connection of the process if it may act as the member now. Returns the token that
+    /// is cancelled when the process is displaced.
     fn try_admit(
         &self,
         peer: NodeId,
         incarnation: Incarnation,
-        known: &[(NodeId, Incarnation)],
+        known_incarnations: &[(NodeId, Incarnation)],
         own: (NodeId, Incarnation),
     ) -> Option<CancellationToken> {
-        let mut state = lock(&self.0);
-        let mut answering = state.incumbents.clone();
-        answering.extend([own]);
-        if !rule::may_act(peer, incarnation, known, &answering) {
+        let mut table = lock(&self.0);
+
+        // This node does not dial itself, but it is the incumbent at its own address.
+        let mut incumbents = table.incumbents.clone();
+        incumbents.extend([own]);
+        if !rule::may_act(peer, incarnation, known_incarnations, &incumbents) {
             return None;
         }
-        if let Some(other) = state.admitted.get(&peer)
-            && other.incarnation.process != incarnation.process
+
+        // Only the incumbent displaces an admitted process. Of two processes that are both not at
+        // the member's address, the first one stays.
+        if let Some(rival) = table.admitted.get(&peer)
+            && rival.incarnation.process != incarnation.process
         {
-            // Of two processes that are both not at the member's address, the first one stays.
-            if !answering.contains_key(&peer) {
+            if !incumbents.contains_key(&peer) {
                 return None;
             }
-            other.displaced.cancel();
-            state.admitted.remove(&peer);
+            rival.displaced.cancel();
+            table.admitted.remove(&peer);
         }
-        let admitted = state.admitted.entry(peer).or_insert_with(|| AdmittedProcess {
+
+        let admitted = table.admitted.entry(peer).or_insert_with(|| AdmittedProcess {
             incarnation,
             connections: 0,
             is_confirmed: false,
@@ -175,9 +183,8 @@ impl Processes {
     /// Closes the connections of each process that a recorded incarnation supersedes.
     pub(super) fn disconnect_superseded(&self, recorded: &BTreeMap<NodeId, Incarnation>) {
         lock(&self.0).admitted.retain(|peer, admitted| {
-            if recorded
-                .get(peer)
-                .is_some_and(|incarnation| rule::supersedes(*incarnation, admitted.incarnation))
+            if let Some(latest) = recorded.get(peer)
+                && rule::supersedes(*latest, admitted.incarnation)
             {
                 admitted.displaced.cancel();
             }
@@ -187,9 +194,12 @@ impl Processes {
 
     /// Returns the incarnation of each process with which both sides completed the handshake.
     pub(super) fn confirmed(&self) -> Vec<(NodeId, Incarnation)> {
-        let state = lock(&self.0);
-        let confirmed = state.admitted.iter().filter(|(_, admitted)| admitted.is_confirmed);
-        confirmed.map(|(peer, admitted)| (*peer, admitted.incarnation)).collect()
+        lock(&self.0)
+            .admitted
+            .iter()
+            .filter(|(_, admitted)| admitted.is_confirmed)
+            .map(|(peer, admitted)| (*peer, admitted.incarnation))
+            .collect()
     }
 }
 
@@ -235,10 +245,10 @@ mod tests {
             processes.set_incumbent(2, incarnation(0, 21));
         };
         let (new, ()) = tokio::join!(admit(&processes, incarnation(2, 21)), redial);
-        let new = new.expect("it is the incumbent now");
+        let new = new.expect("the new process is the incumbent");
         displaced(Some(&old)).await;
         drop(old);
-        assert_eq!(processes.confirmed(), [], "it may still find out that it is a copy");
+        assert_eq!(processes.confirmed(), [], "the new process may still be a copy");
         new.confirm();
         assert_eq!(processes.confirmed(), [(2, incarnation(2, 21))]);
     }

@@ -20,53 +20,71 @@ pub(in crate::transport) enum Contradiction {
     RolledBack(String),
 }
 
-/// Compares a peer's report with the incarnations and the disk of the node `own`. `recorded` is
+/// Compares a peer's report with the incarnations and the disk of the node `own_id`. `recorded` is
 /// the node's latest incarnation according to its own replicated state.
 ///
 /// A durable mark only grows, so a report that was delayed can never accuse a healthy node.
 pub(super) fn check_report(
-    own: NodeId,
+    own_id: NodeId,
     incarnations: &IncarnationLog,
     recorded: Option<Incarnation>,
     disk: &dyn OwnDisk,
     report: &PeerReport,
 ) -> Result<(), Contradiction> {
     let durable = disk.durable();
-    if let Some(theirs) = report.durable.entry {
-        let mut ours = disk.committed_near(theirs.index).into_iter().chain(durable.committed);
-        if !ours.all(|ours| fit_one_log(ours, theirs)) {
-            return Err(Contradiction::Diverged);
+
+    // Check the history first. If it differs, the rest of the report proves nothing.
+    if let Some(peer_entry) = report.durable.entry {
+        let nearby_entries = disk.committed_near(peer_entry.index);
+        for own_entry in nearby_entries.into_iter().chain(durable.committed) {
+            if !fit_one_log(own_entry, peer_entry) {
+                return Err(Contradiction::Diverged);
+            }
         }
     }
-    let foreign = report.your_incarnation.filter(|theirs| !incarnations.contains(*theirs));
+
+    // A process that the peer has recorded as this member, but that never ran on this disk.
+    let foreign_incarnation =
+        report.your_incarnation.filter(|incarnation| !incarnations.contains(*incarnation));
+
     // Log ids are equal if both sides have elected the same leader in the same term. But one
     // history records the incarnations of a member in order, each descending from the one before.
-    if foreign.zip(recorded).is_some_and(|(theirs, ours)| ours.number >= theirs.number) {
+    if let Some(foreign) = foreign_incarnation
+        && let Some(recorded) = recorded
+        && recorded.number >= foreign.number
+    {
         return Err(Contradiction::Diverged);
     }
-    check_not_behind(own, report.yours, durable.vote, durable.last)
-        .map_err(Contradiction::RolledBack)?;
-    foreign.map_or(Ok(()), |incarnation| {
-        Err(Contradiction::RolledBack(format!(
-            "{WENT_BACK}, or it is a copy: another process has since run as node {own} (start \
+
+    // The history is shared, so this disk must have everything that the peer remembers of it.
+    if let Err(reason) = check_not_behind(own_id, report.yours, durable.vote, durable.last) {
+        return Err(Contradiction::RolledBack(reason));
+    }
+    if let Some(foreign) = foreign_incarnation {
+        return Err(Contradiction::RolledBack(format!(
+            "{WENT_BACK}, or it is a copy: another process has since run as node {own_id} (start \
              number {} of its data directory)",
-            incarnation.number
-        )))
-    })
+            foreign.number
+        )));
+    }
+    Ok(())
 }
 
 /// Returns whether this node has the longer history, but has purged the entries that would show
 /// whether the peer's last committed entry is part of it.
 pub(super) fn is_inconclusive(disk: &dyn OwnDisk, report: &PeerReport) -> bool {
-    let (Some(ours), Some(theirs)) = (disk.durable().committed, report.durable.entry) else {
-        return false;
-    };
+    // An empty history is part of every other one.
+    let Some(own_entry) = disk.durable().committed else { return false };
+    let Some(peer_entry) = report.durable.entry else { return false };
+
     // The peer can look up this node's position, and sends its own verdict.
-    if ours.index < theirs.index {
+    if own_entry.index < peer_entry.index {
         return false;
     }
-    let mut known = disk.committed_near(theirs.index).into_iter().chain([ours]);
-    !known.any(|known| known.committed_leader_id() == theirs.committed_leader_id())
+
+    // A leader writes only one log, so any committed entry of the same leader settles the question.
+    let mut own_entries = disk.committed_near(peer_entry.index).into_iter().chain([own_entry]);
+    !own_entries.any(|entry| entry.committed_leader_id() == peer_entry.committed_leader_id())
 }
 
 /// Returns whether one log can contain both entries: each index has one entry, and leader ids never
@@ -82,51 +100,67 @@ fn fit_one_log(a: LogId, b: LogId) -> bool {
     earlier.committed_leader_id() <= later.committed_leader_id()
 }
 
-/// Fails if `node`, whose disk has `vote` and ends at `last`, lacks something that it `had`.
+/// Fails if `node`, whose disk has `vote` and ends at `last`, lacks something that it has
+/// `acknowledged`.
 pub(super) fn check_not_behind(
     node: NodeId,
-    had: DurableMark,
+    acknowledged: DurableMark,
     vote: Option<Vote>,
     last: Option<LogId>,
 ) -> Result<(), String> {
-    let is_behind = vote < had.vote || last < had.entry;
+    let is_behind = vote < acknowledged.vote || last < acknowledged.entry;
     if !is_behind {
         return Ok(());
     }
-    let describe = |vote: Option<Vote>, entry: Option<LogId>| {
-        let vote = vote.map_or("no vote".to_owned(), |vote| format!("vote {vote}"));
-        let entry = entry.map_or("no entry".to_owned(), |entry| format!("entry {entry}"));
-        format!("{vote} and {entry}")
-    };
+
     Err(format!(
         "{WENT_BACK}, or it is a copy: node {node} had acknowledged {}, but now has {}",
-        describe(had.vote, had.entry),
-        describe(vote, last)
+        describe_disk(acknowledged.vote, acknowledged.entry),
+        describe_disk(vote, last)
     ))
+}
+
+fn describe_disk(vote: Option<Vote>, entry: Option<LogId>) -> String {
+    let vote = match vote {
+        Some(vote) => format!("vote {vote}"),
+        None => "no vote".to_owned(),
+    };
+    let entry = match entry {
+        Some(entry) => format!("entry {entry}"),
+        None => "no entry".to_owned(),
+    };
+    format!("{vote} and {entry}")
 }
 
 /// Returns whether a process may act as `peer`.
 ///
-/// `answering` has the process that answers at each member's address, this node included. If the
-/// address of `peer` is silent, the member may have moved, so a process from elsewhere is accepted.
-/// It could also be one of several clones that have formed a cluster. In that case the incarnations
-/// that it knows (`known`) supersede a process that is still answering.
+/// `known_incarnations` are those that the process has recorded or is connected to. `incumbents`
+/// has the process that answers at each member's address, this node included.
 pub(super) fn may_act(
     peer: NodeId,
     incarnation: Incarnation,
-    known: &[(NodeId, Incarnation)],
-    answering: &BTreeMap<NodeId, Incarnation>,
+    known_incarnations: &[(NodeId, Incarnation)],
+    incumbents: &BTreeMap<NodeId, Incarnation>,
 ) -> bool {
-    if let Some(incumbent) = answering.get(&peer) {
+    if let Some(incumbent) = incumbents.get(&peer) {
         return incumbent.process == incarnation.process;
     }
-    !known.iter().any(|(member, incarnation)| {
-        answering.get(member).is_some_and(|incumbent| supersedes(*incarnation, *incumbent))
-    })
+
+    // The address of `peer` is silent. The member may have moved, so a process from elsewhere is
+    // accepted. It could also be one of several clones that have formed a cluster. In that case, it
+    // knows an incarnation that supersedes a process that is still answering.
+    for (member, known) in known_incarnations {
+        if let Some(incumbent) = incumbents.get(member)
+            && supersedes(*known, *incumbent)
+        {
+            return false;
+        }
+    }
+    true
 }
 
-/// Returns whether `start` is a later incarnation than `other`, or a sibling that was started from
-/// a copy of the same directory. False if the number of `other` is unknown.
+/// Returns whether `incarnation` is later than `other`, or a sibling that was started from a copy
+/// of the same directory. False if the number of `other` is unknown.
 pub(super) fn supersedes(incarnation: Incarnation, other: Incarnation) -> bool {
     other.number > 0 && incarnation.number >= other.number && incarnation.process != other.process
 }
