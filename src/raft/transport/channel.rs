@@ -468,7 +468,7 @@ impl RemoteEnd {
             }
         };
         let instance_id = lock(&self.location).instance_id;
-        if let Err(why) = local.check(&welcome, self.to, instance_id, self.purpose) {
+        if let Err(why) = local.check_welcome(&welcome, self.to, instance_id, self.purpose) {
             return Ok(Err(why));
         }
         self.attempts_since_welcome.store(0, Ordering::Relaxed);
@@ -502,7 +502,7 @@ impl RemoteEnd {
         );
         if self.purpose == Purpose::Control {
             let address = lock(&self.location).address.clone();
-            self.local.missed(self.to, &address, why);
+            self.local.note_failure(self.to, &address, why);
         } else if failures == FAILURES_LOGGED && !self.local.reachability.is_missing(self.to) {
             let peer = self.to;
             tracing::warn!(

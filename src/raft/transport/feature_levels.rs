@@ -41,18 +41,19 @@ pub(crate) const LEVEL_NOT_RAISED: &str = "a member is unreachable, runs an olde
      `behaviour_level_max`";
 
 /// Extracts the highest supported level from an announced number.
-pub(super) fn known(announced: u16) -> u16 {
+pub(super) fn supported_level(announced: u16) -> u16 {
     announced & 0xff
 }
 
-/// Extracts the pinned level from an announced number.
-fn pin(announced: u16) -> Option<u16> {
-    Some(announced >> 8).filter(|level| *level > 0)
+/// Extracts the pinned level from an announced number. A high byte of zero means no pin.
+fn pinned_level(announced: u16) -> Option<u16> {
+    let level = announced >> 8;
+    (level > 0).then_some(level)
 }
 
 /// Returns the highest level that a node both supports and permits.
-fn allowed(announced: u16) -> u16 {
-    known(announced).min(pin(announced).unwrap_or(u16::MAX))
+fn allowed_level(announced: u16) -> u16 {
+    supported_level(announced).min(pinned_level(announced).unwrap_or(u16::MAX))
 }
 
 /// The feature levels that this node and its peers announced, and the level of the log.
@@ -61,6 +62,7 @@ pub struct FeatureLevels {
     own: AtomicU16,
     /// The highest level of any entry that this node has applied.
     in_use: AtomicU16,
+    /// The number that each peer announced in its latest handshake.
     announced: Mutex<BTreeMap<NodeId, u16>>,
 }
 
@@ -80,13 +82,16 @@ impl FeatureLevels {
 
     /// Pins the log at or below `level`; 0 means no pin. Call it before the first handshake.
     pub fn pin_at(&self, level: u8) {
-        self.own.store(known(self.own()) | (u16::from(level) << 8), Ordering::Release);
+        let announced = supported_level(self.own()) | (u16::from(level) << 8);
+        self.own.store(announced, Ordering::Release);
     }
 
     /// Returns the level that the log will reach once all members run this release, given the pins
     /// that were announced so far.
     pub(crate) fn target(&self) -> u16 {
-        lock(&self.announced).values().filter_map(|it| pin(*it)).fold(allowed(self.own()), u16::min)
+        let announced = lock(&self.announced);
+        let pins = announced.values().copied().filter_map(pinned_level);
+        pins.fold(allowed_level(self.own()), u16::min)
     }
 
     /// Returns the level of the log, and the members that pin it. `node_id` is this node.
@@ -95,17 +100,22 @@ impl FeatureLevels {
         node_id: NodeId,
         members: impl Iterator<Item = NodeId>,
     ) -> LevelStatus {
-        let known = known(self.own());
+        let own_level = supported_level(self.own());
         let announced = lock(&self.announced);
-        let held_by = members.filter_map(|id| {
-            let number = if id == node_id { self.own() } else { *announced.get(&id)? };
-            Some((id, pin(number).filter(|level| *level < known)?))
-        });
-        LevelStatus {
-            in_use: self.in_use.load(Ordering::Acquire),
-            known,
-            held_by: held_by.collect(),
+
+        let mut pins = Vec::new();
+        for id in members {
+            // A peer that has not connected since this process started has announced nothing.
+            let number = if id == node_id { Some(self.own()) } else { announced.get(&id).copied() };
+
+            // A pin at or above the level of this release holds nothing back.
+            if let Some(pin) = number.and_then(pinned_level)
+                && pin < own_level
+            {
+                pins.push((id, pin));
+            }
         }
+        LevelStatus { in_use: self.in_use(), known: own_level, held_by: pins }
     }
 
     /// Makes this node announce an older level, for upgrade tests.
@@ -125,14 +135,14 @@ impl FeatureLevels {
 
     /// Records a peer's announcement. It replaces the previous one, because the peer may have been
     /// downgraded.
-    pub(super) fn announced(&self, by: NodeId, level: u16) {
-        lock(&self.announced).insert(by, level);
+    pub(super) fn announced(&self, peer: NodeId, number: u16) {
+        lock(&self.announced).insert(peer, number);
     }
 
     /// Returns the highest level that a peer supports, or `None` if it has not connected since this
     /// process started.
     pub(super) fn of(&self, peer: NodeId) -> Option<u16> {
-        lock(&self.announced).get(&peer).copied().map(known)
+        lock(&self.announced).get(&peer).copied().map(supported_level)
     }
 
     pub(super) fn forget(&self, removed: &BTreeSet<NodeId>) {
@@ -141,8 +151,8 @@ impl FeatureLevels {
 
     /// Fails if a node that announces this number cannot apply the log of this cluster.
     pub(super) fn check(&self, node_id: NodeId, announced: u16) -> Result<(), String> {
-        let level = known(announced);
-        let in_use = self.in_use.load(Ordering::Acquire);
+        let level = supported_level(announced);
+        let in_use = self.in_use();
         if level >= in_use {
             return Ok(());
         }
@@ -154,18 +164,28 @@ impl FeatureLevels {
 
     /// Returns the level at which the leader may write.
     ///
-    /// `others` returns the other members, or `None` if any of them is unresponsive. It is called
-    /// only if this node permits a higher level than the log has.
-    pub fn to_write(&self, others: impl FnOnce() -> Option<Vec<NodeId>>) -> u16 {
-        let own = allowed(self.own());
-        let in_use = self.in_use.load(Ordering::Acquire);
-        if own <= in_use {
+    /// `other_members` returns the other members, or `None` if any of them is unresponsive. It is
+    /// called only if this node permits a higher level than the log has.
+    pub fn to_write(&self, other_members: impl FnOnce() -> Option<Vec<NodeId>>) -> u16 {
+        let own_level = allowed_level(self.own());
+        let in_use = self.in_use();
+        if own_level <= in_use {
             return in_use;
         }
-        let Some(others) = others() else { return in_use };
+
+        // An unresponsive member may return with an older release.
+        let Some(other_members) = other_members() else { return in_use };
+
         let announced = lock(&self.announced);
-        let levels = others.iter().map(|id| announced.get(id).copied().map_or(FIRST, allowed));
-        levels.fold(own, u16::min).max(in_use)
+        let mut common_level = own_level;
+        for id in other_members {
+            // A member that has announced nothing may run any release.
+            let member_level = announced.get(&id).copied().map_or(FIRST, allowed_level);
+            common_level = common_level.min(member_level);
+        }
+
+        // The level never decreases, not even for a pin.
+        common_level.max(in_use)
     }
 }
 
@@ -188,9 +208,9 @@ mod tests {
         let written = |levels: &FeatureLevels| levels.to_write(|| Some(vec![2, 3]));
         assert_eq!(written(&of_three(3, Some(3))), 3);
         let without_3 = of_three(3, Some(3)).to_write(|| None);
-        assert_eq!(without_3, 1, "who is away may come back with an older build");
+        assert_eq!(without_3, 1, "an unresponsive member may return with an older release");
         assert_eq!(written(&of_three(3, Some(2))), 2, "no further than the oldest");
-        assert_eq!(written(&of_three(3, None)), 1, "one was not heard yet");
+        assert_eq!(written(&of_three(3, None)), 1, "node 3 has announced nothing");
         assert_eq!(written(&of_three(9, Some(9))), 3, "no further than this build");
         let alone = FeatureLevels::default();
         alone.pretend(2);
@@ -199,7 +219,7 @@ mod tests {
         assert_eq!(of_three(3, Some(1)).to_write(|| Some(vec![2])), 3);
         let again = of_three(3, Some(3));
         again.announced(3, 1);
-        assert_eq!(written(&again), 1, "it came back with an older build in time");
+        assert_eq!(written(&again), 1, "node 3 was downgraded before the level rose");
     }
 
     /// Returns the number that a node of level 3 announces with this pin.
@@ -219,7 +239,7 @@ mod tests {
         assert_eq!((written(&other), other.target(), other.of(3)), (2, 2, Some(3)));
         assert_eq!(other.status(1, 1..=3).held_by, [(3, 2)]);
         other.announced(3, pinned(0));
-        assert_eq!(written(&other), 3, "it came back without the setting");
+        assert_eq!(written(&other), 3, "node 3 restarted without the pin");
         assert_eq!(written(&of_three(3, Some(pinned(9)))), 3, "the setting raises nothing");
         own.applied(3);
         assert_eq!(written(&own), 3, "nor does it lower the level");
@@ -235,7 +255,7 @@ mod tests {
         levels.announced(3, 1);
         assert_eq!(levels.to_write(|| None), 3);
         assert_eq!(levels.check(2, 3), Ok(()));
-        let why = levels.check(3, 1).expect_err("it is too old");
+        let why = levels.check(3, 1).expect_err("node 3 is too old");
         assert!(why.contains("up to 1") && why.contains("is at level 3"), "{why}");
         levels.forget(&[2].into());
         assert_eq!(levels.to_write(|| Some(vec![2])), 3, "what is in the log stays");

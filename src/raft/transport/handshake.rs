@@ -25,7 +25,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::transport::admission::{
     ConnectionGuard, Contradiction, DurableMark, HelloState, PeerReport,
 };
-use crate::transport::feature_levels::{LEVEL_OF_INCUMBENTS, LEVEL_OF_REPORTS, known};
+use crate::transport::feature_levels::{LEVEL_OF_INCUMBENTS, LEVEL_OF_REPORTS, supported_level};
 use crate::transport::frame::{self, FrameReader};
 use crate::transport::local_node::{LocalNode, REJECTED_BY_PEER, STARTING};
 use crate::transport::wire::{
@@ -51,18 +51,23 @@ impl InboundPeer {
         Self { guard, durable: DurableMark::default() }
     }
 
-    /// Trusts the report of the peer `from`, which has shown that it accepted this node.
-    pub(super) fn confirm(&self, local: &LocalNode, from: NodeId) {
+    /// Trusts the report of the peer, which has shown that it accepted this node.
+    pub(super) fn confirm(&self, local: &LocalNode, peer: NodeId) {
         self.guard.confirm();
-        local.admission.memory.raise(from, self.durable);
-        local.admission.conflicts.resolve(from, self.guard.process);
+        local.admission.memory.raise(peer, self.durable);
+        local.admission.conflicts.resolve(peer, self.guard.process);
     }
 }
 
 /// Returns whether both nodes exchange reports on this connection.
 pub(super) fn has_reports(hello: &Hello, welcome: &Welcome) -> bool {
     let are_members = hello.mark.is_some() && welcome.mark.is_some();
-    are_members && known(hello.level).min(known(welcome.level)) >= LEVEL_OF_REPORTS
+    are_members && common_level(hello, welcome) >= LEVEL_OF_REPORTS
+}
+
+/// Returns the highest feature level that both nodes support.
+fn common_level(hello: &Hello, welcome: &Welcome) -> u16 {
+    supported_level(hello.level).min(supported_level(welcome.level))
 }
 
 /// Runs the dialer's side. `sets_incumbent` is true for the connection that determines which
@@ -77,27 +82,37 @@ pub(super) async fn dial(
 ) -> io::Result<HandshakeResult> {
     let peer = hello.to;
     let admission = &local.admission;
-    let is_current = known(hello.level).min(known(welcome.level)) >= LEVEL_OF_INCUMBENTS;
-    let own = admission.report(peer);
-    let request = if is_current {
-        Request::ReportWithIncarnations(own, admission.known_incarnations())
+
+    // Exchange reports. An older peer can decode neither `ReportWithIncarnations` nor `Diverged`.
+    let supports_incumbents = common_level(hello, welcome) >= LEVEL_OF_INCUMBENTS;
+    let own_report = admission.report(peer);
+    let request = if supports_incumbents {
+        Request::ReportWithIncarnations(own_report, admission.known_incarnations())
     } else {
-        Request::Report(own)
+        Request::Report(own_report)
     };
     frame::write_all(writer, &wire::request(0, &request)).await?;
     let (report, rejection) = match reader.next::<Response>(KIND_RESPONSE).await?.1 {
         Response::Report(report, rejection) => (report, rejection),
         other => return Err(other.unexpected()),
     };
+
+    // The report adds the incarnation number, which the welcome does not have.
     if sets_incumbent {
         admission.processes.set_incumbent(peer, report.incarnation);
     }
+
+    // The report of a peer with another history must not be checked: it could make this node exit.
     if rejection.as_deref() == Some(DIVERGED) {
         admission.conflicts.diverged(peer, report.incarnation.process);
         return Ok(Err(DIVERGED.to_owned()));
     }
+
+    // Check the report even after any other rejection. That is how a stale clone, which the peer
+    // rejects as a duplicate, finds out that it has to exit.
     if let Err(reason) = check_report(local, peer, &report) {
-        if reason == DIVERGED && is_current {
+        // If this node has the longer log, the peer cannot see the divergence itself.
+        if reason == DIVERGED && supports_incumbents {
             frame::write_all(writer, &wire::request(0, &Request::Diverged)).await?;
         }
         return Ok(Err(reason));
@@ -105,12 +120,17 @@ pub(super) async fn dial(
     if let Some(reason) = rejection {
         return Ok(Err(format!("{REJECTED_BY_PEER}: {reason}")));
     }
-    Ok(admit(local, peer, report.incarnation, &[]).await.map(|guard| {
-        guard.confirm();
-        admission.memory.raise(peer, report.durable);
-        admission.conflicts.resolve(peer, guard.process);
-        Some(guard)
-    }))
+
+    let guard = match admit(local, peer, report.incarnation, &[]).await {
+        Ok(guard) => guard,
+        Err(reason) => return Ok(Err(reason)),
+    };
+
+    // Both sides have accepted, so the report can be trusted.
+    guard.confirm();
+    admission.memory.raise(peer, report.durable);
+    admission.conflicts.resolve(peer, guard.process);
+    Ok(Ok(Some(guard)))
 }
 
 /// Runs the listener's side. A node that `is_starting` has not loaded the recorded incarnations
@@ -127,20 +147,25 @@ pub(super) async fn accept(
         (id, Request::ReportWithIncarnations(report, incarnations)) => (id, report, incarnations),
         _ => return Err(io::Error::other("the peer sent no state report in the handshake")),
     };
-    let admitted = match check_report(local, peer, &report) {
+
+    let verdict = match check_report(local, peer, &report) {
         Err(reason) => Err(reason),
         Ok(()) if is_starting => Err(STARTING.to_owned()),
         Ok(()) => admit(local, peer, report.incarnation, &known_incarnations).await,
     };
-    let response = Response::Report(local.admission.report(peer), admitted.as_ref().err().cloned());
+
+    // A rejected dialer gets the report too, because it may show that the dialer has to exit.
+    let rejection = verdict.as_ref().err().cloned();
+    let response = Response::Report(local.admission.report(peer), rejection);
     frame::write_all(writer, &wire::response(id, &response)).await?;
+
     // A rejected dialer closes the connection, after reporting a divergence that only it can see.
-    if admitted.is_err()
+    if verdict.is_err()
         && let Ok((_, Request::Diverged)) = reader.next::<Request>(KIND_REQUEST).await
     {
         local.admission.conflicts.diverged(peer, report.incarnation.process);
     }
-    Ok(admitted.map(|guard| InboundPeer { guard, durable: report.durable }))
+    Ok(verdict.map(|guard| InboundPeer { guard, durable: report.durable }))
 }
 
 /// Admits a peer that exchanges no reports, by the state in its hello or welcome.
@@ -149,9 +174,14 @@ pub(super) async fn admit_legacy(
     peer: NodeId,
     state: Option<HelloState>,
 ) -> HandshakeResult {
+    // A node that is not a member yet describes neither its process nor its disk.
     let Some(state) = state else { return Ok(None) };
     local.admission.check_legacy_peer(peer, state)?;
-    admit(local, peer, Incarnation { number: 0, process: state.process }, &[]).await.map(Some)
+
+    // Only a report has the incarnation number.
+    let incarnation = Incarnation { number: 0, process: state.process };
+    let guard = admit(local, peer, incarnation, &[]).await?;
+    Ok(Some(guard))
 }
 
 /// Checks a peer's report, and rejects this node permanently if a genuine peer proves it stale.
@@ -165,6 +195,8 @@ fn check_report(local: &LocalNode, peer: NodeId, report: &PeerReport) -> Result<
             Err(DIVERGED.to_owned())
         }
         Err(Contradiction::RolledBack(reason)) => {
+            // Only the process at a member's address can make this node exit. Any other process
+            // may be a clone.
             if admission.processes.is_incumbent(peer, process) {
                 local.reject(&reason);
             } else {
@@ -179,23 +211,29 @@ fn check_report(local: &LocalNode, peer: NodeId, report: &PeerReport) -> Result<
     }
 }
 
+/// Admits a connection of the peer's process, unless another process acts as that member.
 async fn admit(
     local: &LocalNode,
     peer: NodeId,
     incarnation: Incarnation,
     known_incarnations: &[(NodeId, Incarnation)],
 ) -> Result<ConnectionGuard, String> {
+    // A node that was rejected permanently must no longer vote or acknowledge entries.
     if local.rejection.reason().is_some() {
         return Err(format!("node {} is stopping", local.node_id));
     }
+
     let admission = &local.admission;
     let own = (local.node_id, admission.incarnation());
-    admission.processes.admit(peer, incarnation, known_incarnations, own).await.ok_or_else(|| {
-        admission.conflicts.duplicate(peer, incarnation.process);
-        format!(
-            "another process is already connected as node {peer}. If one of them runs on a copied \
-             data directory, stop the copy, empty its directory, and join it with a join token \
-             from `oarlock members add`"
-        )
-    })
+    let guard = admission.processes.admit(peer, incarnation, known_incarnations, own).await;
+    if let Some(guard) = guard {
+        return Ok(guard);
+    }
+
+    admission.conflicts.duplicate(peer, incarnation.process);
+    Err(format!(
+        "another process is already connected as node {peer}. If one of them runs on a copied data \
+         directory, stop the copy, empty its directory, and join it with a join token from \
+         `oarlock members add`"
+    ))
 }

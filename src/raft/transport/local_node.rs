@@ -36,8 +36,8 @@ pub(crate) const REJECTED_BY_PEER: &str = "it refused this node";
 pub(crate) const ACTUAL_NODE_ID: &str = "this is node ";
 
 /// Returns whether a rejection is temporary and expected during startup.
-pub(super) fn is_transient(why: &str) -> bool {
-    why.ends_with(NOT_YET) || why.ends_with(STARTING)
+pub(super) fn is_transient(reason: &str) -> bool {
+    reason.ends_with(NOT_YET) || reason.ends_with(STARTING)
 }
 
 /// The state of this node that all its peer connections share: its identity, and the information
@@ -89,13 +89,12 @@ impl LocalNode {
     /// Checks an offered identity against the one that this node already has. Returns `None` if it
     /// has none.
     pub fn confirm(&self, offer: &Identity) -> Option<Result<(), String>> {
-        let known = self.identity()?;
-        let is_same = known.cluster_id == offer.cluster_id && known.members == offer.members;
-        Some(if is_same {
-            Ok(())
+        let identity = self.identity()?;
+        if identity.cluster_id == offer.cluster_id && identity.members == offer.members {
+            Some(Ok(()))
         } else {
-            Err("the peer was bootstrapped into a different cluster".to_owned())
-        })
+            Some(Err("the peer was bootstrapped into a different cluster".to_owned()))
+        }
     }
 
     pub fn set_identity(&self, identity: Identity) {
@@ -111,6 +110,7 @@ impl LocalNode {
 
     pub(super) fn hello(&self, to: NodeId, purpose: Purpose) -> Hello {
         let Welcome { cluster_id, node_id: from, instance_id, mark, level } = self.welcome();
+
         // A node that is not a member yet has no durable state to compare, and its id may still
         // belong to another node. A member also sends its state when it requests an address change
         // over a bootstrap connection, so that a clone cannot move it.
@@ -133,15 +133,14 @@ impl LocalNode {
     /// Builds the response to a probe. A node without an identity relays a foreign cluster that has
     /// contacted it, encoded as an identity without members.
     pub(super) fn probe(&self) -> ProbeReply {
-        let relayed = || {
-            let ForeignCluster { cluster_id, member_id: node_id } = self.foreign_cluster.first()?;
-            Some(Identity { cluster_id, node_id, joined: true, ..Identity::default() })
-        };
-        ProbeReply {
-            node_id: self.node_id,
-            first_members: self.first_members.clone(),
-            identity: self.identity().or_else(relayed),
+        let mut identity = self.identity();
+        if identity.is_none()
+            && let Some(ForeignCluster { cluster_id, member_id }) = self.foreign_cluster.first()
+        {
+            let node_id = member_id;
+            identity = Some(Identity { cluster_id, node_id, joined: true, ..Identity::default() });
         }
+        ProbeReply { node_id: self.node_id, first_members: self.first_members.clone(), identity }
     }
 
     /// Validates the hello of an inbound connection, and returns the reason for rejecting it.
@@ -154,9 +153,14 @@ impl LocalNode {
                 hello.protocol
             ));
         }
-        if let Some(id) = hello.cluster_id.filter(|id| lock(&self.replaced_clusters).contains(id)) {
-            return Err(format!("{REPLACED} {id:032x}"));
+
+        // A node of a replaced cluster has to exit, whichever id it expects at this address.
+        if let Some(cluster_id) = hello.cluster_id
+            && lock(&self.replaced_clusters).contains(&cluster_id)
+        {
+            return Err(format!("{REPLACED} {cluster_id:032x}"));
         }
+
         if hello.to != self.node_id {
             return Err(format!(
                 "it looks for node {}, {ACTUAL_NODE_ID}{}",
@@ -166,16 +170,21 @@ impl LocalNode {
         if hello.from == self.node_id {
             return Err(format!("both nodes have the ID {}; check node_id", hello.from));
         }
-        let own = self.identity().map(|identity| identity.cluster_id);
-        if let Some(foreign) =
-            ForeignCluster::of(hello).filter(|foreign| Some(foreign.cluster_id) != own)
+
+        // If another cluster takes this node for its member, this node may have lost its disk.
+        let own_cluster_id = self.identity().map(|identity| identity.cluster_id);
+        if let Some(foreign) = ForeignCluster::of(hello)
+            && Some(foreign.cluster_id) != own_cluster_id
         {
             self.foreign_cluster.note(foreign);
         }
-        let expected = member.map_or(0, |member| member.instance_id);
+
+        // The remaining checks also apply to a welcome, so they take the peer in that form.
         let Hello { cluster_id, from: node_id, instance_id, mark, level, .. } = *hello;
         let peer = Welcome { cluster_id, node_id, instance_id, mark, level };
-        self.check_same_cluster(&peer, expected, hello.purpose)?;
+        let expected_instance_id = member.map_or(0, |member| member.instance_id);
+        self.check_same_cluster(&peer, expected_instance_id, hello.purpose)?;
+
         // This must follow the cluster check. A node of another cluster would otherwise conclude
         // that it was removed from its own.
         self.check_not_removed(node_id)?;
@@ -183,20 +192,21 @@ impl LocalNode {
     }
 
     /// Validates the welcome of an outbound connection: the peer must be the expected node.
-    pub(super) fn check(
+    pub(super) fn check_welcome(
         &self,
         welcome: &Welcome,
-        to: NodeId,
-        expected: u128,
+        expected_id: NodeId,
+        expected_instance_id: u128,
         purpose: Purpose,
     ) -> Result<(), String> {
-        if welcome.node_id != to {
+        if welcome.node_id != expected_id {
             return Err(format!(
-                "expected node {to} at this address, but found node {}",
+                "expected node {expected_id} at this address, but found node {}",
                 welcome.node_id
             ));
         }
-        self.check_same_cluster(welcome, expected, purpose)?;
+
+        self.check_same_cluster(welcome, expected_instance_id, purpose)?;
         self.check_feature_level(welcome, purpose)
     }
 
@@ -230,11 +240,11 @@ impl LocalNode {
     }
 
     /// Records that a control connection to the peer ended or could not be established.
-    pub(super) fn missed(&self, peer: NodeId, address: &str, why: &str) {
+    pub(super) fn note_failure(&self, peer: NodeId, address: &str, reason: &str) {
         // Failures are expected for a removed member. A node that was itself rejected logs that
         // instead.
         if !self.is_removed(peer) && self.rejection.reason().is_none() {
-            self.reachability.missed(peer, address, why);
+            self.reachability.note_failure(peer, address, reason);
         }
     }
 
@@ -242,8 +252,9 @@ impl LocalNode {
     /// transfer.
     pub fn record_transfer(&self, leader: NodeId, term: u64) {
         let mut transfers = lock(&self.transfers);
-        if transfers[1] != Some((leader, term)) {
-            *transfers = [transfers[1], Some((leader, term))];
+        let [_, latest] = *transfers;
+        if latest != Some((leader, term)) {
+            *transfers = [latest, Some((leader, term))];
         }
     }
 
@@ -267,11 +278,11 @@ impl LocalNode {
     }
 
     /// Waits until that node is removed, and returns the reason for rejecting it.
-    pub(super) async fn removed(&self, node_id: NodeId) -> String {
+    pub(super) async fn await_removal(&self, node_id: NodeId) -> String {
         let mut removed = self.removed.subscribe();
         loop {
-            if let Err(why) = self.check_not_removed(node_id) {
-                return why;
+            if let Err(reason) = self.check_not_removed(node_id) {
+                return reason;
             }
             // Never fails: `self` owns the sender.
             let _ = removed.changed().await;
@@ -279,36 +290,42 @@ impl LocalNode {
     }
 
     /// Fails unless the peer is the expected instance of a node in this cluster.
+    /// `expected_instance_id` comes from the membership, and is zero if it is unknown.
     fn check_same_cluster(
         &self,
         peer: &Welcome,
-        expected: u128,
+        expected_instance_id: u128,
         purpose: Purpose,
     ) -> Result<(), String> {
         let Welcome { cluster_id, node_id, instance_id, .. } = *peer;
         let identity = lock(&self.identity);
-        let (identity, cluster_id) = match (&*identity, cluster_id) {
-            (Some(identity), Some(cluster_id)) => (identity, cluster_id),
-            // Without an identity there is nothing to compare. The connection serves only bootstrap
-            // requests.
-            (None, _) | (_, None) if purpose == Purpose::Bootstrap => return Ok(()),
-            (None, _) => return Err(format!("this node {NOT_YET}")),
-            (_, None) => return Err(format!("node {node_id} {NOT_YET}")),
-        };
+
+        // Without an identity there is nothing to compare. The connection then serves only
+        // bootstrap requests.
+        if purpose == Purpose::Bootstrap && (identity.is_none() || cluster_id.is_none()) {
+            return Ok(());
+        }
+        let Some(identity) = &*identity else { return Err(format!("this node {NOT_YET}")) };
+        let Some(cluster_id) = cluster_id else { return Err(format!("node {node_id} {NOT_YET}")) };
+
         if cluster_id != identity.cluster_id {
             return Err(format!("node {node_id} belongs to a different cluster"));
         }
-        let first = identity.members.iter().find(|(id, _)| *id == node_id);
-        let expected = first.map_or(expected, |(_, member)| member.instance_id);
-        // The instance id of a node that joined later may be unknown to either side.
-        let unknown = first.is_none() && (expected == 0 || instance_id == 0);
-        if unknown || expected == instance_id {
-            return Ok(());
+
+        // The identity lists the members at the time of this node's bootstrap or join. The instance
+        // id of a node that joined later may be unknown to either side.
+        let is_expected_instance = match identity.members.iter().find(|(id, _)| *id == node_id) {
+            Some((_, member)) => instance_id == member.instance_id,
+            None if expected_instance_id == 0 || instance_id == 0 => true,
+            None => instance_id == expected_instance_id,
+        };
+        if !is_expected_instance {
+            return Err(format!(
+                "node {node_id} has a different data directory than the member with that ID; it \
+                 must rejoin under a new ID"
+            ));
         }
-        Err(format!(
-            "node {node_id} has a different data directory than the member with that ID; it must \
-             rejoin under a new ID"
-        ))
+        Ok(())
     }
 }
 

@@ -21,11 +21,11 @@ const LOST_AFTER: Duration = Duration::from_secs(1);
 const STARTED_AFTER: Duration = Duration::from_secs(10);
 
 /// A lost peer has recovered once it has responded for this long without a failure.
-const STEADY_MIN: Duration = Duration::from_secs(2);
+const RECOVERY_PERIOD_MIN: Duration = Duration::from_secs(2);
 
 /// Upper bound of the recovery period. The period doubles with each loss that follows soon after a
 /// recovery, so that a crash-looping peer does not flood the log.
-const STEADY_MAX: Duration = Duration::from_mins(5);
+const RECOVERY_PERIOD_MAX: Duration = Duration::from_mins(5);
 
 /// A loss within this time after a recovery doubles the recovery period.
 const SERIES_GAP: Duration = Duration::from_mins(10);
@@ -39,69 +39,89 @@ pub(super) struct Reachability(Mutex<BTreeMap<NodeId, PeerReachability>>);
 /// unreachable or recovered.
 #[derive(Debug, Default)]
 struct PeerReachability {
+    /// Whether the peer has ever responded to this process.
     was_active: bool,
+    /// The first failure since which the peer has not recovered.
     missing_since: Option<Instant>,
+    /// Whether the peer was logged as lost.
     is_lost: bool,
     /// The time at which a lost peer responded again.
     active_since: Option<Instant>,
-    /// The current recovery period.
-    steady: Duration,
-    back_at: Option<Instant>,
+    recovery_period: Duration,
+    recovered_at: Option<Instant>,
 }
 
 impl PeerReachability {
     /// Records a failed attempt. Returns true if the peer has just become lost.
-    fn missed(&mut self, now: Instant) -> bool {
+    fn note_failure(&mut self, now: Instant) -> bool {
         self.active_since = None;
-        let since = *self.missing_since.get_or_insert(now);
+        let missing_since = *self.missing_since.get_or_insert(now);
+
+        // A peer that has never responded may still be starting.
         let grace = if self.was_active { LOST_AFTER } else { STARTED_AFTER };
-        if self.is_lost || now - since < grace {
+        if self.is_lost || now - missing_since < grace {
             return false;
         }
         self.is_lost = true;
-        let in_series = self.back_at.is_some_and(|back_at| since - back_at < SERIES_GAP);
-        self.steady = if in_series { STEADY_MAX.min(self.steady * 2) } else { STEADY_MIN };
+
+        // A crash-looping peer needs ever longer to count as recovered, and logs ever fewer lines.
+        let is_repeated_loss =
+            self.recovered_at.is_some_and(|recovered_at| missing_since - recovered_at < SERIES_GAP);
+        self.recovery_period = if is_repeated_loss {
+            RECOVERY_PERIOD_MAX.min(self.recovery_period * 2)
+        } else {
+            RECOVERY_PERIOD_MIN
+        };
         true
     }
 
     /// Records activity. If the peer has just recovered, returns the duration of its outage.
     fn note_activity(&mut self, now: Instant) -> Option<Duration> {
         self.was_active = true;
+
+        // A recovery is logged only after a loss was.
         let missing_since = self.missing_since?;
         if !self.is_lost {
             self.missing_since = None;
             return None;
         }
+
         let active_since = *self.active_since.get_or_insert(now);
-        if now - active_since < self.steady {
+        if now - active_since < self.recovery_period {
             return None;
         }
-        let steady = self.steady;
-        *self = Self { was_active: true, steady, back_at: Some(now), ..Self::default() };
+
+        // Keep the period, so that the next loss can double it.
+        *self = Self {
+            was_active: true,
+            recovery_period: self.recovery_period,
+            recovered_at: Some(now),
+            ..Self::default()
+        };
         Some(active_since - missing_since)
     }
 }
 
 impl Reachability {
     /// Records that a connection to the peer ended or could not be established.
-    pub(super) fn missed(&self, peer: NodeId, address: &str, why: &str) {
-        let is_lost = lock(&self.0).entry(peer).or_default().missed(clock::timer_now());
-        if is_lost {
-            tracing::warn!(peer, address, why, "lost connection to node {peer}");
+    pub(super) fn note_failure(&self, peer: NodeId, address: &str, reason: &str) {
+        let is_newly_lost = lock(&self.0).entry(peer).or_default().note_failure(clock::timer_now());
+        if is_newly_lost {
+            tracing::warn!(peer, address, why = reason, "lost connection to node {peer}");
         }
     }
 
     /// Returns whether the peer has failed and not recovered yet.
     pub(super) fn is_missing(&self, peer: NodeId) -> bool {
-        lock(&self.0).get(&peer).is_some_and(|contact| contact.missing_since.is_some())
+        lock(&self.0).get(&peer).is_some_and(|state| state.missing_since.is_some())
     }
 
     /// Records that a message arrived from the peer.
     pub(super) fn note_activity(&self, peer: NodeId) {
         let now = clock::timer_now();
-        let back = lock(&self.0).entry(peer).or_default().note_activity(now);
-        if let Some(away) = back {
-            tracing::info!(peer, "reconnected to node {peer} after {} s", away.as_secs());
+        let ended_outage = lock(&self.0).entry(peer).or_default().note_activity(now);
+        if let Some(outage) = ended_outage {
+            tracing::info!(peer, "reconnected to node {peer} after {} s", outage.as_secs());
         }
     }
 
@@ -126,7 +146,7 @@ mod tests {
                 if phase % 2 == 0 {
                     let away = contact.note_activity(now);
                     lines.extend(away.map(|away| (second, Some(away.as_secs()))));
-                } else if contact.missed(now) {
+                } else if contact.note_failure(now) {
                     lines.push((second, None));
                 }
                 second += 1;
@@ -141,9 +161,9 @@ mod tests {
         assert_eq!(
             lines(&[0, 600, 60]),
             [(10, None), (602, Some(600))],
-            "it was never there before"
+            "the peer has never responded before"
         );
-        assert_eq!(lines(&[0, 8, 60]), [], "it starts");
+        assert_eq!(lines(&[0, 8, 60]), [], "the peer is starting");
         assert_eq!(lines(&[10, 1, 60]), [], "a connection broke");
     }
 

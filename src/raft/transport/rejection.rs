@@ -55,14 +55,16 @@ impl Rejection {
 
     /// Rejects this node. The reason is stored first if the node has a data directory to protect.
     pub(super) fn set(&self, reason: &str, has_data: bool) {
-        self.reason.send_if_modified(|known| {
-            if known.is_some() {
+        self.reason.send_if_modified(|current| {
+            if current.is_some() {
                 return false;
             }
+
+            // Store the reason before it becomes visible, because the node then starts to exit.
             if has_data && let Some(store) = self.store.get() {
                 store(reason);
             }
-            *known = Some(reason.to_owned());
+            *current = Some(reason.to_owned());
             true
         });
     }
@@ -74,10 +76,12 @@ impl Rejection {
 
     /// Waits until this node is rejected, and returns the reason.
     pub async fn wait(&self) -> String {
-        let mut watched = self.reason.subscribe();
-        // Never fails: `self` owns the sender.
-        let reason = watched.wait_for(Option::is_some).await;
-        reason.ok().and_then(|reason| reason.clone()).unwrap_or_default()
+        let mut receiver = self.reason.subscribe();
+        match receiver.wait_for(Option::is_some).await {
+            Ok(reason) => reason.clone().unwrap_or_default(),
+            // Never happens: `self` owns the sender.
+            Err(_) => String::new(),
+        }
     }
 }
 

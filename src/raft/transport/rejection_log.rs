@@ -14,16 +14,17 @@ pub(super) struct RejectionLog(BTreeMap<String, String>);
 
 impl RejectionLog {
     /// Records a rejection. Returns whether the reason differs from the last one for the host of
-    /// `from`.
-    pub(super) fn is_new(&mut self, from: &str, why: &str) -> bool {
-        let host = text::host(from);
-        if self.0.get(host).is_some_and(|known| known == why) {
+    /// `remote_address`. The port is ignored, because each connection has another one.
+    pub(super) fn is_new(&mut self, remote_address: &str, reason: &str) -> bool {
+        let host = text::host(remote_address);
+        if self.0.get(host).is_some_and(|last_reason| last_reason == reason) {
             return false;
         }
+
         if self.0.len() >= HOSTS_MAX {
             self.0.clear();
         }
-        self.0.insert(host.to_owned(), why.to_owned());
+        self.0.insert(host.to_owned(), reason.to_owned());
         true
     }
 }

@@ -232,7 +232,7 @@ async fn serve(
         read = session.read(&mut reader, ordered) => Ok(read?),
         () = session.handle_in_order(ordered_queue) => Ok(()),
         () = displaced(peer.as_ref().map(|peer| &peer.guard)) => Err(ConnectionEnd::Rejected(format!("node {from} was replaced by a newer process"))),
-        why = removed.removed(from) => Err(ConnectionEnd::Rejected(why)),
+        why = removed.await_removal(from) => Err(ConnectionEnd::Rejected(why)),
     }
 }
 
