@@ -38,7 +38,7 @@ const STALLED_AFTER: Duration = Duration::from_millis(3);
 /// Delays the appends of one replication stream so that they are coalesced.
 pub(super) struct AppendPacer {
     log: watch::Receiver<SubmittedState>,
-    sent: Option<LastSent>,
+    last_sent: Option<LastSent>,
     is_spare: bool,
 }
 
@@ -48,24 +48,28 @@ pub(super) struct AppendPacer {
 struct LastSent {
     /// Index of the request's last entry.
     index: u64,
-    at: Instant,
+    sent_at: Instant,
+    /// Whether it was the first request of the stream.
     is_first: bool,
 }
 
 impl AppendPacer {
     pub(super) fn new(log: watch::Receiver<SubmittedState>) -> Self {
-        Self { log, sent: None, is_spare: false }
+        Self { log, last_sent: None, is_spare: false }
     }
 
     /// Records that a request ending with this entry was sent.
     pub(super) fn sent(&mut self, last: Option<LogId>) {
         let index = last.map_or(0, |last| last.index);
-        self.sent = Some(LastSent { index, at: clock::timer_now(), is_first: self.sent.is_none() });
+        let is_first = self.last_sent.is_none();
+        self.last_sent = Some(LastSent { index, sent_at: clock::timer_now(), is_first });
     }
 
     /// Records that the follower has stored the entries after `prev` up to `last`.
     pub(super) fn stored(&mut self, prev: Option<LogId>, last: Option<LogId>) {
+        // A response to a request without entries does not show which follower is faster.
         if last > prev {
+            // If the entries are committed already, the quorum did not need this follower.
             self.is_spare = self.log.borrow().committed >= last;
         }
     }
@@ -80,22 +84,24 @@ impl AppendPacer {
     pub(super) async fn due(&mut self, is_idle: bool) {
         // A probing stream ends after its first request, and openraft waits for that, so do not
         // delay it.
-        let Some(LastSent { index, at, is_first: false }) = self.sent else { return };
-        self.rest_while_spare(at + SPARE_INTERVAL).await;
-        let grown = self.log.wait_for(|newest| newest.last.is_some_and(|last| last.index > index));
+        let Some(LastSent { index, sent_at, is_first: false }) = self.last_sent else { return };
+        self.wait_while_spare(sent_at + SPARE_INTERVAL).await;
+
         // An error means that the log has shut down.
+        let new_entries = self.log.wait_for(|log| log.last.is_some_and(|last| last.index > index));
         if is_idle {
-            let _ = timeout_at(at + COMMIT_ONLY_DELAY, grown).await;
+            let _ = timeout_at(sent_at + COMMIT_ONLY_DELAY, new_entries).await;
         } else {
-            let _ = grown.await;
+            let _ = new_entries.await;
         }
     }
 
-    /// Waits until `until`, or until commits stall without this follower.
-    async fn rest_while_spare(&mut self, until: Instant) {
-        while self.is_spare && clock::timer_now() < until {
+    /// Waits until `deadline`, or until commits stall without this follower.
+    async fn wait_while_spare(&mut self, deadline: Instant) {
+        while self.is_spare && clock::timer_now() < deadline {
+            // The follower stays a spare if the others commit the current entries in time.
             let last = self.log.borrow().last;
-            sleep_until(until.min(clock::timer_now() + STALLED_AFTER)).await;
+            sleep_until(deadline.min(clock::timer_now() + STALLED_AFTER)).await;
             self.is_spare = self.log.borrow().committed >= last;
         }
     }

@@ -35,7 +35,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::transport::admission::displaced;
+use crate::transport::admission::{ConnectionGuard, displaced};
 use crate::transport::frame::{self, FrameReader};
 use crate::transport::handshake::{self, HandshakeResult};
 use crate::transport::local_node::{LocalNode, REJECTED_BY_PEER, is_transient};
@@ -87,15 +87,15 @@ type InflightRequests = Arc<Mutex<Option<BTreeMap<u64, oneshot::Sender<Response>
 #[derive(Clone)]
 pub(super) struct PeerConnection {
     frames: mpsc::Sender<Vec<u8>>,
-    pending: InflightRequests,
-    task: Arc<Task>,
+    inflight: InflightRequests,
+    task: Arc<TaskGuard>,
 }
 
 /// Aborts a background task of a peer connection when dropped, so that the task does not outlive
 /// its owner.
-struct Task(AbortHandle);
+struct TaskGuard(AbortHandle);
 
-impl Drop for Task {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -104,36 +104,41 @@ impl Drop for Task {
 impl PeerConnection {
     /// Closes the connection and fails all in-flight requests. The next request reconnects.
     pub(super) fn close(&self) {
-        *lock(&self.pending) = None;
+        *lock(&self.inflight) = None;
         self.task.0.abort();
+    }
+
+    fn is_open(&self) -> bool {
+        lock(&self.inflight).is_some()
     }
 }
 
 /// The error of a connection attempt, shared by all callers that waited for it.
-type Failure = Arc<io::Error>;
+type AttemptError = Arc<io::Error>;
 
 /// A running or completed attempt to connect to a Raft peer. Concurrent RPCs share its result
 /// instead of each dialing.
 struct Attempt {
-    made: Shared<BoxFuture<'static, Result<PeerConnection, Failure>>>,
+    result: Shared<BoxFuture<'static, Result<PeerConnection, AttemptError>>>,
     /// Number of consecutive failures before this attempt.
     failures: u32,
-    _task: Task,
+    _task: TaskGuard,
 }
 
 /// A multiplexed connection that carries the RPCs of one [`Purpose`], such as appends or snapshots,
 /// to another node. It connects and reconnects on demand.
 pub(super) struct PeerChannel {
-    end: Arc<RemoteEnd>,
+    remote: Arc<RemoteEnd>,
+    /// The latest connection attempt. If it succeeded, it holds the connection.
     attempt: Mutex<Option<Attempt>>,
-    next_id: AtomicU64,
+    next_request_id: AtomicU64,
 }
 
 /// The peer of a channel, and the state that connection attempts share.
 struct RemoteEnd {
     local: Arc<LocalNode>,
     connector: Arc<dyn Connector>,
-    to: NodeId,
+    peer: NodeId,
     purpose: Purpose,
     location: Mutex<PeerLocation>,
     /// The latest rejection reason, so that each is logged once.
@@ -169,6 +174,7 @@ impl PendingResponse {
     /// Waits for the response. Fails if the connection closes first.
     pub(super) async fn wait(&mut self) -> io::Result<Response> {
         let result = (&mut self.reply_rx).await;
+        // The request has ended either way, so there is nothing left to cancel.
         self.cancel_on_drop = false;
         result.map_err(|_| broken())
     }
@@ -176,14 +182,14 @@ impl PendingResponse {
 
 impl Drop for PendingResponse {
     fn drop(&mut self) {
-        if let Some(pending) = &mut *lock(&self.connection.pending) {
-            pending.remove(&self.id);
+        if let Some(inflight) = &mut *lock(&self.connection.inflight) {
+            inflight.remove(&self.id);
         }
+
         if self.cancel_on_drop {
             // If the queue is full, the peer is dead or stuck, and closing the connection cancels
             // the request.
             let cancel = wire::request(self.id, &Request::Cancel);
-            // A cancellation is best effort.
             let _ = self.connection.frames.try_send(cancel);
         }
     }
@@ -197,43 +203,53 @@ impl PeerChannel {
     pub(super) fn new(
         local: Arc<LocalNode>,
         connector: Arc<dyn Connector>,
-        to: NodeId,
+        peer: NodeId,
         address: String,
         purpose: Purpose,
     ) -> Self {
-        let location = Mutex::new(PeerLocation { address, ..PeerLocation::default() });
-        let end = RemoteEnd {
+        let remote = RemoteEnd {
             local,
             connector,
-            to,
+            peer,
             purpose,
-            location,
+            location: Mutex::new(PeerLocation { address, ..PeerLocation::default() }),
             last_rejection: Mutex::default(),
             attempts_since_welcome: AtomicU32::new(0),
         };
-        Self { end: Arc::new(end), attempt: Mutex::default(), next_id: AtomicU64::new(1) }
+        Self {
+            remote: Arc::new(remote),
+            attempt: Mutex::default(),
+            // Pings and one-way messages use the request id 0.
+            next_request_id: AtomicU64::new(1),
+        }
     }
 
+    /// Sets the peer's address and instance id according to the membership.
     pub(super) fn set_location(&self, address: &str, instance_id: u128) {
-        let mut location = lock(&self.end.location);
+        let mut location = lock(&self.remote.location);
+        location.instance_id = instance_id;
+
+        // A new address in the membership is tried first.
         if location.address != address {
             address.clone_into(&mut location.address);
             location.has_moved = false;
         }
+
         // The membership has the announced address now, so the fallback is the configured one
         // again.
-        location.announced.take_if(|announced| announced == address);
-        location.instance_id = instance_id;
+        if location.announced.as_deref() == Some(address) {
+            location.announced = None;
+        }
     }
 
     /// Sets an additional address at which to dial the peer.
     pub(super) fn expect_at(&self, address: &str) {
-        lock(&self.end.location).announced = Some(address.to_owned());
+        lock(&self.remote.location).announced = Some(address.to_owned());
     }
 
     /// Returns the peer's address according to the membership.
     pub(super) fn address(&self) -> String {
-        lock(&self.end.location).address.clone()
+        lock(&self.remote.location).address.clone()
     }
 
     /// Queues a request for sending. If this fails or is cancelled, nothing was sent. The error
@@ -244,39 +260,50 @@ impl PeerChannel {
         cancel_on_drop: bool,
     ) -> io::Result<PendingResponse> {
         let connection = self.connection().await?;
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+
+        // The peer would close the connection at an oversized frame, and fail all other requests.
+        let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
         let frame = wire::request(id, request);
-        if frame.len() > self.end.purpose.frame_bytes_max() {
-            let text = format!("a message of {} bytes exceeds the size limit", frame.len());
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
+        if frame.len() > self.remote.purpose.frame_bytes_max() {
+            let message = format!("a message of {} bytes exceeds the size limit", frame.len());
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
+
+        // Register the request before it is queued, so that the reader finds it for the response.
         let (reply, reply_rx) = oneshot::channel();
-        match &mut *lock(&connection.pending) {
-            Some(pending) if pending.len() >= PENDING_MAX => {
-                let text =
-                    format!("too many pending RPCs to node {} (limit {PENDING_MAX})", self.end.to);
-                return Err(io::Error::new(io::ErrorKind::QuotaExceeded, text));
+        match &mut *lock(&connection.inflight) {
+            Some(inflight) if inflight.len() >= PENDING_MAX => {
+                let peer = self.remote.peer;
+                let message = format!("too many pending RPCs to node {peer} (limit {PENDING_MAX})");
+                return Err(io::Error::new(io::ErrorKind::QuotaExceeded, message));
             }
-            Some(pending) => pending.insert(id, reply),
+            Some(inflight) => inflight.insert(id, reply),
             None => return Err(broken()),
         };
-        let mut inflight = PendingResponse { reply_rx, id, connection, cancel_on_drop: false };
-        inflight.connection.frames.send(frame).await.map_err(|_| broken())?;
-        inflight.cancel_on_drop = cancel_on_drop;
-        Ok(inflight)
+
+        // Until the frame is queued, the peer has no request that could be cancelled.
+        let mut pending = PendingResponse { reply_rx, id, connection, cancel_on_drop: false };
+        pending.connection.frames.send(frame).await.map_err(|_| broken())?;
+        pending.cancel_on_drop = cancel_on_drop;
+        Ok(pending)
     }
 
     /// Forwards a client request. Dropping the future cancels the request at the peer.
     pub(super) async fn call(&self, request: &Request) -> Result<RpcResponse, ForwardError> {
-        let not_sent = |error: io::Error| ForwardError::NotSent(error.to_string());
-        let started = timeout(CONNECT_DEADLINE, self.start(request, true)).await;
-        let mut inflight = match started.map_err(|elapsed| not_sent(elapsed.into()))? {
-            Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => {
+        // Only the sending has a deadline. The response to an acquire can take hours.
+        let mut pending = match timeout(CONNECT_DEADLINE, self.start(request, true)).await {
+            Ok(Ok(pending)) => pending,
+            Ok(Err(error)) if error.kind() == io::ErrorKind::QuotaExceeded => {
                 return Err(ForwardError::Remote(ServiceError::Overloaded(error.to_string())));
             }
-            started => started.map_err(not_sent)?,
+            Ok(Err(error)) => return Err(ForwardError::NotSent(error.to_string())),
+            Err(elapsed) => {
+                return Err(ForwardError::NotSent(io::Error::from(elapsed).to_string()));
+            }
         };
-        match inflight.wait().await {
+
+        // The request may have reached the peer, so a failure now means an unknown outcome.
+        match pending.wait().await {
             Ok(Response::Call(result)) => result.map_err(ForwardError::Remote),
             Ok(other) => Err(ForwardError::Broken(other.unexpected().to_string())),
             Err(error) => Err(ForwardError::Broken(error.to_string())),
@@ -289,15 +316,15 @@ impl PeerChannel {
         request: &Request,
         deadline: Duration,
     ) -> io::Result<Response> {
-        let inflight = async { self.start(request, false).await?.wait().await };
-        timeout(deadline, inflight).await?
+        let response = async { self.start(request, false).await?.wait().await };
+        timeout(deadline, response).await?
     }
 
     /// Sends a one-way message, or drops it if the connection is down or its queue is full.
     pub(super) fn notify(&self, request: &Request) {
         let attempt = lock(&self.attempt);
-        if let Some(Attempt { made, .. }) = &*attempt
-            && let Some(Ok(connection)) = made.peek()
+        if let Some(attempt) = &*attempt
+            && let Some(Ok(connection)) = attempt.result.peek()
         {
             let frame = wire::request(0, request);
             // The next message supersedes a dropped one.
@@ -315,137 +342,175 @@ impl PeerChannel {
 
     pub(super) fn is_connected(&self) -> bool {
         let attempt = lock(&self.attempt);
-        let made = attempt.as_ref().and_then(|attempt| attempt.made.peek());
-        matches!(made, Some(Ok(connection)) if lock(&connection.pending).is_some())
+        let Some(attempt) = &*attempt else { return false };
+        matches!(attempt.result.peek(), Some(Ok(connection)) if connection.is_open())
     }
 
     /// Returns the connection, and connects if necessary. Concurrent callers share one attempt,
     /// which continues even if they all time out.
     pub(super) async fn connection(&self) -> io::Result<PeerConnection> {
-        let made = {
-            let mut slot = lock(&self.attempt);
-            let failures = match &*slot {
-                None => Some(0),
-                Some(attempt) => match attempt.made.peek() {
-                    None => None,
-                    Some(Ok(connection)) if lock(&connection.pending).is_some() => {
-                        return Ok(connection.clone());
-                    }
-                    Some(Ok(_)) => Some(0),
-                    Some(Err(_)) => Some(attempt.failures.saturating_add(1)),
-                },
-            };
-            if let Some(failures) = failures {
-                *slot = Some(self.attempt(failures));
+        let result = {
+            let mut attempt = lock(&self.attempt);
+            let attempt = attempt.get_or_insert_with(|| self.start_attempt(0));
+            match attempt.result.peek() {
+                // The attempt is still running, or no caller has collected its result yet.
+                None => {}
+                Some(Ok(connection)) if connection.is_open() => return Ok(connection.clone()),
+                // The connection has closed. Only a failed attempt causes a backoff.
+                Some(Ok(_)) => *attempt = self.start_attempt(0),
+                Some(Err(_)) => *attempt = self.start_attempt(attempt.failures.saturating_add(1)),
             }
-            slot.as_ref().map(|attempt| attempt.made.clone())
+            attempt.result.clone()
         };
-        made.ok_or_else(broken)?
-            .await
-            .map_err(|error| io::Error::new(error.kind(), error.to_string()))
+
+        // All callers share the error, and an `io::Error` cannot be cloned.
+        result.await.map_err(|error| io::Error::new(error.kind(), error.to_string()))
     }
 
-    fn attempt(&self, failures: u32) -> Attempt {
-        let end = Arc::clone(&self.end);
-        let task = tokio::spawn(async move {
-            if failures > 0 {
-                sleep(BACKOFF_BASE * (1 << failures.min(4)) / 2).await;
-            }
-            end.attempts_since_welcome.fetch_add(1, Ordering::Relaxed);
-            let opened = timeout(CONNECT_DEADLINE, end.open()).await.unwrap_or_else(|_| {
-                let text = format!("the handshake with node {} timed out", end.to);
-                Err(io::Error::new(io::ErrorKind::TimedOut, text))
-            });
-            opened.map_err(|error| {
-                end.missed(&error.to_string(), failures);
-                if end.sets_incumbent()
-                    && end.attempts_since_welcome.load(Ordering::Relaxed) >= SILENT_ATTEMPTS
-                {
-                    end.local.admission.processes.clear_incumbent(end.to);
-                }
-                Arc::new(error)
-            })
-        });
-        let owner = Task(task.abort_handle());
-        let ended = |error| Arc::new(io::Error::other(error));
-        let made = task.map_err(ended).map(Result::flatten).boxed().shared();
-        Attempt { made, failures, _task: owner }
+    /// Spawns a connection attempt that follows this many consecutive failures.
+    fn start_attempt(&self, failures: u32) -> Attempt {
+        let task = tokio::spawn(Arc::clone(&self.remote).run_attempt(failures));
+        let task_guard = TaskGuard(task.abort_handle());
+
+        // Joining fails if the task has panicked or was aborted.
+        let result = task.map_err(|error| Arc::new(io::Error::other(error))).map(Result::flatten);
+        Attempt { result: result.boxed().shared(), failures, _task: task_guard }
     }
 }
 
 impl RemoteEnd {
+    /// Waits for the backoff, connects, and records a failure.
+    async fn run_attempt(self: Arc<Self>, failures: u32) -> Result<PeerConnection, AttemptError> {
+        if failures > 0 {
+            sleep(BACKOFF_BASE * (1 << failures.min(4)) / 2).await;
+        }
+
+        self.attempts_since_welcome.fetch_add(1, Ordering::Relaxed);
+        let error = match timeout(CONNECT_DEADLINE, self.open()).await {
+            Ok(Ok(connection)) => return Ok(connection),
+            Ok(Err(error)) => error,
+            Err(_) => {
+                let message = format!("the handshake with node {} timed out", self.peer);
+                io::Error::new(io::ErrorKind::TimedOut, message)
+            }
+        };
+        self.note_failure(&error.to_string(), failures);
+
+        // If no process responds at the member's address, the member may connect from another one.
+        if self.sets_incumbent()
+            && self.attempts_since_welcome.load(Ordering::Relaxed) >= SILENT_ATTEMPTS
+        {
+            self.local.admission.processes.clear_incumbent(self.peer);
+        }
+        Err(Arc::new(error))
+    }
+
     /// Connects to the address in the membership, or to the announced or configured address if that
     /// differs. Each address gets half of the timeout.
     async fn open(self: &Arc<Self>) -> io::Result<PeerConnection> {
-        let (replicated, announced, has_moved) = {
+        let (member_address, announced_address, has_moved) = {
             let location = lock(&self.location);
             (location.address.clone(), location.announced.clone(), location.has_moved)
         };
-        let mut listed = self.local.first_members.iter().filter(|(id, _)| *id == self.to);
-        let other = announced.or_else(|| listed.next().map(|(_, address)| address.clone()));
-        let Some(other) = other.filter(|it| *it != replicated) else {
-            return self.open_at(&replicated).await;
+        let member_address = member_address.as_str();
+
+        let configured_address = self.local.configured_address(self.peer);
+        let fallback_address = match announced_address.as_deref().or(configured_address) {
+            Some(address) if address != member_address => address,
+            Some(_) | None => return self.open_at(member_address).await,
         };
-        let mut addresses = [(&replicated, false), (&other, true)];
+
+        // Start with the address that worked last time.
+        let mut candidates = [(member_address, false), (fallback_address, true)];
         if has_moved {
-            addresses.reverse();
+            candidates.reverse();
         }
-        let mut failed = String::new();
-        for (address, is_other) in addresses {
-            let opened = timeout(CONNECT_DEADLINE / 2, self.open_at(address)).await;
-            match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                Ok(connection) => {
-                    lock(&self.location).has_moved = is_other;
+
+        let mut errors = Vec::new();
+        for (address, is_fallback) in candidates {
+            let error = match timeout(CONNECT_DEADLINE / 2, self.open_at(address)).await {
+                Ok(Ok(connection)) => {
+                    lock(&self.location).has_moved = is_fallback;
                     return Ok(connection);
                 }
-                Err(error) => {
-                    let source = if is_other {
-                        "announced or configured address"
-                    } else {
-                        "address in the membership"
-                    };
-                    failed = format!("{failed}; at {address} ({source}): {error}");
-                }
-            }
+                Ok(Err(error)) => error,
+                Err(_) => io::ErrorKind::TimedOut.into(),
+            };
+            let source = if is_fallback {
+                "announced or configured address"
+            } else {
+                "address in the membership"
+            };
+            errors.push(format!("at {address} ({source}): {error}"));
         }
-        Err(io::Error::other(failed.trim_start_matches("; ").to_owned()))
+        Err(io::Error::other(errors.join("; ")))
     }
 
+    /// Connects to one address, and performs the handshake.
     async fn open_at(self: &Arc<Self>, address: &str) -> io::Result<PeerConnection> {
-        let connected = self.connector.connect(self.to, address.to_owned()).await;
-        let mut stream = connected.inspect_err(|error| {
-            if error.kind() == io::ErrorKind::InvalidData {
-                self.log_rejection(address, Some(&error.to_string()));
+        let mut stream = match self.connector.connect(self.peer, address.to_owned()).await {
+            Ok(stream) => stream,
+            Err(error) => {
+                // This kind means that TLS could not verify the peer, which the operator must fix.
+                if error.kind() == io::ErrorKind::InvalidData {
+                    self.log_rejection(address, &error.to_string());
+                }
+                return Err(error);
             }
-        })?;
-        let hello = self.local.hello(self.to, self.purpose);
+        };
+
+        let hello = self.local.hello(self.peer, self.purpose);
         frame::write_all(&mut stream.writer, &wire::frame(KIND_HELLO, 0, &hello)).await?;
         let bytes_max = self.purpose.frame_bytes_max();
-        let silence = silence_max(self.purpose);
-        let mut reader = FrameReader::new(stream.reader, bytes_max, silence);
+        let mut reader = FrameReader::new(stream.reader, bytes_max, silence_max(self.purpose));
         let (_, reply) = reader.next::<HelloReply>(KIND_WELCOME).await?;
-        let admitted = self.handshake(&hello, reply, &mut reader, &mut stream.writer).await?;
-        self.log_rejection(address, admitted.as_ref().err());
-        let process = admitted.map_err(|why| io::Error::other(format!("{address}: {why}")))?;
 
-        let (frames, queue) = mpsc::channel(QUEUED_FRAMES_MAX);
-        let pending: InflightRequests = Arc::new(Mutex::new(Some(BTreeMap::new())));
-        let pings = frames.clone();
-        let waiting = Arc::clone(&pending);
-        let end = Arc::clone(self);
-        let task = tokio::spawn(async move {
-            let ended = tokio::select! {
-                written = frame::write_frames(queue, stream.writer) => written,
-                read = read_responses(reader, &waiting, &end) => read,
-                () = ping(pings) => Ok(()),
-                () = displaced(process.as_ref()) => Err(io::Error::other("the peer was replaced by a newer process")),
-            };
-            *lock(&waiting) = None;
-            if let Err(error) = ended {
-                end.missed(&error.to_string(), 0);
+        match self.handshake(&hello, reply, &mut reader, &mut stream.writer).await? {
+            Ok(guard) => {
+                // If the same rejection happens again later, it is logged again.
+                lock(&self.last_rejection).clear();
+                Ok(self.spawn_connection(reader, stream.writer, guard))
+            }
+            Err(reason) => {
+                self.log_rejection(address, &reason);
+                Err(io::Error::other(format!("{address}: {reason}")))
+            }
+        }
+    }
+
+    /// Spawns the task that writes the requests, reads the responses and sends the pings of an
+    /// admitted connection.
+    fn spawn_connection(
+        self: &Arc<Self>,
+        reader: FrameReader<impl AsyncRead + Send + Unpin + 'static>,
+        writer: impl AsyncWrite + Send + Unpin + 'static,
+        guard: Option<ConnectionGuard>,
+    ) -> PeerConnection {
+        let (frames, frame_queue) = mpsc::channel(QUEUED_FRAMES_MAX);
+        let inflight: InflightRequests = Arc::new(Mutex::new(Some(BTreeMap::new())));
+
+        let task = tokio::spawn({
+            let frames = frames.clone();
+            let inflight = Arc::clone(&inflight);
+            let remote = Arc::clone(self);
+            async move {
+                let result = tokio::select! {
+                    result = frame::write_frames(frame_queue, writer) => result,
+                    result = read_responses(reader, &inflight, &remote) => result,
+                    () = ping(frames) => Ok(()),
+                    () = displaced(guard.as_ref()) => {
+                        Err(io::Error::other("the peer was replaced by a newer process"))
+                    }
+                };
+
+                // Dropping the response channels fails all requests in flight.
+                *lock(&inflight) = None;
+                if let Err(error) = result {
+                    remote.note_failure(&error.to_string(), 0);
+                }
             }
         });
-        Ok(PeerConnection { frames, pending, task: Arc::new(Task(task.abort_handle())) })
+        PeerConnection { frames, inflight, task: Arc::new(TaskGuard(task.abort_handle())) }
     }
 
     /// Completes the handshake after the peer has responded to the hello.
@@ -459,87 +524,98 @@ impl RemoteEnd {
         let local = &self.local;
         let welcome = match reply {
             Ok(welcome) => welcome,
-            Err(why) => {
+            Err(reason) => {
                 // Anything may run at the address of a removed member, including a clone.
-                if is_permanent(&why) && !local.is_removed(self.to) {
-                    local.reject(&why);
+                if is_permanent(&reason) && !local.is_removed(self.peer) {
+                    local.reject(&reason);
                 }
-                return Ok(Err(format!("{REJECTED_BY_PEER}: {why}")));
+                return Ok(Err(format!("{REJECTED_BY_PEER}: {reason}")));
             }
         };
+
         let instance_id = lock(&self.location).instance_id;
-        if let Err(why) = local.check_welcome(&welcome, self.to, instance_id, self.purpose) {
-            return Ok(Err(why));
+        if let Err(reason) = local.check_welcome(&welcome, self.peer, instance_id, self.purpose) {
+            return Ok(Err(reason));
         }
+
+        // The member responds at its address. Record its process before the reports, because the
+        // peer may be waiting to admit this node in the same way.
         self.attempts_since_welcome.store(0, Ordering::Relaxed);
-        // Set before the reports: the peer may be waiting to admit this node in the same way.
         if let Some(state) = welcome.mark
             && self.sets_incumbent()
         {
             let incarnation = Incarnation { number: 0, process: state.process };
-            local.admission.processes.set_incumbent(self.to, incarnation);
+            local.admission.processes.set_incumbent(self.peer, incarnation);
         }
+
         if handshake::has_reports(hello, &welcome) {
             handshake::dial(local, hello, &welcome, self.sets_incumbent(), reader, writer).await
         } else {
-            Ok(handshake::admit_legacy(local, self.to, welcome.mark).await)
+            Ok(handshake::admit_legacy(local, self.peer, welcome.mark).await)
         }
     }
 
     /// Returns whether this channel determines which process responds at the member's address.
     fn sets_incumbent(&self) -> bool {
-        self.purpose == Purpose::Control && !self.local.is_removed(self.to)
+        self.purpose == Purpose::Control && !self.local.is_removed(self.peer)
     }
 
-    /// Records that a connection ended or could not be established. Only control connections affect
-    /// the peer's reachability, because every node redials them at every heartbeat.
-    fn missed(&self, why: &str, failures: u32) {
-        tracing::debug!(
-            peer = self.to,
-            purpose = self.purpose.name(),
-            why,
-            "cannot connect to peer"
-        );
+    /// Records that a connection ended or could not be established, after `failures` earlier
+    /// attempts had failed.
+    fn note_failure(&self, reason: &str, failures: u32) {
+        let peer = self.peer;
+        let purpose = self.purpose.name();
+        tracing::debug!(peer, purpose, why = reason, "cannot connect to peer");
+
+        // Only control connections affect the peer's reachability, because every node redials them
+        // at every heartbeat.
         if self.purpose == Purpose::Control {
             let address = lock(&self.location).address.clone();
-            self.local.note_failure(self.to, &address, why);
-        } else if failures == FAILURES_LOGGED && !self.local.reachability.is_missing(self.to) {
-            let peer = self.to;
+            self.local.note_failure(peer, &address, reason);
+            return;
+        }
+
+        // If the control connection fails too, the peer is logged as lost instead.
+        if failures == FAILURES_LOGGED && !self.local.reachability.is_missing(peer) {
             tracing::warn!(
                 peer,
-                purpose = self.purpose.name(),
-                why,
+                purpose,
+                why = reason,
                 "node {peer} is reachable, but the connection for replication keeps failing"
             );
         }
     }
 
-    /// Logs a failed handshake once per reason. Transient rejections are not logged, and neither is
-    /// a permanent rejection of this node, which is logged when the node stops.
-    fn log_rejection(&self, address: &str, why: Option<&String>) {
-        let why = why.cloned().unwrap_or_default();
-        let is_logged = is_transient(&why) || self.local.rejection.reason().is_some();
-        let mut known = lock(&self.last_rejection);
-        if !why.is_empty() && *known != why && !is_logged {
-            tracing::warn!(peer = self.to, address, why, "cannot connect to peer");
+    /// Logs a failed handshake once per reason.
+    fn log_rejection(&self, address: &str, reason: &str) {
+        // Transient rejections are normal during startup. A permanent rejection of this node is
+        // logged when the node stops.
+        let is_suppressed = is_transient(reason) || self.local.rejection.reason().is_some();
+
+        let mut last_rejection = lock(&self.last_rejection);
+        let is_new = !reason.is_empty() && *last_rejection != reason;
+        if is_new && !is_suppressed {
+            tracing::warn!(peer = self.peer, address, why = reason, "cannot connect to peer");
         }
-        *known = why;
+        reason.clone_into(&mut last_rejection);
     }
 }
 
+/// Passes each response to the caller that waits for it, until the connection fails.
 async fn read_responses(
     mut reader: FrameReader<impl AsyncRead + Unpin>,
-    pending: &InflightRequests,
-    end: &RemoteEnd,
+    inflight: &InflightRequests,
+    remote: &RemoteEnd,
 ) -> io::Result<()> {
     loop {
         let (id, response) = reader.next::<Response>(KIND_RESPONSE).await?;
         if matches!(response, Response::Pong) {
-            end.local.reachability.note_activity(end.to);
+            remote.local.reachability.note_activity(remote.peer);
         }
-        let reply = lock(pending).as_mut().and_then(|pending| pending.remove(&id));
+
+        // No caller waits for a pong, and the caller of a request may have stopped waiting.
+        let reply = lock(inflight).as_mut().and_then(|inflight| inflight.remove(&id));
         if let Some(reply) = reply {
-            // The caller may have stopped waiting.
             let _ = reply.send(response);
         }
     }
@@ -553,6 +629,7 @@ async fn ping(frames: mpsc::Sender<Vec<u8>>) {
         if frames.is_closed() {
             return;
         }
+
         // A full queue needs no ping: the write timeout detects a peer that stops reading.
         let _ = frames.try_send(wire::request(0, &Request::Ping));
     }

@@ -26,57 +26,72 @@ type LookupResult = Result<Vec<SocketAddr>, String>;
 /// The last resolved addresses of a host name, and the lookup in progress.
 #[derive(Default)]
 struct CacheEntry {
-    last: Vec<SocketAddr>,
+    addresses: Vec<SocketAddr>,
     lookup: Option<Shared<BoxFuture<'static, LookupResult>>>,
 }
 
 static DNS_CACHE: Mutex<BTreeMap<String, CacheEntry>> = Mutex::new(BTreeMap::new());
 
+/// Connects to a `host:port`. If the host has several addresses, the first connection wins.
 pub(super) async fn dial(address: &str) -> io::Result<TcpStream> {
     let addresses = match address.parse() {
         Ok(address) => vec![address],
         Err(_) => resolve(address).await.map_err(io::Error::other)?,
     };
-    let attempt = |(address, nth): (SocketAddr, u32)| {
+
+    let attempts = (0_u32..).zip(addresses).map(|(position, address)| {
         Box::pin(async move {
-            sleep(ATTEMPT_DELAY * nth).await;
+            sleep(ATTEMPT_DELAY * position).await;
             TcpStream::connect(address).await
         })
-    };
-    let (stream, _others) = select_ok(addresses.into_iter().zip(0..).map(attempt)).await?;
+    });
+    let (stream, _other_attempts) = select_ok(attempts).await?;
     Ok(stream)
 }
 
 /// Resolves a name to at least one address.
 async fn resolve(name: &str) -> LookupResult {
-    let (last, found) = {
-        let mut names = lock(&DNS_CACHE);
-        let known = names.entry(name.to_owned()).or_default();
-        let begin = || spawn_lookup(name.to_owned());
-        (known.last.clone(), known.lookup.get_or_insert_with(begin).clone())
+    // Concurrent callers share one lookup.
+    let (cached_addresses, lookup) = {
+        let mut cache = lock(&DNS_CACHE);
+        let entry = cache.entry(name.to_owned()).or_default();
+        let lookup = entry.lookup.get_or_insert_with(|| spawn_lookup(name.to_owned())).clone();
+        (entry.addresses.clone(), lookup)
     };
-    if last.is_empty() {
-        return found.await;
+    if cached_addresses.is_empty() {
+        return lookup.await;
     }
-    Ok(timeout(LOOKUP_WAIT, found).await.ok().and_then(Result::ok).unwrap_or(last))
+
+    // The peer may have a new address, but slow or failing DNS must not keep it unreachable.
+    match timeout(LOOKUP_WAIT, lookup).await {
+        Ok(Ok(addresses)) => Ok(addresses),
+        Ok(Err(_)) | Err(_) => Ok(cached_addresses),
+    }
 }
 
+/// Looks a name up in a task that outlives its callers, and caches the addresses.
 fn spawn_lookup(name: String) -> Shared<BoxFuture<'static, LookupResult>> {
     let task = tokio::spawn(async move {
-        let resolved = lookup_host(&name).await.map_err(|error| error.to_string());
-        let found = resolved.map(Iterator::collect::<Vec<_>>).and_then(|found| {
-            if found.is_empty() { Err(format!("{name} resolves to no address")) } else { Ok(found) }
-        });
-        let mut names = lock(&DNS_CACHE);
-        let known = names.entry(name).or_default();
-        // The next connection starts a new lookup.
-        known.lookup = None;
-        if let Ok(found) = &found {
-            known.last.clone_from(found);
+        let result = look_up(&name).await;
+
+        // The next connection starts a new lookup. After a failure, the old addresses stay.
+        let mut cache = lock(&DNS_CACHE);
+        let entry = cache.entry(name).or_default();
+        entry.lookup = None;
+        if let Ok(addresses) = &result {
+            entry.addresses.clone_from(addresses);
         }
-        found
+        result
     });
-    task.map(|ended| ended.unwrap_or_else(|error| Err(error.to_string()))).boxed().shared()
+    task.map(|joined| joined.unwrap_or_else(|error| Err(error.to_string()))).boxed().shared()
+}
+
+async fn look_up(name: &str) -> LookupResult {
+    let addresses: Vec<_> = lookup_host(name).await.map_err(|error| error.to_string())?.collect();
+    if addresses.is_empty() {
+        return Err(format!("{name} resolves to no address"));
+    }
+    Ok(addresses)
 }
 
 #[cfg(test)]
@@ -91,7 +106,7 @@ mod tests {
         let at = listener.local_addr().expect("an address");
         let name = "peer.example:1".to_owned();
         let lookup = Some(std::future::pending().boxed().shared());
-        lock(&DNS_CACHE).insert(name.clone(), CacheEntry { last: vec![at], lookup });
+        lock(&DNS_CACHE).insert(name.clone(), CacheEntry { addresses: vec![at], lookup });
         let stream = timeout(Duration::from_secs(5), dial(&name)).await.expect("in time");
         assert_eq!(stream.expect("connected").peer_addr().expect("a peer"), at);
     }
@@ -103,6 +118,6 @@ mod tests {
         for _ in 0..2 {
             dial(&name).await.expect("connected");
         }
-        assert!(!lock(&DNS_CACHE)[&name].last.is_empty());
+        assert!(!lock(&DNS_CACHE)[&name].addresses.is_empty());
     }
 }

@@ -67,8 +67,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// this kind.
     pub(super) async fn next<T: DeserializeOwned>(&mut self, kind: u8) -> io::Result<(u64, T)> {
         loop {
-            let length = self.frame_bytes()?;
-            if let Some(length) = length.filter(|length| self.buffer.len() >= *length) {
+            if let Some(length) = self.frame_bytes()?
+                && self.buffer.len() >= length
+            {
                 let message = decode(&self.buffer[..length], kind);
                 self.buffer.advance(length);
                 return message;
@@ -80,8 +81,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Returns the length of the next frame, once its header has arrived.
     fn frame_bytes(&self) -> io::Result<Option<usize>> {
         let Some(header) = self.buffer.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-        let payload = u32::from_le_bytes([header[2], header[3], header[4], header[5]]) as usize;
-        let length = payload.saturating_add(codec::FRAME_BYTES);
+        let [_version, _kind, length_field @ ..] = *header;
+        let payload_bytes = u32::from_le_bytes(length_field) as usize;
+
+        // Reject an oversized frame now, before its bytes fill the buffer.
+        let length = payload_bytes.saturating_add(codec::FRAME_BYTES);
         if length > self.frame_bytes_max {
             return Err(invalid(format!(
                 "a frame of {length} bytes exceeds the limit of {} bytes",
@@ -91,23 +95,25 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Ok(Some(length))
     }
 
+    /// Reads more bytes into the buffer, which holds no complete frame.
     async fn fill(&mut self) -> io::Result<()> {
-        let inside = !self.buffer.is_empty();
-        let deadline = if inside { STALL_DEADLINE } else { self.silence_max };
+        let is_inside_frame = !self.buffer.is_empty();
+        let deadline = if is_inside_frame { STALL_DEADLINE } else { self.silence_max };
+
         self.buffer.reserve(READ_BYTES);
-        let read = timeout(deadline, self.reader.read_buf(&mut self.buffer)).await;
-        match read {
-            Ok(Ok(0)) if inside => {
+        let Ok(result) = timeout(deadline, self.reader.read_buf(&mut self.buffer)).await else {
+            let place = if is_inside_frame { "in the middle of a frame" } else { "between frames" };
+            let message = format!("no data from the peer for {} ms {place}", deadline.as_millis());
+            return Err(io::Error::new(io::ErrorKind::TimedOut, message));
+        };
+
+        // A read of zero bytes means that the peer has closed the connection.
+        match result? {
+            0 if is_inside_frame => {
                 Err(invalid("the connection was closed in the middle of a frame"))
             }
-            Ok(Ok(0)) => Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(error),
-            Err(_) => {
-                let place = if inside { "in the middle of a frame" } else { "between frames" };
-                let text = format!("no data from the peer for {} ms {place}", deadline.as_millis());
-                Err(io::Error::new(io::ErrorKind::TimedOut, text))
-            }
+            0 => Err(io::ErrorKind::UnexpectedEof.into()),
+            _ => Ok(()),
         }
     }
 }
@@ -120,6 +126,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8], kind: u8) -> io::Result<(u64, T)> {
             frame.kind
         )));
     }
+
     let (id, message) = frame.payload.split_first_chunk::<8>().ok_or(codec::CodecError::Short)?;
     Ok((u64::from_le_bytes(*id), codec::decode(message)?))
 }
@@ -129,22 +136,27 @@ pub(super) async fn write_frames(
     mut queue: mpsc::Receiver<Vec<u8>>,
     mut writer: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
-    let mut gathered = Vec::new();
-    while let Some(mut frame) = queue.recv().await {
-        gathered.clear();
-        gathered.shrink_to(2 * WRITE_BYTES);
-        // A single frame is written without a copy.
-        while frame.len() + gathered.len() < WRITE_BYTES
-            && let Ok(next) = queue.try_recv()
+    let mut batch = Vec::new();
+    while let Some(mut last_frame) = queue.recv().await {
+        // Reuse the buffer, but release the memory that a large frame needed.
+        batch.clear();
+        batch.shrink_to(2 * WRITE_BYTES);
+
+        // Add the frames that are already queued, to save system calls.
+        while batch.len() + last_frame.len() < WRITE_BYTES
+            && let Ok(next_frame) = queue.try_recv()
         {
-            gathered.extend_from_slice(&frame);
-            frame = next;
+            batch.extend_from_slice(&last_frame);
+            last_frame = next_frame;
         }
-        if !gathered.is_empty() {
-            gathered.extend_from_slice(&frame);
+
+        // A single frame is written without a copy.
+        if batch.is_empty() {
+            write_all(&mut writer, &last_frame).await?;
+        } else {
+            batch.extend_from_slice(&last_frame);
+            write_all(&mut writer, &batch).await?;
         }
-        let bytes = if gathered.is_empty() { &frame } else { &gathered };
-        write_all(&mut writer, bytes).await?;
     }
     Ok(())
 }
@@ -154,16 +166,19 @@ pub(super) async fn write_all(
     writer: &mut (impl AsyncWrite + Unpin),
     bytes: &[u8],
 ) -> io::Result<()> {
-    let mut rest = bytes;
-    while !rest.is_empty() {
-        let written = timeout(WRITE_DEADLINE, writer.write(rest)).await.map_err(|_| {
-            io::Error::new(io::ErrorKind::TimedOut, "sending to the peer timed out")
-        })??;
-        if written == 0 {
+    // Each write has its own timeout, so that a large frame can cross a slow link.
+    let mut remaining = bytes;
+    while !remaining.is_empty() {
+        let Ok(result) = timeout(WRITE_DEADLINE, writer.write(remaining)).await else {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "sending to the peer timed out"));
+        };
+        let written_bytes = result?;
+        if written_bytes == 0 {
             return Err(io::ErrorKind::WriteZero.into());
         }
-        rest = &rest[written..];
+        remaining = &remaining[written_bytes..];
     }
+
     // A TLS stream may buffer the bytes.
     writer.flush().await
 }

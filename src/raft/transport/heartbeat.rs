@@ -24,6 +24,7 @@ const SYNC_WAIT: Duration = Duration::from_millis(10);
 /// Passes a heartbeat to Raft and returns the response. Raft receives it even if the disk is hung,
 /// so that this node does not campaign.
 pub(super) async fn respond(raft: &dyn RaftPeer, heartbeat: AppendRequest) -> io::Result<Response> {
+    // If openraft is slow to respond, a matching vote in memory is enough for an acknowledgement.
     let vote = heartbeat.vote;
     let is_following = async {
         sleep(SYNC_WAIT).await;
@@ -35,6 +36,7 @@ pub(super) async fn respond(raft: &dyn RaftPeer, heartbeat: AppendRequest) -> io
         true = is_following => Response::Append(AppendResponse::Success),
     };
 
+    // The leader must not count on a follower whose log has stopped.
     if raft.is_disk_hung() {
         return Err(io::Error::other("the disk of this node has stopped completing syncs"));
     }

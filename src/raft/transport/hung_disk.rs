@@ -12,22 +12,31 @@ use crate::clock;
 /// A disk counts as hung if entries wait for it, and no sync completes for this long.
 const HUNG_AFTER: Duration = Duration::from_secs(10);
 
-/// Tracks the last synced entry while further entries wait for the disk, and since when they wait.
+/// Measures for how long entries have waited for the disk without any sync completing.
 #[derive(Default)]
-pub(super) struct HungDiskDetector(Mutex<Option<(Option<LogId>, Instant)>>);
+pub(super) struct HungDiskDetector(Mutex<Option<SyncWait>>);
+
+/// The wait for the next sync after the entry `synced`.
+struct SyncWait {
+    synced: Option<LogId>,
+    since: Instant,
+}
 
 impl HungDiskDetector {
     /// Takes a sample of the last submitted and the last synced entry. Call it at each heartbeat.
     pub(super) fn is_hung(&self, submitted: Option<LogId>, synced: Option<LogId>) -> bool {
-        let mut waiting = lock(&self.0);
+        let mut current_wait = lock(&self.0);
+
+        // An idle disk completes no syncs either, but is not hung.
         if submitted == synced {
-            *waiting = None;
+            *current_wait = None;
             return false;
         }
 
+        // Each completed sync starts a new wait.
         let now = clock::timer_now();
-        waiting.take_if(|(synced_before, _)| *synced_before != synced);
-        let (_, since) = waiting.get_or_insert((synced, now));
-        now - *since >= HUNG_AFTER
+        current_wait.take_if(|wait| wait.synced != synced);
+        let wait = current_wait.get_or_insert(SyncWait { synced, since: now });
+        now - wait.since >= HUNG_AFTER
     }
 }

@@ -63,7 +63,7 @@ pub struct Network {
     target: NodeId,
     channels: Arc<PeerChannels>,
     /// Whether openraft uses this client for heartbeats, and not for entries.
-    heartbeat: bool,
+    is_heartbeat_client: bool,
     log: watch::Receiver<SubmittedState>,
 }
 
@@ -73,11 +73,14 @@ impl NetworkFactory {
         Self { peers, log }
     }
 
-    fn client(&self, target: NodeId, node: &Member, heartbeat: bool) -> Network {
-        let channels = self.peers.upsert(target, &node.peer_address, node.instance_id);
-        let local = Arc::clone(&self.peers.local);
-        let log = self.log.clone();
-        Network { local, target, channels, heartbeat, log }
+    fn client(&self, target: NodeId, member: &Member, is_heartbeat_client: bool) -> Network {
+        Network {
+            local: Arc::clone(&self.peers.local),
+            target,
+            channels: self.peers.upsert(target, &member.peer_address, member.instance_id),
+            is_heartbeat_client,
+            log: self.log.clone(),
+        }
     }
 }
 
@@ -102,14 +105,15 @@ fn broken(error: &io::Error) -> RPCError<TypeConfig> {
 }
 
 impl Network {
+    /// Heartbeats use the control connection, where they do not queue behind entries.
     fn append_channel(&self) -> &PeerChannel {
-        if self.heartbeat { &self.channels.control } else { &self.channels.append }
+        if self.is_heartbeat_client { &self.channels.control } else { &self.channels.append }
     }
 
     /// Sends a request on the control connection and waits for the response.
     async fn request(&self, request: &Request, deadline: Duration) -> RpcResult<Response> {
-        let reply = self.channels.control.request(request, deadline).await;
-        reply.map_err(|error| unreachable(&error))
+        let response = self.channels.control.request(request, deadline).await;
+        response.map_err(|error| unreachable(&error))
     }
 
     /// Sends a snapshot and waits until the peer has installed it.
@@ -122,25 +126,29 @@ impl Network {
         vote: Vote,
         snapshot: SnapshotOf<TypeConfig, SnapshotFile>,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
+        // `Peers::is_sending_snapshot` counts these references.
         let _transfer_guard = Arc::clone(&self.channels.snapshot_transfers);
-        let file = snapshot.snapshot;
         let channel = &self.channels.snapshot;
-        let total = file.bytes();
-        let begin = Request::SnapshotBegin { vote, meta: snapshot.meta, bytes: total };
+        let file = snapshot.snapshot;
+        let total_bytes = file.bytes();
+
+        let header = Request::SnapshotBegin { vote, meta: snapshot.meta, bytes: total_bytes };
+        let mut inflight = VecDeque::from([channel.start(&header, false).await?]);
         let mut offset = 0;
-        let mut waiting = VecDeque::from([channel.start(&begin, false).await?]);
-        while let Some(mut reply) = waiting.pop_front() {
-            match reply.wait().await? {
+        while let Some(mut pending) = inflight.pop_front() {
+            // The response to the last chunk is the result of the installation.
+            match pending.wait().await? {
                 Response::SnapshotWanted => {}
-                Response::Snapshot(done) => return Ok(done),
+                Response::Snapshot(response) => return Ok(response),
                 other => return Err(other.unexpected()),
             }
-            while offset < total && waiting.len() < CHUNKS_IN_FLIGHT_MAX {
-                let bytes = read_chunk(file.clone(), offset).await?;
-                let length = bytes.len() as u64;
-                let chunk = Request::SnapshotChunk { offset, bytes: Bytes(bytes) };
-                waiting.push_back(channel.start(&chunk, false).await?);
-                offset += length;
+
+            while offset < total_bytes && inflight.len() < CHUNKS_IN_FLIGHT_MAX {
+                let chunk = read_chunk(file.clone(), offset).await?;
+                let chunk_bytes = chunk.len() as u64;
+                let request = Request::SnapshotChunk { offset, bytes: Bytes(chunk) };
+                inflight.push_back(channel.start(&request, false).await?);
+                offset += chunk_bytes;
             }
         }
         Err(io::Error::other("the peer requested data beyond the end of the snapshot"))
@@ -148,11 +156,11 @@ impl Network {
 }
 
 async fn read_chunk(file: SnapshotFile, offset: u64) -> io::Result<Vec<u8>> {
-    let left = usize::try_from(file.bytes() - offset).unwrap_or(usize::MAX);
+    let remaining_bytes = usize::try_from(file.bytes() - offset).unwrap_or(usize::MAX);
     blocking(move || {
-        let mut bytes = vec![0; left.min(CHUNK_BYTES)];
-        file.read_at(&mut bytes, offset)?;
-        Ok(bytes)
+        let mut chunk = vec![0; remaining_bytes.min(CHUNK_BYTES)];
+        file.read_at(&mut chunk, offset)?;
+        Ok(chunk)
     })
     .await
 }
@@ -162,19 +170,20 @@ struct Pipeline<'a, S> {
     network: &'a Network,
     /// `None` once the input has ended.
     input: Option<S>,
-    waiting: VecDeque<SentAppend>,
+    inflight: VecDeque<SentAppend>,
     /// openraft's timeout for one request.
     rpc_timeout: Duration,
     /// The time of the last response, or of the first request if the pipeline was idle before.
     progress_at: Instant,
     /// Heartbeat streams record nothing in the pacer, so it never delays them.
     pacer: AppendPacer,
-    ended: bool,
+    /// Whether an append has failed or was rejected, which ends the stream.
+    has_failed: bool,
 }
 
 /// An append that waits for its response. It carries the entries after `prev` up to `last`.
 struct SentAppend {
-    reply: PendingResponse,
+    response: PendingResponse,
     prev: Option<LogId>,
     last: Option<LogId>,
     /// The state that is durable on the follower if it accepts the request.
@@ -185,7 +194,7 @@ struct SentAppend {
 /// request from openraft (`None` at the end of the input), or the follower's response.
 enum AppendEvent<T> {
     Input(Option<AppendEntriesRequest<TypeConfig>>),
-    Reply(T),
+    Response(T),
 }
 
 impl<S> Pipeline<'_, S>
@@ -195,7 +204,7 @@ where
     /// Heartbeats keep openraft's timeout of one heartbeat interval. Entries have to be synced,
     /// which can take much longer.
     fn deadline(&self) -> Duration {
-        if self.network.heartbeat {
+        if self.network.is_heartbeat_client {
             return self.rpc_timeout;
         }
         self.rpc_timeout.max(self.network.channels.append_timeout.get())
@@ -203,108 +212,136 @@ where
 
     /// Returns the next result, or `None` after the last one or after an error.
     async fn next(&mut self) -> Option<RpcResult<AppendResult<TypeConfig>>> {
-        loop {
-            if self.ended || (self.input.is_none() && self.waiting.is_empty()) {
-                return None;
-            }
-            let result = match self.step().await {
-                AppendEvent::Reply(reply) => Some(self.take(reply)),
-                AppendEvent::Input(Some(request)) => self.send(request).await.err().map(Err),
-                AppendEvent::Input(None) => {
-                    self.input = None;
-                    None
+        while !self.has_failed && (self.input.is_some() || !self.inflight.is_empty()) {
+            match self.next_event().await {
+                AppendEvent::Response(response) => {
+                    // Later appends build on this one, so a conflict ends the stream as well.
+                    let result = self.handle_response(response);
+                    self.has_failed = !matches!(result, Ok(Ok(_)));
+                    return Some(result);
                 }
-            };
-            if let Some(result) = result {
-                self.ended = !matches!(result, Ok(Ok(_)));
-                return Some(result);
+                AppendEvent::Input(Some(request)) => {
+                    if let Err(error) = self.send(request).await {
+                        self.has_failed = true;
+                        return Some(Err(error));
+                    }
+                }
+                AppendEvent::Input(None) => self.input = None,
             }
         }
+        None
     }
 
     /// Waits for a response, or for the next request if the pipeline has capacity. Cancellation
     /// safe.
-    async fn step(&mut self) -> AppendEvent<io::Result<Response>> {
-        let full = self.waiting.len() >= APPENDS_IN_FLIGHT_MAX;
-        let is_idle = self.waiting.is_empty();
-        let give_up_at = self.progress_at + self.deadline();
-        let responded = async {
-            match self.waiting.front_mut() {
-                Some(sent) => timeout_at(give_up_at, sent.reply.wait()).await,
-                None => std::future::pending().await,
+    async fn next_event(&mut self) -> AppendEvent<io::Result<Response>> {
+        let is_full = self.inflight.len() >= APPENDS_IN_FLIGHT_MAX;
+        let is_idle = self.inflight.is_empty();
+
+        // The timeout runs from the last response, because an append also waits for earlier ones.
+        let expires_at = self.progress_at + self.deadline();
+        let next_response = async {
+            let Some(oldest) = self.inflight.front_mut() else {
+                return std::future::pending().await;
+            };
+            match timeout_at(expires_at, oldest.response.wait()).await {
+                Ok(response) => response,
+                Err(_) => Err(io::ErrorKind::TimedOut.into()),
             }
         };
-        let input = async {
+
+        let next_request = async {
             match &mut self.input {
-                Some(input) if !full => {
+                Some(input) if !is_full => {
                     self.pacer.due(is_idle).await;
                     input.next().await
                 }
                 Some(_) | None => std::future::pending().await,
             }
         };
+
         tokio::select! {
             biased;
-            reply = responded => AppendEvent::Reply(reply.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))),
-            request = input => AppendEvent::Input(request),
+            response = next_response => AppendEvent::Response(response),
+            request = next_request => AppendEvent::Input(request),
         }
     }
 
+    /// Queues an append on the connection, without waiting for the response.
     async fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) -> RpcResult<()> {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         let acknowledged = AppendAck { vote: request.vote, last, committed: request.leader_commit };
+
         let request = Request::Append(request.into());
-        let starting =
-            timeout(self.deadline(), self.network.append_channel().start(&request, false));
-        let started = starting.await.map_err(io::Error::from).flatten();
-        let reply = started.map_err(|error| unreachable(&error))?;
-        if self.waiting.is_empty() {
+        let channel = self.network.append_channel();
+        let response = match timeout(self.deadline(), channel.start(&request, false)).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) => return Err(unreachable(&error)),
+            Err(elapsed) => return Err(unreachable(&elapsed.into())),
+        };
+
+        // Time in which nothing was in flight does not count towards the timeout.
+        if self.inflight.is_empty() {
             self.progress_at = clock::timer_now();
         }
-        if !self.network.heartbeat {
+        if !self.network.is_heartbeat_client {
             self.pacer.sent(last);
         }
-        self.waiting.push_back(SentAppend { reply, prev, last, acknowledged });
+        self.inflight.push_back(SentAppend { response, prev, last, acknowledged });
         Ok(())
     }
 
     /// Converts the response to the oldest outstanding request for openraft.
-    fn take(&mut self, reply: io::Result<Response>) -> RpcResult<AppendResult<TypeConfig>> {
-        let Some(sent) = self.waiting.pop_front() else {
+    fn handle_response(
+        &mut self,
+        response: io::Result<Response>,
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        // `next_event` returns a response only while a request is in flight.
+        let Some(append) = self.inflight.pop_front() else {
             return Err(broken(&io::ErrorKind::BrokenPipe.into()));
         };
         let now = clock::timer_now();
-        let waited = now - std::mem::replace(&mut self.progress_at, now);
-        match reply {
-            Ok(Response::Append(response)) => {
-                if response == AppendResponse::Success && !self.network.heartbeat {
-                    let network = &self.network;
-                    network.local.admission.memory.acknowledged(network.target, sent.acknowledged);
-                    network.channels.append_timeout.responded_after(waited);
-                    self.pacer.stored(sent.prev, sent.last);
-                }
-                response.into_raft(sent.prev, sent.last).ok_or_else(|| {
-                    broken(&io::Error::other(
-                        "the peer reported a conflict at the start of the log",
-                    ))
-                })
-            }
-            Ok(other) => Err(unreachable(&other.unexpected())),
+        let waited = now - self.progress_at;
+        self.progress_at = now;
+
+        let response = match response {
+            Ok(Response::Append(response)) => response,
+            Ok(other) => return Err(unreachable(&other.unexpected())),
             Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                // Forwarded requests share the control connection, so a heartbeat timeout leaves it
-                // open. Pings detect a lost peer there.
-                if !self.network.heartbeat {
-                    sent.reply.connection.close();
-                    self.network.channels.append_timeout.expired();
-                }
-                let id = self.network.local.node_id;
-                let target = self.network.target;
-                let action = RPCTypes::AppendEntries;
-                Err(RPCError::Timeout(Timeout { action, id, target, timeout: waited }))
+                return Err(self.handle_timeout(&append, waited));
             }
-            Err(error) => Err(broken(&error)),
+            Err(error) => return Err(broken(&error)),
+        };
+
+        // A heartbeat is acknowledged without a sync, so it shows nothing about the disk.
+        let network = self.network;
+        if response == AppendResponse::Success && !network.is_heartbeat_client {
+            network.local.admission.memory.acknowledged(network.target, append.acknowledged);
+            network.channels.append_timeout.responded_after(waited);
+            self.pacer.stored(append.prev, append.last);
         }
+
+        response.into_raft(append.prev, append.last).ok_or_else(|| {
+            broken(&io::Error::other("the peer reported a conflict at the start of the log"))
+        })
+    }
+
+    /// Closes the connection on which an append got no response, and returns openraft's error.
+    fn handle_timeout(&self, append: &SentAppend, waited: Duration) -> RPCError<TypeConfig> {
+        // Forwarded requests share the control connection, so a heartbeat timeout leaves it open.
+        // Pings detect a lost peer there.
+        if !self.network.is_heartbeat_client {
+            append.response.connection.close();
+            self.network.channels.append_timeout.expired();
+        }
+
+        RPCError::Timeout(Timeout {
+            action: RPCTypes::AppendEntries,
+            id: self.network.local.node_id,
+            target: self.network.target,
+            timeout: waited,
+        })
     }
 }
 
@@ -336,14 +373,15 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let pipeline = Pipeline {
             network: self,
             input: Some(input),
-            waiting: VecDeque::new(),
+            inflight: VecDeque::new(),
             rpc_timeout: option.hard_ttl(),
             progress_at: clock::timer_now(),
             pacer,
-            ended: false,
+            has_failed: false,
         };
+
         let responses = stream::unfold(pipeline, |mut pipeline| async move {
-            pipeline.next().await.map(|reply| (reply, pipeline))
+            pipeline.next().await.map(|result| (result, pipeline))
         });
         std::future::ready(Ok(responses.boxed())).boxed()
     }
@@ -358,8 +396,10 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let vote = rpc.vote;
         let request = Request::Vote(rpc.into());
         let response = async { self.channels.control.start(&request, false).await?.wait().await };
+
         match response.await.map_err(|error| unreachable(&error))? {
             Response::Vote(response) => {
+                // The voter has synced this vote. If it ever lacks it, its disk was reverted.
                 if response.vote_granted {
                     self.local.admission.memory.voted(self.target, vote);
                 }
@@ -389,18 +429,18 @@ impl RaftNetworkV2<TypeConfig> for Network {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = self.send_snapshot(vote, snapshot) => {
-                sent.map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))
+            result = self.send_snapshot(vote, snapshot) => {
+                result.map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))
             }
         }
     }
 
     async fn transfer_leader(
         &mut self,
-        req: TransferLeaderRequest<TypeConfig>,
+        rpc: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
-        match self.request(&Request::Transfer(req), option.soft_ttl()).await? {
+        match self.request(&Request::Transfer(rpc), option.soft_ttl()).await? {
             Response::Transfer(response) => Ok(response),
             other => Err(unreachable(&other.unexpected())),
         }

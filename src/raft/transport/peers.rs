@@ -44,6 +44,12 @@ pub(super) struct PeerChannels {
     batch: ForwardBatch,
 }
 
+impl PeerChannels {
+    fn all(&self) -> [&PeerChannel; 3] {
+        [&self.append, &self.control, &self.snapshot]
+    }
+}
+
 /// The outbound connections of a node to all its peers.
 pub struct Peers {
     pub local: Arc<LocalNode>,
@@ -67,10 +73,12 @@ impl Peers {
     /// Adds or updates the members' addresses. openraft reports only the nodes to which it
     /// replicates, but a follower may have to forward requests to any member.
     pub fn set_members<'a>(&self, members: impl Iterator<Item = (NodeId, &'a Member)>) {
+        // A removal is recorded before the membership changes, and must not be undone here.
         let removed = self.local.removed.borrow().clone();
-        let others = |id: &NodeId| *id != self.local.node_id && !removed.contains(id);
-        for (id, member) in members.filter(|(id, _)| others(id)) {
-            self.upsert(id, &member.peer_address, member.instance_id);
+        for (id, member) in members {
+            if id != self.local.node_id && !removed.contains(&id) {
+                self.upsert(id, &member.peer_address, member.instance_id);
+            }
         }
     }
 
@@ -78,10 +86,11 @@ impl Peers {
     /// connections. It still dials them with [`Self::dial_removed_members`].
     pub fn set_removed(&self, removed: BTreeSet<NodeId>) {
         let mut channels = lock(&self.channels);
-        for (id, gone) in channels.extract_if(.., |id, _| removed.contains(id)) {
-            self.add_removed_member(id, &gone.control.address());
+        for (id, peer) in channels.extract_if(.., |id, _| removed.contains(id)) {
+            self.add_removed_member(id, &peer.control.address());
         }
         drop(channels);
+
         self.local.set_removed(removed);
     }
 
@@ -90,10 +99,11 @@ impl Peers {
         if id == self.local.node_id {
             return;
         }
+
         let mut removed_members = lock(&self.removed_members);
         removed_members
             .entry(id)
-            .or_insert_with(|| Arc::new(self.channel(id, address, Purpose::Control)));
+            .or_insert_with(|| Arc::new(self.new_channel(id, address, Purpose::Control)));
         while removed_members.len() > REMOVED_MEMBERS_MAX {
             removed_members.pop_first();
         }
@@ -105,20 +115,22 @@ impl Peers {
     /// If such a host restarts with an empty data directory, the hello shows it that the cluster
     /// exists, and keeps it from bootstrapping a second one.
     pub async fn dial_removed_members(&self, in_use: &BTreeSet<String>) {
-        let channels: Vec<_> = lock(&self.removed_members).values().cloned().collect();
-        let left = channels.into_iter().filter(|channel| !in_use.contains(&channel.address()));
-        let calls = left.map(|channel| async move {
+        let mut channels: Vec<_> = lock(&self.removed_members).values().cloned().collect();
+        channels.retain(|channel| !in_use.contains(&channel.address()));
+
+        // Only the hello matters, so an admitted connection is closed immediately.
+        let handshakes = channels.into_iter().map(|channel| async move {
             if let Ok(connection) = channel.connection().await {
                 connection.close();
             }
         });
-        join_all(calls).await;
+        join_all(handshakes).await;
     }
 
     /// Sets an additional address at which to dial a member that announced a move.
     pub fn expect_at(&self, id: NodeId, address: &str) {
-        if let Some(known) = lock(&self.channels).get(&id) {
-            for channel in [&known.append, &*known.control, &known.snapshot] {
+        if let Some(peer) = lock(&self.channels).get(&id) {
+            for channel in peer.all() {
                 channel.expect_at(address);
             }
         }
@@ -133,90 +145,105 @@ impl Peers {
     /// Returns the channels to a peer, creating them if necessary, and updates its address.
     pub(super) fn upsert(&self, id: NodeId, address: &str, instance_id: u128) -> Arc<PeerChannels> {
         let mut channels = lock(&self.channels);
-        let known = channels.entry(id).or_insert_with(|| {
-            let channel = |purpose| self.channel(id, address, purpose);
+        let peer = channels.entry(id).or_insert_with(|| {
             Arc::new(PeerChannels {
-                append: channel(Purpose::Append),
-                control: Arc::new(channel(Purpose::Control)),
-                snapshot: channel(Purpose::Snapshot),
+                append: self.new_channel(id, address, Purpose::Append),
+                control: Arc::new(self.new_channel(id, address, Purpose::Control)),
+                snapshot: self.new_channel(id, address, Purpose::Snapshot),
                 append_timeout: AppendTimeout::default(),
                 snapshot_transfers: Arc::default(),
                 batch: ForwardBatch::default(),
             })
         });
-        for channel in [&known.append, &*known.control, &known.snapshot] {
+
+        for channel in peer.all() {
             channel.set_location(address, instance_id);
         }
-        Arc::clone(known)
+        Arc::clone(peer)
     }
 
-    fn channel(&self, id: NodeId, address: &str, purpose: Purpose) -> PeerChannel {
+    fn new_channel(&self, id: NodeId, address: &str, purpose: Purpose) -> PeerChannel {
         let connector = Arc::clone(&self.connector);
         PeerChannel::new(Arc::clone(&self.local), connector, id, address.to_owned(), purpose)
     }
 
-    fn others(&self) -> Vec<Arc<PeerChannels>> {
-        let channels = lock(&self.channels);
-        let others = channels.iter().filter(|(id, _)| **id != self.local.node_id);
-        others.map(|(_, channels)| Arc::clone(channels)).collect()
+    /// Returns the channels to all other nodes, so that the caller can use them without the mutex.
+    fn others(&self) -> Vec<(NodeId, Arc<PeerChannels>)> {
+        lock(&self.channels)
+            .iter()
+            .filter(|(id, _)| **id != self.local.node_id)
+            .map(|(id, peer)| (*id, Arc::clone(peer)))
+            .collect()
     }
 
-    /// Forwards a request to another node, on behalf of the client with the credential `by`, if
-    /// any. Dropping the future cancels the request at that node.
+    /// Forwards a request to another node, on behalf of the client with this credential, if any.
+    /// Dropping the future cancels the request at that node.
     pub async fn forward(
         &self,
         to: NodeId,
-        by: Option<String>,
-        call: RpcRequest,
+        credential_id: Option<String>,
+        request: RpcRequest,
     ) -> Result<RpcResponse, ForwardError> {
-        let not_sent = |why: &str| ForwardError::NotSent(why.to_owned());
-        let channels =
-            lock(&self.channels).get(&to).cloned().ok_or_else(|| not_sent("unknown member"))?;
-        let level = call.level();
-        if level > feature_levels::FIRST {
-            let known = self
-                .local
-                .levels
-                .of(to)
-                .ok_or_else(|| not_sent("no handshake with that node yet"))?;
-            if known < level {
-                if call.required_feature_level().is_some() {
-                    return Err(ForwardError::Remote(ServiceError::NotUpgraded));
-                }
-                return Err(ForwardError::Remote(ServiceError::Overloaded(format!(
-                    "node {to} runs an older release that does not support this request; upgrade \
-                     all nodes"
-                ))));
-            }
-        }
-        let many = RpcRequest::ProposeAll(Vec::new());
-        let knows_many = self.local.levels.of(to) >= Some(many.level());
-        let call = match call {
-            RpcRequest::Propose(command) if knows_many && forward_batch::is_batchable(&command) => {
-                match channels.batch.forward(&channels.control, by.clone(), command).await {
+        let Some(peer) = lock(&self.channels).get(&to).cloned() else {
+            return Err(ForwardError::NotSent("unknown member".to_owned()));
+        };
+        self.check_supported(to, &request)?;
+
+        // A batch returns the commands that need an RPC of their own.
+        let batch_level = RpcRequest::ProposeAll(Vec::new()).level();
+        let supports_batches = self.local.levels.of(to) >= Some(batch_level);
+        let request = match request {
+            RpcRequest::Propose(command)
+                if supports_batches && forward_batch::is_batchable(&command) =>
+            {
+                match peer.batch.forward(&peer.control, credential_id.clone(), command).await {
                     Ok(response) => return response,
                     Err(command) => RpcRequest::Propose(command),
                 }
             }
-            call => call,
+            request => request,
         };
-        channels.control.call(&Request::call(by, call)).await
+        peer.control.call(&Request::call(credential_id, request)).await
+    }
+
+    /// Fails unless the peer's release can decode the request. The peer would otherwise close the
+    /// connection, and fail all other requests on it.
+    fn check_supported(&self, peer: NodeId, request: &RpcRequest) -> Result<(), ForwardError> {
+        // Every release supports the first level, so such a request needs no earlier handshake.
+        let request_level = request.level();
+        if request_level <= feature_levels::FIRST {
+            return Ok(());
+        }
+
+        let Some(peer_level) = self.local.levels.of(peer) else {
+            return Err(ForwardError::NotSent("no handshake with that node yet".to_owned()));
+        };
+        if peer_level >= request_level {
+            return Ok(());
+        }
+
+        // The leader itself returns this error for a feature that its log cannot use yet.
+        if request.required_feature_level().is_some() {
+            return Err(ForwardError::Remote(ServiceError::NotUpgraded));
+        }
+        Err(ForwardError::Remote(ServiceError::Overloaded(format!(
+            "node {peer} runs an older release that does not support this request; upgrade all \
+             nodes"
+        ))))
     }
 
     /// Sends the leader's status to every connected peer.
     pub fn broadcast_beacon(&self, beacon: &Beacon) {
-        for channels in self.others() {
-            channels.control.notify(&Request::Beacon(beacon.clone()));
+        for (_, peer) in self.others() {
+            peer.control.notify(&Request::Beacon(beacon.clone()));
         }
     }
 
     /// Reports this node's durable state to every connected peer that supports reports.
     pub fn report(&self) {
-        let channels: Vec<_> =
-            lock(&self.channels).iter().map(|(id, it)| (*id, Arc::clone(it))).collect();
-        for (id, channels) in channels.into_iter().filter(|(id, _)| *id != self.local.node_id) {
+        for (id, peer) in self.others() {
             if self.local.levels.of(id) >= Some(LEVEL_OF_REPORTS) {
-                channels.control.notify(&Request::Report(self.local.admission.report(id)));
+                peer.control.notify(&Request::Report(self.local.admission.report(id)));
             }
         }
     }
@@ -224,17 +251,17 @@ impl Peers {
     /// Performs a handshake with all known peers, before this node takes part in Raft. The node is
     /// rejected if a peer remembers votes or entries that its disk does not have.
     pub async fn handshake_with_all(&self) {
-        let channels = self.others();
-        let handshakes = channels.iter().map(|channels| channels.control.connection());
+        let peers = self.others();
+        let handshakes = peers.iter().map(|(_, peer)| peer.control.connection());
         // The handshake with a peer that is down happens on the next connection.
         let _ = join_all(handshakes).await;
     }
 
     /// Redials a member's control connection if it is down. Does not wait.
     pub(crate) fn keep_connected(&self, id: NodeId) {
-        let channels = lock(&self.channels).get(&id).cloned();
-        if let Some(channels) = channels {
-            channels.control.keep_connected();
+        let peer = lock(&self.channels).get(&id).cloned();
+        if let Some(peer) = peer {
+            peer.control.keep_connected();
         }
     }
 
@@ -243,7 +270,7 @@ impl Peers {
         let channels = lock(&self.channels);
         channels
             .iter()
-            .filter(|(_, channels)| channels.control.is_connected())
+            .filter(|(_, peer)| peer.control.is_connected())
             .map(|(id, _)| *id)
             .collect()
     }
@@ -271,19 +298,20 @@ impl Peers {
     }
 
     /// Sends a join request to a node, which forwards it to the leader.
-    pub async fn join(&self, id: NodeId, join: JoinRequest) -> io::Result<JoinReply> {
-        match self.request(id, &Request::Join(Box::new(join)), JOIN_DEADLINE).await? {
+    pub async fn join(&self, id: NodeId, request: JoinRequest) -> io::Result<JoinReply> {
+        match self.request(id, &Request::Join(Box::new(request)), JOIN_DEADLINE).await? {
             Response::Join(reply) => Ok(reply),
             other => Err(other.unexpected()),
         }
     }
 
     /// Sends a join request to each known peer in turn, until one returns the leader's response.
-    pub async fn join_through_any(&self, join: JoinRequest) -> Option<MembershipResponse> {
+    pub async fn join_through_any(&self, request: JoinRequest) -> Option<MembershipResponse> {
         let ids: Vec<NodeId> = lock(&self.channels).keys().copied().collect();
         for id in ids.into_iter().filter(|id| *id != self.local.node_id) {
-            if let Ok(Ok(reply)) = self.join(id, join.clone()).await {
-                return Some(reply);
+            // The inner error means that this peer could not reach the leader.
+            if let Ok(Ok(response)) = self.join(id, request.clone()).await {
+                return Some(response);
             }
         }
         None
@@ -297,8 +325,9 @@ impl Peers {
         request: &Request,
         deadline: Duration,
     ) -> io::Result<Response> {
-        let known = lock(&self.channels).get(&id).map(|channels| channels.control.address());
-        let address = known.ok_or(io::ErrorKind::NotFound)?;
-        self.channel(id, &address, Purpose::Bootstrap).request(request, deadline).await
+        let Some(address) = lock(&self.channels).get(&id).map(|peer| peer.control.address()) else {
+            return Err(io::ErrorKind::NotFound.into());
+        };
+        self.new_channel(id, &address, Purpose::Bootstrap).request(request, deadline).await
     }
 }

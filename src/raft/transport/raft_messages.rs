@@ -33,9 +33,11 @@ impl VoteRequest {
     pub(super) fn into_raft(self, own_vote: Option<Vote>) -> raft::VoteRequest<TypeConfig> {
         let Self { vote, last_log_id, is_transfer } = self;
         let previous_term = vote.leader_id().term.checked_sub(1);
-        let started_transfer =
-            |leader: &Vote| is_transfer && Some(leader.leader_id().term) == previous_term;
-        let leadership_transfer_from = own_vote.filter(started_transfer);
+        let follows_previous_leader =
+            own_vote.is_some_and(|own_vote| Some(own_vote.leader_id().term) == previous_term);
+
+        let leadership_transfer_from =
+            if is_transfer && follows_previous_leader { own_vote } else { None };
         raft::VoteRequest { vote, last_log_id, leadership_transfer_from }
     }
 }

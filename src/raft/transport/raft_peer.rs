@@ -61,17 +61,17 @@ impl RaftPeer for LocalRaft {
         let raft = self.raft.clone();
         async move {
             match request {
-                Request::Append(rpc) => {
-                    let result = raft.append_entries(rpc.into()).await.map_err(io::Error::other)?;
-                    Ok(Response::Append(result.into()))
+                Request::Append(request) => {
+                    let response = raft.append_entries(request.into()).await;
+                    Ok(Response::Append(response.map_err(io::Error::other)?.into()))
                 }
-                Request::Vote(rpc) => vote(&raft, rpc).await,
-                Request::PreVote(rpc) => {
-                    let response = raft.pre_vote(rpc.into_raft(None)).await;
+                Request::Vote(request) => vote(&raft, request).await,
+                Request::PreVote(request) => {
+                    let response = raft.pre_vote(request.into_raft(None)).await;
                     Ok(Response::Vote(response.map_err(io::Error::other)?.into()))
                 }
-                Request::Transfer(rpc) => {
-                    let response = raft.handle_transfer_leader(rpc).await;
+                Request::Transfer(request) => {
+                    let response = raft.handle_transfer_leader(request).await;
                     Ok(Response::Transfer(response.map_err(io::Error::other)?))
                 }
                 _ => Err(misplaced()),
@@ -113,6 +113,7 @@ impl RaftPeer for LocalRaft {
                     "rejected the snapshot from the leader; waiting for another one"
                 );
             })?;
+
             let snapshot = SnapshotOf::<TypeConfig, SnapshotFile> { meta, snapshot };
             raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)
         }
@@ -120,16 +121,18 @@ impl RaftPeer for LocalRaft {
     }
 
     fn member(&self, id: NodeId) -> Option<Member> {
-        let watched = self.raft.server_metrics();
-        let metrics = watched.borrow_watched();
-        let mut nodes = metrics.membership_config.nodes();
-        nodes.find(|(known, _)| **known == id).map(|(_, member)| member.clone())
+        let metrics_watch = self.raft.server_metrics();
+        let metrics = metrics_watch.borrow_watched();
+        let mut members = metrics.membership_config.nodes();
+        members.find(|(member_id, _)| **member_id == id).map(|(_, member)| member.clone())
     }
 }
 
 async fn vote(raft: &RaftHandle, request: VoteRequest) -> io::Result<Response> {
+    // The request does not name the leader that started a transfer, so that is taken from the vote.
     let own_vote = raft.with_raft_state(|state| *state.vote_ref()).await;
     let request = request.into_raft(Some(own_vote.map_err(io::Error::other)?));
+
     let response = raft.vote(request).await.map_err(io::Error::other)?;
     Ok(Response::Vote(response.into()))
 }

@@ -21,7 +21,8 @@ use oarlock_service::rpc::error::ServiceError;
 use oarlock_service::rpc::messages::{JoinRequest, NodeId, RpcRequest, RpcResponse};
 use oarlock_storage::identity::Identity;
 use oarlock_storage::mutex::lock;
-use tokio::io::AsyncRead;
+use oarlock_storage::types::Member;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
@@ -55,10 +56,10 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 const CONNECTIONS_MAX: usize = 256;
 
 /// Maximum number of forwarded requests in progress per connection. Most of them wait for a lock.
-const CALLS_MAX: usize = 65_536;
+const FORWARDED_REQUESTS_MAX: usize = 65_536;
 
 /// Maximum number of tasks per connection: the forwarded requests, plus votes and heartbeats.
-const TASKS_MAX: usize = CALLS_MAX + 4096;
+const TASKS_MAX: usize = FORWARDED_REQUESTS_MAX + 4096;
 
 /// Capacity of the queue for requests that are handled in order.
 const ORDERED_REQUESTS_MAX: usize = 256;
@@ -98,6 +99,11 @@ impl Handlers {
     fn raft(&self) -> io::Result<&Arc<dyn RaftPeer>> {
         self.raft.get().ok_or_else(|| io::Error::other(STARTING))
     }
+
+    /// Returns a node's entry in the membership, which is unknown until Raft runs.
+    fn member(&self, id: NodeId) -> Option<Member> {
+        self.raft.get()?.member(id)
+    }
 }
 
 /// Serves peers until the future is dropped, which closes all their connections.
@@ -106,43 +112,57 @@ pub async fn listen(mut listener: impl Acceptor, local: Arc<LocalNode>, handlers
     let rejections = Arc::new(Mutex::new(RejectionLog::default()));
     let mut connections = JoinSet::new();
     loop {
+        // At the limit, new connections wait to be accepted. The semaphore is never closed.
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
-        let (stream, from) = match listener.accept().await {
+        let (stream, remote_address) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
+                // The error may persist, for example if the process has no file descriptors left.
                 tracing::warn!(%error, "cannot accept a peer connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
         };
+
+        // The set keeps each finished task until it is joined.
         while connections.try_join_next().is_some() {}
+
         let local = Arc::clone(&local);
         let handlers = Arc::clone(&handlers);
         let rejections = Arc::clone(&rejections);
         connections.spawn(async move {
-            match serve(stream, local, handlers).await {
-                Ok(()) => {}
-                Err(ConnectionEnd::Rejected(why)) if is_transient(&why) => {
-                    tracing::debug!(from, why, "peer connection rejected temporarily");
-                }
-                Err(ConnectionEnd::Rejected(why)) if !lock(&rejections).is_new(&from, &why) => {}
-                Err(ConnectionEnd::Rejected(why)) if is_removal(&why) => {
-                    tracing::info!(from, why, "rejected a connection from a removed member");
-                }
-                Err(ConnectionEnd::Rejected(why)) => {
-                    tracing::warn!(from, why, "rejected a peer connection");
-                }
-                Err(ConnectionEnd::Broken(error))
-                    if error.kind() == io::ErrorKind::UnexpectedEof => {}
-                Err(ConnectionEnd::Broken(error)) if error.kind() == CERTIFICATE_ENDED => {
-                    tracing::warn!(%from, why = %error, "closed a peer connection");
-                }
-                Err(ConnectionEnd::Broken(error)) => {
-                    tracing::debug!(%from, %error, "peer connection ended");
-                }
+            if let Err(end) = serve(stream, local, handlers).await {
+                log_connection_end(end, &remote_address, &rejections);
             }
             drop(permit);
         });
+    }
+}
+
+/// Logs why the connection from the address `from` has ended. It is a warning only if the operator
+/// may have to act.
+fn log_connection_end(end: ConnectionEnd, from: &str, rejections: &Mutex<RejectionLog>) {
+    match end {
+        ConnectionEnd::Rejected(reason) if is_transient(&reason) => {
+            tracing::debug!(from, why = reason, "peer connection rejected temporarily");
+        }
+        ConnectionEnd::Rejected(reason) => {
+            // A rejected peer retries continually.
+            if !lock(rejections).is_new(from, &reason) {
+                return;
+            }
+            if is_removal(&reason) {
+                tracing::info!(from, why = reason, "rejected a connection from a removed member");
+            } else {
+                tracing::warn!(from, why = reason, "rejected a peer connection");
+            }
+        }
+        ConnectionEnd::Broken(error) => match error.kind() {
+            // The peer has closed the connection between two frames.
+            io::ErrorKind::UnexpectedEof => {}
+            CERTIFICATE_ENDED => tracing::warn!(%from, why = %error, "closed a peer connection"),
+            _ => tracing::debug!(%from, %error, "peer connection ended"),
+        },
     }
 }
 
@@ -161,6 +181,7 @@ impl From<io::Error> for ConnectionEnd {
     }
 }
 
+/// Admits an inbound connection, and handles its requests until it ends.
 async fn serve(
     stream: Stream,
     local: Arc<LocalNode>,
@@ -168,72 +189,120 @@ async fn serve(
 ) -> Result<(), ConnectionEnd> {
     let mut writer = stream.writer;
     let mut reader = FrameReader::new(stream.reader, HELLO_BYTES_MAX, HELLO_DEADLINE);
-    let hello = timeout(HELLO_DEADLINE, reader.next::<Hello>(KIND_HELLO)).await;
-    let admitted = match hello.map_err(io::Error::from)? {
-        Ok((_, hello)) => {
-            let member = handlers.raft.get().and_then(|raft| raft.member(hello.from));
-            match stream.certified {
-                Some(id) if id != hello.from => Err(format!(
-                    "the peer claims to be node {}, but its certificate was issued for node {id}",
-                    hello.from
-                )),
-                Some(_) | None => local.admit(&hello, member.as_ref()).map(|()| hello),
-            }
+
+    // The reader's own timeout restarts with each byte, so it does not bound the whole hello.
+    let hello = match timeout(HELLO_DEADLINE, reader.next::<Hello>(KIND_HELLO)).await {
+        Ok(Ok((_, hello))) => hello,
+        Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+            let reason = format!("invalid peer handshake ({error})");
+            return Err(reject_hello(&mut writer, reason).await);
         }
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            Err(format!("invalid peer handshake ({error})"))
-        }
-        Err(error) => return Err(error.into()),
+        Ok(Err(error)) => return Err(error.into()),
+        Err(elapsed) => return Err(io::Error::from(elapsed).into()),
     };
-    // A starting node has not loaded what it needs to check a member. This is read first, because
-    // the welcome of such a node may lack the state of its disk.
-    let is_running = handlers.raft.get().is_some();
-    let is_starting = |hello: &Hello| !is_running && hello.purpose != Purpose::Bootstrap;
-    let welcome = local.welcome();
-    let reports = admitted.as_ref().is_ok_and(|hello| handshake::has_reports(hello, &welcome));
-    let accepted_hello = match admitted {
-        Ok(hello) if reports => Ok((hello, None)),
-        Ok(hello) if is_starting(&hello) => Err(STARTING.to_owned()),
-        Ok(hello) => {
-            let guard = handshake::admit_legacy(&local, hello.from, hello.mark).await;
-            guard.map(|guard| (hello, guard.map(InboundPeer::legacy)))
-        }
-        Err(why) => Err(why),
-    };
-    let reply: HelloReply = accepted_hello.as_ref().map(|_| welcome).map_err(Clone::clone);
-    frame::write_all(&mut writer, &wire::frame(KIND_WELCOME, 0, &reply)).await?;
-    let (hello, mut peer) = accepted_hello.map_err(ConnectionEnd::Rejected)?;
-    let Hello { purpose, from, .. } = hello;
-    if reports {
-        let is_starting = is_starting(&hello);
-        let accepted = handshake::accept(&local, from, is_starting, &mut reader, &mut writer);
-        peer = Some(accepted.await?.map_err(ConnectionEnd::Rejected)?);
+
+    // Check which member the peer is, and then whether its process may act as that member.
+    if let Err(reason) = check_hello(&hello, stream.certified, &local, &handlers) {
+        return Err(reject_hello(&mut writer, reason).await);
     }
+    let peer = admit_process(&hello, &local, &handlers, &mut reader, &mut writer).await?;
+    let Hello { purpose, from: peer_id, .. } = hello;
     reader.set_bounds(purpose.frame_bytes_max(), SILENCE_MAX);
 
-    let (responses, queue) = mpsc::channel(QUEUED_RESPONSES_MAX);
-    let (ordered, ordered_queue) = mpsc::channel(ORDERED_REQUESTS_MAX);
-    let removed = Arc::clone(&local);
-
-    let peer = peer.map(Arc::new);
+    let (responses, response_queue) = mpsc::channel(QUEUED_RESPONSES_MAX);
+    let (ordered_requests, ordered_queue) = mpsc::channel(ORDERED_REQUESTS_MAX);
     let session = PeerSession {
         purpose,
-        from,
-        peer: peer.clone(),
+        peer_id,
+        peer: peer.map(Arc::new),
         local,
         handlers,
         responses,
-        calls: Arc::default(),
+        forwarded_requests: Arc::default(),
         is_member: Arc::default(),
     };
 
+    // The handshake is not repeated, so the connection closes as soon as its result is outdated.
+    let guard = session.peer.as_ref().map(|peer| &peer.guard);
     tokio::select! {
-        written = frame::write_frames(queue, writer) => Ok(written?),
-        read = session.read(&mut reader, ordered) => Ok(read?),
+        result = frame::write_frames(response_queue, writer) => Ok(result?),
+        result = session.read_requests(&mut reader, ordered_requests) => Ok(result?),
         () = session.handle_in_order(ordered_queue) => Ok(()),
-        () = displaced(peer.as_ref().map(|peer| &peer.guard)) => Err(ConnectionEnd::Rejected(format!("node {from} was replaced by a newer process"))),
-        why = removed.await_removal(from) => Err(ConnectionEnd::Rejected(why)),
+        () = displaced(guard) => {
+            Err(ConnectionEnd::Rejected(format!("node {peer_id} was replaced by a newer process")))
+        }
+        reason = session.local.await_removal(peer_id) => Err(ConnectionEnd::Rejected(reason)),
     }
+}
+
+/// Returns the reason for rejecting a hello, if there is one. `certified_id` is the node id in the
+/// peer's certificate.
+fn check_hello(
+    hello: &Hello,
+    certified_id: Option<NodeId>,
+    local: &LocalNode,
+    handlers: &Handlers,
+) -> Result<(), String> {
+    // TLS accepts the certificate of any node of this cluster.
+    if let Some(id) = certified_id
+        && id != hello.from
+    {
+        return Err(format!(
+            "the peer claims to be node {}, but its certificate was issued for node {id}",
+            hello.from
+        ));
+    }
+
+    local.admit(hello, handlers.member(hello.from).as_ref())
+}
+
+/// Responds to a valid hello, and applies the admission rule to the peer's process. Returns `None`
+/// if the peer did not identify its process.
+async fn admit_process(
+    hello: &Hello,
+    local: &LocalNode,
+    handlers: &Handlers,
+    reader: &mut FrameReader<impl AsyncRead + Unpin>,
+    writer: &mut (impl AsyncWrite + Unpin),
+) -> Result<Option<InboundPeer>, ConnectionEnd> {
+    // A starting node has not loaded what it needs to check a member. This is read first, because
+    // the welcome of such a node may lack the state of its disk.
+    let is_starting = handlers.raft.get().is_none() && hello.purpose != Purpose::Bootstrap;
+    let welcome = local.welcome();
+
+    // The reports follow the welcome, and carry the verdict.
+    if handshake::has_reports(hello, &welcome) {
+        send_hello_reply(writer, &Ok(welcome)).await?;
+        let verdict = handshake::accept(local, hello.from, is_starting, reader, writer).await?;
+        return verdict.map(Some).map_err(ConnectionEnd::Rejected);
+    }
+
+    // Without reports, the response to the hello is the only place for a rejection.
+    if is_starting {
+        return Err(reject_hello(writer, STARTING.to_owned()).await);
+    }
+    match handshake::admit_legacy(local, hello.from, hello.mark).await {
+        Ok(guard) => {
+            send_hello_reply(writer, &Ok(welcome)).await?;
+            Ok(guard.map(InboundPeer::legacy))
+        }
+        Err(reason) => Err(reject_hello(writer, reason).await),
+    }
+}
+
+/// Sends the reason for rejecting a hello, and returns how the connection has ended.
+async fn reject_hello(writer: &mut (impl AsyncWrite + Unpin), reason: String) -> ConnectionEnd {
+    match send_hello_reply(writer, &Err(reason.clone())).await {
+        Ok(()) => ConnectionEnd::Rejected(reason),
+        Err(error) => ConnectionEnd::Broken(error),
+    }
+}
+
+async fn send_hello_reply(
+    writer: &mut (impl AsyncWrite + Unpin),
+    reply: &HelloReply,
+) -> io::Result<()> {
+    frame::write_all(writer, &wire::frame(KIND_WELCOME, 0, reply)).await
 }
 
 type OrderedQueue = mpsc::Receiver<(u64, Request)>;
@@ -242,14 +311,14 @@ type OrderedQueue = mpsc::Receiver<(u64, Request)>;
 #[derive(Clone)]
 struct PeerSession {
     purpose: Purpose,
-    from: NodeId,
+    peer_id: NodeId,
     /// `None` if the peer did not identify its process.
     peer: Option<Arc<InboundPeer>>,
     local: Arc<LocalNode>,
     handlers: Arc<Handlers>,
     responses: mpsc::Sender<Vec<u8>>,
     /// Forwarded requests in progress, by request id, so that the peer can cancel them.
-    calls: Arc<Mutex<BTreeMap<u64, AbortHandle>>>,
+    forwarded_requests: Arc<Mutex<BTreeMap<u64, AbortHandle>>>,
     /// Set once the peer was found in the membership. It is never cleared, because removing a
     /// member closes its connections.
     is_member: Arc<OnceLock<()>>,
@@ -265,56 +334,67 @@ impl PeerSession {
         }
     }
 
-    async fn read(
+    /// Reads and dispatches requests until the connection fails. Each request is valid only on a
+    /// connection of its purpose.
+    async fn read_requests(
         &self,
         reader: &mut FrameReader<impl AsyncRead + Unpin>,
-        ordered: mpsc::Sender<(u64, Request)>,
+        ordered_requests: mpsc::Sender<(u64, Request)>,
     ) -> io::Result<()> {
         let mut tasks = JoinSet::new();
-        let mut unconfirmed = self.peer.as_deref();
+        let mut unconfirmed_peer = self.peer.as_deref();
         loop {
+            // Finished tasks are joined first, so that they do not count against the limit.
             let (id, request) = tokio::select! {
                 biased;
-                Some(done) = tasks.join_next() => match done {
+                Some(result) = tasks.join_next() => match result {
                     // The caller would never get a response, so close the connection.
                     Err(error) if error.is_panic() => return Err(io::Error::other(error)),
                     Ok(()) | Err(_) => continue,
                 },
-                read = reader.next::<Request>(KIND_REQUEST) => read?,
+                result = reader.next::<Request>(KIND_REQUEST) => result?,
             };
+
             match (self.purpose, request) {
                 (_, Request::Ping) => {
-                    self.note_ping(unconfirmed.take());
+                    self.note_ping(unconfirmed_peer.take());
                     self.send_response(id, &Response::Pong).await;
                 }
+                (_, Request::Diverged) => {
+                    let process = self.peer.as_ref().map_or(0, |peer| peer.guard.process);
+                    self.local.admission.conflicts.diverged(self.peer_id, process);
+                    return Err(io::Error::other(DIVERGED));
+                }
+
+                // Entries and chunks must reach Raft and the disk in the order of their arrival.
                 (Purpose::Append, request @ Request::Append(_))
                 | (
                     Purpose::Snapshot,
                     request @ (Request::SnapshotBegin { .. } | Request::SnapshotChunk { .. }),
-                ) => ordered.send((id, request)).await.map_err(io::Error::other)?,
+                ) => ordered_requests.send((id, request)).await.map_err(io::Error::other)?,
+                (Purpose::Append | Purpose::Snapshot, _) => return Err(misplaced()),
+
+                // One-way messages need no task, because they never wait.
                 (Purpose::Control, Request::Cancel) => {
-                    if let Some(task) = lock(&self.calls).remove(&id) {
+                    if let Some(task) = lock(&self.forwarded_requests).remove(&id) {
                         task.abort();
                     }
                 }
                 (Purpose::Control, Request::Report(report)) => {
-                    self.local.admission.memory.raise(self.from, report.durable);
-                }
-                (_, Request::Diverged) => {
-                    let process = self.peer.as_ref().map_or(0, |peer| peer.guard.process);
-                    self.local.admission.conflicts.diverged(self.from, process);
-                    return Err(io::Error::other(DIVERGED));
+                    self.local.admission.memory.raise(self.peer_id, report.durable);
                 }
                 (Purpose::Control, Request::Beacon(beacon)) => {
                     if let Some(receive) = self.handlers.beacon.get() {
                         receive(beacon);
                     }
                 }
-                (Purpose::Control, Request::Call(call)) => {
-                    self.begin(id, None, call, &mut tasks).await;
+
+                // Any other request gets a task, so that it does not delay the following ones.
+                (Purpose::Control, Request::Call(request)) => {
+                    self.spawn_forwarded(id, None, request, &mut tasks).await;
                 }
-                (Purpose::Control, Request::CallAs(by, call)) => {
-                    self.begin(id, Some(by), call, &mut tasks).await;
+                (Purpose::Control, Request::CallAs(credential_id, request)) => {
+                    self.spawn_forwarded(id, Some(credential_id), request, &mut tasks).await;
                 }
                 (Purpose::Control | Purpose::Bootstrap, request) => {
                     if tasks.len() > TASKS_MAX {
@@ -326,68 +406,82 @@ impl PeerSession {
                         session.send_response(id, &response).await;
                     });
                 }
-                (Purpose::Append | Purpose::Snapshot, _) => {
-                    return Err(io::Error::other("request not allowed on this peer connection"));
-                }
             }
         }
     }
 
     /// Records that the peer is alive. The first ping shows that it has accepted this node.
-    fn note_ping(&self, unconfirmed: Option<&InboundPeer>) {
+    fn note_ping(&self, unconfirmed_peer: Option<&InboundPeer>) {
         // The node id on a bootstrap connection is not verified.
         if self.purpose == Purpose::Bootstrap {
             return;
         }
-        self.local.reachability.note_activity(self.from);
-        if let Some(peer) = unconfirmed {
-            peer.confirm(&self.local, self.from);
+
+        self.local.reachability.note_activity(self.peer_id);
+        if let Some(peer) = unconfirmed_peer {
+            peer.confirm(&self.local, self.peer_id);
         }
     }
 
     /// Queues a response. Waits while the queue is full, at most until the connection closes.
     async fn send_response(&self, id: u64, response: &Response) {
+        // The peer would close the connection at an oversized frame, and fail all other requests.
         let mut frame = wire::response(id, response);
         if frame.len() > self.purpose.frame_bytes_max() {
-            let text = format!("a response of {} bytes exceeds the size limit", frame.len());
-            frame = wire::response(id, &Response::Failed(text));
+            let message = format!("a response of {} bytes exceeds the size limit", frame.len());
+            frame = wire::response(id, &Response::Failed(message));
         }
+
         let _ = self.responses.send(frame).await;
     }
 
     /// Returns whether the peer is a member. A valid certificate may be issued for any id.
-    fn is_of_member(&self) -> bool {
-        let find_member = || self.handlers.raft.get()?.member(self.from);
-        let noted = |_| *self.is_member.get_or_init(|| ());
-        self.is_member.get().is_some() || find_member().map(noted).is_some()
+    fn is_peer_member(&self) -> bool {
+        if self.is_member.get().is_some() {
+            return true;
+        }
+
+        let is_member = self.handlers.member(self.peer_id).is_some();
+        if is_member {
+            let _ = self.is_member.set(());
+        }
+        is_member
     }
 
     /// Spawns the task for a forwarded client request.
-    async fn begin(&self, id: u64, by: Option<String>, call: RpcRequest, tasks: &mut JoinSet<()>) {
-        if !self.is_of_member() {
-            // The error is retryable, because this node may not have received a new member's entry
-            // yet.
-            return self
-                .send_response(id, &Response::Call(Err(ServiceError::NotLeader(None))))
-                .await;
+    async fn spawn_forwarded(
+        &self,
+        id: u64,
+        credential_id: Option<String>,
+        request: RpcRequest,
+        tasks: &mut JoinSet<()>,
+    ) {
+        // The error is retryable, because this node may not have received a new member's entry yet.
+        if !self.is_peer_member() {
+            self.send_response(id, &Response::Call(Err(ServiceError::NotLeader(None)))).await;
+            return;
         }
-        if lock(&self.calls).len() >= CALLS_MAX {
-            let why = format!("too many forwarded requests from one node (limit {CALLS_MAX})");
-            return self
-                .send_response(id, &Response::Call(Err(ServiceError::Overloaded(why))))
-                .await;
+        if lock(&self.forwarded_requests).len() >= FORWARDED_REQUESTS_MAX {
+            let reason = format!(
+                "too many forwarded requests from one node (limit {FORWARDED_REQUESTS_MAX})"
+            );
+            self.send_response(id, &Response::Call(Err(ServiceError::Overloaded(reason)))).await;
+            return;
         }
+
+        // Hold the lock while spawning, so that the task cannot remove its entry before it exists.
         let session = self.clone();
-        let mut calls = lock(&self.calls);
+        let mut forwarded_requests = lock(&self.forwarded_requests);
         let task = tasks.spawn(async move {
             let result = match session.handlers.call.get() {
-                Some(handler) => handler(by, call).await,
+                Some(handler) => handler(credential_id, request).await,
+                // The service has not started yet.
                 None => Err(ServiceError::NotLeader(None)),
             };
-            lock(&session.calls).remove(&id);
+            lock(&session.forwarded_requests).remove(&id);
             session.send_response(id, &Response::Call(result)).await;
         });
-        calls.insert(id, task);
+        forwarded_requests.insert(id, task);
     }
 
     /// Passes appends to Raft in order, without waiting for earlier ones, and responds in order.
@@ -395,20 +489,22 @@ impl PeerSession {
         let requests = futures_util::stream::unfold(queue, |mut queue| async move {
             queue.recv().await.map(|request| (request, queue))
         });
-        let pending = requests.map(|(id, request)| {
+
+        let pending_responses = requests.map(|(id, request)| {
             // Each future is polled once before the next one is created, which fixes the order in
             // which Raft receives them. tokio's cooperative budget could make that poll yield
             // early, so it is disabled.
-            let mut reply = tokio::task::unconstrained(self.pass_to_raft(request)).boxed();
-            let at_once = (&mut reply).now_or_never();
+            let mut response = tokio::task::unconstrained(self.pass_to_raft(request)).boxed();
+            let immediate_response = (&mut response).now_or_never();
             async move {
-                match at_once {
+                match immediate_response {
                     Some(response) => (id, response),
-                    None => (id, reply.await),
+                    None => (id, response.await),
                 }
             }
         });
-        let mut responses = std::pin::pin!(pending.buffered(APPENDS_IN_FLIGHT_MAX));
+
+        let mut responses = std::pin::pin!(pending_responses.buffered(APPENDS_IN_FLIGHT_MAX));
         while let Some((id, response)) = responses.next().await {
             self.send_response(id, &response).await;
         }
@@ -416,67 +512,78 @@ impl PeerSession {
 
     /// Passes a request to Raft and returns the response.
     async fn pass_to_raft(&self, request: Request) -> Response {
-        let response = async { self.handlers.raft()?.respond(request).await };
-        failed(response.await)
+        let result = async { self.handlers.raft()?.respond(request).await };
+        response_or_failure(result.await)
     }
 
     /// Handles snapshot chunks sequentially, so that they are written in order.
     async fn receive_snapshots(&self, mut queue: OrderedQueue) {
-        let mut receiver = SnapshotAssembler::default();
+        let mut assembler = SnapshotAssembler::default();
         while let Some((id, request)) = queue.recv().await {
-            let response = async { receiver.take(request, self.handlers.raft()?).await };
-            self.send_response(id, &failed(response.await)).await;
+            let result = async { assembler.handle(request, self.handlers.raft()?).await };
+            self.send_response(id, &response_or_failure(result.await)).await;
         }
     }
 
+    /// Handles a request whose order does not matter, other than a forwarded client request.
     async fn handle(&self, request: Request) -> Response {
         match (self.purpose, request) {
             (Purpose::Bootstrap, Request::Probe) => Response::Probe(self.local.probe()),
-            (Purpose::Bootstrap, Request::Bootstrap(identity)) => {
-                Response::Bootstrap(self.bootstrap(identity).await)
+            (Purpose::Bootstrap, Request::Bootstrap(offer)) => {
+                Response::Bootstrap(self.bootstrap(offer).await)
             }
-            (Purpose::Bootstrap, Request::Join(join)) => Response::Join(self.join(*join).await),
-            (Purpose::Control, Request::Append(rpc)) => {
-                let response = async { heartbeat::respond(&**self.handlers.raft()?, rpc).await };
-                failed(response.await)
+            (Purpose::Bootstrap, Request::Join(request)) => {
+                Response::Join(self.join(*request).await)
             }
+
+            // An append on the control connection is a heartbeat.
+            (Purpose::Control, Request::Append(request)) => {
+                let result = async { heartbeat::respond(&**self.handlers.raft()?, request).await };
+                response_or_failure(result.await)
+            }
+            // On slow disks, a new candidate would keep the current election from completing.
             (Purpose::Control, Request::PreVote(_))
                 if self.local.are_elections_paused.load(Ordering::Relaxed) =>
             {
                 Response::Failed("an election is in progress".to_owned())
             }
             (Purpose::Control, request) => {
-                if let Request::Transfer(offer) = &request {
-                    self.local.record_transfer(self.from, offer.from_leader().leader_id().term);
+                // The log line for the next leader names the transfer as the cause.
+                if let Request::Transfer(transfer) = &request {
+                    let term = transfer.from_leader().leader_id().term;
+                    self.local.record_transfer(self.peer_id, term);
                 }
                 self.pass_to_raft(request).await
             }
+
             (Purpose::Bootstrap | Purpose::Append | Purpose::Snapshot, _) => {
-                failed(Err(misplaced()))
+                Response::Failed(misplaced().to_string())
             }
         }
     }
 
-    async fn join(&self, join: JoinRequest) -> JoinReply {
+    async fn join(&self, request: JoinRequest) -> JoinReply {
         // A node may join only under its own id, for which its certificate, if any, was verified.
-        if join.token.node_id != self.from {
-            return Err(format!("node {} sent the join token of another node", self.from));
+        if request.token.node_id != self.peer_id {
+            return Err(format!("node {} sent the join token of another node", self.peer_id));
         }
+
         let handler = self.handlers.join.get().ok_or("the peer is still starting")?;
-        handler(join).await
+        handler(request).await
     }
 
     /// Accepts or rejects an offered identity.
     async fn bootstrap(&self, offer: Identity) -> Result<(), String> {
         // The offer may be a retry after a lost response.
-        if let Some(known) = self.local.confirm(&offer) {
-            return known;
+        if let Some(decision) = self.local.confirm(&offer) {
+            return decision;
         }
-        let accept = self.handlers.bootstrap.get().ok_or("the peer is still starting")?;
-        accept(offer).await
+
+        let handler = self.handlers.bootstrap.get().ok_or("the peer is still starting")?;
+        handler(offer).await
     }
 }
 
-fn failed(response: io::Result<Response>) -> Response {
-    response.unwrap_or_else(|error| Response::Failed(error.to_string()))
+fn response_or_failure(result: io::Result<Response>) -> Response {
+    result.unwrap_or_else(|error| Response::Failed(error.to_string()))
 }

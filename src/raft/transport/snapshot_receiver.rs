@@ -22,13 +22,13 @@ pub(super) struct SnapshotAssembler(Option<PartialSnapshot>);
 struct PartialSnapshot {
     vote: Vote,
     meta: SnapshotMeta,
-    total: u64,
-    incoming: SnapshotReceiver,
+    total_bytes: u64,
+    file: SnapshotReceiver,
 }
 
 impl SnapshotAssembler {
     /// Handles the announcement or the next chunk of a snapshot. An error aborts the transfer.
-    pub(super) async fn take(
+    pub(super) async fn handle(
         &mut self,
         request: Request,
         raft: &Arc<dyn RaftPeer>,
@@ -37,21 +37,26 @@ impl SnapshotAssembler {
             Request::SnapshotBegin { vote, meta, bytes } => {
                 // Remove an unfinished snapshot first: there may be space for one only.
                 self.0 = None;
+
                 let raft = Arc::clone(raft);
-                let incoming = blocking(move || raft.receive()).await?;
-                self.0 = Some(PartialSnapshot { vote, meta, total: bytes, incoming });
+                let file = blocking(move || raft.receive()).await?;
+                self.0 = Some(PartialSnapshot { vote, meta, total_bytes: bytes, file });
                 Ok(Response::SnapshotWanted)
             }
             Request::SnapshotChunk { offset, bytes } => {
-                let begun = self.0.take().ok_or_else(|| {
-                    io::Error::other("received a snapshot chunk before the snapshot's header")
-                })?;
-                let partial = begun.write(offset, bytes).await?;
-                if partial.incoming.bytes() < partial.total {
-                    self.0 = Some(partial);
+                // Take the snapshot out, so that an error drops it and removes its file.
+                let Some(snapshot) = self.0.take() else {
+                    return Err(io::Error::other(
+                        "received a snapshot chunk before the snapshot's header",
+                    ));
+                };
+
+                let snapshot = snapshot.write(offset, bytes).await?;
+                if snapshot.file.bytes() < snapshot.total_bytes {
+                    self.0 = Some(snapshot);
                     return Ok(Response::SnapshotWanted);
                 }
-                partial.install(raft).await
+                snapshot.install(raft).await
             }
             _ => Err(misplaced()),
         }
@@ -59,24 +64,32 @@ impl SnapshotAssembler {
 }
 
 impl PartialSnapshot {
-    async fn write(mut self, offset: u64, Bytes(bytes): Bytes) -> io::Result<Self> {
-        if self.incoming.bytes() != offset {
+    /// Appends a chunk. It takes and returns `self`, because the write runs on a blocking thread.
+    async fn write(mut self, offset: u64, Bytes(chunk): Bytes) -> io::Result<Self> {
+        if self.file.bytes() != offset {
             return Err(io::Error::other("a snapshot chunk is missing"));
         }
-        if bytes.is_empty() || offset.saturating_add(bytes.len() as u64) > self.total {
+        if chunk.is_empty() || offset.saturating_add(chunk.len() as u64) > self.total_bytes {
             return Err(io::Error::other("the snapshot is longer than announced"));
         }
-        blocking(move || self.incoming.write(&bytes).map(|()| self)).await
+
+        blocking(move || {
+            self.file.write(&chunk)?;
+            Ok(self)
+        })
+        .await
     }
 
+    /// Verifies the complete file, and passes it to Raft.
     async fn install(self, raft: &Arc<dyn RaftPeer>) -> io::Result<Response> {
-        let Self { vote, meta, incoming, .. } = self;
-        let snapshot = blocking(move || incoming.finish()).await?;
+        let Self { vote, meta, file, .. } = self;
+        let snapshot = blocking(move || file.finish()).await?;
         if *snapshot.meta() != meta {
             return Err(io::Error::other(
                 "the received snapshot does not match its announced metadata",
             ));
         }
+
         raft.install(vote, meta, snapshot).await.map(Response::Snapshot)
     }
 }

@@ -37,7 +37,7 @@ pub trait Acceptor: Send + 'static {
 /// The connector with which a node dials its Raft peers over plaintext TCP.
 pub struct Tcp;
 
-fn halves(stream: TcpStream) -> io::Result<Stream> {
+fn split_tcp(stream: TcpStream) -> io::Result<Stream> {
     // The frame writer already coalesces writes, so Nagle's algorithm would only add latency.
     stream.set_nodelay(true)?;
     let (reader, writer) = stream.into_split();
@@ -46,15 +46,15 @@ fn halves(stream: TcpStream) -> io::Result<Stream> {
 
 impl Connector for Tcp {
     fn connect(&self, _to: NodeId, address: String) -> BoxFuture<'static, io::Result<Stream>> {
-        async move { halves(dial(&address).await?) }.boxed()
+        async move { split_tcp(dial(&address).await?) }.boxed()
     }
 }
 
 impl Acceptor for TcpListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>> {
         async move {
-            let (stream, from) = TcpListener::accept(self).await?;
-            Ok((halves(stream)?, from.to_string()))
+            let (stream, remote_address) = TcpListener::accept(self).await?;
+            Ok((split_tcp(stream)?, remote_address.to_string()))
         }
         .boxed()
     }

@@ -50,21 +50,29 @@ pub struct PeerTls {
 }
 
 /// Splits a connection into halves. The reader fails when the peer's certificate becomes invalid.
-fn halves(stream: TlsStream<TcpStream>, changes: Changes, certified: NodeId) -> io::Result<Stream> {
-    let chain = stream.get_ref().1.peer_certificates().map(<[_]>::to_vec);
-    let over = chain
-        .and_then(|chain| changes.over(chain))
-        .ok_or_else(|| invalid("cannot read the validity period of the peer's certificate"))?;
+fn split_tls(
+    stream: TlsStream<TcpStream>,
+    changes: Changes,
+    certified_id: NodeId,
+) -> io::Result<Stream> {
+    let (_, session) = stream.get_ref();
+    let chain = session.peer_certificates();
+    let Some(invalidation) = chain.and_then(|chain| changes.over(chain.to_vec())) else {
+        return Err(invalid("cannot read the validity period of the peer's certificate"));
+    };
+
     let (reader, writer) = tokio::io::split(stream);
-    let reader = ExpiringReader { reader, over, ended: None };
-    Ok(Stream { reader: Box::new(reader), writer: Box::new(writer), certified: Some(certified) })
+    let reader = ExpiringReader { reader, invalidation, invalid_reason: None };
+    Ok(Stream { reader: Box::new(reader), writer: Box::new(writer), certified: Some(certified_id) })
 }
 
 /// A reader that fails when the peer's certificate expires or is revoked, even if no data arrives.
 struct ExpiringReader<R> {
     reader: R,
-    over: BoxFuture<'static, CertInvalid>,
-    ended: Option<CertInvalid>,
+    /// Completes when the certificate becomes invalid.
+    invalidation: BoxFuture<'static, CertInvalid>,
+    /// The output of `invalidation`, which must not be polled again once it has completed.
+    invalid_reason: Option<CertInvalid>,
 }
 
 /// The error kind of a connection whose peer certificate expired or was revoked.
@@ -76,18 +84,20 @@ impl<R: AsyncRead + Unpin> AsyncRead for ExpiringReader<R> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.ended.is_none()
-            && let Poll::Ready(over) = self.over.as_mut().poll(context)
+        // This poll also makes an invalidation wake a task that waits for data.
+        if self.invalid_reason.is_none()
+            && let Poll::Ready(reason) = self.invalidation.as_mut().poll(context)
         {
-            self.ended = Some(over);
+            self.invalid_reason = Some(reason);
         }
-        if let Some(over) = self.ended {
-            let why = match over {
+        if let Some(reason) = self.invalid_reason {
+            let message = match reason {
                 CertInvalid::Expired => "the peer's certificate expired during the connection",
                 CertInvalid::Revoked => "the peer's certificate was revoked",
             };
-            return Poll::Ready(Err(io::Error::new(CERTIFICATE_ENDED, why)));
+            return Poll::Ready(Err(io::Error::new(CERTIFICATE_ENDED, message)));
         }
+
         // In TLS 1.3, the peer's rejection of our certificate arrives after our handshake has
         // completed.
         Pin::new(&mut self.reader).poll_read(context, buffer).map_err(explained)
@@ -108,13 +118,17 @@ impl Connector for PeerTls {
         async move {
             let stream = dial(&address).await?;
             stream.set_nodelay(true)?;
+
+            // The certificate must name the node, and not the host in its address.
             let name = name::of_node(to, &cluster_name);
-            let server = ServerName::try_from(name).map_err(io::Error::other)?;
+            let server_name = ServerName::try_from(name).map_err(io::Error::other)?;
+
+            // Subscribe first, so that a revocation during the handshake is not missed.
             let changes = cert_store.changes();
-            let client = cert_store.client().ok_or(io::ErrorKind::NotFound)?;
-            let handshake = TlsConnector::from(client).connect(server, stream).await;
+            let config = cert_store.client().ok_or(io::ErrorKind::NotFound)?;
+            let handshake = TlsConnector::from(config).connect(server_name, stream).await;
             let stream = handshake.map_err(explained)?;
-            halves(stream.into(), changes, to)
+            split_tls(stream.into(), changes, to)
         }
         .boxed()
     }
@@ -134,55 +148,63 @@ impl PeerTlsListener {
         Self { listener, tls, handshakes: JoinSet::new(), rejections: RejectionLog::default() }
     }
 
+    /// Accepts connections until one of them has completed its TLS handshake.
     async fn next(&mut self) -> io::Result<(Stream, String)> {
         loop {
             tokio::select! {
                 Some(handshake) = self.handshakes.join_next(), if !self.handshakes.is_empty() => {
                     match handshake {
-                        Ok((from, Ok(stream))) => return Ok((stream, from)),
-                        Ok((from, Err(error))) => self.note(&from, &error),
+                        Ok((address, Ok(stream))) => return Ok((stream, address)),
+                        Ok((address, Err(error))) => self.log_failure(&address, &error),
                         Err(error) => tracing::error!(%error, "a TLS handshake panicked"),
                     }
                 }
                 accepted = self.listener.accept(), if self.handshakes.len() < HANDSHAKES_MAX => {
-                    let (stream, from) = accepted?;
+                    let (stream, address) = accepted?;
                     let tls = self.tls.clone();
                     self.handshakes.spawn(async move {
-                        let handshake = timeout(HANDSHAKE_DEADLINE, accept_tls(stream, &tls)).await;
-                        (from.to_string(), handshake.unwrap_or_else(|late| Err(late.into())))
+                        let result = timeout(HANDSHAKE_DEADLINE, accept_tls(stream, &tls)).await;
+                        (address.to_string(), result.unwrap_or_else(|elapsed| Err(elapsed.into())))
                     });
                 }
             }
         }
     }
 
-    fn note(&mut self, from: &str, error: &io::Error) {
+    /// Logs a failed handshake with the peer at the address `from`.
+    fn log_failure(&mut self, from: &str, error: &io::Error) {
         // A port health check or a stopping node also aborts the handshake, so this is no warning.
         if error.kind() != io::ErrorKind::InvalidData {
-            return tracing::debug!(from, %error, "TLS handshake with a peer was interrupted");
+            tracing::debug!(from, %error, "TLS handshake with a peer was interrupted");
+            return;
         }
-        let why = explain(error);
-        if self.rejections.is_new(from, &why) {
-            tracing::warn!(from, why, "rejected a peer in the TLS handshake");
+
+        let reason = explain(error);
+        if self.rejections.is_new(from, &reason) {
+            tracing::warn!(from, why = reason, "rejected a peer in the TLS handshake");
         }
     }
 }
 
 async fn accept_tls(stream: TcpStream, tls: &PeerTls) -> io::Result<Stream> {
     stream.set_nodelay(true)?;
+
+    // Subscribe first, so that a revocation during the handshake is not missed.
     let changes = tls.cert_store.changes();
     let stream = TlsAcceptor::from(tls.cert_store.server()).accept(stream).await?;
-    let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let named = certificate.and_then(|it| name::node_in(it, &tls.cluster_name));
-    let node = named.ok_or_else(|| {
-        invalid(format!(
+
+    // The same CA may also sign the certificates of clients and of other clusters.
+    let (_, session) = stream.get_ref();
+    let leaf = session.peer_certificates().and_then(<[_]>::first);
+    let Some(node_id) = leaf.and_then(|leaf| name::node_in(leaf, &tls.cluster_name)) else {
+        return Err(invalid(format!(
             "the certificate was not issued for a node of this cluster (node-<id>.{}.oarlock); it \
              may belong to a client or another cluster. Issue a node certificate with `oarlock pki \
              node`",
             tls.cluster_name
-        ))
-    })?;
-    halves(stream.into(), changes, node)
+        )));
+    };
+    split_tls(stream.into(), changes, node_id)
 }
 
 impl Acceptor for PeerTlsListener {

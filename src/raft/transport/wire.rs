@@ -184,10 +184,10 @@ pub enum Request {
 
 impl Request {
     /// Wraps a forwarded request, with the client's credential if there is one.
-    pub(super) fn call(by: Option<String>, call: RpcRequest) -> Self {
-        match by {
-            Some(by) => Self::CallAs(by, call),
-            None => Self::Call(call),
+    pub(super) fn call(credential_id: Option<String>, request: RpcRequest) -> Self {
+        match credential_id {
+            Some(credential_id) => Self::CallAs(credential_id, request),
+            None => Self::Call(request),
         }
     }
 }
@@ -223,7 +223,7 @@ impl Response {
     /// Converts a `Failed` response, or a response of the wrong kind, to an error.
     pub(super) fn unexpected(self) -> io::Error {
         match self {
-            Self::Failed(why) => io::Error::other(why),
+            Self::Failed(reason) => io::Error::other(reason),
             _ => io::Error::other("unexpected response type"),
         }
     }
