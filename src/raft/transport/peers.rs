@@ -268,11 +268,7 @@ impl Peers {
     /// Returns the peers to which this node has a control connection.
     pub(crate) fn connected(&self) -> Vec<NodeId> {
         let channels = lock(&self.channels);
-        channels
-            .iter()
-            .filter(|(_, peer)| peer.control.is_connected())
-            .map(|(id, _)| *id)
-            .collect()
+        channels.iter().filter(|(_, peer)| peer.control.is_connected()).map(|(id, _)| *id).collect()
     }
 
     /// Requests a peer's identity and its list of initial members.
