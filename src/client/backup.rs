@@ -10,14 +10,14 @@ use hyper::{Method, StatusCode};
 use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::budget::Lane;
 use crate::client::Client;
-use crate::connection::{
+use crate::error::{ClientError, response_error};
+use crate::request::retry::{HttpCall, RetryPolicy, read};
+use crate::transport::budget::Lane;
+use crate::transport::connection::{
     AttemptError, HttpConnection, RawResponse, SendState, read_response, request,
 };
-use crate::error::{ClientError, response_error};
-use crate::hedge::{AttemptContext, AttemptLog, after};
-use crate::retry::{HttpCall, RetryPolicy, read};
+use crate::transport::hedge::{AttemptContext, AttemptLog, after};
 use crate::wire::BackupProgress;
 
 /// Time limit for a node that makes no progress on its backup. The node itself aborts after two

@@ -32,8 +32,8 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::timeout;
 
 use crate::error::ClientError;
-use crate::guard;
-use crate::lock::LockBuilder;
+use crate::lock::builder::LockBuilder;
+use crate::lock::guard;
 
 /// Maximum time for which dropping a guard blocks until the release is confirmed.
 const DROP_DEADLINE: Duration = Duration::from_secs(5);

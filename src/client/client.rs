@@ -10,10 +10,10 @@ use oarlock_text::jwt;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 use tokio::sync::watch;
 
-use crate::identity::Identity;
-use crate::nodes::Nodes;
-use crate::time::{Trust, ms};
-use crate::wait_queue::WaitQueue;
+use crate::auth::identity::Identity;
+use crate::lease_deadline::{Trust, ms};
+use crate::transport::nodes::Nodes;
+use crate::transport::wait_budget::WaitQueue;
 use crate::wire::{Lease, Problem};
 
 /// Characters to percent-encode in a path. The slash separates the segments of a lock name and is

@@ -316,7 +316,7 @@ impl From<IdTokenError> for BadIdentity {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keeper::Loss;
+    use crate::lock::keep_alive::Loss;
 
     #[test]
     fn request_may_be_unsupported_only_if_feature_level_is_missing_or_too_low() {

@@ -62,7 +62,7 @@ const FILES: &[&str] = &[
     // A resource that checks fencing tokens stores them itself; it has no oarlock node.
     "src/client/fence/file.rs",
     // Environment variables name the files with a client's credentials.
-    "src/client/environment.rs",
+    "src/client/config/environment.rs",
     // The system's time zone database and its version are read from files.
     "src/service/schedule/zone.rs",
 ];

@@ -27,11 +27,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::table::{Outcome, Progress, Table, problem};
-use crate::acquire::to_multi_lock;
-use crate::connection::EVENT_STREAM;
+use crate::acquire::route::to_multi_lock;
+use crate::acquire::validation::{self, check, check_name};
 use crate::error::has_feature_level;
-use crate::time::{ms, since_boot};
-use crate::validation::{self, check, check_name};
+use crate::lease_deadline::{ms, since_boot};
+use crate::transport::connection::EVENT_STREAM;
 use crate::wire::{AcquireManyRequest, AcquireRequest, Lease, Problem, Terms, WithTerms};
 
 /// Interval at which a stream checks for expired leases and sends a heartbeat.

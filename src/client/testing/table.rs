@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use oarlock_core::limits::GRACE_MS_DEFAULT;
 use oarlock_core::time::{Grace, LockDelay, Period, Ttl, Wait};
 
+use crate::acquire::validation::{bad_request, check, check_acquire_many};
 use crate::client::request_id;
 use crate::error::forced_detail;
 use crate::stream::{Place, WatchEvent};
-use crate::validation::{bad_request, check, check_acquire_many};
 use crate::wire::{
     AcquireManyRequest, Cause, ClaimRequest, Holder, Lease, Lock, Mode, ONCE_KEY, Once, Problem,
     Released, Taken, TtlMs, Waiter, Why,

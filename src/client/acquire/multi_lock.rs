@@ -1,0 +1,154 @@
+//! Atomic acquisition of multiple locks, and hand-over of a held lock.
+
+use std::time::Duration;
+
+use hyper::Method;
+use percent_encoding::utf8_percent_encode;
+
+use crate::acquire::cleanup::PendingAcquire;
+use crate::acquire::cluster_wait::{GRACE_MS, Queued};
+use crate::acquire::local_wait::AcquireCall;
+use crate::acquire::route::{Route, take};
+use crate::acquire::self_conflict::note_self_conflict;
+use crate::acquire::validation::check_acquire_many;
+use crate::client::{Client, IdSource, QUERY, request_id};
+use crate::error::{AcquireError, ClientError};
+use crate::lease_deadline::{Trust, since_boot};
+use crate::request::retry::{RetryPolicy, encode, read};
+use crate::wire::{AcquireManyRequest, HandOverRequest, Lease, Leases, Terms, WithTerms};
+
+impl Client {
+    /// Acquires all of the locks or none, waiting for up to the request's `wait_ms`. Generates a
+    /// request id if there is none, like [`Client::acquire`]. The returned deadline is the earliest
+    /// of all leases.
+    pub async fn acquire_many(
+        &self,
+        request: AcquireManyRequest,
+    ) -> Result<(Leases, Trust), ClientError> {
+        self.acquire_many_observed(request, |_| {}).await
+    }
+
+    /// Like [`Client::acquire_many`], but calls `on_queued` with each new position in each queue.
+    /// Releasing one of the leases cancels the entire wait.
+    pub async fn acquire_many_observed(
+        &self,
+        request: AcquireManyRequest,
+        on_queued: impl FnMut(Queued) + Send,
+    ) -> Result<(Leases, Trust), ClientError> {
+        let request = WithTerms { request, terms: Terms::default() };
+        self.acquire_with_terms(request, on_queued).await
+    }
+
+    /// Like [`Client::acquire_many_observed`], with additional options ([`Terms`]) such as a build
+    /// number. A request for any one of its locks returns one lease.
+    pub async fn acquire_with_terms(
+        &self,
+        request: WithTerms<AcquireManyRequest>,
+        on_queued: impl FnMut(Queued) + Send,
+    ) -> Result<(Leases, Trust), ClientError> {
+        Ok(self.acquire_by(Route::MultiLock, request, on_queued).await?)
+    }
+
+    /// Acquires one or more locks with any options, and calls `on_queued` with each new queue
+    /// position. The error includes all fields of a rejection, such as the freezes that cover the
+    /// lock.
+    ///
+    /// A request for one lock without [`Terms`] is sent like [`Client::acquire`], and any other
+    /// like [`Client::acquire_with_terms`]. A retry with the same request id must use the same
+    /// form.
+    pub async fn acquire_locks(
+        &self,
+        request: WithTerms<AcquireManyRequest>,
+        on_queued: impl FnMut(Queued) + Send,
+    ) -> Result<(Leases, Trust), AcquireError> {
+        self.acquire_by(Route::Shortest, request, on_queued).await
+    }
+
+    async fn acquire_by(
+        &self,
+        way: Route,
+        mut request: WithTerms<AcquireManyRequest>,
+        mut on_queued: impl FnMut(Queued) + Send,
+    ) -> Result<(Leases, Trust), AcquireError> {
+        let mut id_source = IdSource::of(&mut request.request.request_id);
+        // A named holder's persistent lease may stem from an earlier request, so cancellation must
+        // not release it.
+        if request.terms.holder.is_some() && request.terms.inside != Some(true) {
+            id_source = IdSource::Program;
+        }
+        request.request.grace_ms.get_or_insert(GRACE_MS);
+        let mut pending = PendingAcquire::new(self, id_source, way, || request.clone());
+        let on_queued = |queued: Queued| {
+            pending.note(&queued);
+            on_queued(queued);
+        };
+        let reply = take(self, &request, id_source, way, on_queued).await;
+        let granted = reply.inspect_err(|failed| pending.failed(failed))?;
+        pending.end();
+        Ok(granted)
+    }
+
+    /// Sends a request that has a request id.
+    pub(crate) async fn acquire_all(
+        &self,
+        request: &WithTerms<AcquireManyRequest>,
+        id_source: IdSource,
+        mut on_queued: impl FnMut(Queued) + Send,
+    ) -> Result<(Leases, Trust), AcquireError> {
+        check_acquire_many(&request.request).map_err(ClientError::invalid)?;
+        let wait = Duration::from_millis(request.request.wait_ms.unwrap_or(0));
+        let key = self.lock_key(request.request.locks.iter().map(|claim| claim.name.as_str()));
+        let call = AcquireCall { path: "/v1/locks", body: encode(request)?, wait, id_source, key };
+        let ((status, body), sent_at) = self.send_acquire(call, &mut on_queued).await?;
+        let granted: Leases = read(status, &body)
+            .map_err(|error| AcquireError::new(note_self_conflict(error), &body))?;
+        granted.leases.iter().for_each(|lease| self.observe_ttl(lease.ttl_ms));
+        // A named holder may have been queued by an earlier request, so its queue time does not
+        // count.
+        let waited_by = if request.terms.holder.is_some() { IdSource::Program } else { id_source };
+        let each = granted.leases.iter().map(|lease| waited_by.trust(sent_at, lease));
+        let all = each
+            .reduce(Trust::or_sooner)
+            .ok_or_else(|| ClientError::Protocol("the grant contains no lease".to_owned()))?;
+        Ok((granted, all))
+    }
+
+    /// Hands a held lease over to another owner: the lock is never free in between, the old lease
+    /// ends, and the new one has an id and a token of its own.
+    pub async fn hand_over(
+        &self,
+        lease_id: &str,
+        request: HandOverRequest,
+    ) -> Result<(Lease, Trust), ClientError> {
+        self.hand_over_to(lease_id, None, request).await
+    }
+
+    /// Like [`Client::hand_over`]. If `holder` is given, that [named holder](Client::holder)
+    /// receives the new lease, and `ttl_ms` is the holder's TTL.
+    pub async fn hand_over_to(
+        &self,
+        lease_id: &str,
+        holder: Option<&str>,
+        request: HandOverRequest,
+    ) -> Result<(Lease, Trust), ClientError> {
+        let mut request = WithTerms { request, terms: Terms::default() };
+        request.terms.holder = holder.map(str::to_owned);
+        self.hand_over_with_terms(lease_id, request).await
+    }
+
+    /// Like [`Client::hand_over_to`]. Of the [`Terms`], only `holder` and `ttl_scope` apply.
+    pub async fn hand_over_with_terms(
+        &self,
+        lease_id: &str,
+        mut request: WithTerms<HandOverRequest>,
+    ) -> Result<(Lease, Trust), ClientError> {
+        request.request.request_id.get_or_insert_with(request_id);
+        let sent_at = since_boot();
+        let path = format!("/v1/leases/{}/hand-over", utf8_percent_encode(lease_id, QUERY));
+        let lease: Lease =
+            self.send(Method::POST, &path, encode(&request)?, RetryPolicy::Hedged).await?;
+        self.observe_ttl(lease.ttl_ms);
+        let trust = Trust::of_retry(sent_at, &lease);
+        Ok((lease, trust))
+    }
+}

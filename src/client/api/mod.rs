@@ -1,0 +1,13 @@
+//! The methods of `Client` that correspond to one endpoint each, in one file per resource.
+//!
+//! Such a method builds a path and a body, chooses the retry policy that is safe for its operation,
+//! and leaves the rest to `request`. `watch` also resumes its stream after a failure. Acquires need
+//! more than a retry policy, and are in `acquire`.
+
+pub(crate) mod freezes;
+pub(crate) mod history;
+pub(crate) mod issuers;
+pub(crate) mod leases;
+pub(crate) mod members;
+pub(crate) mod tokens;
+pub(crate) mod watch;

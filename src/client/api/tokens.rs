@@ -1,0 +1,104 @@
+//! Requests that manage access tokens and identities.
+
+use bytes::Bytes;
+use hyper::Method;
+use percent_encoding::utf8_percent_encode;
+
+use crate::client::{Client, QUERY};
+use crate::error::ClientError;
+use crate::request::retry::{RetryPolicy, encode};
+use crate::wire::{
+    AccessToken, AccessTokenRequest, AccessTokenRevoked, AccessTokens, CredentialList,
+    CredentialRequest, FirstTokenRequest, Identities, IdentitiesChanged, IdentitiesRequest,
+    IssuedToken, Usage,
+};
+
+impl Client {
+    /// Lists the tokens, without their secrets, as seen by the responding node.
+    pub async fn tokens(&self) -> Result<AccessTokens, ClientError> {
+        self.get("/v1/tokens").await
+    }
+
+    /// Like [`Client::tokens`], but also returns the conditions of the credentials that JWTs prove.
+    pub async fn list_credentials(&self) -> Result<CredentialList, ClientError> {
+        self.get("/v1/tokens").await
+    }
+
+    /// Creates a token. If the response is lost, the token may exist although no client has its
+    /// secret. List the tokens and revoke it in that case.
+    pub async fn create_token(
+        &self,
+        request: &AccessTokenRequest,
+    ) -> Result<AccessToken, ClientError> {
+        self.issue_token(request).await.map(|issued| issued.token)
+    }
+
+    /// Like [`Client::create_token`], but also returns the token's permissions and any warnings.
+    pub async fn issue_token(
+        &self,
+        request: &AccessTokenRequest,
+    ) -> Result<IssuedToken, ClientError> {
+        self.send(Method::POST, "/v1/tokens", encode(request)?, RetryPolicy::Never).await
+    }
+
+    /// Like [`Client::issue_token`], but can also grant permissions to the JWTs of a workload.
+    pub async fn create_credential(
+        &self,
+        request: &CredentialRequest,
+    ) -> Result<IssuedToken, ClientError> {
+        self.send(Method::POST, "/v1/tokens", encode(request)?, RetryPolicy::Never).await
+    }
+
+    /// Lists the identities whose permissions or quotas have been set.
+    pub async fn identities(&self) -> Result<Identities, ClientError> {
+        self.get("/v1/identities").await
+    }
+
+    /// Changes or removes identities. If the response is lost, the request is safe to send again.
+    pub async fn change_identities(
+        &self,
+        request: &IdentitiesRequest,
+    ) -> Result<IdentitiesChanged, ClientError> {
+        self.send(Method::POST, "/v1/identities", encode(request)?, RetryPolicy::Never).await
+    }
+
+    /// Returns the usage and quotas of the identities that the caller may see.
+    pub async fn usage(&self) -> Result<Usage, ClientError> {
+        self.get("/v1/usage").await
+    }
+
+    /// Creates the first token, which has all permissions. Allowed only from a node's own host.
+    pub async fn first_token(&self, name: &str) -> Result<AccessToken, ClientError> {
+        let body = encode(&FirstTokenRequest { name: name.to_owned() })?;
+        self.send(Method::POST, "/v1/tokens/init", body, RetryPolicy::Never).await
+    }
+
+    /// Revokes a token, given its id or the full token. A second call reports that it does not
+    /// exist.
+    pub async fn revoke_token(&self, token_id: &str) -> Result<AccessTokenRevoked, ClientError> {
+        let path = format!("/v1/tokens/{}", utf8_percent_encode(id_of(token_id), QUERY));
+        self.send(Method::DELETE, &path, Bytes::new(), RetryPolicy::Never).await
+    }
+}
+
+/// Extracts the id from a full token. The secret must not appear in the URL, which proxies log.
+fn id_of(text: &str) -> &str {
+    let text = text.trim();
+    let after_kind = text.strip_prefix("oarkey1-");
+    after_kind.map_or(text, |rest| rest.split('-').next().unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_revoked_without_its_secret() {
+        let id = "0123456789abcdef";
+        for text in [id, "oarkey1-0123456789abcdef-0123456789abcdef0123456789abcdef\n"] {
+            assert_eq!(id_of(text), id);
+        }
+        assert_eq!(id_of("cert-ci"), "cert-ci");
+        assert_eq!(id_of("oarkey1-"), "");
+    }
+}

@@ -1,0 +1,291 @@
+//! A resumable client for `GET /v1/watch`.
+//!
+//! When the stream breaks, ends or stalls, it is reopened from the last revision seen, preferably
+//! at another node, so that no event is lost or delivered twice. If that is impossible, the server
+//! responds with `revision-gone` or sends a `gap` event.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Method;
+use percent_encoding::utf8_percent_encode;
+use tokio::time::sleep;
+
+use crate::client::{Client, HEDGE_DELAY, QUERY, parameter};
+use crate::error::{ClientError, response_error};
+use crate::stream::WatchEvent;
+use crate::transport::connection::{AttemptError, HttpConnection, Purpose, read_response, request};
+use crate::transport::event_stream::{Events, StreamError, StreamEvent};
+use crate::transport::hedge::{AttemptContext, AttemptLog, after, hedge, jitter};
+
+/// A node sends a heartbeat at least every 10 s, so a stream that is idle for this long has failed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum delay before reopening a stream. Prevents a busy loop if a node closes each stream
+/// immediately.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Events of one lock, or of the locks whose names start with a prefix. An open watch uses one
+/// connection.
+pub struct Watch<'a> {
+    client: &'a Client,
+    prefix: String,
+    /// Whether `prefix` is the full name of the only lock to report.
+    is_exact: bool,
+    from_revision: Option<u64>,
+    last: Option<u64>,
+    open: Option<Open>,
+    /// Whether events were missed, and [`Watch::next_change`] has not reported that yet.
+    has_gap: bool,
+}
+
+/// A typed event of a watch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Change {
+    /// A lock changed.
+    Lock(Box<WatchEvent>),
+    /// Events may have been missed. Read the locks again; the watch reports every later change.
+    Gap,
+}
+
+/// An established `GET /v1/watch` event stream from one node. The client's watch replaces it with a
+/// new stream when it breaks or stalls.
+struct Open {
+    node: usize,
+    // Dropping it would close the stream.
+    _connection: HttpConnection,
+    events: Events,
+}
+
+/// A node's final response when the client opens a watch: an event stream, or a rejection that a
+/// retry would not change.
+enum OpenResult {
+    Open(Box<Open>),
+    /// A rejection that every node would return.
+    Refused(ClientError),
+}
+
+impl Client {
+    /// Watches the locks whose names start with a prefix, from a revision on or from now on.
+    pub fn watch(&self, prefix: &str, from_revision: Option<u64>) -> Watch<'_> {
+        let prefix = prefix.to_owned();
+        Watch {
+            client: self,
+            prefix,
+            is_exact: false,
+            from_revision,
+            last: None,
+            open: None,
+            has_gap: false,
+        }
+    }
+
+    /// Like [`Client::watch`], but omits the events of other locks that start with `name`. Freezes
+    /// of a prefix that covers the lock are reported.
+    pub fn watch_lock(&self, name: &str, from_revision: Option<u64>) -> Watch<'_> {
+        Watch { is_exact: true, ..self.watch(name, from_revision) }
+    }
+}
+
+/// Whether an event belongs in the watch of the single lock `name`. Nodes match only by prefix.
+fn concerns(event: &StreamEvent, name: &str) -> bool {
+    let Some(lock) = event.data["lock"].as_str() else { return true };
+    let is_freeze = matches!(event.kind.as_str(), "frozen" | "thawed");
+    let covers = lock == "/" || (lock.ends_with('/') && name.starts_with(lock));
+    lock == name || (is_freeze && covers)
+}
+
+impl Watch<'_> {
+    /// Returns the next event, waiting indefinitely while nodes respond. Fails if no node responds
+    /// within the deadline, measured from when the stream breaks. This is cancel-safe.
+    pub async fn next(&mut self) -> Result<StreamEvent, ClientError> {
+        loop {
+            if let Some(event) = self.advance().await? {
+                return Ok(event);
+            }
+        }
+    }
+
+    /// Like [`Watch::next`], but returns typed events. If the watch cannot resume where it broke,
+    /// it continues with new events and returns [`Change::Gap`] instead of failing.
+    pub async fn next_change(&mut self) -> Result<Change, ClientError> {
+        loop {
+            // The caller reads the locks after a gap, so the stream must be open by then.
+            if self.is_open() && std::mem::take(&mut self.has_gap) {
+                return Ok(Change::Gap);
+            }
+            match self.advance().await {
+                Ok(Some(event)) if event.kind == "gap" => return Ok(Change::Gap),
+                Ok(Some(event)) if event.data["lock"].is_string() => {
+                    let parsed = serde_json::from_value(event.data).map(Change::Lock);
+                    return parsed.map_err(|error| ClientError::Protocol(error.to_string()));
+                }
+                Ok(_) => {}
+                Err(ClientError::Refused(problem)) if problem.kind == "revision-gone" => {
+                    self.from_revision = None;
+                    self.last = None;
+                    self.has_gap = true;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// The revision up to which all events have been returned, as reported by the nodes. A later
+    /// watch can resume after it.
+    pub fn revision(&self) -> Option<u64> {
+        self.open.as_ref().and_then(|open| open.events.complete_to()).or(self.last)
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Returns the next event, or `None` after opening a stream. The stream resumes after the last
+    /// event; before the first event, it starts as originally requested.
+    pub(crate) async fn advance(&mut self) -> Result<Option<StreamEvent>, ClientError> {
+        loop {
+            let Some(open) = &mut self.open else {
+                self.open = Some(self.connect().await?);
+                return Ok(None);
+            };
+            match open.events.next(IDLE_TIMEOUT).await {
+                Ok(event) if event.kind != "end" => {
+                    self.last = event.revision.or(self.last);
+                    if self.is_exact && !concerns(&event, &self.prefix) {
+                        continue;
+                    }
+                    return Ok(Some(event));
+                }
+                Ok(_) | Err(StreamError::Disconnected(_)) => {}
+                Err(StreamError::Malformed(why)) => return Err(ClientError::Protocol(why)),
+            }
+            self.client.nodes.put_last(open.node);
+            self.last = self.revision();
+            self.has_gap |= self.last.or(self.from_revision).is_none();
+            self.open = None;
+            sleep(jitter(PAUSE)).await;
+        }
+    }
+
+    async fn connect(&self) -> Result<Open, ClientError> {
+        let is_rejected = |result: &Result<Open, ClientError>| matches!(result, Err(ClientError::Refused(problem)) if problem.status == 401);
+        self.client.retry_unauthenticated(|| self.connect_once(), is_rejected).await
+    }
+
+    async fn connect_once(&self) -> Result<Open, ClientError> {
+        let until = after(self.client.options.deadline);
+        let hedge_config = self.client.hedge_config(until, HEDGE_DELAY, IDLE_TIMEOUT, false);
+        let attempt = |turn| self.attempt(turn);
+        let (_, opening) =
+            hedge(&self.client.nodes, hedge_config, &mut AttemptLog::default(), attempt).await?;
+        match opening {
+            OpenResult::Open(open) => Ok(*open),
+            OpenResult::Refused(error) => Err(error),
+        }
+    }
+
+    /// Opens a stream at one node.
+    async fn attempt(&self, turn: AttemptContext) -> Result<OpenResult, AttemptError> {
+        let node = turn.node;
+        turn.sent.note_new_connection();
+        let mut connection = self.client.nodes.open(node, turn.nth, Purpose::Events).await?;
+        let from = parameter("from_revision", self.from_revision);
+        let path = format!("/v1/watch?prefix={}{from}", utf8_percent_encode(&self.prefix, QUERY));
+        let mut head = request(&Method::GET, &path);
+        if let Some(id) = self.last {
+            head = head.header("last-event-id", id);
+        }
+        let response = connection.send(head, &Bytes::new(), &turn.sent).await?;
+        if response.status().is_success() {
+            let events = Events::new(response.into_body());
+            return Ok(OpenResult::Open(Box::new(Open { node, _connection: connection, events })));
+        }
+        let (status, body) = self.client.classify(read_response(response).await?)?;
+        let error = response_error(status, &body);
+        if status.is_client_error() {
+            Ok(OpenResult::Refused(error))
+        } else {
+            Err(AttemptError::NotDone(error.to_string()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::Options;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+    use tokio::time::Instant;
+
+    /// The fake node's behaviour on one connection.
+    enum Step {
+        /// Reads the request and disconnects.
+        Disconnects,
+        /// Sends an event with this revision, idles for this long, and disconnects.
+        SendsEvent(u64, Duration),
+    }
+
+    /// Starts a fake node that performs these steps in order, and returns the requests that it
+    /// received.
+    async fn node(turns: Vec<Step>) -> (String, tokio::task::JoinHandle<Vec<String>>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("an address").to_string();
+        let task = tokio::spawn(async move {
+            let mut asked = Vec::new();
+            for turn in turns {
+                let (mut stream, _) = listener.accept().await.expect("a client");
+                let mut bytes = vec![0; 4096];
+                let count = stream.read(&mut bytes).await.expect("a request");
+                asked.push(String::from_utf8_lossy(&bytes[..count]).into_owned());
+                let Step::SendsEvent(revision, silence) = turn else { continue };
+                let event = format!(
+                    "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\nid: {revision}\nevent: released\ndata: {{}}\n\n"
+                );
+                stream.write_all(event.as_bytes()).await.expect("written");
+                sleep(silence).await;
+            }
+            asked
+        });
+        (address, task)
+    }
+
+    #[tokio::test]
+    async fn a_broken_stream_is_resumed_after_the_last_revision_seen() {
+        let turns = vec![Step::SendsEvent(7, Duration::ZERO), Step::SendsEvent(8, Duration::ZERO)];
+        let (address, node) = node(turns).await;
+        let options = Options { endpoints: vec![address], ..Options::default() };
+        let client = Client::new(options);
+        let mut watch = client.watch("a/b", Some(5));
+        assert_eq!(watch.next().await.expect("an event").revision, Some(7));
+        assert_eq!(watch.next().await.expect("an event").revision, Some(8));
+        let asked = node.await.expect("it ended");
+        assert!(asked[0].starts_with("GET /v1/watch?prefix=a%2Fb&from_revision=5 "), "{asked:?}");
+        assert!(asked[1].contains("last-event-id: 7\r\n"), "{asked:?}");
+    }
+
+    #[tokio::test]
+    async fn stream_broken_after_idle_period_is_retried_until_deadline() {
+        let deadline = Duration::from_millis(500);
+        let turns = vec![
+            Step::SendsEvent(7, 2 * deadline),
+            Step::Disconnects,
+            Step::Disconnects,
+            Step::SendsEvent(8, Duration::ZERO),
+        ];
+        let (address, node) = node(turns).await;
+        let client =
+            Client::new(Options { endpoints: vec![address], deadline, ..Options::default() });
+        let mut watch = client.watch("", None);
+        assert_eq!(watch.next().await.expect("an event").revision, Some(7));
+        assert_eq!(watch.next().await.expect("an event").revision, Some(8));
+        let asked = node.await.expect("it ended");
+        assert!(asked[1..].iter().all(|it| it.contains("last-event-id: 7\r\n")), "{asked:?}");
+        // The node is down, so the watch retries until the deadline and then fails.
+        let broke = Instant::now();
+        let lost = watch.next().await;
+        assert!(matches!(lost, Err(ClientError::Unreachable(_))), "{lost:?}");
+        assert!(broke.elapsed() >= deadline, "{:?}", broke.elapsed());
+    }
+}

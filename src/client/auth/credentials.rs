@@ -1,0 +1,207 @@
+//! Reloads the client's identity at run time, because access tokens and certificates expire.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use oarlock_text::jwt;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::auth::identity::{Identity, Source};
+use crate::lease_deadline::{ms, since_boot};
+
+/// Age at which an active client reloads its identity.
+const FRESH: Duration = Duration::from_secs(5);
+/// Time limit for a reload, so that a hung disk does not block requests.
+const READ_MAX: Duration = Duration::from_secs(1);
+
+/// The client's access token and TLS identity, with an optional source from which they are
+/// reloaded. When a node rejects them, the client reloads them, so that they can be rotated without
+/// a restart.
+pub(crate) struct Credentials {
+    present: Arc<CurrentIdentity>,
+    source: Option<Source>,
+    /// Time of the last reload, in milliseconds since boot.
+    asked_at_ms: AtomicU64,
+    /// Serializes reloads, so that concurrently rejected requests trigger only one.
+    turn: tokio::sync::Mutex<()>,
+}
+
+/// The access token and TLS settings that the client currently presents to nodes. A reload of the
+/// credentials replaces them.
+struct CurrentIdentity {
+    // The standard mutex: it is never held across an await.
+    identity: Mutex<Identity>,
+    /// Whether a call to the source is in progress.
+    is_asked: AtomicBool,
+}
+
+/// Clears the in-progress flag when the source returns or panics.
+struct RefreshGuard(Arc<CurrentIdentity>);
+
+impl Drop for RefreshGuard {
+    fn drop(&mut self) {
+        self.0.is_asked.store(false, Relaxed);
+    }
+}
+
+/// Lets a connection report that a node has accepted the identity which opened it.
+pub(crate) struct AcceptanceReport {
+    current: Arc<CurrentIdentity>,
+    generation: u64,
+}
+
+impl AcceptanceReport {
+    pub(crate) fn send(self) {
+        let mut identity = self.current.identity();
+        if identity.number == self.generation {
+            identity.jwt_fallback.on_accepted();
+        }
+    }
+}
+
+impl CurrentIdentity {
+    fn identity(&self) -> MutexGuard<'_, Identity> {
+        let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
+        identity.use_latest_id_token();
+        if identity.jwt_fallback.end_if_due(since_boot) {
+            identity.number += 1;
+        }
+        identity
+    }
+}
+
+impl Credentials {
+    pub(crate) fn new(mut identity: Identity) -> Self {
+        let source = identity.source.take();
+        let identity = Mutex::new(identity);
+        let is_asked = AtomicBool::new(false);
+        let present = Arc::new(CurrentIdentity { identity, is_asked });
+        let asked_at_ms = ms(since_boot()).into();
+        let turn = tokio::sync::Mutex::default();
+        Self { present, source, asked_at_ms, turn }
+    }
+
+    pub(crate) fn get(&self) -> Identity {
+        let mut identity = self.present.identity().clone();
+        if let Some(accepted) = identity.jwt_fallback.presented() {
+            identity.authorization = Some(accepted.clone());
+        }
+        identity
+    }
+
+    /// Generation of the current identity; incremented on each change.
+    pub(crate) fn number(&self) -> u64 {
+        self.present.identity().number
+    }
+
+    pub(crate) fn acceptance_report(&self, generation: u64) -> AcceptanceReport {
+        AcceptanceReport { current: Arc::clone(&self.present), generation }
+    }
+
+    pub(crate) fn last_accepted_jwt(&self) -> Option<String> {
+        let identity = self.present.identity();
+        let header = identity.jwt_fallback.last_accepted(identity.authorization.as_ref())?;
+        jwt::find_all(header.to_str().ok()?).next().map(str::to_owned)
+    }
+
+    /// Whether the client presents the last accepted JWT instead of its latest JWT.
+    pub(crate) fn is_falling_back(&self) -> bool {
+        self.present.identity().jwt_fallback.presented().is_some()
+    }
+
+    /// Whether the identity has a source that can replace it.
+    pub(crate) fn can_change(&self) -> bool {
+        self.source.is_some()
+    }
+
+    /// Whether a periodic reload is due.
+    pub(crate) fn is_old(&self) -> bool {
+        let age_ms = ms(since_boot()).saturating_sub(self.asked_at_ms.load(Relaxed));
+        self.source.is_some() && age_ms >= ms(FRESH)
+    }
+
+    /// Reacts to a rejection of generation `rejected`: reloads the identity, and otherwise starts a
+    /// [`JwtFallback`](crate::auth::jwt_fallback::JwtFallback). Returns whether there is now a newer
+    /// generation.
+    pub(crate) async fn replace_rejected(&self, rejected: u64) -> bool {
+        self.renewed(rejected).await;
+        self.fall_back(rejected)
+    }
+
+    /// Starts a fallback if generation `rejected` is still current, and there is another JWT.
+    /// Returns whether there is now a newer generation.
+    pub(crate) fn fall_back(&self, rejected: u64) -> bool {
+        let Identity { number, authorization, jwt_fallback, .. } = &mut *self.present.identity();
+        if *number == rejected && jwt_fallback.start(authorization.as_ref(), since_boot()) {
+            *number += 1;
+        }
+        *number != rejected
+    }
+
+    /// Reloads the identity. Returns whether there is now a generation newer than `known`.
+    pub(crate) async fn renewed(&self, known: u64) -> bool {
+        let Some(source) = &self.source else { return self.number() != known };
+        let _turn = self.turn.lock().await;
+        if self.number() == known && !self.present.is_asked.swap(true, Relaxed) {
+            self.asked_at_ms.store(ms(since_boot()), Relaxed);
+            let source = Arc::clone(source);
+            let asking = RefreshGuard(Arc::clone(&self.present));
+            // A result that arrives after the timeout is still stored, for later requests.
+            let asked = spawn_blocking(move || {
+                let Some(mut new) = source() else { return };
+                let mut identity = asking.0.identity();
+                if new.fingerprint != identity.fingerprint {
+                    new.number = identity.number + 1;
+                    new.source = None;
+                    // A source that only reloads credentials must not remove the proxy, and one that
+                    // only reloads certificates must not remove the ID token.
+                    new.proxy = new.proxy.or_else(|| identity.proxy.clone());
+                    if new.authorization.is_none() && identity.id_token.is_some() {
+                        new.authorization.clone_from(&identity.authorization);
+                        new.id_token = identity.id_token.take();
+                    }
+                    new.jwt_fallback = std::mem::take(&mut identity.jwt_fallback);
+                    let old = identity.authorization.as_ref();
+                    new.jwt_fallback.on_new_token(old, new.authorization.as_ref());
+                    *identity = new;
+                }
+            });
+            let _ = timeout(READ_MAX, asked).await;
+        }
+        self.number() != known
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn token(text: &str) -> Identity {
+        Identity::default().with_token(text).expect("a token")
+    }
+
+    /// A paused clock does not advance during a blocking task, so no reload times out on a slow host.
+    #[tokio::test(start_paused = true)]
+    async fn refresh_detects_changed_identity() {
+        let next = Arc::new(Mutex::new("oarkey1-a"));
+        let source = Arc::clone(&next);
+        let identity = token("oarkey1-a").renewed_by(move || {
+            let text = *source.lock().expect("one");
+            assert!(!text.is_empty(), "the source panics");
+            Some(token(text))
+        });
+        let credentials = Credentials::new(identity);
+        let bearer = || credentials.get().bearer().map(str::to_owned);
+        assert!(!credentials.is_old() && !credentials.renewed(0).await, "it is the same one");
+        *next.lock().expect("one") = "";
+        assert!(!credentials.renewed(0).await);
+        next.clear_poison();
+        *next.lock().expect("one") = "oarkey1-b";
+        // Two requests were rejected with generation 0, and both see the new one.
+        assert!(credentials.renewed(0).await && credentials.renewed(0).await);
+        assert_eq!(bearer().as_deref(), Some("Bearer oarkey1-b"));
+        assert!(!credentials.renewed(1).await, "there is no other one");
+    }
+}

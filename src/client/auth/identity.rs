@@ -1,0 +1,234 @@
+//! Client credentials: an access token or a JWT, TLS settings, a client certificate and a proxy.
+
+use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+
+use hyper::header::HeaderValue;
+use oarlock_text::jwt;
+use oarlock_text::text::{self, DecodeError};
+use rustls::ClientConfig;
+use tokio::io::DuplexStream;
+
+use crate::auth::id_token::RefreshedIdToken;
+use crate::auth::jwt_fallback::{JwtFallback, is_jwt};
+use crate::error::BadIdentity;
+use crate::net::endpoint::Endpoint;
+use crate::net::proxy::Proxy;
+use crate::net::tls::{self, Certified};
+
+/// Callback that loads the current identity, or returns `None` if it is unavailable.
+pub(crate) type Source = Arc<dyn Fn() -> Option<Identity> + Send + Sync>;
+
+/// Opens a connection to an in-memory fake of a cluster.
+pub(crate) type Connector = Arc<dyn Fn() -> DuplexStream + Send + Sync>;
+
+/// The credentials, TLS settings and proxy of a client. The default is anonymous, and connects
+/// directly. The `Debug` output contains no secrets.
+#[derive(Clone, Default)]
+pub struct Identity {
+    /// The `Authorization` header of every request.
+    pub(crate) authorization: Option<HeaderValue>,
+    /// The source of newer values for `authorization`; see [`Identity::with_audience`].
+    pub(crate) id_token: Option<Arc<RefreshedIdToken>>,
+    pub(crate) jwt_fallback: JwtFallback,
+    /// `None` for plaintext, or for the system's trust store if the endpoint has `https://`.
+    pub(crate) tls: Option<Arc<ClientConfig>>,
+    /// Allows sending the token to remote hosts in plaintext.
+    in_clear: bool,
+    pub(crate) proxy: Option<Proxy>,
+    /// Replaces the network in tests.
+    pub(crate) in_memory: Option<Connector>,
+    /// Reloads the identity; see [`Identity::renewed_by`].
+    pub(crate) source: Option<Source>,
+    /// Generation, incremented whenever a reload changes the identity.
+    pub(crate) number: u64,
+    /// Hash of the token, CA and certificate, to detect changes.
+    pub(crate) fingerprint: u64,
+}
+
+/// Hashes byte strings. The result is only stable within one process.
+fn fingerprint_of(texts: &[&[u8]]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    texts.hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Builds an `Authorization` header, or returns `None` if a header cannot contain the token.
+pub(crate) fn bearer_header(token: &str) -> Option<HeaderValue> {
+    let mut header = HeaderValue::from_str(&format!("Bearer {token}")).ok()?;
+    header.set_sensitive(true);
+    Some(header)
+}
+
+impl fmt::Debug for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Identity")
+            .field("token", &self.authorization.is_some())
+            .field("tls", &self.tls.is_some())
+            .field("in_clear", &self.in_clear)
+            .field("proxy", &self.proxy.as_ref().map(|proxy| &proxy.address))
+            .finish_non_exhaustive()
+    }
+}
+
+impl Identity {
+    /// Sets the access token, as printed by `oarlock tokens create`, or a JWT. Byte order marks,
+    /// white space, quotes and surrounding lines are ignored. An empty string means no token.
+    pub fn with_token(mut self, token: &str) -> Result<Self, BadIdentity> {
+        if token.contains('\0') {
+            return Err(BadIdentity(format!("invalid access token: {}", DecodeError::Utf16)));
+        }
+        let bad = || {
+            let text =
+                "invalid access token: expected one word that starts with `oarkey1-`, or one JWT";
+            BadIdentity(text.to_owned())
+        };
+        let token = text::access_token(token).ok_or_else(bad)?;
+        self.id_token = None;
+        if token.is_empty() {
+            self.authorization = None;
+            return Ok(self);
+        }
+        self.authorization = Some(bearer_header(token).ok_or_else(bad)?);
+        self.fingerprint ^= fingerprint_of(&[b"token", token.as_bytes()]);
+        Ok(self)
+    }
+
+    /// Supplies a former JWT of the same workload, such as that of a parent process. The client
+    /// presents it if the cluster rejects the client's own JWTs from the start, for example because
+    /// the issuer has changed its signing key since. Call this after [`Identity::with_token`] or
+    /// [`Identity::with_audience`]. Text without a JWT is ignored.
+    #[must_use]
+    pub fn with_former_jwt(mut self, jwt: &str) -> Self {
+        let former = jwt::find_all(jwt).next().and_then(bearer_header);
+        self.jwt_fallback.on_new_token(former.as_ref(), self.authorization.as_ref());
+        self
+    }
+
+    /// Enables TLS. Each node must present a certificate from this CA (PEM) that is valid for the
+    /// host of its endpoint. `certified` is the optional client certificate.
+    pub fn with_tls(
+        self,
+        authority: &[u8],
+        certified: Option<Certified<'_>>,
+    ) -> Result<Self, BadIdentity> {
+        Ok(self.with_config(tls::config(tls::roots(authority)?, certified)?, authority, certified))
+    }
+
+    /// Like [`Identity::with_tls`], but trusts the CAs in the system's trust store, or those in
+    /// `SSL_CERT_FILE` and `SSL_CERT_DIR`. An `https://` endpoint needs this call only for a client
+    /// certificate.
+    pub fn with_system_tls(self, certified: Option<Certified<'_>>) -> Result<Self, BadIdentity> {
+        Ok(self.with_config(tls::config(tls::system_roots()?, certified)?, b"", certified))
+    }
+
+    fn with_config(
+        mut self,
+        config: Arc<ClientConfig>,
+        authority: &[u8],
+        certified: Option<Certified<'_>>,
+    ) -> Self {
+        self.tls = Some(config);
+        let (certificate, key) =
+            certified.map_or((&b""[..], &b""[..]), |it| (it.certificate, it.key));
+        self.fingerprint ^= fingerprint_of(&[b"tls", authority, certificate, key]);
+        self
+    }
+
+    /// Connects through the HTTP proxy at `http://[user:password@]host:port`. Percent-encode special
+    /// characters in the login. An empty string means no proxy. `HTTP_PROXY`, `HTTPS_PROXY` and
+    /// `NO_PROXY` never apply to nodes.
+    pub fn with_proxy(mut self, url: &str) -> Result<Self, BadIdentity> {
+        self.proxy = if text::value(url).is_empty() { None } else { Some(Proxy::parse(url)?) };
+        Ok(self)
+    }
+
+    /// Enables TLS and trusts only the node that presents this certificate (PEM), at any address.
+    /// Intended for applications on the node's host, which can read its `tls_cert` file.
+    pub fn with_tls_to(mut self, certificate: &[u8]) -> Result<Self, BadIdentity> {
+        self.tls = Some(tls::pinned(certificate)?);
+        Ok(self)
+    }
+
+    /// Reloads the identity from `source` every five seconds while the client sends requests, and
+    /// whenever the nodes reject the current one. The application thus keeps its locks when its
+    /// token or certificate is rotated. `source` may block to read files, and returns `None` if no
+    /// identity is available.
+    #[must_use]
+    pub fn renewed_by(mut self, source: impl Fn() -> Option<Self> + Send + Sync + 'static) -> Self {
+        self.source = Some(Arc::new(source));
+        self
+    }
+
+    /// Allows sending the token to remote hosts without TLS. Anyone who can read the traffic can
+    /// then use the token, so use this only on a private or encrypted network.
+    #[must_use]
+    pub fn insecure(mut self) -> Self {
+        self.in_clear = true;
+        self
+    }
+
+    /// Whether the token is a JWT.
+    pub(crate) fn has_jwt(&self) -> bool {
+        self.authorization.as_ref().is_some_and(is_jwt)
+    }
+
+    /// Switches to the latest ID token, as a new generation, if it has been refreshed.
+    pub(crate) fn use_latest_id_token(&mut self) {
+        let known = self.authorization.as_ref();
+        if let Some(latest) = self.id_token.as_ref().and_then(|it| it.newer_than(known)) {
+            self.jwt_fallback.on_new_token(known, Some(&latest));
+            self.authorization = Some(latest);
+            self.number += 1;
+        }
+    }
+
+    /// Whether it has an access token or a client certificate.
+    pub(crate) fn has_credential(&self) -> bool {
+        let is_certified = |tls: &Arc<ClientConfig>| tls.client_auth_cert_resolver.has_certs();
+        self.authorization.is_some() || self.tls.as_ref().is_some_and(is_certified)
+    }
+
+    pub(crate) fn uses_tls(&self, endpoint: &Endpoint) -> bool {
+        self.tls.is_some() || endpoint.is_https()
+    }
+
+    /// Whether a plaintext connection to a remote host would expose the access token without the
+    /// user's consent.
+    pub(crate) fn would_leak(&self) -> bool {
+        self.authorization.is_some() && self.tls.is_none() && !self.in_clear
+    }
+
+    /// The proxy, if it reads the requests to this endpoint instead of tunneling them.
+    fn forwarding_proxy(&self, endpoint: &Endpoint) -> Option<&Proxy> {
+        if self.uses_tls(endpoint) { None } else { self.proxy.as_ref() }
+    }
+
+    /// The text to put before each request path on a socket from [`Identity::connect`]: the
+    /// endpoint's path prefix, and its origin if a proxy forwards the request.
+    pub fn target_prefix(&self, endpoint: &Endpoint) -> String {
+        match self.forwarding_proxy(endpoint) {
+            Some(_) => format!("http://{endpoint}"),
+            None => endpoint.path_prefix().to_owned(),
+        }
+    }
+
+    /// The names and values of the headers to send with each request on a socket from
+    /// [`Identity::connect`]. They include secrets.
+    pub fn headers(&self, endpoint: &Endpoint) -> Vec<(&'static str, String)> {
+        // Gateways select a virtual host by this header, and may not expect the default port.
+        let default_port = if self.uses_tls(endpoint) { ":443" } else { ":80" };
+        let host = endpoint.address().strip_suffix(default_port).unwrap_or(endpoint.address());
+        let login = self.forwarding_proxy(endpoint).and_then(|it| it.authorization.as_deref());
+        [("host", Some(host)), ("authorization", self.bearer()), ("proxy-authorization", login)]
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?.to_owned())))
+            .collect()
+    }
+
+    /// The value of the `Authorization` header, if there is a token. This is a secret.
+    pub fn bearer(&self) -> Option<&str> {
+        self.authorization.as_ref().and_then(|header| header.to_str().ok())
+    }
+}

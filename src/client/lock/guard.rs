@@ -1,0 +1,262 @@
+//! The guard of a held lock, which exposes its fencing token, its local deadline and its loss.
+//!
+//! ```text
+//!  grant                                  lost() completes      lease ends: others may hold
+//!    |--- renewals -- no response -- … ---|--- stop_before ---|-|
+//!                                                    local deadline
+//! ```
+
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::sync::{oneshot, watch};
+use tokio::time::timeout;
+
+use crate::acquire::self_conflict::HeldGuard;
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::lease_deadline::{Trust, since_boot};
+use crate::lock::keep_alive::{GuardState, KeepAlive, Loss, Reply, release_all, renew_all};
+use crate::lock::loss_timer;
+use crate::wire::{Lease, Wanted};
+
+/// Time limit for releasing locks whose initial renewal failed.
+const RELEASE_MAX: Duration = Duration::from_secs(2);
+
+/// Holds one or more locks, which a background task renews on the runtime that acquired them.
+///
+/// Dropping the guard releases the locks in that task. If the runtime is about to shut down, as at
+/// the end of `main`, call [`LockGuard::release`], or [`Client::given_back`] after the drop.
+/// Otherwise other clients must wait until the TTL expires.
+///
+/// The locks are lost if the task is starved, so run blocking work in `spawn_blocking`.
+/// [`LockGuard::lost`] and [`LockGuard::is_held`] report the loss in time even then.
+#[must_use = "a lock is released when its guard is dropped"]
+pub struct LockGuard {
+    client: Client,
+    leases: Vec<Lease>,
+    state: watch::Receiver<GuardState>,
+    /// Signals the keep-alive task to release the locks.
+    keeper: Option<oneshot::Sender<Reply>>,
+    _held: HeldGuard,
+}
+
+impl fmt::Debug for LockGuard {
+    /// Omits the lease ids, which are secrets that allow releasing the locks.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let locks: Vec<_> = self.leases.iter().map(|lease| (&lease.lock, lease.token)).collect();
+        f.debug_struct("LockGuard").field("locks", &locks).finish_non_exhaustive()
+    }
+}
+
+impl Client {
+    /// Wraps leases from [`Client::acquire`] or [`Client::acquire_many`] in a guard that renews
+    /// them, as [`LockBuilder::acquire`](crate::LockBuilder::acquire) does. Renews them first if
+    /// `trust` has less than 90 % of their remaining time left.
+    pub async fn keep(
+        &self,
+        leases: Vec<Lease>,
+        mut trust: Trust,
+        stop_before: Option<Duration>,
+    ) -> Result<LockGuard, ClientError> {
+        let lease_ids: Arc<[String]> = leases.iter().map(|it| it.lease_id.clone()).collect();
+        let ttl = leases.iter().filter_map(|lease| lease.remaining_ms).min();
+        // The allowance for clock drift grows with the time spent in the queue, so a long wait
+        // shortens the local deadline.
+        let fresh = ttl.map(|ms| Duration::from_millis(ms) * 9 / 10);
+        if trust.left() < fresh {
+            let renewed = Box::pin(renew_all(self.clone(), Arc::clone(&lease_ids))).await;
+            if renewed.is_err() {
+                // If this fails, the locks are free after their TTL.
+                let _ = timeout(RELEASE_MAX, release_all(self, &lease_ids)).await;
+            }
+            trust = renewed?.0;
+        }
+        let (task, state) = KeepAlive::new(self.clone(), lease_ids, trust, stop_before);
+        let (keeper, end) = oneshot::channel();
+        tokio::spawn(task.run(leases.iter().map(|lease| lease.token).collect(), end));
+        Ok(LockGuard {
+            client: self.clone(),
+            _held: HeldGuard::new(&leases),
+            leases,
+            state,
+            keeper: Some(keeper),
+        })
+    }
+}
+
+impl LockGuard {
+    /// The fencing token to send with every write under the lock. With multiple locks this is the
+    /// token of the first. It protects all of them, because every later grant of any lock has a
+    /// greater token.
+    pub fn token(&self) -> u64 {
+        self.leases.first().map(|lease| lease.token).unwrap_or_default()
+    }
+
+    /// The leases as originally granted, in request order.
+    pub fn leases(&self) -> &[Lease] {
+        &self.leases
+    }
+
+    /// The local deadline until which the lock may be assumed held. Each renewal extends it.
+    pub fn trust(&self) -> Trust {
+        self.state.borrow().trust
+    }
+
+    /// Whether the lock is held and not about to be lost.
+    pub fn is_held(&self) -> bool {
+        let is_revoked = self.client.revoked.as_ref().is_some_and(|revoked| {
+            self.leases.iter().any(|lease| revoked.borrow().contains_key(&lease.token))
+        });
+        let state = self.state.borrow();
+        !is_revoked
+            && state.loss.is_none()
+            && state.over_at.is_none_or(|over_at| since_boot() < over_at)
+    }
+
+    /// Reports other clients that wait for these locks, so that the application can yield. The
+    /// information is updated with each renewal.
+    pub fn requests(&self) -> Requests {
+        Requests { state: self.state.clone(), returned: None }
+    }
+
+    /// Completes when the lock is lost, early enough to stop work before another client can acquire
+    /// it; see [`LockBuilder::stop_before`](crate::LockBuilder::stop_before). Also completes when
+    /// the lock is released, so that no task continues without it.
+    ///
+    /// There is no advance warning when the host was suspended, or when the lease was ended without
+    /// this guard: by a release with its lease ID, or by a force-release without a lock-delay. The
+    /// next renewal detects those. Only the fencing token protects the resource until then.
+    pub fn lost(&self) -> UntilLost {
+        UntilLost { state: self.state.clone(), wait: Mutex::default() }
+    }
+
+    /// Reports each renewal, for applications that pass the local deadline on to other components.
+    pub fn renewals(&self) -> Renewals {
+        Renewals(self.state.clone())
+    }
+
+    /// Releases the lock and waits for confirmation. Fails with `lease-gone` if the lease had
+    /// already ended. Dropping this future does not cancel the release.
+    pub async fn release(mut self) -> Result<(), ClientError> {
+        let (reply, released) = oneshot::channel();
+        let end = (reply, self.client.begin_cleanup());
+        let is_asked = self.keeper.take().is_some_and(|keeper| keeper.send(end).is_ok());
+        if is_asked && let Ok(released) = released.await {
+            return released;
+        }
+        // The runtime of the keep-alive task has shut down, so release directly.
+        let lease_ids: Vec<_> = self.leases.iter().map(|lease| lease.lease_id.clone()).collect();
+        release_all(&self.client, &lease_ids).await
+    }
+}
+
+impl Drop for LockGuard {
+    fn drop(&mut self) {
+        if let Some(keeper) = self.keeper.take() {
+            let (reply, _) = oneshot::channel();
+            // This fails if the runtime of the keep-alive task has shut down.
+            let _ = keeper.send((reply, self.client.begin_cleanup()));
+        }
+    }
+}
+
+/// A future that completes with the reason when a lock is lost. Clones can be awaited concurrently.
+pub struct UntilLost {
+    state: watch::Receiver<GuardState>,
+    /// The mutex is never locked; it only makes this type `Sync`.
+    wait: Mutex<Option<Pin<Box<dyn Future<Output = Loss> + Send>>>>,
+}
+
+impl Clone for UntilLost {
+    fn clone(&self) -> Self {
+        Self { state: self.state.clone(), wait: Mutex::default() }
+    }
+}
+
+impl fmt::Debug for UntilLost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("UntilLost").field(&self.state.borrow().loss).finish()
+    }
+}
+
+impl Future for UntilLost {
+    type Output = Loss;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Loss> {
+        let mut state = self.state.clone();
+        let slot = self.wait.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let wait = slot.get_or_insert_with(|| {
+            Box::pin(async move {
+                loop {
+                    let GuardState { over_at, loss, .. } = state.borrow_and_update().clone();
+                    if let Some(loss) = loss {
+                        return loss;
+                    }
+                    let why = tokio::select! {
+                        biased;
+                        changed = state.changed() => match changed {
+                            Ok(()) => continue,
+                            Err(_) => "the runtime that renews the lock has shut down",
+                        },
+                        () = loss_timer::reached(over_at) => "the process was paused, or the runtime that renews the lock is busy; use `spawn_blocking` for blocking work",
+                    };
+                    return Loss::NotRenewed(why.to_owned());
+                }
+            })
+        });
+        let loss = wait.as_mut().poll(context);
+        if loss.is_ready() {
+            *slot = None;
+        }
+        loss
+    }
+}
+
+/// A stream of competing requests for a held lock, as reported by its renewals.
+#[derive(Debug, Clone)]
+pub struct Requests {
+    state: watch::Receiver<GuardState>,
+    returned: Option<Wanted>,
+}
+
+impl Requests {
+    /// Completes when the first waiter changes or a newer build waits. Returns `None` once the lock
+    /// is lost or released.
+    pub async fn next(&mut self) -> Option<Wanted> {
+        loop {
+            let GuardState { loss, wanted, .. } = self.state.borrow_and_update().clone();
+            if loss.is_some() {
+                return None;
+            }
+            let is_news = match (&wanted, &self.returned) {
+                (Some(wanted), Some(returned)) => !wanted.is_same(returned),
+                (wanted, _) => wanted.is_some(),
+            };
+            self.returned.clone_from(&wanted);
+            if is_news {
+                return wanted;
+            }
+            self.state.changed().await.ok()?;
+        }
+    }
+}
+
+/// A stream that notifies the application each time the client renews the lease of a held lock in
+/// the background.
+#[derive(Debug, Clone)]
+pub struct Renewals(watch::Receiver<GuardState>);
+
+impl Renewals {
+    /// Returns the local deadline after the next renewal, or `None` once the lock is lost or
+    /// released.
+    pub async fn next(&mut self) -> Option<Trust> {
+        self.0.changed().await.ok()?;
+        let state = self.0.borrow_and_update();
+        state.loss.is_none().then_some(state.trust)
+    }
+}

@@ -1,0 +1,99 @@
+//! Runs a scheduled job once per tick, although multiple hosts start it.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use crate::client::Client;
+use crate::error::{AcquireError, ClientError};
+use crate::lease_deadline::ms;
+use crate::lock::builder::TTL;
+use crate::lock::default_owner;
+use crate::lock::guard::LockGuard;
+use crate::wire::{
+    AcquireManyRequest, ClaimRequest, HOLDER_KEY, ONCE_KEY, Once, Problem, ProblemExtensions,
+    Terms, TtlMs, WithTerms,
+};
+
+impl Client {
+    /// Returns the lock to the first program that starts a tick of this period. Returns `None` if
+    /// another program runs or ran this tick, or still runs the previous one.
+    ///
+    /// The cluster decides which starts belong to one tick; `docs/reference/run.md` says how late
+    /// a start may be. The result is an error if no program does the job: the lock is
+    /// frozen, reserved or in its lock-delay, or the run of this tick lost it (`tick-failed`). To
+    /// rerun a failed tick, take the lock with [`Client::lock`]; that does not count as a tick.
+    ///
+    /// A cluster below feature level 7 keeps the lock closed for [`shortest_hold`] instead.
+    ///
+    /// ```no_run
+    /// # async fn clean_up(token: u64) {}
+    /// # async fn example(client: oarlock_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// if let Some(lock) = client.once("cron/cleanup", std::time::Duration::from_secs(600)).await? {
+    ///     tokio::select! {
+    ///         biased;
+    ///         loss = lock.lost() => return Err(loss.into()),
+    ///         () = clean_up(lock.token()) => lock.release().await?,
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn once(
+        &self,
+        name: impl Into<String>,
+        every: Duration,
+    ) -> Result<Option<LockGuard>, ClientError> {
+        let mut request = AcquireManyRequest {
+            locks: vec![ClaimRequest { name: name.into(), ..ClaimRequest::default() }],
+            ttl_ms: TtlMs::Ms(ms(TTL)),
+            ..AcquireManyRequest::default()
+        };
+        default_owner::sign(&mut request, false, &self.options.identity);
+        let terms = Terms { once: Some(tick_of_now(every)), ..Terms::default() };
+        let by_tick = WithTerms { request: request.clone(), terms };
+        let mut result = self.without_upgrade_wait().acquire_locks(by_tick, |_| {}).await;
+        let is_legacy = result.as_ref().is_err_and(|failed| failed.error.may_be_unsupported());
+        if is_legacy {
+            let terms = Terms { min_hold_ms: Some(ms(shortest_hold(every))), ..Terms::default() };
+            result = self.acquire_locks(WithTerms { request, terms }, |_| {}).await;
+        }
+        match result {
+            Ok((granted, trust)) => self.keep(granted.leases, trust, None).await.map(Some),
+            Err(AcquireError { error: ClientError::Refused(problem), extensions })
+                if is_tick_taken(&problem, &extensions, is_legacy) =>
+            {
+                Ok(None)
+            }
+            Err(failed) => Err(failed.error),
+        }
+    }
+}
+
+/// The value of [`Terms::once`] for a job with this period that starts now. Retries of the request
+/// must send the same value.
+pub fn tick_of_now(every: Duration) -> Once {
+    #[expect(clippy::disallowed_methods, reason = "schedules follow the wall clock")]
+    let now = SystemTime::now();
+    Once::new(ms(every), now.duration_since(UNIX_EPOCH).ok().map(ms))
+}
+
+/// The minimum hold time that replaces ticks below feature level 7: 90 % of the period. The rest
+/// allows for a timer that fires early.
+pub fn shortest_hold(every: Duration) -> Duration {
+    every / 10 * 9
+}
+
+/// Whether the rejection of a scheduled job means that another client runs or ran the job.
+///
+/// `is_legacy` says that the request had a minimum hold time instead of [`Terms::once`]. Nodes that
+/// need this form do not mark scheduled runs, so any holder without a name is taken for one.
+pub fn is_tick_taken(problem: &Problem, extensions: &ProblemExtensions, is_legacy: bool) -> bool {
+    let is_scheduled_run = problem.holders.iter().flatten().any(|holder| {
+        holder.metadata.contains_key(ONCE_KEY)
+            || is_legacy && !holder.metadata.contains_key(HOLDER_KEY)
+    });
+    match problem.kind.as_str() {
+        "tick-done" => true,
+        "lock-held" => extensions.tick.is_some() || extensions.in_shortest_hold || is_scheduled_run,
+        _ => false,
+    }
+}

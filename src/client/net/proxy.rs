@@ -1,0 +1,128 @@
+//! An HTTP proxy.
+//!
+//! TLS connections are tunneled with `CONNECT`. Plaintext requests use the absolute form
+//! (`GET http://host:port/path`), because many proxies allow `CONNECT` only to port 443.
+
+use std::io;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use oarlock_text::text;
+use percent_encoding::percent_decode_str;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use crate::error::{BadIdentity, PROXY_LOGIN};
+use crate::net::endpoint::Endpoint;
+
+/// Maximum size of the head of a response to `CONNECT` or to a protocol upgrade.
+const HEAD_BYTES_MAX: usize = 16 * 1024;
+
+/// The address and login of a proxy. It has no `Debug` output, because the login is a secret.
+#[derive(Clone)]
+pub(crate) struct Proxy {
+    /// `host:port`.
+    pub(crate) address: String,
+    /// The value of the `Proxy-Authorization` header.
+    pub(crate) authorization: Option<String>,
+}
+
+impl Proxy {
+    /// Parses `http://[user:password@]host:port`. Errors never include the input.
+    pub(crate) fn parse(url: &str) -> Result<Self, BadIdentity> {
+        let invalid =
+            || BadIdentity("invalid proxy URL: expected http://[user:password@]host:port".into());
+        let (scheme, rest) = text::value(url).split_once("://").ok_or_else(invalid)?;
+        let (login, host) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let endpoint = Endpoint::parse(&format!("{scheme}://{host}"))
+            .filter(|it| !it.is_https() && it.path_prefix().is_empty())
+            .ok_or_else(invalid)?;
+        let authorization = (!login.is_empty()).then(|| {
+            let (user, password) = login.split_once(':').unwrap_or((login, ""));
+            let pair: Vec<u8> = percent_decode_str(&format!("{user}:{password}")).collect();
+            format!("Basic {}", STANDARD.encode(pair))
+        });
+        Ok(Self { address: endpoint.address().to_owned(), authorization })
+    }
+
+    /// Returns the proxy that `HTTPS_PROXY` and `NO_PROXY` select for `host:port`. Only requests to
+    /// GitHub use these variables; the proxy for nodes is always explicit.
+    pub(crate) fn for_https(
+        address: &str,
+        variable: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<Option<Self>, BadIdentity> {
+        let either_case = |name: &str| variable(name).or_else(|| variable(&name.to_uppercase()));
+        let Some(url) = either_case("https_proxy") else { return Ok(None) };
+        let host = format!(".{}", text::host(address)).to_lowercase();
+        let host_and_port = format!(".{address}").to_lowercase();
+        let exempts = |entry: &str| {
+            let suffix = format!(".{}", entry.trim_start_matches(['*', '.'])).to_lowercase();
+            entry == "*" || host.ends_with(&suffix) || host_and_port.ends_with(&suffix)
+        };
+        if text::list(&either_case("no_proxy").unwrap_or_default()).any(exempts) {
+            return Ok(None);
+        }
+        let scheme = if url.contains("://") { "" } else { "http://" };
+        let proxy = Self::parse(&format!("{scheme}{url}"));
+        proxy.map(Some).map_err(|error| BadIdentity(format!("HTTPS_PROXY: {error}")))
+    }
+
+    /// Turns a connection to the proxy into a tunnel to `target`, which is `host:port`.
+    pub(crate) async fn tunnel(&self, stream: &mut TcpStream, target: &str) -> io::Result<()> {
+        let login = self.authorization.as_ref().map(|it| format!("proxy-authorization: {it}\r\n"));
+        let request = format!(
+            "CONNECT {target} HTTP/1.1\r\nhost: {target}\r\n{}\r\n",
+            login.unwrap_or_default()
+        );
+        stream.write_all(request.as_bytes()).await?;
+        let head = read_head(stream).await?;
+        match head.split(' ').nth(1).and_then(|status| status.trim().parse::<u16>().ok()) {
+            Some(200..300) => Ok(()),
+            Some(407) => Err(io::Error::other(PROXY_LOGIN)),
+            Some(status) => Err(io::Error::other(format!("CONNECT failed with status {status}"))),
+            None => Err(io::Error::other("the response to CONNECT is not HTTP")),
+        }
+    }
+}
+
+/// Reads a response head byte by byte, so as not to consume the data that follows it.
+pub(crate) async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") && head.len() < HEAD_BYTES_MAX {
+        head.push(stream.read_u8().await?);
+    }
+    Ok(String::from_utf8_lossy(&head).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_proxy_exempts_host_and_subdomains() {
+        let is_proxied = |no_proxy: &str| {
+            let variable = |name: &str| match name {
+                "HTTPS_PROXY" => Some("proxy.example:3128".to_owned()),
+                "no_proxy" => Some(no_proxy.to_owned()),
+                _ => None,
+            };
+            Proxy::for_https("token.ci.example:443", &variable).expect("valid").is_some()
+        };
+        for exempt in ["*", "a, CI.example", ".ci.example", "*.example", "token.ci.example:443"] {
+            assert!(!is_proxied(exempt), "{exempt}");
+        }
+        for other in ["", "i.example", "ci.example:80"] {
+            assert!(is_proxied(other), "{other}");
+        }
+    }
+
+    #[test]
+    fn invalid_proxy_url_is_not_quoted() {
+        for url in
+            ["u:secret@a:1", "https://u:secret@a:1", "socks5://u:secret@a:1", "http://u:secret"]
+        {
+            let error = Proxy::parse(url).err().expect("invalid");
+            assert!(!error.0.contains("secret"), "{error}");
+        }
+    }
+}

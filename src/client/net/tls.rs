@@ -1,0 +1,165 @@
+//! Client TLS configuration. Node certificates are verified against a CA that the user supplies,
+//! or against the system's trust store.
+
+use std::error::Error;
+use std::fmt::Display;
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use oarlock_crypto::provider;
+use oarlock_text::{pem, text};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{AlertDescription, ClientConfig, RootCertStore};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use crate::error::BadIdentity;
+use crate::net::pinned_cert::PinnedVerifier;
+
+/// A certificate of a client and its key, in PEM.
+#[derive(Clone, Copy)]
+pub struct Certified<'a> {
+    /// The certificate, followed by any intermediate certificates.
+    pub certificate: &'a [u8],
+    /// The private key of the certificate.
+    pub key: &'a [u8],
+}
+
+fn bad(what: &str) -> impl FnOnce(&dyn Display) -> BadIdentity {
+    move |why| BadIdentity(format!("invalid {what}: {why}"))
+}
+
+/// Normalizes PEM by removing what editors and other tools add.
+fn clean(bytes: &[u8], what: &str) -> Result<Vec<u8>, BadIdentity> {
+    pem::clean(bytes).map_err(|error| bad(what)(&error))
+}
+
+fn certificates(bytes: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>, BadIdentity> {
+    let text = clean(bytes, what)?;
+    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
+    match all {
+        Ok(all) if all.is_empty() => Err(bad(what)(&"no PEM certificate found")),
+        Ok(all) => Ok(all),
+        Err(_) => Err(bad(what)(&"malformed PEM certificate")),
+    }
+}
+
+/// Parses a PEM private key. Errors never include the input.
+fn private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, BadIdentity> {
+    let text = clean(bytes, "private key")?;
+    let key = PrivateKeyDer::from_pem_slice(&text);
+    key.map_err(|_| bad("private key")(&pem::why_no_key(&text)))
+}
+
+/// Builds a TLS 1.3 configuration that trusts only the first certificate in this PEM input.
+pub(crate) fn pinned(certificate: &[u8]) -> Result<Arc<ClientConfig>, BadIdentity> {
+    let what = "node certificate";
+    let certificate = certificates(certificate, what)?.swap_remove(0);
+    let provider = provider();
+    let pinned = Arc::new(PinnedVerifier { certificate, provider: Arc::clone(&provider) });
+    let mut config = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|error| bad("TLS settings")(&error))?
+        .dangerous()
+        .with_custom_certificate_verifier(pinned)
+        .with_no_client_auth();
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(Arc::new(config))
+}
+
+/// Parses the certificates of a CA.
+pub(crate) fn roots(authority: &[u8]) -> Result<Arc<RootCertStore>, BadIdentity> {
+    let mut roots = RootCertStore::empty();
+    for certificate in certificates(authority, "CA certificate")? {
+        roots.add(certificate).map_err(|error| bad("CA certificate")(&error))?;
+    }
+    Ok(Arc::new(roots))
+}
+
+/// Returns the system's trust store, which is read once per process.
+pub(crate) fn system_roots() -> Result<Arc<RootCertStore>, BadIdentity> {
+    static LOADED: OnceLock<Arc<RootCertStore>> = OnceLock::new();
+    if let Some(roots) = LOADED.get() {
+        return Ok(Arc::clone(roots));
+    }
+    let found = rustls_native_certs::load_native_certs();
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(found.certs);
+    if roots.is_empty() {
+        let cause = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+        return Err(BadIdentity(format!(
+            "the system's trust store has no CA certificates{cause}; install them, set \
+             SSL_CERT_FILE, or specify the cluster's CA (--ca, `Identity::with_tls`)"
+        )));
+    }
+    Ok(Arc::clone(LOADED.get_or_init(|| Arc::new(roots))))
+}
+
+/// Builds a TLS 1.3 configuration that verifies nodes against these CAs and their endpoint's host.
+pub(crate) fn config(
+    roots: Arc<RootCertStore>,
+    certified: Option<Certified<'_>>,
+) -> Result<Arc<ClientConfig>, BadIdentity> {
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|error| bad("TLS settings")(&error))?
+        .with_root_certificates(roots);
+    let mut config = match certified {
+        None => builder.with_no_client_auth(),
+        Some(Certified { certificate, key }) => {
+            let chain = certificates(certificate, "client certificate")?;
+            let config = builder.with_client_auth_cert(chain, private_key(key)?);
+            config.map_err(|error| bad("client certificate or key")(&error))?
+        }
+    };
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(Arc::new(config))
+}
+
+/// Builds the configuration for a server that is not a node, with the system's trust store.
+pub(crate) fn public_config() -> Result<Arc<ClientConfig>, BadIdentity> {
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| bad("TLS settings")(&error))?;
+    let no_roots =
+        |_| bad("trust store")(&"no CA certificates; install them, or set SSL_CERT_FILE");
+    let roots = system_roots().map_err(no_roots)?;
+    Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
+}
+
+/// The handshake with the node at that `host:port`.
+pub(crate) async fn tls_handshake(
+    config: &Arc<ClientConfig>,
+    address: &str,
+    stream: TcpStream,
+) -> io::Result<TlsStream<TcpStream>> {
+    let name = ServerName::try_from(text::host(address).to_owned()).map_err(io::Error::other)?;
+    TlsConnector::from(Arc::clone(config)).connect(name, stream).await
+}
+
+/// Returns advice if a request failed because the node rejected the client certificate. With TLS
+/// 1.3 the client receives that alert when it reads the first response, not during the handshake.
+pub(crate) fn refused_certificate(error: &hyper::Error) -> Option<&'static str> {
+    let error = error.source()?.downcast_ref::<io::Error>()?;
+    let Some(rustls::Error::AlertReceived(alert)) = error.get_ref()?.downcast_ref() else {
+        return None;
+    };
+    Some(match alert {
+        AlertDescription::CertificateExpired => {
+            "the client certificate has expired or is not valid yet; renew it, or check the clocks"
+        }
+        AlertDescription::CertificateRevoked => "the client certificate was revoked; use a new one",
+        AlertDescription::CertificateRequired => {
+            "the node requires a client certificate; specify one and its key"
+        }
+        AlertDescription::UnknownCA => {
+            "the node does not trust the CA that issued the client certificate"
+        }
+        AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
+            "the node rejected the client certificate; see its log for the reason"
+        }
+        _ => return None,
+    })
+}

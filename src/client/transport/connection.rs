@@ -1,0 +1,247 @@
+//! A persistent HTTP/1.1 connection to one node, and the errors of a single attempt.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use hyper::http::request::Builder;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::timeout;
+
+use crate::auth::credentials::AcceptanceReport;
+use crate::auth::identity::Identity;
+use crate::error::response_error;
+use crate::net::endpoint::Endpoint;
+use crate::net::tls::refused_certificate;
+
+/// Maximum size of a response body. A page of a listing is far smaller.
+pub(crate) const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Time limit for draining an event stream after its last event, before the connection is reused.
+const REST_DEADLINE: Duration = Duration::from_millis(100);
+/// Media type of server-sent events.
+pub(crate) const EVENT_STREAM: &str = "text/event-stream";
+
+/// The failure of one attempt to send a client request to one node. The retry logic uses the
+/// variant to determine whether the request may have been applied.
+#[derive(Debug)]
+pub(crate) enum AttemptError {
+    /// The request was not applied: it was never sent, or the node reported so.
+    NotDone(String),
+    /// The request was sent, at least in part, and may have been applied.
+    Ambiguous(String),
+    /// Sending to this endpoint would expose the access token. Never retried there.
+    Insecure(String),
+    /// The node rejected the client certificate before it read the request.
+    CertRejected(String),
+    /// The node responded with status 429. Other copies of the request may still be applied.
+    Busy(RawResponse),
+}
+
+impl std::fmt::Display for AttemptError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::NotDone(why)
+            | Self::Ambiguous(why)
+            | Self::Insecure(why)
+            | Self::CertRejected(why) => f.write_str(why),
+            Self::Busy((status, body)) => response_error(*status, body).fmt(f),
+        }
+    }
+}
+
+/// The kind of traffic on a connection. The pool keeps the kinds apart, because a node serves plain
+/// requests faster on a connection that has carried nothing else.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Responses,
+    Events,
+}
+
+/// Tracks whether an attempt has sent its request. It is shared with the caller, which needs this
+/// information when it cancels the attempt.
+#[derive(Debug, Default)]
+pub(crate) struct SendState {
+    any: AtomicBool,
+    lost: AtomicBool,
+    new_connection: AtomicBool,
+}
+
+impl SendState {
+    /// Whether the node may have received the request.
+    pub(crate) fn any(&self) -> bool {
+        self.any.load(Relaxed)
+    }
+
+    /// Records that the request is being sent.
+    pub(crate) fn note(&self) {
+        self.any.store(true, Relaxed);
+    }
+
+    /// Records that the attempt opens a connection instead of reusing one.
+    pub(crate) fn note_new_connection(&self) {
+        self.new_connection.store(true, Relaxed);
+    }
+
+    pub(crate) fn has_new_connection(&self) -> bool {
+        self.new_connection.load(Relaxed)
+    }
+
+    /// Records that the copy sent so far, if any, has an unknown outcome. The attempt continues
+    /// with another copy.
+    pub(crate) fn lose(&self) {
+        self.lost.store(self.any(), Relaxed);
+    }
+
+    /// Whether an earlier copy may have been applied, regardless of the result of the latest one.
+    pub(crate) fn was_lost(&self) -> bool {
+        self.lost.load(Relaxed)
+    }
+}
+
+/// The client's persistent HTTP/1.1 connection to one node. It is pooled between requests.
+pub(crate) struct HttpConnection {
+    pub(crate) purpose: Purpose,
+    sender: SendRequest<Full<Bytes>>,
+    /// The text before each request path; see [`Identity::target_prefix`].
+    target_prefix: String,
+    /// The headers of every request.
+    headers: HeaderMap,
+    /// Generation of the identity that opened the connection.
+    pub(crate) identity: u64,
+    /// Tells the credentials that a node accepts this connection's token. It is used up by the first
+    /// successful response to a request that needs authentication.
+    pub(crate) acceptance: Option<AcceptanceReport>,
+    /// Body of an event stream whose last event was read, but not its end.
+    rest: Option<Incoming>,
+    /// Reference that counts this connection towards its endpoint.
+    _count: Arc<()>,
+}
+
+pub(crate) fn not_done(error: impl std::fmt::Display) -> AttemptError {
+    AttemptError::NotDone(error.to_string())
+}
+
+fn ambiguous(error: impl std::fmt::Display) -> AttemptError {
+    AttemptError::Ambiguous(error.to_string())
+}
+
+async fn start_http(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+) -> Result<SendRequest<Full<Bytes>>, AttemptError> {
+    let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(not_done)?;
+    // The task ends with the sender, or when the node closes the connection.
+    tokio::spawn(connection);
+    Ok(sender)
+}
+
+impl HttpConnection {
+    pub(crate) async fn open(
+        endpoint: &Endpoint,
+        turn: usize,
+        identity: &Identity,
+        purpose: Purpose,
+        count: Arc<()>,
+    ) -> Result<Self, AttemptError> {
+        let mut headers = HeaderMap::new();
+        for (name, value) in identity.headers(endpoint) {
+            let mut value = HeaderValue::try_from(value).map_err(not_done)?;
+            value.set_sensitive(name != "host");
+            headers.insert(HeaderName::from_static(name), value);
+        }
+        let sender = match &identity.in_memory {
+            Some(connect) => start_http(connect()).await?,
+            None => start_http(identity.open(endpoint, turn).await?).await?,
+        };
+        let target_prefix = identity.target_prefix(endpoint);
+        Ok(Self {
+            purpose,
+            sender,
+            target_prefix,
+            headers,
+            identity: identity.number,
+            acceptance: None,
+            rest: None,
+            _count: count,
+        })
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        !self.sender.is_closed()
+    }
+
+    /// Stores the unread rest of a response, which is drained before the next request.
+    pub(crate) fn leave(&mut self, rest: Incoming) {
+        self.rest = Some(rest);
+    }
+
+    /// Sends a request and reads the response head.
+    pub(crate) async fn send(
+        &mut self,
+        mut head: Builder,
+        body: &Bytes,
+        sent: &SendState,
+    ) -> Result<Response<Incoming>, AttemptError> {
+        if self.purpose == Purpose::Events {
+            head = head.header(ACCEPT, EVENT_STREAM);
+        }
+        let mut request = head
+            .header(CONTENT_TYPE, "application/json")
+            .body(Full::new(body.clone()))
+            .map_err(not_done)?;
+        request.headers_mut().extend(self.headers.clone());
+        // Other paths, such as `/livez`, succeed with any token.
+        let needs_authentication = request.uri().path().starts_with("/v1/");
+        if !self.target_prefix.is_empty() {
+            let target = format!("{}{}", self.target_prefix, request.uri());
+            *request.uri_mut() = target.parse().map_err(not_done)?;
+        }
+        if let Some(rest) = self.rest.take() {
+            // If draining times out, the connection closes and `ready` fails.
+            let _ = timeout(REST_DEADLINE, rest.collect()).await;
+        }
+        self.sender.ready().await.map_err(not_done)?;
+        sent.note();
+        let response = self.sender.send_request(request).await.map_err(|error| {
+            // A node that rejects the certificate has not read the request.
+            let refused = refused_certificate(&error).map(str::to_owned);
+            refused.map_or_else(|| ambiguous(&error), AttemptError::CertRejected)
+        })?;
+        if needs_authentication
+            && response.status().is_success()
+            && let Some(report) = self.acceptance.take()
+        {
+            report.send();
+        }
+        Ok(response)
+    }
+}
+
+/// Status and body of a complete response.
+pub(crate) type RawResponse = (StatusCode, Bytes);
+
+/// Reads a response body to its end.
+pub(crate) async fn read_response(
+    response: Response<Incoming>,
+) -> Result<RawResponse, AttemptError> {
+    let status = response.status();
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+    Ok((status, body.map_err(ambiguous)?.to_bytes()))
+}
+
+/// Whether the response is a successful event stream.
+pub(crate) fn is_events(response: &Response<Incoming>) -> bool {
+    let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+    response.status().is_success() && kind.is_some_and(|kind| kind.starts_with(EVENT_STREAM))
+}
+
+/// Creates a request builder.
+pub(crate) fn request(method: &hyper::Method, path: &str) -> Builder {
+    Request::builder().method(method).uri(path)
+}

@@ -1,0 +1,210 @@
+//! Opens TCP and TLS connections to nodes. This is the only place that decides whether an access
+//! token may be sent to an address.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd as _;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use oarlock_platform::platform;
+use oarlock_text::text;
+use rustix::io::Errno;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
+use tokio_rustls::client::TlsStream;
+
+use crate::auth::identity::Identity;
+use crate::error::{ClientError, OUT_OF_DESCRIPTORS};
+use crate::net::endpoint::Endpoint;
+use crate::net::tls::{self, tls_handshake};
+use crate::transport::connection::{AttemptError, not_done};
+
+/// Time limit for DNS resolution plus connect, and separately for a proxy's tunnel and for the TLS
+/// handshake.
+const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+/// Idle time before the first TCP keepalive probe.
+const PROBE_AFTER: Duration = Duration::from_secs(10);
+/// Time between two probes.
+const PROBE_EVERY: Duration = Duration::from_secs(5);
+/// TCP user timeout: the connection fails if neither data nor probes are acknowledged for this
+/// long. Linux then ignores the probe count, so one lost probe is harmless. Other systems count
+/// probes.
+const DEAD_PEER_MS: u32 = 20_000;
+
+/// The client's byte stream to a node, either plain TCP or TLS, on which HTTP runs.
+#[derive(Debug)]
+pub enum Socket {
+    /// Plaintext TCP.
+    Plain(TcpStream),
+    /// Over TLS.
+    Secured(Box<TlsStream<TcpStream>>),
+}
+
+/// Builds the error for a token that would be sent in plaintext.
+fn leaks(address: &str) -> AttemptError {
+    AttemptError::Insecure(format!(
+        "the access token was not sent, because the connection to the remote host {address} is not \
+         encrypted. Use TLS (https://, --ca, `Identity::with_tls`), or allow plaintext on a private \
+         network (--insecure, `Identity::insecure`)"
+    ))
+}
+
+/// Connects to `host:port`. A name may resolve to multiple nodes, so `turn` rotates the address
+/// that is tried first.
+async fn dial(address: &str, turn: usize) -> io::Result<TcpStream> {
+    let mut addresses: Vec<SocketAddr> = lookup_host(address).await?.collect();
+    let first = turn % addresses.len().max(1);
+    addresses.rotate_left(first);
+    TcpStream::connect(addresses.as_slice()).await
+}
+
+/// Disables Nagle's algorithm and enables dead peer detection.
+fn tune(stream: &TcpStream) -> io::Result<()> {
+    use rustix::net::sockopt;
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
+    sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
+    platform().set_tcp_user_timeout(stream.as_fd(), DEAD_PEER_MS)
+}
+
+/// Whether the host is a literal non-loopback IP address. Does not resolve names.
+fn is_remote_ip(address: &str) -> bool {
+    text::host(address).parse::<IpAddr>().is_ok_and(|ip| !ip.to_canonical().is_loopback())
+}
+
+/// Whether the host is `localhost` or a loopback address. A proxy resolves other names itself, so
+/// they may refer to any host.
+fn is_loopback_host(address: &str) -> bool {
+    let host = text::host(address);
+    host.eq_ignore_ascii_case("localhost")
+        || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
+}
+
+/// Runs one step of connecting under [`CONNECT_DEADLINE`], and describes its failure.
+async fn step<T>(name: &str, work: impl Future<Output = io::Result<T>>) -> Result<T, String> {
+    let result = timeout(CONNECT_DEADLINE, work).await;
+    let timed_out = |_| format!("{name} timed out after {} s", CONNECT_DEADLINE.as_secs());
+    result.map_err(timed_out)?.map_err(|error| match Errno::from_io_error(&error) {
+        Some(Errno::MFILE | Errno::NFILE) => format!("{OUT_OF_DESCRIPTORS}: {error}"),
+        _ => error.to_string(),
+    })
+}
+
+impl Identity {
+    /// Connects to an [endpoint](Endpoint), through the proxy if there is one. Fails with
+    /// [`ClientError::Insecure`] if the access token would be sent to a remote host in plaintext.
+    pub async fn connect(&self, address: &str) -> Result<Socket, ClientError> {
+        let endpoint = Endpoint::unchecked(address)
+            .ok_or_else(|| ClientError::Unreachable("the endpoint is empty".to_owned()))?;
+        self.open(&endpoint, 0).await.map_err(|lost| match lost {
+            AttemptError::Insecure(why) => ClientError::Insecure(why),
+            lost => ClientError::Unreachable(format!("{address}: {lost}")),
+        })
+    }
+
+    /// Connects to the node. `turn` selects among the addresses of a host name.
+    pub(crate) async fn open(
+        &self,
+        endpoint: &Endpoint,
+        turn: usize,
+    ) -> Result<Socket, AttemptError> {
+        let address = endpoint.address();
+        let first_hop = self.proxy.as_ref().map_or(address, |proxy| &proxy.address);
+        let must_stay_local = self.would_leak() && !endpoint.is_https();
+        if must_stay_local && self.proxy.is_some() && !is_loopback_host(address) {
+            return Err(leaks(address));
+        }
+        if must_stay_local && is_remote_ip(first_hop) {
+            return Err(leaks(first_hop));
+        }
+        let at_first_hop = |why: String| match &self.proxy {
+            Some(proxy) => not_done(format!("proxy {}: {why}", proxy.address)),
+            None => not_done(why),
+        };
+        let mut stream = step("connecting", dial(first_hop, turn)).await.map_err(at_first_hop)?;
+        tune(&stream).map_err(not_done)?;
+        // A host name may resolve to any address, so check the actual peer.
+        let peer = stream.peer_addr().map_err(not_done)?;
+        if must_stay_local && !peer.ip().to_canonical().is_loopback() {
+            return Err(leaks(first_hop));
+        }
+        let config = match &self.tls {
+            Some(config) => config.clone(),
+            None if endpoint.is_https() => {
+                tls::system_roots().and_then(|roots| tls::config(roots, None)).map_err(not_done)?
+            }
+            None => return Ok(Socket::Plain(stream)),
+        };
+        if let Some(proxy) = &self.proxy {
+            step("CONNECT", proxy.tunnel(&mut stream, address)).await.map_err(at_first_hop)?;
+        }
+        let secured = step("the TLS handshake", tls_handshake(&config, address, stream)).await;
+        Ok(Socket::Secured(Box::new(secured.map_err(not_done)?)))
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
+            Self::Secured(stream) => Pin::new(stream.as_mut()).poll_read(context, buffer),
+        }
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_write(context, bytes),
+            Self::Secured(stream) => Pin::new(stream.as_mut()).poll_write(context, bytes),
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_flush(context),
+            Self::Secured(stream) => Pin::new(stream.as_mut()).poll_flush(context),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_shutdown(context),
+            Self::Secured(stream) => Pin::new(stream.as_mut()).poll_shutdown(context),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn exhausted_descriptors_are_not_reported_as_node_failure() {
+        let failed = step::<()>("connecting", async { Err(Errno::MFILE.into()) }).await;
+        let error = ClientError::Unreachable(failed.expect_err("no descriptor"));
+        assert!(error.is_out_of_descriptors() && !error.to_string().contains("node"), "{error}");
+    }
+
+    #[test]
+    fn only_non_loopback_ip_is_remote() {
+        for there in ["192.0.2.1:7400", "[2001:db8::1]:7400", "[::ffff:192.0.2.1]:7400"] {
+            assert!(is_remote_ip(there), "{there}");
+        }
+        for here in ["127.0.0.9:7400", "[::1]:7400", "[::ffff:127.0.0.1]:7400", "localhost:7400"] {
+            assert!(!is_remote_ip(here), "{here}");
+        }
+    }
+}
