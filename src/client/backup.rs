@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::Client;
 use crate::error::{ClientError, response_error};
-use crate::request::retry::{HttpCall, RetryPolicy, read};
+use crate::request::api_request::{HttpCall, RetryPolicy};
+use crate::request::json::read;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
     AttemptError, HttpConnection, RawResponse, SendState, read_response, request,

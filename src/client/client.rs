@@ -1,69 +1,31 @@
-//! The client and its options. The request methods are implemented in the other modules.
+//! The client: the state that all its requests share. Its methods are in the modules above it.
+//!
+//! The modules are layers. Each imports only those in lower rows:
+//!
+//! ```text
+//!  lock        guards that renew themselves, elections, scheduled jobs, named holders
+//!  acquire     sends an acquire, waits for the grant, and cleans up after a cancellation
+//!  api         one method for each other endpoint
+//!  request     retry policies, and the classification of responses
+//!  client      this module
+//!  config      options, from the application or the environment
+//!  transport   connections, the ranking of nodes, hedging
+//!  auth        credentials, and their replacement at run time
+//!  net         addresses, proxies, TLS settings
+//! ```
 
 use std::collections::BTreeMap;
-use std::fmt::{self, Display};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use oarlock_text::jwt;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 use tokio::sync::watch;
 
-use crate::auth::identity::Identity;
-use crate::lease_deadline::{Trust, ms};
+use crate::clock::ms;
+use crate::config::options::Options;
+use crate::transport::hedge::HEDGE_DELAY;
 use crate::transport::nodes::Nodes;
 use crate::transport::wait_budget::WaitQueue;
-use crate::wire::{Lease, Problem};
-
-/// Characters to percent-encode in a path. The slash separates the segments of a lock name and is
-/// not encoded.
-pub(crate) const PATH: &AsciiSet =
-    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
-/// Characters to percent-encode in a query value.
-pub(crate) const QUERY: &AsciiSet = &PATH.add(b'/');
-
-/// Formats `&name=value`, or an empty string if there is no value.
-pub(crate) fn parameter(name: &str, value: Option<impl Display>) -> String {
-    value.map(|value| format!("&{name}={value}")).unwrap_or_default()
-}
-
-/// Time without a response after which the request is also sent to the next node. A healthy node
-/// responds within a few milliseconds, but a shorter delay would duplicate requests whenever a disk
-/// is slow.
-pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(250);
-
-/// Configuration with which an application creates a [`Client`]: the cluster's endpoints, the
-/// request deadline and the credentials.
-#[derive(Clone)]
-pub struct Options {
-    /// `host:port` or the URL of some nodes, in the order in which they are tried; see
-    /// [`Endpoint`](crate::Endpoint).
-    pub endpoints: Vec<String>,
-    /// Time limit of one request, including retries but excluding any requested wait for a lock.
-    pub deadline: Duration,
-    /// Credentials, TLS settings and the proxy, if the cluster requires them.
-    pub identity: Identity,
-}
-
-impl fmt::Debug for Options {
-    /// Masks a JWT that was given as an endpoint.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let endpoints: Vec<_> = self.endpoints.iter().map(|it| jwt::mask(it)).collect();
-        f.debug_struct("Options")
-            .field("endpoints", &endpoints)
-            .field("deadline", &self.deadline)
-            .field("identity", &self.identity)
-            .finish()
-    }
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        let endpoints = [7400, 7410, 7420].map(|port| format!("127.0.0.1:{port}")).into();
-        Self { endpoints, deadline: Duration::from_secs(15), identity: Identity::default() }
-    }
-}
+use crate::wire::Problem;
 
 /// A client of one cluster.
 ///
@@ -90,23 +52,6 @@ pub struct Client {
 
 /// The `lease-gone` errors of force-released grants, by fencing token.
 pub(crate) type Revocations = BTreeMap<u64, Problem>;
-
-/// Generates a request id. An application that sets one on its acquire can safely retry after an
-/// unknown outcome, even from another process.
-///
-/// The id is a version 7 UUID: a timestamp followed by 74 random bits. Nodes keep the last minute's
-/// ids sorted, and look up time-ordered ids much faster than random ones.
-pub fn request_id() -> String {
-    #[expect(clippy::disallowed_methods, reason = "the time only sorts ids; any value is correct")]
-    request_id_at(SystemTime::now())
-}
-
-fn request_id_at(time: SystemTime) -> String {
-    let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let mut bytes = uuid::Uuid::new_v4().into_bytes();
-    bytes[..6].copy_from_slice(&ms(since_epoch).to_be_bytes()[2..]);
-    uuid::Builder::from_bytes(bytes).with_version(uuid::Version::SortRand).into_uuid().to_string()
-}
 
 impl Client {
     /// Creates a client, which connects lazily. An `https://` endpoint uses the system's trust
@@ -148,53 +93,5 @@ impl Client {
     /// [`Identity::with_former_jwt`]: crate::Identity::with_former_jwt
     pub fn last_accepted_jwt(&self) -> Option<String> {
         self.nodes.credentials.last_accepted_jwt()
-    }
-}
-
-/// Whether the client generated the request ID of an acquire or the application supplied it. The
-/// cleanup after a canceled acquire depends on it, because the application may retry with its own
-/// ID.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IdSource {
-    /// Generated for this call, so no earlier request has it.
-    Call,
-    /// Supplied by the application. The request may be a retry, and may be retried later.
-    Program,
-    /// That of a cancelled acquire, which is sent again to learn its lease ids.
-    Cleanup,
-}
-
-impl IdSource {
-    /// Generates a request id if there is none, and returns the origin of the id.
-    pub(crate) fn of(request_id: &mut Option<String>) -> Self {
-        if request_id.is_some() {
-            return Self::Program;
-        }
-        *request_id = Some(self::request_id());
-        Self::Call
-    }
-
-    /// Computes the local deadline of a lease that was granted to such a request.
-    pub(crate) fn trust(self, sent_at: Duration, lease: &Lease) -> Trust {
-        match self {
-            Self::Call => Trust::of_grant(sent_at, lease),
-            Self::Program | Self::Cleanup => Trust::of_retry(sent_at, lease),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use uuid::{Uuid, Variant};
-
-    use super::*;
-
-    #[test]
-    fn request_id_is_uuid_v7_with_timestamp() {
-        let time = UNIX_EPOCH + Duration::from_millis(1_800_000_000_123);
-        let id = Uuid::parse_str(&request_id_at(time)).expect("a UUID");
-        assert_eq!((id.get_version_num(), id.get_variant()), (7, Variant::RFC4122));
-        assert_eq!(id.get_timestamp().map(|it| it.to_unix()), Some((1_800_000_000, 123_000_000)));
-        assert_ne!(request_id_at(time), id.to_string());
     }
 }

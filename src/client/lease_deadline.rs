@@ -8,35 +8,11 @@
 
 use std::time::Duration;
 
-pub(crate) use oarlock_core::time::ms;
-use oarlock_platform::platform;
-use tokio::time::sleep;
-
+use crate::clock::since_boot;
 use crate::wire::Lease;
-
-/// Maximum sleep between clock reads. Timers stop while the host is suspended, so a longer timer
-/// would fire that much later after resume.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Safety margin, subtracted in addition to the 1 % for drift.
 const MARGIN: Duration = Duration::from_millis(50);
-
-/// Time since boot, suspension included: the clock of [`Trust::until`]. All processes of a machine read the
-/// same time.
-pub fn since_boot() -> Duration {
-    platform().since_boot()
-}
-
-/// Sleeps until that time since boot. After a suspension it wakes within a second.
-pub async fn sleep_until(since_boot: Duration) {
-    loop {
-        let left = since_boot.saturating_sub(self::since_boot());
-        if left.is_zero() {
-            return;
-        }
-        sleep(left.min(POLL_INTERVAL)).await;
-    }
-}
 
 /// The local deadline of a lease, until which the client may assume that it holds the lock. It is
 /// measured from when the request was sent, and allows 1 % for clock drift plus a margin of 50 ms.

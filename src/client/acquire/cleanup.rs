@@ -11,8 +11,9 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::acquire::cluster_wait::{Queued, SHORTEST_WAIT_MS};
+use crate::acquire::id_source::IdSource;
 use crate::acquire::route::{Route, take};
-use crate::client::{Client, IdSource};
+use crate::client::Client;
 use crate::error::{AcquireError, ClientError};
 use crate::wire::{AcquireManyRequest, WithTerms};
 

@@ -19,17 +19,20 @@ use oarlock_core::limits::WAIT_MS_MAX;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::client::{Client, HEDGE_DELAY, IdSource};
+use crate::acquire::id_source::IdSource;
+use crate::client::Client;
+use crate::clock::ms;
 use crate::error::{ClientError, response_error};
-use crate::lease_deadline::ms;
-use crate::request::retry::{HttpCall, RetryPolicy, encode, is_unauthenticated, read};
+use crate::request::api_request::{HttpCall, RetryPolicy};
+use crate::request::classify::is_unauthenticated;
+use crate::request::json::{encode, read};
 use crate::stream::Place;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
     AttemptError, HttpConnection, Purpose, RawResponse, SendState, is_events, read_response,
 };
 use crate::transport::event_stream::{Events, StreamError};
-use crate::transport::hedge::{AttemptContext, AttemptLog, Backoff, after, hedge};
+use crate::transport::hedge::{AttemptContext, AttemptLog, Backoff, HEDGE_DELAY, after, hedge};
 use crate::wire::{Fate, Freeze, Problem};
 
 /// A node sends a heartbeat at least every 10 s, so a stream that is idle for this long has failed.

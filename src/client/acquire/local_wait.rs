@@ -12,10 +12,13 @@ use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
 use crate::acquire::cluster_wait::{OnQueued, SHORTEST_WAIT_MS, with_wait};
-use crate::client::{Client, IdSource};
+use crate::acquire::id_source::IdSource;
+use crate::client::Client;
+use crate::clock::{ms, since_boot};
 use crate::error::ClientError;
-use crate::lease_deadline::{ms, since_boot};
-use crate::request::retry::{HttpCall, RetryPolicy, encode, is_unauthenticated, read};
+use crate::request::api_request::{HttpCall, RetryPolicy};
+use crate::request::classify::is_unauthenticated;
+use crate::request::json::{encode, read};
 use crate::transport::connection::RawResponse;
 use crate::transport::hedge::after;
 use crate::transport::wait_budget::{LockKey, Ticket, Turn};

@@ -20,8 +20,10 @@
 
 pub(crate) mod cleanup;
 pub(crate) mod cluster_wait;
+pub(crate) mod id_source;
 pub(crate) mod local_wait;
 pub(crate) mod multi_lock;
 pub(crate) mod route;
 pub(crate) mod self_conflict;
+pub(crate) mod single_lock;
 pub(crate) mod validation;

@@ -1,21 +1,19 @@
-//! Atomic acquisition of multiple locks, and hand-over of a held lock.
+//! Acquires multiple locks atomically, or one lock with options, through `POST /v1/locks`.
 
 use std::time::Duration;
 
-use hyper::Method;
-use percent_encoding::utf8_percent_encode;
-
 use crate::acquire::cleanup::PendingAcquire;
 use crate::acquire::cluster_wait::{GRACE_MS, Queued};
+use crate::acquire::id_source::IdSource;
 use crate::acquire::local_wait::AcquireCall;
 use crate::acquire::route::{Route, take};
 use crate::acquire::self_conflict::note_self_conflict;
 use crate::acquire::validation::check_acquire_many;
-use crate::client::{Client, IdSource, QUERY, request_id};
+use crate::client::Client;
 use crate::error::{AcquireError, ClientError};
-use crate::lease_deadline::{Trust, since_boot};
-use crate::request::retry::{RetryPolicy, encode, read};
-use crate::wire::{AcquireManyRequest, HandOverRequest, Lease, Leases, Terms, WithTerms};
+use crate::lease_deadline::Trust;
+use crate::request::json::{encode, read};
+use crate::wire::{AcquireManyRequest, Leases, Terms, WithTerms};
 
 impl Client {
     /// Acquires all of the locks or none, waiting for up to the request's `wait_ms`. Generates a
@@ -111,44 +109,5 @@ impl Client {
             .reduce(Trust::or_sooner)
             .ok_or_else(|| ClientError::Protocol("the grant contains no lease".to_owned()))?;
         Ok((granted, all))
-    }
-
-    /// Hands a held lease over to another owner: the lock is never free in between, the old lease
-    /// ends, and the new one has an id and a token of its own.
-    pub async fn hand_over(
-        &self,
-        lease_id: &str,
-        request: HandOverRequest,
-    ) -> Result<(Lease, Trust), ClientError> {
-        self.hand_over_to(lease_id, None, request).await
-    }
-
-    /// Like [`Client::hand_over`]. If `holder` is given, that [named holder](Client::holder)
-    /// receives the new lease, and `ttl_ms` is the holder's TTL.
-    pub async fn hand_over_to(
-        &self,
-        lease_id: &str,
-        holder: Option<&str>,
-        request: HandOverRequest,
-    ) -> Result<(Lease, Trust), ClientError> {
-        let mut request = WithTerms { request, terms: Terms::default() };
-        request.terms.holder = holder.map(str::to_owned);
-        self.hand_over_with_terms(lease_id, request).await
-    }
-
-    /// Like [`Client::hand_over_to`]. Of the [`Terms`], only `holder` and `ttl_scope` apply.
-    pub async fn hand_over_with_terms(
-        &self,
-        lease_id: &str,
-        mut request: WithTerms<HandOverRequest>,
-    ) -> Result<(Lease, Trust), ClientError> {
-        request.request.request_id.get_or_insert_with(request_id);
-        let sent_at = since_boot();
-        let path = format!("/v1/leases/{}/hand-over", utf8_percent_encode(lease_id, QUERY));
-        let lease: Lease =
-            self.send(Method::POST, &path, encode(&request)?, RetryPolicy::Hedged).await?;
-        self.observe_ttl(lease.ttl_ms);
-        let trust = Trust::of_retry(sent_at, &lease);
-        Ok((lease, trust))
     }
 }

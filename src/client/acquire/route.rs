@@ -2,7 +2,8 @@
 //! endpoint, which is faster.
 
 use crate::acquire::cluster_wait::Queued;
-use crate::client::{Client, IdSource};
+use crate::acquire::id_source::IdSource;
+use crate::client::Client;
 use crate::error::AcquireError;
 use crate::lease_deadline::Trust;
 use crate::wire::{AcquireManyRequest, AcquireRequest, ClaimRequest, Leases, Terms, WithTerms};

@@ -4,9 +4,12 @@ use bytes::Bytes;
 use hyper::Method;
 use percent_encoding::utf8_percent_encode;
 
-use crate::client::{Client, PATH, QUERY, request_id};
+use crate::client::Client;
 use crate::error::ClientError;
-use crate::request::retry::{RetryPolicy, encode};
+use crate::net::url::{PATH, QUERY};
+use crate::request::api_request::RetryPolicy;
+use crate::request::id::request_id;
+use crate::request::json::encode;
 use crate::wire::{
     EditFreezeRequest, Freeze, FreezeRequest, Freezes, Frozen, LiftRequest, Lifted, Plan,
     PlanRemoved,

@@ -4,9 +4,11 @@ use bytes::Bytes;
 use hyper::Method;
 use percent_encoding::utf8_percent_encode;
 
-use crate::client::{Client, QUERY};
+use crate::client::Client;
 use crate::error::ClientError;
-use crate::request::retry::{RetryPolicy, encode};
+use crate::net::url::QUERY;
+use crate::request::api_request::RetryPolicy;
+use crate::request::json::encode;
 use crate::wire::{IssuerChanged, IssuerRequest, Issuers};
 
 impl Client {

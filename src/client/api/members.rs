@@ -5,7 +5,8 @@ use hyper::Method;
 
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::request::retry::{RetryPolicy, encode};
+use crate::request::api_request::RetryPolicy;
+use crate::request::json::encode;
 use crate::wire::{Invitation, InvitationRequest, Members, MembersChanged, ReplaceRequest};
 
 impl Client {

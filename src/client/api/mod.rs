@@ -4,10 +4,17 @@
 //! and leaves the rest to `request`. `watch` also resumes its stream after a failure. Acquires need
 //! more than a retry policy, and are in `acquire`.
 
+pub(crate) mod cluster;
 pub(crate) mod freezes;
 pub(crate) mod history;
 pub(crate) mod issuers;
 pub(crate) mod leases;
+pub(crate) mod locks;
 pub(crate) mod members;
+pub(crate) mod sessions;
 pub(crate) mod tokens;
+pub(crate) mod values;
 pub(crate) mod watch;
+
+#[cfg(test)]
+mod tests;

@@ -4,13 +4,15 @@ use bytes::Bytes;
 use hyper::Method;
 use percent_encoding::utf8_percent_encode;
 
-use crate::client::{Client, QUERY};
+use crate::client::Client;
 use crate::error::ClientError;
-use crate::request::retry::{RetryPolicy, encode};
+use crate::net::url::QUERY;
+use crate::request::api_request::RetryPolicy;
+use crate::request::json::encode;
 use crate::wire::{
     AccessToken, AccessTokenRequest, AccessTokenRevoked, AccessTokens, CredentialList,
     CredentialRequest, FirstTokenRequest, Identities, IdentitiesChanged, IdentitiesRequest,
-    IssuedToken, Usage,
+    IssuedToken, Usage, WhoAmI,
 };
 
 impl Client {
@@ -78,6 +80,16 @@ impl Client {
     pub async fn revoke_token(&self, token_id: &str) -> Result<AccessTokenRevoked, ClientError> {
         let path = format!("/v1/tokens/{}", utf8_percent_encode(id_of(token_id), QUERY));
         self.send(Method::DELETE, &path, Bytes::new(), RetryPolicy::Never).await
+    }
+
+    /// Returns the name of the access token or certificate of this client; `None` without access control.
+    pub async fn whoami(&self) -> Result<Option<String>, ClientError> {
+        self.credential().await.map(|reply| reply.name)
+    }
+
+    /// Returns the name and permissions of this client's access token or certificate.
+    pub async fn credential(&self) -> Result<WhoAmI, ClientError> {
+        self.get("/v1/whoami").await
     }
 }
 

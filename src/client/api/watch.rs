@@ -11,12 +11,13 @@ use hyper::Method;
 use percent_encoding::utf8_percent_encode;
 use tokio::time::sleep;
 
-use crate::client::{Client, HEDGE_DELAY, QUERY, parameter};
+use crate::client::Client;
 use crate::error::{ClientError, response_error};
+use crate::net::url::{QUERY, parameter};
 use crate::stream::WatchEvent;
 use crate::transport::connection::{AttemptError, HttpConnection, Purpose, read_response, request};
 use crate::transport::event_stream::{Events, StreamError, StreamEvent};
-use crate::transport::hedge::{AttemptContext, AttemptLog, after, hedge, jitter};
+use crate::transport::hedge::{AttemptContext, AttemptLog, HEDGE_DELAY, after, hedge, jitter};
 
 /// A node sends a heartbeat at least every 10 s, so a stream that is idle for this long has failed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -214,7 +215,7 @@ impl Watch<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::Options;
+    use crate::config::options::Options;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
     use tokio::time::Instant;

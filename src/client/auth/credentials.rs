@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::auth::identity::{Identity, Source};
-use crate::lease_deadline::{ms, since_boot};
+use crate::clock::{ms, since_boot};
 
 /// Age at which an active client reloads its identity.
 const FRESH: Duration = Duration::from_secs(5);

@@ -19,8 +19,8 @@ use tokio::runtime::Builder;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
 
+use crate::clock::{since_boot, sleep_until};
 use crate::error::IdTokenError;
-use crate::lease_deadline::{since_boot, sleep_until};
 
 /// Backoff after the first failed fetch. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(250);

@@ -5,7 +5,7 @@ use std::{env, fs};
 use oarlock_text::text;
 
 use crate::auth::identity::Identity;
-use crate::client::Options;
+use crate::config::options::Options;
 use crate::error::BadIdentity;
 use crate::net::endpoint::Endpoint;
 use crate::net::tls::Certified;

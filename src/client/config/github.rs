@@ -19,11 +19,11 @@ use tokio::time::timeout;
 
 use crate::auth::id_token::{IdToken, RefreshedIdToken};
 use crate::auth::identity::{Identity, bearer_header};
-use crate::client::QUERY;
 use crate::error::{BadIdentity, IdTokenError};
 use crate::net::endpoint::Endpoint;
 use crate::net::proxy::Proxy;
 use crate::net::tls;
+use crate::net::url::QUERY;
 use crate::transport::connection::{HttpConnection, Purpose, SendState, request};
 
 const URL_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_URL";
@@ -200,7 +200,8 @@ mod tests {
     use tokio::task::spawn_blocking;
 
     use super::*;
-    use crate::client::{Client, Options};
+    use crate::client::Client;
+    use crate::config::options::Options;
     use crate::error::ClientError;
     use crate::net::proxy::read_head;
 

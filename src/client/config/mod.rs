@@ -5,3 +5,4 @@
 
 pub(crate) mod environment;
 pub(crate) mod github;
+pub(crate) mod options;

@@ -8,12 +8,15 @@ use tokio::time::sleep;
 
 use crate::acquire::cleanup::PendingAcquire;
 use crate::acquire::cluster_wait::{GRACE_MS, Queued};
+use crate::acquire::id_source::IdSource;
 use crate::acquire::route::{Route, take};
-use crate::client::{Client, HEDGE_DELAY, IdSource, request_id};
+use crate::client::Client;
+use crate::clock::{ms, since_boot};
 use crate::error::ClientError;
-use crate::lease_deadline::{ms, since_boot};
 use crate::lock::default_owner;
 use crate::lock::guard::LockGuard;
+use crate::request::id::request_id;
+use crate::transport::hedge::HEDGE_DELAY;
 use crate::wire::{AcquireManyRequest, ClaimRequest, Metadata, Mode, Terms, TtlMs, WithTerms};
 
 /// Default TTL.

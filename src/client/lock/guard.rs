@@ -18,8 +18,9 @@ use tokio::time::timeout;
 
 use crate::acquire::self_conflict::HeldGuard;
 use crate::client::Client;
+use crate::clock::since_boot;
 use crate::error::ClientError;
-use crate::lease_deadline::{Trust, since_boot};
+use crate::lease_deadline::Trust;
 use crate::lock::keep_alive::{GuardState, KeepAlive, Loss, Reply, release_all, renew_all};
 use crate::lock::loss_timer;
 use crate::wire::{Lease, Wanted};

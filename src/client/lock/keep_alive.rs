@@ -16,8 +16,9 @@ use tokio::time::{Instant, sleep_until as sleep_until_instant};
 
 use crate::acquire::cleanup::CleanupGuard;
 use crate::client::Client;
+use crate::clock::{ms, since_boot, sleep_until};
 use crate::error::{ClientError, force_reason};
-use crate::lease_deadline::{Trust, ms, since_boot, sleep_until};
+use crate::lease_deadline::Trust;
 use crate::wire::{Problem, Wanted};
 
 /// Renewal interval for a lock without a TTL, which serves only to detect a force-release.

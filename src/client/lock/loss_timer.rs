@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 
-use crate::lease_deadline::sleep_until;
+use crate::clock::sleep_until;
 
 /// `None` if the timer thread could not be spawned.
 static TIMERS: LazyLock<Option<Runtime>> = LazyLock::new(|| {

@@ -3,7 +3,7 @@
 use oarlock_crypto::sha256_hex;
 use percent_encoding::utf8_percent_encode;
 
-use crate::client::QUERY;
+use crate::net::url::QUERY;
 
 /// Longer segments are shortened and end in a hash.
 const SEGMENT_BYTES_MAX: usize = 200;

@@ -11,14 +11,19 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use crate::acquire::cluster_wait::{GRACE_MS, Queued};
-use crate::client::{Client, IdSource, PATH, QUERY, parameter, request_id};
+use crate::acquire::id_source::IdSource;
+use crate::client::Client;
+use crate::clock::{ms, since_boot};
 use crate::error::{AcquireError, ClientError};
-use crate::lease_deadline::{Trust, ms, since_boot};
+use crate::lease_deadline::Trust;
 use crate::lock::default_owner;
-use crate::request::retry::{HttpCall, RetryPolicy, encode, read};
+use crate::net::url::{PATH, QUERY, parameter};
+use crate::request::api_request::{HttpCall, RetryPolicy};
+use crate::request::id::request_id;
+use crate::request::json::{encode, read};
 use crate::wire::{
     self, AcquireManyRequest, ClaimRequest, History, HolderReleased, Lease, Leases, NamedHolder,
-    ReleaseHolderRequest, RenewHolderRequest, Terms, TtlMs, WhoAmI, WithTerms,
+    ReleaseHolderRequest, RenewHolderRequest, Terms, TtlMs, WithTerms,
 };
 
 /// Time after which a wait is sent again. Below feature level 7, a wait ends after an hour, and a
@@ -74,16 +79,6 @@ impl Client {
     /// ```
     pub fn holder(&self, name: impl Into<String>) -> HolderClient {
         HolderClient { client: self.clone(), name: name.into() }
-    }
-
-    /// Returns the name of the access token or certificate of this client; `None` without access control.
-    pub async fn whoami(&self) -> Result<Option<String>, ClientError> {
-        self.credential().await.map(|reply| reply.name)
-    }
-
-    /// Returns the name and permissions of this client's access token or certificate.
-    pub async fn credential(&self) -> Result<WhoAmI, ClientError> {
-        self.get("/v1/whoami").await
     }
 }
 

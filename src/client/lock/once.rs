@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::client::Client;
+use crate::clock::ms;
 use crate::error::{AcquireError, ClientError};
-use crate::lease_deadline::ms;
 use crate::lock::builder::TTL;
 use crate::lock::default_owner;
 use crate::lock::guard::LockGuard;

@@ -7,3 +7,4 @@ pub(crate) mod endpoint;
 pub(crate) mod pinned_cert;
 pub(crate) mod proxy;
 pub(crate) mod tls;
+pub(crate) mod url;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crate::client::Client;
-use crate::lease_deadline::{ms, since_boot};
+use crate::clock::{ms, since_boot};
 
 /// Interval between leader lookups of a busy client.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

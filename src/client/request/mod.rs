@@ -9,5 +9,9 @@
 //! attempt of a write is ambiguous, running out of attempts yields `ClientError::Unknown` instead of
 //! `ClientError::Unreachable`, which promises that nothing was applied.
 
+pub(crate) mod api_request;
+pub(crate) mod classify;
+pub(crate) mod id;
+pub(crate) mod json;
 pub(crate) mod leader_routing;
 pub(crate) mod retry;

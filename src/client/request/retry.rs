@@ -1,39 +1,29 @@
-//! Sends a request under its retry policy, and classifies the responses.
-//!
-//! A request without a response may or may not have been applied. Whether it is safe to send it
-//! again depends on the operation, so each [`HttpCall`] has a [`RetryPolicy`]. Idempotent requests
-//! are hedged across nodes (see `transport::hedge`). All others go to one node at a time, after a liveness
-//! probe, so that a dead node does not make their outcome ambiguous.
-//!
-//! [`classify`] separates final responses from failures that another node may not have. Once an
-//! attempt of a write is ambiguous, running out of attempts yields [`ClientError::Unknown`] instead
-//! of [`ClientError::Unreachable`], which promises that nothing was applied.
+//! Sends a request under its retry policy: hedged across nodes, or to one node at a time.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::Incoming;
-use hyper::http::request::Builder;
-use hyper::{Method, Response, StatusCode};
-use serde::Serialize;
+use hyper::{Method, Response};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
-use crate::auth::id_token::RefreshedIdToken;
-use crate::client::{Client, HEDGE_DELAY};
-use crate::error::{ClientError, ID_TOKEN_EXPIRED, NOT_UPGRADED, OVERLOADED, response_error};
-use crate::lease_deadline::ms;
+use crate::client::Client;
+use crate::clock::ms;
+use crate::error::{ClientError, response_error};
+use crate::request::api_request::{HttpCall, RetryPolicy};
+use crate::request::classify::{classify, is_unauthenticated};
+use crate::request::json::read;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
-    AttemptError, HttpConnection, Purpose, RawResponse, SendState, read_response, request,
+    AttemptError, HttpConnection, Purpose, RawResponse, SendState, read_response,
 };
 use crate::transport::hedge::{
-    AttemptContext, AttemptLog, Backoff, HedgeConfig, after, hedge, silent_since,
+    AttemptContext, AttemptLog, Backoff, HEDGE_DELAY, HedgeConfig, after, hedge, silent_since,
 };
 use crate::transport::multiplex::takes;
 use crate::transport::nodes::Nodes;
-use crate::wire::{Fate, Problem, ProblemExtensions};
 
 /// Minimum hedging delay for renewals. With less, most renewals would be sent twice.
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(10);
@@ -46,18 +36,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
 /// Maximum number of retries after a 401: one with a reloaded identity, one with the last accepted
 /// JWT, and one in case a new JWT ends that fallback immediately.
 const IDENTITY_RETRIES_MAX: usize = 3;
-
-/// Specifies whether and how a request may be sent more than once.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RetryPolicy {
-    /// Idempotent: may be sent to multiple nodes concurrently, and takes effect once.
-    Hedged,
-    /// May be retried after a lost response. Concurrent copies would distort each other's
-    /// responses, so attempts are sequential, each after a liveness probe.
-    Sequential,
-    /// Never retried after an ambiguous attempt, because a duplicate would take effect again.
-    Never,
-}
 
 /// Detects a dead reused connection. If the request is dropped without a response after its hedging
 /// delay, or the connection breaks, later requests to the endpoint use new connections.
@@ -88,46 +66,6 @@ impl Drop for StallGuard<'_> {
         if self.stalled_at.is_some_and(|at| Instant::now() >= at) {
             self.nodes.discard_connections(self.node);
         }
-    }
-}
-
-/// One HTTP API request of the client, with the policy that determines whether and when it may be
-/// retried or hedged at another node.
-pub(crate) struct HttpCall<'a> {
-    pub(crate) method: Method,
-    pub(crate) path: &'a str,
-    pub(crate) body: Bytes,
-    pub(crate) repeat: RetryPolicy,
-    pub(crate) lane: Lane,
-    pub(crate) hedge_delay: Duration,
-    /// Whether the request may use the multiplexed connection. False for long waits, and after an
-    /// attempt has failed on that connection.
-    pub(crate) may_share: AtomicBool,
-    /// Whether the request waits for its lock on the multiplexed connection, for as long as the
-    /// node allows.
-    pub(crate) waits_briefly: bool,
-}
-
-impl<'a> HttpCall<'a> {
-    pub(crate) fn new(method: Method, path: &'a str, body: Bytes, repeat: RetryPolicy) -> Self {
-        Self {
-            lane: Lane::of(&method, path),
-            method,
-            path,
-            body,
-            repeat,
-            hedge_delay: HEDGE_DELAY,
-            may_share: true.into(),
-            waits_briefly: false,
-        }
-    }
-
-    fn head(&self) -> Builder {
-        request(&self.method, self.path)
-    }
-
-    fn changes(&self) -> bool {
-        self.method != Method::GET
     }
 }
 
@@ -322,28 +260,6 @@ impl Client {
         hedge(&self.nodes, hedge_config, report, attempt).await
     }
 
-    /// Applies [`classify`], but treats `not-upgraded` from an older cluster as final if this
-    /// client does not wait for upgrades, and retries the rejection of an expired ID token. While
-    /// the cluster fetches the key of the JWT, which can take longer than a short TTL, the retry
-    /// uses the last accepted JWT.
-    pub(crate) fn classify(&self, reply: RawResponse) -> Result<RawResponse, AttemptError> {
-        let (status, body) = &reply;
-        if *status == StatusCode::UNAUTHORIZED
-            && let Some(id_token) = self.nodes.credentials.get().id_token
-            && let Some(retry) = retry_if_expired(&id_token, body)
-        {
-            return Err(retry);
-        }
-        if *status == StatusCode::SERVICE_UNAVAILABLE && is_fetching_keys(body) {
-            let credentials = &self.nodes.credentials;
-            credentials.fall_back(credentials.number());
-        }
-        let is_final = !self.waits_for_upgrade
-            && *status == StatusCode::SERVICE_UNAVAILABLE
-            && response_error(*status, body).may_be_unsupported();
-        if is_final { Ok(reply) } else { classify(reply) }
-    }
-
     async fn probe(
         &self,
         call: &HttpCall<'_>,
@@ -395,86 +311,4 @@ impl Client {
         }
         Err(report.error(&self.nodes))
     }
-}
-
-/// Requests a new ID token, and returns a retryable error, if the body of a 401 response says that
-/// the ID token has expired.
-///
-/// A new token may arrive before the request's deadline, so a wait outlasts an outage of the issuer
-/// even if the cluster does not know its request yet. Any other 401, such as that of a revoked
-/// credential, is final.
-fn retry_if_expired(id_token: &RefreshedIdToken, body: &[u8]) -> Option<AttemptError> {
-    let Problem { detail, outcome, .. } = serde_json::from_slice(body).ok()?;
-    if !has_auth_error(body, ProblemExtensions::JWT_EXPIRED, "JWT has expired") {
-        return None;
-    }
-    id_token.refresh_early();
-    let cause = id_token.error().map(|error| format!("; {error}")).unwrap_or_default();
-    let why = format!("{ID_TOKEN_EXPIRED}{detail}{cause}");
-    let is_ambiguous = outcome == Fate::Unknown;
-    Some(if is_ambiguous { AttemptError::Ambiguous(why) } else { AttemptError::NotDone(why) })
-}
-
-/// Whether the body of a 503 response says that the cluster is fetching the key of the JWT.
-fn is_fetching_keys(body: &[u8]) -> bool {
-    has_auth_error(body, ProblemExtensions::JWT_KEY_PENDING, "being fetched")
-}
-
-/// Whether an error response has this `auth_error`. An older node omits the field, and has the phrase
-/// in `detail` instead.
-fn has_auth_error(body: &[u8], auth_error: &str, phrase: &str) -> bool {
-    match serde_json::from_slice(body) {
-        Ok(ProblemExtensions { auth_error: Some(reported), .. }) => reported == auth_error,
-        _ => serde_json::from_slice::<Problem>(body).is_ok_and(|problem| {
-            ["unauthenticated", "jwt-undecided"].contains(&problem.kind.as_str())
-                && problem.detail.contains(phrase)
-        }),
-    }
-}
-
-/// Whether the nodes rejected the client's access token or certificate.
-pub(crate) fn is_unauthenticated(reply: &Result<RawResponse, ClientError>) -> bool {
-    match reply {
-        Ok((status, _)) => *status == StatusCode::UNAUTHORIZED,
-        Err(error) => error.is_uncertified(),
-    }
-}
-
-/// Passes final responses through, and converts retryable ones to errors: the node is at a limit,
-/// has no leader, is shutting down or lost track of the request, or a proxy lost its upstream.
-pub(crate) fn classify(reply: RawResponse) -> Result<RawResponse, AttemptError> {
-    let (status, body) = reply;
-    if status == StatusCode::TOO_MANY_REQUESTS {
-        return Err(AttemptError::Busy((status, body)));
-    }
-    if !status.is_server_error() {
-        return Ok((status, body));
-    }
-    match serde_json::from_slice::<Problem>(&body) {
-        Ok(_) if !(502..=504).contains(&status.as_u16()) => Ok((status, body)),
-        Ok(problem) if problem.outcome == Fate::Unknown => {
-            Err(AttemptError::Ambiguous(problem.detail))
-        }
-        Ok(Problem { kind, detail, .. }) => Err(AttemptError::NotDone(match kind.as_str() {
-            "overloaded" => format!("{OVERLOADED}{detail}"),
-            "not-upgraded" => format!("{NOT_UPGRADED}{detail}"),
-            _ => detail,
-        })),
-        // The error came from a proxy, which may have forwarded the request.
-        Err(_) => {
-            Err(AttemptError::Ambiguous(format!("a proxy or gateway returned status {status}")))
-        }
-    }
-}
-
-pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, ClientError> {
-    let encoded = serde_json::to_vec(value);
-    encoded.map(Bytes::from).map_err(|error| ClientError::Protocol(error.to_string()))
-}
-
-pub(crate) fn read<T: DeserializeOwned>(status: StatusCode, body: &[u8]) -> Result<T, ClientError> {
-    if status.is_success() {
-        return serde_json::from_slice(body).map_err(|e| ClientError::Protocol(e.to_string()));
-    }
-    Err(response_error(status, body))
 }

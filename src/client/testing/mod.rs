@@ -22,7 +22,8 @@ use tokio::sync::watch;
 
 use self::process::DevProcess;
 pub use self::server::FakeNode;
-use crate::client::{Client, Options, Revocations};
+use crate::client::{Client, Revocations};
+use crate::config::options::Options;
 use crate::wire::{AcquireRequest, Holder, Lease, TtlMs};
 
 /// Buffer size of an in-memory connection, in each direction.

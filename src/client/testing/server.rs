@@ -29,8 +29,8 @@ use tokio::time::timeout;
 use super::table::{Outcome, Progress, Table, problem};
 use crate::acquire::route::to_multi_lock;
 use crate::acquire::validation::{self, check, check_name};
+use crate::clock::{ms, since_boot};
 use crate::error::has_feature_level;
-use crate::lease_deadline::{ms, since_boot};
 use crate::transport::connection::EVENT_STREAM;
 use crate::wire::{AcquireManyRequest, AcquireRequest, Lease, Problem, Terms, WithTerms};
 

@@ -6,8 +6,8 @@ use oarlock_core::limits::GRACE_MS_DEFAULT;
 use oarlock_core::time::{Grace, LockDelay, Period, Ttl, Wait};
 
 use crate::acquire::validation::{bad_request, check, check_acquire_many};
-use crate::client::request_id;
 use crate::error::forced_detail;
+use crate::request::id::request_id;
 use crate::stream::{Place, WatchEvent};
 use crate::wire::{
     AcquireManyRequest, Cause, ClaimRequest, Holder, Lease, Lock, Mode, ONCE_KEY, Once, Problem,

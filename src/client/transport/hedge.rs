@@ -31,6 +31,10 @@ use crate::error::{ClientError, response_error};
 use crate::transport::connection::{AttemptError, RawResponse, SendState};
 use crate::transport::nodes::Nodes;
 
+/// Time without a response after which the request is also sent to the next node. A healthy node
+/// responds within a few milliseconds, but a shorter delay would duplicate requests whenever a disk
+/// is slow.
+pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// Initial backoff between rounds. Doubles up to [`BACKOFF_MAX`], with jitter.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff between rounds.
@@ -459,8 +463,6 @@ impl<F> Drop for HedgedCall<'_, F> {
 mod tests {
     use super::*;
     use crate::auth::identity::Identity;
-
-    const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
     fn nodes(count: usize) -> Nodes {
         let endpoints: Vec<_> = (0..count).map(|node| format!("node{node}:1")).collect();

@@ -26,7 +26,7 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use crate::auth::identity::Identity;
-use crate::lease_deadline::since_boot;
+use crate::clock::since_boot;
 use crate::net::endpoint::Endpoint;
 use crate::net::proxy::read_head;
 use crate::transport::connection::{AttemptError, RESPONSE_BYTES_MAX, RawResponse, SendState};

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::auth::credentials::Credentials;
 use crate::auth::identity::Identity;
-use crate::lease_deadline::since_boot;
+use crate::clock::since_boot;
 use crate::net::endpoint::Endpoint;
 use crate::transport::budget::{ConnectionBudget, RequestBudget};
 use crate::transport::connection::{AttemptError, HttpConnection, Purpose};

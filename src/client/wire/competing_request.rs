@@ -1,4 +1,4 @@
-//! Competing requests as reported to a holder, and dry-run results.
+//! The competing request that a renewal reports to the holder of a lock.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,48 +28,5 @@ impl Wanted {
     pub fn is_same(&self, other: &Self) -> bool {
         let who = |it: &Self| (it.wanted_by.owner.clone(), it.wanted_by.metadata.clone());
         who(self) == who(other) && self.waiting_build == other.waiting_build
-    }
-}
-
-/// Whether an acquire would succeed now, and what blocks it.
-///
-/// Response of `POST /v1/locks/{name}?dry_run=true`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
-pub struct DryRun {
-    /// The name of the lock.
-    pub lock: String,
-    /// Whether the request would be granted immediately.
-    pub would_get: bool,
-    /// Everything that blocks the request.
-    pub obstacles: Vec<Obstacle>,
-}
-
-/// One condition that would block an acquire, such as a holder or a freeze, as listed in the result
-/// of a dry run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
-pub struct Obstacle {
-    /// `held`, `queue`, `lock-delay`, `frozen`, `superseded`, `forbidden` or `quota-exceeded`, or the type of the problem
-    /// that the request would get.
-    #[serde(rename = "type")]
-    pub kind: String,
-    /// Human-readable description.
-    pub text: String,
-}
-
-impl DryRun {
-    /// Creates the result for a lock from its obstacles.
-    pub fn new(lock: String, obstacles: Vec<Obstacle>) -> Self {
-        Self { lock, would_get: obstacles.is_empty(), obstacles }
-    }
-}
-
-impl Obstacle {
-    /// One obstacle, with a sentence about it.
-    pub fn new(kind: &str, text: String) -> Self {
-        Self { kind: kind.to_owned(), text }
     }
 }

@@ -2,12 +2,8 @@
 
 use std::borrow::Cow;
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
-use super::issuers::Workload;
-use super::usage::ResourceUsage;
 use super::{Lease, Metadata, TtlMs};
 
 /// The key of metadata under which nodes keep the name of the holder. Clients cannot set it, and it grants nothing.
@@ -211,62 +207,4 @@ pub struct ReleasedLock {
     pub freeze: Option<String>,
     /// `None` if it was still waiting.
     pub token: Option<u64>,
-}
-
-/// Body of `PATCH /v1/leases/{id}`, which changes the end or the reason of a held lock or freeze.
-/// At least one field is required.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct EditLeaseRequest {
-    /// The new end, counted from now, or `null` for none.
-    #[serde(default, skip_serializing_if = "TtlMs::is_absent")]
-    #[cfg_attr(feature = "schema", schemars(schema_with = "super::schema::long_ms"))]
-    pub for_ms: TtlMs,
-    /// The new reason.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
-}
-
-/// Body of `POST /v1/freezes/edit`, with `for_ms`, `reason` or both. The response is the [`Freeze`](super::Freeze).
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct EditFreezeRequest {
-    /// The frozen name, exactly as it was frozen.
-    pub name: String,
-    /// The fencing token of the freeze; required if several freezes have the name.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub token: Option<u64>,
-    /// The new end, counted from now, or `null` until it is lifted.
-    #[serde(default, skip_serializing_if = "TtlMs::is_absent")]
-    #[cfg_attr(feature = "schema", schemars(schema_with = "super::schema::long_ms"))]
-    pub for_ms: TtlMs,
-    /// The new reason.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
-}
-
-/// The caller's identity and permissions.
-///
-/// Response of `GET /v1/whoami`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
-pub struct WhoAmI {
-    /// The name of the caller's credential; `None` without access control.
-    pub name: Option<String>,
-    /// The caller's permissions, such as `acquire:ci/`. Empty without access control, and from
-    /// older nodes.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub rights: Vec<String>,
-    /// The usage and quotas of the caller's identity, as in `GET /v1/usage`, but with the connections
-    /// and rates of only the responding node. Empty without access control, and from older nodes.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub usage: BTreeMap<String, ResourceUsage>,
-    /// Present if the caller has authenticated with a JWT.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub workload: Option<Workload>,
 }

@@ -6,9 +6,14 @@
 mod acquire_options;
 mod cluster;
 mod competing_request;
+mod dry_run;
+mod edits;
+mod freezes;
+mod hand_over;
 mod history;
 mod holders;
 mod identities;
+mod inspection;
 mod issuers;
 mod members;
 mod mode;
@@ -22,6 +27,8 @@ mod sessions;
 mod ticks;
 mod tokens;
 mod usage;
+mod values;
+mod whoami;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,30 +36,31 @@ use std::fmt;
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-pub use acquire_options::{
-    Freeze, FreezeRequest, Freezes, Frozen, InspectedLock, LiftRequest, Lifted, ListedLocks,
-    Running, Terms, WithTerms,
-};
+pub use acquire_options::{Terms, WithTerms};
 pub use cluster::{
     BackupProgress, Cluster, Leader, LeaderRequest, Level, LevelHold, Member, Stoppage, Stoppages,
 };
-pub use competing_request::{DryRun, Obstacle, Wanted};
-pub use history::{History, PastGrant, RecentGrants, Value, ValueDeleted, ValueRequest};
+pub use competing_request::Wanted;
+pub use dry_run::{DryRun, Obstacle};
+pub use edits::{EditFreezeRequest, EditLeaseRequest};
+pub use freezes::{Freeze, FreezeRequest, Freezes, Frozen, LiftRequest, Lifted, Running};
+pub use hand_over::HandOverRequest;
+pub use history::{History, PastGrant, RecentGrants};
 pub use holders::{
-    BACKGROUND_KEY, EditFreezeRequest, EditLeaseRequest, HOLDER_KEY, HolderLease, HolderPlace,
-    HolderReleased, NamedHolder, Queued, ReleaseHolderRequest, ReleasedLock, RenewHolderRequest,
-    TtlScope, WhoAmI, who,
+    BACKGROUND_KEY, HOLDER_KEY, HolderLease, HolderPlace, HolderReleased, NamedHolder, Queued,
+    ReleaseHolderRequest, ReleasedLock, RenewHolderRequest, TtlScope, who,
 };
 pub use identities::{
     Identities, IdentitiesChanged, IdentitiesRequest, IdentityChange, IdentitySettings, IssuedToken,
 };
+pub use inspection::{InspectedLock, ListedLocks};
 pub use issuers::{
     CredentialInfo, CredentialList, CredentialRequest, Issuer, IssuerChanged, IssuerRequest,
     Issuers, JwtConditions, RUN_KEY, SUBJECT_KEY, Workload,
 };
 pub use members::{Invitation, InvitationRequest, Members, MembersChanged, ReplaceRequest};
 pub use mode::Mode;
-pub use multi_lock::{AcquireManyRequest, ClaimRequest, HandOverRequest, Leases};
+pub use multi_lock::{AcquireManyRequest, ClaimRequest, Leases};
 pub use overview::{LongestWait, Overview, OverviewLock};
 pub use problem::{CycleStep, Fate, Problem, ProblemExtensions};
 pub use scheduled_freezes::{Plan, PlanRemoved, PlanState, PlannedWindow};
@@ -63,6 +71,8 @@ pub use tokens::{
     FirstTokenRequest,
 };
 pub use usage::{IdentityUsage, ResourceUsage, SharedLimit, Usage};
+pub use values::{Value, ValueDeleted, ValueRequest};
+pub use whoami::WhoAmI;
 
 /// Free-form key-value strings that are visible to other clients.
 pub type Metadata = BTreeMap<String, String>;

@@ -1,0 +1,87 @@
+//! Acquires one lock through `POST /v1/locks/{name}`.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use crate::acquire::cleanup::PendingAcquire;
+use crate::acquire::cluster_wait::{GRACE_MS, Queued};
+use crate::acquire::id_source::IdSource;
+use crate::acquire::local_wait::AcquireCall;
+use crate::acquire::route::{Route, to_multi_lock};
+use crate::acquire::self_conflict::note_self_conflict;
+use crate::acquire::validation::check_acquire;
+use crate::api::locks::lock_path;
+use crate::client::Client;
+use crate::error::{AcquireError, ClientError};
+use crate::lease_deadline::Trust;
+use crate::request::json::{encode, read};
+use crate::wire::{AcquireRequest, Lease};
+
+impl Client {
+    /// Acquires a lock, waiting for up to the request's `wait_ms`. Returns the lease and its local
+    /// deadline.
+    ///
+    /// A request id is generated if there is none, so that retries cannot acquire twice. A request
+    /// with a caller-supplied id may be a retry, so its time in the queue does not count towards
+    /// the deadline: renew the lease before you rely on it.
+    ///
+    /// Specify the full wait in the first request. It costs nothing extra for a free lock, and
+    /// saves a request for a held one.
+    ///
+    /// With a generated id, dropping this future leaves the queue and releases any grant in a
+    /// background task. The same happens after [`ClientError::Unknown`].
+    pub async fn acquire(
+        &self,
+        name: &str,
+        request: AcquireRequest,
+    ) -> Result<(Lease, Trust), ClientError> {
+        self.acquire_observed(name, request, |_| {}).await
+    }
+
+    /// Like [`Client::acquire`], but calls `on_queued` with each new queue position. A wait of less
+    /// than 200 ms may report none. `grace_ms` defaults to 20 s, so that the queue position
+    /// survives a hung node.
+    pub async fn acquire_observed(
+        &self,
+        name: &str,
+        mut request: AcquireRequest,
+        mut on_queued: impl FnMut(Queued) + Send,
+    ) -> Result<(Lease, Trust), ClientError> {
+        let id_source = IdSource::of(&mut request.request_id);
+        request.grace_ms.get_or_insert(GRACE_MS);
+        let mut pending =
+            PendingAcquire::new(self, id_source, Route::Shortest, || to_multi_lock(name, &request));
+        let on_queued = |queued: Queued| {
+            pending.note(&queued);
+            on_queued(queued);
+        };
+        let reply = self.acquire_one(name, &request, id_source, on_queued).await;
+        let granted = reply.inspect_err(|failed| pending.failed(failed))?;
+        pending.end();
+        Ok(granted)
+    }
+
+    /// Sends a request that has a request id.
+    pub(crate) async fn acquire_one(
+        &self,
+        name: &str,
+        request: &AcquireRequest,
+        id_source: IdSource,
+        mut on_queued: impl FnMut(Queued) + Send,
+    ) -> Result<(Lease, Trust), AcquireError> {
+        check_acquire(name, request).map_err(ClientError::invalid)?;
+        let wait = Duration::from_millis(request.wait_ms.unwrap_or(0));
+        let path = lock_path(name);
+        let key = self.lock_key([name]);
+        let call = AcquireCall { path: &path, body: encode(request)?, wait, id_source, key };
+        let ((status, body), sent_at) = self.send_acquire(call, &mut on_queued).await?;
+        let lease: Lease = read(status, &body)
+            .map_err(|error| AcquireError::new(note_self_conflict(error), &body))?;
+        self.observe_ttl(lease.ttl_ms);
+        if !wait.is_zero() {
+            self.nodes.last_wait_ms.store(lease.waited_ms, Relaxed);
+        }
+        let trust = id_source.trust(sent_at, &lease);
+        Ok((lease, trust))
+    }
+}

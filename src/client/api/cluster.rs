@@ -1,0 +1,57 @@
+//! Requests for the status of the cluster, its leadership and its metrics.
+
+use bytes::Bytes;
+use hyper::Method;
+
+use crate::client::Client;
+use crate::error::{ClientError, response_error};
+use crate::request::api_request::{HttpCall, RetryPolicy};
+use crate::request::json::encode;
+use crate::wire::{Cluster, Leader, LeaderRequest, Level, Stoppages};
+
+impl Client {
+    /// Returns the cluster status as seen by the responding node.
+    pub async fn cluster(&self) -> Result<Cluster, ClientError> {
+        self.get("/v1/cluster").await
+    }
+
+    /// Returns the cluster's feature level and the members that pin it, as seen by the responding
+    /// node.
+    pub async fn level(&self) -> Result<Level, ClientError> {
+        self.get("/v1/cluster/level").await
+    }
+
+    /// Returns the ids of the members that the responding node cannot reach. Followers of older
+    /// releases do not track this, and report none.
+    pub async fn silent_members(&self) -> Result<Vec<u64>, ClientError> {
+        /// The part of the `GET /v1/cluster` response that lists the IDs of unreachable members.
+        #[derive(serde::Deserialize)]
+        struct Reachability {
+            #[serde(default)]
+            silent: Vec<u64>,
+        }
+        self.get("/v1/cluster").await.map(|it: Reachability| it.silent)
+    }
+
+    /// Returns the leader's active alarms ("stoppages"): conditions that block all grants.
+    pub async fn stoppages(&self) -> Result<Stoppages, ClientError> {
+        self.get("/v1/cluster/stoppages").await
+    }
+
+    /// Transfers leadership to the given node, or to the most up-to-date voter.
+    pub async fn transfer_leader(&self, node_id: Option<u64>) -> Result<Leader, ClientError> {
+        let body = encode(&LeaderRequest { node_id })?;
+        let repeat = if node_id.is_some() { RetryPolicy::Sequential } else { RetryPolicy::Never };
+        self.send(Method::POST, "/v1/cluster/leader", body, repeat).await
+    }
+
+    /// Returns the metrics of the responding node in the Prometheus text format.
+    pub async fn metrics(&self) -> Result<String, ClientError> {
+        let call = HttpCall::new(Method::GET, "/metrics", Bytes::new(), RetryPolicy::Hedged);
+        let (status, page) = self.execute(&call).await?;
+        if !status.is_success() {
+            return Err(response_error(status, &page));
+        }
+        Ok(String::from_utf8_lossy(&page).into_owned())
+    }
+}

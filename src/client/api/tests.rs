@@ -1,0 +1,285 @@
+//! Requests against nodes with scripted responses: retries, failover and fallbacks.
+
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+
+use crate::auth::identity::Identity;
+use crate::client::Client;
+use crate::config::options::Options;
+use crate::error::ClientError;
+use crate::wire::AcquireRequest;
+
+const GRANT: &str = r#"{"lease_id":"0123456789abcdef0123456789abcdef","lock":"a","mode":"exclusive","owner":"me","token":7,"ttl_ms":1000,"remaining_ms":990,"waited_ms":0,"metadata":{}}"#;
+
+/// Hosts that the client treats as remote but that route to this host, so that the token stays
+/// local even if the check fails.
+const NOT_LOOPBACK: [&str; 3] = ["0.0.0.0", "[::]", "[::ffff:0.0.0.0]"];
+
+/// Starts a fake node that sends these responses in order. Status 0 closes the connection
+/// instead.
+async fn node(answers: Vec<(u16, String)>) -> (String, tokio::task::JoinHandle<Vec<String>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    let task = tokio::spawn(async move {
+        let mut received = Vec::new();
+        for (status, body) in answers {
+            let (mut stream, _) = listener.accept().await.expect("a client");
+            let mut bytes = vec![0; 4096];
+            let count = stream.read(&mut bytes).await.expect("a request");
+            let mut text = String::from_utf8_lossy(&bytes[..count]).into_owned();
+            if !text.contains("request_id") && text.starts_with("POST") {
+                let count = stream.read(&mut bytes).await.expect("its body");
+                text.push_str(&String::from_utf8_lossy(&bytes[..count]));
+            }
+            received.push(text);
+            if status > 0 {
+                let reply = format!(
+                    "HTTP/1.1 {status} x\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
+                    body.len()
+                );
+                stream.write_all((reply + &body).as_bytes()).await.expect("written");
+            }
+        }
+        received
+    });
+    (address, task)
+}
+
+fn client(endpoints: Vec<String>) -> Client {
+    Client::new(Options { endpoints, ..Options::default() })
+}
+
+#[tokio::test]
+async fn partial_listing_is_rejected() {
+    let part = r#"{"locks":[],"cursor":null,"staleness_ms":null,"only":["dev/"]}"#.to_owned();
+    let answers = vec![(200, part.clone()), (200, part.clone()), (200, part)];
+    let (address, _heard) = node(answers).await;
+    let client = client(vec![address]);
+    for listed in [client.list("", 1, None).await, client.list_stale("", None).await] {
+        let refused = listed.expect_err("others may hold the rest");
+        assert!(matches!(&refused, ClientError::Refused(it) if it.status == 403), "{refused}");
+    }
+    assert_eq!(client.list_visible("", 1, None).await.expect("a part").only, ["dev/"]);
+}
+
+fn request() -> AcquireRequest {
+    serde_json::from_str(r#"{"owner":"me","ttl_ms":1000}"#).expect("a request")
+}
+
+fn request_id(text: &str) -> String {
+    let start = text.find("\"request_id\":\"").expect("it has one") + 14;
+    text[start..start + 36].to_owned()
+}
+
+#[tokio::test]
+async fn lost_response_is_retried_with_same_request_id() {
+    let (address, node) = node(vec![(0, String::new()), (200, GRANT.to_owned())]).await;
+    let (lease, _) = client(vec![address]).acquire("a", request()).await.expect("granted");
+    assert_eq!(lease.token, 7);
+    let received = node.await.expect("it ended");
+    assert_eq!(request_id(&received[0]), request_id(&received[1]));
+}
+
+#[tokio::test]
+async fn down_or_leaderless_node_is_skipped() {
+    let gone = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let down = gone.local_addr().expect("an address").to_string();
+    drop(gone);
+    let no_leader =
+        r#"{"type":"no-leader","title":"t","status":503,"detail":"d","outcome":"not_done"}"#;
+    let (lame, _) = node(vec![(503, no_leader.to_owned())]).await;
+    let (good, _) = node(vec![(200, GRANT.to_owned())]).await;
+    let granted = client(vec![down, lame, good]).acquire("a", request()).await;
+    assert_eq!(granted.expect("granted").0.token, 7);
+}
+
+#[tokio::test]
+async fn rejection_is_final_and_has_problem_type() {
+    let held = r#"{"type":"lock-held","title":"t","status":409,"detail":"held by b","outcome":"not_done"}"#;
+    let (address, _) = node(vec![(409, held.to_owned())]).await;
+    let refused = client(vec![address]).acquire("a", request()).await;
+    let Err(ClientError::Refused(problem)) = refused else { panic!("{refused:?}") };
+    assert_eq!(problem.kind, "lock-held");
+}
+
+#[tokio::test]
+async fn quota_error_after_ambiguous_attempt_is_unknown() {
+    let busy = r#"{"type":"quota-exceeded","title":"t","status":429,"detail":"too many calls","outcome":"not_done"}"#;
+    let (silent, _) = node(vec![(0, String::new())]).await;
+    let (refusing, _) = node(vec![(429, busy.to_owned())]).await;
+    let (endpoints, deadline) = (vec![silent, refusing], Duration::from_millis(500));
+    let hasty = Client::new(Options { endpoints, deadline, ..Options::default() });
+    let unsure = hasty.acquire("a", request()).await;
+    assert!(matches!(unsure, Err(ClientError::Unknown(_))), "{unsure:?}");
+    let (refusing, _) = node(vec![(429, busy.to_owned())]).await;
+    let refused = client(vec![refusing]).acquire("a", request()).await;
+    assert!(matches!(refused, Err(ClientError::Refused(_))), "{refused:?}");
+}
+
+#[tokio::test]
+async fn lock_is_released_after_unreadable_grant() {
+    let released = r#"{"released":true,"lease_id":"0","lock":"a","token":7}"#;
+    let answers = [(200, "damaged"), (200, GRANT), (200, released)];
+    let (address, node) = node(answers.map(|(s, b)| (s, b.to_owned())).into()).await;
+    let client = client(vec![address]);
+    let lost = client.acquire("a", request()).await;
+    assert!(matches!(lost, Err(ClientError::Protocol(_))), "{lost:?}");
+    client.given_back().await;
+    let received = node.await.expect("it ended");
+    assert_eq!(request_id(&received[0]), request_id(&received[1]));
+    assert!(received[2].starts_with("DELETE /v1/leases/0123456789abcdef"), "{received:?}");
+}
+
+#[tokio::test]
+async fn released_waiter_is_not_requeued() {
+    let left = r#"{"type":"lease-gone","title":"t","status":410,"detail":"it was released","outcome":"not_done","how":"released"}"#;
+    let (address, _) = node(vec![(410, left.to_owned())]).await;
+    let wait_on_stream =
+        client(vec![address]).lock("a").wait(Duration::from_mins(1)).acquire().await;
+    let Err(ClientError::Refused(problem)) = wait_on_stream else { panic!("{wait_on_stream:?}") };
+    assert_eq!(problem.kind, "lease-gone");
+}
+
+const BAD_REQUEST: &str =
+    r#"{"type":"bad-request","title":"t","status":400,"detail":"d","outcome":"not_done"}"#;
+const TICK_DONE: &str =
+    r#"{"type":"tick-done","title":"t","status":409,"detail":"d","outcome":"not_done"}"#;
+
+fn body(request: &str) -> serde_json::Value {
+    serde_json::from_str(request.split_once("\r\n\r\n").expect("a body").1).expect("JSON")
+}
+
+#[tokio::test]
+async fn long_wait_is_one_request_and_is_shortened_for_old_node() {
+    let (address, node) = node(vec![(400, BAD_REQUEST.into()), (200, GRANT.into())]).await;
+    let client = client(vec![address]);
+    let lock = client.lock("a").ttl(Duration::from_secs(1)).wait(Duration::from_hours(3));
+    let acquiring = tokio::spawn(lock.acquire());
+    let requests = node.await.expect("it ended");
+    acquiring.abort();
+    assert!(body(&requests[0])["wait_ms"].as_u64() > Some(2 * 3_600_000), "{requests:?}");
+    assert_eq!(body(&requests[1])["wait_ms"], 3_600_000);
+}
+
+#[tokio::test]
+async fn once_falls_back_to_minimum_hold_on_old_node() {
+    let done = r#"{"type":"lock-held","title":"t","status":409,"detail":"d","outcome":"not_done","in_shortest_hold":true}"#;
+    let (address, node) = node(vec![(400, BAD_REQUEST.into()), (409, done.into())]).await;
+    let result = client(vec![address]).once("a", Duration::from_secs(10)).await;
+    assert!(matches!(result, Ok(None)), "{result:?}");
+    let requests = node.await.expect("it ended");
+    assert_eq!(body(&requests[0])["once"]["period_ms"], 10_000);
+    assert_eq!(body(&requests[1])["min_hold_ms"], 9_000);
+}
+
+/// The body of an error from a cluster at this feature level.
+fn rejection_at_level(kind: &str, status: u16, level: u16) -> (u16, String) {
+    let problem = serde_json::json!({
+        "type": kind, "title": "t", "status": status, "detail": "d", "outcome": "not_done",
+        "feature_level": level,
+    });
+    (status, problem.to_string())
+}
+
+#[tokio::test]
+async fn invalid_long_wait_is_not_shortened_for_current_cluster() {
+    let invalid = rejection_at_level("bad-request", 400, 7);
+    let (address, _node) = node(vec![invalid, (200, GRANT.into())]).await;
+    let too_long = AcquireRequest { wait_ms: Some(u64::MAX), ..request() };
+    let result = client(vec![address]).acquire("a", too_long).await;
+    assert!(matches!(result, Err(ClientError::Refused(_))), "{result:?}");
+}
+
+#[tokio::test]
+async fn invalid_once_does_not_fall_back_on_current_cluster() {
+    let invalid = rejection_at_level("bad-request", 400, 7);
+    let (address, _node) = node(vec![invalid, (409, TICK_DONE.into())]).await;
+    let result = client(vec![address]).once("a", Duration::ZERO).await;
+    assert!(matches!(result, Err(ClientError::Refused(_))), "{result:?}");
+}
+
+#[tokio::test]
+async fn not_upgraded_causes_fallback_only_below_level_7() {
+    for (level, is_same_form) in [(6, false), (7, true)] {
+        let not_upgraded = rejection_at_level("not-upgraded", 503, level);
+        let (address, node) = node(vec![not_upgraded, (409, TICK_DONE.into())]).await;
+        let result = client(vec![address]).once("a", Duration::from_secs(10)).await;
+        assert!(matches!(result, Ok(None)), "{result:?}");
+        let requests = node.await.expect("the node does not panic");
+        assert_eq!(body(&requests[1])["once"].is_object(), is_same_form, "level {level}");
+    }
+}
+
+#[tokio::test]
+async fn rejection_by_client_itself_is_not_unsupported() {
+    let invalid = AcquireRequest { owner: Some(String::new()), ..request() };
+    let error = client(Vec::new()).acquire("a", invalid).await.expect_err("no owner");
+    assert!(matches!(error, ClientError::Refused(_)) && !error.may_be_unsupported(), "{error}");
+}
+
+fn with_token(endpoints: Vec<String>, identity: fn(Identity) -> Identity) -> Client {
+    let token = Identity::default().with_token("oarkey1-secret").expect("a token");
+    Client::new(Options { endpoints, identity: identity(token), ..Options::default() })
+}
+
+#[tokio::test]
+async fn token_is_not_sent_in_plaintext_to_remote_host() {
+    let (here, _node) = node(vec![(0, String::new())]).await;
+    for host in NOT_LOOPBACK {
+        let elsewhere = here.replace("127.0.0.1", host);
+        let client = with_token(vec![elsewhere.clone()], |it| it);
+        let refused = client.cluster().await;
+        let Err(ClientError::Insecure(why)) = refused else { panic!("{refused:?}") };
+        assert!(why.contains(&elsewhere) && why.contains("--ca"), "{why}");
+    }
+    let released = r#"{"released":true,"lease_id":"0","lock":"a","token":7}"#;
+    let (address, node) = node(vec![(200, released.to_owned())]).await;
+    with_token(vec![address], |it| it).release("0").await.expect("the loopback is no network");
+    assert!(node.await.expect("it ended")[0].contains("Bearer oarkey1-secret"));
+    // `insecure` allows it.
+    assert!(!with_token(Vec::new(), Identity::insecure).options.identity.would_leak());
+}
+
+#[tokio::test]
+async fn insecure_endpoint_after_ambiguous_attempt_is_unknown() {
+    let (address, _node) = node(vec![(0, String::new())]).await;
+    let elsewhere = address.replace("127.0.0.1", NOT_LOOPBACK[0]);
+    let client = with_token(vec![address, elsewhere], |it| it);
+    let lost = client.acquire("a", request()).await;
+    assert!(matches!(lost, Err(ClientError::Unknown(_))), "{lost:?}");
+}
+
+#[tokio::test]
+async fn client_without_endpoints_fails_immediately() {
+    let client = client(Vec::new());
+    let lock = || client.lock("a").owner("me");
+    let failures = [
+        client.acquire("a", request()).await.err(),
+        lock().acquire().await.err(),
+        lock().wait(Duration::from_mins(1)).acquire().await.err(),
+        client.locks(["a", "b"]).owner("me").acquire().await.err(),
+        client.renew("0").await.err(),
+        client.release("0").await.err(),
+        client.inspect("a", true).await.err(),
+        client.cluster().await.err(),
+        client.backup().await.err(),
+        client.watch("", None).next().await.err(),
+    ];
+    for failure in failures {
+        let Some(ClientError::Unreachable(why)) = failure else { panic!("{failure:?}") };
+        assert_eq!(why, "no endpoint is configured");
+    }
+}
+
+#[tokio::test]
+async fn broken_connection_is_not_reused() {
+    let released = r#"{"released":true,"lease_id":"0","lock":"a","token":7}"#;
+    let answers = [(0, ""), (0, ""), (200, released), (200, GRANT)].map(|(s, b)| (s, b.to_owned()));
+    let (address, node) = node(answers.into()).await;
+    let client = client(vec![address]);
+    assert!(client.release("0").await.expect("released").released);
+    assert_eq!(client.acquire("a", request()).await.expect("granted").0.token, 7);
+    assert_eq!(node.await.expect("it ended").len(), 4);
+}

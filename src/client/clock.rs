@@ -1,0 +1,30 @@
+//! The clock of lease deadlines: time since boot.
+//!
+//! Unlike `Instant`, it keeps running while the host is suspended, as a lease does.
+
+use std::time::Duration;
+
+pub(crate) use oarlock_core::time::ms;
+use oarlock_platform::platform;
+use tokio::time::sleep;
+
+/// Maximum sleep between clock reads. Timers stop while the host is suspended, so a longer timer
+/// would fire that much later after resume.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time since boot, suspension included: the clock of [`Trust::until`](crate::Trust::until). All
+/// processes of a machine read the same time.
+pub fn since_boot() -> Duration {
+    platform().since_boot()
+}
+
+/// Sleeps until that time since boot. After a suspension it wakes within a second.
+pub async fn sleep_until(since_boot: Duration) {
+    loop {
+        let left = since_boot.saturating_sub(self::since_boot());
+        if left.is_zero() {
+            return;
+        }
+        sleep(left.min(POLL_INTERVAL)).await;
+    }
+}

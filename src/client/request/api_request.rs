@@ -1,0 +1,64 @@
+//! A request of the HTTP API, and the policy for sending it more than once.
+
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Method;
+use hyper::http::request::Builder;
+
+use crate::transport::budget::Lane;
+use crate::transport::connection::request;
+use crate::transport::hedge::HEDGE_DELAY;
+
+/// Specifies whether and how a request may be sent more than once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RetryPolicy {
+    /// Idempotent: may be sent to multiple nodes concurrently, and takes effect once.
+    Hedged,
+    /// May be retried after a lost response. Concurrent copies would distort each other's
+    /// responses, so attempts are sequential, each after a liveness probe.
+    Sequential,
+    /// Never retried after an ambiguous attempt, because a duplicate would take effect again.
+    Never,
+}
+
+/// One HTTP API request of the client, with the policy that determines whether and when it may be
+/// retried or hedged at another node.
+pub(crate) struct HttpCall<'a> {
+    pub(crate) method: Method,
+    pub(crate) path: &'a str,
+    pub(crate) body: Bytes,
+    pub(crate) repeat: RetryPolicy,
+    pub(crate) lane: Lane,
+    pub(crate) hedge_delay: Duration,
+    /// Whether the request may use the multiplexed connection. False for long waits, and after an
+    /// attempt has failed on that connection.
+    pub(crate) may_share: AtomicBool,
+    /// Whether the request waits for its lock on the multiplexed connection, for as long as the
+    /// node allows.
+    pub(crate) waits_briefly: bool,
+}
+
+impl<'a> HttpCall<'a> {
+    pub(crate) fn new(method: Method, path: &'a str, body: Bytes, repeat: RetryPolicy) -> Self {
+        Self {
+            lane: Lane::of(&method, path),
+            method,
+            path,
+            body,
+            repeat,
+            hedge_delay: HEDGE_DELAY,
+            may_share: true.into(),
+            waits_briefly: false,
+        }
+    }
+
+    pub(super) fn head(&self) -> Builder {
+        request(&self.method, self.path)
+    }
+
+    pub(super) fn changes(&self) -> bool {
+        self.method != Method::GET
+    }
+}

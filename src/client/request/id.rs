@@ -1,0 +1,40 @@
+//! Request ids, by which the cluster recognizes the retry of a write.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use crate::clock::ms;
+
+/// Generates a request id. An application that sets one on its acquire can safely retry after an
+/// unknown outcome, even from another process.
+///
+/// The id is a version 7 UUID: a timestamp followed by 74 random bits. Nodes keep the last minute's
+/// ids sorted, and look up time-ordered ids much faster than random ones.
+pub fn request_id() -> String {
+    #[expect(clippy::disallowed_methods, reason = "the time only sorts ids; any value is correct")]
+    request_id_at(SystemTime::now())
+}
+
+fn request_id_at(time: SystemTime) -> String {
+    let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let mut bytes = uuid::Uuid::new_v4().into_bytes();
+    bytes[..6].copy_from_slice(&ms(since_epoch).to_be_bytes()[2..]);
+    uuid::Builder::from_bytes(bytes).with_version(uuid::Version::SortRand).into_uuid().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use uuid::{Uuid, Variant};
+
+    use super::*;
+
+    #[test]
+    fn request_id_is_uuid_v7_with_timestamp() {
+        let time = UNIX_EPOCH + Duration::from_millis(1_800_000_000_123);
+        let id = Uuid::parse_str(&request_id_at(time)).expect("a UUID");
+        assert_eq!((id.get_version_num(), id.get_variant()), (7, Variant::RFC4122));
+        assert_eq!(id.get_timestamp().map(|it| it.to_unix()), Some((1_800_000_000, 123_000_000)));
+        assert_ne!(request_id_at(time), id.to_string());
+    }
+}
