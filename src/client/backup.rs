@@ -12,13 +12,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::Client;
 use crate::error::{ClientError, response_error};
-use crate::request::api_request::{HttpCall, RetryPolicy};
-use crate::request::json::read;
+use crate::request::api_request::{ApiRequest, RetryPolicy};
+use crate::request::json::decode;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
-    AttemptError, HttpConnection, RawResponse, SendState, read_response, request,
+    AttemptError, HttpConnection, RawResponse, SendState, read_response, request_head,
 };
-use crate::transport::hedge::{AttemptContext, AttemptLog, after};
+use crate::transport::hedge::{AttemptContext, AttemptLog, deadline_after};
 use crate::wire::BackupProgress;
 
 /// Time limit for a node that makes no progress on its backup. The node itself aborts after two
@@ -62,24 +62,24 @@ impl Client {
         &self,
         mut observe: impl FnMut(&str, u64) + Send,
     ) -> Result<Backup, ClientError> {
-        let mut report = AttemptLog::default();
+        let mut attempt_log = AttemptLog::default();
         self.nodes.reload_identity().await;
-        let mut identity = self.nodes.credentials.number();
+        let mut generation = self.nodes.credentials.generation();
         for _ in 0..=self.nodes.count() {
-            let until = after(self.options.deadline);
+            let deadline = deadline_after(self.options.deadline);
             let (node, mut connection) =
-                self.live_connection(Lane::Ordinary, until, &mut report).await?;
-            let head = request(&Method::POST, "/v1/backup");
-            let sent = SendState::default();
+                self.live_connection(Lane::Ordinary, deadline, &mut attempt_log).await?;
+            let head = request_head(&Method::POST, "/v1/backup");
+            let send_state = SendState::default();
             let asking = async {
-                let response = connection.send(head, &Bytes::new(), &sent).await?;
+                let response = connection.send(head, &Bytes::new(), &send_state).await?;
                 if response.status().is_success() {
                     return Ok(BackupStart::Copy(response.into_body()));
                 }
                 read_response(response).await.map(BackupStart::Refused)
             };
             let stalled = || {
-                AttemptError::NotDone(format!(
+                AttemptError::NotApplied(format!(
                     "the backup made no progress within {} s",
                     STALL_TIMEOUT.as_secs()
                 ))
@@ -88,7 +88,7 @@ impl Client {
                 asked = asking => asked,
                 () = self.wait_for_stall(node, &mut observe) => Err(stalled()),
             };
-            let why = match asked {
+            let reason = match asked {
                 Ok(BackupStart::Copy(body)) => {
                     let bytes = body.size_hint().exact().unwrap_or_default();
                     let address = self.nodes.address(node).to_owned();
@@ -96,9 +96,9 @@ impl Client {
                 }
                 Ok(BackupStart::Refused((status, body))) => match response_error(status, &body) {
                     _ if status == StatusCode::UNAUTHORIZED
-                        && self.nodes.replace_rejected_identity(identity).await =>
+                        && self.nodes.replace_rejected_identity(generation).await =>
                     {
-                        identity = self.nodes.credentials.number();
+                        generation = self.nodes.credentials.generation();
                         continue;
                     }
                     error if status.is_client_error() => return Err(error),
@@ -106,10 +106,10 @@ impl Client {
                 },
                 Err(lost) => lost.to_string(),
             };
-            report.add(node, why);
-            self.nodes.put_last(node);
+            attempt_log.add(node, reason);
+            self.nodes.demote(node);
         }
-        Err(report.error(&self.nodes))
+        Err(attempt_log.error(&self.nodes))
     }
 
     /// Reports that a backup has been stored completely. One node records the time in the metric
@@ -141,18 +141,23 @@ impl Client {
     }
 
     async fn left(&self, node: usize) -> Result<BackupProgress, ClientError> {
-        let call = HttpCall::new(Method::GET, "/v1/backup", Bytes::new(), RetryPolicy::Hedged);
-        let turn = AttemptContext { node, nth: 0, is_hedged: false, sent: Arc::default() };
-        let reply = self.attempt_request(&call, turn).await;
+        let request = ApiRequest::new(Method::GET, "/v1/backup", Bytes::new(), RetryPolicy::Hedged);
+        let context = AttemptContext {
+            node,
+            attempts_in_flight: 0,
+            is_hedged: false,
+            send_state: Arc::default(),
+        };
+        let reply = self.attempt_request(&request, context).await;
         let (status, body) = reply.map_err(|lost| ClientError::Unreachable(lost.to_string()))?;
-        read(status, &body)
+        decode(status, &body)
     }
 }
 
 impl Backup {
-    fn lost(&self, why: &str) -> ClientError {
+    fn lost(&self, reason: &str) -> ClientError {
         let Self { address, done, bytes, .. } = self;
-        ClientError::Unreachable(format!("{address}: {why} after {done} of {bytes} bytes"))
+        ClientError::Unreachable(format!("{address}: {reason} after {done} of {bytes} bytes"))
     }
 
     /// Returns the next chunk, or `None` at the end. A truncated download is an error.

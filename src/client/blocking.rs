@@ -47,8 +47,8 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
 
 /// Blocks on a client request or any other future, such as
 /// [`LockGuard::lost`](guard::LockGuard::lost).
-pub fn wait<F: Future>(call: F) -> F::Output {
-    RUNTIME.block_on(call)
+pub fn wait<F: Future>(future: F) -> F::Output {
+    RUNTIME.block_on(future)
 }
 
 impl LockBuilder {

@@ -41,13 +41,13 @@ pub struct Client {
     /// Current hedging delay for renewals.
     pub(crate) renewal_hedge_ms: Arc<AtomicU64>,
     /// Number of releases and cancellations in progress; see [`Client::given_back`].
-    pub(crate) returns: Arc<watch::Sender<usize>>,
+    pub(crate) pending_cleanups: Arc<watch::Sender<usize>>,
     /// Whether a request that is rejected with `not-upgraded` is retried until its deadline.
     pub(crate) waits_for_upgrade: bool,
     /// The budget of wait connections, which all clients of the process share.
-    pub(crate) waits: Arc<WaitQueue>,
+    pub(crate) wait_queue: Arc<WaitQueue>,
     /// Set by a test cluster, so that guards notice a force release before their next renewal.
-    pub(crate) revoked: Option<watch::Receiver<Revocations>>,
+    pub(crate) revocations: Option<watch::Receiver<Revocations>>,
 }
 
 /// The `lease-gone` errors of force-released grants, by fencing token.
@@ -65,10 +65,10 @@ impl Client {
             options,
             nodes,
             renewal_hedge_ms,
-            returns: Arc::default(),
+            pending_cleanups: Arc::default(),
             waits_for_upgrade: true,
-            waits: WaitQueue::of_process(),
-            revoked: None,
+            wait_queue: WaitQueue::of_process(),
+            revocations: None,
         }
     }
 

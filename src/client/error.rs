@@ -50,7 +50,7 @@ pub enum ClientError {
 
 impl ClientError {
     /// Creates the error for a client certificate that every reachable node rejected.
-    pub(crate) fn uncertified(detail: String) -> Self {
+    pub(crate) fn certificate_rejected(detail: String) -> Self {
         let title = "The nodes rejected the client certificate";
         Self::Refused(Box::new(Problem::new(CERTIFICATE_REFUSED, title, 401, detail)))
     }
@@ -67,26 +67,26 @@ impl ClientError {
     /// Whether a node kept rejecting the request until the deadline because it or the cluster is
     /// overloaded.
     pub fn is_overloaded(&self) -> bool {
-        matches!(self, Self::Unreachable(why) if why.contains(OVERLOADED))
+        matches!(self, Self::Unreachable(reason) if reason.contains(OVERLOADED))
     }
 
     /// Whether a node kept rejecting the request until the deadline because some member does not
     /// support the feature.
     pub fn is_not_upgraded(&self) -> bool {
-        matches!(self, Self::Unreachable(why) if why.contains(NOT_UPGRADED))
+        matches!(self, Self::Unreachable(reason) if reason.contains(NOT_UPGRADED))
     }
 
     /// Whether the nodes kept rejecting the request until the deadline because the ID token of
     /// [`Identity::with_audience`](crate::Identity::with_audience) has expired and GitHub issues no
     /// new one. Locks that are already held are not affected.
     pub fn is_id_token_expired(&self) -> bool {
-        matches!(self, Self::Unreachable(why) if why.contains(ID_TOKEN_EXPIRED))
+        matches!(self, Self::Unreachable(reason) if reason.contains(ID_TOKEN_EXPIRED))
     }
 
     /// Whether the client could not connect because the process has no free file descriptor. The
     /// cluster may be healthy.
     pub fn is_out_of_descriptors(&self) -> bool {
-        matches!(self, Self::Unreachable(why) | Self::Unknown(why) if why.contains(OUT_OF_DESCRIPTORS))
+        matches!(self, Self::Unreachable(reason) | Self::Unknown(reason) if reason.contains(OUT_OF_DESCRIPTORS))
     }
 
     /// Whether an acquire was rejected or timed out while a [`LockGuard`](crate::LockGuard) of this
@@ -115,7 +115,7 @@ impl ClientError {
     }
 
     /// Whether retries cannot succeed with the current client certificate.
-    pub(crate) fn is_uncertified(&self) -> bool {
+    pub(crate) fn is_certificate_rejected(&self) -> bool {
         matches!(self, Self::Refused(problem) if problem.kind == CERTIFICATE_REFUSED)
     }
 }
@@ -125,17 +125,22 @@ impl fmt::Display for ClientError {
         match self {
             // `detail` has the exact reason of a force release, and older nodes escape less.
             Self::Refused(problem) => f.write_str(&escape_line(&problem.detail)),
-            Self::Unreachable(why) if self.is_overloaded() || self.is_not_upgraded() => {
-                f.write_str(why)
+            Self::Unreachable(reason) if self.is_overloaded() || self.is_not_upgraded() => {
+                f.write_str(reason)
             }
-            Self::Unreachable(why) if self.is_out_of_descriptors() => {
-                write!(f, "{why}; close unused files, or raise the limit with `ulimit -n`")
+            Self::Unreachable(reason) if self.is_out_of_descriptors() => {
+                write!(f, "{reason}; close unused files, or raise the limit with `ulimit -n`")
             }
-            Self::Unreachable(why) => write!(f, "no node could serve the request in time: {why}"),
-            Self::Unknown(why) => write!(f, "the outcome is unknown: {why}"),
-            Self::Insecure(why) => f.write_str(why),
-            Self::Protocol(why) => {
-                write!(f, "unexpected response; check that the endpoint is an oarlock node: {why}")
+            Self::Unreachable(reason) => {
+                write!(f, "no node could serve the request in time: {reason}")
+            }
+            Self::Unknown(reason) => write!(f, "the outcome is unknown: {reason}"),
+            Self::Insecure(reason) => f.write_str(reason),
+            Self::Protocol(reason) => {
+                write!(
+                    f,
+                    "unexpected response; check that the endpoint is an oarlock node: {reason}"
+                )
             }
         }
     }

@@ -43,7 +43,7 @@ impl Trust {
     }
 
     /// Returns the earlier of two deadlines.
-    pub(crate) fn or_sooner(self, other: Self) -> Self {
+    pub(crate) fn earlier_of(self, other: Self) -> Self {
         Self { until: self.until.into_iter().chain(other.until).min() }
     }
 
@@ -110,7 +110,7 @@ mod tests {
     fn multiple_leases_use_earliest_deadline() {
         let [long, short] = [10_000, 1_000].map(|ms| Trust::of_grant(SENT, &lease(0, Some(ms))));
         let forever = Trust::of_grant(SENT, &lease(0, None));
-        assert_eq!(long.or_sooner(short).until, short.until);
-        assert_eq!(forever.or_sooner(short).until, short.until);
+        assert_eq!(long.earlier_of(short).until, short.until);
+        assert_eq!(forever.earlier_of(short).until, short.until);
     }
 }

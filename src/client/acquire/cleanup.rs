@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::acquire::cluster_wait::{Queued, SHORTEST_WAIT_MS};
 use crate::acquire::id_source::IdSource;
-use crate::acquire::route::{Route, take};
+use crate::acquire::route::{Route, acquire_by_route};
 use crate::client::Client;
 use crate::error::{AcquireError, ClientError};
 use crate::wire::{AcquireManyRequest, WithTerms};
@@ -30,8 +30,8 @@ impl Drop for CleanupGuard {
 impl Client {
     /// Registers a cleanup that [`Client::given_back`] must wait for.
     pub(crate) fn begin_cleanup(&self) -> CleanupGuard {
-        self.returns.send_modify(|count| *count += 1);
-        CleanupGuard(Arc::clone(&self.returns))
+        self.pending_cleanups.send_modify(|count| *count += 1);
+        CleanupGuard(Arc::clone(&self.pending_cleanups))
     }
 
     /// Runs a cleanup in a background task. Without a runtime it is skipped: a waiter then expires
@@ -59,8 +59,8 @@ impl Client {
     /// ```
     pub async fn given_back(&self) {
         // The client has the sender, so the channel stays open.
-        let mut returns = self.returns.subscribe();
-        let _ = returns.wait_for(|count| *count == 0).await;
+        let mut pending_cleanups = self.pending_cleanups.subscribe();
+        let _ = pending_cleanups.wait_for(|count| *count == 0).await;
     }
 }
 
@@ -79,40 +79,41 @@ pub(crate) struct PendingAcquire<'a, F: Fn() -> WithTerms<AcquireManyRequest>> {
     client: &'a Client,
     /// Makes a copy of the request.
     request: F,
-    way: Route,
+    route: Route,
     places: Mutex<Places>,
-    is_over: bool,
+    is_disarmed: bool,
 }
 
 impl<'a, F: Fn() -> WithTerms<AcquireManyRequest>> PendingAcquire<'a, F> {
-    pub(crate) fn new(client: &'a Client, id_source: IdSource, way: Route, request: F) -> Self {
+    pub(crate) fn new(client: &'a Client, id_source: IdSource, route: Route, request: F) -> Self {
         // An application that supplied the id may retry, so its request is never cleaned up.
-        let is_over = id_source == IdSource::Program;
-        Self { client, request, way, places: Mutex::default(), is_over }
+        let is_disarmed = id_source == IdSource::Application;
+        Self { client, request, route, places: Mutex::default(), is_disarmed }
     }
 
-    pub(crate) fn note(&self, queued: &Queued) {
+    pub(crate) fn record_queued(&self, queued: &Queued) {
         note(&mut self.places.lock().unwrap_or_else(PoisonError::into_inner), queued);
     }
 
     /// Disables the cleanup, because the caller has the outcome.
-    pub(crate) fn end(&mut self) {
-        self.is_over = true;
+    pub(crate) fn disarm(&mut self) {
+        self.is_disarmed = true;
     }
 
     /// Records an error. The cleanup stays enabled only if the locks may have been granted.
-    pub(crate) fn failed(&mut self, failed: &AcquireError) {
-        self.is_over |= !matches!(failed.error, ClientError::Unknown(_) | ClientError::Protocol(_));
+    pub(crate) fn record_error(&mut self, failed: &AcquireError) {
+        self.is_disarmed |=
+            !matches!(failed.error, ClientError::Unknown(_) | ClientError::Protocol(_));
     }
 }
 
 impl<F: Fn() -> WithTerms<AcquireManyRequest>> Drop for PendingAcquire<'_, F> {
     fn drop(&mut self) {
-        if !self.is_over {
+        if !self.is_disarmed {
             let places = self.places.get_mut().unwrap_or_else(PoisonError::into_inner);
             let client = self.client.clone();
             let places = std::mem::take(places);
-            self.client.spawn_cleanup(cancel_acquire(client, (self.request)(), self.way, places));
+            self.client.spawn_cleanup(cancel_acquire(client, (self.request)(), self.route, places));
         }
     }
 }
@@ -120,7 +121,7 @@ impl<F: Fn() -> WithTerms<AcquireManyRequest>> Drop for PendingAcquire<'_, F> {
 async fn cancel_acquire(
     client: Client,
     mut request: WithTerms<AcquireManyRequest>,
-    way: Route,
+    route: Route,
     places: Places,
 ) {
     let is_any = request.terms.any == Some(true);
@@ -131,12 +132,12 @@ async fn cancel_acquire(
     let mut lease_ids: Vec<String> = places.values().cloned().collect();
     // With `any`, a lock may be granted under the lease id that was queued for another lock.
     if lease_ids.len() < count || is_any {
-        let _cleanup_guard = client.nodes.requests.cleanups.acquire().await;
+        let _cleanup_guard = client.nodes.request_budget.cleanups.acquire().await;
         let places = watch::Sender::new(places);
         let mut known = places.subscribe();
         // A retry with the same request id returns the leases of the original request.
         let on_queued = |queued| places.send_modify(|places| note(places, &queued));
-        let again = take(&client, &request, IdSource::Cleanup, way, on_queued);
+        let again = acquire_by_route(&client, &request, IdSource::Cleanup, route, on_queued);
         lease_ids = tokio::select! {
             reply = again => match reply {
                 Ok((granted, _)) => granted.leases.into_iter().map(|it| it.lease_id).collect(),

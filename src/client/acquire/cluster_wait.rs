@@ -23,16 +23,19 @@ use crate::acquire::id_source::IdSource;
 use crate::client::Client;
 use crate::clock::ms;
 use crate::error::{ClientError, response_error};
-use crate::request::api_request::{HttpCall, RetryPolicy};
+use crate::request::api_request::{ApiRequest, RetryPolicy};
 use crate::request::classify::is_unauthenticated;
-use crate::request::json::{encode, read};
+use crate::request::json::{decode, encode};
 use crate::stream::Place;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
-    AttemptError, HttpConnection, Purpose, RawResponse, SendState, is_events, read_response,
+    AttemptError, ConnectionPurpose, HttpConnection, RawResponse, SendState, is_events,
+    read_response,
 };
-use crate::transport::event_stream::{Events, StreamError};
-use crate::transport::hedge::{AttemptContext, AttemptLog, Backoff, HEDGE_DELAY, after, hedge};
+use crate::transport::event_stream::{EventStream, StreamError};
+use crate::transport::hedge::{
+    AttemptContext, AttemptLog, Backoff, HEDGE_DELAY, deadline_after, hedge,
+};
 use crate::wire::{Fate, Freeze, Problem};
 
 /// A node sends a heartbeat at least every 10 s, so a stream that is idle for this long has failed.
@@ -75,7 +78,7 @@ pub(crate) type OnQueued<'a> = &'a mut (dyn FnMut(Queued) + Send);
 /// A node's initial response to a waiting acquire: a final result or an event stream.
 enum WaitStart {
     Over(RawResponse),
-    Waits(Box<(HttpConnection, Events)>),
+    Waits(Box<(HttpConnection, EventStream)>),
 }
 
 impl Client {
@@ -116,7 +119,7 @@ impl Client {
         let mut has_place = false;
         let mut refused_at = None;
         loop {
-            let identity = credentials.number();
+            let generation = credentials.generation();
             let mut is_placed = false;
             let mut on_queued = |queued| {
                 is_placed = true;
@@ -136,7 +139,7 @@ impl Client {
             let is_first = refused_at.is_none();
             let now = Instant::now();
             let refused_for = now.saturating_duration_since(*refused_at.get_or_insert(now));
-            let is_new = self.nodes.replace_rejected_identity(identity).await;
+            let is_new = self.nodes.replace_rejected_identity(generation).await;
             // A JWT that arrives during the pause below would end a fallback before it is used.
             if is_new && (is_first || credentials.is_falling_back()) {
                 continue;
@@ -160,22 +163,23 @@ impl Client {
         on_queued: OnQueued<'_>,
         id_source: IdSource,
     ) -> Result<RawResponse, ClientError> {
-        let mut call = HttpCall::new(Method::POST, path, body, RetryPolicy::Hedged);
+        let mut request = ApiRequest::new(Method::POST, path, body, RetryPolicy::Hedged);
         if !wait.is_zero() {
             let mut ambiguous = false;
-            call.waits_briefly = true;
-            if id_source == IdSource::Call
+            request.waits_briefly = true;
+            if id_source == IdSource::Generated
                 && self.nodes.last_wait_ms.load(Relaxed) < LONG_WAIT_MS
-                && let Some(reply) = self.try_fast_path(&call, &mut ambiguous).await
+                && let Some(reply) = self.try_fast_path(&request, &mut ambiguous).await
             {
                 return Ok(reply);
             }
-            let call = HttpCall { may_share: false.into(), lane: Lane::Waiting, ..call };
-            return Box::pin(self.wait_on_stream(&call, wait, on_queued, ambiguous)).await;
+            let request =
+                ApiRequest { may_multiplex: false.into(), lane: Lane::Waiting, ..request };
+            return Box::pin(self.wait_on_stream(&request, wait, on_queued, ambiguous)).await;
         }
-        let (reply, has_copies) = self.send_hedged(&call).await?;
-        if has_copies && id_source == IdSource::Call && is_held(&reply) {
-            return Box::pin(self.finalize_rejection(&call, reply)).await;
+        let (reply, has_copies) = self.send_hedged(&request).await?;
+        if has_copies && id_source == IdSource::Generated && is_held(&reply) {
+            return Box::pin(self.finalize_rejection(&request, reply)).await;
         }
         Ok(reply)
     }
@@ -188,12 +192,12 @@ impl Client {
     /// same result.
     pub(crate) async fn finalize_rejection(
         &self,
-        call: &HttpCall<'_>,
+        request: &ApiRequest<'_>,
         refused: RawResponse,
     ) -> Result<RawResponse, ClientError> {
-        let body = with_wait(&call.body, SHORTEST_WAIT_MS)?;
-        let mut again = HttpCall::new(Method::POST, call.path, body, RetryPolicy::Hedged);
-        again.may_share = false.into();
+        let body = with_wait(&request.body, SHORTEST_WAIT_MS)?;
+        let mut again = ApiRequest::new(Method::POST, request.path, body, RetryPolicy::Hedged);
+        again.may_multiplex = false.into();
         match self.execute(&again).await {
             Ok(reply) if reply.0.is_success() => Ok(reply),
             Ok(_wait_timeout) => Ok(refused),
@@ -208,17 +212,18 @@ impl Client {
     /// acquire twice. Sets `ambiguous` if this attempt may have been granted or queued.
     async fn try_fast_path(
         &self,
-        call: &HttpCall<'_>,
+        request: &ApiRequest<'_>,
         ambiguous: &mut bool,
     ) -> Option<RawResponse> {
-        let node = self.nodes.first(|_| true)?;
-        let sent = SendState::default();
-        let reply = match timeout(HEDGE_DELAY, self.send_multiplexed(call, node, &sent)).await {
-            Ok(reply) => reply?.and_then(|it| self.classify(it)),
-            Err(_) => Err(AttemptError::Ambiguous("no response".to_owned())),
-        };
+        let node = self.nodes.most_preferred(|_| true)?;
+        let send_state = SendState::default();
+        let reply =
+            match timeout(HEDGE_DELAY, self.send_multiplexed(request, node, &send_state)).await {
+                Ok(reply) => reply?.and_then(|it| self.classify(it)),
+                Err(_) => Err(AttemptError::Ambiguous("no response".to_owned())),
+            };
         if reply.is_ok() {
-            self.nodes.put_first(node);
+            self.nodes.promote(node);
         }
         match reply {
             // Waiting may resolve any conflict, including a different permit limit.
@@ -237,24 +242,24 @@ impl Client {
 
     async fn wait_on_stream(
         &self,
-        call: &HttpCall<'_>,
+        request: &ApiRequest<'_>,
         wait: Duration,
         on_queued: OnQueued<'_>,
         ambiguous: bool,
     ) -> Result<RawResponse, ClientError> {
-        let until = after(self.options.deadline.saturating_add(wait));
-        let hedge_config = self.hedge_config(until, HEDGE_DELAY, IDLE_TIMEOUT, true);
-        let mut report = AttemptLog::default();
+        let deadline = deadline_after(self.options.deadline.saturating_add(wait));
+        let hedge_config = self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, true);
+        let mut attempt_log = AttemptLog::default();
         let mut backoff = Backoff::new();
-        report.ambiguous |= ambiguous;
+        attempt_log.is_ambiguous |= ambiguous;
         loop {
-            let attempt = |turn| self.enqueue(call, turn);
-            let (node, begun) = hedge(&self.nodes, hedge_config, &mut report, attempt).await?;
+            let attempt = |context| self.enqueue(request, context);
+            let (node, begun) = hedge(&self.nodes, hedge_config, &mut attempt_log, attempt).await?;
             let (mut connection, mut events) = match begun {
                 WaitStart::Over(reply) => return Ok(reply),
                 WaitStart::Waits(begun) => *begun,
             };
-            let reply = match timeout_at(until, last_event(&mut events, &mut *on_queued)).await {
+            let reply = match timeout_at(deadline, last_event(&mut events, &mut *on_queued)).await {
                 Ok(reply) => reply.and_then(|it| self.classify(it)),
                 Err(_) => {
                     Err(AttemptError::Ambiguous("no response by the end of the wait".to_owned()))
@@ -262,44 +267,45 @@ impl Client {
             };
             match reply {
                 Ok(reply) => {
-                    connection.leave(events.body);
-                    self.nodes.keep(node, connection);
+                    connection.drain_before_next_request(events.body);
+                    self.nodes.return_to_pool(node, connection);
                     return Ok(reply);
                 }
                 // The node may have queued the request before it failed.
-                Err(AttemptError::Ambiguous(why) | AttemptError::Insecure(why)) => {
-                    report.ambiguous = true;
-                    report.add(node, why);
+                Err(AttemptError::Ambiguous(reason) | AttemptError::Insecure(reason)) => {
+                    attempt_log.is_ambiguous = true;
+                    attempt_log.add(node, reason);
                 }
-                Err(AttemptError::NotDone(why) | AttemptError::CertRejected(why)) => {
-                    report.add(node, why);
+                Err(AttemptError::NotApplied(reason) | AttemptError::CertRejected(reason)) => {
+                    attempt_log.add(node, reason);
                 }
-                Err(AttemptError::Busy((status, body))) if !report.ambiguous => {
+                Err(AttemptError::Busy((status, body))) if !attempt_log.is_ambiguous => {
                     return Err(response_error(status, &body));
                 }
-                Err(busy @ AttemptError::Busy(_)) => report.add(node, busy.to_string()),
+                Err(busy @ AttemptError::Busy(_)) => attempt_log.add(node, busy.to_string()),
             }
-            self.nodes.put_last(node);
+            self.nodes.demote(node);
             backoff.after_failure(&self.nodes).await;
         }
     }
 
     async fn enqueue(
         &self,
-        call: &HttpCall<'_>,
-        turn: AttemptContext,
+        request: &ApiRequest<'_>,
+        context: AttemptContext,
     ) -> Result<WaitStart, AttemptError> {
-        self.within_budget(call, &turn, self.start_wait(call, &turn)).await
+        self.within_budget(request, &context, self.start_wait(request, &context)).await
     }
 
     async fn start_wait(
         &self,
-        call: &HttpCall<'_>,
-        turn: &AttemptContext,
+        request: &ApiRequest<'_>,
+        context: &AttemptContext,
     ) -> Result<WaitStart, AttemptError> {
-        let (connection, response) = self.begin(call, Purpose::Events, turn).await?;
+        let (connection, response) =
+            self.send_and_read_head(request, ConnectionPurpose::Events, context).await?;
         if is_events(&response) {
-            let events = Events::new(response.into_body());
+            let events = EventStream::new(response.into_body());
             return Ok(WaitStart::Waits(Box::new((connection, events))));
         }
         let reply = read_response(response).await?;
@@ -308,21 +314,21 @@ impl Client {
         let has_no_room =
             [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&reply.0);
         if !has_no_room {
-            self.nodes.keep(turn.node, connection);
+            self.nodes.return_to_pool(context.node, connection);
             return self.classify(reply).map(WaitStart::Over);
         }
         // A proxy may have forwarded the request.
         if matches!(self.classify(reply), Err(AttemptError::Ambiguous(_))) {
-            turn.sent.lose();
+            context.send_state.record_lost();
         }
         drop(connection);
-        self.exchange(call, turn).await.map(WaitStart::Over)
+        self.exchange(request, context).await.map(WaitStart::Over)
     }
 }
 
 /// The body of an acquire with another `wait_ms`.
 pub(crate) fn with_wait(body: &[u8], wait_ms: u64) -> Result<Bytes, ClientError> {
-    let mut request: Value = read(StatusCode::OK, body)?;
+    let mut request: Value = decode(StatusCode::OK, body)?;
     request["wait_ms"] = wait_ms.into();
     encode(&request)
 }
@@ -341,13 +347,13 @@ fn is_held(reply: &RawResponse) -> bool {
 
 /// Reads events until the wait ends, and converts the last one to a regular response.
 async fn last_event(
-    events: &mut Events,
+    events: &mut EventStream,
     on_queued: OnQueued<'_>,
 ) -> Result<RawResponse, AttemptError> {
     loop {
         let event = events.next(IDLE_TIMEOUT).await.map_err(|broken| match broken {
-            StreamError::Disconnected(why) | StreamError::Malformed(why) => {
-                AttemptError::Ambiguous(why)
+            StreamError::Disconnected(reason) | StreamError::Malformed(reason) => {
+                AttemptError::Ambiguous(reason)
             }
         })?;
         let status = match event.kind.as_str() {

@@ -12,9 +12,9 @@ use crate::wire::Lease;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IdSource {
     /// Generated for this call, so no earlier request has it.
-    Call,
+    Generated,
     /// Supplied by the application. The request may be a retry, and may be retried later.
-    Program,
+    Application,
     /// That of a cancelled acquire, which is sent again to learn its lease ids.
     Cleanup,
 }
@@ -23,17 +23,17 @@ impl IdSource {
     /// Generates a request id if there is none, and returns the origin of the id.
     pub(crate) fn of(request_id: &mut Option<String>) -> Self {
         if request_id.is_some() {
-            return Self::Program;
+            return Self::Application;
         }
         *request_id = Some(self::request_id());
-        Self::Call
+        Self::Generated
     }
 
     /// Computes the local deadline of a lease that was granted to such a request.
     pub(crate) fn trust(self, sent_at: Duration, lease: &Lease) -> Trust {
         match self {
-            Self::Call => Trust::of_grant(sent_at, lease),
-            Self::Program | Self::Cleanup => Trust::of_retry(sent_at, lease),
+            Self::Generated => Trust::of_grant(sent_at, lease),
+            Self::Application | Self::Cleanup => Trust::of_retry(sent_at, lease),
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Sends an acquire within the process's budget of wait connections.
 //!
-//! An acquire that gets no connection (see `transport::wait_budget`) tries without waiting, and then waits
-//! in the process. All its requests have the same request id, so at most one takes effect.
+//! An acquire that gets no connection (see `transport::wait_budget`) tries without waiting, and
+//! then waits in the process. All its requests have the same request id, so at most one takes
+//! effect.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
@@ -16,12 +17,12 @@ use crate::acquire::id_source::IdSource;
 use crate::client::Client;
 use crate::clock::{ms, since_boot};
 use crate::error::ClientError;
-use crate::request::api_request::{HttpCall, RetryPolicy};
+use crate::request::api_request::{ApiRequest, RetryPolicy};
 use crate::request::classify::is_unauthenticated;
-use crate::request::json::{encode, read};
+use crate::request::json::{decode, encode};
 use crate::transport::connection::RawResponse;
-use crate::transport::hedge::after;
-use crate::transport::wait_budget::{LockKey, Ticket, Turn};
+use crate::transport::hedge::deadline_after;
+use crate::transport::wait_budget::{LockKey, Ticket, WaitAction};
 use crate::wire::Problem;
 
 /// Bounds of the pause between two polls of one waiter, which doubles with each poll.
@@ -30,7 +31,7 @@ const POLL_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// An acquire request with its HTTP path and JSON body, which the client may send repeatedly while
 /// it waits for the lock.
-pub(crate) struct AcquireCall<'a> {
+pub(crate) struct EncodedAcquire<'a> {
     pub(crate) path: &'a str,
     pub(crate) body: Bytes,
     pub(crate) wait: Duration,
@@ -65,15 +66,16 @@ impl Client {
     /// Sends an acquire and waits for its response.
     pub(crate) async fn send_acquire(
         &self,
-        call: AcquireCall<'_>,
+        acquire: EncodedAcquire<'_>,
         on_queued: OnQueued<'_>,
     ) -> Result<TimedResponse, ClientError> {
-        let AcquireCall { path, mut body, mut wait, id_source, key } = call;
+        let EncodedAcquire { path, mut body, mut wait, id_source, key } = acquire;
         let needs_ticket = !wait.is_zero() && id_source != IdSource::Cleanup;
-        let ticket = needs_ticket.then(|| self.waits.join(key));
+        let ticket = needs_ticket.then(|| self.wait_queue.join(key));
         let mut was_ambiguous = false;
-        if let Some(ticket) = ticket.as_ref().filter(|it| it.turn() != Some(Turn::Connect)) {
-            let until = after(wait);
+        if let Some(ticket) = ticket.as_ref().filter(|it| it.action() != Some(WaitAction::Connect))
+        {
+            let until = deadline_after(wait);
             match Box::pin(self.wait_locally(path, &body, ticket, until)).await? {
                 LocalOutcome::Finished(response) => return Ok(response),
                 LocalOutcome::Connected { is_ambiguous } => was_ambiguous = is_ambiguous,
@@ -84,7 +86,9 @@ impl Client {
         }
         let sent_at = since_boot();
         match self.acquire_in_cluster(path, body, wait, on_queued, id_source).await {
-            Err(ClientError::Unreachable(why)) if was_ambiguous => Err(ClientError::Unknown(why)),
+            Err(ClientError::Unreachable(reason)) if was_ambiguous => {
+                Err(ClientError::Unknown(reason))
+            }
             reply => reply.map(|reply| (reply, sent_at)),
         }
     }
@@ -96,17 +100,17 @@ impl Client {
         ticket: &Ticket<'_>,
         until: Instant,
     ) -> Result<LocalOutcome, ClientError> {
-        let call = HttpCall::new(Method::POST, path, with_wait(body, 0)?, RetryPolicy::Hedged);
+        let request = ApiRequest::new(Method::POST, path, with_wait(body, 0)?, RetryPolicy::Hedged);
         let mut is_ambiguous = false;
         let mut pause = Duration::ZERO;
         loop {
             self.nodes.refresh_identity_if_due();
-            let identity = self.nodes.credentials.number();
+            let generation = self.nodes.credentials.generation();
             let sent_at = since_boot();
-            let result = self.send_hedged(&call).await;
+            let result = self.send_hedged(&request).await;
             is_ambiguous |= matches!(result, Ok((_, true)) | Err(ClientError::Unknown(_)));
             let last = result.map(|(reply, _)| reply);
-            if is_unauthenticated(&last) && self.nodes.replace_rejected_identity(identity).await {
+            if is_unauthenticated(&last) && self.nodes.replace_rejected_identity(generation).await {
                 continue;
             }
             match &last {
@@ -114,12 +118,12 @@ impl Client {
                 Err(ClientError::Unreachable(_) | ClientError::Unknown(_)) => {}
                 Ok(_) | Err(_) => return last.map(|it| LocalOutcome::Finished((it, sent_at))),
             }
-            match timeout_at(until, ticket.next_turn(pause)).await {
-                Ok(Turn::Connect) => return Ok(LocalOutcome::Connected { is_ambiguous }),
-                Ok(Turn::Poll) => pause = (pause * 2).clamp(POLL_PAUSE_MIN, POLL_PAUSE_MAX),
+            match timeout_at(until, ticket.next_action(pause)).await {
+                Ok(WaitAction::Connect) => return Ok(LocalOutcome::Connected { is_ambiguous }),
+                Ok(WaitAction::Poll) => pause = (pause * 2).clamp(POLL_PAUSE_MIN, POLL_PAUSE_MAX),
                 Err(_elapsed) => {
                     return self
-                        .time_out(&call, last, is_ambiguous)
+                        .time_out(&request, last, is_ambiguous)
                         .await
                         .map(LocalOutcome::Finished);
                 }
@@ -130,16 +134,18 @@ impl Client {
     /// Ends a local wait whose time is up. `last` is the result of its latest request.
     async fn time_out(
         &self,
-        call: &HttpCall<'_>,
+        request: &ApiRequest<'_>,
         last: Result<RawResponse, ClientError>,
         is_ambiguous: bool,
     ) -> Result<TimedResponse, ClientError> {
         let (status, body) = match last {
-            Err(ClientError::Unreachable(why)) if is_ambiguous => Err(ClientError::Unknown(why)),
+            Err(ClientError::Unreachable(reason)) if is_ambiguous => {
+                Err(ClientError::Unknown(reason))
+            }
             last => last,
         }?;
         // The rejection has the holders and freezes that a `wait-timeout` from a node would have.
-        let mut problem: Value = read(StatusCode::OK, &body)?;
+        let mut problem: Value = decode(StatusCode::OK, &body)?;
         let cause = problem["detail"].as_str().unwrap_or_default();
         problem["detail"] = format!("timed out waiting for the lock: {cause}").into();
         problem["type"] = "wait-timeout".into();
@@ -147,7 +153,7 @@ impl Client {
         let timed_out = (status, encode(&problem)?);
         let sent_at = since_boot();
         if is_ambiguous {
-            return Ok((self.finalize_rejection(call, timed_out).await?, sent_at));
+            return Ok((self.finalize_rejection(request, timed_out).await?, sent_at));
         }
         Ok((timed_out, sent_at))
     }

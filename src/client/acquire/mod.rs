@@ -1,9 +1,9 @@
 //! Sends an acquire, waits for its grant, and cleans up if the caller stops waiting.
 //!
 //! An acquire differs from other requests in two ways. It can wait for hours, through failures of
-//! nodes. And if the caller never sees the response, the cluster may have granted a lock that nobody
-//! releases. Both problems have the same solution: every attempt has the same request id, so a retry
-//! keeps the queue position or returns the original grant.
+//! nodes. And if the caller never sees the response, the cluster may have granted a lock that
+//! nobody releases. Both problems have the same solution: every attempt has the same request id, so
+//! a retry keeps the queue position or returns the original grant.
 //!
 //! ```text
 //!  route ─┬─> single_lock ─┬─> validation ─> local_wait ─> cluster_wait ─> node

@@ -5,14 +5,14 @@ use std::time::Duration;
 use crate::acquire::cleanup::PendingAcquire;
 use crate::acquire::cluster_wait::{GRACE_MS, Queued};
 use crate::acquire::id_source::IdSource;
-use crate::acquire::local_wait::AcquireCall;
-use crate::acquire::route::{Route, take};
-use crate::acquire::self_conflict::note_self_conflict;
+use crate::acquire::local_wait::EncodedAcquire;
+use crate::acquire::route::{Route, acquire_by_route};
+use crate::acquire::self_conflict::explain_self_conflict;
 use crate::acquire::validation::check_acquire_many;
 use crate::client::Client;
 use crate::error::{AcquireError, ClientError};
 use crate::lease_deadline::Trust;
-use crate::request::json::{encode, read};
+use crate::request::json::{decode, encode};
 use crate::wire::{AcquireManyRequest, Leases, Terms, WithTerms};
 
 impl Client {
@@ -59,12 +59,12 @@ impl Client {
         request: WithTerms<AcquireManyRequest>,
         on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), AcquireError> {
-        self.acquire_by(Route::Shortest, request, on_queued).await
+        self.acquire_by(Route::PreferSingleLock, request, on_queued).await
     }
 
     async fn acquire_by(
         &self,
-        way: Route,
+        route: Route,
         mut request: WithTerms<AcquireManyRequest>,
         mut on_queued: impl FnMut(Queued) + Send,
     ) -> Result<(Leases, Trust), AcquireError> {
@@ -72,17 +72,17 @@ impl Client {
         // A named holder's persistent lease may stem from an earlier request, so cancellation must
         // not release it.
         if request.terms.holder.is_some() && request.terms.inside != Some(true) {
-            id_source = IdSource::Program;
+            id_source = IdSource::Application;
         }
         request.request.grace_ms.get_or_insert(GRACE_MS);
-        let mut pending = PendingAcquire::new(self, id_source, way, || request.clone());
+        let mut pending = PendingAcquire::new(self, id_source, route, || request.clone());
         let on_queued = |queued: Queued| {
-            pending.note(&queued);
+            pending.record_queued(&queued);
             on_queued(queued);
         };
-        let reply = take(self, &request, id_source, way, on_queued).await;
-        let granted = reply.inspect_err(|failed| pending.failed(failed))?;
-        pending.end();
+        let reply = acquire_by_route(self, &request, id_source, route, on_queued).await;
+        let granted = reply.inspect_err(|failed| pending.record_error(failed))?;
+        pending.disarm();
         Ok(granted)
     }
 
@@ -96,17 +96,19 @@ impl Client {
         check_acquire_many(&request.request).map_err(ClientError::invalid)?;
         let wait = Duration::from_millis(request.request.wait_ms.unwrap_or(0));
         let key = self.lock_key(request.request.locks.iter().map(|claim| claim.name.as_str()));
-        let call = AcquireCall { path: "/v1/locks", body: encode(request)?, wait, id_source, key };
-        let ((status, body), sent_at) = self.send_acquire(call, &mut on_queued).await?;
-        let granted: Leases = read(status, &body)
-            .map_err(|error| AcquireError::new(note_self_conflict(error), &body))?;
+        let acquire =
+            EncodedAcquire { path: "/v1/locks", body: encode(request)?, wait, id_source, key };
+        let ((status, body), sent_at) = self.send_acquire(acquire, &mut on_queued).await?;
+        let granted: Leases = decode(status, &body)
+            .map_err(|error| AcquireError::new(explain_self_conflict(error), &body))?;
         granted.leases.iter().for_each(|lease| self.observe_ttl(lease.ttl_ms));
         // A named holder may have been queued by an earlier request, so its queue time does not
         // count.
-        let waited_by = if request.terms.holder.is_some() { IdSource::Program } else { id_source };
+        let waited_by =
+            if request.terms.holder.is_some() { IdSource::Application } else { id_source };
         let each = granted.leases.iter().map(|lease| waited_by.trust(sent_at, lease));
         let all = each
-            .reduce(Trust::or_sooner)
+            .reduce(Trust::earlier_of)
             .ok_or_else(|| ClientError::Protocol("the grant contains no lease".to_owned()))?;
         Ok((granted, all))
     }

@@ -1,5 +1,5 @@
-//! A common form for single-lock and multi-lock acquires. A plain single lock uses the single-lock
-//! endpoint, which is faster.
+//! Chooses the endpoint of an acquire. A plain single lock uses the single-lock endpoint, which is
+//! faster.
 
 use crate::acquire::cluster_wait::Queued;
 use crate::acquire::id_source::IdSource;
@@ -12,21 +12,21 @@ use crate::wire::{AcquireManyRequest, AcquireRequest, ClaimRequest, Leases, Term
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Route {
     /// Use the single-lock endpoint for one lock without [`Terms`].
-    Shortest,
+    PreferSingleLock,
     MultiLock,
 }
 
-/// Sends an acquire to the endpoint that `way` selects.
-pub(crate) async fn take(
+/// Sends an acquire to the endpoint that `route` selects.
+pub(crate) async fn acquire_by_route(
     client: &Client,
     request: &WithTerms<AcquireManyRequest>,
     id_source: IdSource,
-    way: Route,
+    route: Route,
     on_queued: impl FnMut(Queued) + Send,
 ) -> Result<(Leases, Trust), AcquireError> {
     let WithTerms { request: many, terms } = request;
     let claim = match many.locks.as_slice() {
-        [claim] if way == Route::Shortest && *terms == Terms::default() => claim,
+        [claim] if route == Route::PreferSingleLock && *terms == Terms::default() => claim,
         _ => return client.acquire_all(request, id_source, on_queued).await,
     };
     let one = AcquireRequest {

@@ -1,4 +1,4 @@
-//! The locks that guards of this process hold.
+//! Detects that an acquire conflicts with a guard of the same process.
 //!
 //! Locks are not reentrant, so nested code that takes the same lock waits for itself. The cluster
 //! reports only that the lock is held; this registry lets the error say that the caller holds it.
@@ -52,7 +52,7 @@ impl Drop for HeldGuard {
 }
 
 /// Extends the message of a rejected acquire if this process is among the lock's holders.
-pub(crate) fn note_self_conflict(mut error: ClientError) -> ClientError {
+pub(crate) fn explain_self_conflict(mut error: ClientError) -> ClientError {
     if let ClientError::Refused(problem) = &mut error
         && ["lock-held", "wait-timeout"].contains(&problem.kind.as_str())
         && let Some(lock) = &problem.lock

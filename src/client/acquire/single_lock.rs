@@ -6,15 +6,15 @@ use std::time::Duration;
 use crate::acquire::cleanup::PendingAcquire;
 use crate::acquire::cluster_wait::{GRACE_MS, Queued};
 use crate::acquire::id_source::IdSource;
-use crate::acquire::local_wait::AcquireCall;
+use crate::acquire::local_wait::EncodedAcquire;
 use crate::acquire::route::{Route, to_multi_lock};
-use crate::acquire::self_conflict::note_self_conflict;
+use crate::acquire::self_conflict::explain_self_conflict;
 use crate::acquire::validation::check_acquire;
 use crate::api::locks::lock_path;
 use crate::client::Client;
 use crate::error::{AcquireError, ClientError};
 use crate::lease_deadline::Trust;
-use crate::request::json::{encode, read};
+use crate::request::json::{decode, encode};
 use crate::wire::{AcquireRequest, Lease};
 
 impl Client {
@@ -49,15 +49,16 @@ impl Client {
     ) -> Result<(Lease, Trust), ClientError> {
         let id_source = IdSource::of(&mut request.request_id);
         request.grace_ms.get_or_insert(GRACE_MS);
-        let mut pending =
-            PendingAcquire::new(self, id_source, Route::Shortest, || to_multi_lock(name, &request));
+        let mut pending = PendingAcquire::new(self, id_source, Route::PreferSingleLock, || {
+            to_multi_lock(name, &request)
+        });
         let on_queued = |queued: Queued| {
-            pending.note(&queued);
+            pending.record_queued(&queued);
             on_queued(queued);
         };
         let reply = self.acquire_one(name, &request, id_source, on_queued).await;
-        let granted = reply.inspect_err(|failed| pending.failed(failed))?;
-        pending.end();
+        let granted = reply.inspect_err(|failed| pending.record_error(failed))?;
+        pending.disarm();
         Ok(granted)
     }
 
@@ -73,10 +74,10 @@ impl Client {
         let wait = Duration::from_millis(request.wait_ms.unwrap_or(0));
         let path = lock_path(name);
         let key = self.lock_key([name]);
-        let call = AcquireCall { path: &path, body: encode(request)?, wait, id_source, key };
-        let ((status, body), sent_at) = self.send_acquire(call, &mut on_queued).await?;
-        let lease: Lease = read(status, &body)
-            .map_err(|error| AcquireError::new(note_self_conflict(error), &body))?;
+        let acquire = EncodedAcquire { path: &path, body: encode(request)?, wait, id_source, key };
+        let ((status, body), sent_at) = self.send_acquire(acquire, &mut on_queued).await?;
+        let lease: Lease = decode(status, &body)
+            .map_err(|error| AcquireError::new(explain_self_conflict(error), &body))?;
         self.observe_ttl(lease.ttl_ms);
         if !wait.is_zero() {
             self.nodes.last_wait_ms.store(lease.waited_ms, Relaxed);

@@ -5,7 +5,7 @@ use hyper::Method;
 
 use crate::client::Client;
 use crate::error::{ClientError, response_error};
-use crate::request::api_request::{HttpCall, RetryPolicy};
+use crate::request::api_request::{ApiRequest, RetryPolicy};
 use crate::request::json::encode;
 use crate::wire::{Cluster, Leader, LeaderRequest, Level, Stoppages};
 
@@ -41,14 +41,15 @@ impl Client {
     /// Transfers leadership to the given node, or to the most up-to-date voter.
     pub async fn transfer_leader(&self, node_id: Option<u64>) -> Result<Leader, ClientError> {
         let body = encode(&LeaderRequest { node_id })?;
-        let repeat = if node_id.is_some() { RetryPolicy::Sequential } else { RetryPolicy::Never };
-        self.send(Method::POST, "/v1/cluster/leader", body, repeat).await
+        let retry_policy =
+            if node_id.is_some() { RetryPolicy::Sequential } else { RetryPolicy::Never };
+        self.send(Method::POST, "/v1/cluster/leader", body, retry_policy).await
     }
 
     /// Returns the metrics of the responding node in the Prometheus text format.
     pub async fn metrics(&self) -> Result<String, ClientError> {
-        let call = HttpCall::new(Method::GET, "/metrics", Bytes::new(), RetryPolicy::Hedged);
-        let (status, page) = self.execute(&call).await?;
+        let request = ApiRequest::new(Method::GET, "/metrics", Bytes::new(), RetryPolicy::Hedged);
+        let (status, page) = self.execute(&request).await?;
         if !status.is_success() {
             return Err(response_error(status, &page));
         }

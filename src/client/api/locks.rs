@@ -93,8 +93,9 @@ impl Client {
         let delay = parameter("lock_delay_ms", lock_delay_ms);
         let path = format!("{}?{target}&reason={reason}{delay}", lock_path(name));
         // Without a token, a retry could revoke a grant that was made in the meantime.
-        let repeat = if token.is_some() { RetryPolicy::Sequential } else { RetryPolicy::Never };
-        self.send(Method::DELETE, &path, Bytes::new(), repeat).await
+        let retry_policy =
+            if token.is_some() { RetryPolicy::Sequential } else { RetryPolicy::Never };
+        self.send(Method::DELETE, &path, Bytes::new(), retry_policy).await
     }
 
     /// Removes a waiter from the queue of a lock, and a multi-lock waiter from all its queues. Its

@@ -231,8 +231,8 @@ async fn token_is_not_sent_in_plaintext_to_remote_host() {
         let elsewhere = here.replace("127.0.0.1", host);
         let client = with_token(vec![elsewhere.clone()], |it| it);
         let refused = client.cluster().await;
-        let Err(ClientError::Insecure(why)) = refused else { panic!("{refused:?}") };
-        assert!(why.contains(&elsewhere) && why.contains("--ca"), "{why}");
+        let Err(ClientError::Insecure(reason)) = refused else { panic!("{refused:?}") };
+        assert!(reason.contains(&elsewhere) && reason.contains("--ca"), "{reason}");
     }
     let released = r#"{"released":true,"lease_id":"0","lock":"a","token":7}"#;
     let (address, node) = node(vec![(200, released.to_owned())]).await;
@@ -268,8 +268,8 @@ async fn client_without_endpoints_fails_immediately() {
         client.watch("", None).next().await.err(),
     ];
     for failure in failures {
-        let Some(ClientError::Unreachable(why)) = failure else { panic!("{failure:?}") };
-        assert_eq!(why, "no endpoint is configured");
+        let Some(ClientError::Unreachable(reason)) = failure else { panic!("{failure:?}") };
+        assert_eq!(reason, "no endpoint is configured");
     }
 }
 

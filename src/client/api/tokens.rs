@@ -82,7 +82,8 @@ impl Client {
         self.send(Method::DELETE, &path, Bytes::new(), RetryPolicy::Never).await
     }
 
-    /// Returns the name of the access token or certificate of this client; `None` without access control.
+    /// Returns the name of the access token or certificate of this client; `None` without access
+    /// control.
     pub async fn whoami(&self) -> Result<Option<String>, ClientError> {
         self.credential().await.map(|reply| reply.name)
     }

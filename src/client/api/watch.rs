@@ -15,9 +15,13 @@ use crate::client::Client;
 use crate::error::{ClientError, response_error};
 use crate::net::url::{QUERY, parameter};
 use crate::stream::WatchEvent;
-use crate::transport::connection::{AttemptError, HttpConnection, Purpose, read_response, request};
-use crate::transport::event_stream::{Events, StreamError, StreamEvent};
-use crate::transport::hedge::{AttemptContext, AttemptLog, HEDGE_DELAY, after, hedge, jitter};
+use crate::transport::connection::{
+    AttemptError, ConnectionPurpose, HttpConnection, read_response, request_head,
+};
+use crate::transport::event_stream::{EventStream, StreamError, StreamEvent};
+use crate::transport::hedge::{
+    AttemptContext, AttemptLog, HEDGE_DELAY, deadline_after, hedge, jitter,
+};
 
 /// A node sends a heartbeat at least every 10 s, so a stream that is idle for this long has failed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,7 +59,7 @@ struct Open {
     node: usize,
     // Dropping it would close the stream.
     _connection: HttpConnection,
-    events: Events,
+    events: EventStream,
 }
 
 /// A node's final response when the client opens a watch: an event stream, or a rejection that a
@@ -159,9 +163,9 @@ impl Watch<'_> {
                     return Ok(Some(event));
                 }
                 Ok(_) | Err(StreamError::Disconnected(_)) => {}
-                Err(StreamError::Malformed(why)) => return Err(ClientError::Protocol(why)),
+                Err(StreamError::Malformed(reason)) => return Err(ClientError::Protocol(reason)),
             }
-            self.client.nodes.put_last(open.node);
+            self.client.nodes.demote(open.node);
             self.last = self.revision();
             self.has_gap |= self.last.or(self.from_revision).is_none();
             self.open = None;
@@ -175,9 +179,9 @@ impl Watch<'_> {
     }
 
     async fn connect_once(&self) -> Result<Open, ClientError> {
-        let until = after(self.client.options.deadline);
-        let hedge_config = self.client.hedge_config(until, HEDGE_DELAY, IDLE_TIMEOUT, false);
-        let attempt = |turn| self.attempt(turn);
+        let deadline = deadline_after(self.client.options.deadline);
+        let hedge_config = self.client.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, false);
+        let attempt = |context| self.attempt(context);
         let (_, opening) =
             hedge(&self.client.nodes, hedge_config, &mut AttemptLog::default(), attempt).await?;
         match opening {
@@ -187,19 +191,23 @@ impl Watch<'_> {
     }
 
     /// Opens a stream at one node.
-    async fn attempt(&self, turn: AttemptContext) -> Result<OpenResult, AttemptError> {
-        let node = turn.node;
-        turn.sent.note_new_connection();
-        let mut connection = self.client.nodes.open(node, turn.nth, Purpose::Events).await?;
+    async fn attempt(&self, context: AttemptContext) -> Result<OpenResult, AttemptError> {
+        let node = context.node;
+        context.send_state.record_new_connection();
+        let mut connection = self
+            .client
+            .nodes
+            .open(node, context.attempts_in_flight, ConnectionPurpose::Events)
+            .await?;
         let from = parameter("from_revision", self.from_revision);
         let path = format!("/v1/watch?prefix={}{from}", utf8_percent_encode(&self.prefix, QUERY));
-        let mut head = request(&Method::GET, &path);
+        let mut head = request_head(&Method::GET, &path);
         if let Some(id) = self.last {
             head = head.header("last-event-id", id);
         }
-        let response = connection.send(head, &Bytes::new(), &turn.sent).await?;
+        let response = connection.send(head, &Bytes::new(), &context.send_state).await?;
         if response.status().is_success() {
-            let events = Events::new(response.into_body());
+            let events = EventStream::new(response.into_body());
             return Ok(OpenResult::Open(Box::new(Open { node, _connection: connection, events })));
         }
         let (status, body) = self.client.classify(read_response(response).await?)?;
@@ -207,7 +215,7 @@ impl Watch<'_> {
         if status.is_client_error() {
             Ok(OpenResult::Refused(error))
         } else {
-            Err(AttemptError::NotDone(error.to_string()))
+            Err(AttemptError::NotApplied(error.to_string()))
         }
     }
 }
@@ -230,17 +238,17 @@ mod tests {
 
     /// Starts a fake node that performs these steps in order, and returns the requests that it
     /// received.
-    async fn node(turns: Vec<Step>) -> (String, tokio::task::JoinHandle<Vec<String>>) {
+    async fn node(steps: Vec<Step>) -> (String, tokio::task::JoinHandle<Vec<String>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
         let task = tokio::spawn(async move {
             let mut asked = Vec::new();
-            for turn in turns {
+            for step in steps {
                 let (mut stream, _) = listener.accept().await.expect("a client");
                 let mut bytes = vec![0; 4096];
                 let count = stream.read(&mut bytes).await.expect("a request");
                 asked.push(String::from_utf8_lossy(&bytes[..count]).into_owned());
-                let Step::SendsEvent(revision, silence) = turn else { continue };
+                let Step::SendsEvent(revision, silence) = step else { continue };
                 let event = format!(
                     "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\nid: {revision}\nevent: released\ndata: {{}}\n\n"
                 );
@@ -254,8 +262,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_broken_stream_is_resumed_after_the_last_revision_seen() {
-        let turns = vec![Step::SendsEvent(7, Duration::ZERO), Step::SendsEvent(8, Duration::ZERO)];
-        let (address, node) = node(turns).await;
+        let steps = vec![Step::SendsEvent(7, Duration::ZERO), Step::SendsEvent(8, Duration::ZERO)];
+        let (address, node) = node(steps).await;
         let options = Options { endpoints: vec![address], ..Options::default() };
         let client = Client::new(options);
         let mut watch = client.watch("a/b", Some(5));
@@ -269,13 +277,13 @@ mod tests {
     #[tokio::test]
     async fn stream_broken_after_idle_period_is_retried_until_deadline() {
         let deadline = Duration::from_millis(500);
-        let turns = vec![
+        let steps = vec![
             Step::SendsEvent(7, 2 * deadline),
             Step::Disconnects,
             Step::Disconnects,
             Step::SendsEvent(8, Duration::ZERO),
         ];
-        let (address, node) = node(turns).await;
+        let (address, node) = node(steps).await;
         let client =
             Client::new(Options { endpoints: vec![address], deadline, ..Options::default() });
         let mut watch = client.watch("", None);

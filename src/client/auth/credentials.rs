@@ -8,7 +8,7 @@ use oarlock_text::jwt;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::auth::identity::{Identity, Source};
+use crate::auth::identity::{Identity, IdentitySource};
 use crate::clock::{ms, since_boot};
 
 /// Age at which an active client reloads its identity.
@@ -20,12 +20,12 @@ const READ_MAX: Duration = Duration::from_secs(1);
 /// reloaded. When a node rejects them, the client reloads them, so that they can be rotated without
 /// a restart.
 pub(crate) struct Credentials {
-    present: Arc<CurrentIdentity>,
-    source: Option<Source>,
+    current: Arc<CurrentIdentity>,
+    source: Option<IdentitySource>,
     /// Time of the last reload, in milliseconds since boot.
-    asked_at_ms: AtomicU64,
+    reloaded_at_ms: AtomicU64,
     /// Serializes reloads, so that concurrently rejected requests trigger only one.
-    turn: tokio::sync::Mutex<()>,
+    reload_mutex: tokio::sync::Mutex<()>,
 }
 
 /// The access token and TLS settings that the client currently presents to nodes. A reload of the
@@ -34,7 +34,7 @@ struct CurrentIdentity {
     // The standard mutex: it is never held across an await.
     identity: Mutex<Identity>,
     /// Whether a call to the source is in progress.
-    is_asked: AtomicBool,
+    is_reloading: AtomicBool,
 }
 
 /// Clears the in-progress flag when the source returns or panics.
@@ -42,7 +42,7 @@ struct RefreshGuard(Arc<CurrentIdentity>);
 
 impl Drop for RefreshGuard {
     fn drop(&mut self) {
-        self.0.is_asked.store(false, Relaxed);
+        self.0.is_reloading.store(false, Relaxed);
     }
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct AcceptanceReport {
 impl AcceptanceReport {
     pub(crate) fn send(self) {
         let mut identity = self.current.identity();
-        if identity.number == self.generation {
+        if identity.generation == self.generation {
             identity.jwt_fallback.on_accepted();
         }
     }
@@ -66,7 +66,7 @@ impl CurrentIdentity {
         let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
         identity.use_latest_id_token();
         if identity.jwt_fallback.end_if_due(since_boot) {
-            identity.number += 1;
+            identity.generation += 1;
         }
         identity
     }
@@ -76,15 +76,15 @@ impl Credentials {
     pub(crate) fn new(mut identity: Identity) -> Self {
         let source = identity.source.take();
         let identity = Mutex::new(identity);
-        let is_asked = AtomicBool::new(false);
-        let present = Arc::new(CurrentIdentity { identity, is_asked });
-        let asked_at_ms = ms(since_boot()).into();
-        let turn = tokio::sync::Mutex::default();
-        Self { present, source, asked_at_ms, turn }
+        let is_reloading = AtomicBool::new(false);
+        let current = Arc::new(CurrentIdentity { identity, is_reloading });
+        let reloaded_at_ms = ms(since_boot()).into();
+        let reload_mutex = tokio::sync::Mutex::default();
+        Self { current, source, reloaded_at_ms, reload_mutex }
     }
 
     pub(crate) fn get(&self) -> Identity {
-        let mut identity = self.present.identity().clone();
+        let mut identity = self.current.identity().clone();
         if let Some(accepted) = identity.jwt_fallback.presented() {
             identity.authorization = Some(accepted.clone());
         }
@@ -92,23 +92,23 @@ impl Credentials {
     }
 
     /// Generation of the current identity; incremented on each change.
-    pub(crate) fn number(&self) -> u64 {
-        self.present.identity().number
+    pub(crate) fn generation(&self) -> u64 {
+        self.current.identity().generation
     }
 
     pub(crate) fn acceptance_report(&self, generation: u64) -> AcceptanceReport {
-        AcceptanceReport { current: Arc::clone(&self.present), generation }
+        AcceptanceReport { current: Arc::clone(&self.current), generation }
     }
 
     pub(crate) fn last_accepted_jwt(&self) -> Option<String> {
-        let identity = self.present.identity();
+        let identity = self.current.identity();
         let header = identity.jwt_fallback.last_accepted(identity.authorization.as_ref())?;
         jwt::find_all(header.to_str().ok()?).next().map(str::to_owned)
     }
 
     /// Whether the client presents the last accepted JWT instead of its latest JWT.
     pub(crate) fn is_falling_back(&self) -> bool {
-        self.present.identity().jwt_fallback.presented().is_some()
+        self.current.identity().jwt_fallback.presented().is_some()
     }
 
     /// Whether the identity has a source that can replace it.
@@ -117,43 +117,44 @@ impl Credentials {
     }
 
     /// Whether a periodic reload is due.
-    pub(crate) fn is_old(&self) -> bool {
-        let age_ms = ms(since_boot()).saturating_sub(self.asked_at_ms.load(Relaxed));
+    pub(crate) fn is_reload_due(&self) -> bool {
+        let age_ms = ms(since_boot()).saturating_sub(self.reloaded_at_ms.load(Relaxed));
         self.source.is_some() && age_ms >= ms(FRESH)
     }
 
     /// Reacts to a rejection of generation `rejected`: reloads the identity, and otherwise starts a
-    /// [`JwtFallback`](crate::auth::jwt_fallback::JwtFallback). Returns whether there is now a newer
-    /// generation.
+    /// [`JwtFallback`](crate::auth::jwt_fallback::JwtFallback). Returns whether there is now a
+    /// newer generation.
     pub(crate) async fn replace_rejected(&self, rejected: u64) -> bool {
-        self.renewed(rejected).await;
+        self.reload(rejected).await;
         self.fall_back(rejected)
     }
 
     /// Starts a fallback if generation `rejected` is still current, and there is another JWT.
     /// Returns whether there is now a newer generation.
     pub(crate) fn fall_back(&self, rejected: u64) -> bool {
-        let Identity { number, authorization, jwt_fallback, .. } = &mut *self.present.identity();
-        if *number == rejected && jwt_fallback.start(authorization.as_ref(), since_boot()) {
-            *number += 1;
+        let Identity { generation, authorization, jwt_fallback, .. } =
+            &mut *self.current.identity();
+        if *generation == rejected && jwt_fallback.start(authorization.as_ref(), since_boot()) {
+            *generation += 1;
         }
-        *number != rejected
+        *generation != rejected
     }
 
     /// Reloads the identity. Returns whether there is now a generation newer than `known`.
-    pub(crate) async fn renewed(&self, known: u64) -> bool {
-        let Some(source) = &self.source else { return self.number() != known };
-        let _turn = self.turn.lock().await;
-        if self.number() == known && !self.present.is_asked.swap(true, Relaxed) {
-            self.asked_at_ms.store(ms(since_boot()), Relaxed);
+    pub(crate) async fn reload(&self, known: u64) -> bool {
+        let Some(source) = &self.source else { return self.generation() != known };
+        let _reload_guard = self.reload_mutex.lock().await;
+        if self.generation() == known && !self.current.is_reloading.swap(true, Relaxed) {
+            self.reloaded_at_ms.store(ms(since_boot()), Relaxed);
             let source = Arc::clone(source);
-            let asking = RefreshGuard(Arc::clone(&self.present));
+            let asking = RefreshGuard(Arc::clone(&self.current));
             // A result that arrives after the timeout is still stored, for later requests.
             let asked = spawn_blocking(move || {
                 let Some(mut new) = source() else { return };
                 let mut identity = asking.0.identity();
                 if new.fingerprint != identity.fingerprint {
-                    new.number = identity.number + 1;
+                    new.generation = identity.generation + 1;
                     new.source = None;
                     // A source that only reloads credentials must not remove the proxy, and one that
                     // only reloads certificates must not remove the ID token.
@@ -170,7 +171,7 @@ impl Credentials {
             });
             let _ = timeout(READ_MAX, asked).await;
         }
-        self.number() != known
+        self.generation() != known
     }
 }
 
@@ -194,14 +195,14 @@ mod tests {
         });
         let credentials = Credentials::new(identity);
         let bearer = || credentials.get().bearer().map(str::to_owned);
-        assert!(!credentials.is_old() && !credentials.renewed(0).await, "it is the same one");
+        assert!(!credentials.is_reload_due() && !credentials.reload(0).await, "it is the same one");
         *next.lock().expect("one") = "";
-        assert!(!credentials.renewed(0).await);
+        assert!(!credentials.reload(0).await);
         next.clear_poison();
         *next.lock().expect("one") = "oarkey1-b";
         // Two requests were rejected with generation 0, and both see the new one.
-        assert!(credentials.renewed(0).await && credentials.renewed(0).await);
+        assert!(credentials.reload(0).await && credentials.reload(0).await);
         assert_eq!(bearer().as_deref(), Some("Bearer oarkey1-b"));
-        assert!(!credentials.renewed(1).await, "there is no other one");
+        assert!(!credentials.reload(1).await, "there is no other one");
     }
 }

@@ -18,7 +18,7 @@ use crate::net::proxy::Proxy;
 use crate::net::tls::{self, Certified};
 
 /// Callback that loads the current identity, or returns `None` if it is unavailable.
-pub(crate) type Source = Arc<dyn Fn() -> Option<Identity> + Send + Sync>;
+pub(crate) type IdentitySource = Arc<dyn Fn() -> Option<Identity> + Send + Sync>;
 
 /// Opens a connection to an in-memory fake of a cluster.
 pub(crate) type Connector = Arc<dyn Fn() -> DuplexStream + Send + Sync>;
@@ -35,14 +35,14 @@ pub struct Identity {
     /// `None` for plaintext, or for the system's trust store if the endpoint has `https://`.
     pub(crate) tls: Option<Arc<ClientConfig>>,
     /// Allows sending the token to remote hosts in plaintext.
-    in_clear: bool,
+    allows_plaintext: bool,
     pub(crate) proxy: Option<Proxy>,
     /// Replaces the network in tests.
     pub(crate) in_memory: Option<Connector>,
     /// Reloads the identity; see [`Identity::renewed_by`].
-    pub(crate) source: Option<Source>,
+    pub(crate) source: Option<IdentitySource>,
     /// Generation, incremented whenever a reload changes the identity.
-    pub(crate) number: u64,
+    pub(crate) generation: u64,
     /// Hash of the token, CA and certificate, to detect changes.
     pub(crate) fingerprint: u64,
 }
@@ -66,7 +66,7 @@ impl fmt::Debug for Identity {
         f.debug_struct("Identity")
             .field("token", &self.authorization.is_some())
             .field("tls", &self.tls.is_some())
-            .field("in_clear", &self.in_clear)
+            .field("in_clear", &self.allows_plaintext)
             .field("proxy", &self.proxy.as_ref().map(|proxy| &proxy.address))
             .finish_non_exhaustive()
     }
@@ -165,7 +165,7 @@ impl Identity {
     /// then use the token, so use this only on a private or encrypted network.
     #[must_use]
     pub fn insecure(mut self) -> Self {
-        self.in_clear = true;
+        self.allows_plaintext = true;
         self
     }
 
@@ -180,7 +180,7 @@ impl Identity {
         if let Some(latest) = self.id_token.as_ref().and_then(|it| it.newer_than(known)) {
             self.jwt_fallback.on_new_token(known, Some(&latest));
             self.authorization = Some(latest);
-            self.number += 1;
+            self.generation += 1;
         }
     }
 
@@ -197,7 +197,7 @@ impl Identity {
     /// Whether a plaintext connection to a remote host would expose the access token without the
     /// user's consent.
     pub(crate) fn would_leak(&self) -> bool {
-        self.authorization.is_some() && self.tls.is_none() && !self.in_clear
+        self.authorization.is_some() && self.tls.is_none() && !self.allows_plaintext
     }
 
     /// The proxy, if it reads the requests to this endpoint instead of tunneling them.

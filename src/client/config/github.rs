@@ -24,7 +24,7 @@ use crate::net::endpoint::Endpoint;
 use crate::net::proxy::Proxy;
 use crate::net::tls;
 use crate::net::url::QUERY;
-use crate::transport::connection::{HttpConnection, Purpose, SendState, request};
+use crate::transport::connection::{ConnectionPurpose, HttpConnection, SendState, request_head};
 
 const URL_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_URL";
 const TOKEN_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_TOKEN";
@@ -113,7 +113,8 @@ impl TokenRequest {
     async fn send(&self) -> Result<IdToken, IdTokenError> {
         let timed_out = |_| Err(format!("no response within {} s", FETCH_TIMEOUT.as_secs()));
         let response = timeout(FETCH_TIMEOUT, self.exchange()).await.unwrap_or_else(timed_out);
-        let (status, body) = response.map_err(|why| IdTokenError::transient(failure(&why)))?;
+        let (status, body) =
+            response.map_err(|reason| IdTokenError::transient(failure(&reason)))?;
         let status_is = |advice: &str| failure(&format!("status {}{advice}", status.as_u16()));
         match status.as_u16() {
             200..=299 => parse_response(&body)
@@ -129,10 +130,15 @@ impl TokenRequest {
 
     async fn exchange(&self) -> Result<(StatusCode, Bytes), String> {
         let Self { endpoint, target, identity } = self;
-        let opened =
-            HttpConnection::open(endpoint, 0, identity, Purpose::Responses, Arc::default());
+        let opened = HttpConnection::open(
+            endpoint,
+            0,
+            identity,
+            ConnectionPurpose::Responses,
+            Arc::default(),
+        );
         let mut connection = opened.await.map_err(|error| error.to_string())?;
-        let head = request(&Method::GET, target)
+        let head = request_head(&Method::GET, target)
             .header(ACCEPT, "application/json")
             .header(USER_AGENT, concat!("oarlock/", env!("CARGO_PKG_VERSION")));
         let sent = connection.send(head, &Bytes::new(), &SendState::default()).await;
@@ -146,8 +152,8 @@ impl TokenRequest {
     }
 }
 
-fn failure(why: &str) -> String {
-    format!("cannot get an ID token from GitHub Actions: {why}")
+fn failure(reason: &str) -> String {
+    format!("cannot get an ID token from GitHub Actions: {reason}")
 }
 
 /// The error for a process that lacks GitHub's variables.

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use crate::acquire::cleanup::PendingAcquire;
 use crate::acquire::cluster_wait::{GRACE_MS, Queued};
 use crate::acquire::id_source::IdSource;
-use crate::acquire::route::{Route, take};
+use crate::acquire::route::{Route, acquire_by_route};
 use crate::client::Client;
 use crate::clock::{ms, since_boot};
 use crate::error::ClientError;
@@ -254,7 +254,7 @@ impl LockBuilder {
         if request.session_id.is_some() {
             request.ttl_ms = TtlMs::Absent;
         } else {
-            default_owner::sign(
+            default_owner::set_owner(
                 &mut request,
                 self.terms.holder.is_some(),
                 &self.client.options.identity,
@@ -262,21 +262,29 @@ impl LockBuilder {
         }
         let request = WithTerms { request, terms: self.terms.clone() };
         let mut pending =
-            PendingAcquire::new(&self.client, IdSource::Call, Route::Shortest, || request.clone());
+            PendingAcquire::new(&self.client, IdSource::Generated, Route::PreferSingleLock, || {
+                request.clone()
+            });
         let on_queued = |queued: Queued| {
-            pending.note(&queued);
+            pending.record_queued(&queued);
             (self.on_queued)(queued);
         };
-        let taking = take(&self.client, &request, IdSource::Call, Route::Shortest, on_queued);
+        let taking = acquire_by_route(
+            &self.client,
+            &request,
+            IdSource::Generated,
+            Route::PreferSingleLock,
+            on_queued,
+        );
         let reply = tokio::select! {
             biased;
             reply = taking => reply,
             never = keep_session(&self.client, &self.request, wait) => match never {},
         };
         // Until a guard owns the locks, dropping this future releases them.
-        let (granted, trust) = reply.inspect_err(|failed| pending.failed(failed))?;
+        let (granted, trust) = reply.inspect_err(|failed| pending.record_error(failed))?;
         let kept = self.client.keep(granted.leases, trust, self.stop_before).await;
-        pending.end();
+        pending.disarm();
         kept
     }
 }

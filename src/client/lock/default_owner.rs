@@ -8,7 +8,7 @@ use crate::wire::AcquireManyRequest;
 
 /// Sets a missing owner from `OARLOCK_OWNER`, or to the default. A named holder's owner defaults to
 /// its name, so the process is recorded in the metadata instead.
-pub(crate) fn sign(request: &mut AcquireManyRequest, has_holder: bool, identity: &Identity) {
+pub(crate) fn set_owner(request: &mut AcquireManyRequest, has_holder: bool, identity: &Identity) {
     if request.owner.is_none() {
         let variable = std::env::var("OARLOCK_OWNER").unwrap_or_default();
         request.owner = Some(text::value(&variable).to_owned()).filter(|owner| !owner.is_empty());

@@ -21,7 +21,9 @@ use crate::client::Client;
 use crate::clock::since_boot;
 use crate::error::ClientError;
 use crate::lease_deadline::Trust;
-use crate::lock::keep_alive::{GuardState, KeepAlive, Loss, Reply, release_all, renew_all};
+use crate::lock::keep_alive::{
+    GuardState, KeepAlive, Loss, ReleaseRequest, release_all, renew_all,
+};
 use crate::lock::loss_timer;
 use crate::wire::{Lease, Wanted};
 
@@ -42,7 +44,7 @@ pub struct LockGuard {
     leases: Vec<Lease>,
     state: watch::Receiver<GuardState>,
     /// Signals the keep-alive task to release the locks.
-    keeper: Option<oneshot::Sender<Reply>>,
+    release_sender: Option<oneshot::Sender<ReleaseRequest>>,
     _held: HeldGuard,
 }
 
@@ -78,14 +80,14 @@ impl Client {
             trust = renewed?.0;
         }
         let (task, state) = KeepAlive::new(self.clone(), lease_ids, trust, stop_before);
-        let (keeper, end) = oneshot::channel();
+        let (release_sender, end) = oneshot::channel();
         tokio::spawn(task.run(leases.iter().map(|lease| lease.token).collect(), end));
         Ok(LockGuard {
             client: self.clone(),
             _held: HeldGuard::new(&leases),
             leases,
             state,
-            keeper: Some(keeper),
+            release_sender: Some(release_sender),
         })
     }
 }
@@ -110,13 +112,13 @@ impl LockGuard {
 
     /// Whether the lock is held and not about to be lost.
     pub fn is_held(&self) -> bool {
-        let is_revoked = self.client.revoked.as_ref().is_some_and(|revoked| {
-            self.leases.iter().any(|lease| revoked.borrow().contains_key(&lease.token))
+        let is_revoked = self.client.revocations.as_ref().is_some_and(|revocations| {
+            self.leases.iter().any(|lease| revocations.borrow().contains_key(&lease.token))
         });
         let state = self.state.borrow();
         !is_revoked
             && state.loss.is_none()
-            && state.over_at.is_none_or(|over_at| since_boot() < over_at)
+            && state.assume_lost_at.is_none_or(|assume_lost_at| since_boot() < assume_lost_at)
     }
 
     /// Reports other clients that wait for these locks, so that the application can yield. The
@@ -146,7 +148,10 @@ impl LockGuard {
     pub async fn release(mut self) -> Result<(), ClientError> {
         let (reply, released) = oneshot::channel();
         let end = (reply, self.client.begin_cleanup());
-        let is_asked = self.keeper.take().is_some_and(|keeper| keeper.send(end).is_ok());
+        let is_asked = self
+            .release_sender
+            .take()
+            .is_some_and(|release_sender| release_sender.send(end).is_ok());
         if is_asked && let Ok(released) = released.await {
             return released;
         }
@@ -158,10 +163,10 @@ impl LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        if let Some(keeper) = self.keeper.take() {
+        if let Some(release_sender) = self.release_sender.take() {
             let (reply, _) = oneshot::channel();
             // This fails if the runtime of the keep-alive task has shut down.
-            let _ = keeper.send((reply, self.client.begin_cleanup()));
+            let _ = release_sender.send((reply, self.client.begin_cleanup()));
         }
     }
 }
@@ -194,19 +199,19 @@ impl Future for UntilLost {
         let wait = slot.get_or_insert_with(|| {
             Box::pin(async move {
                 loop {
-                    let GuardState { over_at, loss, .. } = state.borrow_and_update().clone();
+                    let GuardState { assume_lost_at, loss, .. } = state.borrow_and_update().clone();
                     if let Some(loss) = loss {
                         return loss;
                     }
-                    let why = tokio::select! {
+                    let reason = tokio::select! {
                         biased;
                         changed = state.changed() => match changed {
                             Ok(()) => continue,
                             Err(_) => "the runtime that renews the lock has shut down",
                         },
-                        () = loss_timer::reached(over_at) => "the process was paused, or the runtime that renews the lock is busy; use `spawn_blocking` for blocking work",
+                        () = loss_timer::reached(assume_lost_at) => "the process was paused, or the runtime that renews the lock is busy; use `spawn_blocking` for blocking work",
                     };
-                    return Loss::NotRenewed(why.to_owned());
+                    return Loss::NotRenewed(reason.to_owned());
                 }
             })
         });

@@ -60,7 +60,9 @@ impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ended(problem) => f.write_str(&escape_line(&problem.detail)),
-            Self::NotRenewed(why) => write!(f, "the lease could not be renewed in time: {why}"),
+            Self::NotRenewed(reason) => {
+                write!(f, "the lease could not be renewed in time: {reason}")
+            }
             Self::MaxHoldOver => f.write_str("the maximum hold time (max_hold) is about to elapse"),
             Self::Released => f.write_str("the lock was released"),
         }
@@ -70,7 +72,7 @@ impl fmt::Display for Loss {
 impl std::error::Error for Loss {}
 
 /// The channel for the result of the release, and a guard that marks the release as in progress.
-pub(crate) type Reply = (oneshot::Sender<Result<(), ClientError>>, CleanupGuard);
+pub(crate) type ReleaseRequest = (oneshot::Sender<Result<(), ClientError>>, CleanupGuard);
 
 /// Maximum head start of the keep-alive task over the fallback timer. The task's report is
 /// preferred because it has the precise reason.
@@ -83,7 +85,7 @@ pub(crate) struct GuardState {
     pub(crate) trust: Trust,
     /// Time at which the locks are treated as lost even without a report from the task, whose
     /// runtime may be busy.
-    pub(crate) over_at: Option<Duration>,
+    pub(crate) assume_lost_at: Option<Duration>,
     pub(crate) loss: Option<Loss>,
     /// A competing request for one of the locks.
     pub(crate) wanted: Option<Wanted>,
@@ -94,10 +96,15 @@ pub(crate) type AfterRenewal = (Trust, Option<Wanted>);
 
 impl GuardState {
     fn new(trust: Trust, wanted: Option<Wanted>, plan: RenewalPlan) -> Self {
-        let over_at = |(lost_at, until): (Duration, Duration)| {
+        let assume_lost_at = |(lost_at, until): (Duration, Duration)| {
             lost_at + (until.saturating_sub(lost_at) / 8).min(REPORT_MAX)
         };
-        Self { trust, over_at: plan.lost_at.zip(trust.until()).map(over_at), loss: None, wanted }
+        Self {
+            trust,
+            assume_lost_at: plan.lost_at.zip(trust.until()).map(assume_lost_at),
+            loss: None,
+            wanted,
+        }
     }
 }
 
@@ -184,7 +191,7 @@ impl KeepAlive {
 
     /// Renews until the guard is released or dropped, and then releases the locks. `tokens` are
     /// their fencing tokens.
-    pub(crate) async fn run(self, tokens: Vec<u64>, mut end: oneshot::Receiver<Reply>) {
+    pub(crate) async fn run(self, tokens: Vec<u64>, mut end: oneshot::Receiver<ReleaseRequest>) {
         let until_lost = async {
             tokio::select! {
                 biased;
@@ -216,13 +223,14 @@ impl KeepAlive {
 
     /// Completes when a test cluster reports the force release of one of these grants.
     async fn until_revoked(&self, tokens: &[u64]) -> Loss {
-        if let Some(mut revoked) = self.client.revoked.clone() {
+        if let Some(mut revocations) = self.client.revocations.clone() {
             loop {
-                let found = tokens.iter().find_map(|token| revoked.borrow().get(token).cloned());
+                let found =
+                    tokens.iter().find_map(|token| revocations.borrow().get(token).cloned());
                 if let Some(problem) = found {
                     return Loss::Ended(Box::new(problem));
                 }
-                if revoked.changed().await.is_err() {
+                if revocations.changed().await.is_err() {
                     break;
                 }
             }
@@ -237,7 +245,12 @@ impl KeepAlive {
         // Set when renewals succeed but no longer extend the deadline.
         let mut is_last = false;
         loop {
-            sleep_until(align_renewal(since_boot(), plan.begin_at, self.client.nodes.phase)).await;
+            sleep_until(align_renewal(
+                since_boot(),
+                plan.begin_at,
+                self.client.nodes.renewal_phase,
+            ))
+            .await;
             let began = since_boot();
             let (renewed, wanted) = match self.renewed(plan, is_last).await {
                 Ok(renewed) => renewed,
@@ -262,27 +275,27 @@ impl KeepAlive {
         let hedge_delay = plan.hedge_delay();
         let mut tries = JoinSet::new();
         let mut next = Instant::now();
-        let mut why = "no node responded".to_owned();
+        let mut reason = "no node responded".to_owned();
         let credentials = &self.client.nodes.credentials;
         loop {
             tokio::select! {
                 biased;
                 () = sleep_until(plan.lost_at.unwrap_or(Duration::MAX)) => {
-                    return Err(if is_last { Loss::MaxHoldOver } else { Loss::NotRenewed(why) });
+                    return Err(if is_last { Loss::MaxHoldOver } else { Loss::NotRenewed(reason) });
                 }
                 Some(result) = tries.join_next() => match result {
                     Ok(Ok(renewed)) => return Ok(renewed),
                     Ok(Err(ClientError::Refused(problem))) if is_end(&problem.kind) => {
                         return Err(Loss::Ended(problem));
                     }
-                    Ok(Err(error)) if error.is_uncertified() && !credentials.can_change() => {
+                    Ok(Err(error)) if error.is_certificate_rejected() && !credentials.can_change() => {
                         return Err(Loss::NotRenewed(error.to_string()));
                     }
                     Ok(Err(error)) => {
-                        why = error.to_string();
+                        reason = error.to_string();
                         next = next.min(Instant::now() + (hedge_delay / 4).max(PAUSE_MIN));
                     }
-                    Err(error) => why = error.to_string(),
+                    Err(error) => reason = error.to_string(),
                 },
                 () = sleep_until_instant(next), if tries.len() < ATTEMPTS_MAX => {
                     tries.spawn(renew_all(self.client.clone(), Arc::clone(&self.lease_ids)));
@@ -321,7 +334,7 @@ pub(crate) async fn renew_all(
     while let Some(result) = renewals.join_next().await {
         let (renewed, trust) =
             result.map_err(|error| ClientError::Unknown(error.to_string()))??;
-        all = Some(all.map_or(trust, |all| all.or_sooner(trust)));
+        all = Some(all.map_or(trust, |all| all.earlier_of(trust)));
         // Responses arrive in any order, so choose by rank to keep the result stable.
         let rank = |it: &Wanted| (it.waiting_build, it.wanted_by.owner.clone());
         wanted = wanted.into_iter().chain(renewed.wanted).max_by_key(rank);

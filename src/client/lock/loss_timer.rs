@@ -1,7 +1,7 @@
-//! Timers that fire even when the application's runtimes are busy.
+//! The timer that reports the loss of a lock even when the application's runtimes are busy.
 //!
 //! The runtime that renews a lock may be blocked while the application awaits the loss of that lock
-//! in another runtime, or in an executor without timers. These timers therefore run on a dedicated
+//! in another runtime, or in an executor without timers. This timer therefore runs on a dedicated
 //! runtime, which executes no application task.
 
 use std::sync::LazyLock;

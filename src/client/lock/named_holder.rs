@@ -18,9 +18,9 @@ use crate::error::{AcquireError, ClientError};
 use crate::lease_deadline::Trust;
 use crate::lock::default_owner;
 use crate::net::url::{PATH, QUERY, parameter};
-use crate::request::api_request::{HttpCall, RetryPolicy};
+use crate::request::api_request::{ApiRequest, RetryPolicy};
 use crate::request::id::request_id;
-use crate::request::json::{encode, read};
+use crate::request::json::{decode, encode};
 use crate::wire::{
     self, AcquireManyRequest, ClaimRequest, History, HolderReleased, Lease, Leases, NamedHolder,
     ReleaseHolderRequest, RenewHolderRequest, Terms, TtlMs, WithTerms,
@@ -102,7 +102,7 @@ impl HolderClient {
             wait_ms: Some(ms(wait)),
             ..AcquireManyRequest::default()
         };
-        default_owner::sign(&mut request, true, &self.client.options.identity);
+        default_owner::set_owner(&mut request, true, &self.client.options.identity);
         let request = WithTerms { request, terms: Terms::default() };
         let (mut granted, _) = self.acquire_locks(request, |_| {}).await?;
         granted
@@ -132,7 +132,7 @@ impl HolderClient {
             // JWTs need feature level 7, and an expired one could not start a new request.
             let resends = left_ms > WAIT_MS_MAX && !self.client.nodes.credentials.get().has_jwt();
             let patience = if resends { RESEND_AFTER } else { Duration::MAX };
-            let acquiring = self.client.acquire_all(&named, IdSource::Program, &mut on_queued);
+            let acquiring = self.client.acquire_all(&named, IdSource::Application, &mut on_queued);
             match timeout(patience, acquiring).await {
                 Ok(Err(failed))
                     if may_requeue && since_boot() < until && has_lost_its_place(&failed) => {}
@@ -154,12 +154,13 @@ impl HolderClient {
         let mut named = self.named(request);
         named.request.wait_ms = None;
         named.terms.background = Some(true);
-        let call = HttpCall::new(Method::POST, "/v1/locks", encode(&named)?, RetryPolicy::Hedged);
-        let (status, body) = self.client.execute(&call).await?;
+        let request =
+            ApiRequest::new(Method::POST, "/v1/locks", encode(&named)?, RetryPolicy::Hedged);
+        let (status, body) = self.client.execute(&request).await?;
         let reply = if status == StatusCode::ACCEPTED {
-            read(status, &body).map(Enqueued::Waiting)
+            decode(status, &body).map(Enqueued::Waiting)
         } else {
-            read(status, &body).map(Enqueued::Granted)
+            decode(status, &body).map(Enqueued::Granted)
         };
         reply.map_err(|error| AcquireError::new(error, &body))
     }

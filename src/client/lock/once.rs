@@ -47,7 +47,7 @@ impl Client {
             ttl_ms: TtlMs::Ms(ms(TTL)),
             ..AcquireManyRequest::default()
         };
-        default_owner::sign(&mut request, false, &self.options.identity);
+        default_owner::set_owner(&mut request, false, &self.options.identity);
         let terms = Terms { once: Some(tick_of_now(every)), ..Terms::default() };
         let by_tick = WithTerms { request: request.clone(), terms };
         let mut result = self.without_upgrade_wait().acquire_locks(by_tick, |_| {}).await;

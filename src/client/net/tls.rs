@@ -28,7 +28,7 @@ pub struct Certified<'a> {
 }
 
 fn bad(what: &str) -> impl FnOnce(&dyn Display) -> BadIdentity {
-    move |why| BadIdentity(format!("invalid {what}: {why}"))
+    move |reason| BadIdentity(format!("invalid {what}: {reason}"))
 }
 
 /// Normalizes PEM by removing what editors and other tools add.
@@ -141,7 +141,7 @@ pub(crate) async fn tls_handshake(
 
 /// Returns advice if a request failed because the node rejected the client certificate. With TLS
 /// 1.3 the client receives that alert when it reads the first response, not during the handshake.
-pub(crate) fn refused_certificate(error: &hyper::Error) -> Option<&'static str> {
+pub(crate) fn rejected_certificate_advice(error: &hyper::Error) -> Option<&'static str> {
     let error = error.source()?.downcast_ref::<io::Error>()?;
     let Some(rustls::Error::AlertReceived(alert)) = error.get_ref()?.downcast_ref() else {
         return None;

@@ -8,7 +8,7 @@ use hyper::Method;
 use hyper::http::request::Builder;
 
 use crate::transport::budget::Lane;
-use crate::transport::connection::request;
+use crate::transport::connection::request_head;
 use crate::transport::hedge::HEDGE_DELAY;
 
 /// Specifies whether and how a request may be sent more than once.
@@ -25,40 +25,45 @@ pub(crate) enum RetryPolicy {
 
 /// One HTTP API request of the client, with the policy that determines whether and when it may be
 /// retried or hedged at another node.
-pub(crate) struct HttpCall<'a> {
+pub(crate) struct ApiRequest<'a> {
     pub(crate) method: Method,
     pub(crate) path: &'a str,
     pub(crate) body: Bytes,
-    pub(crate) repeat: RetryPolicy,
+    pub(crate) retry_policy: RetryPolicy,
     pub(crate) lane: Lane,
     pub(crate) hedge_delay: Duration,
     /// Whether the request may use the multiplexed connection. False for long waits, and after an
     /// attempt has failed on that connection.
-    pub(crate) may_share: AtomicBool,
+    pub(crate) may_multiplex: AtomicBool,
     /// Whether the request waits for its lock on the multiplexed connection, for as long as the
     /// node allows.
     pub(crate) waits_briefly: bool,
 }
 
-impl<'a> HttpCall<'a> {
-    pub(crate) fn new(method: Method, path: &'a str, body: Bytes, repeat: RetryPolicy) -> Self {
+impl<'a> ApiRequest<'a> {
+    pub(crate) fn new(
+        method: Method,
+        path: &'a str,
+        body: Bytes,
+        retry_policy: RetryPolicy,
+    ) -> Self {
         Self {
             lane: Lane::of(&method, path),
             method,
             path,
             body,
-            repeat,
+            retry_policy,
             hedge_delay: HEDGE_DELAY,
-            may_share: true.into(),
+            may_multiplex: true.into(),
             waits_briefly: false,
         }
     }
 
     pub(super) fn head(&self) -> Builder {
-        request(&self.method, self.path)
+        request_head(&self.method, self.path)
     }
 
-    pub(super) fn changes(&self) -> bool {
+    pub(super) fn is_write(&self) -> bool {
         self.method != Method::GET
     }
 }

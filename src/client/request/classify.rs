@@ -23,7 +23,7 @@ impl Client {
         }
         if *status == StatusCode::SERVICE_UNAVAILABLE && is_fetching_keys(body) {
             let credentials = &self.nodes.credentials;
-            credentials.fall_back(credentials.number());
+            credentials.fall_back(credentials.generation());
         }
         let is_final = !self.waits_for_upgrade
             && *status == StatusCode::SERVICE_UNAVAILABLE
@@ -47,7 +47,7 @@ pub(crate) fn classify(reply: RawResponse) -> Result<RawResponse, AttemptError> 
         Ok(problem) if problem.outcome == Fate::Unknown => {
             Err(AttemptError::Ambiguous(problem.detail))
         }
-        Ok(Problem { kind, detail, .. }) => Err(AttemptError::NotDone(match kind.as_str() {
+        Ok(Problem { kind, detail, .. }) => Err(AttemptError::NotApplied(match kind.as_str() {
             "overloaded" => format!("{OVERLOADED}{detail}"),
             "not-upgraded" => format!("{NOT_UPGRADED}{detail}"),
             _ => detail,
@@ -63,7 +63,7 @@ pub(crate) fn classify(reply: RawResponse) -> Result<RawResponse, AttemptError> 
 pub(crate) fn is_unauthenticated(reply: &Result<RawResponse, ClientError>) -> bool {
     match reply {
         Ok((status, _)) => *status == StatusCode::UNAUTHORIZED,
-        Err(error) => error.is_uncertified(),
+        Err(error) => error.is_certificate_rejected(),
     }
 }
 
@@ -80,9 +80,13 @@ fn retry_if_expired(id_token: &RefreshedIdToken, body: &[u8]) -> Option<AttemptE
     }
     id_token.refresh_early();
     let cause = id_token.error().map(|error| format!("; {error}")).unwrap_or_default();
-    let why = format!("{ID_TOKEN_EXPIRED}{detail}{cause}");
+    let reason = format!("{ID_TOKEN_EXPIRED}{detail}{cause}");
     let is_ambiguous = outcome == Fate::Unknown;
-    Some(if is_ambiguous { AttemptError::Ambiguous(why) } else { AttemptError::NotDone(why) })
+    Some(if is_ambiguous {
+        AttemptError::Ambiguous(reason)
+    } else {
+        AttemptError::NotApplied(reason)
+    })
 }
 
 /// Whether the body of a 503 response says that the cluster is fetching the key of the JWT.
@@ -90,8 +94,8 @@ fn is_fetching_keys(body: &[u8]) -> bool {
     has_auth_error(body, ProblemExtensions::JWT_KEY_PENDING, "being fetched")
 }
 
-/// Whether an error response has this `auth_error`. An older node omits the field, and has the phrase
-/// in `detail` instead.
+/// Whether an error response has this `auth_error`. An older node omits the field, and has the
+/// phrase in `detail` instead.
 fn has_auth_error(body: &[u8], auth_error: &str, phrase: &str) -> bool {
     match serde_json::from_slice(body) {
         Ok(ProblemExtensions { auth_error: Some(reported), .. }) => reported == auth_error,

@@ -12,7 +12,10 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, ClientError> {
     encoded.map(Bytes::from).map_err(|error| ClientError::Protocol(error.to_string()))
 }
 
-pub(crate) fn read<T: DeserializeOwned>(status: StatusCode, body: &[u8]) -> Result<T, ClientError> {
+pub(crate) fn decode<T: DeserializeOwned>(
+    status: StatusCode,
+    body: &[u8],
+) -> Result<T, ClientError> {
     if status.is_success() {
         return serde_json::from_slice(body).map_err(|e| ClientError::Protocol(e.to_string()));
     }

@@ -14,7 +14,7 @@ impl Client {
     /// Looks up the leader in a background task, if a lookup is due.
     pub(crate) fn follow_leader(&self) {
         let now = ms(since_boot());
-        let last = &self.nodes.looked_at_ms;
+        let last = &self.nodes.leader_lookup_at_ms;
         let before = last.load(Relaxed);
         let is_due = now.saturating_sub(before) >= ms(POLL_INTERVAL);
         // Only the task that wins the exchange performs the lookup.
@@ -29,7 +29,7 @@ impl Client {
             // A client without permission to read the cluster status keeps its current node.
             let Ok(cluster) = client.cluster().await else { return };
             let leader = cluster.members.iter().find(|it| Some(it.id) == cluster.leader_id);
-            client.nodes.prefer(leader.map(|it| it.api_address.as_str()));
+            client.nodes.prefer_leader(leader.map(|it| it.api_address.as_str()));
         });
     }
 }

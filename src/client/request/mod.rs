@@ -6,8 +6,8 @@
 //! liveness probe, so that a dead node does not make their outcome ambiguous.
 //!
 //! `classify` separates final responses from failures that another node may not have. Once an
-//! attempt of a write is ambiguous, running out of attempts yields `ClientError::Unknown` instead of
-//! `ClientError::Unreachable`, which promises that nothing was applied.
+//! attempt of a write is ambiguous, running out of attempts yields `ClientError::Unknown` instead
+//! of `ClientError::Unreachable`, which promises that nothing was applied.
 
 pub(crate) mod api_request;
 pub(crate) mod classify;

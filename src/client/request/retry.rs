@@ -12,17 +12,18 @@ use tokio::time::{Instant, timeout_at};
 use crate::client::Client;
 use crate::clock::ms;
 use crate::error::{ClientError, response_error};
-use crate::request::api_request::{HttpCall, RetryPolicy};
+use crate::request::api_request::{ApiRequest, RetryPolicy};
 use crate::request::classify::{classify, is_unauthenticated};
-use crate::request::json::read;
+use crate::request::json::decode;
 use crate::transport::budget::Lane;
 use crate::transport::connection::{
-    AttemptError, HttpConnection, Purpose, RawResponse, SendState, read_response,
+    AttemptError, ConnectionPurpose, HttpConnection, RawResponse, SendState, read_response,
 };
 use crate::transport::hedge::{
-    AttemptContext, AttemptLog, Backoff, HEDGE_DELAY, HedgeConfig, after, hedge, silent_since,
+    AttemptContext, AttemptLog, Backoff, HEDGE_DELAY, HedgeConfig, deadline_after, hedge,
+    no_response_message,
 };
-use crate::transport::multiplex::takes;
+use crate::transport::multiplex::can_multiplex;
 use crate::transport::nodes::Nodes;
 
 /// Minimum hedging delay for renewals. With less, most renewals would be sent twice.
@@ -48,7 +49,7 @@ struct StallGuard<'a> {
 
 impl<'a> StallGuard<'a> {
     fn new(nodes: &'a Nodes, node: usize, hedge_delay: Duration) -> Self {
-        Self { nodes, node, stalled_at: Some(after(hedge_delay)) }
+        Self { nodes, node, stalled_at: Some(deadline_after(hedge_delay)) }
     }
 
     async fn watch<T>(
@@ -79,10 +80,11 @@ impl Client {
         method: Method,
         path: &str,
         body: Bytes,
-        repeat: RetryPolicy,
+        retry_policy: RetryPolicy,
     ) -> Result<T, ClientError> {
-        let (status, body) = self.execute(&HttpCall::new(method, path, body, repeat)).await?;
-        read(status, &body)
+        let (status, body) =
+            self.execute(&ApiRequest::new(method, path, body, retry_policy)).await?;
+        decode(status, &body)
     }
 
     /// Sends a renewal, with a hedging delay short enough to reach another node well before the
@@ -92,9 +94,9 @@ impl Client {
         path: &str,
     ) -> Result<T, ClientError> {
         let hedge_delay = Duration::from_millis(self.renewal_hedge_ms.load(Relaxed));
-        let call = HttpCall::new(Method::POST, path, Bytes::new(), RetryPolicy::Hedged);
-        let (status, body) = self.execute(&HttpCall { hedge_delay, ..call }).await?;
-        read(status, &body)
+        let request = ApiRequest::new(Method::POST, path, Bytes::new(), RetryPolicy::Hedged);
+        let (status, body) = self.execute(&ApiRequest { hedge_delay, ..request }).await?;
+        decode(status, &body)
     }
 
     /// Lowers the hedging delay of renewals to suit the shortest TTL that this client has seen.
@@ -110,98 +112,104 @@ impl Client {
     /// Caps the hedging delay so that multiple nodes are tried before the deadline.
     pub(crate) fn hedge_config(
         &self,
-        until: Instant,
+        deadline: Instant,
         hedge_delay: Duration,
         idle_timeout: Duration,
-        changes: bool,
+        is_write: bool,
     ) -> HedgeConfig {
         let hedge_delay = hedge_delay.min(self.options.deadline / 4);
-        HedgeConfig { until, hedge_delay, idle_timeout, changes }
+        HedgeConfig { deadline, hedge_delay, idle_timeout, is_write }
     }
 
-    pub(crate) async fn execute(&self, call: &HttpCall<'_>) -> Result<RawResponse, ClientError> {
-        self.retry_unauthenticated(|| self.execute_once(call), is_unauthenticated).await
+    pub(crate) async fn execute(
+        &self,
+        request: &ApiRequest<'_>,
+    ) -> Result<RawResponse, ClientError> {
+        self.retry_unauthenticated(|| self.execute_once(request), is_unauthenticated).await
     }
 
     /// Runs a request, and runs it again with another identity if the nodes reject the current one.
     pub(crate) async fn retry_unauthenticated<F: Future>(
         &self,
-        request: impl Fn() -> F,
+        send: impl Fn() -> F,
         is_rejected: impl Fn(&F::Output) -> bool,
     ) -> F::Output {
         self.nodes.refresh_identity_if_due();
         let mut retries = 0..IDENTITY_RETRIES_MAX;
         loop {
-            let identity = self.nodes.credentials.number();
-            let result = request().await;
+            let generation = self.nodes.credentials.generation();
+            let result = send().await;
             if !is_rejected(&result)
                 || retries.next().is_none()
-                || !self.nodes.replace_rejected_identity(identity).await
+                || !self.nodes.replace_rejected_identity(generation).await
             {
                 return result;
             }
         }
     }
 
-    async fn execute_once(&self, call: &HttpCall<'_>) -> Result<RawResponse, ClientError> {
-        if call.repeat != RetryPolicy::Hedged {
-            return Box::pin(self.send_sequentially(call)).await;
+    async fn execute_once(&self, request: &ApiRequest<'_>) -> Result<RawResponse, ClientError> {
+        if request.retry_policy != RetryPolicy::Hedged {
+            return Box::pin(self.send_sequentially(request)).await;
         }
-        self.send_hedged(call).await.map(|(reply, _)| reply)
+        self.send_hedged(request).await.map(|(reply, _)| reply)
     }
 
     /// Sends a hedged request. Also returns whether another copy of it may still take effect.
     pub(crate) async fn send_hedged(
         &self,
-        call: &HttpCall<'_>,
+        request: &ApiRequest<'_>,
     ) -> Result<(RawResponse, bool), ClientError> {
-        let until = after(self.options.deadline);
-        let _admission_guard = self.nodes.requests.admit(call.lane, until).await?;
-        let hedge_config = self.hedge_config(until, call.hedge_delay, IDLE_TIMEOUT, call.changes());
-        let mut report = AttemptLog::default();
-        let attempt = |turn| self.attempt_request(call, turn);
-        let (_, reply) = hedge(&self.nodes, hedge_config, &mut report, attempt).await?;
-        Ok((reply, report.ambiguous))
+        let deadline = deadline_after(self.options.deadline);
+        let _admission_guard = self.nodes.request_budget.admit(request.lane, deadline).await?;
+        let hedge_config =
+            self.hedge_config(deadline, request.hedge_delay, IDLE_TIMEOUT, request.is_write());
+        let mut attempt_log = AttemptLog::default();
+        let attempt = |context| self.attempt_request(request, context);
+        let (_, reply) = hedge(&self.nodes, hedge_config, &mut attempt_log, attempt).await?;
+        Ok((reply, attempt_log.is_ambiguous))
     }
 
     pub(crate) async fn attempt_request(
         &self,
-        call: &HttpCall<'_>,
-        turn: AttemptContext,
+        request: &ApiRequest<'_>,
+        context: AttemptContext,
     ) -> Result<RawResponse, AttemptError> {
         // A hedged attempt avoids the multiplexed connection, which may be dead as well.
-        if !turn.is_hedged
-            && call.may_share.load(Relaxed)
-            && let Some(reply) = self.send_multiplexed(call, turn.node, &turn.sent).await
+        if !context.is_hedged
+            && request.may_multiplex.load(Relaxed)
+            && let Some(reply) =
+                self.send_multiplexed(request, context.node, &context.send_state).await
         {
             let reply = reply.and_then(|it| self.classify(it));
-            call.may_share.store(reply.is_ok(), Relaxed);
+            request.may_multiplex.store(reply.is_ok(), Relaxed);
             return reply;
         }
-        self.within_budget(call, &turn, self.exchange(call, &turn)).await
+        self.within_budget(request, &context, self.exchange(request, &context)).await
     }
 
     /// Runs an attempt once the request's lane has a connection to spare.
     pub(crate) async fn within_budget<T>(
         &self,
-        call: &HttpCall<'_>,
-        turn: &AttemptContext,
+        request: &ApiRequest<'_>,
+        context: &AttemptContext,
         attempt: impl Future<Output = Result<T, AttemptError>>,
     ) -> Result<T, AttemptError> {
         // Short hedging delays must not cut off a TLS handshake or a slow commit.
-        let hedge_delay = turn.is_hedged.then_some(HEDGE_DELAY);
-        self.nodes.budget(turn.node).run(call.lane, hedge_delay, Box::pin(attempt)).await
+        let hedge_delay = context.is_hedged.then_some(HEDGE_DELAY);
+        self.nodes.budget(context.node).run(request.lane, hedge_delay, Box::pin(attempt)).await
     }
 
     /// Sends a request on a dedicated connection, and reads the whole response.
     pub(crate) async fn exchange(
         &self,
-        call: &HttpCall<'_>,
-        turn: &AttemptContext,
+        request: &ApiRequest<'_>,
+        context: &AttemptContext,
     ) -> Result<RawResponse, AttemptError> {
-        let (connection, response) = self.begin(call, Purpose::Responses, turn).await?;
+        let (connection, response) =
+            self.send_and_read_head(request, ConnectionPurpose::Responses, context).await?;
         let reply = read_response(response).await?;
-        self.nodes.keep(turn.node, connection);
+        self.nodes.return_to_pool(context.node, connection);
         self.classify(reply)
     }
 
@@ -209,40 +217,50 @@ impl Client {
     /// connection, or if the request is not eligible for it.
     pub(crate) async fn send_multiplexed(
         &self,
-        call: &HttpCall<'_>,
+        request: &ApiRequest<'_>,
         node: usize,
-        sent: &SendState,
+        send_state: &SendState,
     ) -> Option<Result<RawResponse, AttemptError>> {
-        if !takes(&call.method, call.path, &call.body) {
+        if !can_multiplex(&request.method, request.path, &request.body) {
             return None;
         }
-        let shared = self.nodes.shared(node)?;
-        let answered =
-            shared.send(&call.method, call.path, &call.body, call.waits_briefly, sent)?;
+        let connection = self.nodes.multiplexed_connection(node)?;
+        let answered = connection.send(
+            &request.method,
+            request.path,
+            &request.body,
+            request.waits_briefly,
+            send_state,
+        )?;
         self.follow_leader();
-        Some(StallGuard::new(&self.nodes, node, call.hedge_delay).watch(answered).await)
+        Some(StallGuard::new(&self.nodes, node, request.hedge_delay).watch(answered).await)
     }
 
     /// Sends an idempotent request, over a pooled connection if there is one, and reads the
     /// response head.
-    pub(crate) async fn begin(
+    pub(crate) async fn send_and_read_head(
         &self,
-        call: &HttpCall<'_>,
-        purpose: Purpose,
-        turn: &AttemptContext,
+        request: &ApiRequest<'_>,
+        purpose: ConnectionPurpose,
+        context: &AttemptContext,
     ) -> Result<(HttpConnection, Response<Incoming>), AttemptError> {
-        let idle = if turn.is_hedged { None } else { self.nodes.take(turn.node, purpose) };
+        let idle =
+            if context.is_hedged { None } else { self.nodes.take_from_pool(context.node, purpose) };
         if let Some(mut idle) = idle {
-            let stall_guard = StallGuard::new(&self.nodes, turn.node, call.hedge_delay);
-            match stall_guard.watch(idle.send(call.head(), &call.body, &turn.sent)).await {
+            let stall_guard = StallGuard::new(&self.nodes, context.node, request.hedge_delay);
+            match stall_guard
+                .watch(idle.send(request.head(), &request.body, &context.send_state))
+                .await
+            {
                 Ok(response) => return Ok((idle, response)),
                 // Nodes close idle connections, so this does not indicate a node failure.
-                Err(_closed) => turn.sent.lose(),
+                Err(_closed) => context.send_state.record_lost(),
             }
         }
-        turn.sent.note_new_connection();
-        let mut connection = self.nodes.open(turn.node, turn.nth, purpose).await?;
-        let response = connection.send(call.head(), &call.body, &turn.sent).await?;
+        context.send_state.record_new_connection();
+        let mut connection =
+            self.nodes.open(context.node, context.attempts_in_flight, purpose).await?;
+        let response = connection.send(request.head(), &request.body, &context.send_state).await?;
         Ok((connection, response))
     }
 
@@ -250,65 +268,70 @@ impl Client {
     pub(crate) async fn live_connection(
         &self,
         lane: Lane,
-        until: Instant,
-        report: &mut AttemptLog,
+        deadline: Instant,
+        attempt_log: &mut AttemptLog,
     ) -> Result<(usize, HttpConnection), ClientError> {
-        let hedge_config = self.hedge_config(until, HEDGE_DELAY, IDLE_TIMEOUT, false);
-        let probe = HttpCall::new(Method::GET, "/livez", Bytes::new(), RetryPolicy::Hedged);
-        let call = HttpCall { lane, ..probe };
-        let attempt = |turn| self.probe(&call, turn);
-        hedge(&self.nodes, hedge_config, report, attempt).await
+        let hedge_config = self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, false);
+        let probe = ApiRequest::new(Method::GET, "/livez", Bytes::new(), RetryPolicy::Hedged);
+        let request = ApiRequest { lane, ..probe };
+        let attempt = |context| self.probe(&request, context);
+        hedge(&self.nodes, hedge_config, attempt_log, attempt).await
     }
 
     async fn probe(
         &self,
-        call: &HttpCall<'_>,
-        turn: AttemptContext,
+        request: &ApiRequest<'_>,
+        context: AttemptContext,
     ) -> Result<HttpConnection, AttemptError> {
-        let begun = self.begin(call, Purpose::Responses, &turn);
-        let (connection, response) = self.within_budget(call, &turn, begun).await?;
+        let begun = self.send_and_read_head(request, ConnectionPurpose::Responses, &context);
+        let (connection, response) = self.within_budget(request, &context, begun).await?;
         classify(read_response(response).await?)?;
         Ok(connection)
     }
 
-    async fn send_sequentially(&self, call: &HttpCall<'_>) -> Result<RawResponse, ClientError> {
-        let until = after(self.options.deadline);
-        let _admission_guard = self.nodes.requests.admit(call.lane, until).await?;
-        let mut report = AttemptLog::default();
+    async fn send_sequentially(
+        &self,
+        request: &ApiRequest<'_>,
+    ) -> Result<RawResponse, ClientError> {
+        let deadline = deadline_after(self.options.deadline);
+        let _admission_guard = self.nodes.request_budget.admit(request.lane, deadline).await?;
+        let mut attempt_log = AttemptLog::default();
         let mut backoff = Backoff::new();
-        let hedge_config = self.hedge_config(until, HEDGE_DELAY, IDLE_TIMEOUT, call.changes());
-        while !hedge_config.is_too_late(&report, Instant::now()) {
+        let hedge_config =
+            self.hedge_config(deadline, HEDGE_DELAY, IDLE_TIMEOUT, request.is_write());
+        while !hedge_config.is_too_late(&attempt_log, Instant::now()) {
             let (node, mut connection) =
-                self.live_connection(call.lane, until, &mut report).await?;
+                self.live_connection(request.lane, deadline, &mut attempt_log).await?;
             let began = Instant::now();
-            let sent = SendState::default();
+            let send_state = SendState::default();
             let asked = async {
-                read_response(connection.send(call.head(), &call.body, &sent).await?).await
+                read_response(connection.send(request.head(), &request.body, &send_state).await?)
+                    .await
             };
-            let reply = match timeout_at(until, asked).await {
+            let reply = match timeout_at(deadline, asked).await {
                 Ok(reply) => reply.and_then(|it| self.classify(it)),
-                Err(_) => Err(AttemptError::Ambiguous(silent_since(began))),
+                Err(_) => Err(AttemptError::Ambiguous(no_response_message(began))),
             };
             match reply {
                 Ok(reply) => {
-                    self.nodes.keep(node, connection);
+                    self.nodes.return_to_pool(node, connection);
                     return Ok(reply);
                 }
-                Err(AttemptError::Busy((status, body))) if !report.ambiguous => {
+                Err(AttemptError::Busy((status, body))) if !attempt_log.is_ambiguous => {
                     return Err(response_error(status, &body));
                 }
                 Err(lost) => {
                     let is_ambiguous = matches!(lost, AttemptError::Ambiguous(_));
-                    report.add(node, lost.to_string());
-                    report.ambiguous |= is_ambiguous && call.changes();
-                    if is_ambiguous && call.repeat == RetryPolicy::Never {
-                        return Err(report.error(&self.nodes));
+                    attempt_log.add(node, lost.to_string());
+                    attempt_log.is_ambiguous |= is_ambiguous && request.is_write();
+                    if is_ambiguous && request.retry_policy == RetryPolicy::Never {
+                        return Err(attempt_log.error(&self.nodes));
                     }
                 }
             }
-            self.nodes.put_last(node);
+            self.nodes.demote(node);
             backoff.after_failure(&self.nodes).await;
         }
-        Err(report.error(&self.nodes))
+        Err(attempt_log.error(&self.nodes))
     }
 }

@@ -34,7 +34,7 @@ const PAGE_LOCKS: u32 = 100;
 /// A cluster that belongs to one test. The controls panic if they fail, like assertions.
 pub struct TestCluster {
     options: Options,
-    revoked: watch::Sender<Revocations>,
+    revocations: watch::Sender<Revocations>,
     _process: Option<DevProcess>,
 }
 
@@ -51,7 +51,7 @@ impl TestCluster {
             tokio::spawn(node.clone().serve(node_end));
             client_end
         }));
-        Self { options, revoked: watch::Sender::default(), _process: None }
+        Self { options, revocations: watch::Sender::default(), _process: None }
     }
 
     /// Starts `oarlock dev --nodes 1` on free loopback ports, and blocks until it is ready. The
@@ -59,12 +59,12 @@ impl TestCluster {
     pub fn start() -> io::Result<Self> {
         let process = DevProcess::start()?;
         let options = Options { endpoints: vec![process.endpoint()], ..Options::default() };
-        Ok(Self { options, revoked: watch::Sender::default(), _process: Some(process) })
+        Ok(Self { options, revocations: watch::Sender::default(), _process: Some(process) })
     }
 
     /// Creates a client for the code under test.
     pub fn client(&self) -> Client {
-        Client { revoked: Some(self.revoked.subscribe()), ..Client::new(self.options()) }
+        Client { revocations: Some(self.revocations.subscribe()), ..Client::new(self.options()) }
     }
 
     /// The options for code that creates its own client. Such a client notices
@@ -99,7 +99,8 @@ impl TestCluster {
         assert!(!grants.is_empty(), "cannot lose `{name}`: the lock is not held");
         let problem = table::lease_gone(name, "forced", Some(reason));
         let tokens = grants.iter().filter_map(|grant| grant.token);
-        self.revoked.send_modify(|all| all.extend(tokens.map(|token| (token, problem.clone()))));
+        self.revocations
+            .send_modify(|all| all.extend(tokens.map(|token| (token, problem.clone()))));
     }
 
     /// Returns the holders of a lock.

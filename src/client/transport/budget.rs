@@ -72,10 +72,10 @@ impl RequestBudget {
     pub(crate) async fn admit(
         &self,
         lane: Lane,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<SemaphorePermit<'_>, ClientError> {
         let requests = if lane == Lane::Holding { &self.holding } else { &self.ordinary };
-        timeout_at(until, requests.acquire()).await.ok().and_then(Result::ok).ok_or_else(|| {
+        timeout_at(deadline, requests.acquire()).await.ok().and_then(Result::ok).ok_or_else(|| {
             ClientError::Unreachable(format!(
                 "the request was not sent, because {REQUESTS_MAX} earlier requests of this client \
                  were still in progress"

@@ -19,7 +19,7 @@ use crate::auth::credentials::AcceptanceReport;
 use crate::auth::identity::Identity;
 use crate::error::response_error;
 use crate::net::endpoint::Endpoint;
-use crate::net::tls::refused_certificate;
+use crate::net::tls::rejected_certificate_advice;
 
 /// Maximum size of a response body. A page of a listing is far smaller.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -33,7 +33,7 @@ pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 #[derive(Debug)]
 pub(crate) enum AttemptError {
     /// The request was not applied: it was never sent, or the node reported so.
-    NotDone(String),
+    NotApplied(String),
     /// The request was sent, at least in part, and may have been applied.
     Ambiguous(String),
     /// Sending to this endpoint would expose the access token. Never retried there.
@@ -47,10 +47,10 @@ pub(crate) enum AttemptError {
 impl std::fmt::Display for AttemptError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::NotDone(why)
-            | Self::Ambiguous(why)
-            | Self::Insecure(why)
-            | Self::CertRejected(why) => f.write_str(why),
+            Self::NotApplied(reason)
+            | Self::Ambiguous(reason)
+            | Self::Insecure(reason)
+            | Self::CertRejected(reason) => f.write_str(reason),
             Self::Busy((status, body)) => response_error(*status, body).fmt(f),
         }
     }
@@ -59,7 +59,7 @@ impl std::fmt::Display for AttemptError {
 /// The kind of traffic on a connection. The pool keeps the kinds apart, because a node serves plain
 /// requests faster on a connection that has carried nothing else.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum ConnectionPurpose {
     Responses,
     Events,
 }
@@ -68,53 +68,53 @@ pub(crate) enum Purpose {
 /// information when it cancels the attempt.
 #[derive(Debug, Default)]
 pub(crate) struct SendState {
-    any: AtomicBool,
-    lost: AtomicBool,
-    new_connection: AtomicBool,
+    was_sent: AtomicBool,
+    was_lost: AtomicBool,
+    has_new_connection: AtomicBool,
 }
 
 impl SendState {
     /// Whether the node may have received the request.
-    pub(crate) fn any(&self) -> bool {
-        self.any.load(Relaxed)
+    pub(crate) fn was_sent(&self) -> bool {
+        self.was_sent.load(Relaxed)
     }
 
     /// Records that the request is being sent.
-    pub(crate) fn note(&self) {
-        self.any.store(true, Relaxed);
+    pub(crate) fn record_sent(&self) {
+        self.was_sent.store(true, Relaxed);
     }
 
     /// Records that the attempt opens a connection instead of reusing one.
-    pub(crate) fn note_new_connection(&self) {
-        self.new_connection.store(true, Relaxed);
+    pub(crate) fn record_new_connection(&self) {
+        self.has_new_connection.store(true, Relaxed);
     }
 
     pub(crate) fn has_new_connection(&self) -> bool {
-        self.new_connection.load(Relaxed)
+        self.has_new_connection.load(Relaxed)
     }
 
     /// Records that the copy sent so far, if any, has an unknown outcome. The attempt continues
     /// with another copy.
-    pub(crate) fn lose(&self) {
-        self.lost.store(self.any(), Relaxed);
+    pub(crate) fn record_lost(&self) {
+        self.was_lost.store(self.was_sent(), Relaxed);
     }
 
     /// Whether an earlier copy may have been applied, regardless of the result of the latest one.
     pub(crate) fn was_lost(&self) -> bool {
-        self.lost.load(Relaxed)
+        self.was_lost.load(Relaxed)
     }
 }
 
 /// The client's persistent HTTP/1.1 connection to one node. It is pooled between requests.
 pub(crate) struct HttpConnection {
-    pub(crate) purpose: Purpose,
+    pub(crate) purpose: ConnectionPurpose,
     sender: SendRequest<Full<Bytes>>,
     /// The text before each request path; see [`Identity::target_prefix`].
     target_prefix: String,
     /// The headers of every request.
     headers: HeaderMap,
     /// Generation of the identity that opened the connection.
-    pub(crate) identity: u64,
+    pub(crate) identity_generation: u64,
     /// Tells the credentials that a node accepts this connection's token. It is used up by the first
     /// successful response to a request that needs authentication.
     pub(crate) acceptance: Option<AcceptanceReport>,
@@ -124,8 +124,8 @@ pub(crate) struct HttpConnection {
     _count: Arc<()>,
 }
 
-pub(crate) fn not_done(error: impl std::fmt::Display) -> AttemptError {
-    AttemptError::NotDone(error.to_string())
+pub(crate) fn not_applied(error: impl std::fmt::Display) -> AttemptError {
+    AttemptError::NotApplied(error.to_string())
 }
 
 fn ambiguous(error: impl std::fmt::Display) -> AttemptError {
@@ -135,7 +135,7 @@ fn ambiguous(error: impl std::fmt::Display) -> AttemptError {
 async fn start_http(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
 ) -> Result<SendRequest<Full<Bytes>>, AttemptError> {
-    let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(not_done)?;
+    let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(not_applied)?;
     // The task ends with the sender, or when the node closes the connection.
     tokio::spawn(connection);
     Ok(sender)
@@ -144,20 +144,20 @@ async fn start_http(
 impl HttpConnection {
     pub(crate) async fn open(
         endpoint: &Endpoint,
-        turn: usize,
+        address_offset: usize,
         identity: &Identity,
-        purpose: Purpose,
+        purpose: ConnectionPurpose,
         count: Arc<()>,
     ) -> Result<Self, AttemptError> {
         let mut headers = HeaderMap::new();
         for (name, value) in identity.headers(endpoint) {
-            let mut value = HeaderValue::try_from(value).map_err(not_done)?;
+            let mut value = HeaderValue::try_from(value).map_err(not_applied)?;
             value.set_sensitive(name != "host");
             headers.insert(HeaderName::from_static(name), value);
         }
         let sender = match &identity.in_memory {
             Some(connect) => start_http(connect()).await?,
-            None => start_http(identity.open(endpoint, turn).await?).await?,
+            None => start_http(identity.open(endpoint, address_offset).await?).await?,
         };
         let target_prefix = identity.target_prefix(endpoint);
         Ok(Self {
@@ -165,7 +165,7 @@ impl HttpConnection {
             sender,
             target_prefix,
             headers,
-            identity: identity.number,
+            identity_generation: identity.generation,
             acceptance: None,
             rest: None,
             _count: count,
@@ -177,7 +177,7 @@ impl HttpConnection {
     }
 
     /// Stores the unread rest of a response, which is drained before the next request.
-    pub(crate) fn leave(&mut self, rest: Incoming) {
+    pub(crate) fn drain_before_next_request(&mut self, rest: Incoming) {
         self.rest = Some(rest);
     }
 
@@ -186,31 +186,31 @@ impl HttpConnection {
         &mut self,
         mut head: Builder,
         body: &Bytes,
-        sent: &SendState,
+        send_state: &SendState,
     ) -> Result<Response<Incoming>, AttemptError> {
-        if self.purpose == Purpose::Events {
+        if self.purpose == ConnectionPurpose::Events {
             head = head.header(ACCEPT, EVENT_STREAM);
         }
         let mut request = head
             .header(CONTENT_TYPE, "application/json")
             .body(Full::new(body.clone()))
-            .map_err(not_done)?;
+            .map_err(not_applied)?;
         request.headers_mut().extend(self.headers.clone());
         // Other paths, such as `/livez`, succeed with any token.
         let needs_authentication = request.uri().path().starts_with("/v1/");
         if !self.target_prefix.is_empty() {
             let target = format!("{}{}", self.target_prefix, request.uri());
-            *request.uri_mut() = target.parse().map_err(not_done)?;
+            *request.uri_mut() = target.parse().map_err(not_applied)?;
         }
         if let Some(rest) = self.rest.take() {
             // If draining times out, the connection closes and `ready` fails.
             let _ = timeout(REST_DEADLINE, rest.collect()).await;
         }
-        self.sender.ready().await.map_err(not_done)?;
-        sent.note();
+        self.sender.ready().await.map_err(not_applied)?;
+        send_state.record_sent();
         let response = self.sender.send_request(request).await.map_err(|error| {
             // A node that rejects the certificate has not read the request.
-            let refused = refused_certificate(&error).map(str::to_owned);
+            let refused = rejected_certificate_advice(&error).map(str::to_owned);
             refused.map_or_else(|| ambiguous(&error), AttemptError::CertRejected)
         })?;
         if needs_authentication
@@ -242,6 +242,6 @@ pub(crate) fn is_events(response: &Response<Incoming>) -> bool {
 }
 
 /// Creates a request builder.
-pub(crate) fn request(method: &hyper::Method, path: &str) -> Builder {
+pub(crate) fn request_head(method: &hyper::Method, path: &str) -> Builder {
     Request::builder().method(method).uri(path)
 }

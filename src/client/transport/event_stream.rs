@@ -33,14 +33,14 @@ pub(crate) enum StreamError {
 
 /// Reads server-sent events from an HTTP response body. The client uses it for watches and while it
 /// waits for a lock.
-pub(crate) struct Events {
+pub(crate) struct EventStream {
     pub(crate) body: Incoming,
     reader: Reader,
     /// When the last bytes came.
     received_at: Instant,
 }
 
-impl Events {
+impl EventStream {
     pub(crate) fn new(body: Incoming) -> Self {
         Self { body, reader: Reader::default(), received_at: Instant::now() }
     }

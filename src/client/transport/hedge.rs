@@ -53,22 +53,22 @@ const LAST_TRY: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HedgeConfig {
     /// Deadline for all attempts.
-    pub(crate) until: Instant,
+    pub(crate) deadline: Instant,
     /// Time without a response after which the next node is tried as well.
     pub(crate) hedge_delay: Duration,
     /// Time without a response after which an attempt has failed.
     pub(crate) idle_timeout: Duration,
     /// Whether the request is a write.
-    pub(crate) changes: bool,
+    pub(crate) is_write: bool,
 }
 
 impl HedgeConfig {
     /// Whether another attempt of a write would probably be cut off by the deadline. That would
     /// turn a definite failure into an unknown outcome.
-    pub(crate) fn is_too_late(&self, report: &AttemptLog, now: Instant) -> bool {
-        self.changes
-            && !report.reasons.is_empty()
-            && now + self.hedge_delay.min(LAST_TRY) > self.until
+    pub(crate) fn is_too_late(&self, attempt_log: &AttemptLog, now: Instant) -> bool {
+        self.is_write
+            && !attempt_log.reasons.is_empty()
+            && now + self.hedge_delay.min(LAST_TRY) > self.deadline
     }
 }
 
@@ -77,10 +77,10 @@ impl HedgeConfig {
 pub(crate) struct AttemptContext {
     pub(crate) node: usize,
     /// Number of earlier attempts still in flight at this node.
-    pub(crate) nth: usize,
+    pub(crate) attempts_in_flight: usize,
     /// Whether the attempt runs alongside a first attempt, and so must not reuse a connection.
     pub(crate) is_hedged: bool,
-    pub(crate) sent: Arc<SendState>,
+    pub(crate) send_state: Arc<SendState>,
 }
 
 /// The accumulated failures of one client request's attempts at different nodes. If no attempt
@@ -90,14 +90,14 @@ pub(crate) struct AttemptLog {
     /// The last error of each node, in the order in which the nodes were tried.
     reasons: Vec<(usize, String)>,
     /// Whether an attempt without a definite response may still take effect.
-    pub(crate) ambiguous: bool,
+    pub(crate) is_ambiguous: bool,
 }
 
 impl AttemptLog {
-    pub(crate) fn add(&mut self, node: usize, why: String) {
+    pub(crate) fn add(&mut self, node: usize, reason: String) {
         match self.reasons.iter_mut().find(|(it, _)| *it == node) {
-            Some((_, last)) => *last = why,
-            None => self.reasons.push((node, why)),
+            Some((_, last)) => *last = reason,
+            None => self.reasons.push((node, reason)),
         }
     }
 
@@ -112,26 +112,30 @@ impl AttemptLog {
             let addresses: Vec<&str> = alike.iter().map(|(node, _)| nodes.address(*node)).collect();
             format!("{}: {}", addresses.join(", "), alike[0].1)
         };
-        let why = match self.reasons.as_slice() {
+        let reason = match self.reasons.as_slice() {
             [] if nodes.count() == 0 => "no endpoint is configured".to_owned(),
             [] => "the timeout elapsed before the first attempt".to_owned(),
             reasons => reasons.chunk_by(|a, b| a.1 == b.1).map(each).collect::<Vec<_>>().join("; "),
         };
         // A JWT may have been given as an endpoint.
-        let masked = jwt::mask(&why).into_owned();
-        if self.ambiguous { ClientError::Unknown(masked) } else { ClientError::Unreachable(masked) }
+        let masked = jwt::mask(&reason).into_owned();
+        if self.is_ambiguous {
+            ClientError::Unknown(masked)
+        } else {
+            ClientError::Unreachable(masked)
+        }
     }
 }
 
 /// Returns the instant `span` from now, capped to avoid overflow.
-pub(crate) fn after(span: Duration) -> Instant {
+pub(crate) fn deadline_after(span: Duration) -> Instant {
     // Longer than the longest wait in a queue, and short enough not to overflow.
     const TWENTY_YEARS: Duration = Duration::from_hours(20 * 365 * 24);
     Instant::now() + span.min(TWENTY_YEARS)
 }
 
 /// Formats the error for a node that has not responded since `began`.
-pub(crate) fn silent_since(began: Instant) -> String {
+pub(crate) fn no_response_message(began: Instant) -> String {
     let silence = began.elapsed();
     match silence.as_secs_f64().round() {
         seconds if seconds >= 1.0 => format!("no response within {seconds} s"),
@@ -184,7 +188,7 @@ struct Attempt<F> {
     node: usize,
     is_hedged: bool,
     began: Instant,
-    sent: Arc<SendState>,
+    send_state: Arc<SendState>,
     reply: Pin<Box<F>>,
 }
 
@@ -193,7 +197,7 @@ struct Attempt<F> {
 struct HedgedCall<'a, F> {
     nodes: &'a Nodes,
     hedge_config: HedgeConfig,
-    report: &'a mut AttemptLog,
+    attempt_log: &'a mut AttemptLog,
     running: Vec<Attempt<F>>,
     /// Nodes already tried in this round.
     tried: Vec<usize>,
@@ -215,7 +219,7 @@ struct HedgedCall<'a, F> {
 pub(crate) async fn hedge<T, F>(
     nodes: &Nodes,
     hedge_config: HedgeConfig,
-    report: &mut AttemptLog,
+    attempt_log: &mut AttemptLog,
     attempt: impl Fn(AttemptContext) -> F,
 ) -> Result<(usize, T), ClientError>
 where
@@ -224,7 +228,7 @@ where
     let mut hedge = HedgedCall {
         nodes,
         hedge_config,
-        report,
+        attempt_log,
         running: Vec::new(),
         tried: Vec::new(),
         barred: Vec::new(),
@@ -242,23 +246,26 @@ where
         }
         hedge.fail_timed_out(now);
         if hedge.running.is_empty()
-            && let Some((_, why)) = hedge.barred.pop()
+            && let Some((_, reason)) = hedge.barred.pop()
         {
-            let error =
-                if hedge.report.ambiguous { ClientError::Unknown } else { ClientError::Insecure };
-            return Err(error(why));
-        }
-        if let Some(why) = hedge.no_certificate(now) {
-            let error = if hedge.report.ambiguous {
+            let error = if hedge.attempt_log.is_ambiguous {
                 ClientError::Unknown
             } else {
-                ClientError::uncertified
+                ClientError::Insecure
             };
-            return Err(error(why));
+            return Err(error(reason));
         }
-        if now >= hedge_config.until || nodes.count() == 0 {
+        if let Some(reason) = hedge.no_certificate(now) {
+            let error = if hedge.attempt_log.is_ambiguous {
+                ClientError::Unknown
+            } else {
+                ClientError::certificate_rejected
+            };
+            return Err(error(reason));
+        }
+        if now >= hedge_config.deadline || nodes.count() == 0 {
             hedge.give_up();
-            return Err(hedge.report.error(nodes));
+            return Err(hedge.attempt_log.error(nodes));
         }
         if hedge.next.is_some_and(|next| next <= now) {
             hedge.start(now, &attempt);
@@ -303,13 +310,14 @@ impl<F> HedgedCall<'_, F> {
     /// certificate. A node to which the request could not be sent within one hedging delay is
     /// treated as down.
     fn no_certificate(&self, now: Instant) -> Option<String> {
-        let (node, why) = self.uncertified.first()?;
-        let may_accept =
-            |one: &Attempt<F>| one.sent.any() || now < one.began + self.hedge_config.hedge_delay;
+        let (node, reason) = self.uncertified.first()?;
+        let may_accept = |one: &Attempt<F>| {
+            one.send_state.was_sent() || now < one.began + self.hedge_config.hedge_delay
+        };
         let is_open = self.is_accepted
-            || self.nodes.first(|node| self.is_due(node)).is_some()
+            || self.nodes.most_preferred(|node| self.is_due(node)).is_some()
             || self.running.iter().any(may_accept);
-        (!is_open).then(|| format!("{}: {why}", self.nodes.address(*node)))
+        (!is_open).then(|| format!("{}: {reason}", self.nodes.address(*node)))
     }
 
     fn is_due(&self, node: usize) -> bool {
@@ -317,25 +325,26 @@ impl<F> HedgedCall<'_, F> {
     }
 
     fn start(&mut self, now: Instant, attempt: &impl Fn(AttemptContext) -> F) {
-        if self.hedge_config.is_too_late(self.report, now) {
+        if self.hedge_config.is_too_late(self.attempt_log, now) {
             self.next = None;
             return;
         }
-        let mut node = self.nodes.first(|node| self.is_due(node));
+        let mut node = self.nodes.most_preferred(|node| self.is_due(node));
         if node.is_none() {
             // The next round.
             self.tried.clear();
             self.backoff.lengthen();
-            node = self.nodes.first(|node| self.is_idle(node));
+            node = self.nodes.most_preferred(|node| self.is_idle(node));
         }
-        let Some(node) = node.or_else(|| self.nodes.first(|node| !self.is_barred(node))) else {
+        let Some(node) = node.or_else(|| self.nodes.most_preferred(|node| !self.is_barred(node)))
+        else {
             self.next = None;
             return;
         };
-        let nth = self.running.iter().filter(|one| one.node == node).count();
+        let attempts_in_flight = self.running.iter().filter(|one| one.node == node).count();
         if let [only] = self.running.as_slice()
-            && nth == 1
-            && only.sent.has_new_connection()
+            && attempts_in_flight == 1
+            && only.send_state.has_new_connection()
         {
             let again_at = only.began + self.hedge_config.hedge_delay * AGAIN_AFTER;
             if now < again_at {
@@ -344,19 +353,23 @@ impl<F> HedgedCall<'_, F> {
             }
         }
         let is_hedged = self.running.iter().any(|one| !one.is_hedged);
-        let sent = Arc::new(SendState::default());
-        let reply =
-            Box::pin(attempt(AttemptContext { node, nth, is_hedged, sent: Arc::clone(&sent) }));
-        self.running.push(Attempt { node, is_hedged, began: now, sent, reply });
+        let send_state = Arc::new(SendState::default());
+        let reply = Box::pin(attempt(AttemptContext {
+            node,
+            attempts_in_flight,
+            is_hedged,
+            send_state: Arc::clone(&send_state),
+        }));
+        self.running.push(Attempt { node, is_hedged, began: now, send_state, reply });
         self.tried.push(node);
         self.plan(now, self.hedge_config.hedge_delay);
     }
 
     /// Schedules the next attempt, no earlier than `wait` from now.
     fn plan(&mut self, now: Instant, wait: Duration) {
-        let wait = if self.nodes.first(|node| self.is_due(node)).is_some() {
+        let wait = if self.nodes.most_preferred(|node| self.is_due(node)).is_some() {
             Some(wait)
-        } else if self.nodes.first(|node| self.is_idle(node)).is_some() {
+        } else if self.nodes.most_preferred(|node| self.is_idle(node)).is_some() {
             Some(wait.max(self.backoff.draw()))
         } else if self.running.len() == 1 {
             Some(self.hedge_config.hedge_delay)
@@ -370,60 +383,66 @@ impl<F> HedgedCall<'_, F> {
     }
 
     fn take<T>(&mut self, at: usize, reply: Result<T, AttemptError>) -> Option<(usize, T)> {
-        let Attempt { node, sent, .. } = self.running.swap_remove(at);
+        let Attempt { node, send_state, .. } = self.running.swap_remove(at);
         let lost = match reply {
             Ok(reply) => {
-                let others = self.running.iter().any(|one| one.sent.any());
-                self.report.ambiguous |= self.hedge_config.changes && (others || sent.was_lost());
+                let others = self.running.iter().any(|one| one.send_state.was_sent());
+                self.attempt_log.is_ambiguous |=
+                    self.hedge_config.is_write && (others || send_state.was_lost());
                 self.winner = Some(node);
-                self.nodes.put_first(node);
+                self.nodes.promote(node);
                 return Some((node, reply));
             }
             Err(lost) => lost,
         };
-        let may_be_done = matches!(lost, AttemptError::Ambiguous(_)) || sent.was_lost();
-        self.report.ambiguous |= self.hedge_config.changes && may_be_done;
-        let why = lost.to_string();
+        let may_be_done = matches!(lost, AttemptError::Ambiguous(_)) || send_state.was_lost();
+        self.attempt_log.is_ambiguous |= self.hedge_config.is_write && may_be_done;
+        let reason = lost.to_string();
         match lost {
             // A 429 is final only if no other copy can take effect. Otherwise keep retrying: the
             // limit may clear.
-            AttemptError::Busy(reply) if !self.report.ambiguous && self.running.is_empty() => {
-                self.nodes.put_first(node);
+            AttemptError::Busy(reply)
+                if !self.attempt_log.is_ambiguous && self.running.is_empty() =>
+            {
+                self.nodes.promote(node);
                 self.busy = Some(reply);
                 return None;
             }
             AttemptError::Busy(_) => self.is_accepted = true,
-            AttemptError::Insecure(why) => self.barred.push((node, why)),
-            AttemptError::CertRejected(why) => self.uncertified.push((node, why)),
-            AttemptError::NotDone(_) | AttemptError::Ambiguous(_) => self.is_accepted |= sent.any(),
+            AttemptError::Insecure(reason) => self.barred.push((node, reason)),
+            AttemptError::CertRejected(reason) => self.uncertified.push((node, reason)),
+            AttemptError::NotApplied(_) | AttemptError::Ambiguous(_) => {
+                self.is_accepted |= send_state.was_sent()
+            }
         }
-        self.fail(node, why);
+        self.fail(node, reason);
         None
     }
 
-    fn fail(&mut self, node: usize, why: String) {
-        self.report.add(node, why);
-        self.nodes.put_last(node);
+    fn fail(&mut self, node: usize, reason: String) {
+        self.attempt_log.add(node, reason);
+        self.nodes.demote(node);
         self.plan(Instant::now(), Duration::ZERO);
     }
 
     fn fail_timed_out(&mut self, now: Instant) {
         let idle_timeout = self.hedge_config.idle_timeout;
         while let Some(at) = self.running.iter().position(|one| one.began + idle_timeout <= now) {
-            let Attempt { node, began, sent, .. } = self.running.swap_remove(at);
-            self.report.ambiguous |= self.hedge_config.changes && sent.any();
-            self.fail(node, silent_since(began));
+            let Attempt { node, began, send_state, .. } = self.running.swap_remove(at);
+            self.attempt_log.is_ambiguous |= self.hedge_config.is_write && send_state.was_sent();
+            self.fail(node, no_response_message(began));
         }
     }
 
     fn give_up(&mut self) {
         for one in &self.running {
-            self.report.ambiguous |= self.hedge_config.changes && one.sent.any();
+            self.attempt_log.is_ambiguous |=
+                self.hedge_config.is_write && one.send_state.was_sent();
             let tries = self.running.iter().filter(|it| it.node == one.node);
             let began = tries.map(|it| it.began).min().unwrap_or(one.began);
             // Do not let an attempt that has only just started overwrite the node's earlier error.
-            if self.had_time(began) || !self.report.names(one.node) {
-                self.report.add(one.node, silent_since(began));
+            if self.had_time(began) || !self.attempt_log.names(one.node) {
+                self.attempt_log.add(one.node, no_response_message(began));
             }
         }
     }
@@ -436,10 +455,10 @@ impl<F> HedgedCall<'_, F> {
 
     /// The next time at which a timer needs attention.
     fn wake(&self, now: Instant) -> Instant {
-        let HedgeConfig { until, hedge_delay, idle_timeout, .. } = self.hedge_config;
+        let HedgeConfig { deadline, hedge_delay, idle_timeout, .. } = self.hedge_config;
         let ends = |one: &Attempt<F>| [one.began + hedge_delay, one.began + idle_timeout];
         let judged = self.running.iter().flat_map(ends).filter(|at| *at > now);
-        judged.chain(self.next).fold(until, Instant::min)
+        judged.chain(self.next).fold(deadline, Instant::min)
     }
 }
 
@@ -450,10 +469,10 @@ impl<F> Drop for HedgedCall<'_, F> {
         for one in self.running.iter().filter(|one| self.winner != Some(one.node)) {
             let began = match self.winner {
                 Some(_) => one.began,
-                None => self.nodes.silent_since(one.node, one.began),
+                None => self.nodes.record_no_response(one.node, one.began),
             };
             if self.had_time(began) {
-                self.nodes.put_last(one.node);
+                self.nodes.demote(one.node);
             }
         }
     }
@@ -470,19 +489,20 @@ mod tests {
     }
 
     fn hedge_config() -> HedgeConfig {
-        let (until, idle_timeout) = (after(Duration::from_secs(15)), Duration::from_secs(12));
-        HedgeConfig { until, hedge_delay: HEDGE_DELAY, idle_timeout, changes: true }
+        let (deadline, idle_timeout) =
+            (deadline_after(Duration::from_secs(15)), Duration::from_secs(12));
+        HedgeConfig { deadline, hedge_delay: HEDGE_DELAY, idle_timeout, is_write: true }
     }
 
     #[tokio::test(start_paused = true)]
     async fn attempt_cut_off_by_deadline_keeps_earlier_error() {
         let nodes = nodes(1);
         let tries = std::cell::Cell::new(0);
-        let attempt = |_turn: AttemptContext| {
+        let attempt = |_context: AttemptContext| {
             let is_first = tries.replace(tries.get() + 1) == 0;
             async move {
                 if is_first {
-                    return Err::<(), _>(AttemptError::NotDone(
+                    return Err::<(), _>(AttemptError::NotApplied(
                         "its certificate has expired".to_owned(),
                     ));
                 }
@@ -490,23 +510,25 @@ mod tests {
             }
         };
         // The second attempt starts within the first backoff.
-        let until = after(BACKOFF_MIN + Duration::from_millis(5));
-        let reading = HedgeConfig { until, changes: false, ..hedge_config() };
+        let deadline = deadline_after(BACKOFF_MIN + Duration::from_millis(5));
+        let reading = HedgeConfig { deadline, is_write: false, ..hedge_config() };
         let failed = hedge(&nodes, reading, &mut AttemptLog::default(), attempt).await;
-        let Err(ClientError::Unreachable(why)) = failed else { panic!("no node answers") };
-        assert!(tries.get() == 2 && why.ends_with("its certificate has expired"), "{why}");
+        let Err(ClientError::Unreachable(reason)) = failed else { panic!("no node answers") };
+        assert!(tries.get() == 2 && reason.ends_with("its certificate has expired"), "{reason}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn write_is_not_retried_just_before_deadline() {
         for deadline_ms in (300..3_000).step_by(10) {
-            let attempt = async |turn: AttemptContext| {
-                turn.sent.note();
+            let attempt = async |context: AttemptContext| {
+                context.send_state.record_sent();
                 sleep(Duration::from_millis(100)).await;
-                Err::<(), _>(AttemptError::NotDone("at a limit".to_owned()))
+                Err::<(), _>(AttemptError::NotApplied("at a limit".to_owned()))
             };
-            let hedge_config =
-                HedgeConfig { until: after(Duration::from_millis(deadline_ms)), ..hedge_config() };
+            let hedge_config = HedgeConfig {
+                deadline: deadline_after(Duration::from_millis(deadline_ms)),
+                ..hedge_config()
+            };
             let failed = hedge(&nodes(1), hedge_config, &mut AttemptLog::default(), attempt).await;
             assert!(
                 matches!(failed, Err(ClientError::Unreachable(_))),
@@ -525,9 +547,9 @@ mod tests {
     /// Sends a request to fake nodes described by a list such as `silent,good`.
     async fn ask(nodes: &Nodes, kinds: &str) -> (Result<usize, ClientError>, Duration) {
         let began = Instant::now();
-        let attempt = async |turn: AttemptContext| match kinds.split(',').nth(turn.node) {
+        let attempt = async |context: AttemptContext| match kinds.split(',').nth(context.node) {
             Some("good") => Ok(()),
-            Some("down") => Err(AttemptError::NotDone("refused".to_owned())),
+            Some("down") => Err(AttemptError::NotApplied("refused".to_owned())),
             _ => std::future::pending().await,
         };
         let won = hedge(nodes, hedge_config(), &mut AttemptLog::default(), attempt).await;
@@ -538,12 +560,12 @@ mod tests {
     /// certificate.
     async fn fail(kinds: &str) -> (ClientError, Duration) {
         let began = Instant::now();
-        let attempt = async |turn: AttemptContext| match kinds.split(',').nth(turn.node) {
+        let attempt = async |context: AttemptContext| match kinds.split(',').nth(context.node) {
             Some("other") => Err::<(), _>(AttemptError::CertRejected("it was revoked".to_owned())),
-            Some("down") => Err(AttemptError::NotDone("refused".to_owned())),
+            Some("down") => Err(AttemptError::NotApplied("refused".to_owned())),
             Some("leaderless") => {
-                turn.sent.note();
-                Err(AttemptError::NotDone("no leader".to_owned()))
+                context.send_state.record_sent();
+                Err(AttemptError::NotApplied("no leader".to_owned()))
             }
             _ => std::future::pending().await,
         };
@@ -561,7 +583,10 @@ mod tests {
             ("silent,other,silent", 3 * HEDGE_DELAY),
         ] {
             let (error, took) = fail(kinds).await;
-            assert!(error.is_uncertified() && error.to_string().contains("revoked"), "{error:?}");
+            assert!(
+                error.is_certificate_rejected() && error.to_string().contains("revoked"),
+                "{error:?}"
+            );
             assert!(took <= within, "{kinds}: {took:?}");
         }
         // A node that accepts it may have a leader soon.
@@ -608,7 +633,7 @@ mod tests {
         let tries = std::sync::atomic::AtomicUsize::new(0);
         let attempt = async |_: AttemptContext| {
             tries.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-            Err::<(), _>(AttemptError::NotDone("no leader".to_owned()))
+            Err::<(), _>(AttemptError::NotApplied("no leader".to_owned()))
         };
         let nodes = nodes(3);
         let began = Instant::now();

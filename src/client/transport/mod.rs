@@ -1,8 +1,8 @@
 //! Connections to the nodes, and the choice of a node for each attempt.
 //!
-//! A node can be down, hung or cut off at any time, and a renewal must still arrive before its lease
-//! expires. This module therefore never lets one node or one kind of traffic block the others. It
-//! moves bytes, and leaves the meaning of a response to `request`.
+//! A node can be down, hung or cut off at any time, and a renewal must still arrive before its
+//! lease expires. This module therefore never lets one node or one kind of traffic block the
+//! others. It moves bytes, and leaves the meaning of a response to `request`.
 //!
 //! ```text
 //!  hedge ──> nodes ──┬──> connection ──┬──> socket ──> node

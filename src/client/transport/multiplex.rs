@@ -50,7 +50,7 @@ const NUMBERS: usize = 100_000_000;
 const READ_BYTES: usize = 16 * 1024;
 
 /// Whether the request can be multiplexed: a small acquire, inspect, renew or release.
-pub(crate) fn takes(method: &Method, path: &str, body: &Bytes) -> bool {
+pub(crate) fn can_multiplex(method: &Method, path: &str, body: &Bytes) -> bool {
     let is_frequent = match *method {
         Method::POST => path.starts_with("/v1/locks/") || path.ends_with("/renew"),
         Method::GET => path.starts_with("/v1/locks/"),
@@ -101,27 +101,27 @@ impl MultiplexInner {
 }
 
 /// Handle to a multiplexed connection. Dropping it closes the connection.
-pub(crate) struct SharedConnection(Arc<MultiplexInner>);
+pub(crate) struct MultiplexedConnection(Arc<MultiplexInner>);
 
-impl Drop for SharedConnection {
+impl Drop for MultiplexedConnection {
     fn drop(&mut self) {
         self.0.state().is_over = true;
         self.0.news.notify_one();
     }
 }
 
-impl SharedConnection {
+impl MultiplexedConnection {
     /// Connects and upgrades. Returns `None` if the node is unreachable or rejects the upgrade.
     pub(crate) async fn open(
         endpoint: &Endpoint,
-        turn: usize,
+        address_offset: usize,
         identity: &Identity,
     ) -> Option<Self> {
         // Requests on this connection have plain paths, which a gateway or proxy could not route.
         if identity.in_memory.is_some() || !identity.target_prefix(endpoint).is_empty() {
             return None;
         }
-        let mut socket = identity.open(endpoint, turn).await.ok()?;
+        let mut socket = identity.open(endpoint, address_offset).await.ok()?;
         let upgrading = upgrade(&mut socket, endpoint.address(), identity);
         let agreed = timeout(UPGRADE_TIMEOUT, upgrading).await;
         let head = agreed.ok()?.ok().filter(|head| head.starts_with("HTTP/1.1 101 "))?;
@@ -146,7 +146,7 @@ impl SharedConnection {
         path: &str,
         body: &Bytes,
         is_out_of_turn: bool,
-        sent: &SendState,
+        send_state: &SendState,
     ) -> Option<impl Future<Output = Result<RawResponse, AttemptError>> + use<>> {
         let (reply, answered) = oneshot::channel();
         let mut state = self.0.state();
@@ -168,7 +168,7 @@ impl SharedConnection {
         state.unsent.extend_from_slice(body);
         state.used_at = since_boot();
         drop(state);
-        sent.note();
+        send_state.record_sent();
         self.0.news.notify_one();
         let lost =
             |_| AttemptError::Ambiguous("the connection closed before the response".to_owned());

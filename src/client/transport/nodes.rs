@@ -17,13 +17,13 @@ use crate::auth::identity::Identity;
 use crate::clock::since_boot;
 use crate::net::endpoint::Endpoint;
 use crate::transport::budget::{ConnectionBudget, RequestBudget};
-use crate::transport::connection::{AttemptError, HttpConnection, Purpose};
-use crate::transport::multiplex::SharedConnection;
+use crate::transport::connection::{AttemptError, ConnectionPurpose, HttpConnection};
+use crate::transport::multiplex::MultiplexedConnection;
 
 /// Maximum number of pooled idle connections.
 const IDLE_MAX: usize = 32;
 /// Number of in-flight requests to one node at which the client starts multiplexing.
-const SHARED_FROM: usize = 4;
+const MULTIPLEX_FROM: usize = 4;
 /// Interval for retrying multiplexing with a node that did not offer it. The node may have been
 /// upgraded.
 const UPGRADE_RETRY_INTERVAL: Duration = Duration::from_mins(1);
@@ -55,10 +55,10 @@ enum MultiplexState {
     #[default]
     None,
     /// An upgrade was requested at this time since boot, and has not succeeded.
-    Asked(Duration),
+    Requested(Duration),
     /// The connection, and the generation of the identity that opened it. The node authenticates
     /// every request on the connection with that identity.
-    Open(Arc<SharedConnection>, u64),
+    Open(Arc<MultiplexedConnection>, u64),
 }
 
 /// The client's record of one node's recent failures and multiplexed connection, used to choose
@@ -72,7 +72,7 @@ struct EndpointState {
     failed_at: Option<Duration>,
     /// Start and end of the current run of requests that were cancelled without a response.
     silence: Option<(Instant, Instant)>,
-    common: MultiplexState,
+    multiplex_state: MultiplexState,
 }
 
 /// The client's mutable routing state, shared by all its requests: the order in which to try nodes,
@@ -81,7 +81,7 @@ struct NodesState {
     /// Endpoint indexes, most preferred first.
     order: Vec<usize>,
     /// Indexed by endpoint.
-    known: Vec<EndpointState>,
+    endpoint_states: Vec<EndpointState>,
     /// Pooled connections, most recently used last.
     idle: Vec<(usize, HttpConnection)>,
     /// The leader's endpoint, if known. Responses from other nodes do not displace it from first
@@ -92,12 +92,12 @@ struct NodesState {
 /// The endpoints of a cluster. A node is identified by the index of its endpoint.
 pub(crate) struct Nodes {
     endpoints: Vec<Node>,
-    pub(crate) requests: RequestBudget,
+    pub(crate) request_budget: RequestBudget,
     pub(crate) credentials: Credentials,
     /// Random offset that spreads the renewals of different clients over time.
-    pub(crate) phase: Duration,
+    pub(crate) renewal_phase: Duration,
     /// Time of the last leader lookup, in milliseconds since boot.
-    pub(crate) looked_at_ms: AtomicU64,
+    pub(crate) leader_lookup_at_ms: AtomicU64,
     /// Queue time of the last acquire that was willing to wait; predicts that of the next.
     pub(crate) last_wait_ms: AtomicU64,
     // The standard mutex: it is never held across an await.
@@ -108,19 +108,20 @@ impl Nodes {
     pub(crate) fn new(endpoints: &[String], identity: Identity) -> Self {
         let endpoints: Vec<_> = endpoints.iter().filter_map(|text| Node::new(text)).collect();
         let order = (0..endpoints.len()).collect();
-        let known = endpoints.iter().map(|_| EndpointState::default()).collect();
-        let state = Mutex::new(NodesState { order, known, idle: Vec::new(), leader: None });
-        let mut phase = [0; 4];
+        let endpoint_states = endpoints.iter().map(|_| EndpointState::default()).collect();
+        let state =
+            Mutex::new(NodesState { order, endpoint_states, idle: Vec::new(), leader: None });
+        let mut renewal_phase = [0; 4];
         // If this fails, the phase is zero, and renewals merely coincide with those of other
         // clients.
-        let _ = getrandom::fill(&mut phase);
-        let phase = Duration::from_millis(u32::from_le_bytes(phase).into());
+        let _ = getrandom::fill(&mut renewal_phase);
+        let renewal_phase = Duration::from_millis(u32::from_le_bytes(renewal_phase).into());
         Self {
             endpoints,
-            requests: RequestBudget::new(),
+            request_budget: RequestBudget::new(),
             credentials: Credentials::new(identity),
-            phase,
-            looked_at_ms: AtomicU64::new(0),
+            renewal_phase,
+            leader_lookup_at_ms: AtomicU64::new(0),
             last_wait_ms: AtomicU64::new(0),
             state,
         }
@@ -143,14 +144,14 @@ impl Nodes {
     }
 
     /// Returns the most preferred node that satisfies the predicate.
-    pub(crate) fn first(&self, suits: impl Fn(usize) -> bool) -> Option<usize> {
+    pub(crate) fn most_preferred(&self, suits: impl Fn(usize) -> bool) -> Option<usize> {
         self.state().order.iter().copied().find(|node| suits(*node))
     }
 
     /// Records a response, and prefers the node unless another one is the known leader.
-    pub(crate) fn put_first(&self, node: usize) {
+    pub(crate) fn promote(&self, node: usize) {
         let mut state = self.state();
-        state.known[node].silence = None;
+        state.endpoint_states[node].silence = None;
         if state.order.first() != Some(&node) && state.leader.is_none_or(|leader| leader == node) {
             state.order.retain(|it| *it != node);
             state.order.insert(0, node);
@@ -158,29 +159,29 @@ impl Nodes {
     }
 
     /// Prefers the leader at this address until it fails.
-    pub(crate) fn prefer(&self, address: Option<&str>) {
+    pub(crate) fn prefer_leader(&self, address: Option<&str>) {
         let is_there = |node: &Node| Some(node.endpoint.address()) == address;
         let has_failed = |node: &usize| {
-            let failed_at = self.state().known[*node].failed_at;
+            let failed_at = self.state().endpoint_states[*node].failed_at;
             failed_at.is_some_and(|at| since_boot().saturating_sub(at) < FAILED_FOR)
         };
         let leader = self.endpoints.iter().position(is_there).filter(|node| !has_failed(node));
         self.state().leader = leader;
         if let Some(leader) = leader {
-            self.put_first(leader);
+            self.promote(leader);
         }
     }
 
     /// Records a failure or timeout: moves the node to the end of the order and discards its
     /// connections.
-    pub(crate) fn put_last(&self, node: usize) {
+    pub(crate) fn demote(&self, node: usize) {
         let mut state = self.state();
         state.order.retain(|it| *it != node);
         state.order.push(node);
-        let known = &mut state.known[node];
-        known.failures = known.failures.wrapping_add(1);
-        known.failed_at = Some(since_boot());
-        known.silence = None;
+        let endpoint_state = &mut state.endpoint_states[node];
+        endpoint_state.failures = endpoint_state.failures.wrapping_add(1);
+        endpoint_state.failed_at = Some(since_boot());
+        endpoint_state.silence = None;
         state.leader = state.leader.filter(|leader| *leader != node);
         drop(state);
         self.discard_connections(node);
@@ -190,18 +191,18 @@ impl Nodes {
     /// silently dropped one connection, it has probably dropped all of them.
     pub(crate) fn discard_connections(&self, node: usize) {
         let mut state = self.state();
-        let common = &mut state.known[node].common;
+        let multiplex_state = &mut state.endpoint_states[node].multiplex_state;
         // In-flight requests keep the multiplexed connection alive until they finish.
-        if matches!(common, MultiplexState::Open(..)) {
-            *common = MultiplexState::None;
+        if matches!(multiplex_state, MultiplexState::Open(..)) {
+            *multiplex_state = MultiplexState::None;
         }
         state.idle.retain(|(it, _)| *it != node);
     }
 
     /// Records a request that was cancelled without a response. Returns since when the node has
     /// been unresponsive.
-    pub(crate) fn silent_since(&self, node: usize, began: Instant) -> Instant {
-        let silence = &mut self.state().known[node].silence;
+    pub(crate) fn record_no_response(&self, node: usize, began: Instant) -> Instant {
+        let silence = &mut self.state().endpoint_states[node].silence;
         let since = silence
             .filter(|(_, last)| last.elapsed() < SILENCE_GAP)
             .map_or(began, |(since, _)| since);
@@ -210,57 +211,67 @@ impl Nodes {
     }
 
     /// Returns the node's multiplexed connection, if it is open and has the current identity.
-    pub(crate) fn shared(&self, node: usize) -> Option<Arc<SharedConnection>> {
-        let current = self.credentials.number();
+    pub(crate) fn multiplexed_connection(&self, node: usize) -> Option<Arc<MultiplexedConnection>> {
+        let current = self.credentials.generation();
         let mut state = self.state();
-        let common = &mut state.known[node].common;
-        match common {
-            MultiplexState::Open(shared, number) if *number == current && shared.is_open() => {
-                return Some(Arc::clone(shared));
+        let multiplex_state = &mut state.endpoint_states[node].multiplex_state;
+        match multiplex_state {
+            MultiplexState::Open(connection, generation)
+                if *generation == current && connection.is_open() =>
+            {
+                return Some(Arc::clone(connection));
             }
-            MultiplexState::Open(..) => *common = MultiplexState::None,
-            MultiplexState::None | MultiplexState::Asked(_) => {}
+            MultiplexState::Open(..) => *multiplex_state = MultiplexState::None,
+            MultiplexState::None | MultiplexState::Requested(_) => {}
         }
         None
     }
 
     /// Opens a multiplexed connection in the background once enough requests to the node are in
     /// flight.
-    fn share(self: &Arc<Self>, node: usize) {
+    fn multiplex_if_busy(self: &Arc<Self>, node: usize) {
         let mut state = self.state();
         let idle = state.idle.iter().filter(|(it, _)| *it == node).count();
         // One reference belongs to the endpoint itself.
-        if Arc::strong_count(&self.endpoints[node].count) <= SHARED_FROM + idle {
+        if Arc::strong_count(&self.endpoints[node].count) <= MULTIPLEX_FROM + idle {
             return;
         }
-        let common = &mut state.known[node].common;
-        let may_ask = match common {
+        let multiplex_state = &mut state.endpoint_states[node].multiplex_state;
+        let may_ask = match multiplex_state {
             MultiplexState::None => true,
-            MultiplexState::Asked(at) => since_boot().saturating_sub(*at) >= UPGRADE_RETRY_INTERVAL,
+            MultiplexState::Requested(at) => {
+                since_boot().saturating_sub(*at) >= UPGRADE_RETRY_INTERVAL
+            }
             MultiplexState::Open(..) => false,
         };
         if may_ask {
-            *common = MultiplexState::Asked(since_boot());
-            tokio::spawn(Arc::clone(self).open_shared(node));
+            *multiplex_state = MultiplexState::Requested(since_boot());
+            tokio::spawn(Arc::clone(self).open_multiplexed(node));
         }
     }
 
-    async fn open_shared(self: Arc<Self>, node: usize) {
-        let turn = self.state().known[node].failures;
+    async fn open_multiplexed(self: Arc<Self>, node: usize) {
+        let address_offset = self.state().endpoint_states[node].failures;
         let identity = self.credentials.get();
-        let opened = SharedConnection::open(&self.endpoints[node].endpoint, turn, &identity).await;
-        if let Some(shared) = opened {
-            self.state().known[node].common =
-                MultiplexState::Open(Arc::new(shared), identity.number);
+        let opened =
+            MultiplexedConnection::open(&self.endpoints[node].endpoint, address_offset, &identity)
+                .await;
+        if let Some(connection) = opened {
+            self.state().endpoint_states[node].multiplex_state =
+                MultiplexState::Open(Arc::new(connection), identity.generation);
         }
     }
 
     /// Takes an idle connection to the node from the pool.
-    pub(crate) fn take(&self, node: usize, purpose: Purpose) -> Option<HttpConnection> {
-        let number = self.credentials.number();
+    pub(crate) fn take_from_pool(
+        &self,
+        node: usize,
+        purpose: ConnectionPurpose,
+    ) -> Option<HttpConnection> {
+        let generation = self.credentials.generation();
         let mut state = self.state();
         // Connections with an earlier token would count against the identity's connection quota.
-        state.idle.retain(|(_, idle)| idle.identity >= number);
+        state.idle.retain(|(_, idle)| idle.identity_generation >= generation);
         loop {
             let suits =
                 |(it, idle): &(usize, HttpConnection)| *it == node && idle.purpose == purpose;
@@ -273,7 +284,7 @@ impl Nodes {
     }
 
     /// Returns a connection to the pool.
-    pub(crate) fn keep(&self, node: usize, connection: HttpConnection) {
+    pub(crate) fn return_to_pool(&self, node: usize, connection: HttpConnection) {
         if !connection.is_open() {
             return;
         }
@@ -284,29 +295,29 @@ impl Nodes {
         state.idle.push((node, connection));
     }
 
-    /// Opens a connection. `nth` is the number of this request's attempts already in flight at the
-    /// node.
+    /// Opens a connection. `attempts_in_flight` is the number of this request's earlier attempts at
+    /// the node that have not finished.
     pub(crate) async fn open(
         self: &Arc<Self>,
         node: usize,
-        nth: usize,
-        purpose: Purpose,
+        attempts_in_flight: usize,
+        purpose: ConnectionPurpose,
     ) -> Result<HttpConnection, AttemptError> {
         let Node { endpoint, count, .. } = &self.endpoints[node];
         let identity = self.credentials.get();
-        let failures = self.state().known[node].failures;
-        let turn = failures.wrapping_add(nth);
+        let failures = self.state().endpoint_states[node].failures;
+        let address_offset = failures.wrapping_add(attempts_in_flight);
         let count = Arc::clone(count);
-        self.share(node);
+        self.multiplex_if_busy(node);
         let mut connection =
-            HttpConnection::open(endpoint, turn, &identity, purpose, count).await?;
-        connection.acceptance = Some(self.credentials.acceptance_report(identity.number));
+            HttpConnection::open(endpoint, address_offset, &identity, purpose, count).await?;
+        connection.acceptance = Some(self.credentials.acceptance_report(identity.generation));
         Ok(connection)
     }
 
     /// Reloads the identity in the background if a reload is due.
     pub(crate) fn refresh_identity_if_due(self: &Arc<Self>) {
-        if self.credentials.is_old() {
+        if self.credentials.is_reload_due() {
             let nodes = Arc::clone(self);
             tokio::spawn(async move { nodes.reload_identity().await });
         }
@@ -314,7 +325,7 @@ impl Nodes {
 
     /// Reloads the identity, although no node has rejected it.
     pub(crate) async fn reload_identity(&self) {
-        if self.credentials.renewed(self.credentials.number()).await {
+        if self.credentials.reload(self.credentials.generation()).await {
             self.reset_multiplexing();
         }
     }
@@ -331,8 +342,8 @@ impl Nodes {
 
     /// Closes the multiplexed connections, and allows new ones even where an upgrade was rejected.
     fn reset_multiplexing(&self) {
-        for known in &mut self.state().known {
-            known.common = MultiplexState::None;
+        for endpoint_state in &mut self.state().endpoint_states {
+            endpoint_state.multiplex_state = MultiplexState::None;
         }
     }
 }
@@ -371,33 +382,33 @@ mod tests {
             stream.write_all(b"HTTP/1.1 101 x\r\n\r\n").await.expect("written");
             stream
         };
-        let (_stream_guard, ()) = tokio::join!(upgrade, Arc::clone(&nodes).open_shared(0));
-        assert!(nodes.shared(0).is_some());
-        assert!(nodes.credentials.renewed(0).await && nodes.shared(0).is_none());
+        let (_stream_guard, ()) = tokio::join!(upgrade, Arc::clone(&nodes).open_multiplexed(0));
+        assert!(nodes.multiplexed_connection(0).is_some());
+        assert!(nodes.credentials.reload(0).await && nodes.multiplexed_connection(0).is_none());
     }
 
     #[test]
     fn responsive_node_moves_first_and_failed_node_last() {
         let nodes = nodes(&["a:1", "b:1", "c:1"]);
         let order = |nodes: &Nodes| nodes.state().order.clone();
-        nodes.put_first(1);
+        nodes.promote(1);
         assert_eq!(order(&nodes), [1, 0, 2]);
-        nodes.put_last(1);
+        nodes.demote(1);
         assert_eq!(order(&nodes), [0, 2, 1]);
-        assert_eq!(nodes.first(|node| node != 0), Some(2));
+        assert_eq!(nodes.most_preferred(|node| node != 0), Some(2));
     }
 
     #[test]
     fn the_leader_stays_first_until_it_fails() {
         let nodes = nodes(&["a:1", "b:1", "c:1"]);
-        let first = |nodes: &Nodes| nodes.first(|_| true);
-        nodes.prefer(Some("c:1"));
-        nodes.put_first(1);
+        let first = |nodes: &Nodes| nodes.most_preferred(|_| true);
+        nodes.prefer_leader(Some("c:1"));
+        nodes.promote(1);
         assert_eq!(first(&nodes), Some(2));
-        nodes.put_last(2);
-        nodes.put_first(1);
+        nodes.demote(2);
+        nodes.promote(1);
         assert_eq!(first(&nodes), Some(1));
-        nodes.prefer(Some("elsewhere:1"));
+        nodes.prefer_leader(Some("elsewhere:1"));
         assert_eq!(first(&nodes), Some(1));
     }
 }

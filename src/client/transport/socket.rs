@@ -20,7 +20,7 @@ use crate::auth::identity::Identity;
 use crate::error::{ClientError, OUT_OF_DESCRIPTORS};
 use crate::net::endpoint::Endpoint;
 use crate::net::tls::{self, tls_handshake};
-use crate::transport::connection::{AttemptError, not_done};
+use crate::transport::connection::{AttemptError, not_applied};
 
 /// Time limit for DNS resolution plus connect, and separately for a proxy's tunnel and for the TLS
 /// handshake.
@@ -52,11 +52,11 @@ fn leaks(address: &str) -> AttemptError {
     ))
 }
 
-/// Connects to `host:port`. A name may resolve to multiple nodes, so `turn` rotates the address
-/// that is tried first.
-async fn dial(address: &str, turn: usize) -> io::Result<TcpStream> {
+/// Connects to `host:port`. A name may resolve to multiple nodes, so `address_offset` rotates the
+/// address that is tried first.
+async fn dial(address: &str, address_offset: usize) -> io::Result<TcpStream> {
     let mut addresses: Vec<SocketAddr> = lookup_host(address).await?.collect();
-    let first = turn % addresses.len().max(1);
+    let first = address_offset % addresses.len().max(1);
     addresses.rotate_left(first);
     TcpStream::connect(addresses.as_slice()).await
 }
@@ -101,16 +101,16 @@ impl Identity {
         let endpoint = Endpoint::unchecked(address)
             .ok_or_else(|| ClientError::Unreachable("the endpoint is empty".to_owned()))?;
         self.open(&endpoint, 0).await.map_err(|lost| match lost {
-            AttemptError::Insecure(why) => ClientError::Insecure(why),
+            AttemptError::Insecure(reason) => ClientError::Insecure(reason),
             lost => ClientError::Unreachable(format!("{address}: {lost}")),
         })
     }
 
-    /// Connects to the node. `turn` selects among the addresses of a host name.
+    /// Connects to the node. `address_offset` selects among the addresses of a host name.
     pub(crate) async fn open(
         &self,
         endpoint: &Endpoint,
-        turn: usize,
+        address_offset: usize,
     ) -> Result<Socket, AttemptError> {
         let address = endpoint.address();
         let first_hop = self.proxy.as_ref().map_or(address, |proxy| &proxy.address);
@@ -121,29 +121,30 @@ impl Identity {
         if must_stay_local && is_remote_ip(first_hop) {
             return Err(leaks(first_hop));
         }
-        let at_first_hop = |why: String| match &self.proxy {
-            Some(proxy) => not_done(format!("proxy {}: {why}", proxy.address)),
-            None => not_done(why),
+        let at_first_hop = |reason: String| match &self.proxy {
+            Some(proxy) => not_applied(format!("proxy {}: {reason}", proxy.address)),
+            None => not_applied(reason),
         };
-        let mut stream = step("connecting", dial(first_hop, turn)).await.map_err(at_first_hop)?;
-        tune(&stream).map_err(not_done)?;
+        let mut stream =
+            step("connecting", dial(first_hop, address_offset)).await.map_err(at_first_hop)?;
+        tune(&stream).map_err(not_applied)?;
         // A host name may resolve to any address, so check the actual peer.
-        let peer = stream.peer_addr().map_err(not_done)?;
+        let peer = stream.peer_addr().map_err(not_applied)?;
         if must_stay_local && !peer.ip().to_canonical().is_loopback() {
             return Err(leaks(first_hop));
         }
         let config = match &self.tls {
             Some(config) => config.clone(),
-            None if endpoint.is_https() => {
-                tls::system_roots().and_then(|roots| tls::config(roots, None)).map_err(not_done)?
-            }
+            None if endpoint.is_https() => tls::system_roots()
+                .and_then(|roots| tls::config(roots, None))
+                .map_err(not_applied)?,
             None => return Ok(Socket::Plain(stream)),
         };
         if let Some(proxy) = &self.proxy {
             step("CONNECT", proxy.tunnel(&mut stream, address)).await.map_err(at_first_hop)?;
         }
         let secured = step("the TLS handshake", tls_handshake(&config, address, stream)).await;
-        Ok(Socket::Secured(Box::new(secured.map_err(not_done)?)))
+        Ok(Socket::Secured(Box::new(secured.map_err(not_applied)?)))
     }
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct WaitQueue {
     // The standard mutex: it is never held across an await.
     state: Mutex<QueueState>,
     /// Held for [`POLL_SPACING`] before each poll. It is fair, so the locks take turns.
-    poll_turn: tokio::sync::Mutex<()>,
+    poll_mutex: tokio::sync::Mutex<()>,
 }
 
 /// The mutex-protected state of the client's local wait queue: the number of free wait connections,
@@ -117,7 +117,7 @@ impl WaitQueue {
 
     pub(crate) fn new(connections: usize) -> Arc<Self> {
         let state = Mutex::new(QueueState { free: connections, ..QueueState::default() });
-        Arc::new(Self { state, poll_turn: tokio::sync::Mutex::default() })
+        Arc::new(Self { state, poll_mutex: tokio::sync::Mutex::default() })
     }
 
     fn state(&self) -> MutexGuard<'_, QueueState> {
@@ -138,7 +138,7 @@ impl WaitQueue {
 
 /// The next action of a waiter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Turn {
+pub(crate) enum WaitAction {
     /// Wait in the cluster's queue.
     Connect,
     /// Try to acquire without waiting.
@@ -155,34 +155,34 @@ pub(crate) struct Ticket<'a> {
 
 impl Ticket<'_> {
     /// Returns `None` while an earlier waiter for the same lock goes first.
-    pub(crate) fn turn(&self) -> Option<Turn> {
+    pub(crate) fn action(&self) -> Option<WaitAction> {
         let state = self.queue.state();
         let waits = state.locks.get(&self.key)?;
         if !waits.local.contains_key(&self.number) {
-            return Some(Turn::Connect);
+            return Some(WaitAction::Connect);
         }
         let is_first = waits.connected == 0 && waits.local.keys().next() == Some(&self.number);
-        is_first.then_some(Turn::Poll)
+        is_first.then_some(WaitAction::Poll)
     }
 
-    async fn until(&self, is_wanted: impl Fn(Option<Turn>) -> bool) {
-        while !is_wanted(self.turn()) {
+    async fn until(&self, is_wanted: impl Fn(Option<WaitAction>) -> bool) {
+        while !is_wanted(self.action()) {
             self.changed.notified().await;
         }
     }
 
     /// Waits for the next action. A poll is delayed by `pause` and by the process's rate limit.
-    pub(crate) async fn next_turn(&self, pause: Duration) -> Turn {
-        self.until(|turn| turn.is_some()).await;
+    pub(crate) async fn next_action(&self, pause: Duration) -> WaitAction {
+        self.until(|action| action.is_some()).await;
         let may_poll = async {
             sleep(pause).await;
-            let _turn_guard = self.queue.poll_turn.lock().await;
+            let _poll_guard = self.queue.poll_mutex.lock().await;
             sleep(POLL_SPACING).await;
         };
         tokio::select! {
             biased;
-            () = self.until(|turn| turn == Some(Turn::Connect)) => Turn::Connect,
-            () = may_poll => Turn::Poll,
+            () = self.until(|action| action == Some(WaitAction::Connect)) => WaitAction::Connect,
+            () = may_poll => WaitAction::Poll,
         }
     }
 }
@@ -208,10 +208,13 @@ mod tests {
     fn freed_connection_goes_to_lock_without_one() {
         let queue = WaitQueue::new(2);
         let [first, _second, third, other, behind] = [1, 1, 1, 2, 2].map(|key| queue.join(key));
-        assert_eq!([&first, &third].map(Ticket::turn), [Some(Turn::Connect), None]);
-        assert_eq!([&other, &behind].map(Ticket::turn), [Some(Turn::Poll), None]);
+        assert_eq!([&first, &third].map(Ticket::action), [Some(WaitAction::Connect), None]);
+        assert_eq!([&other, &behind].map(Ticket::action), [Some(WaitAction::Poll), None]);
         drop(first);
-        assert_eq!([&third, &other, &behind].map(Ticket::turn), [None, Some(Turn::Connect), None]);
+        assert_eq!(
+            [&third, &other, &behind].map(Ticket::action),
+            [None, Some(WaitAction::Connect), None]
+        );
     }
 
     #[test]
@@ -219,7 +222,7 @@ mod tests {
         let queue = WaitQueue::new(1);
         let [connected, polling, behind] = [1, 2, 2].map(|key| queue.join(key));
         drop(polling);
-        assert_eq!(behind.turn(), Some(Turn::Poll));
+        assert_eq!(behind.action(), Some(WaitAction::Poll));
         drop((connected, behind));
         let state = queue.state();
         assert_eq!((state.free, state.locks.len(), state.next.len()), (1, 0, 0));
