@@ -39,19 +39,25 @@ impl Identity {
     /// Reads the identity in a data directory. Returns `None` if the node never had one.
     pub fn load(dir: &dyn Files) -> io::Result<Option<Self>> {
         let Some(bytes) = read(dir, FILE_NAME)? else { return Ok(None) };
-        let decoded = codec::parse(&bytes, 0).and_then(|frame| {
-            let invited = frame.kind == KIND_INVITED;
-            if !(invited || frame.kind == KIND_IDENTITY) || frame.bytes != bytes.len() {
-                return Err(CodecError::Payload("not an identity record".to_owned()));
-            }
-            codec::decode(frame.payload).map(|identity| Self { invited, ..identity })
-        });
-        decoded.map(Some).map_err(|error| {
-            invalid(format!(
+        match Self::decode(&bytes) {
+            Ok(identity) => Ok(Some(identity)),
+            Err(error) => Err(invalid(format!(
                 "the identity file is corrupt ({error}); move the data directory away and rejoin \
                  under a new ID"
-            ))
-        })
+            ))),
+        }
+    }
+
+    /// Decodes the contents of the identity file, which must be exactly one frame.
+    fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        let frame = codec::parse(bytes, 0)?;
+        if !matches!(frame.kind, KIND_IDENTITY | KIND_INVITED) || frame.bytes != bytes.len() {
+            return Err(CodecError::Payload("not an identity record".to_owned()));
+        }
+
+        let mut identity: Self = codec::decode(frame.payload)?;
+        identity.invited = frame.kind == KIND_INVITED;
+        Ok(identity)
     }
 
     /// Replaces the identity file atomically and durably.
@@ -70,15 +76,15 @@ impl Identity {
 
     /// Returns this node's instance id, or zero if it is unknown.
     pub fn instance_id(&self) -> u128 {
-        let own = self.members.iter().find(|(id, _)| *id == self.node_id);
-        own.map_or(0, |(_, member)| member.instance_id)
+        let own_entry = self.members.iter().find(|(id, _)| *id == self.node_id);
+        own_entry.map_or(0, |(_, member)| member.instance_id)
     }
 }
 
 /// Stores the configured `node_id` of a joining node, whose actual id comes from its join token.
-pub fn save_configured_id(number: NodeId, dir: &dyn Files) -> io::Result<()> {
+pub fn save_configured_id(configured_id: NodeId, dir: &dyn Files) -> io::Result<()> {
     let mut bytes = Vec::new();
-    codec::frame(KIND_CONFIGURED_ID, 0, &mut bytes, |out| codec::encode_into(&number, out));
+    codec::frame(KIND_CONFIGURED_ID, 0, &mut bytes, |out| codec::encode_into(&configured_id, out));
     replace(dir, CONFIGURED_ID_FILE, &bytes)
 }
 
@@ -88,8 +94,10 @@ pub fn load_configured_id(dir: &dyn Files) -> io::Result<Option<NodeId>> {
     let Some(bytes) = read(dir, CONFIGURED_ID_FILE)? else {
         return Ok(None);
     };
-    let frame = codec::parse(&bytes, 0).ok().filter(|frame| frame.kind == KIND_CONFIGURED_ID);
-    Ok(frame.and_then(|frame| codec::decode(frame.payload).ok()))
+    match codec::parse(&bytes, 0) {
+        Ok(frame) if frame.kind == KIND_CONFIGURED_ID => Ok(codec::decode(frame.payload).ok()),
+        Ok(_) | Err(_) => Ok(None),
+    }
 }
 
 #[cfg(test)]

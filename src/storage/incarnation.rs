@@ -58,6 +58,8 @@ impl IncarnationLog {
         let Some(file) = if_exists(files.open(FILE_NAME))? else {
             return Self::default().create(files, process);
         };
+
+        // The newer slot stays untouched, so that it survives a torn write.
         let (mut incarnations, other_slot) = Self::load(&*file)?;
         incarnations.add(process);
         file.write_at(&incarnations.slot(), other_slot)?;
@@ -71,11 +73,13 @@ impl IncarnationLog {
         self.add(process);
         let mut bytes = self.slot();
         bytes.resize(2 * SLOT_BYTES, 0);
+
         match replace(files, FILE_NAME, &bytes) {
+            Ok(()) => Ok(self),
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                 Ok(Self(vec![Incarnation { number: 0, process }]))
             }
-            created => created.map(|()| self),
+            Err(error) => Err(error),
         }
     }
 
@@ -97,12 +101,14 @@ impl IncarnationLog {
         let mut bytes = vec![0; 2 * SLOT_BYTES];
         file.read_at(&mut bytes, 0)?;
         let (first, second) = bytes.split_at(SLOT_BYTES);
-        let second_at = SLOT_BYTES as u64;
+        let second_offset = SLOT_BYTES as u64;
+
+        // One unreadable slot is normal: it was never written, or its write was torn.
         match (Self::read(first), Self::read(second)) {
             (Ok(first), Ok(second)) if first.current().number < second.current().number => {
                 Ok((second, 0))
             }
-            (Ok(first), _) => Ok((first, second_at)),
+            (Ok(first), _) => Ok((first, second_offset)),
             (Err(_), Ok(second)) => Ok((second, 0)),
             (Err(error), Err(_)) => Err(invalid(format!(
                 "the file `{FILE_NAME}` in the data directory is corrupt ({error}), so this node \
@@ -128,8 +134,10 @@ impl IncarnationLog {
     /// Returns whether `incarnation` is this process or one of its predecessors. Also returns true
     /// if it is older than all retained incarnations.
     pub fn contains(&self, incarnation: Incarnation) -> bool {
-        let same = self.0.iter().find(|known| known.number == incarnation.number);
-        same.map_or(incarnation.number < self.current().number, |known| *known == incarnation)
+        match self.0.iter().find(|retained| retained.number == incarnation.number) {
+            Some(retained) => *retained == incarnation,
+            None => incarnation.number < self.current().number,
+        }
     }
 }
 

@@ -73,9 +73,14 @@ pub struct Outcomes(pub Vec<Outcome>);
 /// Identifies a log entry by its leadership and index.
 pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 
-/// Returns the index of a log position, for messages. The position before the first entry is 0.
+/// Returns the index of a log position. The position before the first entry is 0.
 pub(crate) fn index_of(position: Option<LogId>) -> u64 {
     position.map_or(0, |id| id.index)
+}
+
+/// Returns the term and the index of a log position, or zeros before the first entry.
+pub(crate) fn term_and_index(position: Option<LogId>) -> (u64, u64) {
+    position.map_or((0, 0), |id| (id.leader_id.term, id.index))
 }
 
 /// The term and candidate that a node last voted for, and whether a quorum granted that vote.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use oarlock_platform::platform;
 
 use crate::disk::reserve::DiskReserve;
-use crate::disk::{Disk, Files, ReleaseReserveFn};
+use crate::disk::{Disk, Files};
 
 /// Opens a real directory. With the feature `proof`, the configured faults are injected into it.
 ///
@@ -15,15 +15,15 @@ use crate::disk::{Disk, Files, ReleaseReserveFn};
 /// Copy-on-write is then disabled for the directory, and the reserve is released if a new file does
 /// not fit.
 pub fn on_disk(dir: &Path, reserve: Option<Arc<DiskReserve>>) -> io::Result<Arc<dyn Files>> {
-    let release_reserve =
-        reserve.map(|reserve| -> ReleaseReserveFn { Box::new(move || reserve.release()) });
-    let disk = Disk { release_reserve, ..Disk::open(dir)? };
-    if disk.release_reserve.is_some() {
+    let mut disk = Disk::open(dir)?;
+    if let Some(reserve) = reserve {
+        disk.release_reserve = Some(Box::new(move || reserve.release()));
         // By default, btrfs allocates new blocks for every write, so on a full disk even a write to
         // a preallocated file fails. Errors are ignored, because most file systems do not copy on
         // write and do not have the flag.
         let _ = platform().disable_copy_on_write(dir);
     }
+
     #[cfg(feature = "proof")]
     let disk = crate::disk::faults::disk(disk)?;
     #[cfg(not(feature = "proof"))]

@@ -90,14 +90,16 @@ pub fn preallocate(files: &dyn Files, name: &str, size: u64) -> io::Result<Arc<d
 
 fn fill_with_zeros(files: &dyn Files, name: &str, size: u64) -> io::Result<Arc<dyn FileHandle>> {
     let file = files.create(name)?;
+
     // Write real zeros instead of a sparse file, so that later fsyncs need not allocate blocks.
     let zeros = vec![0; usize::try_from(size.min(ZEROS_BYTES)).unwrap_or(0)];
     let mut offset = 0;
     while offset < size {
-        let part = (size - offset).min(zeros.len() as u64);
-        file.write_at(&zeros[..usize::try_from(part).unwrap_or(0)], offset)?;
-        offset += part;
+        let length = (size - offset).min(zeros.len() as u64);
+        file.write_at(&zeros[..usize::try_from(length).unwrap_or(0)], offset)?;
+        offset += length;
     }
+
     file.sync()?;
     files.sync_dir()?;
     Ok(file)
@@ -107,7 +109,7 @@ fn fill_with_zeros(files: &dyn Files, name: &str, size: u64) -> io::Result<Arc<d
 pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        done => done.map(Some),
+        result => result.map(Some),
     }
 }
 
@@ -184,7 +186,10 @@ impl Files for Disk {
     }
 
     fn release_reserve(&self) -> io::Result<bool> {
-        self.release_reserve.as_ref().map_or(Ok(false), |release_reserve| release_reserve())
+        match &self.release_reserve {
+            Some(release_reserve) => release_reserve(),
+            None => Ok(false),
+        }
     }
 }
 
@@ -194,8 +199,8 @@ pub struct ReadOnly(pub PathBuf);
 
 impl ReadOnly {
     fn read_only_error<T>(&self) -> io::Result<T> {
-        let why = format!("{} is open read-only", self.0.display());
-        Err(io::Error::new(io::ErrorKind::ReadOnlyFilesystem, why))
+        let message = format!("{} is open read-only", self.0.display());
+        Err(io::Error::new(io::ErrorKind::ReadOnlyFilesystem, message))
     }
 }
 
@@ -241,14 +246,19 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
 /// New directories get mode 0700, because the log contains lease ids, which are secrets. An
 /// existing directory keeps its mode.
 pub fn create_dir(dir: &Path) -> io::Result<()> {
+    // Only before the creation is it known which directories are missing.
     let parents = unsynced_parents(dir);
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    parents.iter().try_for_each(|parent| match File::open(parent) {
-        Ok(parent) => parent.sync_all(),
-        // The parent belongs to another user, who also created the directory in it.
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-        Err(error) => Err(error),
-    })
+
+    for parent in parents {
+        match File::open(parent) {
+            Ok(parent) => parent.sync_all()?,
+            // The parent belongs to another user, who also created the directory in it.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 /// Returns the directories to fsync after `dir` is created: the parent of each missing directory.
@@ -360,11 +370,13 @@ pub fn read(files: &dyn Files, name: &str) -> io::Result<Option<Vec<u8>>> {
 pub fn replace(files: &dyn Files, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = format!("{name}.tmp");
     if files.list()?.contains(&temporary) {
+        // An earlier call was interrupted, and `create` fails if the file exists.
         files.remove(&temporary)?;
     }
     let file = files.create(&temporary)?;
     file.write_at(bytes, 0)?;
     file.sync()?;
+
     files.rename(&temporary, name)?;
     files.sync_dir()
 }

@@ -43,8 +43,8 @@ pub struct DiskReserve {
     bytes: u64,
     /// The mutex is held while the file is being written or truncated.
     is_allocated: Mutex<bool>,
-    low: AtomicBool,
-    free: Probe,
+    is_low: AtomicBool,
+    probe: Probe,
 }
 
 impl DiskReserve {
@@ -54,15 +54,15 @@ impl DiskReserve {
         Self::find_with(dir, bytes, Box::new(free_bytes))
     }
 
-    fn find_with(dir: &Path, bytes: u64, free: Probe) -> Self {
+    fn find_with(dir: &Path, bytes: u64, probe: Probe) -> Self {
         let path = dir.join(FILE_NAME);
-        let is_allocated = std::fs::metadata(&path).is_ok_and(|found| found.len() == bytes);
+        let is_allocated = std::fs::metadata(&path).is_ok_and(|metadata| metadata.len() == bytes);
         Self {
             path,
             bytes,
             is_allocated: Mutex::new(is_allocated),
-            low: AtomicBool::new(false),
-            free,
+            is_low: AtomicBool::new(false),
+            probe,
         }
     }
 
@@ -78,22 +78,27 @@ impl DiskReserve {
 
     /// Returns the result of the last check without accessing the disk.
     pub fn state(&self) -> DiskState {
-        if self.low.load(Ordering::Acquire) { DiskState::Low } else { DiskState::Enough }
+        if self.is_low.load(Ordering::Acquire) { DiskState::Low } else { DiskState::Enough }
     }
 
     /// Measures the free space and updates the state. If the reserve is missing and there is enough
     /// space, blocks while the file is written again.
     pub fn check(&self) -> io::Result<DiskState> {
         let mut is_allocated = lock(&self.is_allocated);
+        // With less than twice its size free, allocating the reserve would leave the disk low.
         if !*is_allocated && self.free_now()? >= self.bytes.saturating_mul(2) {
             match self.allocate().map_err(disk::quota_as_full) {
                 Ok(()) => *is_allocated = true,
-                Err(error) if error.kind() == ErrorKind::StorageFull => drop(self.truncate()?),
+                // The space was used up meanwhile. Free the part that was written.
+                Err(error) if error.kind() == ErrorKind::StorageFull => {
+                    self.truncate()?;
+                }
                 Err(error) => return Err(error),
             }
         }
-        let low = !*is_allocated || self.free_now()? < self.bytes;
-        self.set_low(low);
+
+        let is_low = !*is_allocated || self.free_now()? < self.bytes;
+        self.set_low(is_low);
         Ok(self.state())
     }
 
@@ -108,11 +113,14 @@ impl DiskReserve {
         Ok(has_freed)
     }
 
-    fn set_low(&self, low: bool) {
-        if self.low.swap(low, Ordering::AcqRel) == low {
+    /// Sets the state, and logs it if it has changed.
+    fn set_low(&self, is_low: bool) {
+        let was_low = self.is_low.swap(is_low, Ordering::AcqRel);
+        if was_low == is_low {
             return;
         }
-        if low {
+
+        if is_low {
             tracing::error!(
                 reserve_bytes = self.bytes,
                 "the disk is nearly full; no new locks are granted until twice reserve_bytes is \
@@ -123,6 +131,7 @@ impl DiskReserve {
         }
     }
 
+    /// Empties the reserve file. Returns whether it had any bytes.
     fn truncate(&self) -> io::Result<bool> {
         let opened = disk::if_exists(OpenOptions::new().write(true).open(&self.path))?;
         let Some(file) = opened else { return Ok(false) };
@@ -134,22 +143,27 @@ impl DiskReserve {
 
     fn allocate(&self) -> io::Result<()> {
         let file = OpenOptions::new().create(true).truncate(true).write(true).open(&self.path)?;
+
         // Write the data, because a sparse file would reserve nothing.
         let mut noise = Noise(NOISE_SEED);
         let mut block = vec![0; BLOCK_BYTES];
         let mut offset = 0;
         while offset < self.bytes {
             noise.fill(&mut block);
-            let part = (self.bytes - offset).min(BLOCK_BYTES as u64);
-            file.write_all_at(&block[..usize::try_from(part).unwrap_or(BLOCK_BYTES)], offset)?;
-            offset += part;
+            let length = (self.bytes - offset).min(BLOCK_BYTES as u64);
+            file.write_all_at(&block[..usize::try_from(length).unwrap_or(BLOCK_BYTES)], offset)?;
+            offset += length;
         }
+
         file.sync_all()?;
-        self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+        if let Some(dir) = self.path.parent() {
+            File::open(dir)?.sync_all()?;
+        }
+        Ok(())
     }
 
     fn free_now(&self) -> io::Result<u64> {
-        (self.free)(self.path.parent().unwrap_or(Path::new(".")))
+        (self.probe)(self.path.parent().unwrap_or(Path::new(".")))
     }
 }
 
@@ -186,8 +200,8 @@ impl Noise {
 }
 
 fn free_bytes(path: &Path) -> io::Result<u64> {
-    let found = rustix::fs::statvfs(path)?;
-    Ok(found.f_bavail.saturating_mul(found.f_frsize))
+    let stats = rustix::fs::statvfs(path)?;
+    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
 #[cfg(test)]

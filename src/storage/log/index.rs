@@ -112,6 +112,7 @@ impl EntryIndex {
             self.memory_from = index;
         }
         debug_assert_eq!(index, self.end(), "log entries must be consecutive");
+
         self.next_ticket += 1;
         let ticket = self.next_ticket;
         let memory_bytes = entry.as_ref().map_or(0, |entry| memory_of(entry, bytes));
@@ -123,18 +124,20 @@ impl EntryIndex {
     /// Records where an entry was written, which makes it eligible for eviction. Ignores an entry
     /// that has been truncated, purged or replaced since it was pushed.
     pub(super) fn set_location(&mut self, index: u64, ticket: u64, location: EntryLocation) {
-        if let Some(slot) = self.position(index).and_then(|position| self.slots.get_mut(position))
-            && slot.ticket == ticket
+        if let Some(position) = self.position(index)
+            && self.slots[position].ticket == ticket
         {
-            slot.location = Some(location);
+            self.slots[position].location = Some(location);
         }
         self.evict();
     }
 
+    /// Evicts the oldest cached entries until the cache is within its limit.
     fn evict(&mut self) {
         while self.memory_bytes > self.memory_bytes_max {
             let Some(position) = self.position(self.memory_from) else { return };
             let slot = &mut self.slots[position];
+            // The cache has the only copy of an entry that is not written yet.
             if slot.location.is_none() {
                 return;
             }
@@ -176,29 +179,30 @@ impl EntryIndex {
     pub(super) fn find(&self, start: u64, end: u64, bytes_max: usize) -> Vec<StoredEntry> {
         let start = start.max(self.first);
         let end = end.min(self.end());
-        let mut found = Vec::new();
+
+        let mut entries = Vec::new();
         let mut bytes = 0;
         for index in start..end {
-            let Some(slot) = self.position(index).map(|position| &self.slots[position]) else {
-                break;
-            };
+            let Some(position) = self.position(index) else { break };
+            let slot = &self.slots[position];
             bytes += slot.bytes;
-            if bytes > bytes_max && !found.is_empty() {
+            if bytes > bytes_max && !entries.is_empty() {
                 break;
             }
-            match (&slot.entry, &slot.location) {
-                (Some(entry), _) => found.push(StoredEntry::Memory(Arc::clone(entry))),
-                (None, Some(location)) => found.push(StoredEntry::Disk(location.clone())),
-                (None, None) => found.push(StoredEntry::Missing(index)),
-            }
+            entries.push(match (&slot.entry, &slot.location) {
+                (Some(entry), _) => StoredEntry::Memory(Arc::clone(entry)),
+                (None, Some(location)) => StoredEntry::Disk(location.clone()),
+                (None, None) => StoredEntry::Missing(index),
+            });
         }
-        found
+        entries
     }
 
     /// Returns the first entry that is neither in memory nor in a segment.
     pub(super) fn missing(&self) -> Option<u64> {
-        let lost = |slot: &Slot| slot.entry.is_none() && slot.location.is_none();
-        self.slots.iter().zip(self.first..).find(|(slot, _)| lost(slot)).map(|(_, index)| index)
+        let position =
+            self.slots.iter().position(|slot| slot.entry.is_none() && slot.location.is_none())?;
+        Some(self.first + position as u64)
     }
 }
 

@@ -42,7 +42,7 @@ pub(super) fn open_with(
     prepare: PrepareSegmentFn,
 ) -> io::Result<(LogStore, LogWriter)> {
     let (shared, writer) = recover_parts(files, options, Box::new(|_, _| {}), fatal, prepare)?;
-    writer.witness()?;
+    writer.write_witness()?;
     let join_guard = WriterJoinGuard { shared: Arc::clone(&shared), writer: None };
     Ok((LogStore { shared, _join_guard: Arc::new(join_guard) }, writer))
 }

@@ -59,24 +59,31 @@ impl LogMetadata {
             RecordEffect::Committed(committed) => self.committed = Some(committed),
             RecordEffect::Entry(id) => {
                 // The first entry of an empty log may have any index.
-                if let Some(last) = self.last.filter(|last| last.index + 1 != id.index) {
-                    let why = format!("entry {} does not follow entry {}", id.index, last.index);
-                    return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+                if let Some(last) = self.last
+                    && last.index + 1 != id.index
+                {
+                    let message =
+                        format!("entry {} does not follow entry {}", id.index, last.index);
+                    return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
                 }
                 self.first = self.first.or(Some(id.index));
                 self.last = Some(id);
             }
-            RecordEffect::TruncateAfter(upto) => self.truncate_after(upto),
+            RecordEffect::TruncateAfter(last_kept) => self.truncate_after(last_kept),
             RecordEffect::Purge(upto) => self.purge(upto),
         }
         Ok(())
     }
 
-    fn truncate_after(&mut self, upto: Option<LogId>) {
+    /// Removes the entries after `last_kept`, or all entries if it is `None`.
+    fn truncate_after(&mut self, last_kept: Option<LogId>) {
+        // A log without entries has nothing to remove.
         let Some(first) = self.first else { return };
-        match upto {
-            Some(upto) if self.last.is_some_and(|last| last.index <= upto.index) => {}
-            Some(upto) if upto.index >= first => self.last = Some(upto),
+        match last_kept {
+            // No entry follows it.
+            Some(kept) if self.last.is_some_and(|last| last.index <= kept.index) => {}
+            Some(kept) if kept.index >= first => self.last = Some(kept),
+            // No entry remains, so the log continues after the last purged one.
             Some(_) | None => {
                 self.first = None;
                 self.last = self.purged;
@@ -84,12 +91,17 @@ impl LogMetadata {
         }
     }
 
+    /// Removes the entries up to and including `upto`.
     fn purge(&mut self, upto: LogId) {
-        if self.purged.is_some_and(|purged| purged.index >= upto.index) {
+        let is_already_purged = self.purged.is_some_and(|purged| purged.index >= upto.index);
+        if is_already_purged {
             return;
         }
+
         self.purged = Some(upto);
         if self.last.is_none_or(|last| last.index <= upto.index) {
+            // No entry remains. After a snapshot is installed, `upto` can be beyond the last entry,
+            // and the log continues from there.
             self.first = None;
             self.last = Some(upto);
         } else {

@@ -114,10 +114,13 @@ struct WriterJoinGuard {
 
 impl Drop for WriterJoinGuard {
     fn drop(&mut self) {
-        self.shared.state().closed = true;
+        self.shared.state().is_closed = true;
         self.shared.work.notify_one();
-        let own_thread = std::thread::current().id();
-        if let Some(writer) = self.writer.take().filter(|it| it.thread().id() != own_thread) {
+
+        // A thread cannot join itself.
+        if let Some(writer) = self.writer.take()
+            && writer.thread().id() != std::thread::current().id()
+        {
             // The thread has reported its panic already.
             let _ = writer.join();
         }
@@ -157,8 +160,8 @@ impl LogStore {
         if purged.is_some_and(|purged| purged.index >= id.index) {
             return Ok(purged == Some(id));
         }
-        let found = self.entries(id.index..=id.index, usize::MAX)?;
-        Ok(found.first().is_some_and(|entry| entry.log_id == id))
+        let entries = self.entries(id.index..=id.index, usize::MAX)?;
+        Ok(entries.first().is_some_and(|entry| entry.log_id == id))
     }
 
     /// Returns the last log id and the last purged log id.
@@ -170,7 +173,7 @@ impl LogStore {
     /// Subscribes to the latest submitted vote and entry. The receiver does not keep the writer
     /// thread alive.
     pub fn newest(&self) -> watch::Receiver<SubmittedState> {
-        self.shared.newest.subscribe()
+        self.shared.submitted.subscribe()
     }
 
     /// Watches whether Raft is waiting for the sync of a vote.
@@ -190,6 +193,7 @@ impl LogStore {
         Arc::new(move || {
             let shared = Arc::clone(&shared);
             async move {
+                // An empty operation completes after all operations that were queued before it.
                 let (reply, durable) = oneshot::channel();
                 shared.submit_entries(Vec::new(), Completion::Caller(reply))?;
                 durable.await.unwrap_or_else(|_| Err(io::Error::other("the log is closed")))?;
@@ -208,7 +212,7 @@ impl LogStore {
     pub fn sizes(&self) -> LogSizes {
         let state = self.shared.state();
         let (segments, bytes) = state.segments;
-        LogSizes { segments, bytes, cached_bytes: state.table.memory_bytes }
+        LogSizes { segments, bytes, cached_bytes: state.entry_index.memory_bytes }
     }
 
     /// Returns a function that reads the size of the log on disk. The function does not keep the
@@ -231,8 +235,10 @@ impl LogStore {
             Bound::Excluded(end) => *end,
             Bound::Unbounded => u64::MAX,
         };
-        let found = self.shared.state().table.find(start, end, bytes_max);
-        found.into_iter().map(StoredEntry::read).collect()
+
+        // The mutex is released before any entry is read from disk.
+        let stored_entries = self.shared.state().entry_index.find(start, end, bytes_max);
+        stored_entries.into_iter().map(StoredEntry::read).collect()
     }
 
     /// Queues a record and waits until it is synced.
@@ -252,12 +258,14 @@ fn recover_parts(
     prepare: PrepareSegmentFn,
 ) -> io::Result<(Arc<SharedLog>, LogWriter)> {
     let recovered = recovery::recover(&*files, options.cache_bytes)?;
+
     let mut state = LogContents {
         metadata: recovered.metadata,
-        table: recovered.table,
+        entry_index: recovered.entry_index,
         segments: sizes(&recovered.segments),
         ..LogContents::default()
     };
+    // Recovery has synced every record that it kept.
     state.set_durable(recovered.metadata);
     let shared = Arc::new(SharedLog::new(state));
     let writer = LogWriter {
@@ -266,13 +274,13 @@ fn recover_parts(
         segment_bytes: options.segment_bytes.max(SEGMENT_BYTES_MIN),
         segments: recovered.segments,
         offset: recovered.offset,
-        sealed: recovered.sealed,
+        is_sealed: recovered.is_sealed,
         prepare,
-        prepared: recovered.prepared,
+        spare: recovered.spare,
         metadata: recovered.metadata,
         pending: Vec::new(),
-        located: Vec::new(),
-        failed: Vec::new(),
+        pending_locations: Vec::new(),
+        failed_operations: Vec::new(),
         observe,
         fatal,
     };

@@ -37,18 +37,28 @@ impl LogObserver {
     /// Returns the known committed ids that are closest to `index`: the id at `index` if the log
     /// has it, and otherwise the nearest ones before and after it.
     pub fn committed_near(&self, index: u64) -> Vec<LogId> {
-        let found = {
-            let state = self.0.state();
-            if let Some(purged) = state.metadata.purged.filter(|purged| purged.index >= index) {
-                let before = state.first_commits.iter().rfind(|id| id.index <= index);
-                return before.copied().into_iter().chain([purged]).collect();
-            }
-            if state.metadata.committed.is_none_or(|committed| committed.index < index) {
-                return Vec::new();
-            }
-            state.table.find(index, index.saturating_add(1), usize::MAX)
-        };
-        found.into_iter().filter_map(|entry| Some(entry.read().ok()?.log_id)).collect()
+        let state = self.0.state();
+
+        // Of the purged entries, only the last one and each leader's first commit are known.
+        if let Some(purged) = state.metadata.purged
+            && purged.index >= index
+        {
+            return match state.first_commits.iter().rfind(|id| id.index <= index) {
+                Some(&earlier) => vec![earlier, purged],
+                None => vec![purged],
+            };
+        }
+
+        let is_committed =
+            state.metadata.committed.is_some_and(|committed| committed.index >= index);
+        if !is_committed {
+            return Vec::new();
+        }
+
+        // The entry may be on disk, so it is read without the mutex. If that fails, no id is known.
+        let entries = state.entry_index.find(index, index.saturating_add(1), usize::MAX);
+        drop(state);
+        entries.into_iter().filter_map(|entry| Some(entry.read().ok()?.log_id)).collect()
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::io;
 
-use crate::codec::invalid;
 use crate::disk::Files;
 use crate::log::LogOptions;
 use crate::log::index::{EntryIndex, StoredEntry};
@@ -13,14 +12,14 @@ use crate::types::{LogEntry, LogId};
 /// A log that has been replayed and validated without modifying its files.
 pub(crate) struct OfflineLog {
     metadata: LogMetadata,
-    table: EntryIndex,
+    entry_index: EntryIndex,
 }
 
 impl OfflineLog {
     /// Reads the log. Fails if durable data is corrupt. A torn tail is ignored but not repaired.
     pub(crate) fn read(files: &dyn Files) -> io::Result<Self> {
-        let (recovered, _to_repair) = read_all(files, LogOptions::default().cache_bytes)?;
-        Ok(Self { metadata: recovered.metadata, table: recovered.table })
+        let (recovered, _repairs) = read_all(files, LogOptions::default().cache_bytes)?;
+        Ok(Self { metadata: recovered.metadata, entry_index: recovered.entry_index })
     }
 
     /// Returns the index of the oldest entry, or zero if there is none.
@@ -45,11 +44,8 @@ impl OfflineLog {
     ) -> impl DoubleEndedIterator<Item = io::Result<LogEntry>> {
         let end = self.metadata.last.map_or(0, |last| last.index + 1);
         (from..end).map(|index| {
-            let found = self.table.find(index, index + 1, usize::MAX).pop();
-            found.map_or_else(
-                || Err(invalid(format!("log entry {index} is missing"))),
-                StoredEntry::read,
-            )
+            let entry = self.entry_index.find(index, index + 1, usize::MAX).pop();
+            entry.unwrap_or(StoredEntry::Missing(index)).read()
         })
     }
 }

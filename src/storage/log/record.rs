@@ -156,7 +156,8 @@ pub(super) fn read(
 ) -> Result<LocatedRecord, CodecError> {
     let bytes = segment.get(offset..).ok_or(CodecError::Short)?;
     let frame = codec::parse(bytes, seed(sequence, offset as u64))?;
-    let (durable, body) = frame.payload.split_first_chunk::<8>().ok_or(CodecError::Short)?;
+    let (durable_upto, body) = frame.payload.split_first_chunk::<8>().ok_or(CodecError::Short)?;
+    let durable_upto = u64::from_le_bytes(*durable_upto);
     let content = match frame.kind {
         KIND_HEADER => RecordContent::SegmentHeader(codec::decode(body)?),
         KIND_ENTRY => RecordContent::Entry(codec::decode(body)?),
@@ -168,7 +169,6 @@ pub(super) fn read(
         KIND_WITNESS => RecordContent::Witness,
         kind => return Err(CodecError::Payload(format!("unknown record kind {kind}"))),
     };
-    let durable_upto = u64::from_le_bytes(*durable);
     Ok(LocatedRecord { content, offset: offset as u64, bytes: frame.bytes, durable_upto })
 }
 
@@ -202,32 +202,40 @@ pub(super) enum SegmentEnd {
 pub(super) fn scan(segment: &[u8], sequence: u64) -> (Vec<LocatedRecord>, usize, SegmentEnd) {
     let mut records = Vec::new();
     let mut offset = 0;
-    let mut end_at = 0;
+    let mut append_offset = 0;
     let error = loop {
         if segment[offset..].iter().all(|byte| *byte == 0) {
-            return (records, end_at, SegmentEnd::Clean);
+            return (records, append_offset, SegmentEnd::Clean);
         }
         match read(segment, sequence, offset) {
             Ok(LocatedRecord { content: RecordContent::Witness, bytes, .. }) => offset += bytes,
             Ok(record) => {
                 offset += record.bytes;
-                end_at = offset;
+                append_offset = offset;
                 records.push(record);
             }
             Err(error) => break error,
         }
     };
+
     let is_corrupt = match error {
+        // The checksum matches, so the record was written completely.
         CodecError::Version(_) | CodecError::Payload(_) => true,
-        CodecError::Short | CodecError::Checksum => (offset + 1..segment.len()).any(|later| {
-            segment[later] == codec::VERSION
-                && read(segment, sequence, later)
-                    .is_ok_and(|record| record.durable_upto > offset as u64)
-        }),
+        CodecError::Short | CodecError::Checksum => was_durable(segment, sequence, offset),
     };
     if is_corrupt {
         (records, offset, SegmentEnd::Corrupt(error))
     } else {
-        (records, end_at, SegmentEnd::Torn)
+        (records, append_offset, SegmentEnd::Torn)
     }
+}
+
+/// Returns whether a later record proves that the unreadable bytes at `offset` were once fsynced.
+fn was_durable(segment: &[u8], sequence: u64, offset: usize) -> bool {
+    // The length of the unreadable record cannot be trusted, so a record may start at any byte.
+    (offset + 1..segment.len()).any(|later| {
+        segment[later] == codec::VERSION
+            && read(segment, sequence, later)
+                .is_ok_and(|record| record.durable_upto > offset as u64)
+    })
 }

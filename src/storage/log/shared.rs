@@ -34,7 +34,7 @@ impl SubmittedState {
 /// Records that were submitted together, and the completion to report after their fsync.
 pub(super) struct LogOperation {
     pub(super) records: Vec<LogRecord>,
-    pub(super) done: Completion,
+    pub(super) completion: Completion,
 }
 
 /// The recipient that the Raft log's writer thread notifies when a queued operation has finished:
@@ -46,8 +46,11 @@ pub(super) enum Completion {
 }
 
 impl Completion {
-    pub(super) fn report(self, failed: Option<&str>) {
-        let result = failed.map_or(Ok(()), |why| Err(io::Error::other(why.to_owned())));
+    pub(super) fn report(self, failure: Option<&str>) {
+        let result = match failure {
+            Some(reason) => Err(io::Error::other(reason.to_owned())),
+            None => Ok(()),
+        };
         match self {
             Self::Unawaited => {}
             Self::Raft(callback) => callback.io_completed(result),
@@ -65,16 +68,16 @@ pub(super) struct LogContents {
     /// Operations that wait for the writer. Bounded by the number of writes that openraft and the
     /// batcher keep in flight.
     pub(super) queue: Vec<LogOperation>,
-    pub(super) closed: bool,
+    pub(super) is_closed: bool,
     /// The error that stopped the writer. All later submissions fail with it.
-    pub(super) failed: Option<String>,
+    pub(super) failure: Option<String>,
     /// Metadata that includes all submitted operations, whether or not they are written.
     pub(super) metadata: LogMetadata,
     /// Metadata that includes only fsynced operations.
     pub(super) durable: LogMetadata,
     /// The last entry that is known to be both committed and fsynced. It only advances.
     pub(super) synced_commit: Option<LogId>,
-    pub(super) table: EntryIndex,
+    pub(super) entry_index: EntryIndex,
     /// A committed log id that will be written with the next group.
     pub(super) committed_unwritten: Option<LogId>,
     /// The first commit position of each leadership that this process has seen, oldest first.
@@ -89,7 +92,7 @@ pub(super) struct SharedLog {
     state: Mutex<LogContents>,
     pub(super) work: Condvar,
     /// Updated before a submit returns, so subscribers never lag behind the submitter.
-    pub(super) newest: watch::Sender<SubmittedState>,
+    pub(super) submitted: watch::Sender<SubmittedState>,
     /// True while Raft waits for the sync of a vote.
     pub(super) is_saving_vote: watch::Sender<bool>,
 }
@@ -106,9 +109,10 @@ impl LogContents {
         self.synced_commit = self.synced_commit.max(known);
     }
 
-    fn note_leadership(&mut self, committed: LogId) {
-        let latest = self.first_commits.back().map(LogId::committed_leader_id);
-        if latest < Some(committed.committed_leader_id()) {
+    /// Records `committed` in `first_commits` if it is the first commit of a newer leader.
+    fn record_first_commit(&mut self, committed: LogId) {
+        let latest_leader = self.first_commits.back().map(LogId::committed_leader_id);
+        if latest_leader < Some(committed.committed_leader_id()) {
             if self.first_commits.len() == FIRST_COMMITS_MAX {
                 self.first_commits.pop_front();
             }
@@ -119,11 +123,11 @@ impl LogContents {
 
 impl SharedLog {
     pub(super) fn new(state: LogContents) -> Self {
-        let newest = watch::Sender::new(SubmittedState::of(&state.metadata));
+        let submitted = watch::Sender::new(SubmittedState::of(&state.metadata));
         Self {
             state: Mutex::new(state),
             work: Condvar::new(),
-            newest,
+            submitted,
             is_saving_vote: watch::Sender::new(false),
         }
     }
@@ -133,13 +137,14 @@ impl SharedLog {
     }
 
     /// Queues a record other than an entry. Its effect is visible to readers immediately.
-    pub(super) fn submit(&self, record: LogRecord, done: Completion) -> io::Result<()> {
+    pub(super) fn submit(&self, record: LogRecord, completion: Completion) -> io::Result<()> {
         let mut state = self.open_state()?;
         state.metadata.apply(record.effect)?;
         let metadata = state.metadata;
-        state.table.trim_to(&metadata);
+        state.entry_index.trim_to(&metadata);
         self.publish(&metadata);
-        state.queue.push(LogOperation { records: vec![record], done });
+
+        state.queue.push(LogOperation { records: vec![record], completion });
         drop(state);
         self.work.notify_one();
         Ok(())
@@ -149,22 +154,25 @@ impl SharedLog {
     pub(super) fn submit_entries(
         &self,
         entries: Vec<LogEntry>,
-        done: Completion,
+        completion: Completion,
     ) -> io::Result<()> {
+        // Encode and allocate first, so that the mutex is held only briefly.
         let mut records: Vec<LogRecord> = entries.iter().map(LogRecord::entry).collect();
         let entries: Vec<Arc<LogEntry>> = entries.into_iter().map(Arc::new).collect();
-        let mut state = self.open_state()?;
+
         // Validate on a copy, so that a rejected batch changes nothing.
+        let mut state = self.open_state()?;
         let mut metadata = state.metadata;
         for record in &records {
             metadata.apply(record.effect)?;
         }
         state.metadata = metadata;
         self.publish(&metadata);
+
         for (record, entry) in records.iter_mut().zip(entries) {
-            record.ticket = state.table.push(entry, record.bytes());
+            record.ticket = state.entry_index.push(entry, record.bytes());
         }
-        state.queue.push(LogOperation { records, done });
+        state.queue.push(LogOperation { records, completion });
         drop(state);
         self.work.notify_one();
         Ok(())
@@ -175,27 +183,30 @@ impl SharedLog {
     pub(super) fn set_committed(&self, committed: Option<LogId>) {
         let mut state = self.state();
         if let Some(committed) = committed {
-            state.note_leadership(committed);
+            state.record_first_commit(committed);
         }
         state.metadata.committed = committed;
         state.committed_unwritten = committed;
         state.advance_synced_commit();
-        self.newest.send_if_modified(|known| {
-            known.committed = committed;
+
+        // Returning false updates the value without waking the subscribers.
+        self.submitted.send_if_modified(|submitted| {
+            submitted.committed = committed;
             false
         });
     }
 
     /// Must be called with the state locked, so that older metadata cannot overwrite newer.
     fn publish(&self, metadata: &LogMetadata) {
-        let newest = SubmittedState::of(metadata);
-        self.newest.send_if_modified(|known| std::mem::replace(known, newest) != newest);
+        let latest = SubmittedState::of(metadata);
+        self.submitted.send_if_modified(|submitted| std::mem::replace(submitted, latest) != latest);
     }
 
+    /// Locks the state for a submission. Fails if an error has stopped the writer.
     fn open_state(&self) -> io::Result<MutexGuard<'_, LogContents>> {
         let state = self.state();
-        match &state.failed {
-            Some(why) => Err(io::Error::other(why.clone())),
+        match &state.failure {
+            Some(reason) => Err(io::Error::other(reason.clone())),
             None => Ok(state),
         }
     }

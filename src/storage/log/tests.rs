@@ -141,7 +141,7 @@ fn read_in_progress_survives_segment_purge() {
     let mut store = open(&files);
     save_vote(&store, 1).unwrap();
     append_range(&store, 1, 0..=99);
-    let found = store.shared.state().table.find(0, 1, 1).pop().expect("entry 0");
+    let found = store.shared.state().entry_index.find(0, 1, 1).pop().expect("entry 0");
     assert!(matches!(found, StoredEntry::Disk(_)), "it is no longer in memory");
     now(store.purge(log_id(1, 90))).unwrap();
     save_vote(&store, 2).unwrap();

@@ -50,8 +50,10 @@ pub(super) fn prepare_in_thread(
     let thread = std::thread::Builder::new()
         .name("log-prepare".into())
         .spawn(move || preallocate(&*files, &name, size))?;
-    let panicked = |_| Err(io::Error::other("preparing a segment panicked"));
-    Ok(Box::new(move || thread.join().unwrap_or_else(panicked)))
+    Ok(Box::new(move || match thread.join() {
+        Ok(result) => result,
+        Err(_) => Err(io::Error::other("preparing a segment panicked")),
+    }))
 }
 
 /// Owns the segment files and writes the queued operations to them.
@@ -64,17 +66,18 @@ pub(super) struct LogWriter {
     /// Offset of `pending` in the last segment. All earlier bytes are fsynced.
     pub(super) offset: u64,
     /// Whether the last segment is sealed and accepts no more records.
-    pub(super) sealed: bool,
+    pub(super) is_sealed: bool,
     pub(super) prepare: PrepareSegmentFn,
-    pub(super) prepared: Option<PendingSegment>,
+    /// The file for the next segment, which is preallocated in advance.
+    pub(super) spare: Option<PendingSegment>,
     /// Metadata after all records added so far. It is written to the header of the next segment.
     pub(super) metadata: LogMetadata,
     /// Encoded records that have not been written yet.
     pub(super) pending: Vec<u8>,
     /// Index, ticket and location of each entry in `pending`.
-    pub(super) located: Vec<(u64, u64, EntryLocation)>,
+    pub(super) pending_locations: Vec<(u64, u64, EntryLocation)>,
     /// Operations of a failed group. [`Self::fail`] reports the error to their callers.
-    pub(super) failed: Vec<LogOperation>,
+    pub(super) failed_operations: Vec<LogOperation>,
     pub(super) observe: SyncObserver,
     pub(super) fatal: Fatal,
 }
@@ -92,11 +95,11 @@ impl LogWriter {
 
     /// Writes groups until the store is closed.
     fn write_groups(&mut self) -> io::Result<()> {
-        self.witness()?;
+        self.write_witness()?;
         while let Some(operations) = self.next_group() {
             self.write_group(operations)?;
         }
-        self.end();
+        self.shut_down();
         Ok(())
     }
 
@@ -104,25 +107,25 @@ impl LogWriter {
     pub(super) fn write_group(&mut self, operations: Vec<LogOperation>) -> io::Result<()> {
         self.commit(operations)?;
         self.remove_purged_segments()?;
-        self.witness()
+        self.write_witness()
     }
 
     /// Makes a group durable and reports its completions.
     pub(super) fn commit(&mut self, operations: Vec<LogOperation>) -> io::Result<()> {
         if let Err(error) = self.write(&operations) {
-            self.failed = operations;
+            self.failed_operations = operations;
             return Err(error);
         }
         for operation in operations {
-            operation.done.report(None);
+            operation.completion.report(None);
         }
         Ok(())
     }
 
     /// Writes a witness record after the last group, unless another group is already queued. This
     /// needs no extra fsync: the witness is on the first page that the next group writes.
-    pub(super) fn witness(&self) -> io::Result<()> {
-        if self.sealed || !self.shared.state().queue.is_empty() {
+    pub(super) fn write_witness(&self) -> io::Result<()> {
+        if self.is_sealed || !self.shared.state().queue.is_empty() {
             return Ok(());
         }
         let Some(segment) = self.segments.back() else { return Ok(()) };
@@ -133,12 +136,12 @@ impl LogWriter {
 
     /// Shuts the writer down. Fsyncs the witness, and waits for a segment that is still being
     /// preallocated, so that the next process to open the directory does not find it incomplete.
-    pub(super) fn end(&mut self) {
+    pub(super) fn shut_down(&mut self) {
         if let Some(segment) = self.segments.back() {
             // No acknowledged record depends on this sync.
             let _ = segment.file.sync();
         }
-        if let Some(wait) = self.prepared.take() {
+        if let Some(wait) = self.spare.take() {
             // Ignore errors: the spare is unused, and recovery validates it.
             let _ = wait();
         }
@@ -148,7 +151,7 @@ impl LogWriter {
     /// queue empty.
     pub(super) fn next_group(&self) -> Option<Vec<LogOperation>> {
         let mut state = self.shared.state();
-        while state.queue.is_empty() && !state.closed {
+        while state.queue.is_empty() && !state.is_closed {
             state = self.shared.work.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
         let mut operations = std::mem::take(&mut state.queue);
@@ -156,9 +159,9 @@ impl LogWriter {
         // the next group, or written when the log is closed.
         if let Some(committed) = state.committed_unwritten.take() {
             let records = vec![LogRecord::committed(committed)];
-            operations.push(LogOperation { records, done: Completion::Unawaited });
+            operations.push(LogOperation { records, completion: Completion::Unawaited });
         }
-        (!operations.is_empty()).then_some(operations)
+        if operations.is_empty() { None } else { Some(operations) }
     }
 
     fn write(&mut self, operations: &[LogOperation]) -> io::Result<()> {
@@ -172,6 +175,7 @@ impl LogWriter {
 
     /// Adds a record to the group, in a new segment if this one is full.
     fn add(&mut self, record: &LogRecord) -> io::Result<()> {
+        // A large record can need a second roll, because `next_file` may have to use a small spare.
         let bytes = record.bytes();
         while !self.fits(bytes as u64) {
             self.roll(bytes as u64)?;
@@ -179,21 +183,25 @@ impl LogWriter {
         let Some(segment) = self.segments.back_mut() else {
             return Err(io::Error::other("the log has no segment to write to"));
         };
+
         let offset = self.offset + self.pending.len() as u64;
-        record.write(segment.sequence, offset, self.offset, &mut self.pending);
+        let durable_upto = self.offset;
+        record.write(segment.sequence, offset, durable_upto, &mut self.pending);
         self.metadata.apply(record.effect)?;
+
         if let RecordEffect::Entry(id) = record.effect {
             segment.index_max = segment.index_max.max(Some(id.index));
             let file = Arc::clone(&segment.file);
             let location = EntryLocation { file, sequence: segment.sequence, offset, bytes };
-            self.located.push((id.index, record.ticket, location));
+            self.pending_locations.push((id.index, record.ticket, location));
         }
         Ok(())
     }
 
+    /// Returns whether the last segment has space for a record of this size, and for a seal.
     fn fits(&self, bytes: u64) -> bool {
         let end = self.offset + self.pending.len() as u64 + bytes + SEAL_BYTES;
-        !self.sealed && self.segments.back().is_some_and(|segment| end <= segment.size)
+        !self.is_sealed && self.segments.back().is_some_and(|segment| end <= segment.size)
     }
 
     /// Writes and syncs the pending bytes of the last segment, and publishes where its entries are.
@@ -202,16 +210,19 @@ impl LogWriter {
         if self.pending.is_empty() {
             return Ok(());
         }
+
         let started = Instant::now();
         segment.file.write_at(&self.pending, self.offset)?;
         segment.file.sync()?;
         (self.observe)(started.elapsed(), self.pending.len());
         self.offset += self.pending.len() as u64;
         self.pending.clear();
+
+        // A location lets the cache evict its entry, so it is published only after the write.
         let mut state = self.shared.state();
         state.set_durable(self.metadata);
-        for (index, ticket, location) in self.located.drain(..) {
-            state.table.set_location(index, ticket, location);
+        for (index, ticket, location) in self.pending_locations.drain(..) {
+            state.entry_index.set_location(index, ticket, location);
         }
         Ok(())
     }
@@ -224,13 +235,16 @@ impl LogWriter {
     fn roll(&mut self, record_bytes: u64) -> io::Result<()> {
         let sequence = self.segments.back().map_or(1, |segment| segment.sequence + 1);
         let file = self.next_file(sequence, record_bytes)?;
-        if !self.sealed && !self.segments.is_empty() {
+
+        // A new log has no segment to seal, and after a crash the seal may already exist.
+        if !self.is_sealed && !self.segments.is_empty() {
             let current = sequence - 1;
             let offset = self.offset + self.pending.len() as u64;
             LogRecord::seal().write(current, offset, self.offset, &mut self.pending);
             self.flush()?;
-            self.sealed = true;
+            self.is_sealed = true;
         }
+
         let size = file.size()?;
         let header = LogRecord::header(&SegmentHeader { sequence, metadata: self.metadata });
         self.segments.push_back(Segment { sequence, file, size, index_max: None });
@@ -238,10 +252,12 @@ impl LogWriter {
         self.offset = 0;
         header.write(sequence, 0, 0, &mut self.pending);
         self.flush()?;
-        self.sealed = false;
+        self.is_sealed = false;
+
+        // Preallocate the following segment now, so that the next roll need not wait for it.
         let files = Arc::clone(&self.files);
-        let next = segment_name(sequence + 1);
-        self.prepared = Some((self.prepare)(files, next, self.segment_bytes)?);
+        let spare_name = segment_name(sequence + 1);
+        self.spare = Some((self.prepare)(files, spare_name, self.segment_bytes)?);
         Ok(())
     }
 
@@ -253,16 +269,20 @@ impl LogWriter {
     fn next_file(&mut self, sequence: u64, record_bytes: u64) -> io::Result<Arc<dyn FileHandle>> {
         let size = self.segment_bytes.max(record_bytes + SEGMENT_EXTRA_BYTES);
         let name = segment_name(sequence);
-        match self.prepared.take().map(|wait| wait()) {
-            None => {}
-            Some(Ok(file)) if self.sealed || file.size()? >= size => return Ok(file),
-            Some(Ok(_)) => self.files.remove(&name)?,
-            // The disk was full when the spare was created. That may have been long ago, so retry.
-            Some(Err(error)) if error.kind() == io::ErrorKind::StorageFull && !self.sealed => {
-                tracing::debug!(%error, "cannot preallocate the next log segment; retrying");
-                if_exists(self.files.remove(&name))?;
+
+        if let Some(wait_for_spare) = self.spare.take() {
+            match wait_for_spare() {
+                Ok(file) if self.is_sealed || file.size()? >= size => return Ok(file),
+                // The spare is too small for the record.
+                Ok(_) => self.files.remove(&name)?,
+                // The disk was full when the spare was created. That may have been long ago, so
+                // retry.
+                Err(error) if error.kind() == io::ErrorKind::StorageFull && !self.is_sealed => {
+                    tracing::debug!(%error, "cannot preallocate the next log segment; retrying");
+                    if_exists(self.files.remove(&name))?;
+                }
+                Err(error) => return Err(error),
             }
-            Some(Err(error)) => return Err(error),
         }
         preallocate(&*self.files, &name, size)
     }
@@ -272,6 +292,7 @@ impl LogWriter {
     /// one, leaving a gap.
     pub(super) fn remove_purged_segments(&mut self) -> io::Result<()> {
         let purged = self.metadata.purged.map(|id| id.index);
+        // The last segment always stays: it is being written, and its header preserves the vote.
         while self.segments.len() > 1 && self.segments[0].index_max <= purged {
             let Some(segment) = self.segments.pop_front() else { break };
             self.shared.state().segments = sizes(&self.segments);
@@ -283,14 +304,16 @@ impl LogWriter {
 
     /// Handles a write error by calling `fatal`, which terminates the process. If `fatal` returns,
     /// as in tests, all waiting callers receive the error.
-    pub(super) fn fail(&mut self, why: &str) {
+    pub(super) fn fail(&mut self, reason: &str) {
+        // No writer will take the queued operations, so they fail too.
         let mut state = self.shared.state();
-        state.failed = Some(why.to_owned());
-        self.failed.append(&mut state.queue);
+        state.failure = Some(reason.to_owned());
+        self.failed_operations.append(&mut state.queue);
         drop(state);
-        (self.fatal)(&format!("cannot write the log: {why}"));
-        for operation in self.failed.drain(..) {
-            operation.done.report(Some(why));
+
+        (self.fatal)(&format!("cannot write the log: {reason}"));
+        for operation in self.failed_operations.drain(..) {
+            operation.completion.report(Some(reason));
         }
     }
 }

@@ -43,7 +43,7 @@ use crate::log::LogStore;
 use crate::restore::progress::{OnProgress, RestoreStep};
 use crate::restore::source::{Source, SourceState, Summary, input_error, open_backup};
 use crate::snapshot::{Header, SnapshotWriter, Snapshots};
-use crate::types::{LogId, Member, NodeId, SnapshotMeta, StoredMembership, Vote};
+use crate::types::{LogId, Member, NodeId, SnapshotMeta, StoredMembership, Vote, index_of};
 
 /// Subdirectory of the data directory that holds the seed until the first start.
 const SEED_DIR: &str = "restore";
@@ -83,35 +83,30 @@ pub fn prepare(
     on_progress: OnProgress<'_>,
 ) -> io::Result<PreparedRestore> {
     require_empty(dir)?;
+
+    // The seed directory comes first, so that it marks the restore as failed if a later step fails.
     let seed_dir = dir.join(SEED_DIR);
     create_dir(&seed_dir)?;
     inherit_owner(&seed_dir)?;
+
     let state = source.read(on_progress)?;
     let source_token = state.machine.token_ceiling().0;
     let floor = token_floor::choose(source_token, &source.times(&state), token_bound, wall_ms)
         .map_err(input_error)?;
 
     let SourceState { mut machine, position, summary, closed_locks } = state;
-    let ceiling = machine.restored(Token(floor.token)).ok_or_else(|| {
-        input_error(format!(
+    let Some(ceiling) = machine.restored(Token(floor.token)) else {
+        return Err(input_error(format!(
             "too few fencing tokens are left above {}, because they must stay below 2^53; check \
              --token-above",
             floor.token
-        ))
-    })?;
+        )));
+    };
     amend(&mut machine, &summary);
+
     let header = Header::new(summary.cluster_id, position, machine.rows().count() as u64);
-    write(&seed_dir, header, &machine, on_progress).map_err(|error| match error.kind() {
-        io::ErrorKind::StorageFull => {
-            let why = format!(
-                "{} does not have enough free space for the state and the copy that the first \
-                 start makes; free some space and restore again",
-                dir.display()
-            );
-            io::Error::new(error.kind(), why)
-        }
-        _ => error,
-    })?;
+    write_seed(&seed_dir, header, &machine, on_progress)
+        .map_err(|error| with_free_space_hint(dir, error))?;
     Ok(PreparedRestore {
         source: summary,
         token_ceiling: ceiling.0,
@@ -121,28 +116,46 @@ pub fn prepare(
     })
 }
 
+/// Replaces the error of a full disk with advice on how much space a restore into `dir` needs.
+fn with_free_space_hint(dir: &Path, error: io::Error) -> io::Error {
+    if error.kind() != io::ErrorKind::StorageFull {
+        return error;
+    }
+    let message = format!(
+        "{} does not have enough free space for the state and the copy that the first start makes; \
+         free some space and restore again",
+        dir.display()
+    );
+    io::Error::new(error.kind(), message)
+}
+
 /// Writes the seed file atomically.
-fn write(
+fn write_seed(
     seed_dir: &Path,
     header: Header,
     machine: &Machine,
     on_progress: OnProgress<'_>,
 ) -> io::Result<()> {
+    // An interrupted restore may have left its temporary file.
     let files: Arc<dyn Files> = Arc::new(Disk::open(seed_dir)?);
     if files.list()?.iter().any(|name| name == SEED_TEMP_FILE) {
         files.remove(SEED_TEMP_FILE)?;
     }
-    let of = header.row_count;
-    let restored = SnapshotWriter::create(&files, SEED_TEMP_FILE.to_owned(), header)?;
-    let rows = machine.rows().zip(1..).map(|(row, rows)| {
-        on_progress(RestoreStep::Written { rows, of });
+
+    let row_count = header.row_count;
+    let writer = SnapshotWriter::create(&files, SEED_TEMP_FILE.to_owned(), header)?;
+    let rows = machine.rows().zip(1..).map(|(row, number)| {
+        on_progress(RestoreStep::Written { rows: number, of: row_count });
         row
     });
-    restored.write_all(rows)?.persist(SEED_FILE)?;
+    let seed_file = writer.write_all(rows)?;
+
+    seed_file.persist(SEED_FILE)?;
     files.sync_dir()?;
     inherit_owner(&seed_dir.join(SEED_FILE))
 }
 
+/// Fails if the data directory has a seed or the data of a node.
 fn require_empty(dir: &Path) -> io::Result<()> {
     if is_prepared(dir)? {
         return Err(input_error(format!(
@@ -152,6 +165,7 @@ fn require_empty(dir: &Path) -> io::Result<()> {
             dir.join(SEED_DIR).display()
         )));
     }
+
     for name in ["identity", "log", "snapshots", "state"] {
         if dir.join(name).try_exists()? {
             return Err(input_error(format!(
@@ -167,9 +181,9 @@ fn require_empty(dir: &Path) -> io::Result<()> {
 /// Returns whether a seed exists. An I/O error must fail the start: without the seed, the node
 /// would bootstrap an empty cluster whose fencing tokens start at 1.
 fn is_prepared(dir: &Path) -> io::Result<bool> {
-    let restored = dir.join(SEED_DIR).join(SEED_FILE);
-    restored.try_exists().map_err(|error| {
-        io::Error::new(error.kind(), format!("cannot access {}: {error}", restored.display()))
+    let seed_path = dir.join(SEED_DIR).join(SEED_FILE);
+    seed_path.try_exists().map_err(|error| {
+        io::Error::new(error.kind(), format!("cannot access {}: {error}", seed_path.display()))
     })
 }
 
@@ -177,9 +191,9 @@ fn is_prepared(dir: &Path) -> io::Result<bool> {
 /// cluster.
 pub fn require_lowest_id(
     node_id: NodeId,
-    first_members: &BTreeMap<NodeId, Member>,
+    initial_members: &BTreeMap<NodeId, Member>,
 ) -> io::Result<()> {
-    match first_members.keys().next() {
+    match initial_members.keys().next() {
         Some(&lowest) if lowest != node_id => Err(input_error(format!(
             "the initial member with the lowest ID bootstraps the cluster: restore on node \
              {lowest}, and start node {node_id} with an empty data directory. If the host of node \
@@ -192,20 +206,26 @@ pub fn require_lowest_id(
 /// Returns whether a seed is waiting to be installed. Every start calls this.
 ///
 /// Fails if the restore was interrupted, or if this node cannot seed the cluster. Removes a
-/// leftover seed if the node's log is already in use (`joined`).
+/// leftover seed if the node's log is already in use (`has_joined`).
 pub fn check(
     dir: &Path,
-    joined: bool,
+    has_joined: bool,
     node_id: NodeId,
-    first_members: &BTreeMap<NodeId, Member>,
+    initial_members: &BTreeMap<NodeId, Member>,
 ) -> io::Result<bool> {
-    if joined {
-        return clear(dir).map(|()| false);
+    // The first start may have crashed after it had installed the seed, but before it removed it.
+    if has_joined {
+        clear(dir)?;
+        return Ok(false);
     }
-    let waits = is_prepared(dir)?;
-    if waits {
-        require_lowest_id(node_id, first_members)?;
-    } else if dir.join(SEED_DIR).try_exists()? {
+
+    if is_prepared(dir)? {
+        require_lowest_id(node_id, initial_members)?;
+        return Ok(true);
+    }
+
+    // A restore creates the seed directory first, and the seed last.
+    if dir.join(SEED_DIR).try_exists()? {
         return Err(input_error(format!(
             "the restore into {} failed or was interrupted; run it again, or remove {} to start \
              without any locks",
@@ -213,7 +233,7 @@ pub fn check(
             dir.join(SEED_DIR).display()
         )));
     }
-    Ok(waits)
+    Ok(false)
 }
 
 /// The ID and voters of the old cluster whose backup or data directory a new cluster was restored
@@ -237,13 +257,20 @@ pub fn load_seed(dir: &Path, identity: &Identity) -> io::Result<Option<Seed>> {
         return Ok(None);
     }
     let file = open_backup(&dir.join(SEED_DIR).join(SEED_FILE))?;
+
+    // The seed still has the id and the membership of the source cluster.
     let membership = file.meta().last_membership.membership();
-    let address = |id| Some((id, membership.get_node(&id)?.peer_address.clone()));
-    let voters = membership.voter_ids().filter_map(address).collect();
+    let mut voters = Vec::new();
+    for id in membership.voter_ids() {
+        if let Some(member) = membership.get_node(&id) {
+            voters.push((id, member.peer_address.clone()));
+        }
+    }
+
     Ok(Some(Seed {
         source: SourceCluster { cluster_id: file.cluster_id(), voters },
         machine: file.machine()?,
-        applied_index: file.meta().last_log_id.map_or(0, |id| id.index),
+        applied_index: index_of(file.meta().last_log_id),
     }))
 }
 
@@ -251,31 +278,36 @@ impl Seed {
     /// Installs the seed as the first snapshot of the new cluster, before Raft starts. This is
     /// idempotent, and runs again after a crash until the caller has set `Identity::joined`.
     pub async fn install(self, dir: &Path, identity: &Identity, log: &LogStore) -> io::Result<()> {
-        let leader = Vote::new(TERM, identity.node_id).leader_id().to_committed();
-        let at = LogId::new(leader, self.applied_index.max(1));
-        if !log.is_empty() && log.bounds() != (Some(at), Some(at)) {
+        let vote = Vote::new(TERM, identity.node_id);
+        let position = LogId::new(vote.leader_id().to_committed(), self.applied_index.max(1));
+
+        // An interrupted earlier call leaves a log that is purged up to this position.
+        if !log.is_empty() && log.bounds() != (Some(position), Some(position)) {
             return Err(io::Error::other(
                 "a restored state is waiting for the first start, but the log is already in use; \
                  restore again, with empty data directories on all nodes",
             ));
         }
-        let nodes: BTreeMap<NodeId, Member> = identity.members.iter().cloned().collect();
-        let voters = nodes.keys().copied().collect();
-        let membership = Membership::new(vec![voters], nodes).map_err(io::Error::other)?;
+
+        // The snapshot gets the id and the membership of the new cluster.
+        let members: BTreeMap<NodeId, Member> = identity.members.iter().cloned().collect();
+        let voters = members.keys().copied().collect();
+        let membership = Membership::new(vec![voters], members).map_err(io::Error::other)?;
         let meta = SnapshotMeta {
-            last_log_id: Some(at),
-            last_membership: StoredMembership::new(Some(at), membership),
+            last_log_id: Some(position),
+            last_membership: StoredMembership::new(Some(position), membership),
         };
         let snapshots = Snapshots::open(&dir.join("snapshots"), identity.cluster_id, None)?;
         let rows = self.machine.rows().count() as u64;
         let file = snapshots.begin(meta, rows)?.write_all(self.machine.rows())?;
         snapshots.put(&file)?;
+
         // The log refers to the snapshot, so it is written second. Both records are in one stream,
         // so the sync of the vote covers the purge.
         let mut log = log.clone();
-        log.purge(at).await?;
-        log.save_vote(&Vote::new(TERM, identity.node_id)).await?;
-        tracing::info!(rows, position = %at, "starting the cluster from a restored state");
+        log.purge(position).await?;
+        log.save_vote(&vote).await?;
+        tracing::info!(rows, %position, "starting the cluster from a restored state");
         Ok(())
     }
 }

@@ -16,7 +16,7 @@ use crate::restore::progress::{OnProgress, RestoreStep};
 use crate::restore::stopped_node::{self, StoppedNode};
 use crate::restore::token_floor::{SourceTime, WALL_MS_MIN};
 use crate::snapshot::SnapshotFile;
-use crate::types::{NodeId, SnapshotMeta};
+use crate::types::{NodeId, SnapshotMeta, term_and_index};
 
 /// The location from which a restore reads the state for a new cluster.
 #[derive(Debug, Clone, Copy)]
@@ -61,22 +61,25 @@ pub enum Origin {
 }
 
 /// Creates the error for a restore that is rejected because of the operator's input.
-pub(crate) fn input_error(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, why)
+pub(crate) fn input_error(message: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, message)
+}
+
+/// Prefixes the message of an error with the path that it concerns.
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 pub(crate) fn open_backup(path: &Path) -> io::Result<SnapshotFile> {
-    let because =
-        |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-    let file = File::open(path).map_err(because)?;
-    SnapshotFile::of_any_cluster(Arc::new(file)).map_err(because)
+    let file = File::open(path).map_err(|error| with_path(path, &error))?;
+    SnapshotFile::of_any_cluster(Arc::new(file)).map_err(|error| with_path(path, &error))
 }
 
 /// Checks all invariants of the state machine. The state comes from outside this node, and valid
 /// checksums do not prove that it is consistent.
 fn checked(machine: Machine) -> io::Result<Machine> {
-    machine.check().map_err(|broken| {
-        invalid(format!("the state is inconsistent and cannot be used: {broken}"))
+    machine.check().map_err(|violation| {
+        invalid(format!("the state is inconsistent and cannot be used: {violation}"))
     })?;
     Ok(machine)
 }
@@ -93,8 +96,7 @@ pub(crate) struct SourceState {
 
 impl SourceState {
     fn new(cluster_id: u128, machine: Machine, position: SnapshotMeta, origin: Origin) -> Self {
-        let (term, applied_index) =
-            position.last_log_id.map_or((0, 0), |id| (id.leader_id.term, id.index));
+        let (term, applied_index) = term_and_index(position.last_log_id);
         let summary = Summary {
             cluster_id,
             term,
@@ -141,7 +143,9 @@ impl Source<'_> {
             Self::Backup { file, others } => {
                 on_progress(RestoreStep::Reading);
                 let mut state = SourceState::of_backup(file)?;
-                others.iter().try_for_each(|other| state.protect(other))?;
+                for other in others {
+                    state.protect(other)?;
+                }
                 Ok(state)
             }
             Self::Node(dir) => SourceState::of_node(dir, on_progress),
@@ -153,10 +157,11 @@ impl Source<'_> {
     pub fn written_wall_ms(&self, summary: &Summary) -> Option<u64> {
         match (self, summary.origin) {
             (Self::Backup { file, .. }, _) => {
-                let modified = std::fs::metadata(file).and_then(|it| it.modified()).ok()?;
-                let since = modified.duration_since(UNIX_EPOCH).ok()?;
+                let modified = std::fs::metadata(file).ok()?.modified().ok()?;
+                let since_epoch = modified.duration_since(UNIX_EPOCH).ok()?;
+                let modified_ms = u64::try_from(since_epoch.as_millis()).ok()?;
                 // Some archives set the time of their files to 1970.
-                u64::try_from(since.as_millis()).ok().filter(|ms| *ms >= WALL_MS_MIN)
+                (modified_ms >= WALL_MS_MIN).then_some(modified_ms)
             }
             (Self::Node(_), Origin::Node { written_wall_ms, .. }) => written_wall_ms,
             (Self::Node(_), Origin::Backup { .. }) => None,
@@ -165,18 +170,23 @@ impl Source<'_> {
 
     /// Returns the timestamps of the source that a correct clock cannot precede.
     pub(super) fn times(&self, state: &SourceState) -> Vec<SourceTime> {
-        let time = |event, wall_ms: Option<u64>| Some(SourceTime { event, wall_ms: wall_ms? });
         let written_ms = self.written_wall_ms(&state.summary);
-        let granted =
-            || time("the latest grant in the state", state.machine.latest_grant_wall_ms());
-        let times = match self {
-            // A copy on this host may have its file time from the clock that is being checked.
-            Self::Backup { .. } => {
-                [granted(), time("the modification time of the backup file", written_ms)]
-            }
-            Self::Node(_) => [time("the node's last log entry", written_ms).or_else(granted), None],
-        };
-        times.into_iter().flatten().collect()
+        if let Self::Node(_) = self
+            && let Some(wall_ms) = written_ms
+        {
+            return vec![SourceTime { event: "the node's last log entry", wall_ms }];
+        }
+
+        // The file time of a backup is not enough: a copy on this host may have it from the clock
+        // that is being checked.
+        let mut times = Vec::new();
+        if let Some(wall_ms) = state.machine.latest_grant_wall_ms() {
+            times.push(SourceTime { event: "the latest grant in the state", wall_ms });
+        }
+        if let Some(wall_ms) = written_ms {
+            times.push(SourceTime { event: "the modification time of the backup file", wall_ms });
+        }
+        times
     }
 
     /// Reads and verifies the source without restoring it.
@@ -190,12 +200,12 @@ impl Source<'_> {
     /// runs the service. A target inside the stopped node's directory is rejected: a restore never
     /// modifies its source. Does nothing for a backup.
     pub fn create_target(&self, dir: &Path) -> io::Result<()> {
-        let Self::Node(old) = self else { return Ok(()) };
-        let because =
-            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", old.display()));
-        let source = old.canonicalize().map_err(because)?;
+        let Self::Node(node_dir) = self else { return Ok(()) };
+        let source = node_dir.canonicalize().map_err(|error| with_path(node_dir, &error))?;
+
+        // Only an existing path can be canonicalized, and the target may not exist yet.
         let target = std::path::absolute(dir)?;
-        let existing = target.ancestors().find(|it| it.exists()).unwrap_or(&target);
+        let existing = target.ancestors().find(|path| path.exists()).unwrap_or(&target);
         if existing.canonicalize()?.starts_with(&source) {
             return Err(input_error(format!(
                 "{0} is the data directory of the stopped node, which a restore never modifies. \
@@ -203,6 +213,7 @@ impl Source<'_> {
                 source.display()
             )));
         }
+
         if dir.exists() { Ok(()) } else { create_dir_for(dir, &source) }
     }
 }

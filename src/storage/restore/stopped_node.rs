@@ -21,7 +21,7 @@ use crate::restore::progress::{OnProgress, RestoreStep};
 use crate::snapshot::{self, SnapshotFile};
 use crate::state_machine::apply_to;
 use crate::state_machine::flush_queue::{MachineState, StoreStatus};
-use crate::types::{LogEntry, LogId, NodeId, SnapshotMeta};
+use crate::types::{LogEntry, LogId, NodeId, SnapshotMeta, term_and_index};
 
 /// The identity and the replayed state of a stopped node.
 pub(crate) struct StoppedNode {
@@ -54,40 +54,36 @@ pub(crate) fn read(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<Stoppe
 
 fn read_all(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> {
     let _directory_lock = DirectoryLock::take_shared(dir)?;
-    let identity =
-        Identity::load(&ReadOnly(dir.to_owned())).map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => invalid("the file `identity` is corrupt"),
-            _ => error,
-        })?;
-    let Some(identity) = identity else {
-        let why = "not the data directory of a node: the file `identity` is missing";
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
-    };
-    let log = if_exists(OfflineLog::read(&ReadOnly(dir.join("log"))))?;
-    let Some((log, last)) = log.and_then(|log| log.last().map(|last| (log, last))) else {
-        return Err(invalid("the log is missing or empty"));
-    };
+    let identity = read_identity(dir)?;
+    let (log, last) = read_log(dir)?;
+
     // A copy may omit the snapshot directory if it is empty.
     let snapshots = ReadOnly(dir.join("snapshots"));
     on_progress(RestoreStep::Reading);
-    let good = if_exists(snapshot::newest_good(&snapshots, identity.cluster_id))?.flatten();
-    let newest = if_exists(snapshot::newest_position(&snapshots))?.unwrap_or_default();
-    let mut state = begin(good, log.purged())?;
-    let next = state.position.last_log_id.map_or(0, |id| id.index + 1);
-    for entry in log.entries(next) {
+    let intact_snapshot =
+        if_exists(snapshot::latest_intact(&snapshots, identity.cluster_id))?.flatten();
+    let (snapshot_term, snapshot_index) =
+        if_exists(snapshot::latest_position(&snapshots))?.unwrap_or_default();
+
+    let mut state = initial_state(intact_snapshot, log.purged())?;
+    let next_index = state.position.last_log_id.map_or(0, |id| id.index + 1);
+    for entry in log.entries(next_index) {
         let entry = entry?;
         on_progress(RestoreStep::Applied { index: entry.log_id.index, last: last.index });
-        apply_to(&mut state, &entry).map_err(|why| {
-            io::Error::other(format!("use the release that the node ran, or a later one: {why}"))
+        apply_to(&mut state, &entry).map_err(|reason| {
+            io::Error::other(format!("use the release that the node ran, or a later one: {reason}"))
         })?;
     }
-    let reached = state.position.last_log_id.map_or((0, 0), |id| (id.leader_id.term, id.index));
-    if reached.0 < newest.0 || reached.1 < newest.1 {
+
+    // The name of a corrupt snapshot still shows how far the node had come. If the replay ends
+    // earlier, committed entries are missing.
+    let (term, index) = term_and_index(state.position.last_log_id);
+    if term < snapshot_term || index < snapshot_index {
         return Err(invalid(format!(
-            "the snapshot at index {} is corrupt, and the log ends at index {}",
-            newest.1, reached.1
+            "the snapshot at index {snapshot_index} is corrupt, and the log ends at index {index}"
         )));
     }
+
     let written_wall_ms = log.entries(log.first()).rev().find_map(|entry| wall_ms(&entry.ok()?));
     let MachineState { machine, position, .. } = state;
     Ok(StoppedNode {
@@ -99,16 +95,45 @@ fn read_all(dir: &Path, on_progress: OnProgress<'_>) -> io::Result<StoppedNode> 
     })
 }
 
+fn read_identity(dir: &Path) -> io::Result<Identity> {
+    match Identity::load(&ReadOnly(dir.to_owned())) {
+        Ok(Some(identity)) => Ok(identity),
+        Ok(None) => {
+            let message = "not the data directory of a node: the file `identity` is missing";
+            Err(io::Error::new(io::ErrorKind::InvalidInput, message))
+        }
+        // The original message advises to rejoin the cluster, which has lost its quorum.
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            Err(invalid("the file `identity` is corrupt"))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the log and its last id.
+fn read_log(dir: &Path) -> io::Result<(OfflineLog, LogId)> {
+    if let Some(log) = if_exists(OfflineLog::read(&ReadOnly(dir.join("log"))))?
+        && let Some(last) = log.last()
+    {
+        return Ok((log, last));
+    }
+    Err(invalid("the log is missing or empty"))
+}
+
 /// Returns the state on which the log is replayed. Fails if there is a gap between the two.
-fn begin(good: Option<(SnapshotFile, Machine)>, purged: Option<LogId>) -> io::Result<MachineState> {
-    let (machine, position) = good.map_or_else(
-        || (Machine::new(), SnapshotMeta::default()),
-        |(file, machine)| (machine, file.meta().clone()),
-    );
+fn initial_state(
+    snapshot: Option<(SnapshotFile, Machine)>,
+    purged: Option<LogId>,
+) -> io::Result<MachineState> {
+    let (machine, position) = match snapshot {
+        Some((file, machine)) => (machine, file.meta().clone()),
+        None => (Machine::new(), SnapshotMeta::default()),
+    };
     if position.last_log_id < purged {
-        let from = purged.map_or(0, |id| id.index + 1);
+        let first_index = purged.map_or(0, |id| id.index + 1);
         return Err(invalid(format!(
-            "the log starts at index {from}, and no valid snapshot covers the earlier entries"
+            "the log starts at index {first_index}, and no valid snapshot covers the earlier \
+             entries"
         )));
     }
     Ok(MachineState::new(machine, position, StoreStatus::Missing(None), usize::MAX))

@@ -22,12 +22,13 @@ pub(crate) fn take<'a>(block: &mut &'a [u8]) -> io::Result<(&'a [u8], &'a [u8])>
     Ok((take_part(block)?, take_part(block)?))
 }
 
+/// Removes one length-prefixed key or value from the start of a block.
 fn take_part<'a>(block: &mut &'a [u8]) -> io::Result<&'a [u8]> {
-    let part = || {
-        let (length, rest) = block.split_first_chunk::<4>()?;
-        rest.split_at_checked(u32::from_le_bytes(*length) as usize)
-    };
-    let (part, rest) = part().ok_or_else(|| invalid("a row is truncated"))?;
-    *block = rest;
-    Ok(part)
+    if let Some((length, rest)) = block.split_first_chunk::<4>()
+        && let Some((part, rest)) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+    {
+        *block = rest;
+        return Ok(part);
+    }
+    Err(invalid("a row is truncated"))
 }

@@ -36,14 +36,16 @@ impl RowChecksum {
     /// Records a new version of a row. An empty value deletes the row.
     pub(crate) fn set(&mut self, key: &[u8], value: &[u8], block: u64) {
         let id = self.id(key);
-        let old = if value.is_empty() {
+        let previous = if value.is_empty() {
             self.rows.remove(&id)
         } else {
             let hash = row_hash(key, value);
             self.sum = self.sum.wrapping_add(hash);
             self.rows.insert(id, LatestVersion { hash, block: low_bits(block) })
         };
-        self.sum = self.sum.wrapping_sub(old.map_or(0, |old| old.hash));
+        if let Some(previous) = previous {
+            self.sum = self.sum.wrapping_sub(previous.hash);
+        }
     }
 
     /// Returns whether `block` contains the latest version of the row.

@@ -66,73 +66,77 @@ struct Trailer {
     offset: u64,
 }
 
-fn corrupt(what: impl fmt::Display) -> io::Error {
-    invalid(format!("the snapshot cannot be used: {what}"))
+fn corrupt(reason: impl fmt::Display) -> io::Error {
+    invalid(format!("the snapshot cannot be used: {reason}"))
 }
 
 /// Creates the error for a file from a newer release. Its kind is `Unsupported` and not
 /// `InvalidData`, so that the file is not quarantined and an upgraded node can still use it.
-fn unsupported_format(what: impl fmt::Display) -> io::Error {
-    let why = format!("the snapshot was written by a newer oarlock ({what}): upgrade this node");
-    io::Error::new(io::ErrorKind::Unsupported, why)
+fn unsupported_format(reason: impl fmt::Display) -> io::Error {
+    let message =
+        format!("the snapshot was written by a newer oarlock ({reason}): upgrade this node");
+    io::Error::new(io::ErrorKind::Unsupported, message)
 }
 
 /// Writes one snapshot file under a temporary name. Removes the file if dropped unfinished.
 pub struct SnapshotWriter {
     file: Arc<dyn FileHandle>,
-    name: TempFileGuard,
+    temporary: TempFileGuard,
     header: Header,
     offset: u64,
-    chain: u32,
+    /// Checksum of the previous frame, which seeds that of the next one.
+    seed: u32,
     block: Vec<u8>,
-    rows: u64,
-    sum: u64,
+    row_count: u64,
+    row_sum: u64,
     started: Instant,
 }
 
 impl SnapshotWriter {
     /// Creates the temporary file `name` and writes the header.
     pub fn create(files: &Arc<dyn Files>, name: String, header: Header) -> io::Result<Self> {
-        let (file, name) = create_temporary(files, name)?;
-        let started = Instant::now();
-
+        let (file, temporary) = create_temporary(files, name)?;
         let mut writer = Self {
             file,
-            name,
+            temporary,
             header,
             offset: 0,
-            chain: SEED,
+            seed: SEED,
             block: Vec::new(),
-            rows: 0,
-            sum: 0,
-            started,
+            row_count: 0,
+            row_sum: 0,
+            started: Instant::now(),
         };
-        let header = codec::encode(&writer.header);
-        writer.frame(KIND_HEADER, &header)?;
+
+        let encoded_header = codec::encode(&writer.header);
+        writer.write_frame(KIND_HEADER, &encoded_header)?;
         Ok(writer)
     }
 
     /// Adds an encoded row. Returns true if this wrote a block to disk, which is a good moment for
     /// the caller to throttle.
     pub fn push(&mut self, key: &[u8], value: &[u8]) -> io::Result<bool> {
-        let bytes = 8 + key.len() + value.len();
-        let full = !self.block.is_empty() && self.block.len() + bytes > BLOCK_BYTES;
-        if full {
+        // The key and the value each have a length prefix of four bytes.
+        let row_bytes = 8 + key.len() + value.len();
+        let is_block_full = !self.block.is_empty() && self.block.len() + row_bytes > BLOCK_BYTES;
+        if is_block_full {
             self.finish_block()?;
         }
+
         block::push(&mut self.block, key, value)?;
-        self.rows += 1;
-        self.sum = self.sum.wrapping_add(row_hash(key, value));
-        if self.rows.is_multiple_of(PROGRESS_ROWS) {
+        self.row_count += 1;
+        self.row_sum = self.row_sum.wrapping_add(row_hash(key, value));
+
+        if self.row_count.is_multiple_of(PROGRESS_ROWS) {
             let seconds = self.started.elapsed().as_secs();
             tracing::info!(
-                rows = self.rows,
+                rows = self.row_count,
                 of = self.header.row_count,
                 seconds,
                 "writing snapshot"
             );
         }
-        Ok(full)
+        Ok(is_block_full)
     }
 
     /// Encodes and adds all rows, then finishes the file.
@@ -143,50 +147,56 @@ impl SnapshotWriter {
         for (key, row) in rows {
             self.push(&codec::encode(&key), &codec::encode(&row))?;
         }
-        let sum = self.sum;
-        self.finish(sum)
+        let row_sum = self.row_sum;
+        self.finish(row_sum)
     }
 
     /// Writes the trailer and fsyncs the file. Fails if the number of rows differs from the header,
-    /// or if their checksum differs from `row_sum`.
-    pub fn finish(mut self, row_sum: u64) -> io::Result<SnapshotFile> {
-        if self.rows != self.header.row_count || self.sum != row_sum {
+    /// or if their checksum differs from `expected_sum`.
+    pub fn finish(mut self, expected_sum: u64) -> io::Result<SnapshotFile> {
+        if self.row_count != self.header.row_count || self.row_sum != expected_sum {
             return Err(corrupt(format!(
                 "the state store has {} rows with checksum {:x}; expected {} rows with checksum \
-                 {row_sum:x}",
-                self.rows, self.sum, self.header.row_count
+                 {expected_sum:x}",
+                self.row_count, self.row_sum, self.header.row_count
             )));
         }
+
+        // Readers reject an empty block.
         if !self.block.is_empty() {
             self.finish_block()?;
         }
-        let trailer = Trailer { row_count: self.rows, row_sum: self.sum, offset: self.offset };
-        self.frame(KIND_TRAILER, &codec::encode(&trailer))?;
+        let trailer =
+            Trailer { row_count: self.row_count, row_sum: self.row_sum, offset: self.offset };
+        self.write_frame(KIND_TRAILER, &codec::encode(&trailer))?;
         self.file.sync()?;
-        let temporary = Mutex::new(Some(self.name));
-        let inner = SharedSnapshotFile {
+
+        Ok(SnapshotFile(Arc::new(SharedSnapshotFile {
             file: self.file,
             header: self.header,
             len: self.offset,
-            row_sum: self.sum,
-            temporary,
+            row_sum: self.row_sum,
+            temporary: Mutex::new(Some(self.temporary)),
             machine: Mutex::default(),
-        };
-        Ok(SnapshotFile(Arc::new(inner)))
+        })))
     }
 
     fn finish_block(&mut self) -> io::Result<()> {
         let block = std::mem::take(&mut self.block);
-        self.frame(KIND_BLOCK, &block)?;
+        self.write_frame(KIND_BLOCK, &block)?;
+        // Reuse the buffer for the next block.
         self.block = block;
         self.block.clear();
         Ok(())
     }
 
-    fn frame(&mut self, kind: u8, payload: &[u8]) -> io::Result<()> {
+    fn write_frame(&mut self, kind: u8, payload: &[u8]) -> io::Result<()> {
         let mut bytes = Vec::with_capacity(payload.len() + FRAME_BYTES);
-        codec::frame(kind, self.chain, &mut bytes, |out| out.extend_from_slice(payload));
-        self.chain = bytes.last_chunk().map_or(self.chain, |last| u32::from_le_bytes(*last));
+        codec::frame(kind, self.seed, &mut bytes, |out| out.extend_from_slice(payload));
+        if let Some(checksum) = bytes.last_chunk() {
+            self.seed = u32::from_le_bytes(*checksum);
+        }
+
         self.file.write_at(&bytes, self.offset)?;
         self.offset += bytes.len() as u64;
         Ok(())
@@ -250,9 +260,10 @@ impl SnapshotFile {
         Self::verify(file, None, None)
     }
 
+    /// Reads the complete file and checks it. A `cluster_id` of `None` accepts any cluster.
     fn verify(
         file: Arc<dyn FileHandle>,
-        name: Option<TempFileGuard>,
+        temporary: Option<TempFileGuard>,
         cluster_id: Option<u128>,
     ) -> io::Result<Self> {
         let len = file.size()?;
@@ -260,9 +271,12 @@ impl SnapshotFile {
         if cluster_id.is_some_and(|id| reader.header.cluster_id != id) {
             return Err(corrupt("it belongs to a different cluster"));
         }
+
+        // The reader checks each frame, and finally the trailer.
         while reader.next_row()?.is_some() {}
-        let SnapshotReader { header, sum: row_sum, .. } = reader;
-        let temporary = Mutex::new(name);
+
+        let SnapshotReader { header, row_sum, .. } = reader;
+        let temporary = Mutex::new(temporary);
         let machine = Mutex::default();
         Ok(Self(Arc::new(SharedSnapshotFile { file, header, len, row_sum, temporary, machine })))
     }
@@ -327,16 +341,16 @@ impl SnapshotFile {
         if snapshot::is_newer(&rows) {
             return Err(unsupported_format("unknown row types"));
         }
-        Machine::from_rows(rows).map_err(|why| corrupt(format!("invalid rows: {}", why.0)))
+        Machine::from_rows(rows).map_err(|error| corrupt(format!("invalid rows: {}", error.0)))
     }
 
     /// Renames a temporary file to its final name. Returns false if that was already done. The
     /// caller must sync the directory.
     pub(crate) fn persist(&self, name: &str) -> io::Result<bool> {
-        let mut held = lock(&self.0.temporary);
-        let Some(temporary) = held.as_ref() else { return Ok(false) };
+        let mut guard = lock(&self.0.temporary);
+        let Some(temporary) = guard.as_ref() else { return Ok(false) };
         temporary.files.rename(&temporary.name, name)?;
-        *held = None;
+        *guard = None;
         Ok(true)
     }
 }
@@ -350,17 +364,19 @@ struct SnapshotReader<'a> {
     len: u64,
     header: Header,
     offset: u64,
-    chain: u32,
+    /// Checksum of the previous frame, which seeds that of the next one.
+    seed: u32,
     block: Vec<u8>,
-    at: usize,
-    rows: u64,
-    sum: u64,
-    ended: bool,
+    /// Offset of the next row in `block`.
+    block_offset: usize,
+    row_count: u64,
+    row_sum: u64,
+    has_ended: bool,
 }
 
 impl<'a> SnapshotReader<'a> {
     fn new(file: &'a dyn FileHandle, len: u64) -> io::Result<Self> {
-        let (kind, payload, chain) = read_frame(file, len, 0, SEED)?;
+        let (kind, payload, checksum) = read_frame(file, len, 0, SEED)?;
         if kind != KIND_HEADER {
             return Err(corrupt("the snapshot header is missing"));
         }
@@ -368,64 +384,91 @@ impl<'a> SnapshotReader<'a> {
         if header.format != FORMAT {
             return Err(unsupported_format(format!("unknown format {}", header.format)));
         }
-        let offset = (payload.len() + FRAME_BYTES) as u64;
-        let block = Vec::new();
-        Ok(Self { file, len, header, offset, chain, block, at: 0, rows: 0, sum: 0, ended: false })
+
+        Ok(Self {
+            file,
+            len,
+            header,
+            offset: (payload.len() + FRAME_BYTES) as u64,
+            seed: checksum,
+            block: Vec::new(),
+            block_offset: 0,
+            row_count: 0,
+            row_sum: 0,
+            has_ended: false,
+        })
     }
 
     /// Returns the next row, or `None` after it has read and checked the trailer.
     fn next_row(&mut self) -> io::Result<Option<EncodedRow>> {
-        if self.at == self.block.len() {
-            if self.ended {
-                return Ok(None);
-            }
-            let begin = self.offset;
-            let (kind, payload, chain) = read_frame(self.file, self.len, begin, self.chain)?;
-            self.offset += (payload.len() + FRAME_BYTES) as u64;
-            self.chain = chain;
-            if kind == KIND_TRAILER {
-                self.ended = true;
-                return self.check_end(&payload, begin).map(|()| None);
-            }
-            if kind != KIND_BLOCK || payload.is_empty() {
-                return Err(corrupt("unexpected record in place of a block"));
-            }
-            (self.block, self.at) = (payload, 0);
+        let is_block_exhausted = self.block_offset == self.block.len();
+        if is_block_exhausted && !self.has_ended {
+            self.read_next_frame()?;
         }
-        let mut rest = &self.block[self.at..];
+        if self.has_ended {
+            return Ok(None);
+        }
+
+        let mut rest = &self.block[self.block_offset..];
         let (key, value) = block::take(&mut rest).map_err(corrupt)?;
-        self.at = self.block.len() - rest.len();
-        self.rows += 1;
-        self.sum = self.sum.wrapping_add(row_hash(key, value));
+        self.block_offset = self.block.len() - rest.len();
+        self.row_count += 1;
+        self.row_sum = self.row_sum.wrapping_add(row_hash(key, value));
         Ok(Some((key.to_vec(), value.to_vec())))
     }
 
-    fn check_end(&self, payload: &[u8], begin: u64) -> io::Result<()> {
-        let written: Trailer = codec::decode(payload)?;
-        let found = Trailer { row_count: self.rows, row_sum: self.sum, offset: begin };
-        if written != found || self.rows != self.header.row_count || self.offset != self.len {
+    /// Reads the next block, or the trailer, which ends the file.
+    fn read_next_frame(&mut self) -> io::Result<()> {
+        let frame_offset = self.offset;
+        let (kind, payload, checksum) = read_frame(self.file, self.len, frame_offset, self.seed)?;
+        self.offset += (payload.len() + FRAME_BYTES) as u64;
+        self.seed = checksum;
+
+        if kind == KIND_TRAILER {
+            self.has_ended = true;
+            return self.check_trailer(&payload, frame_offset);
+        }
+        if kind != KIND_BLOCK || payload.is_empty() {
+            return Err(corrupt("unexpected record in place of a block"));
+        }
+        self.block = payload;
+        self.block_offset = 0;
+        Ok(())
+    }
+
+    /// Checks the trailer at `offset` against the rows that were read, and that nothing follows it.
+    fn check_trailer(&self, payload: &[u8], offset: u64) -> io::Result<()> {
+        let stored: Trailer = codec::decode(payload)?;
+        let computed = Trailer { row_count: self.row_count, row_sum: self.row_sum, offset };
+        if stored != computed || self.row_count != self.header.row_count || self.offset != self.len
+        {
             return Err(corrupt("the row count, checksum or size does not match the header"));
         }
         Ok(())
     }
 }
 
+/// Reads and verifies the frame at `offset`. Returns its kind, its payload and its checksum.
 fn read_frame(
     file: &dyn FileHandle,
     len: u64,
     offset: u64,
     seed: u32,
 ) -> io::Result<(u8, Vec<u8>, u32)> {
-    let left = usize::try_from(len.saturating_sub(offset)).unwrap_or(usize::MAX);
-    if left < FRAME_BYTES {
+    let remaining_bytes = usize::try_from(len.saturating_sub(offset)).unwrap_or(usize::MAX);
+    if remaining_bytes < FRAME_BYTES {
         return Err(corrupt("the file is truncated"));
     }
-    let mut start = [0; 6];
-    file.read_at(&mut start, offset)?;
-    let length = u32::from_le_bytes([start[2], start[3], start[4], start[5]]) as usize;
-    if length > FRAME_BYTES_MAX || length + FRAME_BYTES > left {
+
+    // The length is not verified yet, so it must be bounded before the buffer is allocated.
+    let mut prefix = [0; 6];
+    file.read_at(&mut prefix, offset)?;
+    let [_version, _kind, length @ ..] = prefix;
+    let length = u32::from_le_bytes(length) as usize;
+    if length > FRAME_BYTES_MAX || length + FRAME_BYTES > remaining_bytes {
         return Err(corrupt("the file is truncated, or a length field is corrupt"));
     }
+
     let mut bytes = vec![0; length + FRAME_BYTES];
     file.read_at(&mut bytes, offset)?;
     let frame = codec::parse(&bytes, seed).map_err(|error| match error {
@@ -436,8 +479,10 @@ fn read_frame(
     })?;
     let kind = frame.kind;
     let checksum = frame.checksum;
-    bytes.truncate(bytes.len() - 4);
-    bytes.drain(..6);
+
+    // Reuse the buffer for the payload.
+    bytes.drain(..prefix.len());
+    bytes.truncate(length);
     Ok((kind, bytes, checksum))
 }
 
@@ -445,7 +490,7 @@ fn read_frame(
 /// dropped before [`Self::finish`].
 pub struct SnapshotReceiver {
     file: Arc<dyn FileHandle>,
-    name: TempFileGuard,
+    temporary: TempFileGuard,
     cluster_id: u128,
     written: u64,
 }
@@ -456,8 +501,8 @@ impl SnapshotReceiver {
         name: String,
         cluster_id: u128,
     ) -> io::Result<Self> {
-        let (file, name) = create_temporary(files, name)?;
-        Ok(Self { file, name, cluster_id, written: 0 })
+        let (file, temporary) = create_temporary(files, name)?;
+        Ok(Self { file, temporary, cluster_id, written: 0 })
     }
 
     /// Returns the number of bytes received, which is the offset of the next chunk.
@@ -475,6 +520,6 @@ impl SnapshotReceiver {
     /// Fsyncs and verifies the file. Blocks while it reads the file.
     pub fn finish(self) -> io::Result<SnapshotFile> {
         self.file.sync()?;
-        SnapshotFile::verify(self.file, Some(self.name), Some(self.cluster_id))
+        SnapshotFile::verify(self.file, Some(self.temporary), Some(self.cluster_id))
     }
 }

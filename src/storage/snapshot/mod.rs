@@ -33,4 +33,4 @@ mod store;
 pub(crate) use self::file::EncodedRow;
 pub use self::file::{Header, SnapshotFile, SnapshotReceiver, SnapshotWriter};
 pub use self::store::Snapshots;
-pub(crate) use self::store::{newest_good, newest_position};
+pub(crate) use self::store::{latest_intact, latest_position};

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use crate::disk::Files;
 use crate::disk::directory::on_disk;
 use crate::snapshot::file::{Header, SnapshotFile, SnapshotReceiver, SnapshotWriter};
-use crate::types::{LogId, SnapshotMeta, index_of};
+use crate::types::{LogId, SnapshotMeta, index_of, term_and_index};
 use crate::util::mutex::lock;
 
 /// Number of snapshots to retain: the latest, and its predecessor as a fallback if the latest is
@@ -34,9 +34,9 @@ pub struct Snapshots {
     cluster_id: u128,
     current: watch::Sender<Option<SnapshotFile>>,
     /// Serializes renames and removals.
-    changing: Mutex<()>,
+    change_mutex: Mutex<()>,
     /// Counter for unique names of temporary files.
-    temporaries: AtomicU64,
+    temporary_counter: AtomicU64,
 }
 
 impl Snapshots {
@@ -60,12 +60,14 @@ impl Snapshots {
             files,
             cluster_id,
             current: watch::Sender::new(None),
-            changing: Mutex::new(()),
-            temporaries: AtomicU64::new(0),
+            change_mutex: Mutex::new(()),
+            temporary_counter: AtomicU64::new(0),
         };
+
         for name in names(&*snapshots.files, ".tmp")? {
             snapshots.files.remove(&name)?;
         }
+        // The selection can quarantine further files, so old ones are removed after it.
         snapshots.select_current(last_purged)?;
         for name in names(&*snapshots.files, ".bad")?.iter().skip(CORRUPT_SNAPSHOTS_KEPT) {
             tracing::warn!(name, "removing an old corrupt snapshot");
@@ -81,14 +83,14 @@ impl Snapshots {
         for name in names(&*self.files, ".osnap")? {
             let file = match SnapshotFile::open(&*self.files, &name, self.cluster_id) {
                 Ok(file) => file,
-                Err(error) if !is_corruption(&error) => {
-                    return Err(io::Error::new(error.kind(), format!("{name}: {error}")));
-                }
-                Err(error) => {
+                Err(error) if is_corruption(&error) => {
                     self.rename_corrupt(&name, &error)?;
                     continue;
                 }
+                Err(error) => return Err(io::Error::new(error.kind(), format!("{name}: {error}"))),
             };
+
+            // The first intact file decides. If it is too old, so are all remaining ones.
             if file.meta().last_log_id < last_purged {
                 tracing::error!(
                     name,
@@ -103,9 +105,9 @@ impl Snapshots {
         Ok(())
     }
 
-    fn rename_corrupt(&self, name: &str, why: &io::Error) -> io::Result<()> {
+    fn rename_corrupt(&self, name: &str, error: &io::Error) -> io::Result<()> {
         tracing::error!(
-            error = %why,
+            %error,
             name,
             "quarantined a corrupt snapshot; trying the previous one"
         );
@@ -117,11 +119,11 @@ impl Snapshots {
     pub(crate) fn quarantine(
         &self,
         file: &SnapshotFile,
-        why: &io::Error,
+        error: &io::Error,
         last_purged: Option<LogId>,
     ) -> io::Result<()> {
-        let _change_guard = lock(&self.changing);
-        self.rename_corrupt(&name_of(file), why)?;
+        let _change_guard = lock(&self.change_mutex);
+        self.rename_corrupt(&name_of(file), error)?;
         self.files.sync_dir()?;
         self.select_current(last_purged)
     }
@@ -143,31 +145,36 @@ impl Snapshots {
 
     /// Creates a temporary file for a snapshot from a peer.
     pub fn receive(&self) -> io::Result<SnapshotReceiver> {
-        SnapshotReceiver::create(&self.files, self.temporary("receiving"), self.cluster_id)
+        SnapshotReceiver::create(&self.files, self.temporary_name("receiving"), self.cluster_id)
     }
 
     /// Creates a temporary file for a local snapshot with `row_count` rows.
     pub fn begin(&self, meta: SnapshotMeta, row_count: u64) -> io::Result<SnapshotWriter> {
         let header = Header::new(self.cluster_id, meta, row_count);
-        SnapshotWriter::create(&self.files, self.temporary("building"), header)
+        SnapshotWriter::create(&self.files, self.temporary_name("building"), header)
     }
 
     /// Durably renames a finished snapshot to its final name, and makes it current unless a newer
     /// one exists. Deletes all but the latest `SNAPSHOTS_KEPT` snapshots.
     pub fn put(&self, file: &SnapshotFile) -> io::Result<()> {
-        let _change_guard = lock(&self.changing);
+        let _change_guard = lock(&self.change_mutex);
+
+        // The new name must be durable before any older snapshot is deleted.
         if file.persist(&name_of(file))? {
             self.files.sync_dir()?;
         }
-        let is_older =
-            |current: &SnapshotFile| file.meta().last_log_id < current.meta().last_log_id;
+
+        // A snapshot from the leader may have been installed while this one was being written.
         self.current.send_if_modified(|current| {
-            let is_latest = !current.as_ref().is_some_and(is_older);
-            if is_latest {
-                *current = Some(file.clone());
+            if let Some(current) = current
+                && file.meta().last_log_id < current.meta().last_log_id
+            {
+                return false;
             }
-            is_latest
+            *current = Some(file.clone());
+            true
         });
+
         for name in names(&*self.files, ".osnap")?.into_iter().skip(SNAPSHOTS_KEPT) {
             self.files.remove(&name)?;
         }
@@ -177,16 +184,16 @@ impl Snapshots {
     /// Writes, fsyncs and removes a one-byte file. The sled watchdog uses this to check that the
     /// disk itself is responsive.
     pub(crate) fn probe_disk(&self) -> io::Result<()> {
-        let name = self.temporary("trying");
+        let name = self.temporary_name("trying");
         let file = self.files.create(&name)?;
         let written = file.write_at(&[0], 0).and_then(|()| file.sync());
         self.files.remove(&name)?;
         written
     }
 
-    fn temporary(&self, what: &str) -> String {
-        let number = self.temporaries.fetch_add(1, Ordering::Relaxed);
-        format!("{what}-{number}.tmp")
+    fn temporary_name(&self, prefix: &str) -> String {
+        let number = self.temporary_counter.fetch_add(1, Ordering::Relaxed);
+        format!("{prefix}-{number}.tmp")
     }
 }
 
@@ -200,15 +207,13 @@ fn names(files: &dyn Files, suffix: &str) -> io::Result<Vec<String>> {
 
 /// Returns the latest intact snapshot and its state. Skips corrupt files without quarantining them,
 /// so the directory is not modified.
-pub(crate) fn newest_good(
+pub(crate) fn latest_intact(
     files: &dyn Files,
     cluster_id: u128,
 ) -> io::Result<Option<(SnapshotFile, Machine)>> {
     for name in names(files, ".osnap")? {
-        let read = SnapshotFile::open(files, &name, cluster_id)
-            .and_then(|file| file.machine().map(|machine| (file, machine)));
-        match read {
-            Ok(found) => return Ok(Some(found)),
+        match load(files, &name, cluster_id) {
+            Ok(snapshot) => return Ok(Some(snapshot)),
             Err(error) if is_corruption(&error) => {}
             Err(error) => return Err(io::Error::new(error.kind(), format!("{name}: {error}"))),
         }
@@ -216,9 +221,16 @@ pub(crate) fn newest_good(
     Ok(None)
 }
 
+/// Opens a snapshot and decodes its state.
+fn load(files: &dyn Files, name: &str, cluster_id: u128) -> io::Result<(SnapshotFile, Machine)> {
+    let file = SnapshotFile::open(files, name, cluster_id)?;
+    let machine = file.machine()?;
+    Ok((file, machine))
+}
+
 /// Returns the term and index of the latest snapshot, even a corrupt one, or zeros if there is
 /// none.
-pub(crate) fn newest_position(files: &dyn Files) -> io::Result<(u64, u64)> {
+pub(crate) fn latest_position(files: &dyn Files) -> io::Result<(u64, u64)> {
     let names = [names(files, ".osnap")?, names(files, ".osnap.bad")?].concat();
     Ok(names.iter().map(|name| position(name)).max().unwrap_or_default())
 }
@@ -230,7 +242,7 @@ fn is_corruption(error: &io::Error) -> bool {
 }
 
 fn name_of(file: &SnapshotFile) -> String {
-    let (term, index) = file.meta().last_log_id.map_or((0, 0), |id| (id.leader_id.term, id.index));
+    let (term, index) = term_and_index(file.meta().last_log_id);
     format!("snapshot-{term}-{index}.osnap")
 }
 

@@ -39,7 +39,7 @@ pub(crate) type ChangedRow = (RowKey, Option<Row>);
 pub(crate) struct RowBatch {
     pub(crate) rows: Vec<ChangedRow>,
     /// Set if this batch emptied the dirty set.
-    pub(crate) end: Option<BatchCheckpoint>,
+    pub(crate) checkpoint: Option<BatchCheckpoint>,
 }
 
 /// The log position that the state store reflects exactly after a batch is written.
@@ -84,7 +84,7 @@ pub(crate) struct MachineState {
     /// Snapshot requests, which move to the next checkpoint.
     replies: Vec<SnapshotReply>,
     /// The applied position at the last idle check.
-    seen: Option<LogId>,
+    applied_at_idle_check: Option<LogId>,
     /// Number of backups that wait for a snapshot. The flusher is not throttled while there are
     /// any.
     pub(crate) backups_waiting: usize,
@@ -118,7 +118,7 @@ impl MachineState {
             is_flush_requested: false,
             is_changed: false,
             replies: Vec::new(),
-            seen: None,
+            applied_at_idle_check: None,
             backups_waiting: 0,
             phase: Phase::Running,
         }
@@ -147,22 +147,38 @@ impl MachineState {
     /// flusher must be woken.
     pub(crate) fn on_applied(&mut self) -> bool {
         let was_changed = std::mem::replace(&mut self.is_changed, true);
-        let takes = self.wants_rows();
-        if takes {
+        if self.needs_batch() {
             self.take_batch();
+            return true;
         }
-        takes || !was_changed
+        // Without changes, the flusher sleeps with no timeout, so the first change must wake it.
+        !was_changed
     }
 
-    fn wants_rows(&self) -> bool {
-        let is_hash_point = self.machine.changed_row_count() <= self.batch_rows_max
-            && self
-                .position
-                .last_log_id
-                .is_some_and(|id| id.index.is_multiple_of(HASH_CHECK_INTERVAL));
-        let can_queue =
-            (self.is_flush_requested || is_hash_point) && self.batches.len() < BATCHES_WAITING_MAX;
-        matches!(self.store, StoreStatus::Ready) && (can_queue || self.is_snapshot_requested())
+    /// Returns whether the dirty rows must be collected after the entry that was just applied.
+    fn needs_batch(&self) -> bool {
+        // The rows stay in the dirty set until there is a store to receive them.
+        if !matches!(self.store, StoreStatus::Ready) {
+            return false;
+        }
+        // A snapshot needs a checkpoint, however many batches are queued.
+        if self.is_snapshot_requested() {
+            return true;
+        }
+        if self.batches.len() >= BATCHES_WAITING_MAX {
+            return false;
+        }
+
+        // Only a batch that takes all dirty rows is a checkpoint, and yields a hash at this index.
+        let is_hash_index = self
+            .position
+            .last_log_id
+            .is_some_and(|id| id.index.is_multiple_of(HASH_CHECK_INTERVAL));
+        self.is_flush_requested || (is_hash_index && self.fits_in_one_batch())
+    }
+
+    fn fits_in_one_batch(&self) -> bool {
+        self.machine.changed_row_count() <= self.batch_rows_max
     }
 
     /// Moves dirty rows into a new batch.
@@ -170,16 +186,20 @@ impl MachineState {
     /// This must be the only function that collects rows. If rows reached the store by two paths or
     /// out of order, an older version could overwrite a newer one, and no checksum would reveal it.
     fn take_batch(&mut self) {
-        if self.machine.changed_row_count() > self.batch_rows_max {
+        // Any request stays open, so further batches follow until one is a checkpoint.
+        if !self.fits_in_one_batch() {
             let rows = self.machine.take_some_changes(self.batch_rows_max);
-            self.batches.push_back(RowBatch { rows, end: None });
+            self.batches.push_back(RowBatch { rows, checkpoint: None });
             return;
         }
+
         let rows = self.machine.take_changes();
         let position = self.position.clone();
         let replies = std::mem::take(&mut self.replies);
-        self.batches.push_back(RowBatch { rows, end: Some(BatchCheckpoint { position, replies }) });
-        (self.is_flush_requested, self.is_changed) = (false, false);
+        let checkpoint = Some(BatchCheckpoint { position, replies });
+        self.batches.push_back(RowBatch { rows, checkpoint });
+        self.is_flush_requested = false;
+        self.is_changed = false;
     }
 
     /// Requests a snapshot of the current log position or a later one.
@@ -193,35 +213,43 @@ impl MachineState {
     /// Returns the flusher's next task, if any. `is_due` is true once the flusher's delay between
     /// checkpoints has elapsed.
     pub(crate) fn next(&mut self, is_due: bool) -> Option<FlushTask> {
-        if self.is_stopping() {
+        // Shutdown writes no further snapshot. The requesters see a closed channel.
+        let is_stopping = self.is_stopping();
+        if is_stopping {
             self.replies.clear();
         }
         if self.is_failed() {
             self.batches.clear();
             return Some(FlushTask::Stop);
         }
-        let stops = self.is_stopping();
+
         match &mut self.store {
-            StoreStatus::Missing(_) if !is_due => return stops.then_some(FlushTask::Stop),
-            StoreStatus::Missing(file) => {
+            StoreStatus::Missing(file) if is_due => {
                 let file = file.take();
                 self.store = StoreStatus::Creating;
                 return Some(FlushTask::CreateStore(file));
             }
-            StoreStatus::Creating => return None,
+            // Shutdown does not wait for the delay, because the next start can rebuild the store.
+            StoreStatus::Missing(_) if is_stopping => return Some(FlushTask::Stop),
+            StoreStatus::Missing(_) | StoreStatus::Creating => return None,
             StoreStatus::Ready => {}
         }
+
         if self.batches.is_empty() {
             self.request_rows(is_due);
         }
-        let batch = self.batches.pop_front().map(FlushTask::Flush);
-        batch.or_else(|| stops.then_some(FlushTask::Stop))
+        match self.batches.pop_front() {
+            Some(batch) => Some(FlushTask::Flush(batch)),
+            None if is_stopping => Some(FlushTask::Stop),
+            None => None,
+        }
     }
 
     /// Requests a batch from the next apply if a flush is due. If the node is idle or stopping,
     /// there may be no next apply, so the batch is collected here.
     fn request_rows(&mut self, is_due: bool) {
-        if !self.is_snapshot_requested() && (!self.is_changed || !(is_due || self.is_stopping())) {
+        let must_flush = self.is_changed && (is_due || self.is_stopping());
+        if !must_flush && !self.is_snapshot_requested() {
             return;
         }
         if self.is_stopping() || self.is_idle_since_last_check() {
@@ -246,7 +274,7 @@ impl MachineState {
     /// Returns true if no entry was applied since the previous call.
     pub(crate) fn is_idle_since_last_check(&mut self) -> bool {
         let applied = self.position.last_log_id;
-        std::mem::replace(&mut self.seen, applied) == applied
+        std::mem::replace(&mut self.applied_at_idle_check, applied) == applied
     }
 
     /// Returns whether the flusher has work, either now or after its delay.
@@ -279,8 +307,8 @@ impl MachineState {
 
     /// Returns the number of rows that are dirty or queued.
     pub(crate) fn unflushed_rows(&self) -> usize {
-        let taken: usize = self.batches.iter().map(|batch| batch.rows.len()).sum();
-        self.machine.changed_row_count() + taken
+        let queued_rows: usize = self.batches.iter().map(|batch| batch.rows.len()).sum();
+        self.machine.changed_row_count() + queued_rows
     }
 
     /// Handles the loss of the state store. Marks all rows as dirty, and schedules an empty store
@@ -307,7 +335,10 @@ impl MachineState {
 
     /// Drops the queued batches. Their snapshot requests wait for the next checkpoint.
     fn discard_batches(&mut self) {
-        let ends = self.batches.drain(..).filter_map(|batch| batch.end);
-        self.replies.extend(ends.flat_map(|end| end.replies));
+        for batch in self.batches.drain(..) {
+            if let Some(checkpoint) = batch.checkpoint {
+                self.replies.extend(checkpoint.replies);
+            }
+        }
     }
 }

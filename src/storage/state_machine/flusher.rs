@@ -35,13 +35,13 @@ const CREATE_ATTEMPTS_MAX: u32 = 5;
 /// The flusher sleeps this many times as long as each chunk of work took. It thus uses at most a
 /// third of a core, and leaves the disk idle between bursts. That matters because an fsync of the
 /// log waits for all data written to the device.
-const PAUSE_PER_PART: u32 = 2;
+const PAUSE_FACTOR: u32 = 2;
 /// Upper bound of the sleep, for chunks that were slow only because the host was busy.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// Returns how long to sleep after a chunk of work that took `took`.
-fn pause_after(took: Duration) -> Duration {
-    (PAUSE_PER_PART * took).min(PAUSE_MAX)
+/// Returns how long to sleep after a chunk of work that took `elapsed`.
+fn pause_after(elapsed: Duration) -> Duration {
+    (PAUSE_FACTOR * elapsed).min(PAUSE_MAX)
 }
 
 /// Encodes a dirty row. A deleted row gets an empty value.
@@ -63,13 +63,13 @@ pub(crate) struct Flusher {
     pub(crate) shared: Arc<SharedMachine>,
     pub(crate) store: Option<StateStore>,
     /// The previous store, which is kept on disk until a new one is current.
-    pub(crate) old: Option<RetiredStore>,
+    pub(crate) retired_store: Option<RetiredStore>,
     pub(crate) generations: Generations,
     pub(crate) options: Options,
     /// Number of consecutive failed attempts to create a store.
     pub(crate) failures: u32,
     /// Whether the disk was full at the last write. Only the first failure is logged.
-    pub(crate) is_full: bool,
+    pub(crate) is_disk_full: bool,
 }
 
 impl Flusher {
@@ -91,8 +91,8 @@ impl Flusher {
     }
 
     /// Performs one task. Returns the delay before the next routine flush, or `None` to stop.
-    pub(crate) fn perform(&mut self, work: FlushTask) -> Option<Duration> {
-        match work {
+    pub(crate) fn perform(&mut self, task: FlushTask) -> Option<Duration> {
+        match task {
             FlushTask::CreateStore(file) => Some(self.create_store(file)),
             FlushTask::Flush(batch) => Some(self.write(batch)),
             FlushTask::Stop => {
@@ -111,14 +111,18 @@ impl Flusher {
     /// retry.
     fn create_store(&mut self, file: Option<SnapshotFile>) -> Duration {
         let Err(error) = self.try_create_store(file.as_ref()) else {
-            (self.failures, self.is_full) = (0, false);
+            self.failures = 0;
+            self.is_disk_full = false;
             self.shared.lock().finish_store_creation(StoreStatus::Ready);
             return Duration::ZERO;
         };
+
+        // A full disk is temporary, so it never counts towards the limit.
         if error.kind() == io::ErrorKind::StorageFull {
             self.log_full_disk();
         } else {
             self.failures += 1;
+            // Without a store there are no snapshots, and the log would fill the disk.
             if self.failures == CREATE_ATTEMPTS_MAX {
                 self.shared.lock().mark_failed();
                 self.shared
@@ -127,14 +131,17 @@ impl Flusher {
             }
             tracing::error!(%error, "cannot rebuild the state store; retrying");
         }
+
         self.shared.lock().finish_store_creation(StoreStatus::Missing(file));
         (CREATE_BACKOFF_MIN * 2_u32.saturating_pow(self.failures)).min(CREATE_BACKOFF_MAX)
     }
 
     fn try_create_store(&mut self, file: Option<&SnapshotFile>) -> io::Result<()> {
+        // A store is still open after a compaction was scheduled or a snapshot was installed.
         if let Some(StateStore { name, .. }) = self.store.take() {
-            self.old = Some(RetiredStore { name, corruption: None });
+            self.retired_store = Some(RetiredStore { name, corruption: None });
         }
+
         let name = self.generations.next_name()?;
         match self.build(&name, file) {
             Ok(store) => self.store = Some(store),
@@ -146,23 +153,22 @@ impl Flusher {
                 return Err(error);
             }
         }
-        match self.old.take() {
-            Some(RetiredStore { name, corruption: Some(why) }) => {
-                self.generations.quarantine(&name, &why)
+
+        // `CURRENT` references the new store now, so the previous one can go.
+        if let Some(retired) = self.retired_store.take() {
+            match retired.corruption {
+                Some(reason) => self.generations.quarantine(&retired.name, &reason)?,
+                None => self.generations.remove(&retired.name),
             }
-            Some(RetiredStore { name, corruption: None }) => {
-                self.generations.remove(&name);
-                Ok(())
-            }
-            None => Ok(()),
         }
+        Ok(())
     }
 
     /// Falls back to an in-memory store after sled has hung. The stores on disk are not touched,
     /// because the hung thread may still write to one of them. The next startup finds them
     /// outdated.
     fn create_store_in_memory(&mut self, file: Option<&SnapshotFile>) -> io::Result<()> {
-        self.old = None;
+        self.retired_store = None;
         self.store = Some(self.fill("memory", Box::<MemoryKv>::default(), file)?);
         self.shared.mark_store_hung();
         Ok(())
@@ -184,23 +190,27 @@ impl Flusher {
         file: Option<&SnapshotFile>,
     ) -> io::Result<StateStore> {
         let mut store = StateStore::create(name.to_owned(), kv, self.options.cluster_id)?;
+
         if let Some(file) = file {
+            // The next snapshot needs two writes per row: into the store, and into its file.
             self.shared.set_rows_remaining(2 * file.row_count());
             let rows = file.rows()?.map(|row| {
                 self.shared.count_row_written();
-                row.map(|(key, row)| encoded((key, Some(row))))
+                let (key, row) = row?;
+                Ok(encoded((key, Some(row))))
             });
-            let between = |started: Instant| self.throttle(pause_after(started.elapsed()));
-            store.write(rows, Some(file.meta()), between)?;
+            store.write(rows, Some(file.meta()), |chunk_started| {
+                self.throttle(pause_after(chunk_started.elapsed()));
+            })?;
             if store.row_sum() != file.row_sum() || store.row_count() != file.row_count() {
                 return Err(invalid("the rebuilt state store does not match its snapshot"));
             }
         }
+
         store.sync()?;
-        let rows = store.row_count();
         tracing::info!(
             name,
-            rows,
+            rows = store.row_count(),
             from = index_of(file.and_then(|file| file.meta().last_log_id)),
             "created a new state store"
         );
@@ -209,46 +219,52 @@ impl Flusher {
 
     /// Writes a batch. At a checkpoint, also records the state hash and serves the snapshot
     /// requests. Returns the delay before the next routine flush.
-    fn write(&mut self, RowBatch { rows, end }: RowBatch) -> Duration {
+    fn write(&mut self, RowBatch { rows, checkpoint }: RowBatch) -> Duration {
         let started = Instant::now();
-        let shared = &self.shared;
-        let pauses = !self.options.batch_interval.is_zero();
-        let mut part_started = started;
-        let between = |started: Instant| {
-            if pauses {
-                shared.throttle(pause_after(started.elapsed()));
-            }
-            part_started = Instant::now();
-        };
+        // Batches are handed out only while the store is ready.
         let Some(store) = &mut self.store else { return Duration::ZERO };
-        let position = end.as_ref().map(|end| &end.position);
-        let written = store.write(rows.into_iter().map(|row| Ok(encoded(row))), position, between);
-        let replies = end.map(|end| end.replies);
-        if let Err(error) = written {
+
+        let rows = rows.into_iter().map(|row| Ok(encoded(row)));
+        let position = checkpoint.as_ref().map(|checkpoint| &checkpoint.position);
+        let mut last_chunk_started = started;
+        let result = store.write(rows, position, |chunk_started| {
+            if !self.options.batch_interval.is_zero() {
+                self.shared.throttle(pause_after(chunk_started.elapsed()));
+            }
+            last_chunk_started = Instant::now();
+        });
+
+        // The store's checksum already includes the rows that were not written, so it is unusable.
+        if let Err(error) = result {
             if error.kind() == io::ErrorKind::StorageFull {
                 self.log_full_disk();
             } else {
                 tracing::error!(%error, "cannot write the state store");
             }
-            self.discard_store(&error, replies.unwrap_or_default());
+            let replies = checkpoint.map(|checkpoint| checkpoint.replies).unwrap_or_default();
+            self.discard_store(&error, replies);
             return Duration::ZERO;
         }
-        let pause = pause_after(part_started.elapsed());
-        let Some(replies) = replies else {
+
+        // The interval applies only between checkpoints, so the next batch is due after the pause.
+        let pause = pause_after(last_chunk_started.elapsed());
+        let Some(checkpoint) = checkpoint else {
             self.throttle(pause);
             return Duration::ZERO;
         };
+
         self.shared.record_hash(&store.position, store.row_sum());
         self.shared.set_rows_remaining(store.row_count());
-        if !replies.is_empty() {
-            self.respond_with_snapshot(replies);
+        if !checkpoint.replies.is_empty() {
+            self.respond_with_snapshot(checkpoint.replies);
         }
         pause.max(self.options.batch_interval.saturating_sub(started.elapsed()))
     }
 
     /// Logs a full disk once instead of at every retry.
     fn log_full_disk(&mut self) {
-        if !std::mem::replace(&mut self.is_full, true) {
+        if !self.is_disk_full {
+            self.is_disk_full = true;
             tracing::warn!(
                 "no disk space for the state store; it will be rebuilt when space is available"
             );
@@ -265,7 +281,7 @@ impl Flusher {
         if let Some(StateStore { name, .. }) = self.store.take() {
             // A full disk leaves the store incomplete but not corrupt, so it is not quarantined.
             let is_corrupt = error.kind() != io::ErrorKind::StorageFull;
-            self.old =
+            self.retired_store =
                 Some(RetiredStore { name, corruption: is_corrupt.then(|| error.to_string()) });
         }
         self.shared.lock().discard_store(replies);
@@ -281,11 +297,14 @@ impl Flusher {
             tracing::error!(%error, "the state store is corrupt");
             return self.discard_store(error, replies);
         }
+
+        // The snapshot has exactly the live rows, so it is the source for a compacted store.
         if let Ok(file) = &result
             && self.store.as_ref().is_some_and(StateStore::needs_compaction)
         {
             self.shared.lock().compact_store(file.clone());
         }
+
         for reply in replies {
             let response = match &result {
                 Ok(file) => Ok(file.clone()),
@@ -299,6 +318,7 @@ impl Flusher {
     /// Writes a snapshot of the store, which must be at a checkpoint. Reuses the current snapshot
     /// if it has the same position.
     fn snapshot(&self) -> io::Result<SnapshotFile> {
+        // This error kind makes the requester retry.
         let Some(store) = &self.store else {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
@@ -312,27 +332,27 @@ impl Flusher {
         {
             return Ok(current);
         }
+
         let started = Instant::now();
-        let mut file = self.shared.snapshots.begin(position.clone(), store.row_count())?;
-        let mut throttled_at = started;
+        let mut writer = self.shared.snapshots.begin(position.clone(), store.row_count())?;
+        let mut chunk_started = started;
         store.for_each_row(&mut |key, value| {
             self.shared.count_row_written();
-            if file.push(key, value)? {
-                self.throttle(pause_after(throttled_at.elapsed()));
-                throttled_at = Instant::now();
+            let wrote_block = writer.push(key, value)?;
+            if wrote_block {
+                self.throttle(pause_after(chunk_started.elapsed()));
+                chunk_started = Instant::now();
             }
             Ok(())
         })?;
-        let file = file.finish(store.row_sum())?;
+        let file = writer.finish(store.row_sum())?;
         self.shared.snapshots.put(&file)?;
-        let rows = file.row_count();
-        let bytes = file.bytes();
-        let took_ms = started.elapsed().as_millis();
+
         tracing::info!(
             position = index_of(position.last_log_id),
-            rows,
-            bytes,
-            took_ms,
+            rows = file.row_count(),
+            bytes = file.bytes(),
+            took_ms = started.elapsed().as_millis(),
             "snapshot written"
         );
         Ok(file)

@@ -88,11 +88,11 @@ pub(crate) struct SharedMachine {
     entry_sink: OnceLock<EntrySink>,
     fatal: Fatal,
     pub(crate) snapshots: Arc<Snapshots>,
-    rebuilt: bool,
+    was_rebuilt: bool,
     /// Whether the state store has fallen back to memory because sled hung.
-    hangs: AtomicBool,
+    is_store_hung: AtomicBool,
     pub(crate) flusher: Mutex<Option<FlusherThread>>,
-    sums: Mutex<VecDeque<StateHash>>,
+    hashes: Mutex<VecDeque<StateHash>>,
     /// Number of rows that the flusher must still write to produce a snapshot of the state store.
     rows_remaining: AtomicU64,
 }
@@ -119,7 +119,7 @@ impl SharedMachine {
         state: MachineState,
         snapshots: Arc<Snapshots>,
         fatal: Fatal,
-        rebuilt: bool,
+        was_rebuilt: bool,
     ) -> Arc<Self> {
         let applied = watch::Sender::new(state.position.last_log_id);
         Arc::new(Self {
@@ -129,10 +129,10 @@ impl SharedMachine {
             entry_sink: OnceLock::new(),
             fatal,
             snapshots,
-            rebuilt,
-            hangs: AtomicBool::new(false),
+            was_rebuilt,
+            is_store_hung: AtomicBool::new(false),
             flusher: Mutex::new(None),
-            sums: Mutex::default(),
+            hashes: Mutex::default(),
             rows_remaining: AtomicU64::new(0),
         })
     }
@@ -145,22 +145,29 @@ impl SharedMachine {
     pub(crate) fn next(&self, not_before: Instant) -> FlushTask {
         let mut state = self.lock();
         loop {
-            let left = not_before.saturating_duration_since(Instant::now());
-            if let Some(work) = state.next(left.is_zero()) {
-                return work;
+            let delay = not_before.saturating_duration_since(Instant::now());
+            if let Some(task) = state.next(delay.is_zero()) {
+                return task;
             }
-            let is_due = left.is_zero() || state.is_snapshot_requested();
-            let pause = if is_due { IDLE_TIMEOUT } else { left };
-            let limit = state.has_work().then_some(pause);
-            state = self.state.wait(state, limit);
+
+            let timeout = if !state.has_work() {
+                // The next applied entry, snapshot request or shutdown wakes the flusher.
+                None
+            } else if delay.is_zero() || state.is_snapshot_requested() {
+                // The rows are requested from the next apply, which may never come.
+                Some(IDLE_TIMEOUT)
+            } else {
+                Some(delay)
+            };
+            state = self.state.wait(state, timeout);
         }
     }
 
     /// Logs the error and terminates the process. Returns only in tests.
-    pub(crate) fn fail(&self, why: &str) -> io::Error {
-        tracing::error!("shutting down: {why}");
-        (self.fatal)(why);
-        io::Error::other(why.to_owned())
+    pub(crate) fn fail(&self, reason: &str) -> io::Error {
+        tracing::error!("shutting down: {reason}");
+        (self.fatal)(reason);
+        io::Error::other(reason.to_owned())
     }
 
     fn apply(&self, entry: &LogEntry) -> io::Result<ApplyResult> {
@@ -172,26 +179,26 @@ impl SharedMachine {
                 }
                 Ok(applied)
             }
-            Err(why) => {
+            Err(reason) => {
+                // The entry may be partly applied, so the flusher must not collect any more rows.
                 state.mark_failed();
                 drop(state);
-                Err(self.fail(&why))
+                Err(self.fail(&reason))
             }
         }
     }
 
     /// Records the row checksum of a checkpoint, evicting the oldest hash if necessary.
-    pub(crate) fn record_hash(&self, position: &SnapshotMeta, sum: u64) {
-        let mut sums = lock(&self.sums);
-        if sums.len() == HASHES_KEPT {
-            sums.pop_front();
+    pub(crate) fn record_hash(&self, position: &SnapshotMeta, row_sum: u64) {
+        let mut hashes = lock(&self.hashes);
+        if hashes.len() == HASHES_KEPT {
+            hashes.pop_front();
         }
-        let index = position.last_log_id.map_or(0, |id| id.index);
-        sums.push_back((hash_key(ROW_VERSION, index), sum));
+        hashes.push_back((hash_key(ROW_VERSION, index_of(position.last_log_id)), row_sum));
     }
 
     pub(crate) fn mark_store_hung(&self) {
-        self.hangs.store(true, Ordering::Relaxed);
+        self.is_store_hung.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn set_rows_remaining(&self, rows: u64) {
@@ -213,16 +220,22 @@ impl SharedMachine {
     /// Replaces the state with a snapshot. The state store is rebuilt later, because the durable
     /// snapshot file is sufficient for a restart.
     fn install(&self, file: &SnapshotFile) -> io::Result<()> {
+        // Decode first, so that a file with invalid rows never becomes the current snapshot.
         let machine = file.machine()?;
         self.snapshots.put(file)?;
-        let before = self.lock().replace(machine, file.clone());
+
+        let previous_machine = self.lock().replace(machine, file.clone());
         self.state.notify();
-        self.applied.send_replace(file.meta().last_log_id);
         let position = file.meta().last_log_id;
-        let rows = file.row_count();
-        tracing::info!(position = index_of(position), rows, "snapshot installed");
+        self.applied.send_replace(position);
+        tracing::info!(
+            position = index_of(position),
+            rows = file.row_count(),
+            "snapshot installed"
+        );
+
         // Freeing a large state is slow, so do it outside the mutex.
-        drop(before);
+        drop(previous_machine);
         Ok(())
     }
 
@@ -230,12 +243,16 @@ impl SharedMachine {
     /// Returns immediately if no entry was applied since the last check, and early if flushing
     /// becomes urgent.
     pub(crate) fn throttle(&self, pause: Duration) {
-        let until = Instant::now() + pause;
+        let deadline = Instant::now() + pause;
         let mut state = self.lock();
-        let mut left = if state.is_idle_since_last_check() { Duration::ZERO } else { pause };
-        while !left.is_zero() && !state.is_urgent() {
-            state = self.state.wait(state, Some(left));
-            left = until.saturating_duration_since(Instant::now());
+        if state.is_idle_since_last_check() {
+            return;
+        }
+
+        let mut remaining = pause;
+        while !remaining.is_zero() && !state.is_urgent() {
+            state = self.state.wait(state, Some(remaining));
+            remaining = deadline.saturating_duration_since(Instant::now());
         }
     }
 
@@ -252,11 +269,12 @@ pub(crate) fn apply_to(state: &mut MachineState, entry: &LogEntry) -> Result<App
     if state.is_failed() {
         return Err("an earlier entry could not be applied".to_owned());
     }
-    let last = state.position.last_log_id;
-    if last.is_some_and(|last| log_id.index <= last.index) {
+    if let Some(last) = state.position.last_log_id
+        && log_id.index <= last.index
+    {
         return Err(format!(
             "entry {log_id} arrived after index {} was applied; please report this bug",
-            index_of(last)
+            last.index
         ));
     }
     let mut applied = ApplyResult { outcomes: Vec::new(), events: Vec::new() };
@@ -267,10 +285,11 @@ pub(crate) fn apply_to(state: &mut MachineState, entry: &LogEntry) -> Result<App
                 StoredMembership::new(Some(log_id), membership.clone());
         }
         EntryPayload::Normal(proposal) => {
+            // A panic becomes an error, so that the caller marks the state as failed.
             let apply = || state.machine.apply(proposal.entry());
             applied = match catch_unwind(AssertUnwindSafe(apply)) {
                 Ok(Ok(applied)) => applied,
-                Ok(Err(unknown)) => return Err(format!("entry {log_id}: {unknown}")),
+                Ok(Err(error)) => return Err(format!("entry {log_id}: {error}")),
                 Err(_) => {
                     return Err(format!(
                         "applying entry {log_id} panicked; upgrade this node, and please report \
@@ -280,6 +299,7 @@ pub(crate) fn apply_to(state: &mut MachineState, entry: &LogEntry) -> Result<App
             };
         }
     }
+
     state.position.last_log_id = Some(log_id);
     Ok(applied)
 }
@@ -313,8 +333,8 @@ impl MachineHandle {
 
     /// Returns the number of rows that must be written to produce a snapshot of the current state.
     pub fn rows_to_snapshot(&self) -> u64 {
-        let untaken = self.shared.lock().unflushed_rows() as u64;
-        untaken.saturating_add(self.shared.rows_remaining.load(Ordering::Relaxed))
+        let unflushed_rows = self.shared.lock().unflushed_rows() as u64;
+        unflushed_rows.saturating_add(self.shared.rows_remaining.load(Ordering::Relaxed))
     }
 
     /// Subscribes to the id of the last applied entry. It is updated after the entry's event sink
@@ -335,18 +355,18 @@ impl MachineHandle {
 
     /// Returns the state hashes of the recent checkpoints, oldest first.
     pub fn sums(&self) -> Vec<StateHash> {
-        lock(&self.shared.sums).iter().copied().collect()
+        lock(&self.shared.hashes).iter().copied().collect()
     }
 
     /// Returns whether the state store had to be rebuilt at startup because it was missing or
     /// rejected.
     pub fn was_rebuilt(&self) -> bool {
-        self.shared.rebuilt
+        self.shared.was_rebuilt
     }
 
     /// Returns whether sled has hung. The state store then stays in memory until the process exits.
     pub fn view_hangs(&self) -> bool {
-        self.shared.hangs.load(Ordering::Relaxed)
+        self.shared.is_store_hung.load(Ordering::Relaxed)
     }
 
     pub fn snapshots(&self) -> Arc<Snapshots> {
@@ -415,13 +435,16 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf, io::Error> {
-        let stopping = |_| io::Error::other("the state machine is stopping");
         let mut is_logged = false;
         loop {
-            match (&mut self.reply).await.map_err(stopping)? {
+            let Ok(result) = (&mut self.reply).await else {
+                return Err(io::Error::other("the state machine is stopping"));
+            };
+            match result {
                 // openraft shuts down on any storage error, so retry on a full disk instead.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                    if !std::mem::replace(&mut is_logged, true) {
+                    if !is_logged {
+                        is_logged = true;
                         tracing::warn!(%error, "no disk space to write a snapshot; retrying");
                     }
                     tokio::time::sleep(FULL_DISK_RETRY).await;
@@ -449,6 +472,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
             let applied = self.shared.apply(&entry)?;
+
             if let Some(sink) = self.shared.entry_sink.get() {
                 sink(&entry, &applied);
             }
@@ -460,6 +484,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if let Some(responder) = responder {
                 responder.send(Outcomes(applied.outcomes));
             }
+
+            // This comes last, so that subscribers can rely on the entry's events being delivered.
             self.shared.applied.send_replace(Some(entry.log_id));
         }
         Ok(())
@@ -479,18 +505,21 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 "the received snapshot does not match its announced metadata",
             ));
         }
+
         let mut is_logged = false;
         loop {
             let shared = Arc::clone(&self.shared);
             let file = snapshot.clone();
             match blocking(move || shared.install(&file)).await {
+                // openraft shuts down on any storage error, so retry on a full disk instead.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                    if !std::mem::replace(&mut is_logged, true) {
+                    if !is_logged {
+                        is_logged = true;
                         tracing::warn!(%error, "no disk space to install a snapshot; retrying");
                     }
                     tokio::time::sleep(FULL_DISK_RETRY).await;
                 }
-                done => return done,
+                result => return result,
             }
         }
     }

@@ -74,41 +74,54 @@ pub(crate) fn open_in(
     fatal: Fatal,
 ) -> io::Result<Flusher> {
     let generations = Generations { backend };
-    let found = find(&generations, options, &snapshots, log)?;
+    let existing = load_existing_store(&generations, options, &snapshots, log)?;
+    // A new node has no store either, but that does not count as a rebuild.
     let had_state = snapshots.current().is_some() || generations.has_quarantined()?;
-    let rebuilt = found.store.is_none() && had_state;
-    let taken = options.batch_rows_max;
-    let (state, store) = match found.store {
+    let is_rebuilt = existing.usable.is_none() && had_state;
+
+    let batch_rows_max = options.batch_rows_max;
+    let (state, store) = match existing.usable {
         Some((store, machine)) => {
             let position = store.position.clone();
-            (MachineState::new(machine, position, StoreStatus::Ready, taken), Some(store))
+            (MachineState::new(machine, position, StoreStatus::Ready, batch_rows_max), Some(store))
         }
-        None => (rebuild(&snapshots, log, taken)?, None),
+        None => (rebuild(&snapshots, log, batch_rows_max)?, None),
     };
-    if rebuilt && found.old.is_none() {
+    // For an outdated store, the rebuild and its reason are already logged.
+    if is_rebuilt && existing.outdated.is_none() {
         tracing::info!(
             from = index_of(state.position.last_log_id),
             "no state store found; building it from the snapshot and the log"
         );
     }
-    let shared = SharedMachine::new(state, snapshots, fatal, rebuilt);
+
+    // A loaded store is at a checkpoint, so its hash can be compared with those of other members.
+    let shared = SharedMachine::new(state, snapshots, fatal, is_rebuilt);
     if let Some(store) = &store {
         shared.record_hash(&store.position, store.row_sum());
         shared.set_rows_remaining(store.row_count());
     }
-    let options = options.clone();
-    Ok(Flusher { shared, store, old: found.old, generations, options, failures: 0, is_full: false })
+
+    Ok(Flusher {
+        shared,
+        store,
+        retired_store: existing.outdated,
+        generations,
+        options: options.clone(),
+        failures: 0,
+        is_disk_full: false,
+    })
 }
 
 /// The state store that the previous process left on disk.
 struct ExistingStore {
-    store: Option<(StateStore, Machine)>,
+    usable: Option<(StateStore, Machine)>,
     /// A store that is incomplete or outdated, but not corrupt.
-    old: Option<RetiredStore>,
+    outdated: Option<RetiredStore>,
 }
 
 /// Loads and validates the current state store. Quarantines the store if it is corrupt.
-fn find(
+fn load_existing_store(
     generations: &Generations,
     options: &Options,
     snapshots: &Snapshots,
@@ -116,27 +129,31 @@ fn find(
 ) -> io::Result<ExistingStore> {
     let is_new_node = snapshots.current().is_none() && log.last_purged.is_none();
     let Some(name) = generations.current(is_new_node)? else {
-        return Ok(ExistingStore { store: None, old: None });
+        return Ok(ExistingStore { usable: None, outdated: None });
     };
+
+    // No error of the store fails the start, because the snapshot and the log can rebuild it.
     let kv = generations.backend.open(&name);
     let loaded = kv.and_then(|kv| StateStore::load(name.clone(), kv, options.cluster_id));
-    let snapshot = snapshots.current().and_then(|file| file.meta().last_log_id);
-    let why = match loaded {
-        Ok(Some((store, machine))) => match validate(&store.position, snapshot, log)? {
-            None => return Ok(ExistingStore { store: Some((store, machine)), old: None }),
-            Some(why) => why,
+    let snapshot_id = snapshots.current().and_then(|file| file.meta().last_log_id);
+    let rejection = match loaded {
+        Ok(Some((store, machine))) => match validate(&store.position, snapshot_id, log)? {
+            None => return Ok(ExistingStore { usable: Some((store, machine)), outdated: None }),
+            Some(rejection) => rejection,
         },
         Ok(None) => StoreRejection::Outdated("the process exited before the first checkpoint"),
         Err(error) => StoreRejection::Corrupt(error.to_string()),
     };
-    match why {
-        StoreRejection::Outdated(why) => {
-            tracing::info!(name, why, "rebuilding the state store");
-            Ok(ExistingStore { store: None, old: Some(RetiredStore { name, corruption: None }) })
+
+    match rejection {
+        StoreRejection::Outdated(reason) => {
+            tracing::info!(name, why = reason, "rebuilding the state store");
+            let outdated = Some(RetiredStore { name, corruption: None });
+            Ok(ExistingStore { usable: None, outdated })
         }
-        StoreRejection::Corrupt(why) => {
-            generations.quarantine(&name, &why)?;
-            Ok(ExistingStore { store: None, old: None })
+        StoreRejection::Corrupt(reason) => {
+            generations.quarantine(&name, &reason)?;
+            Ok(ExistingStore { usable: None, outdated: None })
         }
     }
 }
@@ -152,49 +169,57 @@ enum StoreRejection {
 /// usable.
 fn validate(
     position: &SnapshotMeta,
-    snapshot: Option<LogId>,
+    snapshot_id: Option<LogId>,
     log: &LogFacts<'_>,
 ) -> io::Result<Option<StoreRejection>> {
-    let at = position.last_log_id;
-    if at < snapshot {
+    let store_id = position.last_log_id;
+    if store_id < snapshot_id {
         return Ok(Some(StoreRejection::Outdated("a newer snapshot exists")));
     }
-    let is_known = match at {
+
+    let is_known = match store_id {
         // The last purged entry is valid too: it was committed, and the log continues from it.
-        Some(id) => (log.has)(id)? || at == log.last_purged || snapshot == at,
+        Some(id) => (log.has)(id)? || store_id == log.last_purged || store_id == snapshot_id,
+        // An empty state needs the log from its first entry.
         None => log.last_purged.is_none(),
     };
-    // The checksum has matched, so the store is intact. It is ahead of the log if a crash has lost
-    // entries that were applied but not yet synced.
-    Ok((!is_known).then_some(StoreRejection::Outdated("its checkpoint is not in the log")))
+    if !is_known {
+        // The checksum has matched, so the store is intact. It is ahead of the log if a crash has
+        // lost entries that were applied but not yet synced.
+        return Ok(Some(StoreRejection::Outdated("its checkpoint is not in the log")));
+    }
+    Ok(None)
 }
 
 /// Loads the latest intact snapshot. Without one, returns an empty state if the log is complete,
 /// and fails otherwise.
-fn rebuild(snapshots: &Snapshots, log: &LogFacts<'_>, taken: usize) -> io::Result<MachineState> {
+fn rebuild(
+    snapshots: &Snapshots,
+    log: &LogFacts<'_>,
+    batch_rows_max: usize,
+) -> io::Result<MachineState> {
     while let Some(file) = snapshots.current() {
         match file.machine() {
             Ok(machine) => {
                 let position = file.meta().clone();
                 let store = StoreStatus::Missing(Some(file));
-                return Ok(MachineState::new(machine, position, store, taken));
+                return Ok(MachineState::new(machine, position, store, batch_rows_max));
             }
+            // This makes the previous snapshot current, if the log continues from it.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 snapshots.quarantine(&file, &error, log.last_purged)?;
             }
             Err(error) => return Err(error),
         }
     }
-    match log.last_purged {
-        None => {
-            let position = SnapshotMeta::default();
-            let store = StoreStatus::Missing(None);
-            Ok(MachineState::new(Machine::new(), position, store, taken))
-        }
-        Some(purged) => Err(invalid(format!(
+
+    if let Some(purged) = log.last_purged {
+        return Err(invalid(format!(
             "this node has no usable state store, and no snapshot that reaches the start of its \
              log (after entry {purged}); remove the node from the cluster and rejoin with an empty \
              data directory under a new ID, so that its peers send it the state"
-        ))),
+        )));
     }
+    let store = StoreStatus::Missing(None);
+    Ok(MachineState::new(Machine::new(), SnapshotMeta::default(), store, batch_rows_max))
 }

@@ -35,30 +35,33 @@ impl Generations {
     /// node a missing `CURRENT` only indicates a crash while the first store was created, so that
     /// store is removed without reporting corruption.
     pub(crate) fn current(&self, is_new_node: bool) -> io::Result<Option<String>> {
-        let stores = self.numbers(STORE_PREFIX)?;
-        let found = self.read_pointer()?.filter(|name| {
-            number(name, STORE_PREFIX).is_some_and(|number| stores.contains(&number))
+        let store_numbers = self.numbers(STORE_PREFIX)?;
+        let current = self.read_pointer()?.filter(|name| {
+            number(name, STORE_PREFIX).is_some_and(|number| store_numbers.contains(&number))
         });
-        let is_unfinished = is_new_node && disk::read(self.backend.files(), POINTER)?.is_none();
-        for number in stores {
+        let is_first_start_incomplete =
+            is_new_node && disk::read(self.backend.files(), POINTER)?.is_none();
+
+        for number in store_numbers {
             let name = format!("{STORE_PREFIX}{number}");
-            match &found {
+            match &current {
                 Some(current) if *current == name => {}
-                None if is_unfinished => {
+                // A crash came before the switch to this store, or before its removal.
+                Some(_) => {
+                    tracing::info!(name, "removing an unused state store of an earlier run");
+                    self.backend.remove(&name)?;
+                }
+                None if is_first_start_incomplete => {
                     tracing::info!(
                         name,
                         "removing a state store that the first start left incomplete"
                     );
                     self.backend.remove(&name)?;
                 }
-                Some(_) => {
-                    tracing::info!(name, "removing an unused state store of an earlier run");
-                    self.backend.remove(&name)?;
-                }
                 None => self.quarantine(&name, "no valid CURRENT file refers to it")?,
             }
         }
-        Ok(found)
+        Ok(current)
     }
 
     /// Returns whether any quarantined store exists.
@@ -88,30 +91,35 @@ impl Generations {
     }
 
     /// Renames a corrupt store to `state.bad-<n>`.
-    pub(crate) fn quarantine(&self, name: &str, why: &str) -> io::Result<()> {
-        let kept = self.numbers(QUARANTINE_PREFIX)?;
-        let to = format!("{QUARANTINE_PREFIX}{}", kept.last().copied().unwrap_or(0) + 1);
+    pub(crate) fn quarantine(&self, name: &str, reason: &str) -> io::Result<()> {
+        let earlier_numbers = self.numbers(QUARANTINE_PREFIX)?;
+        let new_number = earlier_numbers.last().copied().unwrap_or(0) + 1;
+        let new_name = format!("{QUARANTINE_PREFIX}{new_number}");
         tracing::error!(
             from = name,
-            to,
-            why,
+            to = new_name,
+            why = reason,
             "the state store is corrupt; quarantining and rebuilding it"
         );
-        self.backend.files().rename(name, &to)?;
-        for number in kept.iter().rev().skip(QUARANTINED_KEPT - 1) {
-            let old = format!("{QUARANTINE_PREFIX}{number}");
-            tracing::warn!(name = old, "removing the oldest quarantined state store");
-            self.backend.remove(&old)?;
+        self.backend.files().rename(name, &new_name)?;
+
+        // The store that was just renamed counts towards the limit too.
+        for number in earlier_numbers.iter().rev().skip(QUARANTINED_KEPT - 1) {
+            let old_name = format!("{QUARANTINE_PREFIX}{number}");
+            tracing::warn!(name = old_name, "removing the oldest quarantined state store");
+            self.backend.remove(&old_name)?;
         }
         self.backend.files().sync_dir()
     }
 
+    /// Returns the store name in `CURRENT`, or `None` if that file is missing or invalid.
     fn read_pointer(&self) -> io::Result<Option<String>> {
         let Some(bytes) = disk::read(self.backend.files(), POINTER)? else { return Ok(None) };
         match codec::parse(&bytes, SEED) {
             Ok(frame) if frame.kind == KIND && frame.bytes == bytes.len() => {
                 let name = String::from_utf8_lossy(frame.payload).into_owned();
-                Ok(number(&name, STORE_PREFIX).map(|_| name))
+                let is_store_name = number(&name, STORE_PREFIX).is_some();
+                Ok(is_store_name.then_some(name))
             }
             Ok(_) => Ok(None),
             Err(error) => {

@@ -33,13 +33,16 @@ pub(crate) trait KvStore: Send {
     /// Makes everything durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// Calls `each` for every pair in key order, and stops at the first error. Keys must not be
+    /// Calls `visit` for every pair in key order, and stops at the first error. Keys must not be
     /// empty.
-    fn for_each(&self, each: &mut VisitFn<'_>) -> io::Result<()> {
+    fn for_each(&self, visit: &mut VisitFn<'_>) -> io::Result<()> {
         let mut rows = self.rows_after(&[])?;
         loop {
-            rows.iter().try_for_each(|(key, value)| each(key, value))?;
+            for (key, value) in &rows {
+                visit(key, value)?;
+            }
             match rows.last() {
+                // Only a full scan can have left further rows.
                 Some((last, _)) if rows.len() == SCAN_ROWS_MAX => rows = self.rows_after(last)?,
                 Some(_) | None => return Ok(()),
             }

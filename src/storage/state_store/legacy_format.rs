@@ -56,36 +56,44 @@ pub(crate) fn read(kv: &dyn KvStore, cluster_id: u128) -> io::Result<Option<Lega
     if kv.get(META_UNFINISHED)?.is_some() {
         return Ok(None);
     }
-    let mut sum = RowChecksum::default();
+
+    let mut checksum = RowChecksum::default();
     let mut rows = Vec::new();
     kv.for_each(&mut |key, value| {
-        if let Some((&ROW, name)) = key.split_first() {
-            sum.set(name, value, 0);
-            rows.push((name.to_vec(), value.to_vec()));
+        if let Some((&ROW, row_key)) = key.split_first() {
+            checksum.set(row_key, value, 0);
+            rows.push((row_key.to_vec(), value.to_vec()));
         }
         Ok(())
     })?;
-    let get = |key: &[u8]| -> io::Result<Vec<u8>> {
-        let name = String::from_utf8_lossy(key);
-        kv.get(key)?.ok_or_else(|| invalid(format!("{name} is missing")))
-    };
-    if get(META_FORMAT)? != [FORMAT] || ROW_VERSION != FORMAT {
+
+    // The rows are copied without conversion, so this release must still use their version.
+    if get_required(kv, META_FORMAT)? != [FORMAT] || ROW_VERSION != FORMAT {
         return Err(invalid("unsupported format"));
     }
-    if get(META_CLUSTER)? != cluster_id.to_le_bytes() {
+    if get_required(kv, META_CLUSTER)? != cluster_id.to_le_bytes() {
         return Err(invalid("it belongs to a different cluster"));
     }
-    let applied = get(META_APPLIED)?;
-    let membership = get(META_MEMBERSHIP)?;
-    let written: (u64, u64, u64) = codec::decode(&get(META_CHECKSUM)?)?;
-    let found = (sum.count(), sum.sum, hash(&[&applied, &membership]));
-    if written != found {
-        let why = format!("row checksum mismatch: found {} rows, expected {}", found.0, written.0);
-        return Err(invalid(why));
+
+    // The stored checksum is the row count, the row sum, and a hash of the log position.
+    let applied = get_required(kv, META_APPLIED)?;
+    let membership = get_required(kv, META_MEMBERSHIP)?;
+    let stored: (u64, u64, u64) = codec::decode(&get_required(kv, META_CHECKSUM)?)?;
+    let computed = (checksum.count(), checksum.sum, hash(&[&applied, &membership]));
+    if stored != computed {
+        return Err(invalid(format!(
+            "row checksum mismatch: found {} rows, expected {}",
+            computed.0, stored.0
+        )));
     }
+
     let position = SnapshotMeta {
         last_log_id: codec::decode(&applied)?,
         last_membership: codec::decode(&membership)?,
     };
     Ok(Some(LegacyState { rows, position }))
+}
+
+fn get_required(kv: &dyn KvStore, key: &[u8]) -> io::Result<Vec<u8>> {
+    kv.get(key)?.ok_or_else(|| invalid(format!("{} is missing", String::from_utf8_lossy(key))))
 }

@@ -92,7 +92,7 @@ pub(crate) struct StateStore {
     pub(crate) name: String,
     kv: Box<dyn KvStore>,
     cluster_id: u128,
-    sum: RowChecksum,
+    checksum: RowChecksum,
     /// Number of the next block.
     blocks: u64,
     /// Number of row versions in all blocks, including obsolete ones.
@@ -110,7 +110,15 @@ impl StateStore {
 
     fn new(name: String, kv: Box<dyn KvStore>, cluster_id: u128) -> Self {
         let position = SnapshotMeta::default();
-        Self { name, kv, cluster_id, sum: RowChecksum::default(), blocks: 0, versions: 0, position }
+        Self {
+            name,
+            kv,
+            cluster_id,
+            checksum: RowChecksum::default(),
+            blocks: 0,
+            versions: 0,
+            position,
+        }
     }
 
     /// Verifies an existing store and rebuilds the state machine from its rows. A store in the
@@ -125,28 +133,33 @@ impl StateStore {
     ) -> io::Result<Option<(Self, Machine)>> {
         let mut store = Self::new(name, kv, cluster_id);
         legacy_format::move_checkpoint(&*store.kv)?;
+
         if let Some(checkpoint) = store.kv.get(CHECKPOINT_KEY)? {
             store.read(&checkpoint)?;
         } else {
-            let Some(old) = legacy_format::read(&*store.kv, cluster_id)? else { return Ok(None) };
-            store.write(old.rows.into_iter().map(Ok), Some(&old.position), |_| {})?;
+            // A store in the current format carries the "unfinished" marker, and returns here.
+            let Some(legacy) = legacy_format::read(&*store.kv, cluster_id)? else {
+                return Ok(None);
+            };
+            store.write(legacy.rows.into_iter().map(Ok), Some(&legacy.position), |_| {})?;
             store.kv.write(vec![legacy_format::unfinished()])?;
             // The legacy items stay in sled. Force a compaction at the next snapshot to drop them.
             store.versions = u64::MAX;
         }
+
         let mut rows = Vec::new();
         store.for_each_row(&mut |key, value| {
             rows.push((codec::decode(key)?, codec::decode(value)?));
             Ok(())
         })?;
-        let machine =
-            Machine::from_rows(rows).map_err(|bad| invalid(format!("invalid rows: {}", bad.0)))?;
+        let machine = Machine::from_rows(rows)
+            .map_err(|error| invalid(format!("invalid rows: {}", error.0)))?;
         Ok(Some((store, machine)))
     }
 
     /// Reads all blocks and verifies them against the encoded checkpoint.
-    fn read(&mut self, checkpoint: &[u8]) -> io::Result<()> {
-        let frame = codec::parse(checkpoint, SEED)?;
+    fn read(&mut self, encoded_checkpoint: &[u8]) -> io::Result<()> {
+        let frame = codec::parse(encoded_checkpoint, SEED)?;
         let checkpoint: Checkpoint = codec::decode(frame.payload)?;
         if checkpoint.row_version != ROW_VERSION {
             return Err(invalid("unsupported row version"));
@@ -154,62 +167,70 @@ impl StateStore {
         if checkpoint.cluster_id != self.cluster_id {
             return Err(invalid("it belongs to a different cluster"));
         }
-        let mut sum = RowChecksum::default();
-        let mut versions = 0;
+
+        // The scan skips all blocks beyond this count, which were written after the checkpoint.
         self.blocks = checkpoint.blocks;
-        self.for_each_version(&mut |number, key, value| {
-            sum.set(key, value, number);
+        let mut checksum = RowChecksum::default();
+        let mut versions = 0;
+        self.for_each_version(&mut |block_number, key, value| {
+            checksum.set(key, value, block_number);
             versions += 1;
             Ok(())
         })?;
-        let found = (sum.count(), sum.sum);
-        let written = (checkpoint.row_count, checkpoint.row_sum);
-        if found != written {
-            let why =
-                format!("row checksum mismatch: found {} rows, expected {}", found.0, written.0);
-            return Err(invalid(why));
+        if checksum.count() != checkpoint.row_count || checksum.sum != checkpoint.row_sum {
+            return Err(invalid(format!(
+                "row checksum mismatch: found {} rows, expected {}",
+                checksum.count(),
+                checkpoint.row_count
+            )));
         }
-        (self.sum, self.versions, self.position) = (sum, versions, checkpoint.position);
+
+        self.checksum = checksum;
+        self.versions = versions;
+        self.position = checkpoint.position;
         Ok(())
     }
 
     /// Appends changed rows. A row with an empty value is deleted. If `position` is given, also
     /// writes a checkpoint, and the store must then equal the state at that position.
     ///
-    /// The rows are written in batches of `WRITTEN_BLOCKS_MAX` blocks. After each batch except the
-    /// last, `between` is called with the batch's start time, so that the caller can throttle.
+    /// The rows are written in chunks of `WRITTEN_BLOCKS_MAX` blocks. After each chunk except the
+    /// last, `after_chunk` is called with the chunk's start time, so that the caller can throttle.
     /// After an error the store must be discarded.
     pub(crate) fn write(
         &mut self,
         rows: impl Iterator<Item = io::Result<EncodedRow>>,
         position: Option<&SnapshotMeta>,
-        mut between: impl FnMut(Instant),
+        mut after_chunk: impl FnMut(Instant),
     ) -> io::Result<()> {
-        let mut started = Instant::now();
-        let mut blocks = Vec::new();
+        let mut chunk_started = Instant::now();
+        let mut chunk = Vec::new();
         let mut block = Vec::new();
         for row in rows {
             let (key, value) = row?;
             if block.len() >= BLOCK_BYTES {
-                blocks.push(self.finish_block(&mut block));
+                chunk.push(self.finish_block(&mut block));
             }
-            if blocks.len() == WRITTEN_BLOCKS_MAX {
-                self.kv.write(std::mem::take(&mut blocks))?;
-                between(started);
-                started = Instant::now();
+            if chunk.len() == WRITTEN_BLOCKS_MAX {
+                self.kv.write(std::mem::take(&mut chunk))?;
+                after_chunk(chunk_started);
+                chunk_started = Instant::now();
             }
-            self.sum.set(&key, &value, self.blocks);
+
+            self.checksum.set(&key, &value, self.blocks);
             self.versions = self.versions.saturating_add(1);
             block::push(&mut block, &key, &value)?;
         }
+
+        // The checkpoint is in the last write, so that it never precedes a block that it covers.
         if !block.is_empty() {
-            blocks.push(self.finish_block(&mut block));
+            chunk.push(self.finish_block(&mut block));
         }
         if let Some(position) = position {
             self.position = position.clone();
-            blocks.push((CHECKPOINT_KEY.to_vec(), Some(self.checkpoint())));
+            chunk.push((CHECKPOINT_KEY.to_vec(), Some(self.checkpoint())));
         }
-        self.kv.write(blocks)
+        self.kv.write(chunk)
     }
 
     fn finish_block(&mut self, block: &mut Vec<u8>) -> KvWrite {
@@ -236,12 +257,12 @@ impl StateStore {
     }
 
     pub(crate) fn row_count(&self) -> u64 {
-        self.sum.count()
+        self.checksum.count()
     }
 
     /// Returns the checksum of the live rows.
     pub(crate) fn row_sum(&self) -> u64 {
-        self.sum.sum
+        self.checksum.sum
     }
 
     /// Returns whether obsolete row versions make up more than half of the store.
@@ -249,28 +270,30 @@ impl StateStore {
         self.versions > 2 * self.row_count() + OLD_VERSIONS_MAX
     }
 
-    /// Calls `each` with the latest version of every row. Stops at the first error.
-    pub(crate) fn for_each_row(&self, each: &mut VisitFn<'_>) -> io::Result<()> {
-        self.for_each_version(&mut |number, key, value| {
-            if self.sum.is_latest(key, number) { each(key, value) } else { Ok(()) }
+    /// Calls `visit` with the latest version of every row. Stops at the first error.
+    pub(crate) fn for_each_row(&self, visit: &mut VisitFn<'_>) -> io::Result<()> {
+        self.for_each_version(&mut |block_number, key, value| {
+            if self.checksum.is_latest(key, block_number) { visit(key, value) } else { Ok(()) }
         })
     }
 
-    /// Calls `each` with every version of every row and its block number, oldest first.
-    fn for_each_version(&self, each: &mut VisitVersionFn<'_>) -> io::Result<()> {
-        self.kv.for_each(&mut |key, stored| {
-            let Some((&BLOCK, number)) = key.split_first() else { return Ok(()) };
-            let bytes = number.try_into().map_err(|_| invalid("a block has an invalid key"))?;
-            let number = u64::from_be_bytes(bytes);
+    /// Calls `visit` with every version of every row and its block number, oldest first.
+    fn for_each_version(&self, visit: &mut VisitVersionFn<'_>) -> io::Result<()> {
+        self.kv.for_each(&mut |item_key, stored| {
+            // All other items are metadata or legacy rows.
+            let Some((&BLOCK, suffix)) = item_key.split_first() else { return Ok(()) };
+            let suffix = suffix.try_into().map_err(|_| invalid("a block has an invalid key"))?;
+            let block_number = u64::from_be_bytes(suffix);
             // Skip blocks left by an interrupted flush. Later writes overwrite them.
-            if number >= self.blocks {
+            if block_number >= self.blocks {
                 return Ok(());
             }
+
             let block = compression::decompress(stored)?;
             let mut rest = &*block;
             while !rest.is_empty() {
                 let (key, value) = block::take(&mut rest)?;
-                each(number, key, value)?;
+                visit(block_number, key, value)?;
             }
             Ok(())
         })

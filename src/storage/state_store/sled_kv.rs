@@ -3,6 +3,7 @@
 //! It works around two properties of sled. Its `flush` does not fsync on Linux, so `sync` fsyncs
 //! the files directly. And it can panic on corrupt files, so every call catches panics.
 
+use std::any::Any;
 use std::fs::File;
 use std::io;
 use std::ops::Bound;
@@ -15,26 +16,33 @@ use crate::disk::{Disk, Files, if_exists, quota_as_full};
 use crate::state_store::kv::{KvBackend, KvPairs, KvStore, KvWrite, SCAN_ROWS_MAX};
 
 /// Delay between attempts to open a database that is still closing.
-const LOCKED_PAUSE: Duration = Duration::from_millis(20);
+const LOCKED_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Maximum number of attempts to open a database that is still closing. The total of ten seconds is
 /// far longer than sled's background jobs take.
-const LOCKED_TRIES_MAX: u32 = 500;
+const LOCKED_RETRIES_MAX: u32 = 500;
 
 /// Runs a call into sled and converts a panic into an error. `StorageFull` is passed through,
 /// because a retry may succeed. All other errors become `InvalidData`, which marks the store as
 /// unusable.
 fn guard<T>(call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    let result = catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
-        let formatted = panic.downcast_ref::<String>().map(String::as_str);
-        let text =
-            formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
-        Err(invalid(format!("sled panicked: {text}")))
-    });
-    result.map_err(quota_as_full).map_err(|error| match error.kind() {
-        io::ErrorKind::StorageFull => error,
-        _ => invalid(error.to_string()),
-    })
+    let error = match catch_unwind(AssertUnwindSafe(call)) {
+        Ok(Ok(value)) => return Ok(value),
+        Ok(Err(error)) => quota_as_full(error),
+        Err(panic) => return Err(invalid(format!("sled panicked: {}", panic_message(&*panic)))),
+    };
+    match error.kind() {
+        io::ErrorKind::StorageFull => Err(error),
+        _ => Err(invalid(error.to_string())),
+    }
+}
+
+/// Returns the message of a panic, which is a `String` if it was formatted and a `&str` otherwise.
+fn panic_message(payload: &(dyn Any + Send)) -> &str {
+    match payload.downcast_ref::<String>() {
+        Some(message) => message,
+        None => payload.downcast_ref::<&str>().copied().unwrap_or("no message"),
+    }
 }
 
 /// The production backend of the state store: a directory in which the node creates and opens the
@@ -150,8 +158,12 @@ fn sync_recursively(path: &Path) -> io::Result<()> {
         }
         File::open(&entry)?.sync_all()?;
     }
+
     File::open(path)?.sync_all()?;
-    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+    if let Some(parent) = path.parent() {
+        File::open(parent)?.sync_all()?;
+    }
+    Ok(())
 }
 
 /// Opens a database, and retries while its file is locked.
@@ -160,16 +172,16 @@ fn sync_recursively(path: &Path) -> io::Result<()> {
 /// finishes. No other process can hold the lock, because this process has locked the data
 /// directory.
 pub(crate) fn open_unlocked(config: &sled::Config) -> sled::Result<sled::Db> {
-    let mut left = LOCKED_TRIES_MAX;
+    let mut retries_left = LOCKED_RETRIES_MAX;
     loop {
         match config.open() {
             Err(sled::Error::Io(error))
-                if left > 0 && error.to_string().contains("could not acquire lock") =>
+                if retries_left > 0 && error.to_string().contains("could not acquire lock") =>
             {
-                left -= 1;
-                std::thread::park_timeout(LOCKED_PAUSE);
+                retries_left -= 1;
+                std::thread::park_timeout(LOCKED_RETRY_DELAY);
             }
-            opened => return opened,
+            result => return result,
         }
     }
 }

@@ -63,6 +63,9 @@ impl KvBackend for WatchdogBackend {
 
     fn open(&self, name: &str) -> io::Result<Box<dyn KvStore>> {
         self.detector.check()?;
+
+        // The thread opens the store itself, because that call can hang too. It then runs jobs
+        // until `WatchdogKv` drops their sender.
         let backend = Arc::clone(&self.backend);
         let name = name.to_owned();
         let (jobs, inbox) = mpsc::sync_channel::<Job>(1);
@@ -85,6 +88,7 @@ impl KvBackend for WatchdogBackend {
             }
         };
         std::thread::Builder::new().name("view".to_owned()).spawn(run)?;
+
         let detector = Arc::clone(&self.detector);
         let kv = WatchdogKv { jobs: Some(jobs), ended, detector };
         self.detector.wait(&response)?;
@@ -134,6 +138,7 @@ impl HangDetector {
                 Ok(response) => return response,
             }
         }
+
         self.is_hung.store(true, Ordering::Release);
         tracing::error!(
             "the state store (sled) is not responding, although the disk works; it is kept in \
@@ -199,6 +204,7 @@ impl KvStore for WatchdogKv {
 
 impl Drop for WatchdogKv {
     fn drop(&mut self) {
+        // Dropping the sender ends the thread's loop, and the thread closes the store.
         self.jobs = None;
         if !self.detector.is_hung() {
             // Wait until the store is closed or the close is considered hung.

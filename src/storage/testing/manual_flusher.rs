@@ -51,6 +51,7 @@ pub fn open_with_snapshots(
     let options =
         Options { batch_interval, batch_rows_max, ..Options::new(PathBuf::new(), cluster_id) };
     let flusher = recovery::open_in(backend, &options, snapshots, log, fatal)?;
+
     let shared = Arc::clone(&flusher.shared);
     let machine = StateMachine { shared: Arc::clone(&shared) };
     Ok((machine, MachineHandle { shared }, ManualFlusher(flusher)))
@@ -75,10 +76,10 @@ impl ManualFlusher {
 
     /// Performs the next task, if there is one.
     pub fn work(&mut self) {
-        let next = self.0.shared.lock().next(true);
-        if let Some(work) = next {
+        let task = self.0.shared.lock().next(true);
+        if let Some(task) = task {
             // The caller sets the pace, so the returned pause does not apply.
-            let _ = self.0.perform(work);
+            let _ = self.0.perform(task);
         }
     }
 }
@@ -99,14 +100,15 @@ impl KvBackend for FileBackend {
         let file = if exists { self.0.open(name)? } else { self.0.create(name)? };
         let mut bytes = vec![0; usize::try_from(file.size()?).map_err(io::Error::other)?];
         file.read_at(&mut bytes, 0)?;
+
         let rows = MemoryKv::default();
         let mut end = AppendPosition::default();
-        let mut left = &bytes[..];
-        while let Ok(frame) = codec::parse(left, end.chain) {
+        let mut rest = &bytes[..];
+        while let Ok(frame) = codec::parse(rest, end.seed) {
             let Ok(changes) = codec::decode(frame.payload) else { break };
             rows.write(changes)?;
             end.advance(frame.bytes, frame.checksum);
-            left = &left[frame.bytes..];
+            rest = &rest[frame.bytes..];
         }
         Ok(Box::new(FileKv { files: Arc::clone(&self.0), file, rows, end: Mutex::new(end) }))
     }
@@ -121,13 +123,13 @@ impl KvBackend for FileBackend {
 #[derive(Default)]
 struct AppendPosition {
     offset: u64,
-    chain: u32,
+    seed: u32,
 }
 
 impl AppendPosition {
     fn advance(&mut self, bytes: usize, checksum: u32) {
         self.offset += bytes as u64;
-        self.chain = checksum;
+        self.seed = checksum;
     }
 }
 
@@ -145,7 +147,7 @@ impl KvStore for FileKv {
     fn write(&self, changes: Vec<KvWrite>) -> io::Result<()> {
         let end = &mut *lock(&self.end);
         let mut bytes = Vec::new();
-        codec::frame(KIND, end.chain, &mut bytes, |out| codec::encode_into(&changes, out));
+        codec::frame(KIND, end.seed, &mut bytes, |out| codec::encode_into(&changes, out));
         self.file.write_at(&bytes, end.offset)?;
         let checksum = bytes.last_chunk().map_or(0, |last| u32::from_le_bytes(*last));
         end.advance(bytes.len(), checksum);

@@ -163,7 +163,8 @@ impl MemoryFiles {
             // Decide for each entry independently: a crash may lose one removal and keep a later
             // one.
             for name in disk.names.keys().chain(disk.names_synced.keys()) {
-                if disk.names.get(name) != disk.names_synced.get(name) && random.coin() {
+                let is_unsynced = disk.names.get(name) != disk.names_synced.get(name);
+                if is_unsynced && random.coin() {
                     match disk.names.get(name) {
                         Some(id) => names.insert(name.clone(), *id),
                         None => names.remove(name),
@@ -171,12 +172,14 @@ impl MemoryFiles {
                 }
             }
         }
-        let contents = disk
-            .contents
-            .iter()
-            .filter(|(id, _)| names.values().any(|named| named == *id))
-            .map(|(id, content)| (*id, content.after_crash(survival, &mut random)))
-            .collect();
+
+        // A file without a name is lost, even if its contents were synced.
+        let mut contents = BTreeMap::new();
+        for (id, content) in &disk.contents {
+            if names.values().any(|named_id| named_id == id) {
+                contents.insert(*id, content.after_crash(survival, &mut random));
+            }
+        }
         Self::synced(names, contents, disk.next_id)
     }
 
@@ -214,10 +217,10 @@ impl Content {
             Survival::Synced => {}
             Survival::Everything => bytes.clone_from(&self.live),
             Survival::Prefix(prefix_bytes) => {
-                let mut left = prefix_bytes;
-                for change in &self.pending {
-                    change.apply(&mut bytes, left);
-                    left -= left.min(change.bytes.len());
+                let mut bytes_left = prefix_bytes;
+                for write in &self.pending {
+                    write.apply(&mut bytes, bytes_left);
+                    bytes_left = bytes_left.saturating_sub(write.bytes.len());
                 }
             }
             Survival::Sectors(_) => {
@@ -290,7 +293,9 @@ impl Files for MemoryFiles {
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn FileHandle>> {
         let id = *self.disk().names.get(name).ok_or_else(|| not_found(name))?;
-        self.hooks.iter().try_for_each(|hooks| hooks.opened())?;
+        if let Some(hooks) = &self.hooks {
+            hooks.opened()?;
+        }
         Ok(Arc::new(MemoryFile { files: self.clone(), id }))
     }
 
@@ -301,13 +306,18 @@ impl Files for MemoryFiles {
         }
         let outcome = disk.count_operation()?;
         disk.fail_if_full()?;
+
         let id = disk.next_id;
         disk.next_id += 1;
         disk.contents.insert(id, Content::default());
         disk.names.insert(name.into(), id);
         drop(disk);
+
+        // An injected failure is reported only now, so the caller must cope with a leftover file.
         outcome.result()?;
-        self.hooks.iter().try_for_each(|hooks| hooks.created())?;
+        if let Some(hooks) = &self.hooks {
+            hooks.created()?;
+        }
         Ok(Arc::new(MemoryFile { files: self.clone(), id }))
     }
 

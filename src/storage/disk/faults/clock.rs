@@ -25,20 +25,24 @@ static ANCHOR: Mutex<Option<ClockAnchor>> = Mutex::new(None);
 pub fn shown(real: Instant) -> Instant {
     let Some(control) = CONTROL.get() else { return real };
     let ppm = control.config().clock_ppm;
+
     let mut guard = lock(&ANCHOR);
     let anchor = guard.get_or_insert(ClockAnchor { real, shown: real, ppm });
-    let since = real.saturating_duration_since(anchor.real);
-    let shown = anchor.shown + at_rate(since, anchor.ppm);
+    let elapsed = real.saturating_duration_since(anchor.real);
+    let shown = anchor.shown + at_rate(elapsed, anchor.ppm);
+    // A new rate applies only from now on, so that the clock does not jump.
     if anchor.ppm != ppm {
         *anchor = ClockAnchor { real: anchor.real.max(real), shown, ppm };
     }
-    control.record(|stats| {
-        let gained = |from: Instant, to: Instant| {
-            i64::try_from(to.saturating_duration_since(from).as_micros()).unwrap_or(i64::MAX)
-        };
-        stats.clock_gained_us = gained(real, shown) - gained(shown, real);
-    });
+
+    let gained_us = micros_between(real, shown) - micros_between(shown, real);
+    control.record(|stats| stats.clock_gained_us = gained_us);
     shown
+}
+
+/// Returns the microseconds from `from` to `to`, or zero if `to` is earlier.
+fn micros_between(from: Instant, to: Instant) -> i64 {
+    i64::try_from(to.saturating_duration_since(from).as_micros()).unwrap_or(i64::MAX)
 }
 
 /// Scales a real duration by the current drift of this node's clock.

@@ -65,14 +65,18 @@ impl FaultConfig {
     fn parse(text: &str) -> io::Result<Self> {
         let mut config = Self::default();
         for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
-            let understood = line
-                .split_once('=')
-                .and_then(|(name, value)| config.set(name.trim(), value.trim()));
-            understood.ok_or_else(|| invalid(format!("unknown failpoint: {line}")))?;
+            let is_valid = match line.split_once('=') {
+                Some((name, value)) => config.set(name.trim(), value.trim()).is_some(),
+                None => false,
+            };
+            if !is_valid {
+                return Err(invalid(format!("unknown failpoint: {line}")));
+            }
         }
         Ok(config)
     }
 
+    /// Sets one failpoint. Returns `None` if its name or its value is invalid.
     fn set(&mut self, name: &str, value: &str) -> Option<()> {
         match (name, value) {
             ("unsynced", "memory") => self.early = 0,
@@ -130,6 +134,7 @@ impl FaultControl {
         let config = FaultConfig::parse(&std::fs::read_to_string(path)?)?;
         let random = Random::new(u64::from(std::process::id()));
         let stats = FaultStats::default();
+        // This differs from `stats`, so that the counter file is written at once.
         let written = FaultStats { syncs_held: 1, ..Default::default() };
         let inner = FaultState { config, read_at: Instant::now(), stats, written, random };
         let control = Self { path: path.to_owned(), inner: Mutex::new(inner) };
@@ -175,14 +180,16 @@ impl FaultControl {
             return;
         }
         inner.written = inner.stats;
-        let state = self.path.with_extension("state");
-        let new = self.path.with_extension("new");
+
+        // The rename keeps the harness from reading a partly written file.
+        let stats_path = self.path.with_extension("state");
+        let temporary_path = self.path.with_extension("new");
         let written = toml::to_string(&inner.stats)
             .map_err(io::Error::other)
-            .and_then(|text| std::fs::write(&new, text))
-            .and_then(|()| std::fs::rename(&new, &state));
+            .and_then(|text| std::fs::write(&temporary_path, text))
+            .and_then(|()| std::fs::rename(&temporary_path, &stats_path));
         if let Err(error) = written {
-            stop(&state, &error);
+            stop(&stats_path, &error);
         }
     }
 }

@@ -34,23 +34,23 @@ const HELD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const UNNAMED: &str = "unnamed";
 
 /// Blocks the thread, like an unresponsive disk.
-fn wait(how_long: Duration) {
+fn wait(duration: Duration) {
     let never = Mutex::new(());
     let condition = Condvar::new();
     let guard = lock(&never);
     // The condition variable is never notified, so this always waits for the timeout.
-    drop(condition.wait_timeout_while(guard, how_long, |()| true));
+    drop(condition.wait_timeout_while(guard, duration, |()| true));
 }
 
 /// Returns immediately, blocks or fails, according to the configured fsync behaviour.
 fn inject_sync_fault(control: &FaultControl) -> io::Result<()> {
-    let mut held = false;
+    let mut is_counted = false;
     loop {
         match control.config().sync {
             SyncBehavior::Works => return Ok(()),
-            SyncBehavior::Takes(how_long) => {
+            SyncBehavior::Takes(duration) => {
                 control.record(|stats| stats.syncs_slowed += 1);
-                wait(how_long);
+                wait(duration);
                 return Ok(());
             }
             SyncBehavior::Fails => {
@@ -58,7 +58,8 @@ fn inject_sync_fault(control: &FaultControl) -> io::Result<()> {
                 return Err(io::Error::other("injected disk failure (EIO)"));
             }
             SyncBehavior::Holds => {
-                if !std::mem::replace(&mut held, true) {
+                if !is_counted {
+                    is_counted = true;
                     control.record(|stats| stats.syncs_held += 1);
                 }
                 wait(HELD_POLL_INTERVAL);
@@ -86,7 +87,7 @@ enum NameChange {
 /// The directory as this process sees it, and the changes that have not reached the disk.
 #[derive(Default)]
 struct NameTable {
-    seen: BTreeSet<String>,
+    visible: BTreeSet<String>,
     /// Files opened or created by this process. Data written to them may exist nowhere else.
     files: BTreeMap<String, Arc<FaultyFile>>,
     unsynced: Vec<NameChange>,
@@ -108,8 +109,8 @@ impl FaultyDisk {
         let staging = real.dir.with_extension(UNNAMED);
         if_exists(std::fs::remove_dir_all(&staging))?;
         std::fs::create_dir(&staging)?;
-        let seen = real.list()?.into_iter().collect();
-        let names = Mutex::new(NameTable { seen, ..NameTable::default() });
+        let visible = real.list()?.into_iter().collect();
+        let names = Mutex::new(NameTable { visible, ..NameTable::default() });
         Ok(Self { real, staging, control, names })
     }
 
@@ -142,7 +143,7 @@ impl FaultyDisk {
 
 impl Files for FaultyDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(lock(&self.names).seen.iter().cloned().collect())
+        Ok(lock(&self.names).visible.iter().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn FileHandle>> {
@@ -150,7 +151,7 @@ impl Files for FaultyDisk {
         if let Some(file) = names.files.get(name) {
             return Ok(Arc::<FaultyFile>::clone(file));
         }
-        if !names.seen.contains(name) {
+        if !names.visible.contains(name) {
             return Err(io::ErrorKind::NotFound.into());
         }
         let real = OpenOptions::new().read(true).write(true).open(self.real.dir.join(name))?;
@@ -162,14 +163,17 @@ impl Files for FaultyDisk {
     fn create(&self, name: &str) -> io::Result<Arc<dyn FileHandle>> {
         fail_if_full(self.control)?;
         let mut names = lock(&self.names);
-        if names.seen.contains(name) {
+        if names.visible.contains(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
+
+        // The file gets its real name only when its creation reaches the disk.
         names.created += 1;
         let staging = self.staging.join(names.created.to_string());
         let real = OpenOptions::new().read(true).write(true).create_new(true).open(&staging)?;
         let file = Arc::new(FaultyFile::new(real, self.control)?);
-        names.seen.insert(name.to_owned());
+
+        names.visible.insert(name.to_owned());
         names.files.insert(name.to_owned(), Arc::clone(&file));
         self.change(&mut names, NameChange::Create { staging, name: name.to_owned() })?;
         Ok(file)
@@ -177,10 +181,10 @@ impl Files for FaultyDisk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut names = lock(&self.names);
-        if !names.seen.remove(from) {
+        if !names.visible.remove(from) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        names.seen.insert(to.to_owned());
+        names.visible.insert(to.to_owned());
         // The rename replaces any file that had this name.
         names.files.remove(to);
         if let Some(file) = names.files.remove(from) {
@@ -191,7 +195,7 @@ impl Files for FaultyDisk {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut names = lock(&self.names);
-        if !names.seen.remove(name) {
+        if !names.visible.remove(name) {
             return Err(io::ErrorKind::NotFound.into());
         }
         names.files.remove(name);
@@ -258,6 +262,7 @@ impl FileHandle for FaultyFile {
         if early == u8::MAX {
             return self.real.write_all_at(bytes, offset);
         }
+
         // Keep all sectors, also those that reach the disk early: the sync writes them all.
         unsynced.parts.push((offset, bytes.to_owned()));
         self.control.record(|stats| stats.unsynced_bytes += bytes.len() as u64);
@@ -277,6 +282,8 @@ impl FileHandle for FaultyFile {
         if end > unsynced.size {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
+        // The real file ends early if the writes that extend it are still buffered.
         bytes.fill(0);
         let mut filled = 0;
         while filled < bytes.len() {
@@ -285,6 +292,8 @@ impl FileHandle for FaultyFile {
                 read => filled += read,
             }
         }
+
+        // Overlay the buffered writes, oldest first, so that the latest one wins.
         for (at, part) in &unsynced.parts {
             let from = offset.max(*at);
             let to = end.min(at + part.len() as u64);
@@ -303,6 +312,8 @@ impl FileHandle for FaultyFile {
 
     fn sync(&self) -> io::Result<()> {
         let injected = inject_sync_fault(self.control);
+
+        // A failed fsync discards the buffered writes too, as the Linux page cache does.
         let mut unsynced = lock(&self.unsynced);
         let parts = std::mem::take(&mut unsynced.parts);
         self.untrack(&parts);

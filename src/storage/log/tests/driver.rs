@@ -127,7 +127,7 @@ impl DrivenLog {
         self.writer.commit(group)?;
         self.collect_acks(&mut on_ack)?;
         self.writer.remove_purged_segments()?;
-        if busy { Ok(()) } else { self.writer.witness() }
+        if busy { Ok(()) } else { self.writer.write_witness() }
     }
 
     /// Calls `on_ack` with the number of each step that has been acknowledged so far.
@@ -146,13 +146,13 @@ impl DrivenLog {
 
     /// Closes the log like dropping the last `LogStore`, which writes the queued operations.
     pub(crate) fn close(mut self) -> io::Result<()> {
-        self.store.shared.state().closed = true;
+        self.store.shared.state().is_closed = true;
         if let Some(group) = self.writer.next_group() {
             self.writer.commit(group)?;
             self.writer.remove_purged_segments()?;
         }
-        self.writer.witness()?;
-        self.writer.end();
+        self.writer.write_witness()?;
+        self.writer.shut_down();
         Ok(())
     }
 
