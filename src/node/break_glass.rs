@@ -16,17 +16,18 @@ use crate::server::Node;
 /// Sets the hash, reports each use of the token to the audit log, and reloads the hash on SIGHUP.
 pub(super) fn install(node: &mut Node, config: &Config) {
     let service = Arc::clone(&node.parts.service);
-    let observer = Arc::clone(&node.audit);
-    service.on_break_glass(Box::new(move |request| observer.break_glass(request)));
-    set(&service, config);
-    let source = config.source.clone();
+    let audit = Arc::clone(&node.audit);
+    service.on_break_glass(Box::new(move |request| audit.break_glass(request)));
+    set_hash(&service, config);
+
+    let config_path = config.source.clone();
     node.tasks.spawn(async move {
+        // Without a signal handler, the hash stays as it was at startup.
         let Ok(mut hangup) = signal(SignalKind::hangup()) else { return };
         while hangup.recv().await.is_some() {
-            let source = source.clone();
-            let reading = tokio::task::spawn_blocking(move || Config::load(source.as_deref()));
-            match reading.await {
-                Ok(Ok(config)) => set(&service, &config),
+            let path = config_path.clone();
+            match tokio::task::spawn_blocking(move || Config::load(path.as_deref())).await {
+                Ok(Ok(config)) => set_hash(&service, &config),
                 Ok(Err(errors)) => tracing::error!(
                     %errors,
                     "cannot reload the configuration; break_glass_hash is unchanged"
@@ -37,9 +38,11 @@ pub(super) fn install(node: &mut Node, config: &Config) {
     });
 }
 
-fn set(service: &Service<RaftReplicator>, config: &Config) {
+/// Passes the configured hash to the service, and logs a warning if it has changed.
+fn set_hash(service: &Service<RaftReplicator>, config: &Config) {
     let hash = hash_of(&config.break_glass_hash);
-    if !service.set_break_glass(hash) {
+    let has_changed = service.set_break_glass(hash);
+    if !has_changed {
         return;
     }
     if hash.is_some() {

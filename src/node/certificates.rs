@@ -41,15 +41,18 @@ impl WatchedCert {
 
     /// Reloads the files, and returns which of them changed.
     async fn reload(&mut self) -> ReloadChanges {
-        let reading = Arc::clone(&self.cert_store);
-        let read = tokio::task::spawn_blocking(move || reading.refresh()).await;
+        let cert_store = Arc::clone(&self.cert_store);
+        let result = tokio::task::spawn_blocking(move || cert_store.refresh()).await;
+
         let certificate = self.cert_store.path().display();
-        match read {
-            Ok(Ok(renewed)) => {
+        match result {
+            Ok(Ok(changes)) => {
                 self.last_error.clear();
-                return renewed;
+                return changes;
             }
-            Ok(Err(error)) if self.last_error != error.0 => {
+            // Invalid files fail at every poll, so each error is logged only once.
+            Ok(Err(error)) if self.last_error == error.0 => {}
+            Ok(Err(error)) => {
                 tracing::error!(
                     %certificate, %error,
                     "cannot load the changed certificate files; the previous certificates stay in \
@@ -57,50 +60,55 @@ impl WatchedCert {
                 );
                 self.last_error = error.0;
             }
-            Ok(Err(_)) => {}
             Err(error) => tracing::error!(%error, "reading certificates panicked"),
         }
         ReloadChanges::default()
     }
 
-    fn measure(&self, now_s: i64, metrics: &Metrics) {
-        let cert_store = &self.cert_store;
-        let all = [
-            Some(cert_store.validity()),
-            cert_store.authority_validity(),
-            cert_store.list_validity(),
+    fn update_metrics(&self, now_s: i64, metrics: &Metrics) {
+        // The order is that of `Labels`.
+        let validities = [
+            Some(self.cert_store.validity()),
+            self.cert_store.authority_validity(),
+            self.cert_store.list_validity(),
         ];
-        for (of, validity) in self.labels.into_iter().zip(all) {
+        for (label, validity) in self.labels.into_iter().zip(validities) {
             match validity {
-                Some(it) => metrics.certificate(of, it.left_s(now_s), it.left_s(it.from_s)),
-                None => metrics.no_certificate(of),
+                Some(validity) => {
+                    let lifetime_s = validity.left_s(validity.from_s);
+                    metrics.certificate(label, validity.left_s(now_s), lifetime_s);
+                }
+                None => metrics.no_certificate(label),
             }
         }
     }
 
     /// Warns once a day if the certificate is about to expire, has expired or is not valid yet.
     fn warn_of_expiry(&mut self, now_s: i64) {
-        let [of, ..] = self.labels;
         let validity = self.cert_store.validity();
         let left_s = validity.left_s(now_s);
         let days = left_s.div_euclid(86_400);
-        let is_new = self.warned_days.is_none_or(|warned| days != warned);
+        if self.warned_days == Some(days) {
+            return;
+        }
+
+        let [listener, ..] = self.labels;
         let certificate = self.cert_store.path().display();
-        if left_s <= 0 && is_new {
+        if left_s <= 0 {
             tracing::error!(
-                %certificate, of,
+                %certificate, of = listener,
                 "this certificate has expired, so clients and peers reject this node; renew it \
                  with `oarlock pki node` (no restart needed)"
             );
-        } else if validity.from_s > now_s && is_new {
+        } else if validity.from_s > now_s {
             tracing::error!(
-                %certificate, of,
+                %certificate, of = listener,
                 "this certificate is not valid yet; correct the clock of this host, or renew the \
                  certificate"
             );
-        } else if validity.is_nearly_over(now_s) && is_new {
+        } else if validity.is_nearly_over(now_s) {
             tracing::warn!(
-                %certificate, of, days,
+                %certificate, of = listener, days,
                 "this certificate expires soon; renew it with `oarlock pki node`"
             );
         } else {
@@ -111,26 +119,31 @@ impl WatchedCert {
 }
 
 /// Reloads the certificates periodically and on SIGHUP, and updates their metrics. Never returns.
-pub(super) async fn refresh(mut all: Vec<WatchedCert>, metrics: Arc<Metrics>) {
+pub(super) async fn refresh(mut certs: Vec<WatchedCert>, metrics: Arc<Metrics>) {
+    // Without a signal handler, the polling still detects changed files.
     let mut hangup = signal(SignalKind::hangup()).ok();
     loop {
-        let mut renewed = Vec::new();
-        for watched in &mut all {
-            renewed.push(watched.reload().await);
-            watched.measure(now_s(), &metrics);
-            watched.warn_of_expiry(now_s());
+        let mut any_changes = ReloadChanges::default();
+        for cert in &mut certs {
+            let changes = cert.reload().await;
+            any_changes.certificates |= changes.certificates;
+            any_changes.list |= changes.list;
+            cert.update_metrics(now_s(), &metrics);
+            cert.warn_of_expiry(now_s());
         }
-        if renewed.iter().any(|it| it.certificates) {
+        if any_changes.certificates {
             tracing::info!("reloaded the certificates");
         }
-        if renewed.iter().any(|it| it.list) {
+        if any_changes.list {
             tracing::info!("reloaded the certificate revocation list");
         }
-        let clients = all.iter().flat_map(|it| it.cert_store.clients.left_s(now_s()));
+
+        let clients = certs.iter().flat_map(|cert| cert.cert_store.clients.left_s(now_s()));
         metrics.client_certificates(clients.collect());
-        let hung_up = hangup.as_mut().map(Signal::recv);
+
+        let next_hangup = hangup.as_mut().map(Signal::recv);
         tokio::select! {
-            Some(_) = OptionFuture::from(hung_up) => {}
+            Some(_) = OptionFuture::from(next_hangup) => {}
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }

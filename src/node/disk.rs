@@ -41,9 +41,10 @@ pub(super) async fn watch(
     loop {
         ticks.tick().await;
         let checking_host = Arc::clone(&host);
-        let checked = blocking(move || checking_host.check_disk_space()).await;
+        let disk_state = blocking(move || checking_host.check_disk_space()).await;
         metrics.disk_low(host.is_disk_low());
-        match checked {
+
+        match disk_state {
             Ok(DiskState::Low) => backoff.try_transfer(&replicator).await,
             Ok(DiskState::Enough) => backoff = TransferBackoff::default(),
             Err(error) => tracing::warn!(%error, "cannot check the free disk space"),
@@ -61,19 +62,22 @@ struct TransferBackoff {
 }
 
 impl TransferBackoff {
+    /// Attempts a transfer if this node is the leader, and the backoff has elapsed.
     async fn try_transfer(&mut self, replicator: &RaftReplicator) {
         self.checks_left = self.checks_left.saturating_sub(1);
-        let serves = replicator.leadership().borrow().serving_here;
+        let is_leader = replicator.leadership().borrow().serving_here;
         let successors = replicator.successors();
-        if !serves || successors.is_empty() || self.checks_left > 0 {
+        if !is_leader || successors.is_empty() || self.checks_left > 0 {
             return;
         }
-        let to = successors[self.attempts as usize % successors.len()];
+
+        let successor = successors[self.attempts as usize % successors.len()];
         self.checks_left =
             BACKOFF_CHECKS_MIN.saturating_mul(1 << self.attempts.min(16)).min(BACKOFF_CHECKS_MAX);
         self.attempts += 1;
-        let transfer = replicator.transfer(Some(to), "low disk space");
+
         // If the transfer times out, an election follows.
+        let transfer = replicator.transfer(Some(successor), "low disk space");
         let _ = tokio::time::timeout(TRANSFER_DEADLINE, transfer).await;
     }
 }

@@ -16,8 +16,8 @@ pub enum NodeError {
 
 impl fmt::Display for NodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Failed(why) | Self::Refused(why)) = self;
-        f.write_str(why)
+        let (Self::Failed(message) | Self::Refused(message)) = self;
+        f.write_str(message)
     }
 }
 
@@ -29,13 +29,14 @@ impl From<NodeRejectedError> for NodeError {
     }
 }
 
-pub(crate) fn context(what: &str) -> impl FnOnce(io::Error) -> NodeError {
+/// Returns a function that converts an I/O error to a node error, "cannot `action`: …".
+pub(crate) fn context(action: &str) -> impl FnOnce(io::Error) -> NodeError {
     move |error| {
-        let why = format!("cannot {what}: {error}");
+        let message = format!("cannot {action}: {error}");
         if NodeRejectedError::is_in(&error) {
-            NodeError::Refused(why)
+            NodeError::Refused(message)
         } else {
-            NodeError::Failed(why)
+            NodeError::Failed(message)
         }
     }
 }

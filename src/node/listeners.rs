@@ -24,7 +24,6 @@ use oarlock_service::rpc::messages::{NodeId, TransferResult};
 use oarlock_service::telemetry::traces::Traces;
 use oarlock_tls::cert_store::{CertStore, ClientAuth, TlsPaths};
 use oarlock_tls::name;
-use oarlock_tls::pem::TlsFileError;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -63,6 +62,19 @@ pub fn peer_files(config: &Config) -> Option<TlsPaths> {
     TlsPaths::of(certificate, key, &config.peer_tls_ca, &config.peer_tls_revoked)
 }
 
+/// Loads the certificates of one listener. Returns `None` if it has no TLS files.
+fn load_cert_store(
+    files: Option<TlsPaths>,
+    client_auth: ClientAuth,
+    protocols: &'static [&'static [u8]],
+) -> Result<Option<Arc<CertStore>>, NodeError> {
+    let Some(files) = files else { return Ok(None) };
+    match CertStore::read(files, client_auth, protocols) {
+        Ok(cert_store) => Ok(Some(cert_store)),
+        Err(error) => Err(NodeError::Failed(format!("cannot load the certificates: {error}"))),
+    }
+}
+
 /// The certificates of the client and peer listeners. `None` means plaintext.
 pub(super) struct TlsConfig {
     pub(super) api: Option<Arc<CertStore>>,
@@ -74,34 +86,37 @@ pub(super) struct TlsConfig {
 impl TlsConfig {
     /// Loads the configured certificates, and warns about unprotected listeners.
     pub(super) fn read(config: &Config) -> Result<Self, NodeError> {
-        let unusable = |error: TlsFileError| {
-            NodeError::Failed(format!("cannot load the certificates: {error}"))
-        };
+        let peer_cert_store =
+            load_cert_store(peer_files(config), ClientAuth::Required, &[b"oarlock/1"])?;
+        let cluster_name = config.cluster_name.as_str().into();
+        let peers = peer_cert_store.map(|cert_store| PeerTls { cert_store, cluster_name });
+
         // HTTP/1.1 is preferred, because only it has the fast path.
         let protocols: &'static [&'static [u8]] = if config.surfaces.contains(&Protocol::Tracker) {
             &[b"http/1.1", b"h2"]
         } else {
             &[b"http/1.1"]
         };
-        let api =
-            api_files(config).map(|files| CertStore::read(files, ClientAuth::Optional, protocols));
-        let peers = peer_files(config)
-            .map(|files| CertStore::read(files, ClientAuth::Required, &[b"oarlock/1"]));
-        let cluster_name = config.cluster_name.as_str().into();
-        let peer_cert_store = peers.transpose().map_err(unusable)?;
-        let peers = peer_cert_store.map(|cert_store| PeerTls { cert_store, cluster_name });
+        let api = load_cert_store(api_files(config), ClientAuth::Optional, protocols)?;
+
+        // Otherwise any user of this host could act as a node, and bypass the authentication.
         let requires_same_user = config.auth_required
             && !config.insecure_peers
             && peers.is_none()
             && Config::is_loopback(&config.peer_address);
-        let tls_config =
-            Self { api: api.transpose().map_err(unusable)?, peers, requires_same_user };
-        for (setting, address, encrypted) in [
-            ("api_address", &config.api_address, tls_config.api.is_some()),
-            ("admin_address", &config.admin_address, tls_config.api.is_some()),
-            ("redis_address", &config.redis_address, tls_config.api.is_some()),
+
+        let tls_config = Self { api, peers, requires_same_user };
+        tls_config.warn_of_unprotected_listeners(config);
+        Ok(tls_config)
+    }
+
+    fn warn_of_unprotected_listeners(&self, config: &Config) {
+        for (setting, address) in [
+            ("api_address", &config.api_address),
+            ("admin_address", &config.admin_address),
+            ("redis_address", &config.redis_address),
         ] {
-            if !encrypted && !address.is_empty() && !Config::is_loopback(address) {
+            if self.api.is_none() && !address.is_empty() && !Config::is_loopback(address) {
                 tracing::warn!(
                     address,
                     "{setting} is reachable from other hosts without TLS (insecure_bind); any host \
@@ -109,6 +124,7 @@ impl TlsConfig {
                 );
             }
         }
+
         if config.is_open_to_anybody() {
             tracing::warn!(
                 address = config.api_address,
@@ -118,14 +134,14 @@ impl TlsConfig {
                  `oarlock tokens init`"
             );
         }
-        if tls_config.peers.is_none() && !Config::is_loopback(&config.peer_address) {
+
+        if self.peers.is_none() && !Config::is_loopback(&config.peer_address) {
             tracing::warn!(
                 address = config.peer_address,
                 "peer_address is reachable from other hosts without TLS (insecure_bind, \
                  insecure_peers); any such host can act as a node and BYPASS AUTHENTICATION"
             );
         }
-        Ok(tls_config)
     }
 
     /// Checks that the peer certificate was issued for this node, since peers would otherwise
@@ -135,20 +151,26 @@ impl TlsConfig {
     /// a member yet fails, because all its join or bootstrap attempts would be rejected.
     pub(super) fn check_name(&self, node_id: NodeId, is_member: bool) -> Result<(), NodeError> {
         let Some(PeerTls { cert_store, cluster_name }) = &self.peers else { return Ok(()) };
+
+        // Only a certificate for another node of this cluster is reported here.
         let chain = cert_store.chain();
-        let named = chain.first().and_then(|leaf| name::node_in(leaf, cluster_name));
-        let Some(other) = named.filter(|id| *id != node_id) else { return Ok(()) };
-        let why = format!(
-            "this is node {node_id}, but {} was issued for node {other}, so peers reject it. \
+        let certified_id = chain.first().and_then(|leaf| name::node_in(leaf, cluster_name));
+        let other_id = match certified_id {
+            Some(id) if id != node_id => id,
+            Some(_) | None => return Ok(()),
+        };
+
+        let problem = format!(
+            "this is node {node_id}, but {} was issued for node {other_id}, so peers reject it. \
              Install a certificate for node {node_id} (`oarlock pki node`)",
             cert_store.path().display()
         );
         if is_member {
-            tracing::warn!("{why}; no restart is needed");
+            tracing::warn!("{problem}; no restart is needed");
             return Ok(());
         }
         Err(NodeError::Failed(format!(
-            "{why}. A host that lost its disk rejoins with a join token from `oarlock members \
+            "{problem}. A host that lost its disk rejoins with a join token from `oarlock members \
              add`, and needs the certificate and the configuration file of its new ID"
         )))
     }
@@ -156,7 +178,7 @@ impl TlsConfig {
     /// Returns the connector for outbound peer connections, with TLS if it is configured.
     pub(super) fn connector(&self) -> Arc<dyn Connector> {
         match &self.peers {
-            Some(secured) => Arc::new(secured.clone()),
+            Some(peer_tls) => Arc::new(peer_tls.clone()),
             None => Arc::new(Tcp),
         }
     }
@@ -169,19 +191,24 @@ impl TlsConfig {
         handlers: Arc<Handlers>,
         metrics: &Arc<Metrics>,
     ) -> BoxFuture<()> {
-        let listening = if let Some(secured) = self.peers.clone() {
-            server::listen(PeerTlsListener::new(listener, secured), local, handlers).boxed()
+        let listening = if let Some(peer_tls) = self.peers.clone() {
+            server::listen(PeerTlsListener::new(listener, peer_tls), local, handlers).boxed()
         } else if self.requires_same_user {
             server::listen(SameUserListener::new(listener), local, handlers).boxed()
         } else {
             server::listen(listener, local, handlers).boxed()
         };
-        let peers = self.peers.iter().map(|secured| WatchedCert::new(PEERS, &secured.cert_store));
-        let api = self.api.iter().map(|cert_store| WatchedCert::new(API, cert_store));
-        let all: Vec<_> = api.chain(peers).collect();
+
+        let mut certs = Vec::new();
+        if let Some(cert_store) = &self.api {
+            certs.push(WatchedCert::new(API, cert_store));
+        }
+        if let Some(peer_tls) = &self.peers {
+            certs.push(WatchedCert::new(PEERS, &peer_tls.cert_store));
+        }
         // This is needed even without certificates: an unhandled SIGHUP would terminate the
         // process.
-        let refreshing = refresh(all, Arc::clone(metrics));
+        let refreshing = refresh(certs, Arc::clone(metrics));
         futures_util::future::join(listening, refreshing).map(drop).boxed()
     }
 }
@@ -210,45 +237,53 @@ pub(super) async fn serve_clients(
     Backend { service, replicator, metrics, traces }: Backend<'_>,
     stop: &CancellationToken,
 ) {
-    let rendered = Arc::clone(metrics);
+    // The service does not know the connection limits, so they are added for each scrape.
+    let metrics = Arc::clone(metrics);
     let connections = ConnectionTable::default();
-    let measured = connections.clone();
-    let page = Arc::new(move |state: &NodeState| {
+    let scraped_connections = connections.clone();
+    let render_metrics = Arc::new(move |state: &NodeState| {
         let mut state = state.clone();
-        state.fills.extend(measured.utilization());
-        rendered.render(&state)
+        state.fills.extend(scraped_connections.utilization());
+        metrics.render(&state)
     });
-    let entrance =
+    let trusted_hosts = TrustedHosts::new(config.known_names());
+    let app = http::App::new(Arc::clone(service), render_metrics).named(trusted_hosts);
+
+    let tracer_for =
         |listener: &TcpListener| traces.entrance(tls.is_some(), listener.local_addr().ok());
-    let names = TrustedHosts::new(config.known_names());
-    let app = http::App::new(Arc::clone(service), page).named(names);
-    let limits = |label, connections_max| Limits {
+    let add_listener = |label, connections_max| Limits {
         connections: connections.add_listener(label, connections_max),
         stop_grace: DRAIN_DEADLINE,
     };
-    let closing = CancellationToken::new();
-    let for_admins = admin.map(|listener| {
-        let app = app.clone().traced(entrance(&listener));
-        let limits = limits("admin-connections", ADMIN_CONNECTIONS_MAX);
+
+    // If there is an admin listener, only it accepts administrative requests.
+    let admin_server = admin.map(|listener| {
+        let app = app.clone().traced(tracer_for(&listener));
+        let limits = add_listener("admin-connections", ADMIN_CONNECTIONS_MAX);
         listener::serve(listener, http::Api::new(app), limits, tls.clone(), stop.cancelled())
     });
-    let app = if for_admins.is_some() { app.for_clients() } else { app };
-    let for_clients = Box::pin(async {
+    let app = if admin_server.is_some() { app.for_clients() } else { app };
+
+    // The client listeners stay open after `stop`, until the leadership is transferred.
+    let closing = CancellationToken::new();
+    let client_servers = Box::pin(async {
+        // The sockets could not listen, and the node is stopping.
         let Some(Listeners { api, redis }) = listeners.await else { return };
-        let for_redis = redis.map(|listener| {
-            let surface = Redis::new(Arc::clone(service), clock::wall_ms);
-            let limits = limits("redis-connections", config.connections_max);
-            listener::serve(listener, surface, limits, tls.clone(), closing.cancelled())
+        let redis_server = redis.map(|listener| {
+            let protocol = Redis::new(Arc::clone(service), clock::wall_ms);
+            let limits = add_listener("redis-connections", config.connections_max);
+            listener::serve(listener, protocol, limits, tls.clone(), closing.cancelled())
         });
-        let surface =
-            http::Api::new(app.traced(entrance(&api))).mount(protocols::mount(config, service));
-        let limits = limits("connections", config.connections_max);
-        let for_api = listener::serve(api, surface, limits, tls.clone(), closing.cancelled());
-        tokio::join!(for_api, OptionFuture::from(for_redis));
+        let protocol =
+            http::Api::new(app.traced(tracer_for(&api))).mount(protocols::mount(config, service));
+        let limits = add_listener("connections", config.connections_max);
+        let api_server = listener::serve(api, protocol, limits, tls.clone(), closing.cancelled());
+        tokio::join!(api_server, OptionFuture::from(redis_server));
     });
+
     let closed = CancellationToken::new();
     let serving = async {
-        tokio::join!(for_clients, OptionFuture::from(for_admins));
+        tokio::join!(client_servers, OptionFuture::from(admin_server));
         closed.cancel();
     };
     let stopping = async {
@@ -257,6 +292,8 @@ pub(super) async fn serve_clients(
         let has_transferred = transfer_leadership(replicator).await;
         service.enter_lame_duck();
         closing.cancel();
+
+        // The deadline starts now, so it includes the wait of a former leader.
         let deadline = sleep(LAME_DUCK_DEADLINE);
         if has_transferred {
             sleep(FORMER_LEADER_WAIT).await;

@@ -29,18 +29,23 @@ impl SameUserListener {
 impl Acceptor for SameUserListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>> {
         async move {
-            let at = self.listener.local_addr()?;
+            let local_address = self.listener.local_addr()?;
             loop {
                 let (stream, from) = Acceptor::accept(&mut self.listener).await?;
-                let is_own = self.is_own;
-                let address = from.parse().map_err(io::Error::other)?;
+                let remote_address = from.parse().map_err(io::Error::other)?;
+
                 // The check reads the kernel's socket table, which blocks.
-                let checked = tokio::task::spawn_blocking(move || is_own(address, at)).await;
-                if checked.map_err(io::Error::other)? {
+                let is_own = self.is_own;
+                let check =
+                    tokio::task::spawn_blocking(move || is_own(remote_address, local_address));
+                let is_admitted = check.await.map_err(io::Error::other)?;
+                if is_admitted {
                     return Ok((stream, from));
                 }
+
                 // Peers retry continually, so warn only once.
-                if !std::mem::replace(&mut self.has_warned, true) {
+                if !self.has_warned {
+                    self.has_warned = true;
                     tracing::warn!(
                         from,
                         "rejected a peer connection from a process of another user; run all nodes \

@@ -46,6 +46,7 @@ async fn run_all(
     #[cfg(feature = "proof")]
     oarlock_storage::disk::faults::obey(std::env::var_os("OARLOCK_FAULTS"))
         .map_err(context("read the failpoint file"))?;
+
     let _directory_lock =
         DirectoryLock::take(&config.data_dir).map_err(context("open the data directory"))?;
     let (sockets, InternalListeners { peer, admin }) = ClientSockets::bind(&config).await?;
@@ -56,7 +57,7 @@ async fn run_all(
 
     // A stop also ends the wait for readiness. A task waits, because the startup can take long.
     let ready = stop.child_token();
-    let task = if sockets.needs_load_balancer && is_restart(&host) {
+    let listen_task = if sockets.needs_load_balancer && is_restart(&host) {
         tokio::spawn(sockets.listen_when(ready.clone(), stop.clone()))
     } else {
         // A wrong address must fail a first start before the node bootstraps or joins a cluster.
@@ -65,7 +66,7 @@ async fn run_all(
         tokio::spawn(std::future::ready(Ok(listeners)))
     };
     let listening =
-        async move { task.await.unwrap_or_else(|error| Err(NodeError::Failed(error.to_string()))) };
+        async move { listen_task.await.map_err(|error| NodeError::Failed(error.to_string()))? };
 
     let params = StartParams {
         config: config.clone(),
@@ -75,6 +76,7 @@ async fn run_all(
         stop: stop.clone(),
     };
     let Some(mut node) = Node::start(params, first_start).await? else {
+        // The node was stopped, possibly because its sockets could not listen.
         return listening.await.map(drop);
     };
     break_glass::install(&mut node, &config);
@@ -86,7 +88,8 @@ async fn run_all(
     node.tasks.spawn(reporting);
 
     let backend = Backend { service: &service, replicator: &replicator, metrics: &metrics, traces };
-    let mut listened = Ok(());
+    // A failure to listen stops the node, and is returned after the shutdown.
+    let mut listen_result = Ok(());
     let listeners = async {
         match listening.await {
             Ok(listeners) => {
@@ -95,14 +98,14 @@ async fn run_all(
                 Some(listeners)
             }
             Err(error) => {
-                listened = Err(error);
+                listen_result = Err(error);
                 stop.cancel();
                 None
             }
         }
     };
     node.serve(Box::pin(serve_clients(listeners, admin, api_tls, &config, backend, &stop))).await?;
-    listened
+    listen_result
 }
 
 /// Whether the node has run before, so that a load balancer may still consider it healthy. The

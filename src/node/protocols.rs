@@ -14,16 +14,16 @@ use oarlock_service::Service;
 use crate::config::{Config, Protocol};
 
 pub(super) fn mount(config: &Config, service: &Arc<Service<RaftReplicator>>) -> MountedProtocols {
-    let open = |protocol: &Protocol| -> Box<dyn HttpProtocol> {
-        let service = Arc::clone(service);
-        match protocol {
-            Protocol::Lockgate => Box::new(Lockgate::new(service)),
-            Protocol::Werf => Box::new(Lockgate::of_werf(service)),
-            Protocol::Tracker => Box::new(Tracker::new(service, clock::wall_ms)),
-            Protocol::Terraform => Box::new(Terraform::new(service)),
-        }
-    };
-    config.surfaces.iter().map(open).collect()
+    config.surfaces.iter().map(|protocol| adapter(*protocol, Arc::clone(service))).collect()
+}
+
+fn adapter(protocol: Protocol, service: Arc<Service<RaftReplicator>>) -> Box<dyn HttpProtocol> {
+    match protocol {
+        Protocol::Lockgate => Box::new(Lockgate::new(service)),
+        Protocol::Werf => Box::new(Lockgate::of_werf(service)),
+        Protocol::Tracker => Box::new(Tracker::new(service, clock::wall_ms)),
+        Protocol::Terraform => Box::new(Terraform::new(service)),
+    }
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use oarlock_storage::restore::{self, PreparedRestore, TokenBound};
 
 use crate::config::Config;
 use crate::error::{NodeError, context};
-use crate::store::first_members;
+use crate::store::initial_members;
 
 /// The operator's choices for `oarlock restore`, which creates a new cluster from a backup: the
 /// bound for fencing tokens, what happens to credentials, and whether it is a drill.
@@ -48,24 +48,30 @@ pub fn restore(
     options: RestoreOptions,
     on_progress: OnProgress<'_>,
 ) -> Result<(PreparedRestore, RestoredRecords), NodeError> {
+    // Taking the lock creates the directory and a file in it, so the target is checked first.
     let dir = &config.data_dir;
-    restore::require_lowest_id(config.node_id, &first_members(config))
-        .and_then(|()| source.create_target(dir))
+    restore::require_lowest_id(config.node_id, &initial_members(config))
         .map_err(context("restore"))?;
+    source.create_target(dir).map_err(context("restore"))?;
     let _directory_lock = DirectoryLock::take(dir).map_err(context("open the data directory"))?;
+
     let now_ms = clock::wall_ms();
-    let mut carried = RestoredRecords::default();
+    let mut records = RestoredRecords::default();
     let amend = |machine: &mut Machine, summary: &Summary| {
         let written_ms = source.written_wall_ms(summary).unwrap_or(now_ms);
-        carried = carry_over(machine, options.access, now_ms.saturating_sub(written_ms));
+        let source_age_ms = now_ms.saturating_sub(written_ms);
+        records = carry_over(machine, options.access, source_age_ms);
+
+        // The record of a replaced cluster makes its nodes exit, which a drill must not do.
         if options.is_drill {
             forget_replaced_clusters(machine);
         } else {
             record_replaced_cluster(machine, summary.cluster_id);
         }
     };
-    let prepared = restore::prepare(dir, source, options.given, now_ms, amend, on_progress);
-    Ok((prepared.map_err(context("restore"))?, carried))
+    let prepared = restore::prepare(dir, source, options.given, now_ms, amend, on_progress)
+        .map_err(context("restore"))?;
+    Ok((prepared, records))
 }
 
 /// Installs the prepared state, if there is one, and returns the updated identity.
@@ -76,8 +82,8 @@ pub(crate) async fn install_restored_state(
     local: &LocalNode,
     connector: Arc<dyn Connector>,
 ) -> Result<Identity, NodeError> {
-    let failed = || context("start from the restored state");
-    let Some(mut seed) = restore::load_seed(dir, &identity).map_err(failed())? else {
+    let action = "start from the restored state";
+    let Some(mut seed) = restore::load_seed(dir, &identity).map_err(context(action))? else {
         return Ok(identity);
     };
     let replaces_source = replaced_clusters(&seed.machine).contains(&seed.source.cluster_id);
@@ -89,7 +95,7 @@ pub(crate) async fn install_restored_state(
         );
         forget_replaced_clusters(&mut seed.machine);
     }
-    seed.install(dir, &identity, log).await.map_err(failed())?;
+    seed.install(dir, &identity, log).await.map_err(context(action))?;
     // Saving this before Raft writes to the log ensures that a restart never installs the seed over
     // entries of the new cluster.
     let saved = Disk::open(dir).and_then(|files| save_joined(&identity, &files, local));

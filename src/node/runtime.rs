@@ -17,6 +17,7 @@ pub fn block_on(worker_threads: usize, work: LocalBoxFuture<'_, ()>) -> io::Resu
         builder.worker_threads(worker_threads);
     }
     let runtime = builder.enable_all().build()?;
+
     runtime.block_on(work);
     // Only reads of standard input can remain. They cannot be interrupted, so do not wait for them.
     runtime.shutdown_background();

@@ -55,7 +55,7 @@ use crate::config::Config;
 use crate::error::{NodeError, context};
 use crate::host::Host;
 use crate::startup::{self, FirstStart, own_addresses};
-use crate::store::{Store, first_members};
+use crate::store::{Store, initial_members};
 use crate::{disk, issuer_documents};
 
 /// Time limit for flushing the state store at shutdown. The next start replays the rest from the
@@ -118,12 +118,17 @@ impl Node {
     /// Supervises the node until `clients` completes, and then shuts it down. `clients` must
     /// complete after [`StartParams::stop`] is cancelled.
     pub async fn serve(mut self, clients: impl Future<Output = ()>) -> Result<(), NodeError> {
-        let supervised = supervise(&mut self.tasks, &self.stop, clients).await;
+        // The node shuts down in order even after a failure, so the result is returned later.
+        let supervision_result = supervise(&mut self.tasks, &self.stop, clients).await;
         let NodeParts { replicator, machine, peers, .. } = self.parts;
         shut_down(&replicator, &mut self.tasks, machine, &self.audit).await?;
-        let replicated = self.replicator_task.await;
-        replicated.map_err(|error| NodeError::Failed(format!("Raft failed: {error}")))??;
-        supervised?;
+
+        match self.replicator_task.await {
+            Ok(replicator_result) => replicator_result?,
+            Err(error) => return Err(NodeError::Failed(format!("Raft failed: {error}"))),
+        }
+        supervision_result?;
+        // A rejection by the cluster also stops the node, and must not look like a normal exit.
         Ok(peer_check::check_not_rejected(&peers.local)?)
     }
 }
@@ -139,18 +144,21 @@ async fn become_member(
 
     let (node_id, token) = first_start.resolve_id(config, store.identity.as_ref())?;
     let connector = host.connector(node_id, store.identity.is_some())?;
-    let addresses = first_members(config).into_iter().map(|(id, member)| (id, member.peer_address));
+    let addresses =
+        initial_members(config).into_iter().map(|(id, member)| (id, member.peer_address));
     let local = LocalNode::new(node_id, addresses.collect(), store.identity.clone());
     local.rejection.set_store(store.rejection_writer());
     local.levels.pin_at(config.behaviour_level_max);
     let peers = Peers::new(Arc::clone(&local), connector);
+
+    // A bootstrap needs the peer listener before Raft exists. The handlers are registered later.
     let handlers = Arc::new(Handlers::default());
     let mut tasks = JoinSet::new();
     tasks.spawn(host.listen_to_peers(Arc::clone(&local), Arc::clone(&handlers)));
 
     let joining = first_start.join_or_bootstrap(config, token, &**host, &store, &peers, &handlers);
-    let Some(joined) = stop.run_until_cancelled(joining).await else { return Ok(None) };
-    let mut identity = joined.map_err(context("join or bootstrap a cluster"))?;
+    let Some(join_result) = stop.run_until_cancelled(joining).await else { return Ok(None) };
+    let mut identity = join_result.map_err(context("join or bootstrap a cluster"))?;
     if store.is_restored {
         identity = host.install_restored_state(identity, store.log.clone(), local).await?;
     }
@@ -168,6 +176,7 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     let audit = audit(config, identity.cluster_id, &machine, metrics)
         .map_err(context("open audit_file"))?;
     let raft = build_raft(params, &peers, log, state).await?;
+    // A node with a reverted disk must be rejected before Raft runs, and lets it vote.
     peer_check::handshake_with_members(&identity, &peers, &machine).await?;
     host.allocate_reserve().map_err(context("allocate the disk reserve"))?;
 
@@ -190,6 +199,8 @@ async fn start_components(params: &StartParams, member: ClusterMember) -> Result
     spawn_service_tasks(&mut tasks, &service, &audit);
     tasks.spawn(disk::watch(Arc::clone(host), Arc::clone(&replicator), Arc::clone(metrics)));
     tasks.spawn(disk::measure(log.clone(), machine.snapshots(), Arc::clone(metrics)));
+
+    // Once the identity is marked as joined, a later start rejects an empty log.
     let saving_node = Arc::clone(local);
     let root = Arc::clone(&store.root);
     let save = move || save_joined(&identity, &*root, &saving_node).map(drop);
@@ -207,16 +218,19 @@ async fn supervise(
     serving: impl Future<Output = ()>,
 ) -> Result<(), NodeError> {
     tokio::pin!(serving);
-    let mut supervised = Ok(());
+    let mut result = Ok(());
     loop {
         tokio::select! {
-            () = &mut serving => return supervised,
-            Some(ended) = tasks.join_next(), if !tasks.is_empty() => {
-                if let Err(error) = ended && error.is_panic() {
+            () = &mut serving => return result,
+            Some(task_result) = tasks.join_next(), if !tasks.is_empty() => {
+                // Some tasks complete normally, so only a panic is a failure.
+                if let Err(error) = task_result && error.is_panic() {
                     tracing::error!(%error, "shutting down: a background task panicked");
+                    // The loop continues, so that `serving` completes the open requests.
                     stop.cancel();
-                    let why = format!("a background task panicked: {error}; please report this bug");
-                    supervised = Err(NodeError::Failed(why));
+                    result = Err(NodeError::Failed(format!(
+                        "a background task panicked: {error}; please report this bug"
+                    )));
                 }
             }
         }
@@ -231,23 +245,25 @@ fn spawn_service_tasks(
 ) {
     if audit.is_on() {
         let observer = Arc::clone(audit);
-        service.on_call(Box::new(move |called| observer.called(called, clock::wall_ms())));
-        let counts = Arc::clone(audit);
-        let meters = Arc::clone(service);
+        service.on_call(Box::new(move |request| observer.called(request, clock::wall_ms())));
+
+        let audit = Arc::clone(audit);
+        let service = Arc::clone(service);
         tasks.spawn(async move {
-            counts.write_counts_periodically(|| meters.meter_readings(), clock::wall_ms).await;
+            audit.write_counts_periodically(|| service.meter_readings(), clock::wall_ms).await;
         });
     }
     service.fetch_keys_with(Box::new(|document| Box::pin(issuer_documents::download(document))));
-    let clocks = Arc::clone(service);
-    tasks.spawn(async move { clocks.watch_clocks().await });
-    let expires = Arc::clone(service);
-    let credentials = Arc::clone(service);
-    let ends = Arc::clone(service);
+
+    let task_service = Arc::clone(service);
+    tasks.spawn(async move { task_service.watch_clocks().await });
+    let task_service = Arc::clone(service);
+    tasks.spawn(async move { task_service.watch_credential_expiry().await });
+    let task_service = Arc::clone(service);
+    tasks.spawn(async move { task_service.expire().await });
+    let task_service = Arc::clone(service);
+    tasks.spawn(async move { task_service.watch_credentials().await });
     let pauses = Arc::clone(&service.pauses);
-    tasks.spawn(async move { ends.watch_credential_expiry().await });
-    tasks.spawn(async move { expires.expire().await });
-    tasks.spawn(async move { credentials.watch_credentials().await });
     tasks.spawn(async move { pauses.watch().await });
 }
 
@@ -263,12 +279,12 @@ fn spawn_membership_tasks(
     if let Some(Member { peer_address, api_address, .. }) = addresses {
         let service = Arc::clone(service);
         let peers = Arc::clone(peers);
-        let through_members = move |join| -> BoxFuture<_> {
+        let send_join = move |request| -> BoxFuture<_> {
             let peers = Arc::clone(&peers);
-            Box::pin(async move { peers.join_through_any(join).await })
+            Box::pin(async move { peers.join_through_any(request).await })
         };
         tasks.spawn(async move {
-            service.advertise_addresses(peer_address, api_address, through_members).await;
+            service.advertise_addresses(peer_address, api_address, send_join).await;
         });
     }
     let replicator = Arc::clone(replicator);
@@ -282,15 +298,16 @@ fn spawn_membership_tasks(
 /// Otherwise Raft could keep its leadership while no task proposes entries, or the node could keep
 /// running and reject every request.
 async fn until_stopped(
-    runs: impl Future<Output = ()>,
+    replication: impl Future<Output = ()>,
     stop: CancellationToken,
 ) -> Result<(), NodeError> {
-    let ran = AssertUnwindSafe(runs).catch_unwind().await;
-    if ran.is_ok() && stop.is_cancelled() {
+    let has_panicked = AssertUnwindSafe(replication).catch_unwind().await.is_err();
+    if !has_panicked && stop.is_cancelled() {
         return Ok(());
     }
+
     stop.cancel();
-    tracing::error!(panicked = ran.is_err(), "shutting down: Raft stopped unexpectedly");
+    tracing::error!(panicked = has_panicked, "shutting down: Raft stopped unexpectedly");
     Err(NodeError::Failed(
         "Raft stopped unexpectedly; see the preceding log lines for the cause".to_owned(),
     ))
@@ -327,7 +344,7 @@ async fn open_state(
     cluster_id: u128,
     local: &Arc<LocalNode>,
 ) -> Result<(StateMachine, MachineHandle), NodeError> {
-    let last_purged = store.log.bounds().1;
+    let (_, last_purged) = store.log.bounds();
     let directory = host.open_snapshot_directory();
     let opening = blocking(move || Snapshots::open_in(directory?, cluster_id, last_purged));
     let snapshots = Arc::new(opening.await.map_err(context("open the snapshots"))?);
@@ -376,10 +393,17 @@ fn audit(
     if config.audit_file.as_os_str().is_empty() {
         return Ok(Audit::off(Arc::clone(metrics)));
     }
-    let applied = machine.with_position(|_, at| at.last_log_id.map_or(0, |last| last.index));
+
+    let applied_index =
+        machine.with_position(|_, position| position.last_log_id.map_or(0, |last| last.index));
     let retention = config.audit_retention();
-    let audit =
-        Audit::start(&config.audit_file, retention, cluster_id, applied, Arc::clone(metrics))?;
+    let audit = Audit::start(
+        &config.audit_file,
+        retention,
+        cluster_id,
+        applied_index,
+        Arc::clone(metrics),
+    )?;
     let observer = Arc::clone(&audit);
     machine.on_entries(Box::new(move |entry, applied| {
         observer.record_entry(entry.log_id.index, &to_applied_entry(entry, applied));
@@ -397,25 +421,29 @@ fn register_handlers(
     raft: LocalRaft,
 ) {
     // The service holds the state machine, so a strong reference would create a cycle.
-    let upcalls = Arc::downgrade(service);
+    let weak_service = Arc::downgrade(service);
     machine.on_events(Box::new(move |events, outcomes| {
-        if let Some(upcalls) = upcalls.upgrade() {
-            upcalls.applied(events, outcomes);
+        if let Some(service) = weak_service.upgrade() {
+            service.applied(events, outcomes);
         }
     }));
-    let upcalls = Arc::clone(service);
+
+    // `set` cannot fail, because each handler is registered only here.
+    let callbacks = Arc::clone(service);
     let traces = traces.clone();
-    let handler = move |by, call| traces.forwarded(ReplicationCallbacks::call(&*upcalls, by, call));
-    let _ = handlers.call.set(Box::new(handler));
-    let receiver = Arc::clone(replicator);
-    let _ = handlers.beacon.set(Box::new(move |beacon| receiver.receive_beacon(beacon)));
+    let _ = handlers.call.set(Box::new(move |credential_id, request| {
+        traces.forwarded(ReplicationCallbacks::call(&*callbacks, credential_id, request))
+    }));
+    let replicator = Arc::clone(replicator);
+    let _ = handlers.beacon.set(Box::new(move |beacon| replicator.receive_beacon(beacon)));
     let _ = handlers.raft.set(Arc::new(raft));
+
     let weak_service = Arc::downgrade(service);
-    let _ = handlers.join.set(Box::new(move |join| {
+    let _ = handlers.join.set(Box::new(move |request| {
         let weak_service = Weak::clone(&weak_service);
         Box::pin(async move {
             let service = weak_service.upgrade().ok_or("the peer is shutting down")?;
-            service.forward_join(join).await.map_err(|error| error.to_string())
+            service.forward_join(request).await.map_err(|error| error.to_string())
         })
     }));
 }
@@ -423,17 +451,25 @@ fn register_handlers(
 /// Initializes Raft's membership on the initial member with the lowest id. This runs at every
 /// start, in case the node crashed between bootstrap and initialization.
 async fn initialise(identity: &Identity, raft: &RaftHandle) -> Result<(), NodeError> {
-    let lowest = identity.members.iter().map(|(id, _)| *id).min() == Some(identity.node_id);
-    if !lowest || identity.joined || identity.invited {
+    // The other nodes receive the membership through Raft, and a log that was in use has it.
+    let lowest_id = identity.members.iter().map(|(id, _)| *id).min();
+    if lowest_id != Some(identity.node_id) || identity.joined || identity.invited {
         return Ok(());
     }
-    let initialised = raft.is_initialized().await;
-    if initialised.map_err(|error| NodeError::Failed(format!("cannot query Raft: {error}")))? {
+
+    // An earlier start may have initialized Raft, and crashed before it marked the identity.
+    let is_initialized = raft
+        .is_initialized()
+        .await
+        .map_err(|error| NodeError::Failed(format!("cannot query Raft: {error}")))?;
+    if is_initialized {
         return Ok(());
     }
+
     let members: BTreeMap<NodeId, Member> = identity.members.iter().cloned().collect();
-    let done = raft.initialize(members).await;
-    done.map_err(|error| NodeError::Failed(format!("cannot initialize the cluster: {error}")))
+    raft.initialize(members)
+        .await
+        .map_err(|error| NodeError::Failed(format!("cannot initialize the cluster: {error}")))
 }
 
 /// Stops Raft and the background tasks, and closes the state machine and the audit log.
@@ -447,13 +483,15 @@ async fn shut_down(
         tracing::warn!(%error, "Raft did not stop cleanly");
     }
     tasks.shutdown().await;
+
+    // The audit log is completed even if closing the state machine fails.
     let closing = blocking(move || {
         machine.close(FLUSH_DEADLINE);
         Ok(())
     });
-    let closed = closing.await;
+    let close_result = closing.await;
     audit.finish().await;
-    closed.map_err(context("close the state store"))
+    close_result.map_err(context("close the state store"))
 }
 
 #[cfg(test)]

@@ -19,20 +19,26 @@ pub async fn listen(address: &str) -> io::Result<TcpListener> {
 
 /// Binds the socket of [`listen`], which refuses connections until it listens.
 pub(crate) async fn bind(address: &str) -> io::Result<TcpSocket> {
-    let mut bound = Err(io::Error::new(ErrorKind::InvalidInput, "the host name has no address"));
+    // A host name can have multiple addresses. The first one that can be bound is used.
+    let mut last_error = io::Error::new(ErrorKind::InvalidInput, "the host name has no address");
     for address in lookup_host(address).await? {
-        bound = match bind_to(address) {
-            // If the port is taken only for IPv6, a fallback would hide that from the operator.
-            Err(error) if is_wildcard(address) && error.kind() != ErrorKind::AddrInUse => {
-                bind_to((Ipv4Addr::UNSPECIFIED, address.port()).into())
-            }
-            result => result,
-        };
-        if bound.is_ok() {
-            break;
+        match bind_with_ipv4_fallback(address) {
+            Ok(socket) => return Ok(socket),
+            Err(error) => last_error = error,
         }
     }
-    bound
+    Err(last_error)
+}
+
+/// Binds an address. For `[::]` on a kernel without IPv6, binds `0.0.0.0` instead.
+fn bind_with_ipv4_fallback(address: SocketAddr) -> io::Result<TcpSocket> {
+    match bind_to(address) {
+        // If the port is taken only for IPv6, a fallback would hide that from the operator.
+        Err(error) if is_wildcard(address) && error.kind() != ErrorKind::AddrInUse => {
+            bind_to((Ipv4Addr::UNSPECIFIED, address.port()).into())
+        }
+        result => result,
+    }
 }
 
 fn bind_to(address: SocketAddr) -> io::Result<TcpSocket> {

@@ -19,7 +19,7 @@ use oarlock_storage::types::Member;
 use crate::config::{self, Config};
 use crate::error::NodeError;
 use crate::host::Host;
-use crate::store::{self, Store, first_members};
+use crate::store::{self, Store, initial_members};
 use crate::systemd;
 
 /// Options for the first start of a node without data. By default the node bootstraps a new cluster
@@ -42,9 +42,12 @@ impl FirstStart {
         if let Some(identity) = identity {
             return Ok((identity.node_id, None));
         }
-        let parsed = self.join_token.as_deref().map(str::parse::<JoinToken>).transpose();
-        let token = parsed.map_err(|why| NodeError::Refused(why.to_owned()))?;
-        Ok((token.as_ref().map_or(config.node_id, |token| token.node_id), token))
+
+        let Some(text) = &self.join_token else { return Ok((config.node_id, None)) };
+        match text.parse::<JoinToken>() {
+            Ok(token) => Ok((token.node_id, Some(token))),
+            Err(reason) => Err(NodeError::Refused(reason.to_owned())),
+        }
     }
 
     /// Returns this node's identity, after joining or bootstrapping a cluster if necessary.
@@ -67,19 +70,25 @@ impl FirstStart {
         if store.identity.is_none() {
             systemd::report_first_start();
         }
+
+        // An unusable address matters only for a join, so the error is passed on.
+        let address = match own_addresses(config, peers.local.node_id) {
+            Some(addresses) => Ok(addresses),
+            None => advertised(config),
+        };
         let starting_node = StartingNode {
-            first_members: first_members(config),
+            first_members: initial_members(config),
             token,
             number: config.node_id,
             force_new_cluster: self.new_cluster || store.is_restored,
             leader_lease: Duration::from_millis(config.election_timeout_max_ms),
-            address: own_addresses(config, peers.local.node_id)
-                .map_or_else(|| advertised(config), Ok),
+            address,
             dir: Arc::clone(&store.root),
             random: &|| host.random_u128(),
         };
         let identity =
             starting_node.join_or_bootstrap(store.identity.clone(), peers, handlers).await?;
+
         let cluster = format!("{:032x}", identity.cluster_id);
         tracing::info!(cluster, "this node is a member of a cluster");
         Ok(identity)
@@ -96,7 +105,7 @@ pub fn node_id(config: &Config, first_start: &FirstStart) -> Result<NodeId, Node
 /// Returns the addresses at which others reach this node, if the configuration has usable ones.
 /// `members` may list them under the node id or under the configured `node_id`.
 pub(super) fn own_addresses(config: &Config, node_id: NodeId) -> Option<Member> {
-    let mut members = first_members(config);
+    let mut members = initial_members(config);
     let listed = members.remove(&node_id).or_else(|| members.remove(&config.node_id));
     listed.or_else(|| advertised(config).ok())
 }
@@ -105,14 +114,15 @@ pub(super) fn own_addresses(config: &Config, node_id: NodeId) -> Option<Member> 
 /// in a container, but otherwise means that `api_address` or `peer_address` was not set.
 pub(super) fn warn_of_other_ports(config: &Config, advertised: Option<&Member>) {
     let Some(advertised) = advertised else { return };
-    let port = |address: &str| address.rsplit(':').next().map(str::to_owned);
-    for (setting, listens, advertised) in [
+    for (setting, listen_address, advertised_address) in [
         ("api_address", &config.api_address, &advertised.api_address),
         ("peer_address", &config.peer_address, &advertised.peer_address),
     ] {
-        if port(listens) != port(advertised) {
+        let listen_port = listen_address.rsplit(':').next();
+        let advertised_port = advertised_address.rsplit(':').next();
+        if listen_port != advertised_port {
             tracing::warn!(
-                %listens, "told" = %advertised,
+                listens = %listen_address, "told" = %advertised_address,
                 "the advertised port differs from the listening port; forward the advertised port, \
                  or set {setting}"
             );

@@ -13,7 +13,7 @@ use oarlock_storage::log::LogStore;
 use oarlock_storage::rejection;
 use oarlock_storage::types::Member;
 
-use crate::config::{Config, MemberConfig};
+use crate::config::Config;
 use crate::error::{NodeError, context};
 use crate::host::Host;
 
@@ -42,10 +42,11 @@ impl Store {
             .has_restored_state(has_joined)
             .map_err(context("start from the restored state"))?;
 
-        let rejected = rejection::load(&*root).map_err(context("read the file `rejected`"))?;
-        if let Some(why) = rejected {
+        let rejection_reason =
+            rejection::load(&*root).map_err(context("read the file `rejected`"))?;
+        if let Some(reason) = rejection_reason {
             let file = config.data_dir.join(rejection::FILE_NAME);
-            let explanation = explain_rejection(&why, true);
+            let explanation = explain_rejection(&reason, true);
             return Err(NodeError::Refused(format!("{} exists: {explanation}", file.display())));
         }
 
@@ -62,8 +63,8 @@ impl Store {
     /// Returns a function that stores a permanent rejection of this node.
     pub(super) fn rejection_writer(&self) -> impl Fn(&str) + Send + Sync + 'static {
         let root = Arc::clone(&self.root);
-        move |why| {
-            if let Err(error) = rejection::save(&*root, why) {
+        move |reason| {
+            if let Err(error) = rejection::save(&*root, reason) {
                 tracing::error!(
                     %error,
                     "cannot write the file `rejected`; do not restart this node"
@@ -97,31 +98,40 @@ fn check_log_matches_identity(
 /// Loads the identity from the data directory. Returns `None` if the node has none, or if its join
 /// request was never accepted. Fails if the directory belongs to another host.
 pub(super) fn identity(config: &Config, dir: &dyn Files) -> Result<Option<Identity>, NodeError> {
-    let reading = format!("read the identity file in {}", config.data_dir.display());
-    let identity = Identity::load(dir).map_err(context(&reading))?;
-    let Some(identity) = identity.filter(|it| !it.is_pending()) else { return Ok(None) };
-    let stored =
+    let action = format!("read the identity file in {}", config.data_dir.display());
+    let identity = match Identity::load(dir).map_err(context(&action))? {
+        Some(identity) if !identity.is_pending() => identity,
+        Some(_) | None => return Ok(None),
+    };
+
+    // A node that joined has the id of its join token, and may keep its configured `node_id`.
+    let stored_id =
         load_configured_id(dir).map_err(context("read the node_id with which this node joined"))?;
-    let number = if identity.invited { stored } else { None };
-    if [Some(identity.node_id), number].contains(&Some(config.node_id)) {
+    let joined_as = if identity.invited { stored_id } else { None };
+    if config.node_id == identity.node_id || joined_as == Some(config.node_id) {
         return Ok(Some(identity));
     }
-    let joined = number.map(|number| format!(" (it joined with node_id = {number})"));
+
+    let join_hint = match joined_as {
+        Some(id) => format!(" (it joined with node_id = {id})"),
+        None => String::new(),
+    };
     Err(NodeError::Failed(format!(
-        "{} belongs to node {}{}, but the configuration is for node {}; correct node_id or \
-         data_dir, or mount this node's volume",
+        "{} belongs to node {}{join_hint}, but the configuration is for node {}; correct node_id \
+         or data_dir, or mount this node's volume",
         config.data_dir.display(),
         identity.node_id,
-        joined.unwrap_or_default(),
         config.node_id
     )))
 }
 
-pub(super) fn first_members(config: &Config) -> BTreeMap<NodeId, Member> {
-    let member = |m: &MemberConfig| Member {
-        peer_address: m.peer_address.clone(),
-        api_address: m.api_address.clone(),
-        instance_id: 0,
-    };
-    config.members.iter().map(|m| (m.id, member(m))).collect()
+/// Returns the members that the configuration lists. Their instance ids are not known yet.
+pub(super) fn initial_members(config: &Config) -> BTreeMap<NodeId, Member> {
+    let mut members = BTreeMap::new();
+    for member in &config.members {
+        let peer_address = member.peer_address.clone();
+        let api_address = member.api_address.clone();
+        members.insert(member.id, Member { peer_address, api_address, instance_id: 0 });
+    }
+    members
 }

@@ -27,7 +27,7 @@ use crate::error::NodeError;
 use crate::host::Host;
 use crate::listeners::TlsConfig;
 use crate::restore::install_restored_state;
-use crate::store::first_members;
+use crate::store::initial_members;
 
 /// A node's real data directory, TCP connections, wall clock and random number generator.
 pub(crate) struct SystemHost {
@@ -57,8 +57,8 @@ impl SystemHost {
 }
 
 fn exit_on_storage_error() -> Fatal {
-    Arc::new(|why: &str| {
-        tracing::error!(why, "exiting after a fatal storage error");
+    Arc::new(|reason: &str| {
+        tracing::error!(why = reason, "exiting after a fatal storage error");
         #[expect(
             clippy::disallowed_methods,
             reason = "after a failed write nothing of this process may be trusted"
@@ -102,7 +102,7 @@ impl Host for SystemHost {
             data_dir,
             has_joined,
             *node_id,
-            &first_members(&self.config),
+            &initial_members(&self.config),
         )
     }
 

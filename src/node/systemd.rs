@@ -29,7 +29,7 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Returns the notification socket, if systemd started this process and expects a notification.
 fn socket() -> Option<std::ffi::OsString> {
-    std::env::var_os("NOTIFY_SOCKET").filter(|it| !it.is_empty())
+    std::env::var_os("NOTIFY_SOCKET").filter(|path| !path.is_empty())
 }
 
 fn report(message: &str) {
@@ -66,31 +66,39 @@ pub(super) async fn report_start(
     if socket().is_none() {
         return;
     }
+
     report("STATUS=waiting for a leader");
-    let ready = async || {
-        serving.cancelled().await;
-        while service.readiness().is_err() {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    while timeout(LEADER_WAIT, ready()).await.is_err() {
-        report(if replicator.contact_age().is_some_and(|age| age < LEADER_WAIT) {
+    while timeout(LEADER_WAIT, wait_until_ready(&service, &serving)).await.is_err() {
+        let has_leader_contact = replicator.contact_age().is_some_and(|age| age < LEADER_WAIT);
+        let message = if has_leader_contact {
             "STATUS=catching up with the leader"
-        } else if majority_listens(&service.status()).await {
+        } else if is_quorum_listening(&service.status()).await {
             "STATUS=a quorum of nodes is running, but this node cannot reach a leader; see the log"
         } else {
+            // The operator may start the other nodes only after this startup has completed.
             "READY=1\nSTATUS=waiting for a quorum; start the other nodes"
-        });
+        };
+        report(message);
     }
     report("READY=1\nSTATUS=ready, and caught up with the leader");
 }
 
-async fn majority_listens(status: &ClusterStatus) -> bool {
+async fn wait_until_ready(service: &Service<RaftReplicator>, serving: &CancellationToken) {
+    serving.cancelled().await;
+    while service.readiness().is_err() {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns whether a majority of the voters, including this node, accept peer connections.
+async fn is_quorum_listening(status: &ClusterStatus) -> bool {
     let voters = status.members.iter().filter(|member| member.voter);
-    let listens = join_all(voters.map(async |voter| {
+    let results = join_all(voters.map(async |voter| {
         let connecting = timeout(CONNECT_DEADLINE, TcpStream::connect(&voter.peer_address));
         voter.id == status.node_id || matches!(connecting.await, Ok(Ok(_)))
     }))
     .await;
-    2 * listens.iter().filter(|it| **it).count() > listens.len()
+
+    let listening_count = results.iter().filter(|is_listening| **is_listening).count();
+    2 * listening_count > results.len()
 }

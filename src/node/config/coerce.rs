@@ -24,13 +24,18 @@ pub(super) fn variables(
     environment: impl Iterator<Item = (OsString, OsString)>,
     defaults: &Table,
 ) -> Result<BTreeMap<String, String>, String> {
-    let named = environment.filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
-    let ours = named.filter(|(name, _)| setting(defaults, name).is_some());
-    let read = ours.map(|(name, value)| match value.into_string() {
-        Ok(value) => Ok((name, value)),
-        Err(_) => Err(name),
-    });
-    read.collect()
+    let mut variables = BTreeMap::new();
+    for (name, value) in environment {
+        // The variables of other programs need not be UTF-8, so they are skipped first.
+        let Ok(name) = name.into_string() else { continue };
+        if setting(defaults, &name).is_none() {
+            continue;
+        }
+
+        let Ok(value) = value.into_string() else { return Err(name) };
+        variables.insert(name, value);
+    }
+    Ok(variables)
 }
 
 /// Returns the setting that a variable overrides. Unknown names are ignored, because the CLI and
@@ -48,24 +53,31 @@ pub(super) fn merge(
     variables: impl IntoIterator<Item = (String, String)>,
 ) -> Vec<String> {
     let mut problems = Vec::new();
+
+    // Only strings are coerced. Deserialization checks the types of the other values.
     for (setting, value) in table.iter_mut() {
         if let Some(default) = defaults.get(setting)
-            && let Value::String(given) = &*value
+            && let Value::String(raw) = &*value
         {
-            match coerced(given, default) {
+            match coerced(raw, default) {
                 Ok(coerced) => *value = coerced,
-                Err(kind) => problems.push(format!("{setting} must be {kind}, not {given:?}.")),
+                Err(expected) => {
+                    problems.push(format!("{setting} must be {expected}, not {raw:?}."))
+                }
             }
         }
     }
-    for (name, given) in variables {
+
+    for (name, raw) in variables {
         let Some(setting) = setting(defaults, &name) else { continue };
-        if text::value(&given).is_empty() {
+        if text::value(&raw).is_empty() {
             continue;
         }
-        match coerced(&given, &defaults[&setting]) {
-            Ok(value) => drop(table.insert(setting, value)),
-            Err(kind) => problems.push(format!("{name} must be {kind}, not {given:?}.")),
+        match coerced(&raw, &defaults[&setting]) {
+            Ok(value) => {
+                table.insert(setting, value);
+            }
+            Err(expected) => problems.push(format!("{name} must be {expected}, not {raw:?}.")),
         }
     }
     problems
@@ -82,71 +94,87 @@ pub(super) fn empty_file_warning(
     text: &str,
     variables: &BTreeMap<String, String>,
 ) -> Option<String> {
-    let counts = |(name, given): (&String, &String)| {
-        !AUXILIARY_VARIABLES.contains(&name.as_str()) && !text::value(given).is_empty()
-    };
-    let is_empty = text.parse::<Table>().is_ok_and(|table| table.is_empty());
-    (is_empty && !variables.iter().any(counts)).then(|| {
-        format!(
-            "THE CONFIGURATION IS EMPTY: {} contains no settings, so this node runs as node 1 of a \
-             test cluster on loopback, without TLS or authentication. If a template or script \
-             should have filled the file, stop the node and correct it.",
-            path.display()
-        )
-    })
+    let is_file_empty = text.parse::<Table>().is_ok_and(|table| table.is_empty());
+    let is_configured_by_variables = variables.iter().any(|(name, value)| {
+        !AUXILIARY_VARIABLES.contains(&name.as_str()) && !text::value(value).is_empty()
+    });
+    if !is_file_empty || is_configured_by_variables {
+        return None;
+    }
+
+    Some(format!(
+        "THE CONFIGURATION IS EMPTY: {} contains no settings, so this node runs as node 1 of a \
+         test cluster on loopback, without TLS or authentication. If a template or script \
+         should have filled the file, stop the node and correct it.",
+        path.display()
+    ))
 }
 
 /// Returns an error message for each unknown setting in the file.
 pub(super) fn unknown(table: &Table, defaults: &Table) -> Vec<String> {
-    let is_unknown = |name: &&String| !defaults.contains_key(*name);
-    table.keys().filter(is_unknown).map(|name| describe_unknown_setting(name, defaults)).collect()
+    let unknown_names = table.keys().filter(|name| !defaults.contains_key(*name));
+    unknown_names.map(|name| describe_unknown_setting(name, defaults)).collect()
 }
 
 fn describe_unknown_setting(name: &str, defaults: &Table) -> String {
-    let similarity = |setting: &&String| strsim::jaro_winkler(name, setting);
-    let nearest = defaults.keys().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
-    match nearest.filter(|setting| similarity(setting) > SIMILARITY_MIN) {
-        Some(nearest) => format!("unknown setting `{name}`; did you mean `{nearest}`?"),
-        None => format!("unknown setting `{name}`; see docs/reference/configuration.md."),
+    let nearest = defaults
+        .keys()
+        .map(|setting| (setting, strsim::jaro_winkler(name, setting)))
+        .max_by(|(_, a), (_, b)| a.total_cmp(b));
+    match nearest {
+        Some((setting, similarity)) if similarity > SIMILARITY_MIN => {
+            format!("unknown setting `{name}`; did you mean `{setting}`?")
+        }
+        Some(_) | None => format!("unknown setting `{name}`; see docs/reference/configuration.md."),
     }
 }
 
 /// Describes a TOML syntax error. The parser's own message is not used, because it quotes the line,
 /// which may contain a secret.
 pub(super) fn describe_syntax_error(text: &str, error: &toml::de::Error) -> String {
-    let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-    let number = before.split('\n').count();
-    let line = text.lines().nth(number - 1).unwrap_or_default();
-    let left_side = line.split_once('=').map(|(setting, _)| setting.trim());
+    let before_error = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+    let line_number = before_error.split('\n').count();
+    let line = text.lines().nth(line_number - 1).unwrap_or_default();
+
     // A line of a pasted base64 key may also contain `=`, so quote only what looks like a setting.
-    let name = left_side.filter(|it| it.chars().all(|c| c.is_ascii_lowercase() || c == '_'));
-    let setting = name.map(|it| format!(" (`{it}`)")).unwrap_or_default();
-    format!("line {number}{setting} is not valid TOML: {}.", error.message())
+    let setting = match line.split_once('=') {
+        Some((name, _)) if looks_like_setting(name.trim()) => format!(" (`{}`)", name.trim()),
+        Some(_) | None => String::new(),
+    };
+    format!("line {line_number}{setting} is not valid TOML: {}.", error.message())
+}
+
+fn looks_like_setting(name: &str) -> bool {
+    name.chars().all(|c| c.is_ascii_lowercase() || c == '_')
 }
 
 /// Parses a string as a value of the default's type. The error describes the expected type.
-fn coerced(given: &str, default: &Value) -> Result<Value, &'static str> {
-    let given = text::value(given);
-    let literal = || format!("value = {given}").parse::<Table>().ok()?.remove("value");
+fn coerced(raw: &str, default: &Value) -> Result<Value, &'static str> {
+    let input = text::value(raw);
     match default {
-        Value::Boolean(_) => text::truth(given).map(Value::Boolean).ok_or("true or false"),
-        Value::Integer(_) => match (given.parse(), literal()) {
-            (Ok(number), _) | (Err(_), Some(Value::Integer(number))) => Ok(Value::Integer(number)),
-            (Err(_), _) => Err("an integer"),
+        Value::Boolean(_) => text::truth(input).map(Value::Boolean).ok_or("true or false"),
+        Value::Integer(_) => match input.parse() {
+            Ok(number) => Ok(Value::Integer(number)),
+            // TOML has further forms, such as `50_000`.
+            Err(_) => parse_toml_value(input).filter(Value::is_integer).ok_or("an integer"),
         },
-        Value::Float(_) => given.parse().map(Value::Float).map_err(|_| "a number"),
+        Value::Float(_) => input.parse().map(Value::Float).map_err(|_| "a number"),
         // `members` is a list of tables. All other lists contain strings, and are empty by default.
-        Value::Array(items) if items.is_empty() && !given.starts_with('[') => {
-            let words = given.split(',').map(|word| text::value(word).to_lowercase());
+        Value::Array(items) if items.is_empty() && !input.starts_with('[') => {
+            let words = input.split(',').map(|word| text::value(word).to_lowercase());
             Ok(Value::Array(words.filter(|word| !word.is_empty()).map(Value::String).collect()))
         }
-        Value::Array(_) => literal()
+        Value::Array(_) => parse_toml_value(input)
             .filter(Value::is_array)
             .ok_or("a TOML array (see docs/reference/configuration.md)"),
         Value::String(_) | Value::Datetime(_) | Value::Table(_) => {
-            Ok(Value::String(given.to_owned()))
+            Ok(Value::String(input.to_owned()))
         }
     }
+}
+
+fn parse_toml_value(input: &str) -> Option<Value> {
+    format!("value = {input}").parse::<Table>().ok()?.remove("value")
 }
 
 #[cfg(test)]

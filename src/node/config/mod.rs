@@ -292,27 +292,25 @@ impl Config {
     /// Returns whether other hosts can use the API unauthenticated until the first token is
     /// created.
     pub fn is_open_to_anybody(&self) -> bool {
-        let own = [&self.api_address, &self.admin_address, &self.redis_address];
-        let is_wide = |address: &&String| !address.is_empty() && !Self::is_loopback(address);
-        !self.auth_required && own.iter().any(is_wide)
+        let is_reachable = [&self.api_address, &self.admin_address, &self.redis_address]
+            .into_iter()
+            .any(|address| !address.is_empty() && !Self::is_loopback(address));
+        is_reachable && !self.auth_required
     }
 
     /// Returns the advertised peer address and API address, in this order.
     pub fn advertised(&self) -> (String, String) {
-        let or = |advertised: &String, bound: &String| {
-            if advertised.is_empty() { bound.clone() } else { advertised.clone() }
-        };
         (
-            or(&self.advertise_peer_address, &self.peer_address),
-            or(&self.advertise_api_address, &self.api_address),
+            advertised_or_bound(&self.advertise_peer_address, &self.peer_address),
+            advertised_or_bound(&self.advertise_api_address, &self.api_address),
         )
     }
 
     /// Returns the hosts of all configured API addresses, and `api_names`.
     pub fn known_names(&self) -> impl Iterator<Item = String> {
-        let own = [&self.api_address, &self.admin_address, &self.advertise_api_address];
-        let listed = self.members.iter().map(|member| &member.api_address);
-        let addresses = own.into_iter().chain(listed);
+        let own_addresses = [&self.api_address, &self.admin_address, &self.advertise_api_address];
+        let member_addresses = self.members.iter().map(|member| &member.api_address);
+        let addresses = own_addresses.into_iter().chain(member_addresses);
         let hosts = addresses.filter_map(|address| Some(validate::port_of(address)?.0));
         hosts.chain(self.api_names.iter().map(String::as_str)).map(str::to_owned)
     }
@@ -328,18 +326,25 @@ impl Config {
 
     /// Loads and validates the configuration from a file and the process environment.
     pub fn load(path: Option<&Path>) -> Result<Self, ConfigErrors> {
-        let bytes = path.map_or(Ok(Vec::new()), |path| {
-            std::fs::read(path).map_err(|error| unreadable(path, &error))
-        })?;
+        let bytes = match path {
+            Some(path) => std::fs::read(path).map_err(|error| unreadable(path, &error))?,
+            None => Vec::new(),
+        };
         let text = text::decode(&bytes)
             .map_err(|error| unreadable(path.unwrap_or(Path::new("")), &error))?;
         let variables = coerce::variables(std::env::vars_os(), &defaults()?)
             .map_err(|name| ConfigErrors(vec![format!("{name} is not valid UTF-8.")]))?;
-        let empty = path.and_then(|path| coerce::empty_file_warning(path, text, &variables));
-        let doubts = empty.into_iter().chain(invisible::warnings(text)).collect();
+
+        let mut warnings = Vec::new();
+        if let Some(path) = path {
+            warnings.extend(coerce::empty_file_warning(path, text, &variables));
+        }
+        warnings.extend(invisible::warnings(text));
+
         match Self::parse(text, variables) {
-            Ok(config) => Ok(Self { source: path.map(Path::to_owned), doubts, ..config }),
-            Err(ConfigErrors(problems)) => Err(ConfigErrors([problems, doubts].concat())),
+            Ok(config) => Ok(Self { source: path.map(Path::to_owned), doubts: warnings, ..config }),
+            // A warning may explain an error, for example one that an invisible character causes.
+            Err(ConfigErrors(problems)) => Err(ConfigErrors([problems, warnings].concat())),
         }
     }
 
@@ -351,18 +356,23 @@ impl Config {
         let mut table = text
             .parse::<toml::Table>()
             .map_err(|error| ConfigErrors(vec![coerce::describe_syntax_error(text, &error)]))?;
+
+        // Deserialization stops at its first error, so names and types are checked before it.
         let defaults = defaults()?;
-        let mut unfit = coerce::unknown(&table, &defaults);
-        unfit.extend(coerce::merge(&mut table, &defaults, variables));
-        if !unfit.is_empty() {
-            return Err(ConfigErrors(unfit));
+        let mut problems = coerce::unknown(&table, &defaults);
+        problems.extend(coerce::merge(&mut table, &defaults, variables));
+        if !problems.is_empty() {
+            return Err(ConfigErrors(problems));
         }
-        let mut config: Self = table.try_into().map_err(|error| wrong(&error))?;
+        let mut config: Self = table.try_into().map_err(|error| single_error(&error))?;
+
+        // `merge` has stripped whitespace and quotes only from the top-level strings.
         for member in &mut config.members {
             for address in [&mut member.peer_address, &mut member.api_address] {
                 *address = text::value(address).to_owned();
             }
         }
+
         let problems = validate::problems(&config);
         if problems.is_empty() { Ok(config) } else { Err(ConfigErrors(problems)) }
     }
@@ -370,10 +380,14 @@ impl Config {
 
 /// Returns every setting with its default value, whose type guides the coercion of strings.
 fn defaults() -> Result<toml::Table, ConfigErrors> {
-    toml::Table::try_from(Config::default()).map_err(|error| wrong(&error))
+    toml::Table::try_from(Config::default()).map_err(|error| single_error(&error))
 }
 
-fn wrong(error: &dyn fmt::Display) -> ConfigErrors {
+fn advertised_or_bound(advertised: &str, bound: &str) -> String {
+    if advertised.is_empty() { bound.to_owned() } else { advertised.to_owned() }
+}
+
+fn single_error(error: &dyn fmt::Display) -> ConfigErrors {
     ConfigErrors(vec![error.to_string()])
 }
 

@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 use oarlock_service::telemetry::traces;
 use oarlock_text::text;
 
-use crate::config::{Config, MemberConfig};
+use crate::config::Config;
 
 /// Returns one message per error.
 pub(super) fn problems(config: &Config) -> Vec<String> {
     let mut problems = Vec::new();
     addresses(config, &mut problems);
     certificates(config, &mut problems);
+    break_glass_hash(config, &mut problems);
+    cluster_name(config, &mut problems);
     members(config, &mut problems);
     timing(config, &mut problems);
     sizes(config, &mut problems);
@@ -23,8 +25,10 @@ pub(super) fn problems(config: &Config) -> Vec<String> {
 pub(super) fn port_of(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     let is_ip_v6 = host.starts_with('[') && host.ends_with(']');
-    let is_strange = |c: char| c.is_whitespace() || matches!(c, '/' | '@') || c == ':' && !is_ip_v6;
-    if host.is_empty() || host.contains(is_strange) {
+    let has_invalid_character =
+        host.contains(|c: char| c.is_whitespace() || matches!(c, '/' | '@'));
+    let has_stray_colon = host.contains(':') && !is_ip_v6;
+    if host.is_empty() || has_invalid_character || has_stray_colon {
         return None;
     }
     Some((host, port.parse().ok()?))
@@ -34,40 +38,38 @@ pub(super) fn port_of(address: &str) -> Option<(&str, u16)> {
 const OPTIONAL: [&str; 2] = ["admin_address", "redis_address"];
 
 fn addresses(config: &Config, problems: &mut Vec<String>) {
-    let own = [
+    let mut listeners = vec![
         ("api_address", &config.api_address, "tls_cert", &config.tls_cert),
         ("admin_address", &config.admin_address, "tls_cert", &config.tls_cert),
         ("redis_address", &config.redis_address, "tls_cert", &config.tls_cert),
         ("peer_address", &config.peer_address, "peer_tls_cert", &config.peer_tls_cert),
     ];
-    let is_open = |(setting, address, ..): &(&str, &String, &str, &String)| {
-        !address.is_empty() || !OPTIONAL.contains(setting)
-    };
-    let own: Vec<_> = own.into_iter().filter(is_open).collect();
-    for &(setting, address, tls, certificate) in &own {
+    listeners.retain(|(setting, address, ..)| !address.is_empty() || !OPTIONAL.contains(setting));
+
+    for &(setting, address, tls_setting, certificate) in &listeners {
         if port_of(address).is_none() {
             problems.push(format!("{setting} must be host:port, not {address:?}."));
         } else if !Config::is_loopback(address) && certificate.is_empty() && !config.insecure_bind {
             problems.push(format!(
-                "{setting} {address} is reachable from other hosts without TLS; set {tls} and its \
-                 key (`oarlock pki` creates them), bind to loopback, or set insecure_bind = true \
-                 if the network is private."
+                "{setting} {address} is reachable from other hosts without TLS; set {tls_setting} \
+                 and its key (`oarlock pki` creates them), bind to loopback, or set insecure_bind \
+                 = true if the network is private."
             ));
         }
     }
-    let is_name = |it: u8| it.is_ascii_alphanumeric() || matches!(it, b'.' | b'-' | b'_');
+
     for name in &config.api_names {
-        if name.is_empty() || !name.bytes().all(is_name) {
+        if !is_host_name(name) {
             problems
                 .push(format!("api_names must contain host names without a port, not {name:?}."));
         }
     }
-    if config.auth_required
-        && port_of(&config.peer_address).is_some()
+
+    // A malformed address is already reported above.
+    let is_peer_listener_exposed = port_of(&config.peer_address).is_some()
         && !Config::is_loopback(&config.peer_address)
-        && config.peer_tls_cert.is_empty()
-        && !config.insecure_peers
-    {
+        && config.peer_tls_cert.is_empty();
+    if config.auth_required && is_peer_listener_exposed && !config.insecure_peers {
         problems.push(format!(
             "auth_required protects the API, but any host that can reach peer_address {} can act \
              as a node, with all permissions; set peer_tls_cert, peer_tls_key and peer_tls_ca \
@@ -76,26 +78,36 @@ fn addresses(config: &Config, problems: &mut Vec<String>) {
             config.peer_address
         ));
     }
-    for (at, (setting, address, ..)) in own.iter().enumerate() {
-        if let Some((other, ..)) = own.iter().take(at).find(|(_, other, ..)| other == address) {
+
+    for (index, (setting, address, ..)) in listeners.iter().enumerate() {
+        let duplicate = listeners[..index].iter().find(|(_, earlier, ..)| earlier == address);
+        if let Some((earlier_setting, ..)) = duplicate {
             problems.push(format!(
-                "{other} and {setting} are both {address}; each listener needs its own address."
+                "{earlier_setting} and {setting} are both {address}; each listener needs its own \
+                 address."
             ));
         }
     }
 }
 
+fn is_host_name(name: &str) -> bool {
+    !name.is_empty()
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_'))
+}
+
 fn certificates(config: &Config, problems: &mut Vec<String>) {
-    let together = [
+    for (setting, path, other_setting, other_path) in [
         ("tls_cert", &config.tls_cert, "tls_key", &config.tls_key),
         ("peer_tls_cert", &config.peer_tls_cert, "peer_tls_key", &config.peer_tls_key),
         ("peer_tls_cert", &config.peer_tls_cert, "peer_tls_ca", &config.peer_tls_ca),
-    ];
-    for (one, its, other, others) in together {
-        if its.is_empty() != others.is_empty() {
-            problems.push(format!("{one} and {other} must be set together."));
+    ] {
+        if path.is_empty() != other_path.is_empty() {
+            problems.push(format!("{setting} and {other_setting} must be set together."));
         }
     }
+
     for (setting, path) in [
         ("tls_cert", &config.tls_cert),
         ("tls_key", &config.tls_key),
@@ -111,33 +123,43 @@ fn certificates(config: &Config, problems: &mut Vec<String>) {
             problems.push(format!("{setting} must be a file path, not the contents of the file."));
         }
     }
+
     if !config.tls_client_ca.is_empty() && config.tls_cert.is_empty() {
         problems
             .push("tls_client_ca requires tls_cert, because client certificates need TLS.".into());
     }
-    for (list, its, authority, others) in [
+
+    for (crl_setting, crl_path, ca_setting, ca_path) in [
         ("tls_revoked", &config.tls_revoked, "tls_client_ca", &config.tls_client_ca),
         ("peer_tls_revoked", &config.peer_tls_revoked, "peer_tls_ca", &config.peer_tls_ca),
     ] {
-        if !its.is_empty() && others.is_empty() {
+        if !crl_path.is_empty() && ca_path.is_empty() {
             problems.push(format!(
-                "{list} requires {authority}, the CA that signed the revocation list."
+                "{crl_setting} requires {ca_setting}, the CA that signed the revocation list."
             ));
         }
     }
-    let hash = config.break_glass_hash.as_str();
-    let digits = |text: &str| text.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
-    if !hash.is_empty() && (hash.len() != 64 || !digits(hash)) {
+}
+
+fn break_glass_hash(config: &Config, problems: &mut Vec<String>) {
+    let hash = &config.break_glass_hash;
+    let is_hex = hash.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    if !hash.is_empty() && (hash.len() != 64 || !is_hex) {
         problems.push(
             "break_glass_hash must be the 64 hexadecimal digits that `oarlock tokens break-glass` \
              prints, not the token itself."
                 .into(),
         );
     }
-    let plain = |it: u8| it.is_ascii_lowercase() || it.is_ascii_digit() || it == b'-';
+}
+
+/// The name becomes a label of the DNS name in peer certificates.
+fn cluster_name(config: &Config, problems: &mut Vec<String>) {
     let name = config.cluster_name.as_str();
-    let is_edge = name.starts_with('-') || name.ends_with('-');
-    if !(1..=40).contains(&name.len()) || !name.bytes().all(plain) || is_edge {
+    let has_valid_characters =
+        name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+    let has_outer_hyphen = name.starts_with('-') || name.ends_with('-');
+    if !(1..=40).contains(&name.len()) || !has_valid_characters || has_outer_hyphen {
         problems.push(format!(
             "cluster_name must be 1 to 40 lowercase letters, digits and inner hyphens, not \
              {name:?}."
@@ -156,18 +178,20 @@ fn members(config: &Config, problems: &mut Vec<String>) {
         problems.push("node_id must be at least 1.".into());
     }
     advertised(config, problems);
+
     let ids: BTreeSet<u64> = config.members.iter().map(|member| member.id).collect();
     if ids.len() != config.members.len() {
         problems.push(
             "two members have the same ID; node IDs must be unique and are never reused.".into(),
         );
     }
-    let mut seen = BTreeSet::new();
+
+    let mut used_addresses = BTreeSet::new();
     for member in &config.members {
         for address in [&member.peer_address, &member.api_address] {
             if port_of(address).is_none() {
                 problems.push(format!("member {}: {address:?} is not host:port.", member.id));
-            } else if !seen.insert(address) {
+            } else if !used_addresses.insert(address) {
                 problems.push(format!("member {}: {address} is used twice.", member.id));
             }
         }
@@ -176,17 +200,25 @@ fn members(config: &Config, problems: &mut Vec<String>) {
 
 /// An initial member's advertised addresses must match its entry in `members`.
 fn advertised(config: &Config, problems: &mut Vec<String>) {
-    let own = config.members.iter().find(|member| member.id == config.node_id);
-    let listed = |of: fn(&MemberConfig) -> &String| own.map(of);
-    let settings = [
-        ("advertise_api_address", &config.advertise_api_address, listed(|it| &it.api_address)),
-        ("advertise_peer_address", &config.advertise_peer_address, listed(|it| &it.peer_address)),
-    ];
-    for (setting, address, listed) in settings.into_iter().filter(|(_, it, _)| !it.is_empty()) {
+    // A joining node need not have an entry.
+    let own_entry = config.members.iter().find(|member| member.id == config.node_id);
+    let listed_api_address = own_entry.map(|member| &member.api_address);
+    let listed_peer_address = own_entry.map(|member| &member.peer_address);
+
+    for (setting, address, listed) in [
+        ("advertise_api_address", &config.advertise_api_address, listed_api_address),
+        ("advertise_peer_address", &config.advertise_peer_address, listed_peer_address),
+    ] {
+        // The setting is optional.
+        if address.is_empty() {
+            continue;
+        }
         if port_of(address).is_none() {
             problems.push(format!("{setting} must be host:port, not {address:?}."));
         }
-        if let Some(listed) = listed.filter(|listed| *listed != address) {
+        if let Some(listed) = listed
+            && listed != address
+        {
             problems.push(format!(
                 "{setting} {address} differs from this node's address in `members`, {listed}."
             ));
@@ -198,6 +230,7 @@ fn timing(config: &Config, problems: &mut Vec<String>) {
     let heartbeat = config.heartbeat_interval_ms;
     let min = config.election_timeout_min_ms;
     let max = config.election_timeout_max_ms;
+
     if heartbeat == 0 {
         problems.push("heartbeat_interval_ms must be at least 1.".into());
     }
@@ -241,8 +274,12 @@ fn sizes(config: &Config, problems: &mut Vec<String>) {
         ),
         (config.connections_max > 0, "connections_max must be at least 1."),
     ];
-    let broken = rules.into_iter().filter(|(is_kept, _)| !is_kept);
-    problems.extend(broken.map(|(_, rule)| rule.to_owned()));
+
+    for (is_valid, message) in rules {
+        if !is_valid {
+            problems.push(message.to_owned());
+        }
+    }
 }
 
 fn tracing_settings(config: &Config, problems: &mut Vec<String>) {
