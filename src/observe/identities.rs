@@ -37,6 +37,7 @@ impl IdentityMetrics {
         self.used.clear();
         self.quota.clear();
         self.rejections.clear();
+
         for (name, resources) in &report.identities {
             for (resource, usage) in resources {
                 let labels = || [("identity", name.clone()), ("resource", resource.label().into())];

@@ -7,7 +7,6 @@
 use std::sync::{Mutex, PoisonError};
 
 use oarlock_service::auth::credential::is_name;
-use oarlock_service::gateway::issuers::KeyFreshness;
 use oarlock_service::gateway::status::NodeState;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -22,8 +21,8 @@ type ByName = Family<[(&'static str, String); 1], Gauge>;
 /// The gauges for alarms, shared limits and credential expiry.
 pub(crate) struct LimitMetrics {
     stoppages: Family<Label, U64Gauge>,
-    used: Family<Label, U64Gauge>,
-    max: Family<Label, U64Gauge>,
+    limit_used: Family<Label, U64Gauge>,
+    limit_max: Family<Label, U64Gauge>,
     identities: IdentityMetrics,
     tokens: ByName,
     short_lived: U64Gauge,
@@ -46,8 +45,8 @@ impl LimitMetrics {
                 "stoppage",
                 "Active alarms that block all grants on this leader, 1 per reason",
             ),
-            used: zero(r, "limit_used", "Current usage of a cluster-wide limit"),
-            max: zero(r, "limit_max", "Maximum of a cluster-wide limit"),
+            limit_used: zero(r, "limit_used", "Current usage of a cluster-wide limit"),
+            limit_max: zero(r, "limit_max", "Maximum of a cluster-wide limit"),
             identities: IdentityMetrics::new(r),
             tokens: zero(
                 r,
@@ -101,29 +100,36 @@ impl LimitMetrics {
     /// a concurrent scrape cannot clear a series while it is being encoded.
     pub(crate) fn update_and_encode<T>(&self, state: &NodeState, encode: impl FnOnce() -> T) -> T {
         let clients = self.clients_left_s.lock().unwrap_or_else(PoisonError::into_inner);
+
         self.stoppages.clear();
         for stoppage in &state.stoppages {
             self.stoppages.get_or_create(&[("reason", stoppage.label())]).set(1);
         }
-        for (limit, fill) in &state.fills {
-            self.used.get_or_create(&[("limit", *limit)]).set(fill.used);
-            self.max.get_or_create(&[("limit", *limit)]).set(fill.limit);
+        for (limit, utilization) in &state.fills {
+            self.limit_used.get_or_create(&[("limit", *limit)]).set(utilization.used);
+            self.limit_max.get_or_create(&[("limit", *limit)]).set(utilization.limit);
         }
         self.identities.update(&state.usage);
         self.short_lived.set(state.credentials.short_lived as u64);
         replace(&self.tokens, &state.credentials.left_s);
         replace(&self.clients, &clients);
-        let by_issuer = |value: fn(&KeyFreshness) -> i64| -> Vec<(String, i64)> {
-            state.issuers.iter().map(|it| (it.issuer.clone(), value(it))).collect()
-        };
-        replace(&self.issuer_keys_age, &by_issuer(|it| it.age_s.cast_signed()));
-        replace(&self.issuer_fetch_failing, &by_issuer(|it| it.is_failing.into()));
+
+        let mut key_ages = Vec::new();
+        let mut fetch_failures = Vec::new();
+        for freshness in &state.issuers {
+            key_ages.push((freshness.issuer.clone(), freshness.age_s.cast_signed()));
+            fetch_failures.push((freshness.issuer.clone(), freshness.is_failing.into()));
+        }
+        replace(&self.issuer_keys_age, &key_ages);
+        replace(&self.issuer_fetch_failing, &fetch_failures);
         let open: Vec<_> = state.open_identities.iter().map(|name| (name.clone(), 1)).collect();
         replace(&self.open_credentials, &open);
+
         encode()
     }
 }
 
+/// Replaces all series of a family.
 fn replace(family: &ByName, values: &[(String, i64)]) {
     family.clear();
     // An external CA can put any string into a certificate. Skip invalid identity names: they could

@@ -53,8 +53,8 @@ pub struct Metrics {
     pub(super) audit_errors: Counter,
     grants: Counter,
     refusals: Family<Label, Counter>,
-    ended: Family<Label, Counter>,
-    left_queue: Family<Label, Counter>,
+    leases_ended: Family<Label, Counter>,
+    waiters_left: Family<Label, Counter>,
     wait_seconds: Histogram,
     hold_seconds: Histogram,
     estimate_ratio: Histogram,
@@ -135,8 +135,8 @@ impl Metrics {
             audit_errors: zero(r, "audit_write_errors", "Failed writes to the audit file"),
             grants: zero(r, "grants", "Leases granted, counted on the leader"),
             refusals: zero(r, "refusals", "Rejected commands, by reason"),
-            ended: zero(r, "leases_ended", "Granted leases that ended, by cause"),
-            left_queue: zero(r, "waiters_left", "Waiters that left ungranted, by cause"),
+            leases_ended: zero(r, "leases_ended", "Granted leases that ended, by cause"),
+            waiters_left: zero(r, "waiters_left", "Waiters that left ungranted, by cause"),
             wait_seconds: add(r, "wait_seconds", "Time from acquire to grant", duration()),
             hold_seconds: add(r, "hold_seconds", "Time for which locks were held", duration()),
             estimate_ratio: add(
@@ -200,14 +200,17 @@ impl Metrics {
         for ((_, _, read), gauge) in GAUGES.iter().zip(&self.gauges) {
             gauge.set(read(state));
         }
-        let mut page = String::with_capacity(8 * 1024);
-        self.process.write_to(&mut page);
-        if self.limits.update_and_encode(state, || text::encode(&mut page, &self.registry)).is_err()
-        {
+
+        // The registry comes last, because its encoding ends with the `# EOF` line.
+        let mut body = String::with_capacity(8 * 1024);
+        self.process.write_to(&mut body);
+        let result =
+            self.limits.update_and_encode(state, || text::encode(&mut body, &self.registry));
+        if result.is_err() {
             // Writing to a string cannot fail. If it ever does, mark the output as incomplete.
-            let _ = writeln!(page, "# the metrics could not be written");
+            let _ = writeln!(body, "# the metrics could not be written");
         }
-        page
+        body
     }
 
     /// Counts an applied log entry, with the time since its proposal.
@@ -233,15 +236,15 @@ impl Metrics {
     }
 
     /// Sets the remaining and the total lifetime of a listener's certificate, CA or CRL.
-    pub fn certificate(&self, of: &'static str, left_s: i64, life_s: i64) {
-        self.limits.certificates_left.get_or_create(&[("of", of)]).set(left_s);
-        self.limits.certificates_life.get_or_create(&[("of", of)]).set(life_s);
+    pub fn certificate(&self, label: &'static str, left_s: i64, life_s: i64) {
+        self.limits.certificates_left.get_or_create(&[("of", label)]).set(left_s);
+        self.limits.certificates_life.get_or_create(&[("of", label)]).set(life_s);
     }
 
     /// Removes the series of a CA or CRL that is no longer configured.
-    pub fn no_certificate(&self, of: &'static str) {
-        self.limits.certificates_left.remove(&[("of", of)]);
-        self.limits.certificates_life.remove(&[("of", of)]);
+    pub fn no_certificate(&self, label: &'static str) {
+        self.limits.certificates_left.remove(&[("of", label)]);
+        self.limits.certificates_life.remove(&[("of", label)]);
     }
 
     /// Sets the remaining lifetimes of the certificates of clients, by name.
@@ -268,11 +271,12 @@ impl Observer for Metrics {
             }
             EventKind::Ended { ended, held_ms, .. } => {
                 let label = [("how", labels::lease_end(ended.how))];
+                // Only a lease that was granted has a fencing token.
                 if ended.token.is_some() {
-                    self.ended.get_or_create(&label).inc();
+                    self.leases_ended.get_or_create(&label).inc();
                     self.hold_seconds.observe(seconds(*held_ms));
                 } else {
-                    self.left_queue.get_or_create(&label).inc();
+                    self.waiters_left.get_or_create(&label).inc();
                 }
             }
             _ => {}

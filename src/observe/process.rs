@@ -21,47 +21,39 @@ impl ProcessMetrics {
     }
 
     /// Appends the metrics in text format, omitting those that the system does not provide.
-    pub(crate) fn write_to(&self, page: &mut String) {
+    pub(crate) fn write_to(&self, body: &mut String) {
         let usage = platform().usage(None);
+        let resident_bytes = usage.map(|usage| usage.resident_bytes);
+        let virtual_bytes = usage.map(|usage| usage.virtual_bytes);
+        let threads = usage.map(|usage| usage.threads);
+        let open_files = platform().open_files();
+        let open_files_max = getrlimit(Resource::Nofile).current;
         for (name, help, value) in [
-            (
-                "resident_memory_bytes",
-                "Resident memory size in bytes",
-                usage.map(|usage| usage.resident_bytes),
-            ),
-            (
-                "virtual_memory_bytes",
-                "Virtual memory size in bytes",
-                usage.map(|usage| usage.virtual_bytes),
-            ),
-            ("threads", "Threads", usage.map(|usage| usage.threads)),
-            ("open_fds", "Open file descriptors", platform().open_files()),
-            (
-                "max_fds",
-                "Maximum number of open file descriptors",
-                getrlimit(Resource::Nofile).current,
-            ),
+            ("resident_memory_bytes", "Resident memory size in bytes", resident_bytes),
+            ("virtual_memory_bytes", "Virtual memory size in bytes", virtual_bytes),
+            ("threads", "Threads", threads),
+            ("open_fds", "Open file descriptors", open_files),
+            ("max_fds", "Maximum number of open file descriptors", open_files_max),
         ] {
             if let Some(value) = value {
-                describe(page, name, help, "gauge");
-                let _ = writeln!(page, "process_{name} {value}");
+                describe(body, name, help, "gauge");
+                let _ = writeln!(body, "process_{name} {value}");
             }
         }
-        describe(
-            page,
-            "start_time_seconds",
-            "Start time of the process, in seconds since the Unix epoch",
-            "gauge",
-        );
-        let _ = writeln!(page, "process_start_time_seconds {:.3}", self.started.as_secs_f64());
-        let used = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
-        describe(page, "cpu_seconds", "User and system CPU time in seconds", "counter");
-        let _ = writeln!(page, "process_cpu_seconds_total {:.3}", used.as_secs_f64());
+
+        let help = "Start time of the process, in seconds since the Unix epoch";
+        describe(body, "start_time_seconds", help, "gauge");
+        let _ = writeln!(body, "process_start_time_seconds {:.3}", self.started.as_secs_f64());
+
+        let cpu_time =
+            Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
+        describe(body, "cpu_seconds", "User and system CPU time in seconds", "counter");
+        let _ = writeln!(body, "process_cpu_seconds_total {:.3}", cpu_time.as_secs_f64());
     }
 }
 
-fn describe(page: &mut String, name: &str, help: &str, kind: &str) {
-    let _ = writeln!(page, "# HELP process_{name} {help}.\n# TYPE process_{name} {kind}");
+fn describe(body: &mut String, name: &str, help: &str, kind: &str) {
+    let _ = writeln!(body, "# HELP process_{name} {help}.\n# TYPE process_{name} {kind}");
 }
 
 #[cfg(test)]
@@ -72,8 +64,9 @@ mod tests {
     fn every_process_metric_is_positive() {
         let mut page = String::new();
         ProcessMetrics::started_now().write_to(&mut page);
-        let samples = page.lines().filter_map(|it| it.strip_prefix("process_")?.split_once(' '));
-        let values: Vec<f64> = samples.map(|(_, it)| it.parse().expect("a number")).collect();
-        assert!(values.len() == 7 && values.iter().all(|it| *it > 0.0), "{page}");
+        let samples =
+            page.lines().filter_map(|line| line.strip_prefix("process_")?.split_once(' '));
+        let values: Vec<f64> = samples.map(|(_, value)| value.parse().expect("a number")).collect();
+        assert!(values.len() == 7 && values.iter().all(|value| *value > 0.0), "{page}");
     }
 }
