@@ -36,7 +36,7 @@ pub enum ClientAuth {
 pub struct TlsPaths {
     pub certificate: PathBuf,
     pub key: PathBuf,
-    /// The CA bundle against which remote certificates are result.
+    /// The CA bundle against which remote certificates are verified.
     pub authority: Option<PathBuf>,
     /// The certificate revocation lists (CRLs) of these CAs.
     pub revoked: Option<PathBuf>,
@@ -46,11 +46,17 @@ impl TlsPaths {
     /// Builds the paths from settings, where an empty string means "not set". Returns `None` if
     /// there is no certificate, which disables TLS.
     pub fn of(certificate: &str, key: &str, authority: &str, revoked: &str) -> Option<Self> {
-        let some = |path: &str| (!path.is_empty()).then(|| PathBuf::from(path));
-        let authority = some(authority);
-        let revoked = some(revoked);
-        Some(Self { certificate: some(certificate)?, key: key.into(), authority, revoked })
+        Some(Self {
+            certificate: path_if_set(certificate)?,
+            key: key.into(),
+            authority: path_if_set(authority),
+            revoked: path_if_set(revoked),
+        })
     }
+}
+
+fn path_if_set(setting: &str) -> Option<PathBuf> {
+    if setting.is_empty() { None } else { Some(setting.into()) }
 }
 
 /// Reports which TLS files had changed when a [`CertStore`] was refreshed.
@@ -107,7 +113,7 @@ impl CertStore {
         client_auth: ClientAuth,
         protocols: &'static [&'static [u8]],
     ) -> Result<Arc<Self>, TlsFileError> {
-        let current = RwLock::new(current(&files, contents(&files)?, client_auth, protocols)?);
+        let current = RwLock::new(load(&files, read_contents(&files)?, client_auth, protocols)?);
         let rejections = RejectionLog::default();
         Ok(Arc::new(Self {
             files,
@@ -138,18 +144,21 @@ impl CertStore {
     /// Reloads the files and reports which of them changed. On error, the previous configuration
     /// stays in use. Blocks while it reads a few small files.
     pub fn refresh(&self) -> Result<ReloadChanges, TlsFileError> {
-        let contents = contents(&self.files)?;
-        let [certificate @ .., list] = &contents;
-        let [certificate_before @ .., list_before] = &self.current().contents.clone();
+        let contents = read_contents(&self.files)?;
+        let [certificates @ .., crls] = &contents;
+        let [previous_certificates @ .., previous_crls] = &self.current().contents.clone();
         let changes = ReloadChanges {
-            certificates: certificate != certificate_before,
-            list: list != list_before,
+            certificates: certificates != previous_certificates,
+            list: crls != previous_crls,
         };
         if changes == ReloadChanges::default() {
             return Ok(changes);
         }
-        let fresh = current(&self.files, contents, self.client_auth, self.protocols)?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = fresh;
+
+        let loaded = load(&self.files, contents, self.client_auth, self.protocols)?;
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = loaded;
+
+        // Open connections check their certificates again. A revoked one needs no expiry warning.
         self.changed.send_replace(());
         self.clients.evict(|chain| self.has_revoked(chain));
         Ok(changes)
@@ -166,10 +175,9 @@ impl CertStore {
         if self.files.revoked.is_none() {
             return false;
         }
-        let verifier = self.current().verifier.clone();
-        let Some((verifier, (leaf, intermediates))) = verifier.zip(chain.split_first()) else {
-            return false;
-        };
+        // A listener without a CA, or a client without a certificate, has nothing to revoke.
+        let Some(verifier) = self.current().verifier.clone() else { return false };
+        let Some((leaf, intermediates)) = chain.split_first() else { return false };
         let result = verifier.verify_client_cert(leaf, intermediates, UnixTime::now());
         matches!(result, Err(Error::InvalidCertificate(CertificateError::Revoked)))
     }
@@ -221,6 +229,7 @@ impl Changes {
                     return;
                 }
             }
+            // Without further reloads, the certificate can only expire.
             std::future::pending::<()>().await;
         };
         Some(Box::pin(async move {
@@ -247,11 +256,18 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsFileError> {
     })
 }
 
-fn contents(files: &TlsPaths) -> Result<Contents, TlsFileError> {
-    let some = |path: &Option<PathBuf>| path.as_deref().map_or(Ok(Vec::new()), read);
-    let authority = some(&files.authority)?;
-    let revoked = some(&files.revoked)?;
+fn read_contents(files: &TlsPaths) -> Result<Contents, TlsFileError> {
+    let authority = read_if_set(files.authority.as_deref())?;
+    let revoked = read_if_set(files.revoked.as_deref())?;
     Ok([read(&files.certificate)?, read(&files.key)?, authority, revoked])
+}
+
+/// Reads an optional TLS file. Its contents are empty if it is not configured.
+fn read_if_set(path: Option<&Path>) -> Result<Vec<u8>, TlsFileError> {
+    match path {
+        Some(path) => read(path),
+        None => Ok(Vec::new()),
+    }
 }
 
 /// Parses a PEM CA bundle into a root store. `path` is used only in errors.
@@ -291,64 +307,54 @@ pub fn verify_chain(
     verifier.verify_client_cert(leaf, intermediates, at).map(drop).map_err(ChainError::Certificate)
 }
 
-fn current(
+/// Parses and validates the contents of the files, and builds the rustls configurations.
+fn load(
     files: &TlsPaths,
     contents: Contents,
     client_auth: ClientAuth,
     protocols: &[&[u8]],
 ) -> Result<LoadedConfig, TlsFileError> {
-    let [certificate, key, roots, lists] = &contents;
-    let chain = certificates(&files.certificate, certificate)?;
+    let [certificate_pem, key_pem, ca_pem, crl_pem] = &contents;
+    let chain = certificates(&files.certificate, certificate_pem)?;
     let validity = Validity::of_chain(&chain).ok_or_else(|| {
         TlsFileError::of(&files.certificate, "cannot read the certificate's validity period")
     })?;
-    let key = private_key(&files.key, key)?;
-    let trusted = files.authority.as_ref().map(|path| certificates(path, roots)).transpose()?;
-    let authority_validity = expiry::of_authority(&chain, &trusted.unwrap_or_default());
-    let roots = files.authority.as_ref().map(|path| authority(path, roots)).transpose()?;
-    let builder = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| TlsFileError(error.to_string()))?;
-    let lists =
-        files.revoked.as_ref().map(|path| crl::lists(path, lists)).transpose()?.unwrap_or_default();
-    let list_validity = expiry::of_lists(&lists);
-    let verifier = verifier(files, roots.as_ref(), &lists, client_auth)?;
+    let key = private_key(&files.key, key_pem)?;
+
+    let (ca_certificates, roots) = match &files.authority {
+        Some(path) => (certificates(path, ca_pem)?, Some(authority(path, ca_pem)?)),
+        None => (Vec::new(), None),
+    };
+    let crls = match &files.revoked {
+        Some(path) => crl::lists(path, crl_pem)?,
+        None => Vec::new(),
+    };
+    let authority_validity = expiry::of_authority(&chain, &ca_certificates);
+    let list_validity = expiry::of_lists(&crls);
+
+    // Only the peer listener requires certificates, and only there is the issuer of the remote
+    // certificates the same as that of its own.
+    let verifier = verifier(files, roots.as_ref(), &crls, client_auth)?;
     if let Some(verifier) = &verifier
         && client_auth == ClientAuth::Required
     {
         check_crl_covers_issuer(files, verifier.as_ref(), &chain)?;
     }
-    let builder = match &verifier {
-        Some(verifier) => {
-            builder.with_client_cert_verifier(Arc::new(NameRecordingVerifier(Arc::clone(verifier))))
-        }
-        None => builder.with_no_client_auth(),
+
+    let certified_key =
+        CertifiedKey::from_der(chain.clone(), key, &provider()).map_err(|error| {
+            TlsFileError(format!(
+                "cannot use {} with its key: {error}",
+                files.certificate.display()
+            ))
+        })?;
+    let own_certificate = Arc::new(SingleCertAndKey::from(certified_key));
+    let server = server_config(verifier.clone(), Arc::clone(&own_certificate), protocols)?;
+    let client = match roots {
+        Some(roots) => Some(client_config(files, roots, crls, own_certificate, protocols)?),
+        None => None,
     };
-    let certified = CertifiedKey::from_der(chain.clone(), key, &provider()).map_err(|error| {
-        TlsFileError(format!("cannot use {} with its key: {error}", files.certificate.display()))
-    })?;
-    let own = Arc::new(SingleCertAndKey::from(certified));
-    let mut server = builder.with_cert_resolver(own.clone());
-    server.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
-    // Disable session resumption. A reconnecting client must present its certificate again, because
-    // it may have expired in the meantime.
-    server.send_tls13_tickets = 0;
-    let client = roots.map(|roots| {
-        let builder = ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|error| TlsFileError(error.to_string()))?;
-        let servers = WebPkiServerVerifier::builder_with_provider(roots, provider())
-            .with_crls(lists)
-            .only_check_end_entity_revocation()
-            .build()
-            .map_err(|error| crl_error(files, error))?;
-        let mut client = builder.with_webpki_verifier(servers).with_client_cert_resolver(own);
-        client.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
-        client.resumption = Resumption::disabled();
-        Ok(Arc::new(client))
-    });
-    let server = Arc::new(server);
-    let client = client.transpose()?;
+
     Ok(LoadedConfig {
         contents,
         server,
@@ -361,16 +367,64 @@ fn current(
     })
 }
 
+/// Builds the configuration for incoming connections.
+fn server_config(
+    verifier: Option<Arc<dyn ClientCertVerifier>>,
+    own_certificate: Arc<SingleCertAndKey>,
+    protocols: &[&[u8]],
+) -> Result<Arc<ServerConfig>, TlsFileError> {
+    let builder = ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|error| TlsFileError(error.to_string()))?;
+    let builder = match verifier {
+        Some(verifier) => {
+            builder.with_client_cert_verifier(Arc::new(NameRecordingVerifier(verifier)))
+        }
+        None => builder.with_no_client_auth(),
+    };
+
+    let mut config = builder.with_cert_resolver(own_certificate);
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+    // Disable session resumption. A reconnecting client must present its certificate again, because
+    // it may have expired in the meantime.
+    config.send_tls13_tickets = 0;
+    Ok(Arc::new(config))
+}
+
+/// Builds the configuration for outgoing connections, which present the listener's certificate.
+fn client_config(
+    files: &TlsPaths,
+    roots: Arc<RootCertStore>,
+    crls: Vec<CertificateRevocationListDer<'static>>,
+    own_certificate: Arc<SingleCertAndKey>,
+    protocols: &[&[u8]],
+) -> Result<Arc<ClientConfig>, TlsFileError> {
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|error| TlsFileError(error.to_string()))?;
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider())
+        .with_crls(crls)
+        .only_check_end_entity_revocation()
+        .build()
+        .map_err(|error| crl_error(files, error))?;
+
+    let mut config =
+        builder.with_webpki_verifier(verifier).with_client_cert_resolver(own_certificate);
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+    config.resumption = Resumption::disabled();
+    Ok(Arc::new(config))
+}
+
 /// Builds the verifier for client certificates. Returns `None` without a CA.
 fn verifier(
     files: &TlsPaths,
     roots: Option<&Arc<RootCertStore>>,
-    lists: &[CertificateRevocationListDer<'static>],
+    crls: &[CertificateRevocationListDer<'static>],
     client_auth: ClientAuth,
 ) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsFileError> {
     let Some(roots) = roots else { return Ok(None) };
     let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider())
-        .with_crls(lists.iter().cloned())
+        .with_crls(crls.iter().cloned())
         .only_check_end_entity_revocation();
     if client_auth == ClientAuth::Optional {
         builder = builder.allow_unauthenticated();
@@ -405,6 +459,7 @@ fn check_crl_covers_issuer(
             "the CRL is invalid, or was not issued by the CA that signed this node's \
                  certificate",
         )),
+        // Other errors, such as an expired certificate, say nothing about the CRLs.
         Err(_) | Ok(_) => Ok(()),
     }
 }

@@ -33,17 +33,32 @@ pub(crate) fn of_authority(
     chain: &[CertificateDer<'_>],
     trusted: &[CertificateDer<'_>],
 ) -> Option<Validity> {
-    let name = |of: &CertificateDer<'_>, at| Some(fields(of, VERSION)?.nth(at)?.1.to_vec());
-    let issuer = chain.last().and_then(|last| name(last, ISSUER));
-    let ranked =
-        trusted.iter().filter_map(|it| Some((name(it, SUBJECT) == issuer, Validity::of(it)?)));
-    let root = ranked.max_by_key(|(has_signed, it)| (*has_signed, it.to_s)).map(|(_, it)| it);
-    chain.iter().skip(1).filter_map(Validity::of).chain(root).min_by_key(|it| it.to_s)
+    let issuer = chain.last().and_then(|certificate| field(certificate, ISSUER));
+    let mut candidates = Vec::new();
+    for certificate in trusted {
+        if let Some(validity) = Validity::of(certificate) {
+            let is_issuer = field(certificate, SUBJECT) == issuer;
+            candidates.push((is_issuer, validity));
+        }
+    }
+    let root = candidates
+        .into_iter()
+        .max_by_key(|(is_issuer, validity)| (*is_issuer, validity.to_s))
+        .map(|(_, validity)| validity);
+
+    let intermediates = chain.iter().skip(1).filter_map(Validity::of);
+    intermediates.chain(root).min_by_key(|validity| validity.to_s)
+}
+
+/// Returns the DER content of the certificate's field at this position.
+fn field<'a>(certificate: &'a CertificateDer<'_>, position: usize) -> Option<&'a [u8]> {
+    let (_, content) = fields(certificate, VERSION)?.nth(position)?;
+    Some(content)
 }
 
 /// Returns the validity of the CRL whose next update is due first.
 pub(crate) fn of_lists(lists: &[CertificateRevocationListDer<'_>]) -> Option<Validity> {
-    lists.iter().filter_map(crl::current).min_by_key(|it| it.to_s)
+    lists.iter().filter_map(crl::current).min_by_key(|validity| validity.to_s)
 }
 
 type ClientCerts = BTreeMap<String, (Validity, Vec<CertificateDer<'static>>)>;
@@ -54,42 +69,47 @@ type ClientCerts = BTreeMap<String, (Validity, Vec<CertificateDer<'static>>)>;
 pub struct SeenClients(Mutex<ClientCerts>);
 
 impl SeenClients {
-    fn all(&self) -> MutexGuard<'_, ClientCerts> {
+    fn lock(&self) -> MutexGuard<'_, ClientCerts> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records the certificate chain of an accepted client.
     pub fn note(&self, chain: &[CertificateDer<'static>]) {
-        let Some((name, validity)) =
-            chain.first().and_then(client_in).zip(Validity::of_chain(chain))
-        else {
-            return;
-        };
-        let mut all = self.all();
-        if all.get(&name).is_some_and(|(known, _)| known.to_s >= validity.to_s) {
+        // A metric needs a client identity and an expiry.
+        let Some(name) = chain.first().and_then(client_in) else { return };
+        let Some(validity) = Validity::of_chain(chain) else { return };
+
+        let mut clients = self.lock();
+        if clients.get(&name).is_some_and(|(tracked, _)| tracked.to_s >= validity.to_s) {
             return;
         }
-        all.remove(&name);
+
+        // The earlier certificate is replaced even if the new one is too short-lived to track.
+        clients.remove(&name);
         if validity.to_s.saturating_sub(validity.from_s) >= LIFETIME_MIN_S {
-            all.insert(name, (validity, chain.to_vec()));
+            clients.insert(name, (validity, chain.to_vec()));
         }
-        if all.len() > CLIENTS_MAX {
-            let last = all.iter().max_by_key(|(_, (it, _))| it.to_s).map(|(name, _)| name.clone());
-            all.retain(|name, _| Some(name) != last.as_ref());
+
+        // The certificate that expires last needs a warning least.
+        if clients.len() > CLIENTS_MAX
+            && let Some((name, _)) = clients.iter().max_by_key(|(_, (validity, _))| validity.to_s)
+        {
+            let name = name.clone();
+            clients.remove(&name);
         }
     }
 
     /// Removes the clients whose chain matches the predicate.
     pub(crate) fn evict(&self, should_evict: impl Fn(&[CertificateDer<'_>]) -> bool) {
-        self.all().retain(|_, (_, chain)| !should_evict(chain));
+        self.lock().retain(|_, (_, chain)| !should_evict(chain));
     }
 
     /// Returns each client's name and the seconds until its certificate expires. An expired
     /// certificate is reported with a negative value for one day, and then evicted.
     pub fn left_s(&self, now_s: i64) -> Vec<(String, i64)> {
-        let mut all = self.all();
-        all.retain(|_, (validity, _)| validity.left_s(now_s) > -DAY_S);
-        all.iter().map(|(name, (validity, _))| (name.clone(), validity.left_s(now_s))).collect()
+        let mut clients = self.lock();
+        clients.retain(|_, (validity, _)| validity.left_s(now_s) > -DAY_S);
+        clients.iter().map(|(name, (validity, _))| (name.clone(), validity.left_s(now_s))).collect()
     }
 }
 
@@ -114,7 +134,8 @@ mod tests {
     #[test]
     fn ca_expiry_follows_issuer_when_newer_ca_is_also_trusted() {
         let trusted = [self_signed_cert("old", 10), self_signed_cert("new", 900)];
-        let days = |chain: &[_]| of_authority(chain, &trusted).map(|it| it.to_s / DAY_S);
+        let days =
+            |chain: &[_]| of_authority(chain, &trusted).map(|validity| validity.to_s / DAY_S);
         assert_eq!(days(&[self_signed_cert("old", 5)]), Some(10));
         assert_eq!(days(&[self_signed_cert("new", 5)]), Some(900));
         assert_eq!(days(&[self_signed_cert("public", 5)]), Some(900));
@@ -136,7 +157,7 @@ mod tests {
         (0..120).for_each(|n| seen.note(&[self_signed_cert(&format!("c{n}"), 200 - n)]));
         let left = seen.left_s(1);
         assert_eq!(
-            (left.len(), left.iter().map(|it| it.1).max()),
+            (left.len(), left.iter().map(|(_, left_s)| *left_s).max()),
             (CLIENTS_MAX, Some(180 * DAY_S))
         );
         seen.evict(|_| true);

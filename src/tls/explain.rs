@@ -84,11 +84,14 @@ fn explain_alert(alert: AlertDescription) -> String {
     .to_owned()
 }
 
-fn format_time(at: UnixTime) -> String {
-    let seconds = i64::try_from(at.as_secs()).ok();
-    let at = seconds.and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
-    at.map(|at| format!("{} {:02}:{:02} UTC", at.date(), at.hour(), at.minute()))
-        .unwrap_or_default()
+/// Formats a time such as `2026-12-29 08:05 UTC`. The result is empty if it is out of range.
+fn format_time(time: UnixTime) -> String {
+    if let Ok(seconds) = i64::try_from(time.as_secs())
+        && let Ok(utc) = OffsetDateTime::from_unix_timestamp(seconds)
+    {
+        return format!("{} {:02}:{:02} UTC", utc.date(), utc.hour(), utc.minute());
+    }
+    String::new()
 }
 
 #[cfg(test)]

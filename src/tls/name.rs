@@ -63,12 +63,13 @@ pub fn issuer_in(certificate: &CertificateDer<'_>) -> Option<String> {
 
 /// The DNS names and IP addresses in a certificate, in its order.
 pub fn hosts_in(certificate: &CertificateDer<'_>) -> Vec<String> {
-    let host = |(tag, content): (u8, &[u8])| match tag {
+    let names = elements(alternative_names(certificate).unwrap_or_default());
+    let hosts = names.filter_map(|(tag, content)| match tag {
         DNS_NAME => std::str::from_utf8(content).ok().map(str::to_owned),
         IP_ADDRESS => ip(content).map(|ip| ip.to_string()),
         _ => None,
-    };
-    elements(alternative_names(certificate).unwrap_or_default()).filter_map(host).collect()
+    });
+    hosts.collect()
 }
 
 fn ip(octets: &[u8]) -> Option<IpAddr> {
@@ -78,15 +79,19 @@ fn ip(octets: &[u8]) -> Option<IpAddr> {
 
 /// The DER content of the subject alternative name extension.
 fn alternative_names<'a>(certificate: &'a CertificateDer<'_>) -> Option<&'a [u8]> {
-    let (_, extensions) = fields(certificate, VERSION)?.find(|(tag, _)| *tag == EXTENSIONS)?;
-    let (_, extensions) = elements(extensions).next()?;
-    let mut parts = elements(extensions).find_map(|(_, extension)| {
+    let (_, tagged) = fields(certificate, VERSION)?.find(|(tag, _)| *tag == EXTENSIONS)?;
+    let (_, extensions) = elements(tagged).next()?;
+
+    // An extension consists of its OID, an optional `critical` flag, and its value.
+    for (_, extension) in elements(extensions) {
         let mut parts = elements(extension);
-        (parts.next()?.1 == SUBJECT_ALT_NAME).then_some(parts)
-    })?;
-    // Skip the optional `critical` flag that precedes the value.
-    let (_, names) = parts.find(|(tag, _)| *tag == OCTET_STRING)?;
-    elements(names).next().map(|(_, names)| names)
+        if parts.next().is_some_and(|(_, oid)| oid == SUBJECT_ALT_NAME) {
+            let (_, value) = parts.find(|(tag, _)| *tag == OCTET_STRING)?;
+            let (_, names) = elements(value).next()?;
+            return Some(names);
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -22,8 +22,8 @@ impl fmt::Display for TlsFileError {
 impl std::error::Error for TlsFileError {}
 
 impl TlsFileError {
-    pub(super) fn of(path: &Path, why: impl fmt::Display) -> Self {
-        Self(format!("{}: {why}", path.display()))
+    pub(super) fn of(path: &Path, reason: impl fmt::Display) -> Self {
+        Self(format!("{}: {reason}", path.display()))
     }
 }
 
@@ -43,12 +43,12 @@ pub(super) fn items<T: PemObject>(
     kind: &str,
     name: &str,
 ) -> Result<Vec<T>, TlsFileError> {
-    let all: Result<Vec<_>, _> = T::pem_slice_iter(&clean(path, text)?).collect();
-    match all {
-        Ok(all) if all.is_empty() => {
+    let parsed: Result<Vec<_>, _> = T::pem_slice_iter(&clean(path, text)?).collect();
+    match parsed {
+        Ok(items) if items.is_empty() => {
             Err(TlsFileError::of(path, format!("the file contains no {kind}")))
         }
-        Ok(all) => Ok(all),
+        Ok(items) => Ok(items),
         // Discard the parser's error. It may quote the file, which may also contain a private key.
         Err(_) => Err(TlsFileError::of(path, format!("the file contains a malformed {name}"))),
     }

@@ -31,8 +31,8 @@ tokio::task_local! {
 /// that was rejected.
 pub async fn with_rejected_name<T>(handshake: impl Future<Output = T>) -> (T, Option<String>) {
     let recording = async {
-        let done = handshake.await;
-        (done, REJECTED_NAME.with(RefCell::take))
+        let result = handshake.await;
+        (result, REJECTED_NAME.with(RefCell::take))
     };
     REJECTED_NAME.scope(RefCell::default(), recording).await
 }
@@ -91,26 +91,30 @@ pub struct RejectionLog(Mutex<BTreeMap<(String, String), LogState>>);
 
 /// The time of the last log line for one name and reason, and the number of rejections since.
 struct LogState {
-    at_s: i64,
+    logged_at_s: i64,
     suppressed: u64,
 }
 
 impl RejectionLog {
     /// Records a rejection. If it should be logged, returns the number of rejections that were
     /// suppressed since the previous line.
-    pub fn note(&self, name: &str, why: &str, now_s: i64) -> Option<u64> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (name.to_owned(), why.to_owned());
-        if all.len() >= ENTRIES_MAX && !all.contains_key(&key) {
-            all.clear();
+    pub fn note(&self, name: &str, reason: &str, now_s: i64) -> Option<u64> {
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = (name.to_owned(), reason.to_owned());
+        if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {
+            entries.clear();
         }
-        let last = all.entry(key).or_insert(LogState { at_s: i64::MIN, suppressed: 0 });
+        let state = entries.entry(key).or_insert(LogState { logged_at_s: i64::MIN, suppressed: 0 });
+
         // Check a range rather than a deadline, because the wall clock may be set back.
-        if (last.at_s..last.at_s.saturating_add(LOG_INTERVAL_S)).contains(&now_s) {
-            last.suppressed += 1;
+        let quiet_period = state.logged_at_s..state.logged_at_s.saturating_add(LOG_INTERVAL_S);
+        if quiet_period.contains(&now_s) {
+            state.suppressed += 1;
             return None;
         }
-        Some(std::mem::replace(last, LogState { at_s: now_s, suppressed: 0 }).suppressed)
+
+        state.logged_at_s = now_s;
+        Some(std::mem::take(&mut state.suppressed))
     }
 }
 

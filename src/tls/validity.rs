@@ -84,15 +84,19 @@ impl Validity {
 pub(super) fn elements(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || {
         let (tag, rest) = bytes.split_first()?;
-        let (first, rest) = rest.split_first()?;
-        let (length, rest) = match usize::from(*first) {
+
+        // A length below 128 is one byte. Otherwise that byte counts the length's bytes, which
+        // follow in big-endian order.
+        let (length_byte, rest) = rest.split_first()?;
+        let (length, rest) = match usize::from(*length_byte) {
             short @ 0..=0x7f => (short, rest),
             long @ 0x81..=0x84 => {
                 let (digits, rest) = rest.split_at_checked(long - 0x80)?;
-                (digits.iter().fold(0, |all, it| (all << 8) | usize::from(*it)), rest)
+                (digits.iter().fold(0, |length, digit| (length << 8) | usize::from(*digit)), rest)
             }
             _ => return None,
         };
+
         let (content, rest) = rest.split_at_checked(length)?;
         bytes = rest;
         Some((*tag, content))
@@ -102,29 +106,33 @@ pub(super) fn elements(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
 /// Iterates over the signed fields of a certificate or CRL, skipping the optional version field,
 /// whose tag is `version`.
 pub(super) fn fields(signed: &[u8], version: u8) -> Option<impl Iterator<Item = (u8, &[u8])>> {
-    let (_, whole) = elements(signed).next()?;
-    let (_, tbs) = elements(whole).next()?;
+    let (_, content) = elements(signed).next()?;
+    let (_, tbs) = elements(content).next()?;
     Some(elements(tbs).skip_while(move |(tag, _)| *tag == version))
 }
 
 /// Converts `YYMMDDHHMMSSZ` (years 1950 to 2049) or `YYYYMMDDHHMMSSZ` to Unix seconds.
 fn seconds(tag: u8, text: &[u8]) -> Option<i64> {
+    // With only ASCII digits, the string can be sliced at any offset.
     let digits = std::str::from_utf8(text.strip_suffix(b"Z")?).ok()?;
     if !digits.bytes().all(|digit| digit.is_ascii_digit()) {
         return None;
     }
+
     let (year, rest) = match (tag, digits.len()) {
         (UTC_TIME, 12) => {
             let year: i32 = digits[..2].parse().ok()?;
-            (year + if year < 50 { 2000 } else { 1900 }, &digits[2..])
+            let century = if year < 50 { 2000 } else { 1900 };
+            (century + year, &digits[2..])
         }
         (GENERALIZED_TIME, 14) => (digits[..4].parse().ok()?, &digits[4..]),
         _ => return None,
     };
-    let part = |at: usize| rest[at..at + 2].parse::<u8>().ok();
-    let month = Month::try_from(part(0)?).ok()?;
-    let date = Date::from_calendar_date(year, month, part(2)?).ok()?;
-    let time = Time::from_hms(part(4)?, part(6)?, part(8)?).ok()?;
+    let [month, day, hour, minute, second] =
+        [0, 2, 4, 6, 8].map(|offset| rest[offset..offset + 2].parse::<u8>().ok());
+
+    let date = Date::from_calendar_date(year, Month::try_from(month?).ok()?, day?).ok()?;
+    let time = Time::from_hms(hour?, minute?, second?).ok()?;
     Some(date.with_time(time).assume_utc().unix_timestamp())
 }
 
@@ -144,9 +152,9 @@ pub(crate) mod tests {
             (params.not_before, params.not_after) = (at(from), at(to));
             let signed = params.self_signed(&key).expect("signed");
             let der: &CertificateDer<'_> = signed.der();
-            let read = Validity::of(der).expect("it is one");
-            let expected = |it: CertificateParams| {
-                (it.not_before.unix_timestamp(), it.not_after.unix_timestamp())
+            let read = Validity::of(der).expect("the certificate has a validity period");
+            let expected = |params: CertificateParams| {
+                (params.not_before.unix_timestamp(), params.not_after.unix_timestamp())
             };
             assert_eq!((read.from_s, read.to_s), expected(params), "{from} to {to}");
             for end in 0..der.len().min(200) {
