@@ -27,10 +27,13 @@ pub fn span(duration: Duration) -> String {
     if (1..990).contains(&ms) {
         return format!("{ms} ms");
     }
+
+    // Below 3 s, tenths of a second are shown unless they are zero.
     let tenths = div_round(ms, 100);
     if tenths < 30 && !tenths.is_multiple_of(10) {
         return format!("{}.{} s", tenths / 10, tenths % 10);
     }
+
     // Choose the format after rounding, so that 59.7 s becomes `1 min` rather than `60 s`.
     let is_below = |count: u128, unit: Unit| div_round(ms, unit.ms) < count;
     if is_below(60, SECOND) {
@@ -64,13 +67,19 @@ pub fn compact(ms: u64) -> String {
     const UNITS: [(u64, &str); 5] =
         [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")];
     let ms = if ms < 2_000 { ms } else { ms.saturating_add(500) / 1_000 * 1_000 };
-    // `24h` reads better than `1d`.
-    let skipped = usize::from(ms < 2 * 86_400_000);
-    let mut units = UNITS.iter().skip(skipped).skip_while(|(size, _)| *size > ms);
-    let Some((size, unit)) = units.next() else { return "0s".to_owned() };
-    match units.next().filter(|(small, _)| ms % size >= *small) {
-        Some((small, next)) => format!("{}{unit} {}{next}", ms / size, ms % size / small),
-        None => format!("{}{unit}", ms / size),
+
+    // Use the largest unit that fits. Days start at two, because `24h` reads better than `1d`.
+    let allowed_units = if ms < 2 * 86_400_000 { &UNITS[1..] } else { &UNITS[..] };
+    let mut units = allowed_units.iter().skip_while(|(unit_ms, _)| *unit_ms > ms);
+    let Some((large_ms, large_name)) = units.next() else { return "0s".to_owned() };
+
+    let count = ms / large_ms;
+    let remainder_ms = ms % large_ms;
+    match units.next() {
+        Some((small_ms, small_name)) if remainder_ms >= *small_ms => {
+            format!("{count}{large_name} {}{small_name}", remainder_ms / small_ms)
+        }
+        Some(_) | None => format!("{count}{large_name}"),
     }
 }
 
@@ -83,12 +92,13 @@ fn in_one_unit(ms: u128, unit: Unit) -> String {
 }
 
 fn in_two_units(ms: u128, large: Unit, small: Unit) -> String {
-    let nearest = div_round(ms, large.ms) * large.ms;
-    let near = div_round(ms, small.ms) * small.ms;
-    if near == nearest || ms.abs_diff(nearest) * 100 <= nearest {
+    let coarse_ms = div_round(ms, large.ms) * large.ms;
+    let fine_ms = div_round(ms, small.ms) * small.ms;
+    let is_within_one_percent = ms.abs_diff(coarse_ms) * 100 <= coarse_ms;
+    if fine_ms == coarse_ms || is_within_one_percent {
         return in_one_unit(ms, large);
     }
-    format!("{} {} {}", near / large.ms, large.name, in_one_unit(near % large.ms, small))
+    format!("{} {} {}", fine_ms / large.ms, large.name, in_one_unit(fine_ms % large.ms, small))
 }
 
 #[cfg(test)]

@@ -66,20 +66,20 @@ fn is_unprintable_in_layout(character: char) -> bool {
 }
 
 fn escape_characters(text: &str, is_escaped: fn(char) -> bool) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
         if is_escaped(character) {
-            shown.extend(character.escape_default());
+            escaped.extend(character.escape_default());
         } else {
-            shown.push(character);
+            escaped.push(character);
         }
     }
-    shown
+    escaped
 }
 
 /// Applies `escape` to one character of each logging command, and wherever `is_escaped` is true.
 fn replace(text: &str, is_escaped: fn(char) -> bool, escape: fn(char) -> String) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for line in text.split_inclusive('\n') {
         let command_at = line_command(line);
         for (at, character) in line.char_indices() {
@@ -90,13 +90,13 @@ fn replace(text: &str, is_escaped: fn(char) -> bool, escape: fn(char) -> String)
                 _ => false,
             };
             if is_command || is_escaped(character) {
-                shown += &escape(character);
+                escaped += &escape(character);
             } else {
-                shown.push(character);
+                escaped.push(character);
             }
         }
     }
-    shown
+    escaped
 }
 
 /// Whether a character occupies a column. Runners that compare strings by the rules of a locale
@@ -115,16 +115,20 @@ fn is_bracket_command(before: &str, after: &str) -> bool {
 /// Returns the offset of the command with which a line starts. Runners ignore indentation and
 /// colour codes before it.
 fn line_command(line: &str) -> Option<usize> {
+    // An escape sequence, such as a colour code, extends from ESC to the next letter.
     let mut is_in_sequence = false;
-    let shown = line.char_indices().filter(|(_, character)| {
+    let visible = line.char_indices().filter(|(_, character)| {
         let is_hidden = is_in_sequence || *character == '\x1b';
         is_in_sequence = is_hidden && !character.is_ascii_alphabetic();
         !is_hidden && has_width(*character)
     });
-    let mut start = shown.skip_while(|(_, character)| character.is_whitespace()).take(4).peekable();
-    let (at, _) = *start.peek()?;
-    let start: String = start.map(|(_, c)| if c == '\t' { ' ' } else { c }).collect();
-    LINE_COMMANDS.iter().any(|command| start.starts_with(command)).then_some(at)
+
+    // The longest prefix in `LINE_COMMANDS` has four characters.
+    let mut start =
+        visible.skip_while(|(_, character)| character.is_whitespace()).take(4).peekable();
+    let (offset, _) = *start.peek()?;
+    let prefix: String = start.map(|(_, c)| if c == '\t' { ' ' } else { c }).collect();
+    LINE_COMMANDS.iter().any(|command| prefix.starts_with(command)).then_some(offset)
 }
 
 #[cfg(test)]

@@ -7,22 +7,29 @@ const LINES_MAX: usize = 5;
 /// Returns a warning for each line with an invisible character. In comments, only control
 /// characters are reported.
 pub fn warnings(text: &str) -> impl Iterator<Item = String> {
-    let of_line = |(number, line): (usize, &str)| {
-        let comment = line.find('#').unwrap_or(line.len());
-        let harmful =
-            line.char_indices().zip(1..).filter(|((at, c), _)| *at < comment || c.is_control());
-        let mut named =
-            harmful.filter_map(|((_, c), column): (_, usize)| Some((c, column, name(c)?)));
-        let (c, column, name) = named.next()?;
-        let code = u32::from(c);
-        Some(format!(
-            "line {number} has an invisible character in column {column}, {name} (U+{code:04X}); \
-             retype the line."
-        ))
-    };
-    (1..).zip(text.lines()).filter_map(of_line).take(LINES_MAX)
+    (1..).zip(text.lines()).filter_map(|(number, line)| line_warning(number, line)).take(LINES_MAX)
 }
 
+/// Returns a warning about the first invisible character of a line.
+fn line_warning(line_number: usize, line: &str) -> Option<String> {
+    let comment_offset = line.find('#').unwrap_or(line.len());
+    for (column, (offset, character)) in (1_usize..).zip(line.char_indices()) {
+        // TOML allows all characters in a comment, except for control characters.
+        if offset >= comment_offset && !character.is_control() {
+            continue;
+        }
+        if let Some(name) = name(character) {
+            let code = u32::from(character);
+            return Some(format!(
+                "line {line_number} has an invisible character in column {column}, {name} \
+                 (U+{code:04X}); retype the line."
+            ));
+        }
+    }
+    None
+}
+
+/// Describes an invisible character. Returns `None` for a visible one, a space or a tab.
 fn name(c: char) -> Option<&'static str> {
     Some(match c {
         ' ' | '\t' => return None,

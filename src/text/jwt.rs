@@ -21,39 +21,61 @@ pub fn find_all(text: &str) -> impl Iterator<Item = &str> {
 /// Replaces each JWT in the text with `[JWT]`.
 pub fn mask(text: &str) -> Cow<'_, str> {
     let mut masked = String::new();
-    let mut copied = 0;
+    let mut copied_upto = 0;
     for range in ranges(text) {
-        masked.extend([text.get(copied..range.start).unwrap_or_default(), MASK]);
-        copied = range.end;
+        masked.push_str(text.get(copied_upto..range.start).unwrap_or_default());
+        masked.push_str(MASK);
+        copied_upto = range.end;
     }
-    if copied == 0 {
+
+    // Text without a JWT is not copied.
+    if masked.is_empty() {
         return Cow::Borrowed(text);
     }
-    Cow::Owned(masked + text.get(copied..).unwrap_or_default())
+    Cow::Owned(masked + text.get(copied_upto..).unwrap_or_default())
 }
 
+/// Returns the byte range of each JWT in the text.
 fn ranges(text: &str) -> impl Iterator<Item = Range<usize>> {
     let bytes = text.as_bytes();
-    let segment_end = move |start: usize| {
-        let is_part = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-        start + bytes[start..].iter().take_while(is_part).count()
-    };
-    let next_segment_end = move |end| (bytes.get(end) == Some(&b'.')).then(|| segment_end(end + 1));
-    let is_start = |window: &[u8]| HEADER_STARTS.iter().any(|start| start.as_bytes() == window);
-    let mut from = 0;
+    let mut search_from = 0;
     std::iter::from_fn(move || {
-        while let Some(offset) = bytes[from..].windows(3).position(is_start) {
-            let start = from + offset;
-            from = segment_end(start);
-            if from - start >= HEADER_CHARS_MIN
-                && let Some(end) = next_segment_end(from).and_then(next_segment_end)
+        while let Some(offset) = bytes[search_from..].windows(3).position(is_header_start) {
+            let start = search_from + offset;
+            let header_end = segment_end(bytes, start);
+            if header_end - start >= HEADER_CHARS_MIN
+                && let Some(payload_end) = next_segment_end(bytes, header_end)
+                && let Some(signature_end) = next_segment_end(bytes, payload_end)
             {
-                from = end;
-                return Some(start..end);
+                search_from = signature_end;
+                return Some(start..signature_end);
             }
+
+            // A later start in this segment would fail for the same reason.
+            search_from = header_end;
         }
         None
     })
+}
+
+fn is_header_start(window: &[u8]) -> bool {
+    HEADER_STARTS.iter().any(|start| start.as_bytes() == window)
+}
+
+/// Returns the end of the run of base64url characters that begins at `start`.
+fn segment_end(bytes: &[u8], start: usize) -> usize {
+    let segment = bytes[start..]
+        .iter()
+        .take_while(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
+    start + segment.count()
+}
+
+/// Returns the end of the following segment, or `None` if no dot follows the previous one.
+fn next_segment_end(bytes: &[u8], previous_end: usize) -> Option<usize> {
+    if bytes.get(previous_end) != Some(&b'.') {
+        return None;
+    }
+    Some(segment_end(bytes, previous_end + 1))
 }
 
 #[cfg(test)]

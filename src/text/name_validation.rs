@@ -69,41 +69,52 @@ pub fn check(name: &str) -> Result<(), String> {
     if name.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(());
     }
+
     let characters: Vec<char> = name.chars().collect();
     for (at, &character) in characters.iter().enumerate() {
         if character.is_ascii_graphic() {
             continue;
         }
-        let position =
-            || format!("character {} of the lock name is U+{:04X}", at + 1, character as u32);
         if character == ' ' && is_at_segment_edge(&characters, at) {
-            return Err(format!(
-                "{} SPACE at the start or end of a segment; remove it",
-                position()
-            ));
+            let position = describe_character(at, character);
+            return Err(format!("{position} SPACE at the start or end of a segment; remove it"));
         }
-        let contains_character =
-            |(first, last, _): &&(char, char, &str)| (*first..=*last).contains(&character);
-        if let Some((_, _, unicode_name)) = INVISIBLE.iter().find(contains_character)
+        if let Some(unicode_name) = invisible_name(character)
             && !affects_rendering(&characters, at)
         {
+            let position = describe_character(at, character);
             let advice = if character.is_whitespace() {
                 "replace it with an ordinary space, or remove it"
             } else {
                 "it is invisible, so remove it"
             };
-            return Err(format!("{} {unicode_name}; {advice}", position()));
+            return Err(format!("{position} {unicode_name}; {advice}"));
         }
     }
+
     check_nfc(&characters)
+}
+
+fn describe_character(at: usize, character: char) -> String {
+    format!("character {} of the lock name is U+{:04X}", at + 1, character as u32)
+}
+
+/// Returns the name of a character in [`INVISIBLE`], or `None` for any other character.
+fn invisible_name(character: char) -> Option<&'static str> {
+    let range = INVISIBLE.iter().find(|(first, last, _)| (*first..=*last).contains(&character));
+    range.map(|(_, _, name)| *name)
+}
+
+/// Returns the character at a distance from index `at`. Beyond the ends of the name it returns a
+/// slash, because those are segment boundaries too.
+fn neighbor(characters: &[char], at: usize, distance: isize) -> char {
+    let character = at.checked_add_signed(distance).and_then(|index| characters.get(index));
+    character.copied().unwrap_or('/')
 }
 
 /// Returns true if the character at index `at` is the first or last of its segment.
 fn is_at_segment_edge(characters: &[char], at: usize) -> bool {
-    let is_slash = |at: Option<usize>| {
-        at.and_then(|at| characters.get(at)).is_none_or(|character| *character == '/')
-    };
-    is_slash(at.checked_sub(1)) || is_slash(at.checked_add(1))
+    neighbor(characters, at, -1) == '/' || neighbor(characters, at, 1) == '/'
 }
 
 /// Rejects a name that is not in NFC, the form that keyboards and most systems produce. A common
@@ -111,16 +122,16 @@ fn is_at_segment_edge(characters: &[char], at: usize) -> bool {
 fn check_nfc(characters: &[char]) -> Result<(), String> {
     let mut composed = characters.iter().copied().nfc();
     for (at, character) in characters.iter().enumerate() {
-        let expected = composed.next();
-        if expected != Some(*character) {
-            let expected = expected.map(|it| format!(" as U+{:04X} {it}", it as u32));
-            return Err(format!(
-                "the lock name is not in Unicode normalization form NFC, which encodes character \
-                 {}{}; normalize the name to NFC",
-                at + 1,
-                expected.unwrap_or_default(),
-            ));
-        }
+        let encoding = match composed.next() {
+            Some(expected) if expected == *character => continue,
+            Some(expected) => format!(" as U+{:04X} {expected}", expected as u32),
+            None => String::new(),
+        };
+        return Err(format!(
+            "the lock name is not in Unicode normalization form NFC, which encodes character \
+             {}{encoding}; normalize the name to NFC",
+            at + 1,
+        ));
     }
     Ok(())
 }
@@ -129,28 +140,35 @@ fn check_nfc(characters: &[char]) -> Result<(), String> {
 /// the case for joiners in some scripts and in emoji sequences, and for the selector that turns a
 /// symbol into an emoji.
 fn affects_rendering(characters: &[char], at: usize) -> bool {
-    let near = |at: Option<usize>| at.and_then(|at| characters.get(at)).copied().unwrap_or('/');
-    let before = near(at.checked_sub(1));
-    let after = near(at.checked_add(1));
-    match near(Some(at)) {
+    let before = neighbor(characters, at, -1);
+    let after = neighbor(characters, at, 1);
+    match characters[at] {
         NON_JOINER => {
-            let is_mark = |character: &&char| canonical_combining_class(**character) != 0;
-            let letter = characters.iter().take(at).rev().find(|character| !is_mark(character));
-            let joins = letter.is_some_and(|letter| joins_next(*letter)) && joins_previous(after);
-            joins || (is_virama(before) && after.is_alphabetic())
+            // Combining marks between two Arabic letters do not keep them from joining.
+            let previous_letter = characters[..at]
+                .iter()
+                .rfind(|character| canonical_combining_class(**character) == 0);
+            let separates_arabic_letters =
+                previous_letter.is_some_and(|letter| joins_next(*letter)) && joins_previous(after);
+            separates_arabic_letters || (is_virama(before) && after.is_alphabetic())
         }
         JOINER => {
-            let is_styled = |at| matches!(near(at), EMOJI_STYLE | '\u{1f3fb}'..='\u{1f3ff}');
-            let is_whole = |it, next| is_emoji(it) && (!SYMBOLS.contains(it) || is_styled(next));
-            let ends_emoji = is_styled(at.checked_sub(1)) || is_whole(before, None);
-            is_virama(before)
-                || is_virama(after)
-                || (ends_emoji && is_whole(after, at.checked_add(2)))
+            // A symbol is an emoji only if a modifier follows it.
+            let follows_emoji =
+                is_emoji_modifier(before) || (is_emoji(before) && !SYMBOLS.contains(before));
+            let precedes_emoji = is_emoji(after)
+                && (!SYMBOLS.contains(after) || is_emoji_modifier(neighbor(characters, at, 2)));
+            is_virama(before) || is_virama(after) || (follows_emoji && precedes_emoji)
         }
         EMOJI_STYLE if matches!(before, '0'..='9' | '#' | '*') => after == KEYCAP,
         EMOJI_STYLE => SYMBOLS.contains(before),
         _ => false,
     }
+}
+
+/// Returns true for the emoji style selector and for the skin tones.
+fn is_emoji_modifier(character: char) -> bool {
+    matches!(character, EMOJI_STYLE | '\u{1f3fb}'..='\u{1f3ff}')
 }
 
 /// Returns true for a virama, the sign that joins two consonants in South Asian scripts.

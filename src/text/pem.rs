@@ -14,18 +14,18 @@ const DASHES: &[u8] = b"-----";
 /// sections is dropped, as are whitespace and byte order marks within the content.
 pub fn clean(bytes: &[u8]) -> Result<Vec<u8>, DecodeError> {
     // Dropping zero bytes converts UTF-16 to ASCII, which is all that PEM needs.
-    let narrow: Vec<u8> = bytes.iter().copied().filter(|byte| *byte != 0).collect();
-    let text = unescape_newlines(&narrow);
+    let ascii: Vec<u8> = bytes.iter().copied().filter(|byte| *byte != 0).collect();
+    let text = unescape_newlines(&ascii);
     let mut clean = Vec::with_capacity(text.len());
     let mut rest = text.as_slice();
     while let Some((_, after)) = split(rest, BEGIN) {
         let (label, after) = split(after, DASHES).ok_or(DecodeError::TruncatedPem)?;
-        let end = [END, label, DASHES].concat();
-        let (content, after) = split(after, &end).ok_or(DecodeError::TruncatedPem)?;
+        let end_marker = [END, label, DASHES].concat();
+        let (content, after) = split(after, &end_marker).ok_or(DecodeError::TruncatedPem)?;
         clean.extend([BEGIN, label, DASHES, b"\n"].concat());
         push_visible(&mut clean, content);
         clean.push(b'\n');
-        clean.extend(end);
+        clean.extend(end_marker);
         clean.push(b'\n');
         rest = after;
     }
@@ -54,10 +54,11 @@ fn unescape_newlines(bytes: &[u8]) -> Vec<u8> {
     let mut rest = bytes;
     while !rest.is_empty() {
         let backslashes = rest.iter().take_while(|byte| **byte == b'\\').count();
-        let next = rest.get(backslashes);
-        let is_end = backslashes > 0 && matches!(next, Some(b'n' | b'r'));
-        let (read, after) = rest.split_at(rest.len().min(backslashes.saturating_add(1)));
-        text.extend_from_slice(if is_end { b"\n" } else { read });
+        let is_newline = backslashes > 0 && matches!(rest.get(backslashes), Some(b'n' | b'r'));
+
+        // Each step consumes the backslashes, if any, and the byte after them.
+        let (consumed, after) = rest.split_at(rest.len().min(backslashes.saturating_add(1)));
+        text.extend_from_slice(if is_newline { b"\n" } else { consumed });
         rest = after;
     }
     text

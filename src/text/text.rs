@@ -55,11 +55,19 @@ pub fn decode(bytes: &[u8]) -> Result<&str, DecodeError> {
 /// Strips byte order marks, whitespace and one pair of quotes around a value. Quotes are common
 /// because `docker --env-file` does not remove them.
 pub fn value(text: &str) -> &str {
-    let trim = |text| str::trim_matches(text, |c: char| c == BOM || c.is_whitespace());
     let text = trim(text);
-    let in_quotes =
-        |quote| text.strip_prefix(quote).and_then(|text| str::strip_suffix(text, quote));
-    in_quotes('"').or_else(|| in_quotes('\'')).map_or(text, trim)
+    for quote in ['"', '\''] {
+        if let Some(rest) = text.strip_prefix(quote)
+            && let Some(unquoted) = rest.strip_suffix(quote)
+        {
+            return trim(unquoted);
+        }
+    }
+    text
+}
+
+fn trim(text: &str) -> &str {
+    text.trim_matches(|c: char| c == BOM || c.is_whitespace())
 }
 
 /// The prefix of every access token.
@@ -74,17 +82,20 @@ pub const PEM_MARKER: &str = "-----BEGIN ";
 /// Input with neither is returned if it is a single ASCII word or empty. Returns `None` for any
 /// other input, and if there are multiple different tokens.
 pub fn access_token(text: &str) -> Option<&str> {
-    let is_part = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    let access_tokens = text.match_indices(ACCESS_TOKEN).map(|(at, _)| {
-        let rest = text.get(at..).unwrap_or_default();
-        rest.split(|c| !is_part(c)).next().unwrap_or_default()
+    // An access token extends from its prefix to the first character that it cannot contain.
+    let access_tokens = text.match_indices(ACCESS_TOKEN).map(|(offset, _)| {
+        let rest = text.get(offset..).unwrap_or_default();
+        rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '-').next().unwrap_or_default()
     });
     let mut tokens = access_tokens.chain(jwt::find_all(text));
+
     let Some(token) = tokens.next() else {
         // Leave it to the server to reject a word that is not a valid token.
-        return Some(value(text)).filter(|word| word.chars().all(|c| c.is_ascii_graphic()));
+        let word = value(text);
+        return word.chars().all(|c| c.is_ascii_graphic()).then_some(word);
     };
-    tokens.all(|other| other == token).then_some(token)
+    let is_unambiguous = tokens.all(|other| other == token);
+    is_unambiguous.then_some(token)
 }
 
 /// Decodes a token file. It may be UTF-16, as written by older PowerShell versions, which is
