@@ -44,10 +44,12 @@ impl Platform for Linux {
     fn precise_timer(&self) -> io::Result<Timer> {
         let mut timer =
             File::from(timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?);
-        Ok(Box::new(move |time| {
-            let after = Timespec::try_from(time).map_err(io::Error::other)?;
-            let once = Itimerspec { it_interval: Timespec::default(), it_value: after };
-            timerfd_settime(&timer, TimerfdTimerFlags::empty(), &once)?;
+        Ok(Box::new(move |duration| {
+            let delay = Timespec::try_from(duration).map_err(io::Error::other)?;
+            let one_shot = Itimerspec { it_interval: Timespec::default(), it_value: delay };
+            timerfd_settime(&timer, TimerfdTimerFlags::empty(), &one_shot)?;
+
+            // The read blocks until the timer expires.
             let mut expirations = [0; 8];
             timer.read_exact(&mut expirations)
         }))
@@ -154,11 +156,16 @@ fn read_clock(clock: ClockId) -> Duration {
 /// Looks up a user name in the contents of `/etc/passwd`.
 fn find_user(uid: u32, passwd: &str) -> Option<String> {
     let uid = uid.to_string();
-    passwd.lines().find_map(|line| {
-        let mut fields = line.split(':');
-        let name = fields.next().filter(|name| !name.is_empty())?;
-        (fields.nth(1) == Some(uid.as_str())).then(|| name.to_owned())
-    })
+    for line in passwd.lines() {
+        let fields: Vec<&str> = line.split(':').collect();
+        if let [name, _password, line_uid, ..] = fields[..]
+            && !name.is_empty()
+            && line_uid == uid
+        {
+            return Some(name.to_owned());
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -57,12 +57,16 @@ fn parse_process(stat: &str) -> Option<Process> {
     let (head, rest) = stat.rsplit_once(')')?;
     let (pid, name) = head.split_once(" (")?;
     let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
+
+    // A process whose main thread has exited shows as a zombie while its other threads still run.
+    let state = *fields.first()?;
+    let thread_count = *fields.get(17)?;
+    let is_dead = matches!(state, "Z" | "X") && matches!(thread_count, "0" | "1");
+
     Some(Process {
         pid: Pid::from_raw(pid.parse().ok()?)?,
         name: name.to_owned(),
-        // A process whose main thread has exited shows as a zombie while its other threads still
-        // run.
-        is_dead: ["Z", "X"].contains(fields.first()?) && ["0", "1"].contains(fields.get(17)?),
+        is_dead,
         parent: fields.get(1)?.parse().ok()?,
         group: fields.get(2)?.parse().ok()?,
         start: (*fields.get(19)?).to_owned(),

@@ -19,14 +19,18 @@ const LISTEN: &str = "0A";
 const ESTABLISHED: &str = "01";
 
 pub(super) fn owner(from: SocketAddr, to: SocketAddr) -> Option<u32> {
-    let search = |path| find_owner(&fs::read_to_string(path).ok()?, from, to);
-    [IPV4_TABLE, IPV6_TABLE].into_iter().find_map(search)
+    // An IPv6 socket can have an IPv4 connection, so both tables are searched.
+    [IPV4_TABLE, IPV6_TABLE]
+        .into_iter()
+        .find_map(|path| find_owner(&fs::read_to_string(path).ok()?, from, to))
 }
 
 pub(super) fn listening_process(address: SocketAddr, program: &str) -> Option<u32> {
     let table = fs::read_to_string(if address.is_ipv4() { IPV4_TABLE } else { IPV6_TABLE }).ok()?;
-    let link = |inode| PathBuf::from(format!("socket:[{inode}]"));
-    let sockets: Vec<PathBuf> = listening_on(&table, address.port()).map(link).collect();
+    // The file descriptor of a socket is a symbolic link with this target.
+    let sockets: Vec<PathBuf> = listening_on(&table, address.port())
+        .map(|inode| PathBuf::from(format!("socket:[{inode}]")))
+        .collect();
 
     let mut candidates = processes::list().into_iter().filter(|process| process.name == program);
     let listener = candidates.find(|process| has_open(process.pid, &sockets))?;
@@ -41,11 +45,13 @@ fn has_open(pid: Pid, targets: &[PathBuf]) -> bool {
 
 /// Returns the inodes of the sockets that listen on a port, at any address.
 fn listening_on(table: &str, port: u16) -> impl Iterator<Item = &str> {
-    let ending = format!(":{port:04X}");
+    let port_suffix = format!(":{port:04X}");
     table.lines().skip(1).filter_map(move |line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let listens = fields.get(1)?.ends_with(&ending) && *fields.get(3)? == LISTEN;
-        listens.then_some(*fields.get(9)?)
+        let local_address = *fields.get(1)?;
+        let state = *fields.get(3)?;
+        let inode = *fields.get(9)?;
+        (local_address.ends_with(&port_suffix) && state == LISTEN).then_some(inode)
     })
 }
 
@@ -54,9 +60,10 @@ fn listening_on(table: &str, port: u16) -> impl Iterator<Item = &str> {
 fn find_owner(table: &str, from: SocketAddr, to: SocketAddr) -> Option<u32> {
     table.lines().skip(1).find_map(|line| {
         let mut columns = line.split_ascii_whitespace().skip(1);
-        let own = parse_address(columns.next()?)?;
-        let other = parse_address(columns.next()?)?;
-        if (own, other) != (from, to) || columns.next()? != ESTABLISHED {
+        let local_address = parse_address(columns.next()?)?;
+        let remote_address = parse_address(columns.next()?)?;
+        let state = columns.next()?;
+        if local_address != from || remote_address != to || state != ESTABLISHED {
             return None;
         }
         columns.nth(3)?.parse().ok()
@@ -66,20 +73,24 @@ fn find_owner(table: &str, from: SocketAddr, to: SocketAddr) -> Option<u32> {
 /// Parses `ADDRESS:PORT` in hex. The address consists of 32-bit words in host byte order.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
-    let word = |at: usize| {
-        let digits = address.get(8 * at..8 * (at + 1))?;
-        u32::from_str_radix(digits, 16).ok().map(u32::to_ne_bytes)
-    };
     let ip = match address.len() {
-        8 => IpAddr::V4(Ipv4Addr::from(word(0)?)),
+        8 => IpAddr::V4(Ipv4Addr::from(parse_word(address, 0)?)),
         32 => {
-            let words = [word(0)?, word(1)?, word(2)?, word(3)?];
-            let octets = <[u8; 16]>::try_from(words.as_flattened()).ok()?;
+            let mut octets = [0; 16];
+            for (index, word) in octets.chunks_exact_mut(4).enumerate() {
+                word.copy_from_slice(&parse_word(address, index)?);
+            }
             IpAddr::V6(Ipv6Addr::from(octets)).to_canonical()
         }
         _ => return None,
     };
     Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
+}
+
+/// Returns the bytes of the 32-bit word with this index in a hexadecimal address.
+fn parse_word(address: &str, index: usize) -> Option<[u8; 4]> {
+    let digits = address.get(8 * index..8 * (index + 1))?;
+    u32::from_str_radix(digits, 16).ok().map(u32::to_ne_bytes)
 }
 
 #[cfg(test)]

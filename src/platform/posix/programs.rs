@@ -93,12 +93,12 @@ pub(super) fn socket_owner(from: SocketAddr, to: SocketAddr) -> Option<u32> {
 /// Parses the field output of `lsof`. Each process has a line `uUID`, which is followed by a line
 /// `nLOCAL->REMOTE` for each of its sockets.
 fn parse_socket_owner(sockets: &str, from: SocketAddr, to: SocketAddr) -> Option<u32> {
-    let wanted = format!("n{from}->{to}");
+    let socket_line = format!("n{from}->{to}");
     let mut user = None;
     for line in sockets.lines() {
         if let Some(uid) = line.strip_prefix('u') {
             user = uid.parse().ok();
-        } else if line == wanted {
+        } else if line == socket_line {
             return user;
         }
     }
@@ -117,10 +117,13 @@ fn output_of(command_line: &[&str]) -> Option<String> {
     let mut child = command.spawn().ok()?;
 
     let mut output = Vec::new();
-    let read = child.stdout.take()?.read_to_end(&mut output);
+    let read_result = child.stdout.take()?.read_to_end(&mut output);
     // There is no status to wait for if this process has inherited SIGCHLD as ignored.
     let has_failed = child.wait().is_ok_and(|status| !status.success());
-    (read.is_ok() && !has_failed).then(|| String::from_utf8_lossy(&output).into_owned())
+    if read_result.is_err() || has_failed {
+        return None;
+    }
+    Some(String::from_utf8_lossy(&output).into_owned())
 }
 
 #[cfg(test)]
