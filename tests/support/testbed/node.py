@@ -66,6 +66,8 @@ class Node:
         self.log = self.data_dir.with_suffix(".log")
         #: A change takes effect at the next start.
         self.settings = dict(cluster.settings)
+        #: The binary. A change takes effect at the next start.
+        self.program = cluster.program
         self.is_paused = False
         #: `None` before the first start, and after `stop` or `kill`.
         self.process: subprocess.Popen[bytes] | None = None
@@ -105,7 +107,7 @@ class Node:
 
     def start(self, *flags: str, variables: Mapping[str, str] | None = None) -> None:
         """Starts the process with additional flags and environment variables. Does not wait for it."""
-        command = [self._cluster.program, "serve", "--exit-with-stdin", "--config", str(self.write_config()), *flags]
+        command = [self.program, "serve", "--exit-with-stdin", "--config", str(self.write_config()), *flags]
         # A binary that was built with fault injection refuses to start without OARLOCK_PROOF.
         self.spawn(command, {**ENVIRONMENT, "OARLOCK_PROOF": "1", **(variables or {})})
 
