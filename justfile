@@ -48,10 +48,8 @@ jepsen command *arguments:
 
 # Do a rolling upgrade from an earlier release under load, including the rollback of one node.
 upgrade from="90e2901" clients="32":
-    test -d target/released/{{from}} || git worktree add --detach target/released/{{from}} {{from}}
-    cd target/released/{{from}} && CARGO_TARGET_DIR=target cargo build --release --locked --bin oarlock
     cargo build --release --locked --bin oarlock --bin oarlock-jepsen
-    target/release/oarlock-jepsen rolling --restarts 3 --clients {{clients}} --lenient --from target/released/{{from}}/target/release/oarlock
+    released=$(tests/released/build {{from}}) && target/release/oarlock-jepsen rolling --restarts 3 --clients {{clients}} --lenient --from "$released"
 
 # Check that the tests catch the injected bugs: all of them, the first N, or the named ones.
 bugs *arguments:
