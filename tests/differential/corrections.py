@@ -1,0 +1,33 @@
+"""The intended changes of behaviour since the release. Every other difference fails the test.
+
+Add an entry only together with a line in CHANGELOG.md, and keep it as narrow as possible. An added
+field or a new wording needs no entry.
+
+The changelog has more corrections, which the workload does not reach. It uses no JWTs, no control
+characters that a Terraform lock info would escape, no `OARLOCK.TOKEN key value`, and no Redis command
+or script near a limit. `side.py` does not depend on whether a rejection closes the connection.
+"""
+
+from collections.abc import Callable
+
+from comparison import MISSING, Difference
+
+
+def over_quota_names_right_resource(difference: Difference) -> bool:
+    """The release guessed the resource from the limit, and said "locks" if two quotas were equal."""
+    is_resource = difference.path[-1] == "exceeded_quota"
+    return is_resource and difference.expected == "locks" and difference.actual in ("sessions", "values")
+
+
+def problem_has_feature_level(difference: Difference) -> bool:
+    """Problem responses state the feature level, so that a client can recognize an older cluster.
+
+    The release uses the name `level` in another response, so it would not count as an added field.
+    """
+    return difference.path[-2:] == ("problem", "level") and difference.expected == MISSING
+
+
+CORRECTIONS: list[Callable[[Difference], bool]] = [
+    over_quota_names_right_resource,
+    problem_has_feature_level,
+]
