@@ -46,7 +46,7 @@ fn check_term(lease: &Lease, held: &GrantState) -> Result<(), String> {
     )?;
     ensure(attached.version > 0, "payload has version 0")?;
     let is_plain = lease.mode == Mode::Exclusive
-        && lease.term == LeaseLifetime::Forever
+        && lease.lifetime == LeaseLifetime::Forever
         && lease.request_id.is_none()
         && held.claim_until.is_none();
     ensure(is_plain, "has a payload but is not a plain exclusive lease")
@@ -120,7 +120,7 @@ impl Machine {
             let due = DeadlineKind::Tick(name.clone());
             ensure(self.deadlines.contains(run.kept_until, due), "tick is not indexed")?;
             let is_running = lock.holders.get(run.token).is_some();
-            ensure(is_running == run.how.is_none(), "tick does not record how its run ended")?;
+            ensure(is_running == run.end_reason.is_none(), "tick does not record how its run ended")?;
         }
         if let Some(newest) = lock.newest_build() {
             let due = DeadlineKind::Build(name.clone());
@@ -281,7 +281,7 @@ impl Machine {
         let is_within = builds <= self.limits.builds_max || self.level < LEVEL_OF_BUILD_EVICTION;
         ensure(is_within, "too many stored build numbers")?;
         let waits_with_build = |lease: &&LeaseEntry| {
-            lease.token().is_none() && lease.terms().is_some_and(|terms| terms.build.is_some())
+            lease.token().is_none() && lease.options().is_some_and(|options| options.build.is_some())
         };
         let waiting_builds: usize =
             locks().filter_map(|lock| Some(lock.extras().builds.as_ref()?.waiting.len())).sum();
@@ -306,7 +306,7 @@ impl Machine {
         let payload_bytes: usize = payloads.map(|it| it.payload.as_bytes().len()).sum();
         ensure(self.table.payload_bytes == payload_bytes, "payload byte count is wrong")?;
         ensure(
-            payload_bytes <= self.limits.payloads_bytes_max,
+            payload_bytes <= self.limits.total_payload_bytes_max,
             "payloads exceed their size limit",
         )?;
         let waiting = leases.clone().filter(|lease| lease.token().is_none()).count();
@@ -332,7 +332,7 @@ impl Machine {
         let most = self.sessions.open.values().map(|opened| opened.leases.len()).max();
         let limit = self.limits.leases_per_session_max;
         ensure(most.unwrap_or(0) <= limit, "too many leases in a session")?;
-        let recent_max = self.limits.recent_ends_max.max(1);
+        let recent_max = self.limits.tombstones_without_request_id_max.max(1);
         ensure(self.dedup.recent.len <= recent_max, "too many recent tombstones")?;
         ensure(self.token_last.0 <= self.limits.token_max, "a fencing token exceeds the maximum")
     }
@@ -390,7 +390,7 @@ impl Machine {
     }
 
     fn check_log(&self, kind: LogKind, log: &TombstoneLog) -> Result<(), String> {
-        let full = self.limits.answers_per_chunk.max(1);
+        let full = self.limits.tombstones_per_chunk.max(1);
         let sizes = || log.kept.iter().map(Chunk::len);
         let last = sizes().next_back().unwrap_or(full);
         let filled = sizes().rev().skip(1).all(|size| size == full) && (1..=full).contains(&last);

@@ -35,7 +35,7 @@ use crate::types::feature_level::{
     LEVEL, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_MORE_REQUEST_IDS, LEVEL_OF_SKIPPED_WAITERS,
 };
 use crate::types::ids::{AccountId, LockName, RequestId, Revision, Subject, Token};
-use crate::types::limits::{CHUNKS_FORGOTTEN_MAX_AT_LEVEL_5, Limits};
+use crate::types::limits::{CHUNKS_EVICTED_MAX_AT_LEVEL_5, Limits};
 use crate::types::outcome::{EndReason, Outcome};
 use crate::types::time::LeaseTime;
 
@@ -88,9 +88,9 @@ pub struct ApplyResult {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnknownLevelError {
     /// The level of the entry.
-    pub found: u16,
+    pub entry_level: u16,
     /// The highest level that this binary supports.
-    pub known: u16,
+    pub supported_level: u16,
 }
 
 impl fmt::Display for UnknownLevelError {
@@ -99,7 +99,7 @@ impl fmt::Display for UnknownLevelError {
             f,
             "a log entry has feature level {}, but this binary supports levels 1 to {}; upgrade \
              this node",
-            self.found, self.known
+            self.entry_level, self.supported_level
         )
     }
 }
@@ -193,7 +193,7 @@ impl Machine {
     /// level, in which case the state is unchanged.
     pub fn apply(&mut self, entry: &Entry) -> Result<ApplyResult, UnknownLevelError> {
         if !(1..=LEVEL).contains(&entry.level) {
-            return Err(UnknownLevelError { found: entry.level, known: LEVEL });
+            return Err(UnknownLevelError { entry_level: entry.level, supported_level: LEVEL });
         }
         if entry.level > self.level {
             self.raise_level(entry.level);
@@ -294,9 +294,9 @@ impl Machine {
             }
             Command::DeleteValue { name } => self.delete_value(name, ctx),
             Command::HandOver(hand_over) => self.hand_over(hand_over, None, ctx),
-            Command::PutRecord { key, value, expected } => {
+            Command::PutRecord { key, value, precondition } => {
                 let limit = self.limits.records_max;
-                self.records.put(key, value.as_ref(), *expected, limit, &mut self.dirty)
+                self.records.put(key, value.as_ref(), *precondition, limit, &mut self.dirty)
             }
             Command::Transact(transact) => self.transact(transact, None, ctx),
             Command::AcquireExtended(with) => self.acquire_with(with, ctx),
@@ -348,9 +348,9 @@ impl Machine {
                     self.end_session(session_id, EndReason::SessionExpired, ctx);
                 }
                 DeadlineKind::Lease(lease_id) => {
-                    let how = self.table.leases.get(&lease_id).map(|lease| due_reason(lease));
-                    if let Some(how) = how {
-                        self.end_and_grant_waiters(lease_id, how, ctx);
+                    let end_reason = self.table.leases.get(&lease_id).map(|lease| due_reason(lease));
+                    if let Some(end_reason) = end_reason {
+                        self.end_and_grant_waiters(lease_id, end_reason, ctx);
                     }
                 }
                 DeadlineKind::Lock(name) => self.reopen(&name, ctx),
@@ -366,11 +366,11 @@ impl Machine {
             self.continue_thaws(ctx);
             self.reconcile_holders(ctx);
         }
-        let chunks = self.limits.chunks_forgotten_per_advance_max;
+        let chunks = self.limits.chunks_evicted_per_advance_max;
         let has_time = advances && spent <= budget;
         let chunks = match (ctx.level >= LEVEL_OF_BOUNDED_STEPS, has_time) {
             (false, _) => chunks,
-            (true, true) => chunks.min(CHUNKS_FORGOTTEN_MAX_AT_LEVEL_5),
+            (true, true) => chunks.min(CHUNKS_EVICTED_MAX_AT_LEVEL_5),
             // A full table would reject new request ids, so evict one chunk right away.
             (true, false) => usize::from(self.is_dedup_full()),
         };
@@ -393,9 +393,9 @@ impl Machine {
     /// Returns the capacity of the deduplication table at the current feature level.
     pub(crate) fn request_ids_max(&self) -> usize {
         if self.level >= LEVEL_OF_MORE_REQUEST_IDS {
-            return self.limits.answers_max;
+            return self.limits.request_ids_max;
         }
-        self.limits.answers_max.min(self.limits.answers_max_below_level_7)
+        self.limits.request_ids_max.min(self.limits.request_ids_max_below_level_7)
     }
 
     /// Whether the deduplication table has no capacity for another request id.

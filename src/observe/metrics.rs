@@ -86,7 +86,7 @@ const GAUGES: [GaugeSpec; 20] = [
     ("leases_waiting", "Leases that wait in a queue", |node| node.totals.leases_waiting),
     ("calls_waiting", "Client requests that are waiting on this node", |node| node.calls_waiting),
     ("sessions", "Open sessions", |node| node.totals.sessions),
-    ("answers_remembered", "Finished requests retained for the deduplication of retries", |node| node.totals.answers),
+    ("answers_remembered", "Finished requests retained for the deduplication of retries", |node| node.totals.request_ids),
     ("term", "Current Raft term of this node", |node| node.leadership.term),
     ("is_leader", "1 if this node is the leader and has a quorum", |node| (node.leadership.serving_here && node.ready).into()),
     ("has_leader", "1 if this node has a leader", |node| node.leadership.leader_id.is_some().into()),
@@ -270,7 +270,7 @@ impl Observer for Metrics {
                 self.wait_seconds.observe(seconds(grant.waited_ms));
             }
             EventKind::Ended { ended, held_ms, .. } => {
-                let label = [("how", labels::lease_end(ended.how))];
+                let label = [("how", labels::lease_end(ended.end_reason))];
                 // Only a lease that was granted has a fencing token.
                 if ended.token.is_some() {
                     self.leases_ended.get_or_create(&label).inc();

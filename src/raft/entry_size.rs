@@ -93,17 +93,17 @@ mod tests {
         let payload = |bytes| Payload::new(&vec![7; bytes]).expect("a payload");
         let step = TxnOp {
             name: name.clone(),
-            expect: Precondition::Is(payload(bytes)),
-            change: Mutation::Put(Put {
+            precondition: Precondition::Is(payload(bytes)),
+            mutation: Mutation::Put(Put {
                 lease_id: LeaseId(u128::MAX),
                 owner: owner.clone(),
                 payload: payload(bytes),
                 ttl: NewTtl::Ms(PayloadTtl::new(PAYLOAD_TTL_MS_MAX).expect("a ttl")),
             }),
         };
-        let message = Message { channel: payload(0), text: payload(0) };
+        let message = Message { channel: payload(0), body: payload(0) };
         Txn {
-            steps: vec![step; STEPS_PER_TRANSACT_MAX_AT_LEVEL_5],
+            ops: vec![step; STEPS_PER_TRANSACT_MAX_AT_LEVEL_5],
             messages: vec![message; MESSAGES_PER_TRANSACT_MAX],
         }
     }
@@ -129,7 +129,7 @@ mod tests {
                 name: name.clone(),
                 owner: owner.clone(),
                 mode,
-                term: term(),
+                lifetime: term(),
                 wait,
                 grace,
                 request_id,
@@ -139,7 +139,7 @@ mod tests {
             Command::AcquireMany(AcquireMany {
                 claims: vec![claim; LOCKS_PER_ACQUIRE_MAX],
                 owner: owner.clone(),
-                term: term(),
+                lifetime: term(),
                 wait,
                 grace,
                 request_id,
@@ -156,7 +156,7 @@ mod tests {
                 lease_id,
                 new_lease_id: lease_id,
                 owner,
-                term: term(),
+                lifetime: term(),
                 request_id,
                 metadata,
             }),
@@ -171,7 +171,7 @@ mod tests {
             Command::PutRecord {
                 key: RecordKey::new(&"k".repeat(RECORD_KEY_BYTES_MAX)).expect("a key"),
                 value: RecordValue::new(&[7; RECORD_BYTES_MAX]).ok(),
-                expected: RecordPrecondition::At(Revision(u64::MAX)),
+                precondition: RecordPrecondition::At(Revision(u64::MAX)),
             },
             Command::Renew { lease_id },
             Command::CloseSession { session_id: SessionId(u128::MAX) },

@@ -106,7 +106,7 @@ mod tests {
             let value = RecordValue::new(kept.encode().as_bytes()).ok();
             (
                 LeaseTime(100_000_000),
-                Command::PutRecord { key, value, expected: RecordPrecondition::Absent },
+                Command::PutRecord { key, value, precondition: RecordPrecondition::Absent },
             )
         };
         let commands =

@@ -234,7 +234,7 @@ fn acquire_for(ttl_ms: u64, id: u128, wait_ms: u64, request: Option<u128>) -> Rp
         name: name(),
         owner: Owner::new("me").expect("an owner"),
         mode: Mode::Exclusive,
-        term: LeaseLifetime::Ttl(Ttl::new(ttl_ms).expect("a TTL")),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(ttl_ms).expect("a TTL")),
         wait: Wait::new(wait_ms).expect("a wait"),
         grace: Grace::new(2_000).expect("a grace"),
         request_id: request.map(RequestId),
@@ -331,7 +331,7 @@ async fn wait_timeout_is_reported_after_waiter_is_dequeued() {
     granted(&service, acquire(101, 0, None)).await;
     match submit(&service, acquire(102, 1_000, None)).await {
         Ok(Outcome::Rejected(Rejection::LeaseGone(ended))) => {
-            assert_eq!(ended.how, EndReason::WaitTimeout);
+            assert_eq!(ended.end_reason, EndReason::WaitTimeout);
         }
         other => panic!("{other:?}"),
     }

@@ -198,7 +198,7 @@ mod tests {
             name: LockName::new("a/b").expect("a name"),
             owner: Owner::new("me").expect("an owner"),
             mode: Mode::Shared,
-            term: LeaseLifetime::Ttl(Ttl::new(1000).expect("a TTL")),
+            lifetime: LeaseLifetime::Ttl(Ttl::new(1000).expect("a TTL")),
             wait: Wait::new(0).expect("a wait"),
             grace: Grace::new(5000).expect("a grace"),
             request_id: Some(RequestId(7)),

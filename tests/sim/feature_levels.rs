@@ -71,7 +71,7 @@ fn acquire(lease_id: u128) -> Command {
         name: lock_name(),
         owner: Owner::new(&owner).expect("an owner"),
         mode: Mode::Exclusive,
-        term: LeaseLifetime::Ttl(Ttl::new(86_400_000).expect("a TTL")),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(86_400_000).expect("a TTL")),
         wait: Wait::NONE,
         grace: Grace::new(500).expect("a grace"),
         request_id: None,

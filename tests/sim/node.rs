@@ -240,7 +240,7 @@ impl RunningNode {
     pub(crate) fn propose_large(&self) {
         let key = RecordKey::new("large").expect("a key");
         let value = Some(RecordValue::new(&[b'x'; 2_000]).expect("a value"));
-        let command = Command::PutRecord { key, value, expected: RecordPrecondition::Anything };
+        let command = Command::PutRecord { key, value, precondition: RecordPrecondition::Anything };
         let replicator = Arc::clone(&self.replicator);
         self.handle.spawn(async move { replicator.propose(command).await.is_ok() });
     }

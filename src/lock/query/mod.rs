@@ -88,7 +88,7 @@ pub struct WaiterView {
     /// The time since it joined the queue, in lease time.
     pub waiting_ms: u64,
     /// Whether it is presumed connected, or waits in the background and needs no connection.
-    pub attached: bool,
+    pub is_attached: bool,
     /// The metadata of the acquire.
     pub metadata: Metadata,
 }
@@ -178,7 +178,7 @@ pub struct Totals {
     /// Open sessions and named holders.
     pub sessions: u64,
     /// Tombstones of leases and sessions that had a request id.
-    pub answers: u64,
+    pub request_ids: u64,
 }
 
 /// The state of a session, for a client that has its id.
@@ -189,7 +189,7 @@ pub enum SessionView {
     /// The session has ended.
     Ended {
         /// `SessionClosed` or `SessionExpired`.
-        how: EndReason,
+        end_reason: EndReason,
     },
     /// Neither the session nor its tombstone exists.
     Unknown,
@@ -248,9 +248,9 @@ impl Machine {
         };
         let lease = self.visible_lease(lease);
         let LeaseState::Held(held) = &lease.state else { return false };
-        lease.term == LeaseLifetime::Forever
+        lease.lifetime == LeaseLifetime::Forever
             && self.kept_until(lease).is_none()
-            && lease.deadline() == lease.terms().and_then(|it| it.latest_end(held.granted_at))
+            && lease.deadline() == lease.options().and_then(|it| it.latest_end(held.granted_at))
     }
 
     /// The value that a lock carries.
@@ -273,7 +273,7 @@ impl Machine {
     /// Returns the key views that a transaction would see.
     pub fn keys_of(&self, transact: &Txn, now: LeaseTime) -> Vec<KeyView> {
         let bypassed = self.bypassed_by(transact, self.level);
-        let names = transact.steps.iter().map(|step| &step.name);
+        let names = transact.ops.iter().map(|step| &step.name);
         names.map(|name| self.key_view(name, &self.key_at(name, &bypassed), now)).collect()
     }
 
@@ -403,7 +403,7 @@ impl Machine {
         match self.session_info(session_id) {
             Some(info) => SessionView::Open(info),
             None => match self.dedup.session_end(session_id) {
-                Some(how) => SessionView::Ended { how },
+                Some(end_reason) => SessionView::Ended { end_reason },
                 None => SessionView::Unknown,
             },
         }
@@ -429,7 +429,7 @@ impl Machine {
             leases_held: count(self.table.leases.len().saturating_sub(waiting)),
             leases_waiting: count(waiting),
             sessions: count(self.session_count()),
-            answers: count(self.dedup.answers.len),
+            request_ids: count(self.dedup.answers.len),
         }
     }
 
@@ -499,7 +499,7 @@ impl Machine {
             mode: lease.mode,
             position,
             waiting_ms: self.clock.ms_since(lease.acquired_at),
-            attached: lease.is_background()
+            is_attached: lease.is_background()
                 || self.table.attached.contains(&self.representative(lease_id)),
             metadata: lease.metadata.clone(),
         })
@@ -520,7 +520,7 @@ impl Machine {
     pub(crate) fn grant_of_lease(&self, lease_id: LeaseId, lease: &Lease) -> Option<Box<Grant>> {
         let LeaseState::Held(held) = &lease.state else { return None };
         // A lease without its own TTL may expire with its session or named holder.
-        let (ttl_ms, lives_until) = match lease.term {
+        let (ttl_ms, lives_until) = match lease.lifetime {
             LeaseLifetime::Ttl(ttl) => (Some(ttl.ms()), None),
             LeaseLifetime::Forever => {
                 let ttl_ms = match lease.attached() {

@@ -32,15 +32,15 @@ const COST_PER_TEXT: usize = 8;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Overview {
     /// Locks that are held.
-    pub held: u64,
+    pub held_count: u64,
     /// Locks with a queue.
-    pub queues: u64,
+    pub queue_count: u64,
     /// Waiters in all queues.
-    pub waiting: u64,
+    pub waiter_count: u64,
     /// The longest-waiting request: its start time, its lock and its details.
-    pub longest: Option<(LeaseTime, LockName, WaiterView)>,
+    pub longest_waiter: Option<(LeaseTime, LockName, WaiterView)>,
     /// Locks that match the search words and the state filter. The counts above are not filtered.
-    pub found: u64,
+    pub match_count: u64,
     /// One page of the found locks: those with a queue, the longest wait first, then closed, held
     /// and free ones by name.
     pub locks: Vec<LockView>,
@@ -108,7 +108,7 @@ impl OverviewSearch {
     }
 
     fn offer(&mut self, urgency: Urgency, name: &LockName) {
-        self.overview.found = self.overview.found.saturating_add(1);
+        self.overview.match_count = self.overview.match_count.saturating_add(1);
         if self.urgent.len() >= self.skip.saturating_add(self.limit) {
             if self.urgent.peek().is_none_or(|(least, last)| (least, last) < (&urgency, name)) {
                 return;
@@ -153,17 +153,17 @@ impl Machine {
     fn survey(&self, search: &mut OverviewSearch, name: &LockName, lock: &Lock) -> usize {
         let is_held = !lock.holders.is_empty();
         let counted = &mut search.overview;
-        counted.held = counted.held.saturating_add(u64::from(is_held));
-        counted.queues = counted.queues.saturating_add(u64::from(!lock.queue.is_empty()));
-        counted.waiting = counted.waiting.saturating_add(count(lock.queue.len()));
+        counted.held_count = counted.held_count.saturating_add(u64::from(is_held));
+        counted.queue_count = counted.queue_count.saturating_add(u64::from(!lock.queue.is_empty()));
+        counted.waiter_count = counted.waiter_count.saturating_add(count(lock.queue.len()));
         // Priorities order a queue, so its first waiter need not be its oldest.
         let oldest = lock.queue.iter().filter_map(|(_, it)| self.since(it)).min();
         if let Some((since, lease_id)) = oldest
-            && counted.longest.as_ref().is_none_or(|(longest, ..)| since < *longest)
+            && counted.longest_waiter.as_ref().is_none_or(|(longest, ..)| since < *longest)
         {
             let lease = self.table.leases.get(&lease_id);
             let waiter = lease.and_then(|lease| self.waiter(lease_id, self.position_of(lease)));
-            counted.longest = waiter.map(|waiter| (since, name.clone(), waiter));
+            counted.longest_waiter = waiter.map(|waiter| (since, name.clone(), waiter));
         }
         let urgency = match oldest {
             Some((since, _)) => Urgency::WaitedForSince(since),

@@ -66,7 +66,7 @@ pub struct RecentGrants {
     /// of the oldest scanned grant in the ring. `None` if no grant was scanned.
     pub complete_from_wall_ms: Option<u64>,
     /// Whether older grants were omitted because of the size limits.
-    pub more: bool,
+    pub has_more: bool,
     /// The cursor for the next search; see [`RecentSearch::new`].
     pub next: u64,
 }
@@ -75,7 +75,7 @@ pub struct RecentGrants {
 /// [`HistoryScope`].
 #[derive(Debug)]
 pub struct RecentSearch {
-    asked: HistoryScope,
+    scope: HistoryScope,
     after: u64,
     grants_left: usize,
     bytes_left: usize,
@@ -91,9 +91,9 @@ impl RecentSearch {
     /// Starts a search. `after` is the `next` of an earlier result, or 0 for the whole retained
     /// history; a few grants may be returned again. The result has at most `grants_max` grants and
     /// about `bytes_max` bytes of strings.
-    pub fn new(asked: HistoryScope, after: u64, grants_max: usize, bytes_max: usize) -> Self {
+    pub fn new(scope: HistoryScope, after: u64, grants_max: usize, bytes_max: usize) -> Self {
         Self {
-            asked,
+            scope,
             after,
             grants_left: grants_max,
             bytes_left: bytes_max,
@@ -110,7 +110,7 @@ impl RecentSearch {
         let bytes = texts.saturating_add(grant.name.as_str().len());
         let left = (self.grants_left.checked_sub(1), self.bytes_left.checked_sub(bytes));
         let (Some(grants_left), Some(bytes_left)) = left else {
-            self.found.more = true;
+            self.found.has_more = true;
             return;
         };
         self.grants_left = grants_left;
@@ -146,14 +146,14 @@ impl Machine {
             }
             search.end = Some(number);
             // If the chunk has nothing in scope, only its oldest end time is needed.
-            let looked_at = if search.asked.may_be_in(digest) { chunk.len() } else { 1 };
+            let looked_at = if search.scope.may_be_in(digest) { chunk.len() } else { 1 };
             for grant in chunk.iter().take(looked_at).rev() {
                 effort = effort.saturating_add(1);
-                if search.asked.concerns(&grant.name) {
+                if search.scope.concerns(&grant.name) {
                     search.add(grant);
                     effort = effort.saturating_add(COST_PER_COPY);
                 }
-                if search.found.more {
+                if search.found.has_more {
                     return ControlFlow::Break(core::mem::take(&mut search.found));
                 }
                 let ended = grant.end.as_ref().map(|end| end.wall_ms);
@@ -169,19 +169,19 @@ impl Machine {
     /// Adds the latest archived grants that fit. They are older than the ring, and the history of
     /// their period is incomplete.
     fn search_archive(&self, search: &mut RecentSearch) {
-        let locks = self.history.archive.all().filter(|(name, _)| search.asked.concerns(name));
+        let locks = self.history.archive.all().filter(|(name, _)| search.scope.concerns(name));
         let mut grants: Vec<&PastGrant> = locks.flat_map(|(_, grants)| grants).collect();
         grants.sort_by_cached_key(|it| Reverse((it.end.as_ref().map(|end| end.wall_ms), it.token)));
         for grant in grants {
             search.add(grant);
-            if search.found.more {
+            if search.found.has_more {
                 break;
             }
         }
     }
 
     fn search_held(&self, search: &mut RecentSearch, at_most: usize) {
-        let asked = search.asked.clone();
+        let asked = search.scope.clone();
         let first = match &asked {
             HistoryScope::Lock(name) => name.as_str(),
             // Freezes sort before all locks.

@@ -35,7 +35,7 @@ pub struct Utilization {
     /// Sessions and named holders.
     pub sessions: LimitUsage,
     /// Request ids in the deduplication table.
-    pub answers: LimitUsage,
+    pub request_ids: LimitUsage,
     /// Bytes of payloads. Full if the largest payload does not fit.
     pub payload_bytes: LimitUsage,
     /// Locks with a value.
@@ -63,14 +63,14 @@ impl Machine {
                 is_full: self.check_session_capacity().is_err(),
                 ..LimitUsage::of(self.session_count(), limits.sessions_max)
             },
-            answers: LimitUsage {
+            request_ids: LimitUsage {
                 is_full: self.check_dedup_capacity(Some(RequestId(0))).is_err(),
                 ..LimitUsage::of(self.request_count(), self.request_ids_max())
             },
             payload_bytes: LimitUsage {
                 is_full: payload_bytes.saturating_add(PAYLOAD_BYTES_MAX)
-                    > limits.payloads_bytes_max,
-                ..LimitUsage::of(payload_bytes, limits.payloads_bytes_max)
+                    > limits.total_payload_bytes_max,
+                ..LimitUsage::of(payload_bytes, limits.total_payload_bytes_max)
             },
             values: LimitUsage::of(self.value_count, limits.values_max),
             builds: LimitUsage::of(self.build_count, limits.builds_max),

@@ -20,7 +20,7 @@ use crate::types::acquire_options::{AcquireOptions, FreezeBypass, Priority};
 use crate::types::command::{Claim, LeaseLifetime};
 use crate::types::event::EventKind;
 use crate::types::feature_level::{
-    LEVEL_OF_BUILD_ORDER, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_SKIPPED_WAITERS, LEVEL_OF_TERMS,
+    LEVEL_OF_BUILD_ORDER, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_SKIPPED_WAITERS, LEVEL_OF_OPTIONS,
 };
 use crate::types::ids::{LeaseId, LockName, RequestId, Revision, Subject, Token};
 use crate::types::limits::count;
@@ -108,15 +108,15 @@ impl Machine {
             if self.joined_by(request, claim).is_some() {
                 return self.join_immediately(request, claim, &lookup, ctx);
             }
-            self.replace_builds(&claim.name, request.terms, ctx);
+            self.replace_builds(&claim.name, request.options, ctx);
             self.set_limit(lookup.lock, claim);
             let token = self.next_token()?;
-            let held = self.new_grant_state(token, request.term, request.terms, ctx);
+            let held = self.new_grant_state(token, request.lifetime, request.options, ctx);
             let more = LeaseExtras::of(request, claim);
             self.insert_claim(request, claim, &lookup, more, LeaseState::Held(held));
             let grant = self.emit_immediate_grant(claim.lease_id, request.single().is_none(), ctx);
             // The superseded builds may have been blocking other waiters.
-            if request.terms.is_some_and(|terms| terms.build.is_some()) {
+            if request.options.is_some_and(|options| options.build.is_some()) {
                 self.grant_waiters_at(lookup.lock, &claim.name, ctx);
             }
             grant
@@ -132,7 +132,7 @@ impl Machine {
         mut known: Option<LockLookup>,
         ctx: &mut ApplyContext,
     ) -> Outcome {
-        let rank = (ctx.level >= LEVEL_OF_TERMS).then(|| self.rank(request));
+        let rank = (ctx.level >= LEVEL_OF_OPTIONS).then(|| self.rank(request));
         let mut has_new_limit = false;
         let mut join = |claim: &Claim| {
             let lookup =
@@ -147,7 +147,7 @@ impl Machine {
         };
         // A higher priority or an override can put the request at the front, and a raised permit
         // limit adds capacity. Either can make a waiter grantable.
-        if request.terms.is_some() || has_new_limit {
+        if request.options.is_some() || has_new_limit {
             for claim in request.claims() {
                 self.grant_waiters(&claim.name, ctx);
             }
@@ -165,7 +165,7 @@ impl Machine {
         rank: Option<Rank>,
         ctx: &mut ApplyContext,
     ) -> QueuePosition {
-        let replaced = self.replace_builds(&claim.name, request.terms, ctx);
+        let replaced = self.replace_builds(&claim.name, request.options, ctx);
         let queue = &self.lock_of(claim, Some(lookup.lock)).queue;
         let front = request.take_over.and_then(|_| queue.front_ticket());
         let first = if ctx.level >= LEVEL_OF_NAMED_HOLDERS { TICKET_OF_OVERRIDES } else { 0 };
@@ -178,7 +178,7 @@ impl Machine {
         let lock = self.lock_of(claim, Some(lookup.lock));
         let queue_length = count(lock.queue.len());
         let position =
-            if request.terms.is_some() { self.position(lock, ticket) } else { queue_length };
+            if request.options.is_some() { self.position(lock, ticket) } else { queue_length };
         let name = claim.name.clone();
         let metadata = request.metadata.clone();
         let kind = EventKind::Queued { name, owner: request.owner.clone(), metadata, queue_length };
@@ -193,9 +193,9 @@ impl Machine {
         if request.take_over.is_some() {
             return Rank::Overrides;
         }
-        let Some(terms) = request.terms else { return Rank::Of(Priority::default()) };
+        let Some(options) = request.options else { return Rank::Of(Priority::default()) };
         let is_covered = |claim: &Claim, by: LeaseId| self.table.is_covered_by(by, &claim.name);
-        match terms.passes.as_deref() {
+        match options.bypass.as_deref() {
             Some(FreezeBypass::All(_)) => Rank::Overrides,
             // From level 6 on, such a request skips the blocked waiters instead, and has no
             // advantage after the freeze ends.
@@ -205,7 +205,7 @@ impl Machine {
             {
                 Rank::UnderFreeze
             }
-            Some(FreezeBypass::Under(_)) | None => Rank::Of(terms.priority),
+            Some(FreezeBypass::Under(_)) | None => Rank::Of(options.priority),
         }
     }
 
@@ -285,10 +285,10 @@ impl Machine {
         &mut self,
         request: &LockRequest<'_>,
         first: &Claim,
-        how: EndReason,
+        end_reason: EndReason,
     ) {
         let Claim { lease_id, name, .. } = first.clone();
-        let ended = LeaseEnd { lease_id, name, token: None, how, ended_at: self.clock };
+        let ended = LeaseEnd { lease_id, name, token: None, end_reason, ended_at: self.clock };
         let LockRequest { request_id, fingerprint, .. } = *request;
         let tombstone = Tombstone { request_id, fingerprint, end: TombstoneKind::Lease(ended) };
         self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
@@ -317,8 +317,8 @@ impl Machine {
         ctx: &mut ApplyContext,
     ) -> Option<Box<Grant>> {
         let grant = self.grant(lease_id)?;
-        let how = GrantFlags { attached: true, queued: false, in_group };
-        self.emit_grant(grant.clone(), how, ctx);
+        let flags = GrantFlags { attached: true, queued: false, in_group };
+        self.emit_grant(grant.clone(), flags, ctx);
         Some(grant)
     }
 
@@ -326,17 +326,17 @@ impl Machine {
     pub(crate) fn new_grant_state(
         &self,
         token: Token,
-        term: LeaseLifetime,
-        terms: Option<&AcquireOptions>,
+        lifetime: LeaseLifetime,
+        options: Option<&AcquireOptions>,
         ctx: &ApplyContext,
     ) -> GrantState {
-        let latest_end = terms.and_then(|terms| terms.latest_end(self.clock));
+        let latest_end = options.and_then(|options| options.latest_end(self.clock));
         GrantState {
             token,
             granted_at: self.clock,
             since_wall_ms: ctx.wall_ms,
             renewed_at: self.clock,
-            expires_at: earlier(own_deadline(term, self.clock), latest_end),
+            expires_at: earlier(own_deadline(lifetime, self.clock), latest_end),
             claim_until: None,
         }
     }
@@ -379,7 +379,7 @@ impl Machine {
             owner: request.owner.clone(),
             metadata: request.metadata.clone(),
             mode: claim.mode,
-            term: request.term,
+            lifetime: request.lifetime,
             grace: request.grace,
             request_id: request_id.map(Box::new),
             fingerprint: request.fingerprint,
@@ -416,17 +416,17 @@ impl Machine {
     pub(crate) fn emit_grant(
         &mut self,
         grant: Box<Grant>,
-        how: GrantFlags,
+        flags: GrantFlags,
         ctx: &mut ApplyContext,
     ) {
         let lease_id = grant.lease_id;
         let name = grant.name.clone();
         let lease = self.table.leases.get(&lease_id);
         let has_build =
-            lease.and_then(|lease| lease.terms()).is_some_and(|terms| terms.build.is_some());
+            lease.and_then(|lease| lease.options()).is_some_and(|options| options.build.is_some());
         let lock = lease.map(|lease| lease.lock);
-        let GrantFlags { attached, queued, in_group } = how;
-        let revision = self.emit(EventKind::Granted { grant, attached, queued, in_group }, ctx);
+        let GrantFlags { attached, queued, in_group } = flags;
+        let revision = self.emit(EventKind::Granted { grant, is_attached: attached, was_queued: queued, is_in_group: in_group }, ctx);
         if let Some(lock) = lock {
             self.touch(lock, &name, revision);
         }

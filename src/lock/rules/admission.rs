@@ -48,7 +48,7 @@ impl Machine {
         slot_id: Option<SlotId>,
     ) -> Result<Decision, Rejection> {
         self.check_dedup_capacity(request.request_id)?;
-        if let LeaseLifetime::Session(session_id) = request.term {
+        if let LeaseLifetime::Session(session_id) = request.lifetime {
             self.known_session(session_id)?;
         }
         if request.only_if_held {
@@ -56,7 +56,7 @@ impl Machine {
             self.check_has_expiry(request)?;
         }
         let may_share = request.single().is_some() || self.level >= LEVEL_OF_INHERITED_OPTIONS;
-        let held = match (request.term, request.claims()) {
+        let held = match (request.lifetime, request.claims()) {
             (LeaseLifetime::Session(session_id), [claim]) if may_share => {
                 self.held_already(session_id, claim, self.lock_of(claim, slot_id))
             }
@@ -68,7 +68,7 @@ impl Machine {
         };
         let is_narrowed = matches!(decision, Decision::GrantOnly(_));
         let leases = if is_narrowed { request.needed() } else { request.claims().len() };
-        if let LeaseLifetime::Session(session_id) = request.term {
+        if let LeaseLifetime::Session(session_id) = request.lifetime {
             self.check_session_lease_capacity(session_id, leases)?;
         }
         if let Some(link) = &request.link {
@@ -147,7 +147,7 @@ impl Machine {
             return self.decide_join(request, claim, lock);
         }
         self.admits(request, claim, lock)?;
-        let is_frozen = self.table.is_frozen(&claim.name, request.terms);
+        let is_frozen = self.table.is_frozen(&claim.name, request.options);
         let compatible = !is_frozen
             && self.next_waiter(lock, None) == NextWaiter::New
             && lock.extras().closed_until.is_none()
@@ -198,7 +198,7 @@ impl Machine {
         {
             return Err(Rejection::PermitLimitDiffers { limit: u64::from(limit) });
         }
-        request.terms.map_or(Ok(()), |terms| self.check_no_newer_build(&claim.name, lock, terms))
+        request.options.map_or(Ok(()), |options| self.check_no_newer_build(&claim.name, lock, options))
     }
 
     /// Rejects a claim if the queue of its lock is full.
@@ -211,7 +211,7 @@ impl Machine {
         if lock.queue.len() >= self.limits.queue_length_max {
             return Err(Rejection::QueueFull { limit: count(self.limits.queue_length_max) });
         }
-        request.terms.map_or(Ok(()), |terms| self.check_build_capacity(&claim.name, lock, terms))
+        request.options.map_or(Ok(()), |options| self.check_build_capacity(&claim.name, lock, options))
     }
 
     /// Returns the rejection for a claim that is blocked by a freeze or by other clients.
@@ -222,7 +222,7 @@ impl Machine {
         lock: &Lock,
     ) -> Rejection {
         let others = self.contention(&claim.name, lock);
-        if self.table.is_frozen(&claim.name, request.terms) {
+        if self.table.is_frozen(&claim.name, request.options) {
             let freezes = self.freezes_over(&claim.name);
             return Rejection::Frozen(Box::new(FrozenLock { lock: others, freezes }));
         }
@@ -257,7 +257,7 @@ impl Machine {
         let is_known = self.is_known(Subject::Lease(acquire.lease_id))
             || self.by_request(acquire.request_id).is_some();
         if is_known
-            || matches!(acquire.term, LeaseLifetime::Session(_))
+            || matches!(acquire.lifetime, LeaseLifetime::Session(_))
             || self.decide(&acquire.into(), Some(slot_id)) == Ok(Decision::Grant)
         {
             return None;
@@ -267,12 +267,12 @@ impl Machine {
 
     /// Returns whether a freeze blocks a request with these options, and the newer build that
     /// supersedes it, if any.
-    pub fn kept_out(&self, name: &LockName, terms: &AcquireOptions) -> (bool, Option<u64>) {
+    pub fn kept_out(&self, name: &LockName, options: &AcquireOptions) -> (bool, Option<u64>) {
         let lock = self.table.locks.get(name);
-        let newer = lock.and_then(|lock| match self.check_no_newer_build(name, lock, terms) {
+        let newer = lock.and_then(|lock| match self.check_no_newer_build(name, lock, options) {
             Err(Rejection::Superseded { build }) => Some(build),
             _ => None,
         });
-        (self.table.is_frozen(name, Some(terms)), newer)
+        (self.table.is_frozen(name, Some(options)), newer)
     }
 }

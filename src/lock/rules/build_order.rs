@@ -49,9 +49,9 @@ impl Machine {
         &self,
         name: &LockName,
         lock: &Lock,
-        terms: &AcquireOptions,
+        options: &AcquireOptions,
     ) -> Result<(), Rejection> {
-        let Some(build) = terms.build else { return Ok(()) };
+        let Some(build) = options.build else { return Ok(()) };
         let granted = lock.newest_build().map(|newest| newest.build);
         let waiting = lock.extras().builds.as_deref().into_iter().flat_map(|it| it.waiting.iter());
         let mut newer = waiting.rev().take_while(|(other, _)| *other > build);
@@ -59,11 +59,11 @@ impl Machine {
             self.level < LEVEL_OF_BUILD_ORDER
                 || self
                     .waiter_terms(lock, *ticket)
-                    .is_some_and(|it| self.is_superseded_by(name, terms, Some(it)))
+                    .is_some_and(|it| self.is_superseded_by(name, options, Some(it)))
         });
         let newer_granted = granted.filter(|granted| *granted > build);
         if let Some(newer) = newer_granted.max(waiting.map(|(newest, _)| *newest))
-            && !terms.overrides()
+            && !options.overrides()
         {
             return Err(Rejection::Superseded { build: newer });
         }
@@ -87,7 +87,7 @@ impl Machine {
         if self.level < LEVEL_OF_CHECKED_JOINS {
             return Ok(());
         }
-        let build = request.terms.filter(|terms| !terms.overrides()).and_then(|terms| terms.build);
+        let build = request.options.filter(|options| !options.overrides()).and_then(|options| options.build);
         match build.and_then(|build| self.newest_build(name).filter(|newest| *newest > build)) {
             Some(build) => Err(Rejection::Superseded { build }),
             None => Ok(()),
@@ -99,9 +99,9 @@ impl Machine {
         &self,
         name: &LockName,
         lock: &Lock,
-        terms: &AcquireOptions,
+        options: &AcquireOptions,
     ) -> Result<(), Rejection> {
-        let (Some(build), Some(builds)) = (terms.build, lock.extras().builds.as_deref()) else {
+        let (Some(build), Some(builds)) = (options.build, lock.extras().builds.as_deref()) else {
             return Ok(());
         };
         let limit = self.limits.builds_waiting_max;
@@ -109,7 +109,7 @@ impl Machine {
             if self.level < LEVEL_OF_BUILD_ORDER {
                 return builds.waiting.range((build, 0)..).count();
             }
-            let replaced = self.replaced(name, lock, builds, build, Some(terms)).count();
+            let replaced = self.replaced(name, lock, builds, build, Some(options)).count();
             builds.waiting.len().saturating_sub(replaced)
         };
         if builds.waiting.len() >= limit && left() >= limit {
@@ -119,7 +119,7 @@ impl Machine {
     }
 
     fn waiter_terms(&self, lock: &Lock, ticket: u64) -> Option<&AcquireOptions> {
-        self.table.leases.get(&lock.queue.get(ticket)?)?.lease.terms()
+        self.table.leases.get(&lock.queue.get(ticket)?)?.lease.options()
     }
 
     /// Whether a request with the options `older` is superseded by a newer build. `newer` is `None`
@@ -130,11 +130,11 @@ impl Machine {
         older: &AcquireOptions,
         newer: Option<&AcquireOptions>,
     ) -> bool {
-        match older.passes.as_deref() {
+        match older.bypass.as_deref() {
             None => true,
             Some(FreezeBypass::All(_)) => false,
             Some(FreezeBypass::Under(freeze)) => {
-                newer.is_none_or(|newer| newer.overrides() || newer.passes == older.passes)
+                newer.is_none_or(|newer| newer.overrides() || newer.bypass == older.bypass)
                     || !self.table.is_covered_by(*freeze, name)
             }
         }
@@ -147,7 +147,7 @@ impl Machine {
         lock: &'a Lock,
         builds: &'a LockBuilds,
         build: u64,
-        terms: Option<&'a AcquireOptions>,
+        options: Option<&'a AcquireOptions>,
     ) -> impl Iterator<Item = (u64, LeaseId)> + 'a {
         let is_replaced = move |(other, ticket): &&(u64, u64)| {
             if self.level < LEVEL_OF_BUILD_ORDER {
@@ -156,7 +156,7 @@ impl Machine {
             *other < build
                 && self
                     .waiter_terms(lock, *ticket)
-                    .is_some_and(|it| self.is_superseded_by(name, it, terms))
+                    .is_some_and(|it| self.is_superseded_by(name, it, options))
         };
         let replaced = builds.waiting.iter().filter(is_replaced);
         replaced.filter_map(|(_, ticket)| Some((*ticket, lock.queue.get(*ticket)?)))
@@ -166,23 +166,23 @@ impl Machine {
     pub(crate) fn replace_builds(
         &mut self,
         name: &LockName,
-        terms: Option<&AcquireOptions>,
+        options: Option<&AcquireOptions>,
         ctx: &mut ApplyContext,
     ) -> Vec<u64> {
-        let Some(build) = terms.and_then(|terms| terms.build) else { return Vec::new() };
-        self.end_replaced(name, build, terms, ctx)
+        let Some(build) = options.and_then(|options| options.build) else { return Vec::new() };
+        self.end_replaced(name, build, options, ctx)
     }
 
     fn end_replaced(
         &mut self,
         name: &LockName,
         build: u64,
-        terms: Option<&AcquireOptions>,
+        options: Option<&AcquireOptions>,
         ctx: &mut ApplyContext,
     ) -> Vec<u64> {
         let Some(lock) = self.table.locks.get(name) else { return Vec::new() };
         let Some(builds) = lock.extras().builds.as_deref() else { return Vec::new() };
-        let replaced: Vec<_> = self.replaced(name, lock, builds, build, terms).collect();
+        let replaced: Vec<_> = self.replaced(name, lock, builds, build, options).collect();
         let reason = Reason::new(&format!("build {build} took its place")).ok();
         for (_, lease_id) in &replaced {
             self.end_lease(*lease_id, EndReason::Superseded, reason.as_ref(), ctx);
@@ -198,10 +198,10 @@ impl Machine {
     /// so the caller does not need to grant waiters.
     pub(crate) fn record_build(&mut self, lease_id: LeaseId, ctx: &mut ApplyContext) {
         let Some(lease_entry) = self.table.leases.get(&lease_id) else { return };
-        let Some(build) = lease_entry.terms().and_then(|terms| terms.build) else { return };
+        let Some(build) = lease_entry.options().and_then(|options| options.build) else { return };
         let lock = lease_entry.lock;
         let name = lease_entry.name.clone();
-        let overrides = lease_entry.terms().is_some_and(AcquireOptions::overrides);
+        let overrides = lease_entry.options().is_some_and(AcquireOptions::overrides);
         let is_older = self.newest_build(&name) > Some(build);
         if is_older && !overrides && ctx.level >= LEVEL_OF_BUILD_ORDER {
             return;
@@ -244,7 +244,7 @@ impl Machine {
         lease_id: LeaseId,
         ctx: &ApplyContext,
     ) {
-        let kept_until = self.clock.plus_ms(self.limits.build_kept_ms);
+        let kept_until = self.clock.plus_ms(self.limits.build_retention_ms);
         let Some(lock) = self.table.locks.at_mut(lock) else { return };
         let newest = LatestBuild { build, kept_until };
         if let Some(before) = lock.change_builds(|builds| builds.newest.replace(newest)) {

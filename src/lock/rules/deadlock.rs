@@ -41,7 +41,7 @@ use crate::types::command::named::HolderId;
 use crate::types::command::{Claim, LeaseLifetime, Mode};
 use crate::types::feature_level::{LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_INDEPENDENT_COMMANDS};
 use crate::types::ids::{LeaseId, LockName, Owner, SessionId};
-use crate::types::limits::DEADLOCK_WALK_MAX_AT_LEVEL_5;
+use crate::types::limits::DEADLOCK_SEARCH_MAX_AT_LEVEL_5;
 use crate::types::outcome::{CycleStep, Rejection};
 
 /// A node of the wait-for graph: a client whose leases are known to belong together.
@@ -120,7 +120,7 @@ struct CycleSearch<'a> {
 impl Machine {
     /// Rejects a request if queueing it would close a cycle.
     pub(crate) fn check_no_deadlock(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
-        let target = match (request.term, &request.link) {
+        let target = match (request.lifetime, &request.link) {
             (LeaseLifetime::Session(session_id), _) => WaitForNode::Session(session_id),
             (_, Some(link)) if !link.role.is_inherited() => WaitForNode::Holder(&link.holder),
             (LeaseLifetime::Ttl(_) | LeaseLifetime::Forever, _) => return Ok(()),
@@ -133,7 +133,7 @@ impl Machine {
         if !self.may_be_waited_for(target, claims) || claims.iter().any(sets_limit) {
             return Ok(());
         }
-        let rank = request.terms.is_some().then(|| self.rank(request));
+        let rank = request.options.is_some().then(|| self.rank(request));
         let wait_edges = claims.iter().map(|claim| {
             let lock = self.table.locks.find(&claim.name);
             let queue = lock.and_then(|lock| self.table.locks.at(lock)).map(|lock| &lock.queue);
@@ -230,9 +230,9 @@ impl<'a> CycleSearch<'a> {
         target: WaitForNode<'a>,
         heir: Option<(LeaseId, &'a Owner)>,
     ) -> Self {
-        let bound = machine.limits.deadlock_walk_max;
+        let bound = machine.limits.deadlock_search_max;
         let is_bounded = machine.level() >= LEVEL_OF_BOUNDED_STEPS;
-        let bound = if is_bounded { bound.min(DEADLOCK_WALK_MAX_AT_LEVEL_5) } else { bound };
+        let bound = if is_bounded { bound.min(DEADLOCK_SEARCH_MAX_AT_LEVEL_5) } else { bound };
         Self {
             machine,
             target,

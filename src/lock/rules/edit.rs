@@ -133,7 +133,7 @@ impl Lease {
             NewEnd::Never => None,
             NewEnd::After(left) => Some(left.after(held.granted_at, now)),
         };
-        self.change_terms(|terms| terms.max_hold = max_hold);
+        self.change_options(|options| options.max_hold = max_hold);
         let expires_at = self.own_deadline(renewed_at);
         if let LeaseState::Held(held) = &mut self.state {
             held.expires_at = expires_at;

@@ -31,11 +31,11 @@ pub(crate) const FIRST_NAME: &str = " ";
 
 impl Tables {
     /// Whether a freeze blocks a request with these options from the lock.
-    pub(crate) fn is_frozen(&self, name: &LockName, terms: Option<&AcquireOptions>) -> bool {
+    pub(crate) fn is_frozen(&self, name: &LockName, options: Option<&AcquireOptions>) -> bool {
         if self.locks.freezes == 0 || name.frozen().is_some() {
             return false;
         }
-        let bypassed = match terms.and_then(|terms| terms.passes.as_deref()) {
+        let bypassed = match options.and_then(|options| options.bypass.as_deref()) {
             Some(FreezeBypass::All(_)) => return false,
             Some(FreezeBypass::Under(by)) => usize::from(self.is_covered_by(*by, name)),
             None => 0,

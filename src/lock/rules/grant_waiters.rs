@@ -187,7 +187,7 @@ impl Machine {
         };
         let held = GrantState {
             claim_until: grace_ms.map(|grace_ms| Box::new(self.clock.plus_ms(grace_ms))),
-            ..self.new_grant_state(Token::default(), lease.term, lease.terms(), ctx)
+            ..self.new_grant_state(Token::default(), lease.lifetime, lease.options(), ctx)
         };
         if is_named && self.join_waiter(lease_id, ctx) {
             return;

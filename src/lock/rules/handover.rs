@@ -23,7 +23,7 @@ impl Machine {
         ctx: &mut ApplyContext,
     ) -> CommandResult {
         let holder = to.map(|to| &to.holder);
-        if holder.is_some() && hand_over.term != LeaseLifetime::Forever {
+        if holder.is_some() && hand_over.lifetime != LeaseLifetime::Forever {
             return Err(Rejection::ClaimsInvalid);
         }
         let fingerprint = hand_over_fingerprint(hand_over, holder);
@@ -42,7 +42,7 @@ impl Machine {
         }
         let is_pinned = to.is_some_and(|to| to.ttl == NewHolderTtl::Exempt);
         let successor = LockRequest {
-            term: hand_over.term,
+            lifetime: hand_over.lifetime,
             grace: lease.grace,
             request_id: hand_over.request_id,
             link: holder.map(|id| HolderLink {
@@ -57,12 +57,12 @@ impl Machine {
                 &hand_over.metadata,
             )
         };
-        let terms = lease.terms().map(|terms| {
+        let options = lease.options().map(|options| {
             let begun_ms = lease.held_for_ms(self.clock);
-            terms.inherited(if ctx.level >= LEVEL_OF_INHERITED_OPTIONS { begun_ms } else { 0 })
+            options.inherited(if ctx.level >= LEVEL_OF_INHERITED_OPTIONS { begun_ms } else { 0 })
         });
         self.check_dedup_capacity(hand_over.request_id)?;
-        if let LeaseLifetime::Session(session_id) = hand_over.term {
+        if let LeaseLifetime::Session(session_id) = hand_over.lifetime {
             self.known_session(session_id)?;
             // Within one session the new lease replaces the old one and needs no extra capacity.
             let more = usize::from(lease.session_id() != Some(session_id));
@@ -77,8 +77,8 @@ impl Machine {
         }
         let token = self.next_token().ok_or(Rejection::TokensExhausted)?;
         self.end_lease(hand_over.lease_id, EndReason::HandedOver, None, ctx);
-        let held = self.new_grant_state(token, hand_over.term, terms.as_ref(), ctx);
-        let more = terms.map(|terms| LeaseExtras::with(&terms, None));
+        let held = self.new_grant_state(token, hand_over.lifetime, options.as_ref(), ctx);
+        let more = options.map(|options| LeaseExtras::with(&options, None));
         let grant = self.start_grant(&successor, more, held, false, ctx);
         Ok(grant.map_or(Outcome::Done, Outcome::Granted))
     }

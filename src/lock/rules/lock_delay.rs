@@ -141,7 +141,7 @@ impl Machine {
         let Some(lease) = self.table.leases.get(&lease_id) else { return self.clock };
         let delayed = self.clock.plus_ms(lease.lock_delay.ms());
         let deadline = self.grant(lease_id).and_then(|grant| grant.deadline).unwrap_or(delayed);
-        let has_ttl = lease.term != LeaseLifetime::Forever || self.holder_ttl(lease).is_some();
+        let has_ttl = lease.lifetime != LeaseLifetime::Forever || self.holder_ttl(lease).is_some();
         if level < LEVEL_OF_CAPPED_DELAYS || has_ttl {
             return deadline;
         }

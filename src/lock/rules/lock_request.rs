@@ -25,12 +25,12 @@ use crate::types::time::{Grace, LeaseTime, Wait};
 pub(crate) struct LockRequest<'a> {
     pub(crate) claims: Claims<'a>,
     pub(crate) owner: &'a Owner,
-    pub(crate) term: LeaseLifetime,
+    pub(crate) lifetime: LeaseLifetime,
     pub(crate) wait: Wait,
     pub(crate) grace: Grace,
     pub(crate) request_id: Option<RequestId>,
     pub(crate) metadata: &'a Metadata,
-    pub(crate) terms: Option<&'a AcquireOptions>,
+    pub(crate) options: Option<&'a AcquireOptions>,
     /// The named holder that gets the leases.
     pub(crate) link: Option<HolderLink>,
     pub(crate) holder_ttl: NewHolderTtl,
@@ -54,10 +54,10 @@ pub(crate) enum Claims<'a> {
 impl<'a> From<&'a Acquire> for LockRequest<'a> {
     #[inline]
     fn from(acquire: &'a Acquire) -> Self {
-        let Acquire { lease_id, mode, lock_delay, term, wait, grace, request_id, .. } = *acquire;
+        let Acquire { lease_id, mode, lock_delay, lifetime, wait, grace, request_id, .. } = *acquire;
         let claim = Claim { lease_id, name: acquire.name.clone(), mode, lock_delay };
         let plain = Self::plain(claim, &acquire.owner, &acquire.metadata);
-        Self { term, wait, grace, request_id, fingerprint: acquire_fingerprint(acquire), ..plain }
+        Self { lifetime, wait, grace, request_id, fingerprint: acquire_fingerprint(acquire), ..plain }
     }
 }
 
@@ -66,12 +66,12 @@ impl<'a> From<&'a AcquireMany> for LockRequest<'a> {
         Self {
             claims: Claims::List(&many.claims),
             owner: &many.owner,
-            term: many.term,
+            lifetime: many.lifetime,
             wait: many.wait,
             grace: many.grace,
             request_id: many.request_id,
             metadata: &many.metadata,
-            terms: None,
+            options: None,
             link: None,
             holder_ttl: NewHolderTtl::Keep,
             enclosing: &[],
@@ -87,7 +87,7 @@ impl<'a> From<&'a AcquireWithOptions> for LockRequest<'a> {
     fn from(asked: &'a AcquireWithOptions) -> Self {
         let plain = Self::from(&asked.request);
         let fingerprint = fingerprint_with(plain.fingerprint, asked);
-        Self { terms: Some(&asked.terms), fingerprint, ..plain }
+        Self { options: Some(&asked.options), fingerprint, ..plain }
     }
 }
 
@@ -113,12 +113,12 @@ impl<'a> LockRequest<'a> {
         Self {
             claims: Claims::One(claim),
             owner,
-            term: LeaseLifetime::Forever,
+            lifetime: LeaseLifetime::Forever,
             wait: Wait::NONE,
             grace: Grace::NONE,
             request_id: None,
             metadata,
-            terms: None,
+            options: None,
             link: None,
             holder_ttl: NewHolderTtl::Keep,
             enclosing: &[],
@@ -142,14 +142,14 @@ impl<'a> LockRequest<'a> {
     pub(crate) fn single(&self) -> Option<&Claim> {
         match &self.claims {
             Claims::One(claim) => Some(claim),
-            Claims::List([claim]) if self.terms.is_some() => Some(claim),
+            Claims::List([claim]) if self.options.is_some() => Some(claim),
             Claims::List(_) => None,
         }
     }
 
     /// Whether this is an any-of request, which needs only one or some of its locks.
     pub(crate) fn is_any(&self) -> bool {
-        self.terms.is_some_and(|terms| terms.is_any)
+        self.options.is_some_and(|options| options.is_any)
     }
 
     /// Returns the number of locks that the request needs.
@@ -193,7 +193,7 @@ impl<'a> LockRequest<'a> {
         (1..=LOCKS_PER_ACQUIRE_MAX).contains(&claims.len())
             && names.len() == claims.len()
             && ids.len() == claims.len()
-            && self.terms.is_none_or(|terms| self.suits(terms))
+            && self.options.is_none_or(|options| self.suits(options))
             && self.suits_holder()
             && self
                 .any_count
@@ -201,31 +201,31 @@ impl<'a> LockRequest<'a> {
             && (self.take_over.is_none() || (claims.len() == 1 && !self.is_freeze()))
     }
 
-    fn suits(&self, terms: &AcquireOptions) -> bool {
+    fn suits(&self, options: &AcquireOptions) -> bool {
         if self.is_freeze() {
-            return self.is_valid_freeze(terms);
+            return self.is_valid_freeze(options);
         }
         let are_exclusive = self.claims().iter().all(|claim| claim.mode == Mode::Exclusive);
-        terms.except.is_empty()
-            && (!terms.is_any || (are_exclusive && terms.build.is_none()))
-            && (terms.build.is_none() || (are_exclusive && self.claims().len() == 1))
+        options.except.is_empty()
+            && (!options.is_any || (are_exclusive && options.build.is_none()))
+            && (options.build.is_none() || (are_exclusive && self.claims().len() == 1))
     }
 
     /// A freeze is shared, never waits, has no session and no lock-delay, and accepts only a
     /// maximum hold time and exceptions as options.
-    fn is_valid_freeze(&self, terms: &AcquireOptions) -> bool {
+    fn is_valid_freeze(&self, options: &AcquireOptions) -> bool {
         let [claim] = self.claims() else { return false };
         let plain = AcquireOptions {
-            max_hold: terms.max_hold,
-            except: terms.except.clone(),
+            max_hold: options.max_hold,
+            except: options.except.clone(),
             ..AcquireOptions::default()
         };
         claim.mode == Mode::Shared
             && claim.lock_delay.ms() == 0
             && !self.may_wait()
-            && !matches!(self.term, LeaseLifetime::Session(_))
-            && *terms == plain
-            && terms.except.len() <= EXCEPTIONS_MAX
+            && !matches!(self.lifetime, LeaseLifetime::Session(_))
+            && *options == plain
+            && options.except.len() <= EXCEPTIONS_MAX
     }
 }
 
@@ -258,8 +258,8 @@ impl LeaseExtras {
             }
             _ => None,
         };
-        match request.terms {
-            Some(terms) => Some(Self::with(terms, membership)),
+        match request.options {
+            Some(options) => Some(Self::with(options, membership)),
             None => membership,
         }
     }

@@ -98,7 +98,7 @@ impl Machine {
         let request = LockRequest::plain(claim, &ended.owner, &metadata);
         let held = GrantState {
             expires_at: Some(until),
-            ..self.new_grant_state(token, request.term, None, ctx)
+            ..self.new_grant_state(token, request.lifetime, None, ctx)
         };
         self.start_grant(&request, Some(LeaseExtras::Placeholder), held, false, ctx);
         if let Some(account) = account {

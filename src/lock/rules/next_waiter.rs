@@ -39,7 +39,7 @@ impl Machine {
         }
         let Some(first) = self.table.leases.get(&front) else { return NextWaiter::New };
         if self.level < LEVEL_OF_SKIPPED_WAITERS {
-            let is_frozen = self.table.is_frozen(&first.name, first.terms());
+            let is_frozen = self.table.is_frozen(&first.name, first.options());
             return if is_frozen { NextWaiter::New } else { NextWaiter::Waiter(front) };
         }
         // Thousands of waiters may be queued on a frozen lock, so scan only those that can bypass a
@@ -83,13 +83,13 @@ impl Machine {
     /// find that out. Returns `None` if it is not blocked.
     fn checks_until_blocked(&self, lease_id: LeaseId) -> Option<usize> {
         let lease = self.table.leases.get(&lease_id)?;
-        if lease.terms().is_some_and(AcquireOptions::overrides) {
+        if lease.options().is_some_and(AcquireOptions::overrides) {
             return None;
         }
         let is_frozen = |id: &LeaseId| {
             let lease = self.table.leases.get(id);
             lease.is_some_and(|it| {
-                self.table.is_frozen(&it.name, it.terms()) && self.anchor_of(it).is_none()
+                self.table.is_frozen(&it.name, it.options()) && self.anchor_of(it).is_none()
             })
         };
         if let Some(all) = self.table.all_of(lease_id) {

@@ -89,7 +89,7 @@ impl<'a> QuotaRequest<'a> {
             Self::HandOver(it, _) => vec![Subject::Lease(it.new_lease_id)],
             Self::Session(it) => vec![Subject::Session(it.session_id)],
             Self::Transact(it, _) => {
-                let puts = it.steps.iter().filter_map(TxnOp::put);
+                let puts = it.ops.iter().filter_map(TxnOp::put);
                 puts.map(|put| Subject::Lease(put.lease_id)).collect()
             }
             Self::Value { .. } => Vec::new(),
@@ -197,12 +197,12 @@ impl Machine {
         let size = |payload: Option<&Payload>| payload.map_or(0, |it| it.as_bytes().len());
         let mut before = 0_usize;
         let mut after = 0_usize;
-        for step in &transact.steps {
+        for step in &transact.ops {
             let held = match self.key_at(&step.name, &BypassedFreezes::None) {
                 KeyState::Held { attached, .. } => Some(&attached.payload),
                 KeyState::Free | KeyState::Other(_) => None,
             };
-            let written = match step.change.effect(held) {
+            let written = match step.mutation.effect(held) {
                 TxnEffect::Grant(put) => Some(&put.payload),
                 TxnEffect::Write { payload, .. } => payload.or(held),
                 TxnEffect::Nothing => held,
@@ -303,14 +303,14 @@ impl Machine {
     fn new_leases(&self, account: AccountId, transact: &Txn) -> usize {
         let mut begun = 0_usize;
         let mut released = 0_usize;
-        for step in &transact.steps {
+        for step in &transact.ops {
             let is_own = match self.key_at(&step.name, &BypassedFreezes::None) {
                 KeyState::Held { lease_id, .. } => {
                     self.accounts.charged.get(&QuotaItem::Lease(lease_id)) == Some(&account)
                 }
                 KeyState::Free | KeyState::Other(_) => false,
             };
-            match (&step.change, is_own) {
+            match (&step.mutation, is_own) {
                 (Mutation::Put(_), false) => begun = begun.saturating_add(1),
                 (Mutation::Release, true) => released = released.saturating_add(1),
                 (
@@ -329,7 +329,7 @@ impl Machine {
     /// transaction releases are not subtracted.
     fn new_leases_at_level_4(&self, account: AccountId, transact: &Txn) -> usize {
         // A put on a lock that the account already holds replaces or keeps that lease.
-        let puts = transact.steps.iter().filter(|step| step.put().is_some());
+        let puts = transact.ops.iter().filter(|step| step.put().is_some());
         puts.filter(|step| !self.is_held_by(account, step)).count()
     }
 

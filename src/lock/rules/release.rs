@@ -70,7 +70,7 @@ impl Machine {
             return Ok(Outcome::Released(ended));
         }
         match self.dedup.lease_end(lease_id) {
-            Some(ended) if ended.how == EndReason::Released => Ok(Outcome::Released(ended)),
+            Some(ended) if ended.end_reason == EndReason::Released => Ok(Outcome::Released(ended)),
             Some(_) | None => Err(self.lease_gone(lease_id)),
         }
     }
@@ -208,17 +208,17 @@ impl Machine {
     pub(crate) fn end_and_grant_waiters(
         &mut self,
         lease_id: LeaseId,
-        how: EndReason,
+        end_reason: EndReason,
         ctx: &mut ApplyContext,
     ) -> Option<LeaseEnd> {
-        self.end_request(lease_id, how, None, ctx)
+        self.end_request(lease_id, end_reason, None, ctx)
     }
 
     /// As [`Self::end_and_grant_waiters`], with a reason for the events.
     fn end_request(
         &mut self,
         lease_id: LeaseId,
-        how: EndReason,
+        end_reason: EndReason,
         reason: Option<&Reason>,
         ctx: &mut ApplyContext,
     ) -> Option<LeaseEnd> {
@@ -226,11 +226,11 @@ impl Machine {
         let lock = lease.lock;
         let group = lease.membership().and_then(|_| self.waiting_group(lease_id).cloned());
         let Some(membership) = group else {
-            let ended = self.end_lease(lease_id, how, reason, ctx)?;
+            let ended = self.end_lease(lease_id, end_reason, reason, ctx)?;
             self.grant_waiters_at(lock, &ended.name, ctx);
             return Some(ended);
         };
-        let end = |id: &LeaseId| self.end_lease(*id, how, reason, ctx);
+        let end = |id: &LeaseId| self.end_lease(*id, end_reason, reason, ctx);
         let ended: Vec<LeaseEnd> = membership.iter().filter_map(end).collect();
         for one in &ended {
             self.grant_waiters(&one.name, ctx);
@@ -243,7 +243,7 @@ impl Machine {
     pub(crate) fn end_lease(
         &mut self,
         lease_id: LeaseId,
-        how: EndReason,
+        end_reason: EndReason,
         reason: Option<&Reason>,
         ctx: &mut ApplyContext,
     ) -> Option<LeaseEnd> {
@@ -257,7 +257,7 @@ impl Machine {
         }
         let token = lease.token();
         if let Some(link) = lease.link() {
-            self.record_holder_lease_end(link, &lease, how);
+            self.record_holder_lease_end(link, &lease, end_reason);
         }
         let may_share = lease.session_id().is_some() || lease.holder().is_some();
         let is_still_held = may_share
@@ -266,9 +266,9 @@ impl Machine {
                 lock.is_some_and(|lock| lock.holders.get(token).is_some())
             });
         let placeholder_until =
-            self.close_after(lease_id, &lease, how, is_still_held, account, ctx);
+            self.close_after(lease_id, &lease, end_reason, is_still_held, account, ctx);
         let ended =
-            LeaseEnd { lease_id, name: lease.name.clone(), token, how, ended_at: self.clock };
+            LeaseEnd { lease_id, name: lease.name.clone(), token, end_reason, ended_at: self.clock };
         let tombstone = Tombstone {
             request_id: lease.request_id(),
             fingerprint: lease.fingerprint,
@@ -276,12 +276,12 @@ impl Machine {
         };
         self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
         if is_still_held {
-            self.leave_grant(lease_id, &lease, how, ctx);
+            self.leave_grant(lease_id, &lease, end_reason, ctx);
         } else {
-            let remark = self.remark_on_release(&lease, how);
+            let remark = self.remark_on_release(&lease, end_reason);
             self.emit_end(&lease, &ended, reason.or(remark.as_ref()), ctx);
             if token.is_some() {
-                self.end_tick(&lease, how);
+                self.end_tick(&lease, end_reason);
                 self.end_stranded_joins(&lease, ctx);
             }
             if let Some(until) = placeholder_until {
@@ -298,7 +298,7 @@ impl Machine {
         &mut self,
         lease_id: LeaseId,
         lease: &LeaseEntry,
-        how: EndReason,
+        end_reason: EndReason,
         grant_continues: bool,
         account: Option<AccountId>,
         ctx: &ApplyContext,
@@ -306,15 +306,15 @@ impl Machine {
         // The holder's remaining leases inherit the minimum hold, which must not block their joins.
         let is_inherited =
             grant_continues && lease.holder().is_some() && self.level >= LEVEL_OF_CHECKED_JOINS;
-        let minimum_end = lease.minimum_end(how, ctx.level);
+        let minimum_end = lease.minimum_end(end_reason, ctx.level);
         let (placeholder_until, minimum_until) = match minimum_end {
             Some(end) if end <= self.clock || is_inherited => (None, None),
             Some(end) if self.gets_placeholder(lease_id, lease, ctx) => (Some(end), None),
             end => (None, end),
         };
-        let delay_end = lease.delay_end(how, self.clock, ctx.level);
+        let delay_end = lease.delay_end(end_reason, self.clock, ctx.level);
         if let Some(until) = delay_end.max(minimum_until)
-            && (!grant_continues || how.is_holder_loss())
+            && (!grant_continues || end_reason.is_holder_loss())
         {
             let closes = self.close(&lease.name, until);
             if ctx.level >= LEVEL_OF_LONG_MINIMUMS {
@@ -336,8 +336,8 @@ impl Machine {
 
     /// The reason that the history shows if a holder releases a lock during its lock-delay. A plain
     /// release would suggest that all work under the grant has finished.
-    fn remark_on_release(&self, lease: &LeaseEntry, how: EndReason) -> Option<Reason> {
-        let is_release = how == EndReason::Released
+    fn remark_on_release(&self, lease: &LeaseEntry, end_reason: EndReason) -> Option<Reason> {
+        let is_release = end_reason == EndReason::Released
             && lease.holder().is_some()
             && lease.held().is_some()
             && lease.mode == Mode::Exclusive;
@@ -363,7 +363,7 @@ impl Machine {
         let held_ms = match &lease.state {
             LeaseState::Waiting(_) => 0,
             LeaseState::Held(held) => {
-                let end = PastEnd { how: ended.how, wall_ms: ctx.wall_ms, reason: reason.cloned() };
+                let end = PastEnd { end_reason: ended.end_reason, wall_ms: ctx.wall_ms, reason: reason.cloned() };
                 let grant = PastGrant::new(lease, held, self.clock, Some(end), ctx.level);
                 if lease.except().is_empty() || ctx.level < LEVEL_OF_PAST_EXCEPTIONS {
                     self.record_past(grant);

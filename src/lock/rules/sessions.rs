@@ -94,7 +94,7 @@ impl Machine {
     pub(crate) fn end_session(
         &mut self,
         session_id: SessionId,
-        how: EndReason,
+        end_reason: EndReason,
         ctx: &mut ApplyContext,
     ) -> Option<u64> {
         let opened = self.sessions.open.remove(&session_id)?;
@@ -106,13 +106,13 @@ impl Machine {
         let locks: Vec<(LeaseId, SlotId)> = opened.leases.iter().filter_map(lock).collect();
         let mut left: BTreeMap<LockName, SlotId> = BTreeMap::new();
         for (lease_id, lock) in locks {
-            let ended = self.end_lease(lease_id, how, None, ctx);
+            let ended = self.end_lease(lease_id, end_reason, None, ctx);
             left.extend(ended.map(|ended| (ended.name, lock)));
         }
         let tombstone = Tombstone {
             request_id: opened.session.request_id,
             fingerprint: opened.session.fingerprint,
-            end: TombstoneKind::Session { session_id, how, ended_at: self.clock },
+            end: TombstoneKind::Session { session_id, end_reason, ended_at: self.clock },
         };
         self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
         self.emit(EventKind::SessionEnded { session_id }, ctx);
@@ -166,7 +166,7 @@ impl Machine {
 
     fn session_gone(&self, session_id: SessionId) -> Rejection {
         match self.dedup.session_end(session_id) {
-            Some(how) => Rejection::SessionGone { how },
+            Some(end_reason) => Rejection::SessionGone { end_reason },
             None => Rejection::SessionUnknown,
         }
     }

@@ -29,12 +29,12 @@ impl Machine {
         let last = self.table.holders(lock).next_back().map(|(_, lease_id)| lease_id);
         // One command revokes a bounded number of grants, which may not be all of them.
         let ends_all = last.is_none_or(|last| taken.contains(&last));
-        if !ends_all || self.table.is_frozen(&claim.name, request.terms) {
+        if !ends_all || self.table.is_frozen(&claim.name, request.options) {
             return Err(self.unavailable(request, claim, lock));
         }
         let relied_on = taken.iter().map(|id| self.in_use_until(*id, self.level)).max();
         let closed_until = relied_on.max(lock.extras().closed_until);
-        if take_over.is_now || closed_until <= Some(self.clock) {
+        if take_over.reopens_immediately || closed_until <= Some(self.clock) {
             return Ok(Decision::TakeOver { is_open: true });
         }
         // Do not revoke the holders for a request that would time out before the lock reopens. A

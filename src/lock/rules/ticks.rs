@@ -123,7 +123,7 @@ impl Machine {
     /// as if the last run had used that minimum too, so that a job does not run twice while its
     /// machines are being upgraded. They send a wait of 1 ms, only to make a rejection final.
     pub(crate) fn check_no_recent_tick(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
-        let Some(min_hold) = request.terms.and_then(|terms| terms.min_hold) else { return Ok(()) };
+        let Some(min_hold) = request.options.and_then(|options| options.min_hold) else { return Ok(()) };
         if request.wait.ms() > 1 || request.link.is_some() {
             return Ok(());
         }
@@ -152,7 +152,7 @@ impl Machine {
             started_wall_ms: start.wall_ms,
             granted_at: self.clock,
             kept_until,
-            how: None,
+            end_reason: None,
         };
         match lock.update_extras(|extras| extras.tick.replace(Box::new(run))) {
             Some(before) => {
@@ -165,11 +165,11 @@ impl Machine {
     }
 
     /// Records how a grant ended, if it was the run of the last tick.
-    pub(crate) fn end_tick(&mut self, ended: &LeaseEntry, how: EndReason) {
+    pub(crate) fn end_tick(&mut self, ended: &LeaseEntry, end_reason: EndReason) {
         if let Some(lock) = self.table.locks.at_mut(ended.lock)
             && lock.extras().tick.as_ref().is_some_and(|run| Some(run.token) == ended.token())
         {
-            lock.update_extras(|extras| extras.tick.iter_mut().for_each(|run| run.how = Some(how)));
+            lock.update_extras(|extras| extras.tick.iter_mut().for_each(|run| run.end_reason = Some(end_reason)));
             self.dirty.changed(RowKey::Tick(ended.name.clone()));
         }
     }
@@ -180,7 +180,7 @@ impl Machine {
         let Some(slot_id) = self.table.locks.find(name) else { return };
         let Some(lock) = self.table.locks.at_mut(slot_id) else { return };
         let kept_until = self.clock.plus_ms(RUNNING_KEPT_MS);
-        if lock.extras().tick.as_ref().is_some_and(|run| run.how.is_none()) {
+        if lock.extras().tick.as_ref().is_some_and(|run| run.end_reason.is_none()) {
             lock.update_extras(|extras| {
                 extras.tick.iter_mut().for_each(|run| run.kept_until = kept_until);
             });

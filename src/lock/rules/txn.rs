@@ -80,17 +80,17 @@ struct TxnCost {
 impl command::TxnOp {
     /// Returns the put, if this operation is one.
     pub fn put(&self) -> Option<&Put> {
-        let Mutation::Put(put) = &self.change else { return None };
+        let Mutation::Put(put) = &self.mutation else { return None };
         Some(put)
     }
 
     /// Returns the total size of the payloads in this operation.
     pub fn payload_bytes(&self) -> usize {
-        let expected = match &self.expect {
+        let expected = match &self.precondition {
             Precondition::Is(payload) | Precondition::IsNot(payload) => Some(payload),
             _ => None,
         };
-        let written = match &self.change {
+        let written = match &self.mutation {
             Mutation::Put(put) => Some(&put.payload),
             Mutation::Write { payload, .. } => payload.as_ref(),
             Mutation::Nothing | Mutation::Release => None,
@@ -103,38 +103,38 @@ impl command::TxnOp {
 impl Message {
     /// Returns the total size of the channel and the body.
     pub fn bytes(&self) -> usize {
-        self.channel.as_bytes().len() + self.text.as_bytes().len()
+        self.channel.as_bytes().len() + self.body.as_bytes().len()
     }
 }
 
 impl Txn {
     /// Bytes of all payloads in the command.
     pub fn payload_bytes(&self) -> usize {
-        let steps = self.steps.iter().map(command::TxnOp::payload_bytes);
+        let steps = self.ops.iter().map(command::TxnOp::payload_bytes);
         steps.chain(self.messages.iter().map(Message::bytes)).fold(0, usize::saturating_add)
     }
 
     /// Whether the transaction is within the limits of `level` and has no duplicate lock names or
     /// lease ids.
     fn is_valid(&self, level: u16) -> bool {
-        let is_empty = self.steps.is_empty() && self.messages.is_empty();
+        let is_empty = self.ops.is_empty() && self.messages.is_empty();
         let steps_max = if level >= LEVEL_OF_LONG_TRANSACTIONS {
             STEPS_PER_TRANSACT_MAX_AT_LEVEL_5
         } else {
             STEPS_PER_TRANSACT_MAX
         };
         !is_empty
-            && self.steps.len() <= steps_max
+            && self.ops.len() <= steps_max
             && self.messages.len() <= MESSAGES_PER_TRANSACT_MAX
             && self.payload_bytes() <= TRANSACT_BYTES_MAX
-            && (self.steps.len() == 1 || self.names_and_ids_differ())
+            && (self.ops.len() == 1 || self.names_and_ids_differ())
     }
 
     fn names_and_ids_differ(&self) -> bool {
-        let names: BTreeSet<&LockName> = self.steps.iter().map(|step| &step.name).collect();
-        let ids = self.steps.iter().filter_map(|step| Some(step.put()?.lease_id));
+        let names: BTreeSet<&LockName> = self.ops.iter().map(|step| &step.name).collect();
+        let ids = self.ops.iter().filter_map(|step| Some(step.put()?.lease_id));
         let distinct: BTreeSet<LeaseId> = ids.clone().collect();
-        names.len() == self.steps.len() && distinct.len() == ids.count()
+        names.len() == self.ops.len() && distinct.len() == ids.count()
     }
 }
 
@@ -151,7 +151,7 @@ impl Machine {
             plan.iter().filter(|planned| matches!(planned.effect, TxnEffect::Grant(_))).count();
         let mut released: Vec<(SlotId, &LockName)> = Vec::new();
         let mut done = Vec::with_capacity(plan.len());
-        for (asked, planned) in transact.steps.iter().zip(plan) {
+        for (asked, planned) in transact.ops.iter().zip(plan) {
             done.push(match (planned.effect, planned.lease_id) {
                 (TxnEffect::Grant(put), overwrites) => {
                     self.put(&asked.name, put, overwrites, link, grants > 1, ctx)
@@ -183,7 +183,7 @@ impl Machine {
     /// Whether all preconditions of the transaction hold now.
     pub fn meets(&self, transact: &Txn) -> bool {
         let bypassed = self.bypassed_by(transact, self.level);
-        transact.steps.iter().all(|step| self.key_for(step, &bypassed).meets(&step.expect))
+        transact.ops.iter().all(|step| self.key_for(step, &bypassed).meets(&step.precondition))
     }
 
     /// Returns the freezes that a transaction bypasses.
@@ -195,13 +195,13 @@ impl Machine {
         if self.table.locks.freezes == 0 {
             return BypassedFreezes::None;
         }
-        let puts = transact.steps.iter().filter_map(command::TxnOp::put);
+        let puts = transact.ops.iter().filter_map(command::TxnOp::put);
         let owners: BTreeSet<&str> = puts.map(|put| put.owner.as_str()).collect();
-        let steps = || transact.steps.iter();
+        let steps = || transact.ops.iter();
         let is_own = |step: &&command::TxnOp| match self.key_at(&step.name, &BypassedFreezes::None)
         {
             KeyState::Held { lease, .. } => {
-                step.change == Mutation::Release || owners.contains(lease.owner.as_str())
+                step.mutation == Mutation::Release || owners.contains(lease.owner.as_str())
             }
             KeyState::Free | KeyState::Other(_) => false,
         };
@@ -278,9 +278,9 @@ impl Machine {
     /// so the blocked state satisfies such a precondition too.
     fn key_for(&self, step: &command::TxnOp, bypassed: &BypassedFreezes) -> KeyState<'_> {
         let key = self.key_at(&step.name, bypassed);
-        if matches!(bypassed, BypassedFreezes::Within(_)) && step.change == Mutation::Nothing {
+        if matches!(bypassed, BypassedFreezes::Within(_)) && step.mutation == Mutation::Nothing {
             let stopped = self.key_at(&step.name, &BypassedFreezes::None);
-            if stopped.meets(&step.expect) {
+            if stopped.meets(&step.precondition) {
                 return stopped;
             }
         }
@@ -331,15 +331,15 @@ impl Machine {
             return Err(Rejection::TransactInvalid);
         }
         let mut needs = TxnCost::default();
-        let mut plan = Vec::with_capacity(transact.steps.len());
+        let mut plan = Vec::with_capacity(transact.ops.len());
         let bypassed = self.bypassed_by(transact, level);
-        for (index, step) in (0..).zip(&transact.steps) {
+        for (index, step) in (0..).zip(&transact.ops) {
             let key = self.key_for(step, &bypassed);
             let planned =
-                if key.meets(&step.expect) { key.planned(&step.change, &mut needs) } else { None };
+                if key.meets(&step.precondition) { key.planned(&step.mutation, &mut needs) } else { None };
             plan.push(planned.ok_or_else(|| Rejection::Unexpected {
-                step: index,
-                found: self.found(&key, step),
+                op_index: index,
+                actual: self.found(&key, step),
             })?);
         }
         let is_known = |planned: &PlannedOp<'_>| match planned.effect {
@@ -353,7 +353,7 @@ impl Machine {
             return Err(Rejection::TokensExhausted);
         }
         self.check_lease_capacity(needs.leases)?;
-        let limit = self.limits.payloads_bytes_max;
+        let limit = self.limits.total_payload_bytes_max;
         let bytes = self.table.payload_bytes.saturating_add(needs.payload_bytes);
         if bytes > limit {
             return Err(Rejection::PayloadsFull { limit: count(limit) });
@@ -366,7 +366,7 @@ impl Machine {
             KeyState::Free => ActualKeyState::Free,
             KeyState::Held { token, attached, .. } => ActualKeyState::Held {
                 token: *token,
-                is_same: step.put().is_some_and(|put| put.payload == attached.payload),
+                has_same_payload: step.put().is_some_and(|put| put.payload == attached.payload),
             },
             KeyState::Other(lock) => {
                 ActualKeyState::Other(self.obstacles(&step.name, *lock).into())

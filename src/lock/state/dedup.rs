@@ -182,8 +182,8 @@ impl DedupTable {
     /// Returns how the session ended, if it has a tombstone.
     pub(crate) fn session_end(&self, session_id: SessionId) -> Option<EndReason> {
         let tombstone = self.tombstone(Subject::Session(session_id))?;
-        let TombstoneKind::Session { how, .. } = tombstone.end() else { return None };
-        Some(how)
+        let TombstoneKind::Session { end_reason, .. } = tombstone.end() else { return None };
+        Some(end_reason)
     }
 
     /// Stores a tombstone. Its request id stays in the table until the tombstone is evicted.
@@ -194,7 +194,7 @@ impl DedupTable {
         dirty: &mut DirtyRows,
     ) {
         let kind = if tombstone.request_id.is_some() { LogKind::Answers } else { LogKind::Recent };
-        while kind == LogKind::Recent && self.recent.len >= limits.recent_ends_max.max(1) {
+        while kind == LogKind::Recent && self.recent.len >= limits.tombstones_without_request_id_max.max(1) {
             self.evict_chunk(kind, dirty);
         }
         if let Some(request_id) = tombstone.request_id {
@@ -202,7 +202,7 @@ impl DedupTable {
         }
         let row_key = |chunk| kind.row_key(chunk);
         let log = self.log_mut(kind);
-        let (chunk, offset) = log.push(tombstone, limits.answers_per_chunk, row_key, dirty);
+        let (chunk, offset) = log.push(tombstone, limits.tombstones_per_chunk, row_key, dirty);
         self.index_tombstone(TombstonePos::new(kind, chunk, offset));
     }
 
@@ -222,7 +222,7 @@ impl DedupTable {
 
     /// Returns the earliest time at which [`Self::forget`] can evict a chunk.
     pub(crate) fn next_eviction_at(&self, limits: &Limits) -> Option<LeaseTime> {
-        let until = |log: &TombstoneLog| log.kept_until(limits.answer_kept_ms);
+        let until = |log: &TombstoneLog| log.kept_until(limits.tombstone_retention_ms);
         let first = earlier(until(&self.answers), until(&self.recent));
         first.map(|LeaseTime(until)| LeaseTime(until.saturating_add(1)))
     }
@@ -237,7 +237,7 @@ impl DedupTable {
     ) {
         let mut budget = chunks;
         let is_old = |log: &TombstoneLog| {
-            log.kept_until(limits.answer_kept_ms).is_some_and(|until| until < clock)
+            log.kept_until(limits.tombstone_retention_ms).is_some_and(|until| until < clock)
         };
         for kind in [LogKind::Answers, LogKind::Recent] {
             while budget > 0 && is_old(self.log(kind)) {
@@ -306,8 +306,8 @@ impl Fingerprint {
         }
     }
 
-    fn term(&mut self, term: LeaseLifetime) {
-        match term {
+    fn lifetime(&mut self, lifetime: LeaseLifetime) {
+        match lifetime {
             LeaseLifetime::Ttl(ttl) => {
                 self.bytes(&[0]);
                 self.number(ttl.ms());
@@ -339,7 +339,7 @@ pub(crate) fn acquire_fingerprint(acquire: &Acquire) -> u64 {
     hasher.text(acquire.name.as_str());
     hasher.text(acquire.owner.as_str());
     hasher.mode(acquire.mode);
-    hasher.term(acquire.term);
+    hasher.lifetime(acquire.lifetime);
     hasher.number(acquire.grace.ms());
     hasher.number(acquire.lock_delay.ms());
     hasher.metadata(&acquire.metadata);
@@ -355,7 +355,7 @@ pub(crate) fn many_fingerprint(many: &AcquireMany) -> u64 {
         hasher.number(claim.lock_delay.ms());
     }
     hasher.text(many.owner.as_str());
-    hasher.term(many.term);
+    hasher.lifetime(many.lifetime);
     hasher.number(many.grace.ms());
     hasher.metadata(&many.metadata);
     hasher.0
@@ -365,13 +365,13 @@ pub(crate) fn many_fingerprint(many: &AcquireMany) -> u64 {
 /// end as a wall-clock time, a retry has a shorter duration.
 pub(crate) fn fingerprint_with(without_terms: u64, asked: &AcquireWithOptions) -> u64 {
     let mut hasher = Fingerprint(without_terms);
-    let terms = &asked.terms;
-    let max_hold = if asked.is_freeze() { None } else { terms.max_hold };
+    let options = &asked.options;
+    let max_hold = if asked.is_freeze() { None } else { options.max_hold };
     hasher.number(max_hold.map_or(0, MaxHold::ms));
-    hasher.number(terms.min_hold.map_or(0, MinHold::ms));
-    hasher.number(terms.build.map_or(0, |build| build.saturating_add(1)));
-    hasher.bytes(&[terms.priority.number(), u8::from(terms.is_any)]);
-    match terms.passes.as_deref() {
+    hasher.number(options.min_hold.map_or(0, MinHold::ms));
+    hasher.number(options.build.map_or(0, |build| build.saturating_add(1)));
+    hasher.bytes(&[options.priority.number(), u8::from(options.is_any)]);
+    match options.bypass.as_deref() {
         None => hasher.bytes(&[0]),
         Some(FreezeBypass::Under(lease_id)) => {
             hasher.bytes(&[1]);
@@ -382,7 +382,7 @@ pub(crate) fn fingerprint_with(without_terms: u64, asked: &AcquireWithOptions) -
             hasher.text(reason.as_str());
         }
     }
-    for name in &terms.except {
+    for name in &options.except {
         hasher.text(name.as_str());
     }
     hasher.0
@@ -428,7 +428,7 @@ pub(crate) fn hand_over_fingerprint(hand_over: &HandOver, holder: Option<&Holder
     }
     hasher.bytes(&hand_over.lease_id.0.to_le_bytes());
     hasher.text(hand_over.owner.as_str());
-    hasher.term(hand_over.term);
+    hasher.lifetime(hand_over.lifetime);
     hasher.metadata(&hand_over.metadata);
     hasher.0
 }

@@ -25,7 +25,7 @@ pub struct Lease {
     pub(crate) owner: Owner,
     pub(crate) metadata: Metadata,
     pub(crate) mode: Mode,
-    pub(crate) term: LeaseLifetime,
+    pub(crate) lifetime: LeaseLifetime,
     pub(crate) grace: Grace,
     pub(crate) request_id: Option<Box<RequestId>>,
     pub(crate) fingerprint: u64,
@@ -69,8 +69,8 @@ pub(crate) struct HolderExtras {
 
 impl LeaseExtras {
     /// Builds the extras of a lease with options. `membership` is its group membership, if any.
-    pub(crate) fn with(terms: &AcquireOptions, membership: Option<Self>) -> Self {
-        Self::Terms(Box::new(OptionsExtras { terms: terms.clone(), membership }))
+    pub(crate) fn with(options: &AcquireOptions, membership: Option<Self>) -> Self {
+        Self::Terms(Box::new(OptionsExtras { options: options.clone(), membership }))
     }
 
     /// Returns the extras without the link to a named holder.
@@ -93,7 +93,7 @@ impl LeaseExtras {
 /// The extras of a lease whose request had options. Persisted within the lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OptionsExtras {
-    pub(crate) terms: AcquireOptions,
+    pub(crate) options: AcquireOptions,
     /// [`LeaseExtras::First`] or [`LeaseExtras::Member`] if the request is for multiple locks.
     pub(crate) membership: Option<LeaseExtras>,
 }
@@ -202,7 +202,7 @@ impl Lease {
 
     /// Returns when a held lease reaches its maximum hold time.
     pub(crate) fn latest_end(&self) -> Option<LeaseTime> {
-        self.terms()?.latest_end(self.held()?.granted_at)
+        self.options()?.latest_end(self.held()?.granted_at)
     }
 
     /// The position key of a waiter in its queue.
@@ -224,10 +224,10 @@ impl Lease {
     }
 
     /// Modifies the options of the lease, starting from the defaults if it has none.
-    pub(crate) fn change_terms(&mut self, change: impl FnOnce(&mut AcquireOptions)) {
-        let mut terms = self.terms().cloned().unwrap_or_default();
-        change(&mut terms);
-        let more = LeaseExtras::with(&terms, self.membership().cloned());
+    pub(crate) fn change_options(&mut self, change: impl FnOnce(&mut AcquireOptions)) {
+        let mut options = self.options().cloned().unwrap_or_default();
+        change(&mut options);
+        let more = LeaseExtras::with(&options, self.membership().cloned());
         self.more = LeaseExtras::linked(self.link().cloned(), Some(more));
     }
 
@@ -257,7 +257,7 @@ impl Lease {
 
     /// Whether its request needs only one of its locks, or a number of them.
     pub(crate) fn is_any(&self) -> bool {
-        self.terms().is_some_and(|terms| terms.is_any)
+        self.options().is_some_and(|options| options.is_any)
     }
 
     /// Returns all leases of its group, if it is the first of them.
@@ -270,26 +270,26 @@ impl Lease {
     }
 
     /// Returns the options of the lease's request.
-    pub(crate) fn terms(&self) -> Option<&AcquireOptions> {
+    pub(crate) fn options(&self) -> Option<&AcquireOptions> {
         let LeaseExtras::Terms(with) = self.more()? else { return None };
-        Some(&with.terms)
+        Some(&with.options)
     }
 
     /// Returns the exceptions of a freeze.
     pub(crate) fn except(&self) -> &[LockName] {
-        self.terms().map_or(&[], |terms| terms.except.as_slice())
+        self.options().map_or(&[], |options| options.except.as_slice())
     }
 
     /// The build number and ticket of a waiter with a build.
     pub(crate) fn waiting_build(&self) -> Option<(u64, u64)> {
         let LeaseState::Waiting(waiting) = &self.state else { return None };
-        Some((self.terms()?.build?, waiting.ticket))
+        Some((self.options()?.build?, waiting.ticket))
     }
 
     /// Returns the ticket of a waiter that can bypass a freeze.
     pub(crate) fn bypassing(&self) -> Option<u64> {
         let LeaseState::Waiting(waiting) = &self.state else { return None };
-        self.terms()?.passes.as_ref().map(|_| waiting.ticket)
+        self.options()?.bypass.as_ref().map(|_| waiting.ticket)
     }
 
     /// The payload with which it holds the lock, if there is one.
@@ -312,7 +312,7 @@ impl Lease {
             LeaseState::Held(held) => held.granted_at,
             LeaseState::Waiting(_) => now,
         };
-        earlier(own_deadline(self.term, now), self.terms().and_then(|it| it.latest_end(granted_at)))
+        earlier(own_deadline(self.lifetime, now), self.options().and_then(|it| it.latest_end(granted_at)))
     }
 
     /// Returns the grant, if a client may be working under it.
@@ -324,21 +324,21 @@ impl Lease {
     /// Returns the end of the lock-delay that would result if the lease ended now for this reason.
     pub(crate) fn delay_end(
         &self,
-        how: EndReason,
+        end_reason: EndReason,
         now: LeaseTime,
         level: u16,
     ) -> Option<LeaseTime> {
-        let is_lost = how.is_holder_loss() && self.used_grant(level).is_some();
+        let is_lost = end_reason.is_holder_loss() && self.used_grant(level).is_some();
         is_lost.then(|| now.plus_ms(self.lock_delay.ms()))
     }
 
     /// Returns the end of the minimum hold, if it still applies after the lease ends for this
     /// reason. A force release and a hand-over cancel it.
-    pub(crate) fn minimum_end(&self, how: EndReason, level: u16) -> Option<LeaseTime> {
-        let min_hold = self.terms()?.min_hold?;
+    pub(crate) fn minimum_end(&self, end_reason: EndReason, level: u16) -> Option<LeaseTime> {
+        let min_hold = self.options()?.min_hold?;
         let held = self.used_grant(level)?;
-        let is_voluntary = matches!(how, EndReason::Released | EndReason::SessionClosed);
-        (is_voluntary || how.is_holder_loss()).then(|| held.granted_at.plus_ms(min_hold.ms()))
+        let is_voluntary = matches!(end_reason, EndReason::Released | EndReason::SessionClosed);
+        (is_voluntary || end_reason.is_holder_loss()).then(|| held.granted_at.plus_ms(min_hold.ms()))
     }
 
     /// Builds the claim for a lease that replaces this one.
@@ -358,7 +358,7 @@ impl Lease {
     }
 
     pub(crate) fn session_id(&self) -> Option<SessionId> {
-        let LeaseLifetime::Session(session_id) = self.term else { return None };
+        let LeaseLifetime::Session(session_id) = self.lifetime else { return None };
         Some(session_id)
     }
 
@@ -393,7 +393,7 @@ pub(crate) fn earlier(a: Option<LeaseTime>, b: Option<LeaseTime>) -> Option<Leas
 
 /// The deadline of a lease that is granted or renewed now; `None` for one of a session or without
 /// expiry.
-pub(crate) fn own_deadline(term: LeaseLifetime, now: LeaseTime) -> Option<LeaseTime> {
-    let LeaseLifetime::Ttl(ttl) = term else { return None };
+pub(crate) fn own_deadline(lifetime: LeaseLifetime, now: LeaseTime) -> Option<LeaseTime> {
+    let LeaseLifetime::Ttl(ttl) = lifetime else { return None };
     Some(now.plus_ms(ttl.ms()))
 }

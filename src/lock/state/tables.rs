@@ -253,8 +253,8 @@ impl Tables {
 
     /// All leases of a waiter's request, if it needs all of multiple locks.
     pub(crate) fn all_of(&self, lease_id: LeaseId) -> Option<&Vec<LeaseId>> {
-        let terms = self.leases.get(&lease_id)?.terms();
-        if terms.is_some_and(|terms| terms.is_any) { None } else { self.group(lease_id) }
+        let options = self.leases.get(&lease_id)?.options();
+        if options.is_some_and(|options| options.is_any) { None } else { self.group(lease_id) }
     }
 
     /// Whether the lock is open and clients wait for it.

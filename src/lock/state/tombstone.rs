@@ -33,7 +33,7 @@ pub(crate) enum TombstoneKind {
     Lease(LeaseEnd),
     Session {
         session_id: SessionId,
-        how: EndReason,
+        end_reason: EndReason,
         ended_at: LeaseTime,
     },
     /// An operation by name, since level 7.
@@ -49,7 +49,7 @@ pub(crate) struct HolderResult {
     pub(crate) applied_at: LeaseTime,
     /// As in `Outcome::HolderReleased`; empty for a renewal.
     pub(crate) ended: Vec<LeaseEnd>,
-    pub(crate) running: u64,
+    pub(crate) running_count: u64,
 }
 
 /// What a request has left in the state, and what a retry of it therefore finds.
@@ -92,7 +92,7 @@ enum PackedKind {
         token: Option<NonZeroU64>,
         name_start: u32,
         name_len: u16,
-        how: EndReason,
+        end_reason: EndReason,
     },
     Session(SessionId, EndReason),
     Holder(Box<HolderResult>),
@@ -121,7 +121,7 @@ impl TombstoneChunk {
         let name_len = u16::try_from(ended.name.as_str().len()).unwrap_or(u16::MAX);
         self.names.push_str(ended.name.as_str());
         let token = ended.token.and_then(|Token(token)| NonZeroU64::new(token));
-        PackedKind::Lease { lease_id: ended.lease_id, token, name_start, name_len, how: ended.how }
+        PackedKind::Lease { lease_id: ended.lease_id, token, name_start, name_len, end_reason: ended.end_reason }
     }
 }
 
@@ -139,8 +139,8 @@ impl Chunk for TombstoneChunk {
     fn push(&mut self, Tombstone { request_id, fingerprint, end }: Tombstone) {
         let (ended_at, kind) = match end {
             TombstoneKind::Lease(ended) => (ended.ended_at, self.pack_lease(&ended)),
-            TombstoneKind::Session { session_id, how, ended_at } => {
-                (ended_at, PackedKind::Session(session_id, how))
+            TombstoneKind::Session { session_id, end_reason, ended_at } => {
+                (ended_at, PackedKind::Session(session_id, end_reason))
             }
             TombstoneKind::Holder(result) => (result.applied_at, PackedKind::Holder(result)),
         };
@@ -224,14 +224,14 @@ impl TombstoneRef<'_> {
     pub(crate) fn end(self) -> TombstoneKind {
         let ended_at = self.packed.ended_at;
         match self.packed.kind {
-            PackedKind::Lease { lease_id, token, name_start, name_len, how } => {
+            PackedKind::Lease { lease_id, token, name_start, name_len, end_reason } => {
                 let rest = self.chunk.names.get(index(name_start)..).unwrap_or_default();
                 let name = LockName::from_valid(rest.get(..name_len.into()).unwrap_or_default());
                 let token = token.map(|token| Token(token.get()));
-                TombstoneKind::Lease(LeaseEnd { lease_id, name, token, how, ended_at })
+                TombstoneKind::Lease(LeaseEnd { lease_id, name, token, end_reason, ended_at })
             }
-            PackedKind::Session(session_id, how) => {
-                TombstoneKind::Session { session_id, how, ended_at }
+            PackedKind::Session(session_id, end_reason) => {
+                TombstoneKind::Session { session_id, end_reason, ended_at }
             }
             PackedKind::Holder(ref result) => TombstoneKind::Holder(result.clone()),
         }
@@ -254,7 +254,7 @@ mod tests {
 
     fn lease_end(name: LockName, token: Option<Token>) -> LeaseEnd {
         let ended_at = LeaseTime(u64::MAX);
-        LeaseEnd { lease_id: LeaseId(u128::MAX), name, token, how: EndReason::Forced, ended_at }
+        LeaseEnd { lease_id: LeaseId(u128::MAX), name, token, end_reason: EndReason::Forced, ended_at }
     }
 
     /// One tombstone of each kind, with the extreme values of its fields.
@@ -263,11 +263,11 @@ mod tests {
         let granted = lease_end(name("größe"), Some(Token(u64::MAX)));
         let ended = vec![granted.clone()];
         let result =
-            HolderResult { request_id: RequestId(3), applied_at: LeaseTime(4), ended, running: 5 };
-        let how = EndReason::SessionExpired;
+            HolderResult { request_id: RequestId(3), applied_at: LeaseTime(4), ended, running_count: 5 };
+        let end_reason = EndReason::SessionExpired;
         let ends = [
             TombstoneKind::Lease(granted),
-            TombstoneKind::Session { session_id: SessionId(1), how, ended_at: LeaseTime(2) },
+            TombstoneKind::Session { session_id: SessionId(1), end_reason, ended_at: LeaseTime(2) },
             TombstoneKind::Lease(lease_end(name(&"n".repeat(512)).of_freeze(), None)),
             TombstoneKind::Holder(Box::new(result)),
         ];

@@ -37,13 +37,13 @@ impl Cluster {
         let request = AcquireMany {
             claims: claims.collect(),
             owner: Owner::new("me").expect("an owner"),
-            term: LeaseLifetime::Forever,
+            lifetime: LeaseLifetime::Forever,
             wait: Wait::new(wait_ms).expect("a wait"),
             grace: Grace::NONE,
             request_id: None,
             metadata: Metadata::default(),
         };
-        let acquire = AcquireWithOptions { request, terms: AcquireOptions::default() };
+        let acquire = AcquireWithOptions { request, options: AcquireOptions::default() };
         (first, self.apply(Command::AcquireWithOptions(Box::new(acquire))))
     }
 
@@ -94,7 +94,7 @@ fn freeze_unblocks_all_waiters_behind_frozen_requests() {
 #[test]
 fn new_request_skips_bounded_number_of_frozen_waiters() {
     // A search checks 512 locks, and each waiter has two.
-    for (size, passes) in [(256, true), (257, false), (2_000, false)] {
+    for (size, bypass) in [(256, true), (257, false), (2_000, false)] {
         let mut cluster = Cluster::default();
         cluster.acquire(&[name("open")], Mode::Exclusive, 0);
         let freeze = cluster.freeze();
@@ -103,7 +103,7 @@ fn new_request_skips_bounded_number_of_frozen_waiters() {
         }
         cluster.apply(Command::Release { lease_id: LeaseId(1) });
         let (_, outcome) = cluster.acquire(&[name("open")], Mode::Exclusive, 60_000);
-        assert_eq!(matches!(outcome, Outcome::Granted(_)), passes, "{outcome:?}");
+        assert_eq!(matches!(outcome, Outcome::Granted(_)), bypass, "{outcome:?}");
         cluster.machine.check().expect("every invariant holds");
         cluster.apply(Command::Release { lease_id: freeze });
         cluster.machine.check().expect("every invariant holds");

@@ -77,7 +77,7 @@ fn many(first: u128) -> Command {
     Command::AcquireMany(AcquireMany {
         claims: vec![claim(first, "m"), claim(first + 1, "n")],
         owner: owner(),
-        term: LeaseLifetime::Forever,
+        lifetime: LeaseLifetime::Forever,
         wait: Wait::new(9_000).expect("a wait"),
         grace: Grace::new(500).expect("a grace"),
         request_id: None,
@@ -128,19 +128,19 @@ fn transact() -> Txn {
         (Precondition::Seen { token: Token(300), version: 2 }, Mutation::Nothing),
         (Precondition::Other, Mutation::Nothing),
     ];
-    let steps = ('a'..).zip(steps).map(|(lock, (expect, change))| TxnOp {
+    let steps = ('a'..).zip(steps).map(|(lock, (precondition, mutation))| TxnOp {
         name: name(&lock.to_string()),
-        expect,
-        change,
+        precondition,
+        mutation,
     });
-    let messages = vec![Message { channel: payload("c"), text: payload("t") }];
-    Txn { steps: steps.collect(), messages }
+    let messages = vec![Message { channel: payload("c"), body: payload("t") }];
+    Txn { ops: steps.collect(), messages }
 }
 
 #[test]
 fn lease_with_payload_has_fixed_bytes() {
-    let first = transact().steps.into_iter().take(2).collect();
-    let leases = leases_after(3, vec![Command::Transact(Txn { steps: first, messages: vec![] })]);
+    let first = transact().ops.into_iter().take(2).collect();
+    let leases = leases_after(3, vec![Command::Transact(Txn { ops: first, messages: vec![] })]);
     assert_eq!(
         leases,
         [
@@ -166,9 +166,9 @@ fn transaction_entry_has_fixed_bytes() {
 
 #[test]
 fn quota_command_and_account_row_have_fixed_bytes() {
-    let steps = transact().steps.into_iter().take(1).collect();
+    let ops = transact().ops.into_iter().take(1).collect();
     let account = Account { id: AccountId(5), leases_max: Some(300), sessions_max: None };
-    let command = Command::Transact(Txn { steps, messages: vec![] }).charged_to(account);
+    let command = Command::Transact(Txn { ops, messages: vec![] }).charged_to(account);
     assert_eq!(command.level(), 4);
     let entry = Entry { level: 4, wall_ms: 250, commands: vec![(LeaseTime(310), command)] };
     let bytes = encode(&entry);
@@ -207,18 +207,18 @@ fn commands_and_rows_of_level_5_have_fixed_bytes() {
 fn acquire_options_and_freezes_have_fixed_bytes() {
     let Command::AcquireMany(mut request) = many(1) else { unreachable!("several locks") };
     request.claims.truncate(1);
-    let terms = AcquireOptions {
+    let options = AcquireOptions {
         max_hold: Some(MaxHold::new(60_000).expect("a maximum")),
         min_hold: Some(MinHold::new(300).expect("a minimum")),
         build: Some(12),
         priority: 3.try_into().expect("a priority"),
         is_any: false,
-        passes: Some(Box::new(FreezeBypass::All(Reason::new("why").expect("a reason")))),
+        bypass: Some(Box::new(FreezeBypass::All(Reason::new("why").expect("a reason")))),
         except: Vec::new(),
     };
     let requested = Command::AcquireWithOptions(Box::new(AcquireWithOptions {
         request: request.clone(),
-        terms,
+        options,
     }));
     assert_eq!(requested.level(), 5);
     assert_eq!(decode::<Command>(&encode(&requested)), requested);
@@ -228,8 +228,8 @@ fn acquire_options_and_freezes_have_fixed_bytes() {
     request.claims[0].name = name("p/").of_freeze();
     request.claims[0].mode = Mode::Shared;
     request.wait = Wait::NONE;
-    let terms = AcquireOptions { except: vec![name("p/a")], ..AcquireOptions::default() };
-    let freeze = Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, terms }));
+    let options = AcquireOptions { except: vec![name("p/a")], ..AcquireOptions::default() };
+    let freeze = Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, options }));
     assert_eq!(decode::<Command>(&encode(&freeze)), freeze);
     bytes.extend(leases_after(5, vec![freeze.clone()]));
 

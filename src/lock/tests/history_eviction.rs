@@ -33,7 +33,7 @@ fn churn(machine: &mut Machine, locks: impl Iterator<Item = String>) {
             name: name(&lock),
             owner: Owner::new("me").expect("an owner"),
             mode: Mode::Exclusive,
-            term: LeaseLifetime::Forever,
+            lifetime: LeaseLifetime::Forever,
             wait: Wait::new(0).expect("a wait"),
             grace: Grace::new(0).expect("a grace"),
             request_id: None,

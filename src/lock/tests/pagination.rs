@@ -21,7 +21,7 @@ fn heavy(number: usize) -> Command {
         name: LockName::new(&format!("heavy/{number:04}")).expect("a name"),
         owner: Owner::new("me").expect("an owner"),
         mode: Mode::Exclusive,
-        term: LeaseLifetime::Forever,
+        lifetime: LeaseLifetime::Forever,
         wait: Wait::new(0).expect("a wait"),
         grace: Grace::new(0).expect("a grace"),
         request_id: None,
@@ -83,8 +83,8 @@ fn page_with_large_payloads_ends_early() {
             ttl: NewTtl::Never,
         };
         let name = LockName::new(&format!("{number:04}")).expect("a name");
-        let steps = vec![TxnOp { name, expect: Precondition::Free, change: Mutation::Put(put) }];
-        (LeaseTime(1), Command::Transact(Txn { steps, messages: Vec::new() }))
+        let ops = vec![TxnOp { name, precondition: Precondition::Free, mutation: Mutation::Put(put) }];
+        (LeaseTime(1), Command::Transact(Txn { ops, messages: Vec::new() }))
     };
     let commands = (0..40).map(put).collect();
     machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");

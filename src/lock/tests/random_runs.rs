@@ -38,15 +38,15 @@ fn small_limits() -> Limits {
         freezes_max: 5,
         builds_waiting_max: 3,
         builds_max: 3,
-        build_kept_ms: 20_000,
+        build_retention_ms: 20_000,
         thawed_per_advance_max: 2,
         forced_per_command_max: 2,
         detached_per_command_max: 2,
-        answers_max: 60,
-        answers_max_below_level_7: 50,
-        answer_kept_ms: 10_000,
-        answers_per_chunk: 4,
-        chunks_forgotten_per_advance_max: 2,
+        request_ids_max: 60,
+        request_ids_max_below_level_7: 50,
+        tombstone_retention_ms: 10_000,
+        tombstones_per_chunk: 4,
+        chunks_evicted_per_advance_max: 2,
         ..Limits::default()
     }
 }

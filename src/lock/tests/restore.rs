@@ -41,7 +41,7 @@ fn held(lease: u128, name: &str, ttl_ms: u64) -> Command {
         name: LockName::new(name).expect("a name"),
         owner: Owner::new("me").expect("an owner"),
         mode: Mode::Exclusive,
-        term: LeaseLifetime::Ttl(Ttl::new(ttl_ms).expect("a TTL")),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(ttl_ms).expect("a TTL")),
         wait: Wait::new(0).expect("a wait"),
         grace: Grace::new(0).expect("a grace"),
         request_id: None,
@@ -125,7 +125,7 @@ fn restore_keeps_only_auth_and_keep_records() {
         apply(
             &mut machine,
             0,
-            Command::PutRecord { key, value, expected: RecordPrecondition::Absent },
+            Command::PutRecord { key, value, precondition: RecordPrecondition::Absent },
         );
     }
     machine.restored(Token(0)).expect("there are tokens");
@@ -152,7 +152,7 @@ fn record_changes_are_listed_or_require_full_reload() {
         apply(
             machine,
             0,
-            Command::PutRecord { key, value, expected: RecordPrecondition::Anything },
+            Command::PutRecord { key, value, precondition: RecordPrecondition::Anything },
         );
     };
     let changed = |machine: &Machine, seen| -> Option<Vec<String>> {
@@ -209,10 +209,10 @@ fn import_rejects_two_holders_of_exclusive_lock() {
 }
 
 /// Builds a transaction that applies `change` to a lock that is free or held with a payload.
-fn change(name: &str, change: Mutation) -> Command {
+fn change(name: &str, mutation: Mutation) -> Command {
     let name = LockName::new(name).expect("a name");
-    let steps = vec![TxnOp { name, expect: Precondition::Anything, change }];
-    Command::Transact(Txn { steps, messages: Vec::new() })
+    let ops = vec![TxnOp { name, precondition: Precondition::Anything, mutation }];
+    Command::Transact(Txn { ops, messages: Vec::new() })
 }
 
 fn put(lease: u128, name: &str, ttl: NewTtl) -> Command {

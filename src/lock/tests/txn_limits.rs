@@ -22,7 +22,7 @@ fn put(number: usize, payload: &Payload) -> TxnOp {
         ttl: NewTtl::Never,
     };
     let name = LockName::new(&number.to_string()).expect("a name");
-    TxnOp { name, expect: Precondition::Anything, change: Mutation::Put(put) }
+    TxnOp { name, precondition: Precondition::Anything, mutation: Mutation::Put(put) }
 }
 
 fn apply(machine: &mut Machine, transact: Txn) -> ApplyResult {
@@ -33,9 +33,9 @@ fn apply(machine: &mut Machine, transact: Txn) -> ApplyResult {
 }
 
 /// Returns whether one transaction may put `steps` keys with this payload.
-fn is_accepted(steps: usize, payload: &Payload, messages: Vec<Message>) -> bool {
-    let steps = (0..steps).map(|number| put(number, payload)).collect();
-    match &apply(&mut Machine::new(), Txn { steps, messages }).outcomes[..] {
+fn is_accepted(ops: usize, payload: &Payload, messages: Vec<Message>) -> bool {
+    let ops = (0..steps).map(|number| put(number, payload)).collect();
+    match &apply(&mut Machine::new(), Txn { ops, messages }).outcomes[..] {
         [Outcome::Transacted(_)] => true,
         [Outcome::Rejected(Rejection::TransactInvalid)] => false,
         other => panic!("{other:?}"),
@@ -51,14 +51,14 @@ fn transaction_over_op_or_byte_limit_is_rejected() {
     let longest = payload(&vec![7; PAYLOAD_BYTES_MAX]);
     let fit = TRANSACT_BYTES_MAX / PAYLOAD_BYTES_MAX;
     assert!(is_accepted(fit, &longest, vec![]));
-    let message = Message { channel: payload(b""), text: payload(b"1") };
+    let message = Message { channel: payload(b""), body: payload(b"1") };
     assert!(!is_accepted(fit, &longest, vec![message]), "messages count");
-    let on_channel = |channel| vec![Message { channel: payload(channel), text: longest.clone() }];
+    let on_channel = |channel| vec![Message { channel: payload(channel), body: longest.clone() }];
     assert!(is_accepted(fit - 1, &longest, on_channel(b"")));
     assert!(!is_accepted(fit - 1, &longest, on_channel(b"1")), "channels count");
-    let mut steps: Vec<TxnOp> = (0..fit).map(|number| put(number, &longest)).collect();
-    steps[0].expect = Precondition::IsNot(payload(b"1"));
-    let rejected = apply(&mut Machine::new(), Txn { steps, messages: vec![] });
+    let mut ops: Vec<TxnOp> = (0..fit).map(|number| put(number, &longest)).collect();
+    ops[0].precondition = Precondition::IsNot(payload(b"1"));
+    let rejected = apply(&mut Machine::new(), Txn { ops, messages: vec![] });
     let invalid = Outcome::Rejected(Rejection::TransactInvalid);
     assert_eq!(rejected.outcomes, [invalid], "what is expected counts");
 }
@@ -75,7 +75,7 @@ fn payload_size_and_ttl_are_bounded() {
 fn payload_is_absent_from_debug_output_and_events() {
     let secret = payload(b"secret");
     let mut machine = Machine::new();
-    let transact = Txn { steps: vec![put(1, &secret)], messages: vec![] };
+    let transact = Txn { ops: vec![put(1, &secret)], messages: vec![] };
     let requested = format!("{transact:?}");
     let applied = apply(&mut machine, transact);
     let name = LockName::new("1").expect("a name");

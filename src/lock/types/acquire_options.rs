@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::feature_level::{LEVEL_OF_LONG_MINIMUMS, LEVEL_OF_TERMS};
+use crate::types::feature_level::{LEVEL_OF_LONG_MINIMUMS, LEVEL_OF_OPTIONS};
 use crate::types::ids::{LeaseId, LockName, Reason, ValidationError};
 use crate::types::limits::{MIN_HOLD_MS_MAX_BELOW_LEVEL_6, PRIORITY_MAX};
 use crate::types::time::{LeaseTime, MaxHold, MinHold};
@@ -28,7 +28,7 @@ pub struct AcquireOptions {
     /// Makes this an any-of request, which is granted the first of its locks that is free.
     pub is_any: bool,
     /// The freezes that do not apply to the request.
-    pub passes: Option<Box<FreezeBypass>>,
+    pub bypass: Option<Box<FreezeBypass>>,
     /// For a freeze: the names, and prefixes ending in a slash, that it does not cover.
     pub except: Vec<LockName>,
 }
@@ -80,12 +80,12 @@ impl AcquireOptions {
     /// Returns the lowest feature level that supports these options.
     pub(crate) fn level(&self) -> u16 {
         let is_long = self.min_hold.is_some_and(|it| it.ms() > MIN_HOLD_MS_MAX_BELOW_LEVEL_6);
-        if is_long { LEVEL_OF_LONG_MINIMUMS } else { LEVEL_OF_TERMS }
+        if is_long { LEVEL_OF_LONG_MINIMUMS } else { LEVEL_OF_OPTIONS }
     }
 
     /// Whether the request overrides all freezes and the build order.
     pub(crate) fn overrides(&self) -> bool {
-        matches!(self.passes.as_deref(), Some(FreezeBypass::All(_)))
+        matches!(self.bypass.as_deref(), Some(FreezeBypass::All(_)))
     }
 
     /// Returns when a grant that started at `granted_at` reaches its maximum hold time.
@@ -99,6 +99,6 @@ impl AcquireOptions {
         let left = |it: MinHold| MinHold::new(it.ms().saturating_sub(held_ms)).ok();
         let min_hold = self.min_hold.and_then(left);
         let max_hold = self.max_hold.map(|it| it.inherited(held_ms));
-        Self { passes: None, is_any: false, min_hold, max_hold, ..self.clone() }
+        Self { bypass: None, is_any: false, min_hold, max_hold, ..self.clone() }
     }
 }

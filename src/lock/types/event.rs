@@ -33,13 +33,13 @@ pub enum EventKind {
         /// The new grant.
         grant: Box<Grant>,
         /// Whether the grant can be delivered to the client immediately.
-        attached: bool,
+        is_attached: bool,
         /// Whether the lease waited in the queue before.
-        queued: bool,
+        was_queued: bool,
         /// Whether other locks were granted atomically with this one. If the request was queued,
         /// the client receives all grants through an attach. Without one, they end after five
         /// seconds or the grace period, whichever is longer.
-        in_group: bool,
+        is_in_group: bool,
     },
     /// A request joined the queue.
     Queued {

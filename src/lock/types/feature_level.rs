@@ -53,7 +53,7 @@ pub const LEVEL_OF_WHOLE_QUOTAS: u16 = 5;
 pub(crate) const LEVEL_OF_UNCLAIMED_GRANTS: u16 = 5;
 
 /// The first level at which entries may carry `Command::AcquireWithOptions`.
-pub const LEVEL_OF_TERMS: u16 = 5;
+pub const LEVEL_OF_OPTIONS: u16 = 5;
 
 /// From this level on, a transaction may have 256 operations. Below it, 64.
 pub(crate) const LEVEL_OF_LONG_TRANSACTIONS: u16 = 5;
@@ -111,7 +111,7 @@ pub(crate) const LEVEL_OF_PAST_EXCEPTIONS: u16 = 6;
 
 /// From this level on, the history records the build number of a grant, and whether it reached its
 /// maximum hold time.
-pub(crate) const LEVEL_OF_PAST_TERMS: u16 = 6;
+pub(crate) const LEVEL_OF_PAST_OPTIONS: u16 = 6;
 
 /// The first level at which entries may carry the commands of [`named`](crate::rules::named).
 pub const LEVEL_OF_NAMED_HOLDERS: u16 = 6;

@@ -78,7 +78,7 @@ pub const CLAIMS_PASSED_AT_ONCE_MAX: usize = 256;
 /// others.
 pub const EDGES_PASSED_MAX: usize = 16;
 /// How long a lock stores its latest granted build number, in lease time: seven days.
-pub const BUILD_KEPT_MS: u64 = 7 * 86_400_000;
+pub const BUILD_RETENTION_MS: u64 = 7 * 86_400_000;
 /// Locks in the cluster that store a build number. Beyond this, the account with the most numbers
 /// loses its oldest.
 pub const BUILDS_MAX: usize = 100_000;
@@ -91,7 +91,7 @@ pub const VALUES_MAX: usize = 100_000;
 /// Longest payload with which a lock is held, in bytes.
 pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 /// All payloads of the cluster together, in bytes.
-pub const PAYLOADS_BYTES_MAX: usize = 256 * 1024 * 1024;
+pub const TOTAL_PAYLOAD_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Longest TTL of a lock that is held with a payload, ten years.
 pub const PAYLOAD_TTL_MS_MAX: u64 = 10 * 365 * 86_400_000;
 /// Locks that one `Txn` may change.
@@ -130,9 +130,9 @@ pub const LOCKS_PER_ACQUIRE_MAX: usize = 64;
 /// The limit of one deadlock search, applied both to visited holders and waiters and to the leases
 /// of reached sessions. Beyond it, the request is queued. A higher limit increases the worst-case
 /// latency.
-pub const DEADLOCK_WALK_MAX: usize = 10_000;
+pub const DEADLOCK_SEARCH_MAX: usize = 10_000;
 /// The limit of one deadlock search from level 5 on, about two milliseconds of work.
-pub const DEADLOCK_WALK_MAX_AT_LEVEL_5: usize = 1_000;
+pub const DEADLOCK_SEARCH_MAX_AT_LEVEL_5: usize = 1_000;
 /// Held and waiting leases in the cluster, plus closed locks, each of which counts in place of the
 /// lease that was lost.
 pub const LEASES_MAX: usize = 10_000_000;
@@ -173,7 +173,7 @@ pub const REQUEST_IDS_MAX_BELOW_LEVEL_7: usize = 2_000_000;
 /// The minimum retention of a tombstone with a request id, in lease time.
 pub const TOMBSTONE_RETENTION_MS: u64 = 60_000;
 /// Tombstones without a request id. They let a late renewal report how its lease ended.
-pub const RECENT_ENDS_MAX: usize = 131_072;
+pub const TOMBSTONES_WITHOUT_REQUEST_ID_MAX: usize = 131_072;
 /// Tokens stay below 2^53 so that every JSON reader keeps them exact.
 pub const TOKEN_MAX: u64 = (1 << 53) - 1;
 /// The minimum number of tokens that must remain after a restore, one eighth of all. This keeps a
@@ -185,10 +185,10 @@ pub const COMMANDS_PER_ENTRY_MAX: usize = 4_096;
 /// needs more rows.
 pub const TOMBSTONES_PER_CHUNK: usize = 128;
 /// Chunks of tombstones that one advance of the clock may evict; far more than it can fill.
-pub const CHUNKS_FORGOTTEN_PER_ADVANCE_MAX: usize = 16;
+pub const CHUNKS_EVICTED_PER_ADVANCE_MAX: usize = 16;
 /// Chunks that one `Advance` may evict from level 5 on, about a millisecond of work. The leader
 /// proposes further `Advance` commands for the rest.
-pub const CHUNKS_FORGOTTEN_MAX_AT_LEVEL_5: usize = 4;
+pub const CHUNKS_EVICTED_MAX_AT_LEVEL_5: usize = 4;
 
 /// The limits of a state machine. They equal the constants in this module, except in tests that
 /// could not reach those. They are not part of the replicated state, so all replicas must be built
@@ -202,12 +202,12 @@ pub struct Limits {
     pub sessions_max: usize,
     pub leases_per_session_max: usize,
     pub values_max: usize,
-    pub payloads_bytes_max: usize,
+    pub total_payload_bytes_max: usize,
     pub records_max: usize,
     pub history_max: usize,
     pub archived_locks_max: usize,
     pub archived_per_lock_max: usize,
-    pub deadlock_walk_max: usize,
+    pub deadlock_search_max: usize,
     pub expiries_per_advance_max: usize,
     pub expiries_per_command_max: usize,
     pub grants_per_advance_max: usize,
@@ -216,16 +216,16 @@ pub struct Limits {
     pub freezes_max: usize,
     pub builds_waiting_max: usize,
     pub builds_max: usize,
-    pub build_kept_ms: u64,
+    pub build_retention_ms: u64,
     pub thawed_per_advance_max: usize,
     pub forced_per_command_max: usize,
     pub detached_per_command_max: usize,
-    pub answers_max: usize,
-    pub answers_max_below_level_7: usize,
-    pub answer_kept_ms: u64,
-    pub recent_ends_max: usize,
-    pub answers_per_chunk: usize,
-    pub chunks_forgotten_per_advance_max: usize,
+    pub request_ids_max: usize,
+    pub request_ids_max_below_level_7: usize,
+    pub tombstone_retention_ms: u64,
+    pub tombstones_without_request_id_max: usize,
+    pub tombstones_per_chunk: usize,
+    pub chunks_evicted_per_advance_max: usize,
     pub token_max: u64,
 }
 
@@ -238,12 +238,12 @@ impl Default for Limits {
             sessions_max: SESSIONS_MAX,
             leases_per_session_max: LEASES_PER_SESSION_MAX,
             values_max: VALUES_MAX,
-            payloads_bytes_max: PAYLOADS_BYTES_MAX,
+            total_payload_bytes_max: TOTAL_PAYLOAD_BYTES_MAX,
             records_max: RECORDS_MAX,
             history_max: HISTORY_MAX,
             archived_locks_max: ARCHIVED_LOCKS_MAX,
             archived_per_lock_max: ARCHIVED_PER_LOCK_MAX,
-            deadlock_walk_max: DEADLOCK_WALK_MAX,
+            deadlock_search_max: DEADLOCK_SEARCH_MAX,
             expiries_per_advance_max: EXPIRIES_PER_ADVANCE_MAX,
             expiries_per_command_max: EXPIRIES_PER_COMMAND_MAX,
             grants_per_advance_max: GRANTS_PER_ADVANCE_MAX,
@@ -252,16 +252,16 @@ impl Default for Limits {
             freezes_max: FREEZES_MAX,
             builds_waiting_max: BUILDS_WAITING_MAX,
             builds_max: BUILDS_MAX,
-            build_kept_ms: BUILD_KEPT_MS,
+            build_retention_ms: BUILD_RETENTION_MS,
             thawed_per_advance_max: THAWED_PER_ADVANCE_MAX,
             forced_per_command_max: FORCED_PER_COMMAND_MAX,
             detached_per_command_max: DETACHED_PER_COMMAND_MAX,
-            answers_max: REQUEST_IDS_MAX,
-            answers_max_below_level_7: REQUEST_IDS_MAX_BELOW_LEVEL_7,
-            answer_kept_ms: TOMBSTONE_RETENTION_MS,
-            recent_ends_max: RECENT_ENDS_MAX,
-            answers_per_chunk: TOMBSTONES_PER_CHUNK,
-            chunks_forgotten_per_advance_max: CHUNKS_FORGOTTEN_PER_ADVANCE_MAX,
+            request_ids_max: REQUEST_IDS_MAX,
+            request_ids_max_below_level_7: REQUEST_IDS_MAX_BELOW_LEVEL_7,
+            tombstone_retention_ms: TOMBSTONE_RETENTION_MS,
+            tombstones_without_request_id_max: TOMBSTONES_WITHOUT_REQUEST_ID_MAX,
+            tombstones_per_chunk: TOMBSTONES_PER_CHUNK,
+            chunks_evicted_per_advance_max: CHUNKS_EVICTED_PER_ADVANCE_MAX,
             token_max: TOKEN_MAX,
         }
     }
@@ -288,12 +288,12 @@ mod tests {
             sessions_max: 1_000_000,
             leases_per_session_max: 1_000,
             values_max: 100_000,
-            payloads_bytes_max: 268_435_456,
+            total_payload_bytes_max: 268_435_456,
             records_max: 10_000,
             history_max: 65_536,
             archived_locks_max: 1_024,
             archived_per_lock_max: 16,
-            deadlock_walk_max: 10_000,
+            deadlock_search_max: 10_000,
             expiries_per_advance_max: 64,
             expiries_per_command_max: 8,
             grants_per_advance_max: 128,
@@ -302,16 +302,16 @@ mod tests {
             freezes_max: 1_800,
             builds_waiting_max: 256,
             builds_max: 100_000,
-            build_kept_ms: 604_800_000,
+            build_retention_ms: 604_800_000,
             thawed_per_advance_max: 1_024,
             forced_per_command_max: 256,
             detached_per_command_max: 1_024,
-            answers_max: 8_000_000,
-            answers_max_below_level_7: 2_000_000,
-            answer_kept_ms: 60_000,
-            recent_ends_max: 131_072,
-            answers_per_chunk: 128,
-            chunks_forgotten_per_advance_max: 16,
+            request_ids_max: 8_000_000,
+            request_ids_max_below_level_7: 2_000_000,
+            tombstone_retention_ms: 60_000,
+            tombstones_without_request_id_max: 131_072,
+            tombstones_per_chunk: 128,
+            chunks_evicted_per_advance_max: 16,
             token_max: 9_007_199_254_740_991,
         };
         assert_eq!((LEVEL, Limits::default()), (7, limits));

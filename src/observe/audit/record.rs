@@ -335,7 +335,7 @@ fn of_event(event: &Event) -> Option<AuditRecord> {
             let record = AuditRecord::new(event)
                 .by(owner)
                 .on([&ended.name])
-                .with_detail(labels::lease_end(ended.how));
+                .with_detail(labels::lease_end(ended.end_reason));
             Some(AuditRecord { token, reason, ..record })
         }
         EventKind::Queued { .. }

@@ -144,11 +144,11 @@ impl<R: Replicator> App<R> {
     /// the build that superseded the lease, the time limit that expired, or the operator's reason.
     pub(super) async fn lease_gone(&self, ended: &LeaseEnd) -> ApiError {
         let error = ApiError::lease_gone(ended);
-        if ended.how == EndReason::Superseded {
+        if ended.end_reason == EndReason::Superseded {
             let Some(build) = self.service.superseding_build(ended).await else { return error };
             return error.with_reason(&format!("build {build}")).with_newer_build(build);
         }
-        if ended.how == EndReason::Expired {
+        if ended.end_reason == EndReason::Expired {
             let Some(grant) = self.service.expired_grant(ended).await else { return error };
             return error.with_reason(contention::expiry(&grant));
         }

@@ -74,7 +74,7 @@ impl<R: Replicator> LockgateLocks<'_, R> {
             name,
             owner,
             mode: if is_shared { Mode::Shared } else { Mode::Exclusive },
-            term: LeaseLifetime::Ttl(ttl),
+            lifetime: LeaseLifetime::Ttl(ttl),
             wait: Wait::NONE,
             grace: Grace::NONE,
             request_id: None,

@@ -58,14 +58,14 @@ pub(super) async fn find<R: Replicator>(service: &Service<R>) -> Vec<Txn> {
                     LargeValueRef::of(Some(&service.local_key(&key))).is_none_or(|it| it.id != id)
                 });
                 chunk_prefix = is_orphan.then(|| format!("{}/", name.as_str()));
-                deletes.extend(is_orphan.then(|| Txn { steps: Vec::new(), messages: Vec::new() }));
+                deletes.extend(is_orphan.then(|| Txn { ops: Vec::new(), messages: Vec::new() }));
             }
             let is_orphaned = |prefix: &String| !is_chunk || name.as_str().starts_with(prefix);
             if let Some(delete) = deletes.last_mut()
                 && chunk_prefix.as_ref().is_some_and(is_orphaned)
             {
                 let unchanged = Precondition::Seen { token, version };
-                delete.steps.push(step(name, unchanged, Mutation::Release));
+                delete.ops.push(step(name, unchanged, Mutation::Release));
             }
         }
         after = page.next;

@@ -177,7 +177,7 @@ async fn owner_from_another_protocol_is_escaped_in_replies() {
         name: LockName::new("redis/0/job").expect("a name"),
         owner: Owner::new("a\u{202e} ##vso[task.complete]").expect("an owner"),
         mode: Mode::Exclusive,
-        term: LeaseLifetime::Ttl(Ttl::new(30_000).expect("a TTL")),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(30_000).expect("a TTL")),
         wait: Wait::new(0).expect("a wait"),
         grace: Grace::new(0).expect("a grace"),
         request_id: None,

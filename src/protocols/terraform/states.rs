@@ -281,11 +281,11 @@ impl<R: Replicator> Backend<'_, R> {
     /// Deletes the chunks of a rejected state, unless `manifest` is the stored state after all. If
     /// this fails, the chunks expire.
     async fn discard(&self, chunks: Vec<LockName>, manifest: Payload) {
-        let step = |name, expect, change| TxnOp { name, expect, change };
+        let step = |name, precondition, mutation| TxnOp { name, precondition, mutation };
         let release = |name| step(name, Precondition::Anything, Mutation::Release);
-        let mut steps: Vec<TxnOp> = chunks.into_iter().map(release).collect();
-        steps.push(step(self.state.clone(), Precondition::IsNot(manifest), Mutation::Nothing));
-        self.service.propose_all(self.request, [Txn { steps, messages: Vec::new() }].into()).await;
+        let mut ops: Vec<TxnOp> = chunks.into_iter().map(release).collect();
+        ops.push(step(self.state.clone(), Precondition::IsNot(manifest), Mutation::Nothing));
+        self.service.propose_all(self.request, [Txn { ops, messages: Vec::new() }].into()).await;
     }
 
     /// Deletes the state. The lock must be free.

@@ -99,7 +99,7 @@ async fn start_run(node: &Node) {
     let request = AcquireMany {
         claims: vec![claim],
         owner: Owner::new("run 17").expect("an owner"),
-        term: LeaseLifetime::Ttl(Ttl::new(10_000).expect("a TTL")),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(10_000).expect("a TTL")),
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,
@@ -108,7 +108,7 @@ async fn start_run(node: &Node) {
     let id = Caller::default().holder(HolderName::new("run 17").expect("a name"));
     let holder = Some(AsHolder { id, kind: LeaseKind::Inside, only_if_held: false });
     let with = AcquireExtended {
-        asked: AcquireWithOptions { request, terms: AcquireOptions::default() },
+        asked: AcquireWithOptions { request, options: AcquireOptions::default() },
         holder,
         take_over: None,
         any_count: None,
@@ -297,7 +297,7 @@ async fn lock_held_through_another_protocol_returns_holder_info() {
         name: LockName::new("terraform/prod/network").expect("a name"),
         owner: Owner::new("operator").expect("an owner"),
         mode: Mode::Exclusive,
-        term: LeaseLifetime::Forever,
+        lifetime: LeaseLifetime::Forever,
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,

@@ -233,7 +233,7 @@ async fn acquire_that_would_queue_does_not_delay_release() {
             name: LockName::new(name).expect("a name"),
             owner: Owner::new("me").expect("an owner"),
             mode: Mode::Exclusive,
-            term: LeaseLifetime::Forever,
+            lifetime: LeaseLifetime::Forever,
             wait: Wait::new(60_000).expect("a wait"),
             grace: Grace::NONE,
             request_id: None,
@@ -286,8 +286,8 @@ async fn entries_use_common_feature_level() {
 #[tokio::test(start_paused = true)]
 async fn command_above_common_feature_level_is_rejected() {
     let payload = || Payload::new(b"x").expect("a payload");
-    let messages = vec![Message { channel: payload(), text: payload() }];
-    let transact = Command::Transact(Txn { steps: vec![], messages });
+    let messages = vec![Message { channel: payload(), body: payload() }];
+    let transact = Command::Transact(Txn { ops: vec![], messages });
     let needed = transact.level();
     let mut fixture = Fixture::new();
     fixture.level.store(needed - 1, Ordering::Relaxed);

@@ -68,7 +68,7 @@ impl RaftReplicator {
         let text = format!("{} {:016x}", incarnation.number, incarnation.process);
         let value = RecordValue::new(text.as_bytes()).map_err(|invalid| invalid.0)?;
         let put =
-            Command::PutRecord { key, value: Some(value), expected: RecordPrecondition::Anything };
+            Command::PutRecord { key, value: Some(value), precondition: RecordPrecondition::Anything };
         match self.propose(put).await {
             // After an error, this leader or the next one retries at the next heartbeat.
             Ok(Outcome::RecordPut(_)) | Err(_) => Ok(()),

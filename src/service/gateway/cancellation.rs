@@ -161,9 +161,9 @@ pub(crate) fn acquires_lock(command: &Command) -> bool {
 
 /// Whether a transaction only releases locks, each on the condition that its holder is unchanged.
 fn only_releases(transact: &Txn) -> bool {
-    transact.steps.iter().all(|step| match step.change {
+    transact.ops.iter().all(|step| match step.mutation {
         Mutation::Nothing => true,
-        Mutation::Release => matches!(step.expect, Precondition::Is(_) | Precondition::Seen { .. }),
+        Mutation::Release => matches!(step.precondition, Precondition::Is(_) | Precondition::Seen { .. }),
         Mutation::Put(_) | Mutation::Write { .. } => false,
     })
 }

@@ -342,7 +342,7 @@ impl<R: Replicator> Service<R> {
         if progress.latch_id.is_some() {
             // A conflict has left nothing to commit. An empty transaction releases its latches. If
             // that fails, they time out.
-            let release = Command::Transact(Txn { steps: Vec::new(), messages: Vec::new() });
+            let release = Command::Transact(Txn { ops: Vec::new(), messages: Vec::new() });
             let _ = self.transact_latched(request, progress.latch_id.take(), release).await;
         }
         Ok(Commit::Applied { first_token: None })
@@ -480,23 +480,23 @@ fn first_token(outcome: &Outcome) -> Option<Token> {
 fn as_command(keys: &KeySnapshot, mut changes: WriteSet) -> Command {
     let step = |(name, view): (&LockName, &KeyView)| TxnOp {
         name: name.clone(),
-        expect: match view {
+        precondition: match view {
             KeyView::Free => Precondition::Free,
             KeyView::Held { token, version, .. } => {
                 Precondition::Seen { token: *token, version: *version }
             }
             KeyView::Other(_) => Precondition::Other,
         },
-        change: changes.by_name.remove(name).unwrap_or(Mutation::Nothing),
+        mutation: changes.by_name.remove(name).unwrap_or(Mutation::Nothing),
     };
-    let mut steps: Vec<TxnOp> = keys.views.iter().map(step).collect();
+    let mut ops: Vec<TxnOp> = keys.views.iter().map(step).collect();
     // A key that was not read can be released in any state, but must be held to be written.
-    steps.extend(changes.by_name.into_iter().map(|(name, change)| {
-        let expect =
-            if change == Mutation::Release { Precondition::Anything } else { Precondition::Held };
-        TxnOp { name, expect, change }
+    ops.extend(changes.by_name.into_iter().map(|(name, mutation)| {
+        let precondition =
+            if mutation == Mutation::Release { Precondition::Anything } else { Precondition::Held };
+        TxnOp { name, precondition, mutation }
     }));
-    let transact = Txn { steps, messages: changes.messages };
+    let transact = Txn { ops, messages: changes.messages };
     match changes.bound_to {
         Some(holder) => Command::TransactAs(Box::new(TransactAs { transact, holder })),
         None => Command::Transact(transact),

@@ -64,7 +64,7 @@ impl<R: Replicator> Service<R> {
             let EventKind::Ended { reason, .. } = event.kind else { return None };
             return reason;
         }
-        let token = if ended.how == EndReason::Forced { ended.token? } else { return None };
+        let token = if ended.end_reason == EndReason::Forced { ended.token? } else { return None };
         self.after_end(ended, |_| ()).await?;
         let replicator = self.replicator.as_ref();
         let search = TokenSearch::ended(token);
@@ -170,7 +170,7 @@ impl<R: Replicator> Service<R> {
         let was_lost = |grant: &PastGrant| {
             let end = grant.end.as_ref();
             end.is_some_and(|end| {
-                !voluntary.contains(&end.how) && end.wall_ms >= last.granted_wall_ms
+                !voluntary.contains(&end.end_reason) && end.wall_ms >= last.granted_wall_ms
             })
         };
         // A release by holder name also starts a lock-delay if a command was running, but the

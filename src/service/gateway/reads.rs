@@ -46,7 +46,7 @@ fn merge(mut all: RecentGrants, found: RecentGrants) -> RecentGrants {
     // Restore the order of the inputs: held grants first, then by latest end.
     all.grants.sort_by_key(|grant| Reverse(grant.end.as_ref().map_or(u64::MAX, |end| end.wall_ms)));
     all.complete_from_wall_ms = all.complete_from_wall_ms.max(found.complete_from_wall_ms);
-    (all.more, all.next) = (all.more || found.more, all.next.min(found.next));
+    (all.has_more, all.next) = (all.has_more || found.has_more, all.next.min(found.next));
     all
 }
 

@@ -83,7 +83,7 @@ impl<R: Replicator> Service<R> {
                 ("records", fills.records),
                 ("leases", fills.leases),
                 ("sessions", fills.sessions),
-                ("answers", fills.answers),
+                ("answers", fills.request_ids),
                 ("values", fills.values),
                 ("payload-bytes", fills.payload_bytes),
                 ("waiting-calls", calls_waiting),

@@ -35,7 +35,7 @@ impl<R: Replicator> LeaderService<R> {
     ) -> Option<Result<Charge, ServiceError>> {
         const BYTES: Resource = Resource::PayloadBytes;
         let Command::Transact(transact) = command else { return None };
-        let chunks = || transact.steps.iter().filter(|step| is_chunk(step));
+        let chunks = || transact.ops.iter().filter(|step| is_chunk(step));
         let quota = chunks().next().and_then(|_| identity.quota(BYTES))?;
         let (charge, in_flight) = identity.account.hold(BYTES, amount);
         let total = used + in_flight + amount;
@@ -43,8 +43,8 @@ impl<R: Replicator> LeaderService<R> {
         let is_allowed = if is_upload {
             total <= 2 * u64::from(quota)
         } else {
-            let deleted = self.stored_bytes(chunks().filter(|it| it.change == Mutation::Release));
-            let kept = self.stored_bytes(chunks().filter(|it| it.change != Mutation::Release));
+            let deleted = self.stored_bytes(chunks().filter(|it| it.mutation == Mutation::Release));
+            let kept = self.stored_bytes(chunks().filter(|it| it.mutation != Mutation::Release));
             kept + amount <= deleted || total.saturating_sub(deleted) <= u64::from(quota)
         };
         Some(match amount {

@@ -272,8 +272,8 @@ impl<R: Replicator> LeaderService<R> {
             if let LeaseView::Waiting { name, .. } = view
                 && until > Some(deadline.plus_ms(ms(OWN_TIMEOUT_SLACK)))
             {
-                let how = EndReason::WaitTimeout;
-                return Box::new(LeaseEnd { lease_id, name, token: None, how, ended_at: deadline });
+                let end_reason = EndReason::WaitTimeout;
+                return Box::new(LeaseEnd { lease_id, name, token: None, end_reason, ended_at: deadline });
             }
             tokio::time::sleep(OWN_TIMEOUT_SLACK).await;
         }
@@ -347,7 +347,7 @@ impl<R: Replicator> LeaderService<R> {
                         lease_id: grant.lease_id,
                         name: grant.name,
                         token: Some(grant.token),
-                        how: EndReason::Expired,
+                        end_reason: EndReason::Expired,
                         ended_at: grant.deadline.unwrap_or(now),
                     }));
                 }

@@ -29,7 +29,7 @@ impl<R: Replicator> LeaderService<R> {
             Command::TransactAs(bound) => &bound.transact,
             _ => return self.execute_within_quota(credential_id, command).await,
         };
-        let names: BTreeSet<&LockName> = transact.steps.iter().map(|step| &step.name).collect();
+        let names: BTreeSet<&LockName> = transact.ops.iter().map(|step| &step.name).collect();
         // The new state may have led the gateway to further keys, such as those of a lock's new
         // readers. It keeps its turn: if it queued again, there would be new readers every time.
         let parked = latch_id.and_then(|id| self.latches.resume(id));
@@ -44,7 +44,7 @@ impl<R: Replicator> LeaderService<R> {
         }
         if self.replicator.with_machine(|machine| machine.meets(transact)) {
             if only_reads {
-                let done = Outcome::Transacted(vec![TxnOpResult::Unchanged; transact.steps.len()]);
+                let done = Outcome::Transacted(vec![TxnOpResult::Unchanged; transact.ops.len()]);
                 let now = self.replicator.lease_now();
                 return Ok(RpcResponse { now, body: ResponseBody::Outcome(done) });
             }
@@ -73,7 +73,7 @@ impl<R: Replicator> LeaderService<R> {
     /// Returns `None` if none of the locks is latched.
     pub(super) async fn wait_for_latches(&self, commands: &[Command]) -> Option<LatchGuard> {
         let steps = commands.iter().flat_map(|command| match command {
-            Command::Transact(transact) => transact.steps.as_slice(),
+            Command::Transact(transact) => transact.ops.as_slice(),
             _ => &[],
         });
         self.latches.acquire_contended(steps.map(|step| &step.name)).await
@@ -82,5 +82,5 @@ impl<R: Replicator> LeaderService<R> {
 
 fn only_reads(transact: &Txn) -> bool {
     transact.messages.is_empty()
-        && transact.steps.iter().all(|step| step.change == Mutation::Nothing)
+        && transact.ops.iter().all(|step| step.mutation == Mutation::Nothing)
 }

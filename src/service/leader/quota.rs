@@ -172,7 +172,7 @@ impl<R: Replicator> LeaderService<R> {
         let has_new_request_id = request.request_id().is_some();
         if has_new_request_id {
             let used = live + identity.account.used(Resource::RequestIds);
-            identity.check_share(Resource::RequestIds, used, 1, state.answers)?;
+            identity.check_share(Resource::RequestIds, used, 1, state.request_ids)?;
         }
         let reserve = |resource, amount, mut shared: LimitUsage| {
             if amount == 0 {

@@ -55,7 +55,7 @@ impl<R: Replicator> LeaderService<R> {
             .map(|text| RecordValue::new(text.as_bytes()))
             .transpose()
             .map_err(|invalid| unexpected(&invalid.0))?;
-        Ok(self.replicator.propose(Command::PutRecord { key, value, expected }).await?)
+        Ok(self.replicator.propose(Command::PutRecord { key, value, precondition: expected }).await?)
     }
 }
 

@@ -32,17 +32,17 @@ impl<R: Replicator> LeaderService<R> {
 
     fn handle_event(&self, event: &Event) {
         match &event.kind {
-            EventKind::Granted { grant, attached, queued, in_group } => {
+            EventKind::Granted { grant, is_attached, was_queued, is_in_group } => {
                 self.expiry_timer.due_at(grant.deadline);
                 if grant.name.frozen().is_some() {
                     // Waiters that are exempt from the new freeze may now skip those that it
                     // blocks.
                     self.expiry_timer.wake_now();
                 }
-                if *queued {
+                if *was_queued {
                     // An event contains a single grant. Only an attach returns all grants of a
                     // request.
-                    let wake = if *attached && !*in_group {
+                    let wake = if *is_attached && !*is_in_group {
                         Wake::Granted(grant.clone())
                     } else {
                         Wake::AttachFirst

@@ -32,7 +32,7 @@ impl Alarm {
         let all = [
             (fills.leases.is_full, Self::LeasesFull),
             (fills.sessions.is_full, Self::SessionsFull),
-            (fills.answers.is_full, Self::AnswersFull),
+            (fills.request_ids.is_full, Self::AnswersFull),
             (fills.payload_bytes.is_full, Self::PayloadsFull),
             (fills.lacks_tokens, Self::TokensExhausted),
         ];
@@ -135,8 +135,8 @@ mod tests {
         for (limits, alarm) in [
             (Limits { leases_max: 0, ..usual }, Alarm::LeasesFull),
             (Limits { sessions_max: 0, ..usual }, Alarm::SessionsFull),
-            (Limits { answers_max: 0, ..usual }, Alarm::AnswersFull),
-            (Limits { payloads_bytes_max: 9, ..usual }, Alarm::PayloadsFull),
+            (Limits { request_ids_max: 0, ..usual }, Alarm::AnswersFull),
+            (Limits { total_payload_bytes_max: 9, ..usual }, Alarm::PayloadsFull),
             (Limits { token_max: 0, ..usual }, Alarm::TokensExhausted),
         ] {
             assert_eq!(found(limits), [alarm]);

@@ -210,11 +210,11 @@ impl<'a> CommandInfo<'a> {
 
     fn acquire_as(it: &'a AcquireWithOptions) -> Self {
         let action = if it.is_freeze() { "freeze" } else { "acquire" };
-        let reason = match it.terms.passes.as_deref() {
+        let reason = match it.options.bypass.as_deref() {
             Some(FreezeBypass::All(reason)) => Some(reason),
             Some(FreezeBypass::Under(_)) | None => None,
         };
-        let except = it.terms.except.iter().map(|name| name.as_str().len());
+        let except = it.options.except.iter().map(|name| name.as_str().len());
         Self {
             action,
             rejected_action: Some(action),
@@ -339,12 +339,12 @@ impl<'a> CommandInfo<'a> {
 
     fn transact(it: &'a Txn) -> Self {
         let writes = |step: &TxnOp| {
-            matches!(step.change, Mutation::Put(_) | Mutation::Write { payload: Some(_), .. })
+            matches!(step.mutation, Mutation::Put(_) | Mutation::Write { payload: Some(_), .. })
         };
         // Only a put on a free lock always creates a grant, whose lease then proves that the
         // transaction was applied.
-        let retry = match it.steps.as_slice() {
-            [TxnOp { expect: Precondition::Free, change: Mutation::Put(put), .. }]
+        let retry = match it.ops.as_slice() {
+            [TxnOp { precondition: Precondition::Free, mutation: Mutation::Put(put), .. }]
                 if it.messages.is_empty() =>
             {
                 RetryPolicy::Resume(put.lease_id)
@@ -353,8 +353,8 @@ impl<'a> CommandInfo<'a> {
         };
         Self {
             rejected_action: Some("transact"),
-            grows_state: it.steps.iter().any(writes),
-            steps: &it.steps,
+            grows_state: it.ops.iter().any(writes),
+            steps: &it.ops,
             other_bytes: it.messages.iter().map(Message::bytes).sum(),
             ..Self::new("transact", ACQUIRE, retry)
         }

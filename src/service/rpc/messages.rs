@@ -8,7 +8,7 @@ use std::fmt;
 use std::time::Duration;
 
 use oarlock_core::command::{
-    Command, ForceTarget, LEVEL_OF_ACCOUNTS, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_TERMS,
+    Command, ForceTarget, LEVEL_OF_ACCOUNTS, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_OPTIONS,
     LEVEL_OF_WAITER_REMOVAL,
 };
 use oarlock_core::history::{HistoryPage, PastGrant};
@@ -143,7 +143,7 @@ impl RpcRequest {
             },
             Self::Read(Query::Holder(_) | Query::FreezesOf(_))
             | Self::Schedules(ScheduleRequest::CreateNamed { .. }) => Some(LEVEL_OF_NAMED_HOLDERS),
-            Self::Read(Query::Freezes { .. }) | Self::Schedules(_) => Some(LEVEL_OF_TERMS),
+            Self::Read(Query::Freezes { .. }) | Self::Schedules(_) => Some(LEVEL_OF_OPTIONS),
             Self::Tokens(_) => Some(self.level()).filter(|level| *level >= LEVEL_OF_ACCOUNTS),
             _ => None,
         }

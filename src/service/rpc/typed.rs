@@ -223,7 +223,7 @@ pub fn renew_holder(command: Command) -> Proposal<Box<HolderView>> {
 /// Proposes `command`, which must release locks of a named holder. Yields the ended leases and the
 /// number of command-scoped leases that held a lock.
 pub fn release_holder(command: Command) -> Proposal<(Vec<LeaseEnd>, u64)> {
-    proposal!(command, Outcome::HolderReleased { ended, running } => (ended, running))
+    proposal!(command, Outcome::HolderReleased { ended, running_count } => (ended, running_count))
 }
 
 pub fn force_release(

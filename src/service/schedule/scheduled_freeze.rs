@@ -206,18 +206,18 @@ impl ScheduledFreeze {
         let request = AcquireMany {
             claims: vec![claim],
             owner: self.owner.clone(),
-            term: LeaseLifetime::Forever,
+            lifetime: LeaseLifetime::Forever,
             wait: Wait::NONE,
             grace: Grace::NONE,
             request_id: None,
             metadata: self.metadata.clone(),
         };
-        let terms = AcquireOptions {
+        let options = AcquireOptions {
             max_hold: Some(rest),
             except: self.except.clone(),
             ..AcquireOptions::default()
         };
-        Some(Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, terms })))
+        Some(Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, options })))
     }
 
     /// Records that `window` has been frozen.

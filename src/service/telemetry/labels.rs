@@ -38,10 +38,10 @@ pub fn rejection(rejection: &Rejection) -> &'static str {
         Rejection::SessionLeasesFull { .. } => "session-leases-full",
         Rejection::AnswersFull { .. } => "answers-full",
         Rejection::RequestIdReused => "request-id-reused",
-        Rejection::LeaseGone(ended) if ended.how == EndReason::WaitTimeout => {
+        Rejection::LeaseGone(ended) if ended.end_reason == EndReason::WaitTimeout => {
             lease_end(EndReason::WaitTimeout)
         }
-        Rejection::LeaseGone(ended) if ended.how == EndReason::Superseded => "superseded",
+        Rejection::LeaseGone(ended) if ended.end_reason == EndReason::Superseded => "superseded",
         Rejection::LeaseGone(ended) if ended.is_removed_waiter() => "waiter-removed",
         Rejection::LeaseGone(_) => "lease-gone",
         Rejection::LeaseUnknown => "lease-unknown",

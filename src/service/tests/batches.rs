@@ -25,7 +25,7 @@ fn batch_requires_highest_level_of_its_commands() {
     let request = AcquireMany {
         claims: Vec::new(),
         owner: one.owner,
-        term: one.term,
+        lifetime: one.lifetime,
         wait: one.wait,
         grace: one.grace,
         request_id: one.request_id,
@@ -33,7 +33,7 @@ fn batch_requires_highest_level_of_its_commands() {
     };
     let with_terms = Command::AcquireWithOptions(Box::new(AcquireWithOptions {
         request,
-        terms: AcquireOptions::default(),
+        options: AcquireOptions::default(),
     }));
     let (newest, batch) = (with_terms.level(), RpcRequest::ProposeAll(vec![renew, with_terms]));
     assert!(newest > 3 && batch.level() == newest, "{newest}");

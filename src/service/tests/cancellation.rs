@@ -27,9 +27,9 @@ fn payload(value: &str) -> Payload {
     Payload::new(value.as_bytes()).expect("a payload")
 }
 
-fn step(expect: Precondition, change: Mutation) -> RpcRequest {
-    let steps = vec![TxnOp { name: name(), expect, change }];
-    RpcRequest::Propose(Command::Transact(Txn { steps, messages: Vec::new() }))
+fn step(precondition: Precondition, mutation: Mutation) -> RpcRequest {
+    let ops = vec![TxnOp { name: name(), precondition, mutation }];
+    RpcRequest::Propose(Command::Transact(Txn { ops, messages: Vec::new() }))
 }
 
 pub(super) fn is_held(node: &SingleNode) -> bool {

@@ -92,11 +92,11 @@ async fn recent_grants_are_bounded_and_read_in_chunks() {
     let started = Instant::now();
     let found = submit(all(), 0).await;
     assert!(started.elapsed() >= Duration::from_millis(2), "it took the state for all that time");
-    assert_eq!((found.grants.len(), found.more), (10_000, true));
+    assert_eq!((found.grants.len(), found.has_more), (10_000, true));
     assert_eq!(found.grants.first().map(|grant| grant.token), Some(Token(10_300)));
     let since = submit(all(), found.next).await;
-    assert!(since.grants.len() < 1_000 && !since.more, "{}", since.grants.len());
+    assert!(since.grants.len() < 1_000 && !since.has_more, "{}", since.grants.len());
     assert_eq!(since.grants.first(), found.grants.first());
     let one = submit(HistoryScope::Lock(own(1)), 0).await;
-    assert_eq!((one.grants.len(), one.more), (3_433, false));
+    assert_eq!((one.grants.len(), one.has_more), (3_433, false));
 }

@@ -1,7 +1,7 @@
 //! Requests of named holders under lost responses, disconnects and leader changes.
 
 use oarlock_core::acquire_options::AcquireOptions;
-use oarlock_core::command::{AcquireMany, AcquireWithOptions, Claim, LEVEL_OF_TERMS};
+use oarlock_core::command::{AcquireMany, AcquireWithOptions, Claim, LEVEL_OF_OPTIONS};
 use oarlock_core::ids::HolderName;
 use oarlock_core::named::{
     AcquireExtended, AsHolder, HolderAction, HolderId, HolderRequest, LeaseKind, NewHolderTtl,
@@ -31,13 +31,13 @@ fn acquire_as(lease_id: u128, kind: LeaseKind) -> RpcRequest {
     let request = AcquireMany {
         claims: vec![claim],
         owner: Owner::new("me").expect("an owner"),
-        term: if kind == LeaseKind::Inside { ttl } else { LeaseLifetime::Forever },
+        lifetime: if kind == LeaseKind::Inside { ttl } else { LeaseLifetime::Forever },
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,
         metadata: Metadata::default(),
     };
-    let asked = AcquireWithOptions { request, terms: AcquireOptions::default() };
+    let asked = AcquireWithOptions { request, options: AcquireOptions::default() };
     let holder = Some(AsHolder { id: holder(), kind, only_if_held: false });
     RpcRequest::Propose(Command::AcquireExtended(Box::new(AcquireExtended {
         asked,
@@ -130,10 +130,10 @@ async fn release_by_name_is_not_sent_after_cancellation() {
 #[tokio::test(start_paused = true)]
 async fn holder_requests_are_rejected_below_their_feature_level() {
     let (replicator, service) = ScriptedLeader::new(Vec::new());
-    replicator.level.store(LEVEL_OF_TERMS, Ordering::Relaxed);
+    replicator.level.store(LEVEL_OF_OPTIONS, Ordering::Relaxed);
     let reads = [Query::Holder(holder()), Query::FreezesOf(name())].map(RpcRequest::Read);
     for call in [acquire_as(101, KEPT), release_all()].into_iter().chain(reads) {
-        assert!(call.level() > LEVEL_OF_TERMS, "an older leader could not read {call:?}");
+        assert!(call.level() > LEVEL_OF_OPTIONS, "an older leader could not read {call:?}");
         let result = service.call_as(&RequestContext::default(), call).await;
         assert_eq!(result, Err(ServiceError::NotUpgraded));
     }

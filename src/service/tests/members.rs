@@ -9,7 +9,7 @@ use crate::rpc::messages::{JoinRequest, MembershipRequest, MembershipResponse};
 async fn put(service: &Service<SingleNode>, under: &str) {
     let key = RecordKey::new(under).expect("a key");
     let value = Some(RecordValue::new(b"1").expect("a value"));
-    let command = Command::PutRecord { key, value, expected: RecordPrecondition::Absent };
+    let command = Command::PutRecord { key, value, precondition: RecordPrecondition::Absent };
     let put = service.replicator.propose(command).await.expect("proposed");
     assert!(matches!(put, Outcome::RecordPut(_)), "{put:?}");
 }

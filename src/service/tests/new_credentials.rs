@@ -29,7 +29,7 @@ impl FollowerAndLeader {
         });
         for (key, value) in records {
             let expected = RecordPrecondition::Absent;
-            let put = Command::PutRecord { key, value: Some(value), expected };
+            let put = Command::PutRecord { key, value: Some(value), precondition: expected };
             self.follower.local.apply(put).expect("applied");
         }
     }

@@ -106,7 +106,7 @@ async fn forwarded_request_carries_credential_id() {
     }) {
         let expected = RecordPrecondition::Anything;
         pair.follower.local.set_leadership(serves(1));
-        let put = Command::PutRecord { key, value: Some(record), expected };
+        let put = Command::PutRecord { key, value: Some(record), precondition: expected };
         pair.follower.local.propose(put).await.expect("applied");
     }
     pair.follower.local.set_leadership(leads(2, 1));
@@ -182,7 +182,7 @@ async fn request_is_reauthorized_after_waiting_for_leader() {
     let key = RecordKey::new(&format!("{RECORDS}0123456789abcdef")).expect("a key");
     let value = Some(RecordValue::new(b"of a newer version").expect("a value"));
     let expected = RecordPrecondition::Absent;
-    node.apply(Command::PutRecord { key, value, expected }).expect("applied");
+    node.apply(Command::PutRecord { key, value, precondition: expected }).expect("applied");
     node.set_leadership(serves(3));
     let rejected = call.await.expect("no panic");
     assert!(matches!(rejected, Err(ServiceError::Unauthenticated(_))), "{rejected:?}");

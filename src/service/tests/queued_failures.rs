@@ -293,7 +293,7 @@ async fn gateway_retry_does_not_extend_wait() {
     pair.follower.local.set_leadership(leads(3, 2));
     match waiter.await.expect("no panic") {
         Ok(Outcome::Rejected(Rejection::LeaseGone(ended))) => {
-            assert_eq!(ended.how, EndReason::WaitTimeout);
+            assert_eq!(ended.end_reason, EndReason::WaitTimeout);
         }
         other => panic!("{other:?}"),
     }
@@ -310,7 +310,7 @@ async fn late_grant_is_expired_in_log_before_response() {
     let ResponseBody::Outcome(Outcome::Rejected(Rejection::LeaseGone(ended))) = reply.body else {
         panic!("{reply:?}");
     };
-    assert_eq!(ended.how, EndReason::Expired);
+    assert_eq!(ended.end_reason, EndReason::Expired);
     let known = replicator.node.with_machine(|machine| machine.lease(ended.lease_id));
     assert_eq!(known, LeaseView::Ended(ended));
 }
@@ -335,7 +335,7 @@ async fn late_grants_share_sequential_advance_proposals() {
     for call in calls {
         let result = call.await.expect("no panic");
         let over = matches!(&result, Ok(Outcome::Rejected(Rejection::LeaseGone(ended)))
-            if ended.how == EndReason::Expired);
+            if ended.end_reason == EndReason::Expired);
         assert!(over, "{result:?}");
     }
     let advances = replicator.advances();

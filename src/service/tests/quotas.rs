@@ -65,7 +65,7 @@ fn take(id: u128, request: Option<u128>) -> RpcRequest {
 /// An acquire whose lease belongs to a session.
 fn under(session: u128, call: RpcRequest) -> RpcRequest {
     let RpcRequest::Propose(Command::Acquire(mut acquire)) = call else { panic!("an acquire") };
-    acquire.term = LeaseLifetime::Session(SessionId(session));
+    acquire.lifetime = LeaseLifetime::Session(SessionId(session));
     RpcRequest::Propose(Command::Acquire(acquire))
 }
 
@@ -264,20 +264,20 @@ async fn payload_quota_counts_net_growth_and_commands_in_flight() {
     let quotas = vec![(Resource::PayloadBytes, Some(100))];
     let edits =
         vec![IdentityEdit { name: "one".to_owned(), rights: None, quotas, jwt: JwtEdit::Keep }];
-    let change = IdentitiesRequest { edits, ..IdentitiesRequest::default() };
+    let mutation = IdentitiesRequest { edits, ..IdentitiesRequest::default() };
     let admin = service.credentials().into_iter().find(|(it, _)| it.name == "admin");
     let admin = admin.map(|(it, _)| it.id.clone());
-    let change = RpcRequest::Tokens(CredentialRequest::ChangeIdentities(change));
-    service.call_of_peer(admin, change).await.expect("a response");
+    let mutation = RpcRequest::Tokens(CredentialRequest::ChangeIdentities(mutation));
+    service.call_of_peer(admin, mutation).await.expect("a response");
 
     let set = |key: &str, id: u128, bytes: usize| {
         let payload = Payload::new(&vec![id.to_le_bytes()[0]; bytes]).expect("a payload");
         let owner = Owner::new("me").expect("an owner");
-        let change =
+        let mutation =
             Mutation::Put(Put { lease_id: LeaseId(id), owner, payload, ttl: NewTtl::Never });
         let name = LockName::new(key).expect("a name");
-        let steps = vec![TxnOp { name, expect: Precondition::Anything, change }];
-        Command::Transact(Txn { steps, messages: Vec::new() })
+        let ops = vec![TxnOp { name, precondition: Precondition::Anything, mutation }];
+        Command::Transact(Txn { ops, messages: Vec::new() })
     };
     let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
     let reply = by(RpcRequest::ProposeAll(vec![set("a", 1, 60), set("b", 2, 60)])).await;

@@ -18,7 +18,7 @@ const DAY: Duration = Duration::from_hours(24);
 pub(super) fn put(node: &SingleNode, key: &str, text: &str) {
     let key = RecordKey::new(key).expect("a key");
     let value = RecordValue::new(text.as_bytes()).ok();
-    let put = node.apply(Command::PutRecord { key, value, expected: RecordPrecondition::Absent });
+    let put = node.apply(Command::PutRecord { key, value, precondition: RecordPrecondition::Absent });
     assert!(matches!(put, Ok(Outcome::RecordPut(_))), "{put:?}");
 }
 
@@ -151,7 +151,7 @@ async fn credential_cache_detects_deletion_in_snapshot() {
     let cache = CredentialCache::new(Arc::clone(&node), false);
     assert_eq!(cache.latest().index.len(), 2);
     let key = RecordKey::new("auth/ffff000000000000").expect("a key");
-    let deletion = Command::PutRecord { key, value: None, expected: RecordPrecondition::Anything };
+    let deletion = Command::PutRecord { key, value: None, precondition: RecordPrecondition::Anything };
     node.apply(deletion).expect("applied");
     assert_eq!(cache.latest().index.len(), 1);
 }

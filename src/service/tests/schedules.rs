@@ -85,7 +85,7 @@ async fn new_schedule_starts_before_next_pass_of_scheduler() {
 
 fn delete(node: &SingleNode, id: &str) {
     let key = RecordKey::new(&key_of(id)).expect("a key");
-    let command = Command::PutRecord { key, value: None, expected: RecordPrecondition::Anything };
+    let command = Command::PutRecord { key, value: None, precondition: RecordPrecondition::Anything };
     node.apply(command).expect("applied");
 }
 

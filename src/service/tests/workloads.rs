@@ -188,7 +188,7 @@ async fn join_of_expired_jwt_gets_no_grant_if_lock_is_released_after_decision() 
                 lock_delay: LockDelay::NONE,
             }],
             owner: Owner::new("job").expect("an owner"),
-            term: LeaseLifetime::Ttl(Ttl::new(9_000).expect("a TTL")),
+            lifetime: LeaseLifetime::Ttl(Ttl::new(9_000).expect("a TTL")),
             wait: Wait::NONE,
             grace: Grace::NONE,
             request_id: None,
@@ -196,7 +196,7 @@ async fn join_of_expired_jwt_gets_no_grant_if_lock_is_released_after_decision() 
         };
         let id = expired.holder(HolderName::new("job").expect("a name"));
         RpcRequest::Propose(Command::AcquireExtended(Box::new(AcquireExtended {
-            asked: AcquireWithOptions { request, terms: AcquireOptions::default() },
+            asked: AcquireWithOptions { request, options: AcquireOptions::default() },
             holder: Some(AsHolder { id, kind, only_if_held: false }),
             take_over: None,
             any_count: None,

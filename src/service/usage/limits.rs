@@ -57,7 +57,7 @@ pub(crate) fn of_state(resource: Resource, state: &Utilization) -> Option<LimitU
         Resource::Sessions => Some(state.sessions),
         Resource::Values => Some(state.values),
         Resource::PayloadBytes => Some(state.payload_bytes),
-        Resource::RequestIds => Some(state.answers),
+        Resource::RequestIds => Some(state.request_ids),
         Resource::Builds => Some(state.builds),
         _ => None,
     }

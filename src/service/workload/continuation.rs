@@ -90,12 +90,12 @@ impl OwnKey {
     /// Whether a transaction applies only while this grant lasts, or merely cleans up other keys,
     /// such as the chunks of a rejected Terraform state.
     fn covers(&self, transaction: &Txn) -> bool {
-        let Txn { steps, messages } = transaction;
+        let Txn { ops: steps, messages } = transaction;
         let requires_grant = |step: &TxnOp| {
             step.name == self.name
-                && matches!(step.expect, Precondition::Seen { token, .. } if token == self.token)
+                && matches!(step.precondition, Precondition::Seen { token, .. } if token == self.token)
         };
-        let cleans_up = |step: &TxnOp| match step.change {
+        let cleans_up = |step: &TxnOp| match step.mutation {
             Mutation::Nothing => true,
             Mutation::Release => step.name != self.name,
             Mutation::Put(_) | Mutation::Write { .. } => false,
@@ -192,7 +192,7 @@ impl Continuation<'_> {
                 self.attach_to_duplicate(request).or_else(|| self.join(request))
             }),
             Command::HandOver(request) => self.retry_or(command, || {
-                self.may_hand_over(request, self.ttl_of(request.term)).then(|| command.clone())
+                self.may_hand_over(request, self.ttl_of(request.lifetime)).then(|| command.clone())
             }),
             Command::HandOverTo(request) => self.retry_or(command, || self.hand_over_to(request)),
             Command::RenewHolder(renewal) => Verdict::allow_now_if(self.may_renew(renewal)),
@@ -248,10 +248,10 @@ impl Continuation<'_> {
     /// effect beyond the run's grant.
     fn join(&self, request: &AcquireExtended) -> Option<Command> {
         let AcquireExtended { asked, holder, take_over, any_count: _ } = request;
-        let AcquireWithOptions { request: locks, terms } = asked;
-        let AcquireMany { claims, term, owner: _, wait: _, grace: _, request_id: _, metadata: _ } =
+        let AcquireWithOptions { request: locks, options: terms } = asked;
+        let AcquireMany { claims, lifetime: term, owner: _, wait: _, grace: _, request_id: _, metadata: _ } =
             locks;
-        let AcquireOptions { max_hold, min_hold, build, passes, is_any, priority: _, except: _ } =
+        let AcquireOptions { max_hold, min_hold, build, bypass: passes, is_any, priority: _, except: _ } =
             terms;
         let holder = holder.as_ref()?;
         let AsHolder { id, kind, only_if_held: _ } = holder;
@@ -302,7 +302,7 @@ impl Continuation<'_> {
                     return None;
                 }
                 // The maximum hold time would start again.
-                joining.asked.terms.max_hold = None;
+                joining.asked.options.max_hold = None;
                 kind.clone()
             }
         };

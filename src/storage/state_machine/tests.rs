@@ -70,7 +70,7 @@ fn core_entry(index: u64) -> Entry {
         name: lock_name(index % 37),
         owner: Owner::new("tester").expect("an owner"),
         mode,
-        term: LeaseLifetime::Ttl(Ttl::new(2_000).expect("a ttl")),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(2_000).expect("a ttl")),
         wait: Wait::new(1_000).expect("a wait"),
         grace: Grace::new(500).expect("a grace"),
         request_id: index.is_multiple_of(2).then(|| RequestId(u128::from(index))),

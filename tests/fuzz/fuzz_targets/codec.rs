@@ -38,7 +38,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
             name: LockName::new("deploy/prod").expect("a name"),
             owner: Owner::new("me").expect("an owner"),
             mode: if id.is_multiple_of(2) { Mode::Shared } else { Mode::Exclusive },
-            term: LeaseLifetime::Ttl(Ttl::new(1_000).expect("a TTL")),
+            lifetime: LeaseLifetime::Ttl(Ttl::new(1_000).expect("a TTL")),
             wait: Wait::new(5_000).expect("a wait"),
             grace: Grace::new(100).expect("a grace"),
             request_id: Some(RequestId(id + 7)),

@@ -233,7 +233,7 @@ fn waiter_json(waiter: &WaiterView) -> Value {
     let object = json!({
         "owner": waiter.owner.as_str(),
         "position": waiter.position,
-        "attached": waiter.attached,
+        "attached": waiter.is_attached,
         "metadata": metadata_json(&waiter.metadata),
     });
     with_mode(waiter.mode, object)
@@ -255,7 +255,7 @@ fn lock_json(view: &LockView) -> Value {
 
 fn past_grant_json(grant: &PastGrant) -> Value {
     let end = grant.end.as_ref().expect("the grant has ended");
-    assert_eq!(end.how, EndReason::Released);
+    assert_eq!(end.end_reason, EndReason::Released);
     let object = json!({
         "lock": grant.name.as_str(),
         "token": grant.token.0,
@@ -409,7 +409,7 @@ fn acquire(lease_id: u128, name: &str) -> Command {
         name: LockName::new(name).expect("a name"),
         owner: Owner::new("upgraded").expect("an owner"),
         mode: Mode::Exclusive,
-        term: LeaseLifetime::Ttl(Ttl::new(60_000).expect("a TTL")),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(60_000).expect("a TTL")),
         wait: Wait::NONE,
         grace: Grace::new(500).expect("a grace"),
         request_id: None,

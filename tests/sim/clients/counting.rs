@@ -32,7 +32,7 @@ impl Client {
         .await;
         // Others may change the key meanwhile.
         sleep(Duration::from_millis(self.random.within(0, 500))).await;
-        let (expect, count) = match found {
+        let (precondition, count) = match found {
             Some(KeyView::Free) => (Precondition::Free, 0),
             Some(KeyView::Held { token, version, payload, .. }) => {
                 (Precondition::Seen { token, version }, count_of(&payload))
@@ -40,7 +40,7 @@ impl Client {
             _ => return,
         };
         if count > 0 && self.random.per_mille(100) {
-            let step = TxnOp { name, expect, change: Mutation::Release };
+            let step = TxnOp { name, precondition, mutation: Mutation::Release };
             self.send_request(transact(step), REQUEST_TIMEOUT, refused).await;
             return;
         }
@@ -55,7 +55,7 @@ impl Client {
             payload: Payload::new(payload.as_bytes()).expect("a payload"),
             ttl: NewTtl::Never,
         };
-        let step = TxnOp { name: name.clone(), expect, change: Mutation::Put(put) };
+        let step = TxnOp { name: name.clone(), precondition, mutation: Mutation::Put(put) };
         let conclude = |reply: &RpcResponse| match outcome(reply) {
             Some(Outcome::Transacted(done)) => match done[..] {
                 [TxnOpResult::Granted(token)] => observed(&name, token, count + 1),
@@ -70,7 +70,7 @@ impl Client {
 }
 
 fn transact(step: TxnOp) -> RpcRequest {
-    RpcRequest::Propose(Command::Transact(Txn { steps: vec![step], messages: Vec::new() }))
+    RpcRequest::Propose(Command::Transact(Txn { ops: vec![step], messages: Vec::new() }))
 }
 
 fn observed(name: &LockName, token: Token, count: u64) -> Observation {

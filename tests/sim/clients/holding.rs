@@ -124,7 +124,7 @@ impl Client {
             lease_id,
             new_lease_id: LeaseId(self.random.next_u128()),
             owner: Owner::new(&request.label).expect("an owner"),
-            term: request.term,
+            lifetime: request.term,
             request_id: request.request_id,
             metadata: metadata(&request.label, delay_ms),
         });
@@ -210,15 +210,15 @@ impl Client {
                 lock_delay: LockDelay::NONE,
             }],
             owner: Owner::new(&label).expect("an owner"),
-            term: LeaseLifetime::Forever,
+            lifetime: LeaseLifetime::Forever,
             wait: Wait::NONE,
             grace: Grace::NONE,
             request_id: None,
             metadata: metadata(&label, 0),
         };
         let max_hold = MaxHold::new(self.random.within(1_000, 2_500)).expect("a maximum");
-        let terms = AcquireOptions { max_hold: Some(max_hold), ..AcquireOptions::default() };
-        let command = Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, terms }));
+        let options = AcquireOptions { max_hold: Some(max_hold), ..AcquireOptions::default() };
+        let command = Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, options }));
         let conclude = |reply: &RpcResponse| match outcome(reply) {
             // After a slow commit, the freeze may have ended before the response.
             Some(Outcome::Granted(_) | Outcome::Rejected(Rejection::LeaseGone(_))) => {

@@ -47,7 +47,7 @@ impl Client {
                 _ => {
                     let command = self.command_by_name(name);
                     let is_inside = matches!(&command, Command::AcquireExtended(with)
-                        if with.asked.request.term != LeaseLifetime::Forever);
+                        if with.asked.request.lifetime != LeaseLifetime::Forever);
                     let grants = self.send_by_name(name, command).await;
                     if is_inside {
                         self.work_inside(grants).await;
@@ -68,7 +68,7 @@ impl Client {
             13..17 => {
                 let kind = if random.per_mille(300) { kept(false) } else { inherited };
                 let mut with = request(name, kind, &POOL, Mode::Exclusive, 1_500, random);
-                with.asked.terms.is_any = true;
+                with.asked.options.is_any = true;
                 with
             }
             17 => {
@@ -179,12 +179,12 @@ fn deployment(name: &str, kind: LeaseKind, now_ms: u64, random: &mut Random) -> 
     }
     if locks.len() == 1 && mode == Mode::Exclusive && random.per_mille(500) {
         let build = now_ms / 1_000 + random.within(0, 5);
-        with.asked.terms.build = Some(build);
+        with.asked.options.build = Some(build);
         note(&mut with, BUILD_KEY, build);
     }
     if locks.len() == 1 && random.per_mille(80) {
         let reason = Reason::new("outage").expect("a reason");
-        with.take_over = Some(TakeOver { reason, is_now: random.per_mille(500) });
+        with.take_over = Some(TakeOver { reason, reopens_immediately: random.per_mille(500) });
     }
     with
 }
@@ -210,7 +210,7 @@ pub(super) fn request(
         lock_delay: LockDelay::NONE,
     });
     let ttl = LeaseLifetime::Ttl(Ttl::new(1_500).expect("a TTL"));
-    let (term, kind_name) = match kind {
+    let (lifetime, kind_name) = match kind {
         LeaseKind::Kept { .. } => (LeaseLifetime::Forever, "kept"),
         LeaseKind::Inside => (ttl, "inside"),
         LeaseKind::Inherited { .. } => (ttl, "inherited"),
@@ -218,14 +218,14 @@ pub(super) fn request(
     let request = AcquireMany {
         claims: claims.collect(),
         owner: Owner::new(name).expect("an owner"),
-        term,
+        lifetime,
         wait: Wait::new(wait_ms).expect("a wait"),
         grace: Grace::new(2_000).expect("a grace"),
         request_id: Some(RequestId(random.next_u128())),
         metadata: Metadata::default().with(HOLDER_KEY, name).expect("metadata"),
     };
     let mut with = AcquireExtended {
-        asked: AcquireWithOptions { request, terms: AcquireOptions::default() },
+        asked: AcquireWithOptions { request, options: AcquireOptions::default() },
         holder: Some(AsHolder { id: holder_id(name), kind, only_if_held: false }),
         take_over: None,
         any_count: None,
@@ -242,8 +242,8 @@ fn bind(holder: HolderId, random: &mut Random) -> Command {
         ttl: NewTtl::Never,
     };
     let step =
-        TxnOp { name: lock_name("state"), expect: Precondition::Free, change: Mutation::Put(put) };
-    let transact = Txn { steps: vec![step], messages: Vec::new() };
+        TxnOp { name: lock_name("state"), precondition: Precondition::Free, mutation: Mutation::Put(put) };
+    let transact = Txn { ops: vec![step], messages: Vec::new() };
     Command::TransactAs(Box::new(TransactAs { transact, holder }))
 }
 

@@ -20,7 +20,7 @@ pub(crate) async fn probe(env: ClientEnv, number: u64, mut random: Random) {
         name: name_of(number),
         owner: Owner::new(&label).expect("an owner"),
         mode: Mode::Exclusive,
-        term: LeaseLifetime::Ttl(Ttl::new(5_000).expect("a TTL")),
+        lifetime: LeaseLifetime::Ttl(Ttl::new(5_000).expect("a TTL")),
         wait: Wait::new(10_000).expect("a wait"),
         grace: Grace::new(2_000).expect("a grace"),
         request_id: Some(RequestId(random.next_u128())),

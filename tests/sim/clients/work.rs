@@ -144,7 +144,7 @@ impl Client {
         let owner = Owner::new(&request.label).expect("an owner");
         let wait = Wait::new(request.wait_ms).expect("a wait");
         let grace = Grace::new(2_000).expect("a grace");
-        let (term, request_id) = (request.term, request.request_id);
+        let (lifetime, request_id) = (request.term, request.request_id);
         let lock_delay = LockDelay::new(request.delay_ms).expect("a delay");
         let metadata = metadata(&request.label, request.delay_ms);
         if let ([name], [mode]) = (request.names.as_slice(), request.modes.as_slice()) {
@@ -153,7 +153,7 @@ impl Client {
                 name: name.clone(),
                 owner,
                 mode: *mode,
-                term,
+                lifetime,
                 wait,
                 grace,
                 request_id,
@@ -168,7 +168,7 @@ impl Client {
             lock_delay,
         });
         let claims = claims.collect();
-        Command::AcquireMany(AcquireMany { claims, owner, term, wait, grace, request_id, metadata })
+        Command::AcquireMany(AcquireMany { claims, owner, lifetime, wait, grace, request_id, metadata })
     }
 
     /// Sends the request to two nodes concurrently. The first connection may close early.

@@ -51,7 +51,7 @@ impl Delay {
 
     fn ended(&mut self, ended: &LeaseEnd, reason: Option<&str>) {
         let Some(held) = ended.token.and_then(|token| self.held.remove(&token)) else { return };
-        let until = match (ended.how, reason) {
+        let until = match (ended.end_reason, reason) {
             (EndReason::Expired | EndReason::SessionExpired, _) => (held.delay_ms > 0
                 && held.is_claimed)
                 .then(|| ended.ended_at.plus_ms(held.delay_ms)),
@@ -80,7 +80,7 @@ impl Invariant for Delay {
         let has_force = entry.outcomes.iter().any(forced);
         for event in entry.events {
             match &event.kind {
-                EventKind::Granted { grant, attached, queued, in_group } => {
+                EventKind::Granted { grant, is_attached, was_queued, is_in_group } => {
                     let closed = self.closed.get(&grant.name);
                     let by_holder = self.handed_over.take().as_ref() == Some(&grant.name);
                     if closed.is_some_and(|until| grant.granted_at < *until) && !by_holder {
@@ -92,12 +92,12 @@ impl Invariant for Delay {
                     let delay = noted(grant, DELAY_KEY).and_then(|text| text.parse().ok());
                     let (delay_ms, deadline) = (delay.unwrap_or(0), grant.deadline);
                     // A multi-lock waiter acknowledges its grants with a later attach.
-                    let is_claimed = *attached && !(*queued && *in_group);
+                    let is_claimed = *is_attached && !(*was_queued && *is_in_group);
                     let held = Held { delay_ms, deadline, is_claimed };
                     self.held.entry(grant.token).or_insert(held);
                 }
                 EventKind::Ended { ended, reason, .. } => {
-                    if ended.how == EndReason::HandedOver {
+                    if ended.end_reason == EndReason::HandedOver {
                         self.handed_over = Some(ended.name.clone());
                     }
                     self.ended(ended, reason.as_ref().map(oarlock_core::ids::Reason::as_str));

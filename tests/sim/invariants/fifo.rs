@@ -45,21 +45,21 @@ impl Invariant for Fifo {
                     let queue = self.queues.entry(name.clone()).or_default();
                     queue.push_back(owner.as_str().to_owned());
                 }
-                EventKind::Granted { grant, queued, .. } => {
+                EventKind::Granted { grant, was_queued, .. } => {
                     let again = !self.granted.insert(grant.token);
                     let (owner, next) = (grant.owner.as_str(), self.next(&grant.name));
                     let is_next = next.is_some_and(|next| next == owner);
                     let goes_on = again || given_to == Some(&grant.name);
-                    if *queued && !is_next || !*queued && !goes_on && next.is_some() {
+                    if *was_queued && !is_next || !*was_queued && !goes_on && next.is_some() {
                         let queue = self.queues.get(&grant.name);
                         return Err(format!("{owner} was served before {next:?} of {queue:?}"));
                     }
-                    if *queued && let Some(queue) = self.queues.get_mut(&grant.name) {
+                    if *was_queued && let Some(queue) = self.queues.get_mut(&grant.name) {
                         queue.retain(|waiter| waiter != owner);
                     }
                 }
                 EventKind::Ended { ended, owner, .. } => {
-                    if ended.how == EndReason::HandedOver {
+                    if ended.end_reason == EndReason::HandedOver {
                         given = Some(&ended.name);
                     }
                     if ended.token.is_none() {

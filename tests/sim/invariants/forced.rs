@@ -27,7 +27,7 @@ impl Invariant for Forced {
     }
 
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
-        for ended in entry.ends().filter(|ended| ended.how == EndReason::Forced) {
+        for ended in entry.ends().filter(|ended| ended.end_reason == EndReason::Forced) {
             self.leases.insert(ended.lease_id, entry.at_ms);
             if let Some(token) = ended.token {
                 self.coverage.reach("a lock forced");

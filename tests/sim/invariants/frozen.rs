@@ -45,7 +45,7 @@ impl Invariant for Frozen {
                 }
                 EventKind::Ended { ended, .. } => {
                     let is_replaced =
-                        matches!(ended.how, EndReason::HandedOver | EndReason::Overwritten);
+                        matches!(ended.end_reason, EndReason::HandedOver | EndReason::Overwritten);
                     goes_on = is_replaced.then_some(&ended.name);
                 }
                 _ => {}

@@ -31,9 +31,9 @@ impl Invariant for HandOver {
         let mut given: Option<(&LockName, Token)> = None;
         for event in entry.events {
             match (&event.kind, given.take()) {
-                (EventKind::Granted { grant, queued, .. }, Some((name, token))) => {
+                (EventKind::Granted { grant, was_queued, .. }, Some((name, token))) => {
                     let same = self.held.get(&token) == Some(&grant.mode);
-                    if grant.name != *name || *queued || grant.token <= token || !same {
+                    if grant.name != *name || *was_queued || grant.token <= token || !same {
                         return Err(format!("{name} with {} went to {grant:?}", token.0));
                     }
                     self.coverage.reach("a lock handed over");
@@ -47,7 +47,7 @@ impl Invariant for HandOver {
                 EventKind::Granted { grant, .. } => {
                     self.held.insert(grant.token, grant.mode);
                 }
-                EventKind::Ended { ended, .. } if ended.how == EndReason::HandedOver => {
+                EventKind::Ended { ended, .. } if ended.end_reason == EndReason::HandedOver => {
                     given = ended.token.map(|token| (&ended.name, token));
                 }
                 _ => {}

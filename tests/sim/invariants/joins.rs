@@ -125,7 +125,7 @@ impl Invariant for Joins {
         for event in entry.events.iter().filter(|event| is_of_holders(event)) {
             match &event.kind {
                 // A take-over with `now` is granted first, and clears the lock-delay afterwards.
-                EventKind::Granted { grant, queued: false, .. } if entry.reopens(&grant.name) => {
+                EventKind::Granted { grant, was_queued: false, .. } if entry.reopens(&grant.name) => {
                     self.in_lock_delay.remove(&grant.name);
                     self.admit(grant.lease_id, &grant.name, false);
                 }
@@ -138,7 +138,7 @@ impl Invariant for Joins {
                 }
                 EventKind::LeaseChanged { lease_id, name, .. } => self.admit(*lease_id, name, true),
                 EventKind::Ended { ended, .. } => {
-                    self.end(ended.lease_id, ended.how == EndReason::Expired);
+                    self.end(ended.lease_id, ended.end_reason == EndReason::Expired);
                 }
                 EventKind::Reopened { name } => drop(self.in_lock_delay.remove(name)),
                 _ => {}

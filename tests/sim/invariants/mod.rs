@@ -79,7 +79,7 @@ impl<'a> Entry<'a> {
 
     pub(crate) fn expiries(&self) -> impl Iterator<Item = &'a LeaseEnd> {
         let expired = |how| matches!(how, EndReason::Expired | EndReason::SessionExpired);
-        self.ends().filter(move |ended| ended.token.is_some() && expired(ended.how))
+        self.ends().filter(move |ended| ended.token.is_some() && expired(ended.end_reason))
     }
 }
 
@@ -116,7 +116,7 @@ impl Effect {
             Command::Release { lease_id } => Some(Self::Release(*lease_id)),
             Command::OpenSession(it) => Some(Self::Open(it.session_id)),
             Command::Transact(it) => {
-                let put = it.steps.iter().find_map(|step| step.put());
+                let put = it.ops.iter().find_map(|step| step.put());
                 put.map(|put| Self::Claim(put.owner.as_str().to_owned()))
             }
             _ => None,

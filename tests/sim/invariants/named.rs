@@ -118,7 +118,7 @@ impl Invariant for Named {
             }
             if let EventKind::Ended { ended, .. } = &event.kind
                 && let Some(held) = ended.token.and_then(|token| self.held.remove(&token))
-                && ended.how == EndReason::Expired
+                && ended.end_reason == EndReason::Expired
                 && held.trusted_until_ms > 0
             {
                 self.coverage.reach("a holder that expired after a renewal");

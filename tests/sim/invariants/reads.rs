@@ -63,7 +63,7 @@ impl Invariant for Reads {
     }
 
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
-        for ended in entry.ends().filter(|ended| ended.how == EndReason::Forced) {
+        for ended in entry.ends().filter(|ended| ended.end_reason == EndReason::Forced) {
             let known = self.known.entry(ended.lease_id).or_default();
             known.given_up_at.get_or_insert(entry.at_ms);
         }

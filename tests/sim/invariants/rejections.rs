@@ -26,7 +26,7 @@ impl Invariant for Rejections {
             let about = match &event.kind {
                 EventKind::Queued { owner, .. } => Effect::Claim(owner.as_str().to_owned()),
                 EventKind::Granted { grant, .. } => Effect::Claim(grant.owner.as_str().to_owned()),
-                EventKind::Ended { ended, .. } if ended.how == EndReason::Released => {
+                EventKind::Ended { ended, .. } if ended.end_reason == EndReason::Released => {
                     Effect::Release(ended.lease_id)
                 }
                 EventKind::SessionOpened { session_id } => Effect::Open(*session_id),

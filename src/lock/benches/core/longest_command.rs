@@ -110,8 +110,8 @@ impl Bench {
         self.fresh
     }
 
-    fn take(&mut self, what: &'static str, name: &str, wait_ms: u64, term: LeaseLifetime) -> u64 {
-        self.take_as(what, Mode::Exclusive, name, wait_ms, term)
+    fn take(&mut self, what: &'static str, name: &str, wait_ms: u64, lifetime: LeaseLifetime) -> u64 {
+        self.take_as(what, Mode::Exclusive, name, wait_ms, lifetime)
     }
 
     fn take_as(
@@ -120,10 +120,10 @@ impl Bench {
         mode: Mode,
         name: &str,
         wait_ms: u64,
-        term: LeaseLifetime,
+        lifetime: LeaseLifetime,
     ) -> u64 {
         let number = self.number();
-        let outcome = self.apply(what, in_mode(mode, acquire(number, name, wait_ms, term)));
+        let outcome = self.apply(what, in_mode(mode, acquire(number, name, wait_ms, lifetime)));
         assert!(matches!(outcome, Outcome::Granted(_) | Outcome::Queued(_)), "{outcome:?}");
         number
     }
@@ -196,7 +196,7 @@ impl Bench {
                 Command::AcquireMany(AcquireMany {
                     claims,
                     owner: owner(),
-                    term: day(),
+                    lifetime: day(),
                     wait: Wait::new(HOUR_MS).expect("a wait"),
                     grace: Grace::new(SHORT_MS).expect("a grace"),
                     request_id: None,
@@ -260,20 +260,20 @@ impl Bench {
             let number = self.number();
             let payload = Payload::new(&number.to_le_bytes()).expect("a payload");
             let (lease_id, owner, ttl) = (lease_id(number), owner(), NewTtl::Never);
-            let change = Mutation::Put(Put { lease_id, owner, payload, ttl });
-            TxnOp { name: lock(&format!("{prefix}{key}")), expect: Precondition::Anything, change }
+            let mutation = Mutation::Put(Put { lease_id, owner, payload, ttl });
+            TxnOp { name: lock(&format!("{prefix}{key}")), precondition: Precondition::Anything, mutation }
         });
-        let puts = Txn { steps: puts.collect(), messages: Vec::new() };
+        let puts = Txn { ops: puts.collect(), messages: Vec::new() };
         let outcome = self.apply(what, Command::Transact(puts));
         assert!(matches!(outcome, Outcome::Transacted(_)), "{outcome:?}");
     }
 
     fn transactions(&mut self) {
         let payload = Payload::new(&[7; 4 * 1024]).expect("a payload");
-        let step = |number: usize, change| TxnOp {
+        let step = |number: usize, mutation| TxnOp {
             name: lock(&format!("deploy/service-{}/key", number * 99_991)),
-            expect: Precondition::Anything,
-            change,
+            precondition: Precondition::Anything,
+            mutation,
         };
         for _ in 0..20 {
             let puts = (0..STEPS_PER_TRANSACT_MAX_AT_LEVEL_5).map(|number| {
@@ -281,11 +281,11 @@ impl Bench {
                 let (owner, payload, ttl) = (owner(), payload.clone(), NewTtl::Never);
                 step(number, Mutation::Put(Put { lease_id, owner, payload, ttl }))
             });
-            let puts = Txn { steps: puts.collect(), messages: Vec::new() };
+            let puts = Txn { ops: puts.collect(), messages: Vec::new() };
             self.apply("put 256 keys", Command::Transact(puts));
             let steps = (0..STEPS_PER_TRANSACT_MAX_AT_LEVEL_5)
                 .map(|number| step(number, Mutation::Release));
-            let deletes = Txn { steps: steps.collect(), messages: Vec::new() };
+            let deletes = Txn { ops: steps.collect(), messages: Vec::new() };
             self.apply("delete 256 keys", Command::Transact(deletes));
         }
     }
@@ -296,7 +296,7 @@ impl Bench {
         what: &'static str,
         names: &[LockName],
         (mode, wait_ms): (Mode, u64),
-        terms: AcquireOptions,
+        options: AcquireOptions,
     ) -> (u64, Outcome) {
         let first = self.fresh + 1;
         let claims = names.iter().map(|name| Claim {
@@ -308,7 +308,7 @@ impl Bench {
         let request = AcquireMany {
             claims: claims.collect(),
             owner: owner(),
-            term: LeaseLifetime::Forever,
+            lifetime: LeaseLifetime::Forever,
             wait: Wait::new(wait_ms).expect("a wait"),
             grace: Grace::new(SHORT_MS).expect("a grace"),
             request_id: None,
@@ -318,15 +318,15 @@ impl Bench {
             first,
             self.apply(
                 what,
-                Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, terms })),
+                Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, options })),
             ),
         )
     }
 
     fn freeze(&mut self, what: &'static str, covered: &str, except: Vec<LockName>) -> u64 {
-        let (terms, names) =
+        let (options, names) =
             (AcquireOptions { except, ..AcquireOptions::default() }, [lock(covered).of_freeze()]);
-        let (number, outcome) = self.take_with(what, &names, (Mode::Shared, 0), terms);
+        let (number, outcome) = self.take_with(what, &names, (Mode::Shared, 0), options);
         assert!(matches!(outcome, Outcome::Granted(_)), "{outcome:?}");
         number
     }

@@ -33,7 +33,7 @@ pub(crate) fn report(per_second: u64, is_random: bool) {
         apply_all(&mut machine, &[entry]);
     }
     let memory = resident_bytes() - empty;
-    let retained = machine.fills().answers.used;
+    let retained = machine.fills().request_ids.used;
     let chunks = machine.rows().filter(|(key, _)| matches!(key, RowKey::Answers(_)));
     let stored: u64 = chunks.map(|row| codec::encode(&row).len() as u64).sum();
     println!("retained request IDs                    {retained:>8}");

@@ -26,13 +26,13 @@ pub(crate) fn session_id(number: u64) -> SessionId {
 }
 
 /// Builds an exclusive acquire of `lock`, with the lease id for `number`.
-pub(crate) fn acquire(number: u64, lock: &str, wait_ms: u64, term: LeaseLifetime) -> Command {
+pub(crate) fn acquire(number: u64, lock: &str, wait_ms: u64, lifetime: LeaseLifetime) -> Command {
     Command::Acquire(Acquire {
         lease_id: lease_id(number),
         name: LockName::new(lock).expect("a name"),
         owner: Owner::new("runner-7").expect("an owner"),
         mode: Mode::Exclusive,
-        term,
+        lifetime,
         wait: Wait::new(wait_ms).expect("a wait"),
         grace: Grace::new(5_000).expect("a grace"),
         request_id: None,

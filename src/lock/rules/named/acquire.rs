@@ -51,11 +51,11 @@ impl AsHolder {
 impl LockRequest<'_> {
     /// Whether the lifetime and the locks suit the kind of the leases.
     pub(crate) fn suits_holder(&self) -> bool {
-        let is_command = matches!(self.term, LeaseLifetime::Ttl(_)) && !self.is_freeze();
+        let is_command = matches!(self.lifetime, LeaseLifetime::Ttl(_)) && !self.is_freeze();
         match self.link.as_ref().map(|link| link.role) {
             None => true,
             Some(HolderRole::Kept { .. } | HolderRole::Pinned { .. }) => {
-                self.term == LeaseLifetime::Forever
+                self.lifetime == LeaseLifetime::Forever
             }
             Some(HolderRole::Inside) => is_command,
             Some(HolderRole::Inherited { .. }) => {
@@ -172,7 +172,7 @@ impl Machine {
     fn request_with<'a>(&self, with: &'a AcquireExtended, claims: &'a [Claim]) -> LockRequest<'a> {
         let mut request = LockRequest { claims: Claims::List(claims), ..LockRequest::from(with) };
         if let (Some(take_over), [claim]) = (request.take_over, claims) {
-            let only_opens = take_over.is_now && self.lock_of(claim, None).holders.is_empty();
+            let only_opens = take_over.reopens_immediately && self.lock_of(claim, None).holders.is_empty();
             let has_taken_over = !only_opens && self.waits_after_take_over(&request, &claim.name);
             if has_taken_over || self.anchor_for(&request, claim).is_some() {
                 request.take_over = None;
@@ -213,7 +213,7 @@ impl Machine {
     pub(crate) fn check_has_expiry(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
         let is_endless = request.is_kept()
             && request.holder_ttl == NewHolderTtl::Keep
-            && request.terms.is_none_or(|terms| terms.max_hold.is_none())
+            && request.options.is_none_or(|options| options.max_hold.is_none())
             && self.holder_of(request).is_none_or(|holder| holder.row.ttl.is_none());
         if is_endless { Err(Rejection::TtlNeeded) } else { Ok(()) }
     }

@@ -42,13 +42,13 @@ impl Machine {
         // A full table must not prevent a release. The request then has no protection against a
         // retry, like one without an id.
         if self.check_dedup_capacity(Some(request_id)).is_ok() {
-            let (ended, running) = match &outcome {
-                Outcome::HolderReleased { ended, running } => {
-                    (ended.iter().take(RELEASED_REMEMBERED_MAX).cloned().collect(), *running)
+            let (ended, running_count) = match &outcome {
+                Outcome::HolderReleased { ended, running_count } => {
+                    (ended.iter().take(RELEASED_REMEMBERED_MAX).cloned().collect(), *running_count)
                 }
                 _ => (Vec::new(), 0),
             };
-            let result = HolderResult { request_id, applied_at: self.clock, ended, running };
+            let result = HolderResult { request_id, applied_at: self.clock, ended, running_count };
             let end = TombstoneKind::Holder(Box::new(result));
             let tombstone = Tombstone { request_id: Some(request_id), fingerprint, end };
             self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
@@ -86,7 +86,7 @@ impl Machine {
         }
         match self.dedup.tombstone_of(first).map(TombstoneRef::end) {
             Some(TombstoneKind::Holder(result)) => {
-                Ok(Outcome::HolderReleased { ended: result.ended, running: result.running })
+                Ok(Outcome::HolderReleased { ended: result.ended, running_count: result.running_count })
             }
             Some(_) | None => Err(Rejection::RequestIdReused),
         }

@@ -56,10 +56,10 @@ impl Machine {
     /// granted.
     fn waits_for_same(&self, lease_id: LeaseId, request: &LockRequest<'_>) -> Option<Vec<LeaseId>> {
         let lease = self.table.leases.get(&lease_id)?;
-        let in_line = |terms: &AcquireOptions| AcquireOptions {
+        let in_line = |options: &AcquireOptions| AcquireOptions {
             max_hold: None,
             min_hold: None,
-            ..terms.clone()
+            ..options.clone()
         };
         let all = self.table.group(lease_id).cloned().unwrap_or_else(|| alloc::vec![lease_id]);
         let is_claimed = |id: &LeaseId| {
@@ -69,7 +69,7 @@ impl Machine {
         let would_replace = lease.is_background() && !request.is_background() && request.may_wait();
         let is_same = lease.is_kept()
             && !(would_replace && self.level >= LEVEL_OF_SAFE_DUPLICATES)
-            && lease.terms().map(in_line) == request.terms.map(in_line)
+            && lease.options().map(in_line) == request.options.map(in_line)
             && all.len() == request.claims().len()
             && self.table.needed_by(lease_id) == request.needed()
             && all.iter().all(is_claimed);
@@ -128,19 +128,19 @@ impl Machine {
         is_retry: bool,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let terms = request.terms.ok_or(Rejection::ClaimsInvalid)?;
+        let options = request.options.ok_or(Rejection::ClaimsInvalid)?;
         let keeps_end = request.only_if_held || request.holder_ttl == NewHolderTtl::Default;
         let unnamed = if keeps_end { NewEnd::Keep } else { NewEnd::Never };
-        let end = terms.max_hold.map_or(unnamed, NewEnd::After);
+        let end = options.max_hold.map_or(unnamed, NewEnd::After);
         let Self { clock, level, .. } = *self;
         for lease_id in leases {
             if !is_retry {
                 self.edit_lease(*lease_id, ctx, |lease| {
                     lease.restate(request, level);
                     lease.set_latest_end(end, clock);
-                    lease.change_terms(|own| {
-                        own.except.clone_from(&terms.except);
-                        own.build = own.build.max(terms.build);
+                    lease.change_options(|own| {
+                        own.except.clone_from(&options.except);
+                        own.build = own.build.max(options.build);
                     });
                 });
             }
@@ -188,9 +188,9 @@ impl Machine {
                 // The grant must not report a longer wait than the latest of its clients had (P3).
                 lease.acquired_at = clock;
                 lease.restate(request, level);
-                lease.change_terms(|own| {
+                lease.change_options(|own| {
                     let before =
-                        core::mem::replace(own, request.terms.cloned().unwrap_or_default());
+                        core::mem::replace(own, request.options.cloned().unwrap_or_default());
                     if request.holder_ttl == NewHolderTtl::Default {
                         own.max_hold = own.max_hold.or(before.max_hold);
                     }

@@ -37,7 +37,7 @@ struct Inheritance {
 impl Lease {
     /// Adds the lease to a grant. Its own TTL and maximum hold time count from now.
     fn join(&mut self, from: &Inheritance, now: LeaseTime, claim_until: Option<LeaseTime>) {
-        let max_hold = self.terms().and_then(|terms| terms.max_hold);
+        let max_hold = self.options().and_then(|options| options.max_hold);
         let claim_until = claim_until.map(Box::new);
         self.state = LeaseState::Held(GrantState { renewed_at: now, claim_until, ..from.grant });
         self.mode = from.mode;
@@ -61,7 +61,7 @@ impl Lease {
         let end = held.expires_at.map_or(end, |promised| promised.max(end));
         let max_hold = MaxHold::until(held.granted_at, end);
         if self.latest_end().is_none_or(|own| own > end) {
-            self.change_terms(|terms| terms.max_hold = Some(max_hold));
+            self.change_options(|options| options.max_hold = Some(max_hold));
         }
     }
 }
@@ -233,7 +233,7 @@ impl Machine {
         &mut self,
         lease_id: LeaseId,
         lease: &Lease,
-        how: EndReason,
+        end_reason: EndReason,
         ctx: &mut ApplyContext,
     ) {
         let holder = lease.holder().and_then(|id| self.table.named.get(id));
@@ -249,13 +249,13 @@ impl Machine {
                 self.rewrite(other, |other| other.limit_hold(end));
             }
         }
-        let min_hold = lease.terms().and_then(|terms| terms.min_hold);
+        let min_hold = lease.options().and_then(|options| options.min_hold);
         if min_hold.is_some() {
             self.rewrite(heir, |heir| {
-                heir.change_terms(|own| own.min_hold = own.min_hold.max(min_hold));
+                heir.change_options(|own| own.min_hold = own.min_hold.max(min_hold));
             });
         }
-        let is_lost_command = lease.is_inside() && how.is_holder_loss();
+        let is_lost_command = lease.is_inside() && end_reason.is_holder_loss();
         let notice = if is_lost_command { lease.notice(NoticeKind::CommandExpired) } else { None };
         self.emit(EventKind::LeaseChanged { lease_id, name: lease.name.clone(), notice }, ctx);
     }

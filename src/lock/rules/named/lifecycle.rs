@@ -49,13 +49,13 @@ impl Machine {
         &mut self,
         link: &HolderLink,
         lease: &Lease,
-        how: EndReason,
+        end_reason: EndReason,
     ) {
         self.pending_holders.insert((link.holder.clone(), lease.name.clone()));
         if lease.held().is_some() {
             self.vacated.insert((link.holder.clone(), lease.name.clone()));
         }
-        let is_use = how == EndReason::Released && !link.role.is_bound();
+        let is_use = end_reason == EndReason::Released && !link.role.is_bound();
         if is_use || link.role.keeps_alive(lease.status()) {
             self.extend_holder(&link.holder, NewHolderTtl::Keep);
         }
@@ -148,13 +148,13 @@ impl Machine {
     fn end_all(
         &mut self,
         leases: &[LeaseId],
-        how: impl Fn(&Lease) -> EndReason,
+        end_reason: impl Fn(&Lease) -> EndReason,
         ctx: &mut ApplyContext,
     ) -> Vec<LeaseEnd> {
         let mut ended = Vec::new();
         for lease_id in leases {
-            if let Some(how) = self.table.leases.get(lease_id).map(|lease| how(lease)) {
-                ended.extend(self.end_lease(*lease_id, how, None, ctx));
+            if let Some(end_reason) = self.table.leases.get(lease_id).map(|lease| end_reason(lease)) {
+                ended.extend(self.end_lease(*lease_id, end_reason, None, ctx));
             }
         }
         ctx.grant_budget.reduce(ended.len() / self.limits.ends_per_grant.max(1));
@@ -174,11 +174,11 @@ impl Machine {
         };
         let all = self.table.named.get(id).into_iter().flat_map(NamedHolder::all);
         let leases: Vec<LeaseId> = all.filter(expires).collect();
-        let how = |lease: &Lease| match lease.status() {
+        let end_reason = |lease: &Lease| match lease.status() {
             LeaseStatus::Holds => EndReason::Expired,
             LeaseStatus::Waits => EndReason::WaitTimeout,
         };
-        self.end_all(&leases, how, ctx);
+        self.end_all(&leases, end_reason, ctx);
     }
 
     pub(crate) fn renew_holder(&mut self, renew: &RenewHolder) -> CommandResult {
@@ -299,7 +299,7 @@ impl Machine {
         let outlives_commands = self.level >= LEVEL_OF_STORED_DELAYS && holder.keeps_any();
         let role =
             HolderRole::Bound { ends_with_inside: holder.running_count > 0 && !outlives_commands };
-        let puts = bound.transact.steps.iter().filter(|step| step.put().is_some());
+        let puts = bound.transact.ops.iter().filter(|step| step.put().is_some());
         self.check_holder_capacity(&bound.holder, puts.count())?;
         self.transact(
             &bound.transact,
@@ -313,5 +313,5 @@ impl Machine {
 fn released(mut ended: Vec<LeaseEnd>, running: usize) -> Outcome {
     ended.sort_by(|one, other| (&one.name, one.token).cmp(&(&other.name, other.token)));
     ended.dedup_by(|one, other| one.name == other.name && one.token == other.token);
-    Outcome::HolderReleased { ended, running: count(running) }
+    Outcome::HolderReleased { ended, running_count: count(running) }
 }

@@ -49,16 +49,16 @@ impl Machine {
     /// The limits of a held or waiting lease.
     pub fn lease_limits(&self, lease_id: LeaseId) -> Option<LeaseLimits> {
         let lease = &self.table.leases.get(&lease_id)?.lease;
-        let ttl_ms = match lease.term {
+        let ttl_ms = match lease.lifetime {
             LeaseLifetime::Ttl(ttl) => Some(ttl.ms()),
             LeaseLifetime::Forever => self.holder_ttl(lease).map(HolderTtl::ms),
             LeaseLifetime::Session(id) => self.sessions.get(id).map(|session| session.ttl.ms()),
         };
         Some(LeaseLimits {
             ttl_ms,
-            max_hold_ms: lease.terms().and_then(|terms| terms.max_hold).map(MaxHold::ms),
+            max_hold_ms: lease.options().and_then(|options| options.max_hold).map(MaxHold::ms),
             latest_end: lease.latest_end(),
-            min_hold_ms: lease.terms().and_then(|terms| terms.min_hold).map_or(0, MinHold::ms),
+            min_hold_ms: lease.options().and_then(|options| options.min_hold).map_or(0, MinHold::ms),
             lock_delay_ms: lease.lock_delay.ms(),
             is_freeze_or_persistent: lease.name.frozen().is_some() || lease.is_kept(),
         })
@@ -69,7 +69,7 @@ impl Machine {
         let Some(holder) = self.table.named.get(id) else { return Vec::new() };
         let entry = |lease_id| {
             let lease = &self.table.leases.get(&lease_id)?.lease;
-            let ttl_ms = match lease.term {
+            let ttl_ms = match lease.lifetime {
                 LeaseLifetime::Ttl(ttl) => Some(ttl.ms()),
                 LeaseLifetime::Forever | LeaseLifetime::Session(_) => {
                     self.holder_ttl(lease).map(HolderTtl::ms)

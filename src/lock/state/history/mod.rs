@@ -30,7 +30,7 @@ use crate::state::dirty_rows::DirtyRows;
 use crate::state::lease::{GrantState, Lease};
 use crate::state::row_key::RowKey;
 use crate::types::command::Mode;
-use crate::types::feature_level::LEVEL_OF_PAST_TERMS;
+use crate::types::feature_level::LEVEL_OF_PAST_OPTIONS;
 use crate::types::ids::{LockName, Metadata, Owner, Reason, Token};
 use crate::types::limits::{Limits, count};
 use crate::types::outcome::EndReason;
@@ -90,12 +90,12 @@ impl PastGrant {
         level: u16,
     ) -> Self {
         let mut metadata = lease.metadata.clone();
-        if level >= LEVEL_OF_PAST_TERMS
-            && let Some(terms) = lease.terms()
+        if level >= LEVEL_OF_PAST_OPTIONS
+            && let Some(options) = lease.options()
         {
-            let is_over = end.as_ref().is_some_and(|end| end.how == EndReason::Expired)
-                && terms.latest_end(held.granted_at).is_some_and(|latest| latest <= now);
-            let build = terms.build.map(|build| (BUILD_KEY, build.to_string()));
+            let is_over = end.as_ref().is_some_and(|end| end.end_reason == EndReason::Expired)
+                && options.latest_end(held.granted_at).is_some_and(|latest| latest <= now);
+            let build = options.build.map(|build| (BUILD_KEY, build.to_string()));
             for (key, text) in
                 build.into_iter().chain(is_over.then(|| (MAX_HOLD_KEY, "over".into())))
             {
@@ -121,7 +121,7 @@ impl PastGrant {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastEnd {
     /// The reason of the end.
-    pub how: EndReason,
+    pub end_reason: EndReason,
     /// Wall clock of the leader, in milliseconds since 1970; for display.
     pub wall_ms: u64,
     /// The reason that the operator gave with a force release.
@@ -242,7 +242,7 @@ impl EndedGrants {
             }
         }
         archive.count_in_ring(&grant);
-        ring.push(grant, limits.answers_per_chunk, RowKey::History, dirty);
+        ring.push(grant, limits.tombstones_per_chunk, RowKey::History, dirty);
         if digests.len() < ring.kept.len() {
             digests.push_back(ChunkFilter::default());
         }

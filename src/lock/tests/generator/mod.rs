@@ -138,7 +138,7 @@ impl CommandGenerator {
         if self.recent.is_empty() { LeaseId(1) } else { self.rng.pick(&self.recent) }
     }
 
-    fn term(&mut self) -> LeaseLifetime {
+    fn lifetime(&mut self) -> LeaseLifetime {
         match self.rng.below(8) {
             0 | 1 if !self.sessions.is_empty() => {
                 LeaseLifetime::Session(self.rng.pick(&self.sessions))
@@ -174,7 +174,7 @@ impl CommandGenerator {
         AcquireMany {
             claims,
             owner: Owner::new("client").expect("an owner"),
-            term: self.term(),
+            lifetime: self.lifetime(),
             wait: Wait::new(wait_ms).expect("a wait"),
             grace: Grace::new(self.rng.pick(&[0, 300, 5_000])).expect("a grace"),
             request_id: self.request_id(),
@@ -190,7 +190,7 @@ impl CommandGenerator {
             name: claim.name,
             owner: many.owner,
             mode: claim.mode,
-            term: many.term,
+            lifetime: many.lifetime,
             wait: many.wait,
             grace: many.grace,
             request_id: many.request_id,
@@ -206,23 +206,23 @@ impl CommandGenerator {
         let max_hold = self.rng.one_in(6).then(|| 1_000 + self.rng.below(4_000));
         let min_hold = self.rng.one_in(6).then(|| self.rng.below(3_000));
         let priority = if self.rng.one_in(3) { self.rng.below(10) } else { 0 };
-        let passes = match self.rng.below(8) {
+        let bypass = match self.rng.below(8) {
             0 => Some(FreezeBypass::All(Reason::new("urgent").expect("a reason"))),
             1 | 2 => Some(FreezeBypass::Under(under)),
             _ => None,
         };
-        let terms = AcquireOptions {
+        let options = AcquireOptions {
             max_hold: max_hold.map(|ms| MaxHold::new(ms).expect("a maximum")),
             min_hold: min_hold.map(|ms| MinHold::new(ms).expect("a minimum")),
             build,
             priority: u8::try_from(priority).expect("small").try_into().expect("a priority"),
             is_any,
-            passes: passes.map(Box::new),
+            bypass: bypass.map(Box::new),
             except: Vec::new(),
         };
         let size = if build.is_some() { 1 } else { 1 + self.rng.below(4) };
         let request = self.many(size, is_any || build.is_some());
-        Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, terms }))
+        Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, options }))
     }
 
     fn freeze(&mut self) -> Command {
@@ -232,22 +232,22 @@ impl CommandGenerator {
         request.claims[0].mode = Mode::Shared;
         request.claims[0].lock_delay = LockDelay::NONE;
         request.wait = Wait::NONE;
-        if matches!(request.term, LeaseLifetime::Session(_)) {
-            request.term = LeaseLifetime::Forever;
+        if matches!(request.lifetime, LeaseLifetime::Session(_)) {
+            request.lifetime = LeaseLifetime::Forever;
         }
         let max_hold = self.rng.one_in(2).then(|| 1_000 + self.rng.below(9_000));
         let except = self.rng.one_in(3).then(|| name(self.rng.pick(&NAMES)));
-        let terms = AcquireOptions {
+        let options = AcquireOptions {
             max_hold: max_hold.map(|ms| MaxHold::new(ms).expect("a maximum")),
             except: except.into_iter().collect(),
             ..AcquireOptions::default()
         };
-        Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, terms }))
+        Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, options }))
     }
 
     fn transact(&mut self) -> Command {
         let mut names = NAMES.to_vec();
-        let mut steps = Vec::new();
+        let mut ops = Vec::new();
         for _ in 0..=self.rng.below(3) {
             let lock = self.rng.pick(&names);
             names.retain(|name| *name != lock);
@@ -259,20 +259,20 @@ impl CommandGenerator {
                 payload: Payload::new(b"xy").expect("a payload"),
                 ttl,
             };
-            let change = match self.rng.below(5) {
+            let mutation = match self.rng.below(5) {
                 0 => Mutation::Release,
                 1 => Mutation::Write { payload: None, ttl },
                 2 => Mutation::Nothing,
                 _ => Mutation::Put(put),
             };
-            let expect = self.rng.pick(&[
+            let precondition = self.rng.pick(&[
                 Precondition::Free,
                 Precondition::Anything,
                 Precondition::Anything,
             ]);
-            steps.push(TxnOp { name: name(lock), expect, change });
+            ops.push(TxnOp { name: name(lock), precondition, mutation });
         }
-        Command::Transact(Txn { steps, messages: Vec::new() })
+        Command::Transact(Txn { ops, messages: Vec::new() })
     }
 
     fn force(&mut self) -> Command {
@@ -319,7 +319,7 @@ impl CommandGenerator {
                 lease_id,
                 new_lease_id: self.new_lease(),
                 owner: Owner::new("heir").expect("an owner"),
-                term: self.term(),
+                lifetime: self.lifetime(),
                 request_id: self.request_id(),
                 metadata: Metadata::default(),
             }),

@@ -19,7 +19,7 @@ use super::{NAMES, name};
 /// The parameters with which a client requested a lease.
 #[derive(Clone)]
 struct RequestParams {
-    terms: AcquireOptions,
+    options: AcquireOptions,
     kind: Kind,
     /// All lease ids of the request.
     group: Vec<LeaseId>,
@@ -66,13 +66,13 @@ impl Oracle {
     fn freezes_over<'a>(&'a self, lock: &'a LockName) -> impl Iterator<Item = LeaseId> + 'a {
         let freezes = self.held.iter().filter(|(id, hold)| {
             hold.name.frozen().is_some_and(|covered| covers(covered, lock))
-                && !self.params[id].terms.except.iter().any(|it| covers(it.as_str(), lock))
+                && !self.params[id].options.except.iter().any(|it| covers(it.as_str(), lock))
         });
         freezes.map(|(id, _)| *id).filter(|_| lock.frozen().is_none())
     }
 
-    fn is_frozen(&self, lock: &LockName, terms: &AcquireOptions) -> bool {
-        self.freezes_over(lock).any(|freeze| match terms.passes.as_deref() {
+    fn is_frozen(&self, lock: &LockName, options: &AcquireOptions) -> bool {
+        self.freezes_over(lock).any(|freeze| match options.bypass.as_deref() {
             None => true,
             Some(FreezeBypass::Under(id)) => *id != freeze,
             Some(FreezeBypass::All(_)) => false,
@@ -87,25 +87,25 @@ impl Oracle {
     pub(crate) fn record_command(&mut self, command: &Command, now: LeaseTime) {
         self.touched.clear();
         let many = |it: &AcquireMany| it.claims.iter().map(|claim| claim.lease_id).collect();
-        let (group, terms, kind): (Vec<LeaseId>, AcquireOptions, Kind) = match command {
+        let (group, options, kind): (Vec<LeaseId>, AcquireOptions, Kind) = match command {
             Command::Acquire(it) => (vec![it.lease_id], AcquireOptions::default(), Kind::Acquire),
             Command::AcquireMany(it) => (many(it), AcquireOptions::default(), Kind::Acquire),
-            Command::AcquireWithOptions(it) => (many(&it.request), it.terms.clone(), Kind::Acquire),
+            Command::AcquireWithOptions(it) => (many(&it.request), it.options.clone(), Kind::Acquire),
             Command::HandOver(it) => {
-                let before = self.params.get(&it.lease_id).map(|it| it.terms.clone());
+                let before = self.params.get(&it.lease_id).map(|it| it.options.clone());
                 let hold = self.held.get(&it.lease_id);
                 let over_ms = hold.map_or(0, |hold| now.ms_since(hold.granted_at));
                 let before = before.unwrap_or_default();
                 let left = before.min_hold.map(|it| it.ms().saturating_sub(over_ms));
                 let min_hold = left.map(|ms| MinHold::new(ms).expect("a shorter one"));
-                let terms = AcquireOptions { passes: None, is_any: false, min_hold, ..before };
-                (vec![it.new_lease_id], terms, Kind::HandOver)
+                let options = AcquireOptions { bypass: None, is_any: false, min_hold, ..before };
+                (vec![it.new_lease_id], options, Kind::HandOver)
             }
             Command::Transact(it) => {
                 let is_held = |step: &&TxnOp| self.held.values().any(|hold| hold.name == step.name);
-                let held = it.steps.iter().filter(is_held).map(|step| step.name.clone());
+                let held = it.ops.iter().filter(is_held).map(|step| step.name.clone());
                 self.touched = held.collect();
-                let puts = it.steps.iter().filter_map(TxnOp::put);
+                let puts = it.ops.iter().filter_map(TxnOp::put);
                 (puts.map(|put| put.lease_id).collect(), AcquireOptions::default(), Kind::Put)
             }
             Command::Charged(charged) => {
@@ -129,7 +129,7 @@ impl Oracle {
             _ => return,
         };
         for lease_id in &group {
-            let params = RequestParams { terms: terms.clone(), kind, group: group.clone() };
+            let params = RequestParams { options: options.clone(), kind, group: group.clone() };
             if kind == Kind::HandOver && !self.held.contains_key(lease_id) {
                 self.params.insert(*lease_id, params);
             } else {
@@ -142,8 +142,8 @@ impl Oracle {
         self.revision += 1;
         assert_eq!(event.revision.0, self.revision, "revisions have a gap");
         match &event.kind {
-            EventKind::Granted { grant, attached, in_group, queued } => {
-                let is_claimed = *attached && !(*in_group && *queued);
+            EventKind::Granted { grant, is_attached, is_in_group, was_queued } => {
+                let is_claimed = *is_attached && !(*is_in_group && *was_queued);
                 self.check_grant(grant, is_claimed, now);
             }
             EventKind::Ended { ended, .. } => self.check_end(ended),
@@ -173,7 +173,7 @@ impl Oracle {
         // checked like a hand-over.
         if self.params.contains_key(&LeaseId(!grant.lease_id.0)) {
             let params = RequestParams {
-                terms: AcquireOptions::default(),
+                options: AcquireOptions::default(),
                 kind: Kind::HandOver,
                 group: Vec::new(),
             };
@@ -182,7 +182,7 @@ impl Oracle {
         let params = &self.params[&grant.lease_id];
         match params.kind {
             Kind::Acquire => {
-                let is_frozen = self.is_frozen(&grant.name, &params.terms);
+                let is_frozen = self.is_frozen(&grant.name, &params.options);
                 assert!(!is_frozen, "{} is granted under a freeze (P8)", grant.name);
                 let closed = self.closed.get(&grant.name);
                 assert!(closed <= Some(&now), "{} is closed until {closed:?}", grant.name);
@@ -196,7 +196,7 @@ impl Oracle {
             }
             Kind::HandOver => {}
         }
-        if let Some(max_hold) = params.terms.max_hold {
+        if let Some(max_hold) = params.options.max_hold {
             let latest = grant.granted_at.plus_ms(max_hold.ms());
             assert!(
                 grant.deadline.is_some_and(|end| end <= latest),
@@ -221,15 +221,15 @@ impl Oracle {
             assert_eq!(ended.token, None, "a grant ends that never began");
             return;
         };
-        let expires = matches!(ended.how, EndReason::Expired | EndReason::SessionExpired);
+        let expires = matches!(ended.end_reason, EndReason::Expired | EndReason::SessionExpired);
         assert!(
             !expires || hold.promised <= Some(ended.ended_at),
             "{} ends before {:?} (P3)",
             hold.name,
             hold.promised
         );
-        let is_voluntary = matches!(ended.how, EndReason::Released | EndReason::SessionClosed);
-        let min_hold = self.params.get(&ended.lease_id).and_then(|it| it.terms.min_hold);
+        let is_voluntary = matches!(ended.end_reason, EndReason::Released | EndReason::SessionClosed);
+        let min_hold = self.params.get(&ended.lease_id).and_then(|it| it.options.min_hold);
         if let Some(min_hold) = min_hold
             && is_voluntary
             && hold.is_claimed
@@ -273,11 +273,11 @@ impl Oracle {
             found.expect("all wait together").0
         };
         let needed = |id: &LeaseId| {
-            let RequestParams { terms, group, .. } = &self.params[id];
-            if terms.is_any { vec![*id] } else { group.clone() }
+            let RequestParams { options, group, .. } = &self.params[id];
+            if options.is_any { vec![*id] } else { group.clone() }
         };
         let is_blocked = |id: &LeaseId| {
-            needed(id).iter().any(|one| self.is_frozen(lock_of(one), &self.params[id].terms))
+            needed(id).iter().any(|one| self.is_frozen(lock_of(one), &self.params[id].options))
         };
         for id in queues.values().flatten() {
             let is_next = needed(id).iter().all(|one| {

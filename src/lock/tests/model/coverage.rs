@@ -178,7 +178,7 @@ impl Observer {
                 self.coverage.rejections.insert(variant_name(rejection));
                 self.coverage.count(&words, &variant_name(rejection));
             }
-            Outcome::HolderReleased { running: 1.., .. } => {
+            Outcome::HolderReleased { running_count: 1.., .. } => {
                 self.coverage.count(&words, "released a running command");
             }
             outcome => {
@@ -207,13 +207,13 @@ impl Observer {
 
     fn observe_event(&mut self, step: &Step, event: &EventKind, machine: &Machine) {
         let (id, name, result) = match event {
-            EventKind::Granted { grant, queued: true, .. } => {
+            EventKind::Granted { grant, was_queued: true, .. } => {
                 (grant.lease_id, &grant.name, "granted from queue".to_owned())
             }
             EventKind::Ended { ended, .. } => {
-                self.coverage.end_reasons.insert(ended.how);
+                self.coverage.end_reasons.insert(ended.end_reason);
                 let role = if ended.token.is_some() { "holder" } else { "waiter" };
-                (ended.lease_id, &ended.name, format!("{role} {:?}", ended.how))
+                (ended.lease_id, &ended.name, format!("{role} {:?}", ended.end_reason))
             }
             EventKind::LeaseChanged { lease_id, name, .. } => {
                 let result = match machine.lease(*lease_id) {

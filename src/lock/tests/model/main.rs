@@ -186,7 +186,7 @@ fn entry_of_unknown_feature_level_is_rejected() {
     for found in [0, LEVEL + 1] {
         let commands = vec![(LeaseTime(5), Command::Advance)];
         let result = machine.apply(&Entry { level: found, wall_ms: 0, commands });
-        assert_eq!(result, Err(UnknownLevelError { found, known: LEVEL }));
+        assert_eq!(result, Err(UnknownLevelError { entry_level: found, supported_level: LEVEL }));
     }
     assert!(machine.rows().eq(Machine::new().rows()));
 }

@@ -128,14 +128,14 @@ pub(crate) fn command(line: &str) -> (LeaseTime, Command) {
         },
         "many" => Command::AcquireMany(many(&mut words)),
         "as" => {
-            let (terms, request) = (terms(&mut words), many(&mut words));
-            Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, terms }))
+            let (options, request) = (options(&mut words), many(&mut words));
+            Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, options }))
         }
         "hand-over" => Command::HandOver(hand_over(&mut words)),
         "put" => Command::PutRecord {
             key: RecordKey::new(words.plain(1)).expect("a valid key"),
             value: words.take("value").map(record_value),
-            expected: match words.take("expect") {
+            precondition: match words.take("expect") {
                 None => RecordPrecondition::Anything,
                 Some("absent") => RecordPrecondition::Absent,
                 Some(revision) => RecordPrecondition::At(Revision(number(revision))),
@@ -184,7 +184,7 @@ fn acquire(words: &mut Words) -> Acquire {
 
 fn acquire_of(words: &mut Words, what: &str, id: &str, name: &LockName) -> Acquire {
     let session = words.take("session");
-    let term = match (session, words.take("ttl")) {
+    let lifetime = match (session, words.take("ttl")) {
         (Some(session), None) => LeaseLifetime::Session(SessionId(number(session))),
         (None, Some("none")) => LeaseLifetime::Forever,
         (None, ttl) => {
@@ -198,7 +198,7 @@ fn acquire_of(words: &mut Words, what: &str, id: &str, name: &LockName) -> Acqui
         name: name.clone(),
         owner: owner(words.take("owner").unwrap_or(&format!("client-{id}"))),
         mode: mode(words.take("mode")),
-        term,
+        lifetime,
         wait: Wait::new(words.take("wait").map_or(0, duration_ms)).expect("a valid wait"),
         grace: Grace::new(words.take("grace").map_or(GRACE_MS_DEFAULT, duration_ms))
             .expect("a valid grace"),
@@ -232,7 +232,7 @@ fn many(words: &mut Words) -> AcquireMany {
     AcquireMany {
         claims,
         owner: one.owner,
-        term: one.term,
+        lifetime: one.lifetime,
         wait: one.wait,
         grace: one.grace,
         request_id: one.request_id,
@@ -242,7 +242,7 @@ fn many(words: &mut Words) -> AcquireMany {
 
 /// Parses the acquire options: `build=7 priority=3 any=yes max=1h min=1m under=4 override=why
 /// except=a,b/`.
-fn terms(words: &mut Words) -> AcquireOptions {
+fn options(words: &mut Words) -> AcquireOptions {
     let under = words.take("under").map(|id| FreezeBypass::Under(LeaseId(number(id))));
     let all =
         words.take("override").map(|why| FreezeBypass::All(Reason::new(why).expect("a reason")));
@@ -253,7 +253,7 @@ fn terms(words: &mut Words) -> AcquireOptions {
         build: words.take("build").map(number),
         priority: words.take("priority").map_or(0, number::<u8>).try_into().expect("a priority"),
         is_any: words.take("any").is_some(),
-        passes: under.or(all).map(Box::new),
+        bypass: under.or(all).map(Box::new),
         except: except.map(name).collect(),
     }
 }
@@ -266,7 +266,7 @@ fn hand_over(words: &mut Words) -> HandOver {
         lease_id,
         new_lease_id: LeaseId(number(id)),
         owner: one.owner,
-        term: one.term,
+        lifetime: one.lifetime,
         request_id: one.request_id,
         metadata: one.metadata,
     }
@@ -275,13 +275,13 @@ fn hand_over(words: &mut Words) -> HandOver {
 /// Parses `transact db:free:put/1/x/10s cache:any:release publish=channel/text`. Each argument is
 /// `lock:precondition:mutation`.
 fn transact(words: &mut Words) -> Txn {
-    let steps = words.plain.iter().skip(1).map(|word| step(word)).collect();
+    let ops = words.plain.iter().skip(1).map(|word| step(word)).collect();
     let messages = words.take("publish").into_iter().flat_map(|all| all.split(','));
     let message = |text: &str| {
         let (channel, text) = text.split_once('/').expect("channel/text");
-        Message { channel: payload(channel), text: payload(text) }
+        Message { channel: payload(channel), body: payload(text) }
     };
-    Txn { steps, messages: messages.map(message).collect() }
+    Txn { ops, messages: messages.map(message).collect() }
 }
 
 fn payload(text: &str) -> Payload {
@@ -290,8 +290,8 @@ fn payload(text: &str) -> Payload {
 
 fn step(word: &str) -> TxnOp {
     let parts: Vec<&str> = word.split(':').collect();
-    let [lock, expect, change] = parts[..] else { panic!("not a step: {word}") };
-    let expect = match expect.split('/').collect::<Vec<&str>>()[..] {
+    let [lock, precondition, mutation] = parts[..] else { panic!("not a step: {word}") };
+    let precondition = match precondition.split('/').collect::<Vec<&str>>()[..] {
         ["any"] => Precondition::Anything,
         ["free"] => Precondition::Free,
         ["held"] => Precondition::Held,
@@ -303,7 +303,7 @@ fn step(word: &str) -> TxnOp {
         ["other"] => Precondition::Other,
         _ => panic!("unknown expectation: {word}"),
     };
-    let change = match change.split('/').collect::<Vec<&str>>()[..] {
+    let mutation = match mutation.split('/').collect::<Vec<&str>>()[..] {
         ["nothing"] => Mutation::Nothing,
         ["put", id, text, ttl] => put(id, &format!("client-{id}"), text, ttl),
         ["put", id, text, ttl, owner] => put(id, owner, text, ttl),
@@ -312,7 +312,7 @@ fn step(word: &str) -> TxnOp {
         ["release"] => Mutation::Release,
         _ => panic!("unknown change: {word}"),
     };
-    TxnOp { name: name(lock), expect, change }
+    TxnOp { name: name(lock), precondition, mutation }
 }
 
 fn put(id: &str, of: &str, text: &str, ttl: &str) -> Mutation {
@@ -379,22 +379,22 @@ pub(crate) fn limits(line: &str) -> Limits {
     set("ends_per_grant", &mut limits.ends_per_grant);
     set("forced_per_command_max", &mut limits.forced_per_command_max);
     set("detached_per_command_max", &mut limits.detached_per_command_max);
-    set("deadlock_walk_max", &mut limits.deadlock_walk_max);
+    set("deadlock_walk_max", &mut limits.deadlock_search_max);
     set("values_max", &mut limits.values_max);
-    set("payloads_bytes_max", &mut limits.payloads_bytes_max);
+    set("payloads_bytes_max", &mut limits.total_payload_bytes_max);
     set("records_max", &mut limits.records_max);
     set("history_max", &mut limits.history_max);
     set("archived_locks_max", &mut limits.archived_locks_max);
     set("archived_per_lock_max", &mut limits.archived_per_lock_max);
-    set("answers_max", &mut limits.answers_max);
-    set("answers_max_below_level_7", &mut limits.answers_max_below_level_7);
-    set("recent_ends_max", &mut limits.recent_ends_max);
-    set("answers_per_chunk", &mut limits.answers_per_chunk);
-    set("chunks_forgotten_per_advance_max", &mut limits.chunks_forgotten_per_advance_max);
+    set("answers_max", &mut limits.request_ids_max);
+    set("answers_max_below_level_7", &mut limits.request_ids_max_below_level_7);
+    set("recent_ends_max", &mut limits.tombstones_without_request_id_max);
+    set("answers_per_chunk", &mut limits.tombstones_per_chunk);
+    set("chunks_forgotten_per_advance_max", &mut limits.chunks_evicted_per_advance_max);
     for (name, bound) in [
         ("token_max", &mut limits.token_max),
-        ("build_kept_ms", &mut limits.build_kept_ms),
-        ("answer_kept_ms", &mut limits.answer_kept_ms),
+        ("build_kept_ms", &mut limits.build_retention_ms),
+        ("answer_kept_ms", &mut limits.tombstone_retention_ms),
     ] {
         if let Some(value) = words.take(name) {
             *bound = number(value);

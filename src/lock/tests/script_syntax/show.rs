@@ -61,7 +61,7 @@ fn value(info: &ValueInfo) -> String {
 fn past(grant: &PastGrant) -> String {
     let end = grant.end.as_ref().map_or("held".to_string(), |end| {
         let reason = end.reason.as_ref().map(|text| format!(", {text}")).unwrap_or_default();
-        format!("{}{reason}", end_reason(end.how))
+        format!("{}{reason}", end_reason(end.end_reason))
     });
     format!(
         "token {} of {} {} by {} after {} for {}, {end}{}",
@@ -107,7 +107,7 @@ fn ended(ended: &LeaseEnd) -> String {
         "lease {}: {} {what} {} {}",
         { ended.lease_id.0 },
         ended.name,
-        end_reason(ended.how),
+        end_reason(ended.end_reason),
         stamp(ended.ended_at)
     )
 }
@@ -181,11 +181,11 @@ fn payload(payload: &Payload) -> String {
 fn found(found: &ActualKeyState) -> String {
     match found {
         ActualKeyState::Free => "free".to_string(),
-        ActualKeyState::Held { token, is_same } => {
+        ActualKeyState::Held { token, has_same_payload } => {
             format!(
                 "held under token {} with {} payload",
                 token.0,
-                if *is_same { "the same" } else { "another" }
+                if *has_same_payload { "the same" } else { "another" }
             )
         }
         ActualKeyState::Other(other) => contention(other),
@@ -234,7 +234,7 @@ fn rejection(rejection: &Rejection) -> (&'static str, String) {
         Rejection::LeaseGone(gone) => ("LeaseGone", ended(gone)),
         Rejection::LeaseUnknown => ("LeaseUnknown", String::new()),
         Rejection::LeaseWaiting => ("LeaseWaiting", String::new()),
-        Rejection::SessionGone { how } => ("SessionGone", end_reason(*how).to_string()),
+        Rejection::SessionGone { end_reason: how } => ("SessionGone", end_reason(*how).to_string()),
         Rejection::SessionUnknown => ("SessionUnknown", String::new()),
         Rejection::TokensExhausted => ("TokensExhausted", String::new()),
         Rejection::PermitLimitDiffers { limit } => ("PermitLimitDiffers", limit.to_string()),
@@ -243,15 +243,15 @@ fn rejection(rejection: &Rejection) -> (&'static str, String) {
         Rejection::ClaimsInvalid => ("ClaimsInvalid", String::new()),
         Rejection::GrantShared => ("GrantShared", String::new()),
         Rejection::Deadlock(cycle) => {
-            let step = |step: &CycleStep| {
-                format!("{} waits for {} of {}", step.owner, step.waits_for, step.held_by)
+            let op_index = |op_index: &CycleStep| {
+                format!("{} waits for {} of {}", op_index.owner, op_index.waits_for, op_index.held_by)
             };
-            ("Deadlock", cycle.iter().map(step).collect::<Vec<String>>().join("; "))
+            ("Deadlock", cycle.iter().map(op_index).collect::<Vec<String>>().join("; "))
         }
         Rejection::RecordChanged { revision } => ("RecordChanged", at_revision(*revision)),
         Rejection::RecordsFull { limit } => ("RecordsFull", limit.to_string()),
-        Rejection::Unexpected { step, found: it } => {
-            ("Unexpected", format!("step {step}: {}", found(it)))
+        Rejection::Unexpected { op_index, actual: it } => {
+            ("Unexpected", format!("step {op_index}: {}", found(it)))
         }
         Rejection::TransactInvalid => ("TransactInvalid", String::new()),
         Rejection::PayloadsFull { limit } => ("PayloadsFull", limit.to_string()),
@@ -264,7 +264,7 @@ fn rejection(rejection: &Rejection) -> (&'static str, String) {
         Rejection::FreezesFull { limit } => ("FreezesFull", limit.to_string()),
         Rejection::TtlNeeded => ("TtlNeeded", String::new()),
         Rejection::TickTaken { name, run } => {
-            let how = run.how.map_or("running", end_reason);
+            let how = run.end_reason.map_or("running", end_reason);
             let (owner, token, at) = (&run.owner, run.token.0, run.started_wall_ms);
             ("TickTaken", format!("{name} by {owner}, token {token}, started {at}, {how}"))
         }
@@ -381,9 +381,9 @@ pub(crate) fn outcome(outcome: &Outcome) -> String {
         Outcome::QueuedMany(all) => format!("queued [{}]", places(all)),
         Outcome::QueuedInBackground(all) => format!("queued in the background [{}]", places(all)),
         Outcome::HolderRenewed(view) => format!("renewed {}", named_holder(view).join("; ")),
-        Outcome::HolderReleased { ended: ends, running } => {
+        Outcome::HolderReleased { ended: ends, running_count } => {
             let ends: Vec<String> = ends.iter().map(ended).collect();
-            format!("released [{}], {running} running", ends.join("; "))
+            format!("released [{}], {running_count} running", ends.join("; "))
         }
         Outcome::ValueSet(Some(info)) => format!("set {}", value(info)),
         Outcome::ValueSet(None) => "value deleted by the holder".to_string(),
@@ -401,11 +401,11 @@ pub(crate) fn outcome(outcome: &Outcome) -> String {
 
 pub(crate) fn event(event: &Event) -> String {
     let what = match &event.kind {
-        EventKind::Granted { grant: held, attached, queued, in_group } => {
-            let attached = if *attached { "attached" } else { "unclaimed" };
-            let queued = if *queued { "from the queue" } else { "at once" };
-            let together = if *in_group { ", together" } else { "" };
-            format!("granted {queued}{together}, {attached}: {}", grant(held))
+        EventKind::Granted { grant: held, is_attached, was_queued, is_in_group } => {
+            let is_attached = if *is_attached { "attached" } else { "unclaimed" };
+            let was_queued = if *was_queued { "from the queue" } else { "at once" };
+            let together = if *is_in_group { ", together" } else { "" };
+            format!("granted {was_queued}{together}, {is_attached}: {}", grant(held))
         }
         EventKind::Queued { name, owner, queue_length, .. } => {
             format!("queued {owner} for {name}, length {queue_length}")
@@ -433,7 +433,7 @@ pub(crate) fn event(event: &Event) -> String {
         EventKind::SessionOpened { session_id } => format!("session {} opened", { session_id.0 }),
         EventKind::SessionEnded { session_id } => format!("session {} ended", { session_id.0 }),
         EventKind::Published(message) => {
-            format!("published {} on {}", payload(&message.text), payload(&message.channel))
+            format!("published {} on {}", payload(&message.body), payload(&message.channel))
         }
     };
     format!("r{} {what}", event.revision.0)
@@ -460,7 +460,7 @@ fn lock(view: &LockView) -> Vec<String> {
             waiter.owner,
             mode(waiter.mode),
             waiter.waiting_ms,
-            if waiter.attached { "attached" } else { "detached" },
+            if waiter.is_attached { "attached" } else { "detached" },
             metadata(&waiter.metadata),
         )
     }));

@@ -23,7 +23,7 @@ use crate::types::time::{Grace, LeaseTime, LockDelay, PayloadTtl, Period, Ttl, W
 pub use crate::types::feature_level::{
     LEVEL, LEVEL_OF_ACCOUNTS, LEVEL_OF_COMPACT_ENTRIES, LEVEL_OF_HOLDER_RULES,
     LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_NAMED_OPENING, LEVEL_OF_QUOTAS, LEVEL_OF_STORED_DELAYS,
-    LEVEL_OF_TERMS, LEVEL_OF_WAITER_REMOVAL, LEVEL_OF_WHOLE_QUOTAS,
+    LEVEL_OF_OPTIONS, LEVEL_OF_WAITER_REMOVAL, LEVEL_OF_WHOLE_QUOTAS,
 };
 
 /// The payload of one Raft log entry: a batch of commands, each with the lease time at which the
@@ -119,7 +119,7 @@ pub enum Command {
         /// `None` deletes it.
         value: Option<RecordValue>,
         /// The precondition on the current record.
-        expected: RecordPrecondition,
+        precondition: RecordPrecondition,
     },
     /// Atomically modifies locks that are held with payloads.
     Transact(Txn),
@@ -291,7 +291,7 @@ impl Chargeable {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
     /// One operation per lock. Lock names and the lease ids of puts must be distinct.
-    pub steps: Vec<TxnOp>,
+    pub ops: Vec<TxnOp>,
     /// Published to watchers after the operations.
     pub messages: Vec<Message>,
 }
@@ -302,9 +302,9 @@ pub struct TxnOp {
     /// The lock.
     pub name: LockName,
     /// The required state of the lock.
-    pub expect: Precondition,
+    pub precondition: Precondition,
     /// Applied if all preconditions of the transaction hold.
-    pub change: Mutation,
+    pub mutation: Mutation,
 }
 
 /// The state that a transaction requires one of its locks to be in.
@@ -384,7 +384,7 @@ pub struct Message {
     /// The channel that watchers subscribe to.
     pub channel: Payload,
     /// The message body.
-    pub text: Payload,
+    pub body: Payload,
 }
 
 /// The compare-and-set condition for writing a system record, which stores cluster data such as a
@@ -407,7 +407,7 @@ pub struct AcquireMany {
     /// A human-readable name of the client.
     pub owner: Owner,
     /// The lifetime of the leases.
-    pub term: LeaseLifetime,
+    pub lifetime: LeaseLifetime,
     /// The maximum time in the queues. Zero means that the request never queues.
     pub wait: Wait,
     /// How long the waiter keeps its queue positions after losing its connection.
@@ -425,13 +425,13 @@ pub struct AcquireWithOptions {
     /// The locks and the client.
     pub request: AcquireMany,
     /// The options.
-    pub terms: AcquireOptions,
+    pub options: AcquireOptions,
 }
 
 impl AcquireWithOptions {
     /// The lowest feature level that supports this request.
     pub(crate) fn level(&self) -> u16 {
-        self.terms.level().max(self.request.wait.level())
+        self.options.level().max(self.request.wait.level())
     }
 }
 
@@ -477,7 +477,7 @@ pub struct HandOver {
     /// The owner of the new lease.
     pub owner: Owner,
     /// The lifetime of the new lease.
-    pub term: LeaseLifetime,
+    pub lifetime: LeaseLifetime,
     /// The idempotency key: a retry with the same id has no second effect (P7).
     pub request_id: Option<RequestId>,
     /// Displayed to other clients along with the owner.
@@ -496,7 +496,7 @@ pub struct Acquire {
     /// Exclusive, shared or with permits.
     pub mode: Mode,
     /// The lifetime of the lease.
-    pub term: LeaseLifetime,
+    pub lifetime: LeaseLifetime,
     /// The maximum time in the queue. Zero means that the request never queues.
     pub wait: Wait,
     /// How long the waiter keeps its queue position after losing its connection.

@@ -162,7 +162,7 @@ pub struct TakeOver {
     pub reason: Reason,
     /// Reopens the lock immediately. Otherwise it stays closed while the previous holders may still
     /// be working.
-    pub is_now: bool,
+    pub reopens_immediately: bool,
 }
 
 /// Gives a held lock to a kept lease of a named holder.

@@ -70,7 +70,7 @@ pub enum Outcome {
         /// One entry for each ended grant, and one for each queue that the holder left.
         ended: Vec<LeaseEnd>,
         /// The number of inside leases that were held. Their clients may still be working.
-        running: u64,
+        running_count: u64,
     },
 }
 
@@ -153,7 +153,7 @@ pub struct LeaseEnd {
     /// `None` if it was still waiting.
     pub token: Option<Token>,
     /// The cause.
-    pub how: EndReason,
+    pub end_reason: EndReason,
     /// Lease time of its end.
     pub ended_at: LeaseTime,
 }
@@ -161,7 +161,7 @@ pub struct LeaseEnd {
 impl LeaseEnd {
     /// Whether an operator removed this lease from the queue.
     pub fn is_removed_waiter(&self) -> bool {
-        self.how == EndReason::Forced && self.token.is_none()
+        self.end_reason == EndReason::Forced && self.token.is_none()
     }
 }
 
@@ -255,7 +255,7 @@ pub enum Rejection {
     /// The session has ended.
     SessionGone {
         /// `SessionClosed` or `SessionExpired`.
-        how: EndReason,
+        end_reason: EndReason,
     },
     /// Neither the session nor its tombstone exists.
     SessionUnknown,
@@ -296,9 +296,9 @@ pub enum Rejection {
     /// held without a payload.
     Unexpected {
         /// The index of the first failed operation.
-        step: u32,
+        op_index: u32,
         /// The state of its lock.
-        found: ActualKeyState,
+        actual: ActualKeyState,
     },
     /// The transaction is empty, exceeds a count or size limit, or has a duplicate lock or lease
     /// id.
@@ -367,13 +367,13 @@ pub struct TickRun {
     /// The end of the record's retention.
     pub kept_until: LeaseTime,
     /// The cause of the grant's end; `None` while it is held.
-    pub how: Option<EndReason>,
+    pub end_reason: Option<EndReason>,
 }
 
 impl TickRun {
     /// Whether the run lost its lock, or handed it over, instead of releasing it.
     pub fn has_failed(&self) -> bool {
-        !matches!(self.how, None | Some(EndReason::Released | EndReason::SessionClosed))
+        !matches!(self.end_reason, None | Some(EndReason::Released | EndReason::SessionClosed))
     }
 }
 
@@ -387,7 +387,7 @@ pub enum ActualKeyState {
         /// The token of the grant.
         token: Token,
         /// Whether the payload equals the one that the operation would have written.
-        is_same: bool,
+        has_same_payload: bool,
     },
     /// Held without a payload, waited for, or closed.
     Other(Box<Contention>),

@@ -91,7 +91,7 @@ async fn acquire_error<R: Replicator>(
         }
         Rejection::LockHeld(contention) => contention,
         Rejection::Frozen(frozen) => &frozen.lock,
-        Rejection::LeaseGone(ended) if ended.how == EndReason::WaitTimeout => {
+        Rejection::LeaseGone(ended) if ended.end_reason == EndReason::WaitTimeout => {
             let name = Box::pin(first_unavailable(app, &context.locks))
                 .await
                 .unwrap_or_else(|| ended.name.clone());
@@ -109,7 +109,7 @@ async fn acquire_error<R: Replicator>(
         return error;
     }
     if context.is_scheduled {
-        if let Some(run) = app.service.last_tick(&contention.name).filter(|it| it.how.is_none()) {
+        if let Some(run) = app.service.last_tick(&contention.name).filter(|it| it.end_reason.is_none()) {
             return error.with_tick(&run);
         }
         if app.service.is_held_for_minimum(&contention.name) {

@@ -133,7 +133,7 @@ async fn acquire<R: Replicator>(
     let metadata = metadata_of(app, request_id, request.metadata)?;
     Ok(Acquire {
         name: lock,
-        term,
+        lifetime: term,
         request_id,
         wait: wait(app, request.wait_ms)?,
         grace: Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?,
@@ -170,7 +170,7 @@ async fn acquire_many<R: Replicator>(
     let metadata = metadata_of(app, request_id, request.metadata)?;
     Ok(AcquireMany {
         claims: request.locks.iter().map(claim).collect::<Result<_, _>>()?,
-        term,
+        lifetime: term,
         wait: wait(app, request.wait_ms)?,
         grace: Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?,
         request_id,
@@ -194,7 +194,7 @@ fn to_multi_lock(acquire: Acquire) -> AcquireMany {
     AcquireMany {
         claims: vec![Claim { lease_id, name, mode, lock_delay }],
         owner: acquire.owner,
-        term: acquire.term,
+        lifetime: acquire.lifetime,
         wait: acquire.wait,
         grace: acquire.grace,
         request_id: acquire.request_id,
@@ -222,11 +222,11 @@ fn with_terms(
     if let Some(holder) = &holder {
         request.metadata = holder_fields::with_holder_metadata(request.metadata, holder)?;
     }
-    if let Some(FreezeBypass::All(reason)) = terms.passes.as_deref() {
+    if let Some(FreezeBypass::All(reason)) = terms.bypass.as_deref() {
         request.metadata = with_override_reason(request.metadata, reason);
     }
     Ok(AcquireExtended {
-        asked: AcquireWithOptions { request, terms },
+        asked: AcquireWithOptions { request, options: terms },
         holder,
         take_over,
         any_count,
@@ -277,7 +277,7 @@ fn terms_of(terms: &wire::Terms) -> Result<AcquireOptions, ApiError> {
         build: terms.build,
         priority: Priority::try_from(terms.priority.unwrap_or_default())?,
         is_any: terms.any.unwrap_or_default(),
-        passes: passes.map(Box::new),
+        bypass: passes.map(Box::new),
         except: Vec::new(),
     })
 }
@@ -294,7 +294,7 @@ pub(crate) async fn owner<R: Replicator>(
         (None, LeaseLifetime::Session(id)) => {
             match Box::pin(app.service.session(&app.request, id)).await? {
                 SessionView::Open(info) => Ok(info.owner),
-                SessionView::Ended { how } => Err(ApiError::session_gone(how)),
+                SessionView::Ended { end_reason: how } => Err(ApiError::session_gone(how)),
                 SessionView::Unknown => Err(ApiError::session_unknown()),
             }
         }

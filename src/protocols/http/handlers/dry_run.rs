@@ -42,7 +42,7 @@ pub(crate) async fn acquire<R: Replicator>(
     let once = wanted.terms.once;
     let with = command::one_with_terms(app, lock.clone(), wanted, None).await?;
     let command = command::scheduled(app, with.clone(), once)?;
-    let terms = &with.asked.terms;
+    let terms = &with.asked.options;
     let mut obstacles = missing_permissions(app, &lock, &command);
     let view = match synchronized_view(app, &lock).await {
         Ok(view) => view,
@@ -137,7 +137,7 @@ fn missing_permissions<R: Replicator>(
 
 /// Adds an override to the request, so that neither freezes nor newer builds block it.
 fn with_override(mut with: AcquireExtended) -> AcquireExtended {
-    with.asked.terms.passes =
+    with.asked.options.bypass =
         Reason::new("dry run").ok().map(|reason| Box::new(FreezeBypass::All(reason)));
     with
 }

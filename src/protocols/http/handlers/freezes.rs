@@ -123,7 +123,7 @@ pub(crate) async fn freeze<R: Replicator>(
     let freeze = AcquireMany {
         claims: vec![claim],
         owner,
-        term: match params.ttl_ms {
+        lifetime: match params.ttl_ms {
             Some(ms) if holder.is_none() => LeaseLifetime::Ttl(Ttl::new(ms)?),
             Some(_) | None => LeaseLifetime::Forever,
         },
@@ -134,7 +134,7 @@ pub(crate) async fn freeze<R: Replicator>(
     };
     let asked = AcquireWithOptions {
         request: freeze,
-        terms: AcquireOptions { max_hold, except, ..AcquireOptions::default() },
+        options: AcquireOptions { max_hold, except, ..AcquireOptions::default() },
     };
     let command = command::oldest_command(AcquireExtended {
         asked,

@@ -309,7 +309,7 @@ impl<R: Replicator> Hold<R> {
             Rejection::LeaseGone(ended) => {
                 let reason =
                     app.service.force_reason(&ended).await.filter(contention::is_specified);
-                (labels::lease_end(ended.how), reason.map(|reason| reason.to_string()))
+                (labels::lease_end(ended.end_reason), reason.map(|reason| reason.to_string()))
             }
             Rejection::LeaseUnknown => ("unknown", None),
             _ => return Ok(false),

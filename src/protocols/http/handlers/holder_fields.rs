@@ -152,9 +152,9 @@ pub(crate) fn take_over(
     lock_count: usize,
 ) -> Result<Option<TakeOver>, ApiError> {
     let invalid = |why: &str| Err(ApiError::bad_request(why));
-    let is_now = terms.now == Some(true);
+    let reopens_immediately = terms.now == Some(true);
     let Some(reason) = &terms.take_over else {
-        return if is_now { invalid("`now` requires a reason in `take_over`") } else { Ok(None) };
+        return if reopens_immediately { invalid("`now` requires a reason in `take_over`") } else { Ok(None) };
     };
     if lock_count > 1 || terms.any == Some(true) {
         return invalid("`take_over` requires a single lock");
@@ -166,7 +166,7 @@ pub(crate) fn take_over(
     }
     let reason =
         Reason::new(reason).map_err(|why| ApiError::bad_request(format!("`take_over`: {why}")))?;
-    Ok(Some(TakeOver { reason, is_now }))
+    Ok(Some(TakeOver { reason, reopens_immediately }))
 }
 
 /// Adds the holder name, the identity mark and the background flag to a client's metadata.

@@ -75,15 +75,15 @@ pub(crate) async fn hand_over<R: Replicator>(
         wait_ms: None,
     };
     let holder = holder_fields::holder(app, &terms, fields)?;
-    let term = command::term(params.ttl_ms, params.session_id.as_deref())?;
+    let lifetime = command::term(params.ttl_ms, params.session_id.as_deref())?;
     let request_id = command::request_id(params.request_id.as_deref(), request.idempotency_key()?)?;
     let mut hand_over = HandOver {
         lease_id,
         new_lease_id: app.service.mint_lease_id(),
-        term,
+        lifetime,
         request_id,
         metadata: command::metadata_of(app, request_id, params.metadata)?,
-        owner: command::owner(app, params.owner.as_deref(), term).await?,
+        owner: command::owner(app, params.owner.as_deref(), lifetime).await?,
     };
     let command = match holder {
         Some(holder) => {

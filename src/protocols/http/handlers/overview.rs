@@ -48,14 +48,14 @@ pub(crate) async fn get<R: Replicator>(request: ApiRequest<R>) -> Result<Respons
 
 fn translate_overview(found: Overview, now: LeaseTime) -> wire::Overview {
     let mut overview = wire::Overview::default();
-    overview.held = found.held;
-    overview.queues = found.queues;
-    overview.waiting = found.waiting;
-    overview.longest = found.longest.map(|(since, lock, waiter)| {
+    overview.held = found.held_count;
+    overview.queues = found.queue_count;
+    overview.waiting = found.waiter_count;
+    overview.longest = found.longest_waiter.map(|(since, lock, waiter)| {
         let waiter = wire::Waiter { waiting_ms: now.ms_since(since), ..translate::waiter(&waiter) };
         wire::LongestWait::new(lock.to_string(), waiter)
     });
-    overview.found = found.found;
+    overview.found = found.match_count;
     for view in &found.locks {
         let reopens_in_ms = translate::remaining(view.closed_until, now);
         let mut lock = wire::OverviewLock::new(translate::lock(view, now), reopens_in_ms);

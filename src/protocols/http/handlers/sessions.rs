@@ -62,7 +62,7 @@ pub(crate) async fn inspect<R: Replicator>(request: ApiRequest<R>) -> Result<Res
             let body = translate::session(info, reply.now);
             Ok(json_response(&wire::Aged { body, staleness_ms }))
         }
-        SessionView::Ended { how } => Err(ApiError::session_gone(*how)),
+        SessionView::Ended { end_reason } => Err(ApiError::session_gone(*end_reason)),
         SessionView::Unknown => Err(ApiError::session_unknown()),
     }
 }

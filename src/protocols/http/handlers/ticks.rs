@@ -26,12 +26,12 @@ pub(crate) fn job_start<R: Replicator>(
         ));
     }
     let is_plain = with.asked.request.claims.iter().all(|claim| claim.mode == Mode::Exclusive)
-        && !with.asked.terms.is_any
+        && !with.asked.options.is_any
         && with.take_over.is_none();
     if is_plain && !app.service.is_below_level(LEVEL_OF_HOLDER_RULES) {
         return Ok(Some(JobStart { period, wall_ms: start_time(once, app.service.wall_ms()) }));
     }
-    with.asked.terms.min_hold.get_or_insert(MinHold::new(period.ms() / 10 * 9)?);
+    with.asked.options.min_hold.get_or_insert(MinHold::new(period.ms() / 10 * 9)?);
     let metadata = &mut with.asked.request.metadata;
     if let Ok(marked) = metadata.with(ONCE_KEY, "true") {
         *metadata = marked;

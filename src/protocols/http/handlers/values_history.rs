@@ -148,6 +148,6 @@ async fn recent<R: Replicator>(
         body.except.entry(open.token.to_string()).or_default().push(open.lock);
     }
     body.complete_from = found.complete_from_wall_ms.map(rfc3339);
-    (body.more, body.next, body.only) = (found.more, found.next, only);
+    (body.more, body.next, body.only) = (found.has_more, found.next, only);
     Ok(json_response(&wire::Aged { body, staleness_ms: Some(translate::staleness(age)) }))
 }

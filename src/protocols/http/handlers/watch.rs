@@ -233,7 +233,7 @@ fn watch_event(event: &Event, prefixes: &[String]) -> Option<WatchEvent> {
             reason: translate::metadata_value(&grant.metadata, "reason"),
             ..of_kind("frozen")
         },
-        EventKind::Granted { grant, queued, .. } => {
+        EventKind::Granted { grant, was_queued: queued, .. } => {
             let overridden = translate::metadata_value(&grant.metadata, OVERRIDE);
             let is_background =
                 *queued && translate::metadata_value(&grant.metadata, BACKGROUND_KEY).is_some();
@@ -255,7 +255,7 @@ fn watch_event(event: &Event, prefixes: &[String]) -> Option<WatchEvent> {
             ..of_kind("queued")
         },
         EventKind::Ended { ended, owner, metadata, held_ms, reason } => {
-            let how = labels::lease_end(ended.how);
+            let how = labels::lease_end(ended.end_reason);
             let kind = match ended.token {
                 Some(_) if frozen.is_some() => "thawed",
                 Some(_) => how,

@@ -134,7 +134,7 @@ async fn existing_lock_with_confusable_name_remains_usable() {
             name: LockName::new("pr\u{200b}od ").expect("a stored name"),
             owner: Owner::new("me").expect("an owner"),
             mode: Mode::Exclusive,
-            term: LeaseLifetime::Ttl(Ttl::new(30_000).expect("a TTL")),
+            lifetime: LeaseLifetime::Ttl(Ttl::new(30_000).expect("a TTL")),
             wait: Wait::new(0).expect("a wait"),
             grace: Grace::new(0).expect("a grace"),
             request_id: None,

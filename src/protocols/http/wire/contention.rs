@@ -127,7 +127,7 @@ fn describe_delay(context: &ContentionContext, ms: u64) -> String {
         None if context.has_minimum => return format!("in its minimum hold time for {left} more"),
         None if context.has_delay => return format!("in lock-delay for {left} more"),
         None => return format!("in a lock-delay or minimum hold time for {left} more"),
-        Some((_, end)) if end.how == EndReason::Forced => {
+        Some((_, end)) if end.end_reason == EndReason::Forced => {
             let reason = end.reason.as_ref().filter(|reason| is_specified(reason));
             reason.map_or_else(|| "force-released".to_owned(), |it| format!("force-released: {it}"))
         }

@@ -51,8 +51,8 @@ pub(crate) fn tick(run: &TickRun) -> wire::Tick {
     tick.owner = run.owner.to_string();
     tick.token = run.token.0;
     tick.started = rfc3339(run.started_wall_ms);
-    tick.running = run.how.is_none();
-    tick.how = run.how.map(|how| labels::lease_end(how).to_owned());
+    tick.running = run.end_reason.is_none();
+    tick.how = run.end_reason.map(|how| labels::lease_end(how).to_owned());
     tick
 }
 
@@ -125,7 +125,7 @@ pub(crate) fn waiter(waiter: &WaiterView) -> wire::Waiter {
         permits,
         position: waiter.position,
         waiting_ms: waiter.waiting_ms,
-        attached: waiter.attached,
+        attached: waiter.is_attached,
         metadata: metadata(&waiter.metadata),
     }
 }
@@ -224,7 +224,7 @@ pub(crate) fn past_grant(grant: &PastGrant) -> wire::PastGrant {
         until: end.map(|end| rfc3339(end.wall_ms)),
         waited_ms: grant.waited_ms,
         held_ms: grant.held_ms,
-        how: end.map(|end| labels::lease_end(end.how).to_owned()),
+        how: end.map(|end| labels::lease_end(end.end_reason).to_owned()),
         reason: end.and_then(|end| end.reason.as_ref()).map(ToString::to_string),
     }
 }

@@ -222,7 +222,7 @@ impl Subscription {
         match &event.kind {
             EventKind::Published(message) => {
                 let channel = message.channel.as_bytes();
-                let text = message.text.as_bytes();
+                let text = message.body.as_bytes();
                 self.send_message(channel, text, version, out);
             }
             // A key name may be secret, so notify only callers that are permitted to see the lock.
@@ -256,7 +256,7 @@ impl Subscription {
 /// Returns the database, key and Redis event name for an ended lease, or `None` if it causes no
 /// keyspace notification.
 fn keyspace_event(ended: &LeaseEnd) -> Option<(&str, Vec<u8>, &'static str)> {
-    let event_name = match ended.how {
+    let event_name = match ended.end_reason {
         EndReason::Expired => "expired",
         EndReason::Released | EndReason::Forced => "del",
         _ => return None,

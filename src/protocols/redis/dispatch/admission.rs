@@ -34,10 +34,10 @@ pub(crate) fn count_write<R: Replicator>(
     steps: &[TxnOp],
 ) -> Result<(), ServiceError> {
     let caller = &session.request.caller;
-    let has_live_key = || steps.iter().any(|step| is_live(session, &step.name, &step.expect));
+    let has_live_key = || steps.iter().any(|step| is_live(session, &step.name, &step.precondition));
     match steps {
         // SET with the key's current value only renews it.
-        [TxnOp { name, change: Mutation::Put(put), .. }] => {
+        [TxnOp { name, mutation: Mutation::Put(put), .. }] => {
             let same_value = || Precondition::Is(put.payload.clone());
             let renews = || has_live_key() && is_live(session, name, &same_value());
             caller.count_request().or_else(|error| if renews() { Ok(()) } else { Err(error) })
@@ -48,7 +48,7 @@ pub(crate) fn count_write<R: Replicator>(
 }
 
 fn only_ends_or_extends(step: &TxnOp) -> bool {
-    matches!(step.change, Mutation::Release | Mutation::Write { payload: None, .. })
+    matches!(step.mutation, Mutation::Release | Mutation::Write { payload: None, .. })
 }
 
 /// Counts a script or a transaction. An error is passed to `program::run`, which decides.

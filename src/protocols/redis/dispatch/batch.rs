@@ -92,11 +92,11 @@ impl PendingWrite {
     fn take_transacts(&mut self, transacts: &mut OneOrMany<Txn>) {
         // Only DEL and UNLINK can have more steps than fit into one transaction.
         while self.steps.len() > STEPS_PER_TRANSACT_MAX {
-            let steps = self.steps.drain(..STEPS_PER_TRANSACT_MAX).collect();
-            transacts.push(Txn { steps, messages: Vec::new() });
+            let ops = self.steps.drain(..STEPS_PER_TRANSACT_MAX).collect();
+            transacts.push(Txn { ops, messages: Vec::new() });
         }
-        let steps = std::mem::take(&mut self.steps);
-        transacts.push(Txn { steps, messages: Vec::new() });
+        let ops = std::mem::take(&mut self.steps);
+        transacts.push(Txn { ops, messages: Vec::new() });
     }
 }
 

@@ -83,7 +83,7 @@ async fn write<R: Replicator>(session: &Session<R>, request: &[Bytes], at: usize
         return Err(too_long(value.len(), VALUE_BYTES_MAX));
     };
     let wants_free = wants_free_key(&steps);
-    let [set @ TxnOp { name: key, change: Mutation::Put(_), .. }] = steps.as_slice() else {
+    let [set @ TxnOp { name: key, mutation: Mutation::Put(_), .. }] = steps.as_slice() else {
         // The expiry time has already passed, so the plan deletes the key and stores nothing.
         return Ok(reply_kind.of_outcome(wants_free, propose(session, steps).await?));
     };
@@ -105,7 +105,7 @@ async fn write<R: Replicator>(session: &Session<R>, request: &[Bytes], at: usize
     }
     Ok(match result? {
         // Only the first step is the client's condition.
-        outcome @ Outcome::Rejected(Rejection::Unexpected { step: 1.., .. }) => {
+        outcome @ Outcome::Rejected(Rejection::Unexpected { op_index: 1.., .. }) => {
             error::failed_write(&outcome)
         }
         outcome => reply_kind.of_outcome(wants_free, outcome),
@@ -123,7 +123,7 @@ impl Upload {
         let context = session.context();
         let value_ref = LargeValueRef::new(context.lease_ids.mint(), value.len());
         let mut set = set.clone();
-        if let Mutation::Put(put) = &mut set.change {
+        if let Mutation::Put(put) = &mut set.mutation {
             put.payload = value_ref.payload()?;
         }
         let marker = context.put_of(value_ref.slot_marker(&set.name)?, NewTtl::Never);
@@ -155,8 +155,8 @@ impl Upload {
                 match propose(session, vec![chunk]).await? {
                     Outcome::Transacted(_) => stored.push(name),
                     // Report the chunk like a step of the commit, not like the client's condition.
-                    Outcome::Rejected(Rejection::Unexpected { found, .. }) => {
-                        return Ok(Outcome::Rejected(Rejection::Unexpected { step: 1, found }));
+                    Outcome::Rejected(Rejection::Unexpected { actual, .. }) => {
+                        return Ok(Outcome::Rejected(Rejection::Unexpected { op_index: 1, actual }));
                     }
                     other => return Ok(other),
                 }
@@ -170,7 +170,7 @@ impl Upload {
         };
         if is_rejected && !stored.is_empty() {
             // Best effort, also after a disconnect. If it fails, the chunks expire.
-            let deletes = smallvec![Txn { steps: delete(stored), messages: Vec::new() }];
+            let deletes = smallvec![Txn { ops: delete(stored), messages: Vec::new() }];
             session.shared.service.propose_all(&session.request.detached(), deletes).await;
         }
         result
@@ -197,9 +197,9 @@ async fn delete_orphans<R: Replicator>(session: &Session<R>) -> Result<bool, Ser
 
 async fn propose<R: Replicator>(
     session: &Session<R>,
-    steps: Vec<TxnOp>,
+    ops: Vec<TxnOp>,
 ) -> Result<Outcome, ServiceError> {
-    let transact = Txn { steps, messages: Vec::new() };
+    let transact = Txn { ops, messages: Vec::new() };
     session.shared.service.propose_all(&session.request, smallvec![transact]).await.remove(0)
 }
 

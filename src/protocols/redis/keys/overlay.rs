@@ -173,7 +173,7 @@ impl<'a> KeyOverlay<'a> {
             }
             KeyState::Other(_) => return Ok(false),
         };
-        let key = match step.change.effect(payload) {
+        let key = match step.mutation.effect(payload) {
             TxnEffect::Nothing => return Ok(false),
             TxnEffect::Release => KeyState::Free,
             TxnEffect::Grant(put) => held(&put.payload, put.ttl, remaining_ms, None),
@@ -182,7 +182,7 @@ impl<'a> KeyOverlay<'a> {
                 held(payload, ttl, remaining_ms, token)
             }
         };
-        let change = self.merged(&step.name, &step.change, &key, payload.is_some());
+        let change = self.merged(&step.name, &step.mutation, &key, payload.is_some());
         let is_deleted = key == KeyState::Free;
         self.changed.insert(step.name.clone(), (key, change));
         Ok(is_deleted)
@@ -266,7 +266,7 @@ impl<'a> KeyState<'a> {
                 return Err(PreconditionError::Other(Box::new((*contention).clone())));
             }
         };
-        if step.expect.is_met_by(held) { Ok(()) } else { Err(PreconditionError::Unexpected) }
+        if step.precondition.is_met_by(held) { Ok(()) } else { Err(PreconditionError::Unexpected) }
     }
 }
 
@@ -283,8 +283,8 @@ mod tests {
         Payload::new(text.as_bytes()).expect("a payload")
     }
 
-    fn apply(machine: &mut Machine, steps: Vec<TxnOp>) -> Outcome {
-        let transact = Command::Transact(Txn { steps, messages: Vec::new() });
+    fn apply(machine: &mut Machine, ops: Vec<TxnOp>) -> Outcome {
+        let transact = Command::Transact(Txn { ops, messages: Vec::new() });
         let commands = vec![(machine.now(), transact)];
         let applied = machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
         applied.expect("its own level").outcomes.remove(0)
@@ -314,8 +314,8 @@ mod tests {
         let name = LockName::new("redis/0/k").expect("a name");
         let step = |expect: &Precondition, change: &Mutation| TxnOp {
             name: name.clone(),
-            expect: expect.clone(),
-            change: change.clone(),
+            precondition: expect.clone(),
+            mutation: change.clone(),
         };
         let expects = [
             Precondition::Anything,

@@ -11,8 +11,8 @@ pub(crate) fn delete(names: impl IntoIterator<Item = LockName>) -> Vec<TxnOp> {
     names.into_iter().map(|name| step(name, Precondition::Anything, Mutation::Release)).collect()
 }
 
-pub(crate) fn step(name: LockName, expect: Precondition, change: Mutation) -> TxnOp {
-    TxnOp { name, expect, change }
+pub(crate) fn step(name: LockName, precondition: Precondition, mutation: Mutation) -> TxnOp {
+    TxnOp { name, precondition, mutation }
 }
 
 /// Returns a step that sets the TTL of an existing key, or deletes the key if `ttl` is `None`.

@@ -29,7 +29,7 @@ impl WriteReply {
             Outcome::Transacted(done) => {
                 Ok(done.iter().filter(|done| matches!(done, TxnOpResult::Released(_))).count())
             }
-            Outcome::Rejected(Rejection::Unexpected { found, .. }) => Err(match found {
+            Outcome::Rejected(Rejection::Unexpected { actual, .. }) => Err(match actual {
                 ActualKeyState::Other(contention) => PreconditionError::Other(contention),
                 ActualKeyState::Free | ActualKeyState::Held { .. } => PreconditionError::Unexpected,
             }),
@@ -68,7 +68,7 @@ impl WriteReply {
 /// For such a write, a holder from another protocol is ordinary contention and gets the normal
 /// negative reply. For any other write it is an error.
 pub(crate) fn wants_free_key(steps: &[TxnOp]) -> bool {
-    steps.iter().any(|step| step.expect == Precondition::Free)
+    steps.iter().any(|step| step.precondition == Precondition::Free)
 }
 
 /// Applies one step to the overlay. Returns `reply`, or an error if the lock is held through

@@ -457,7 +457,7 @@ pub(crate) fn publish(context: &Context<'_>, arguments: &[Bytes]) -> Result<Plan
             "ERR a channel name and its message must total at most {MESSAGE_BYTES_MAX} bytes"
         )));
     }
-    let message = Message { channel: raw(&arguments[0])?, text: raw(&arguments[1])? };
+    let message = Message { channel: raw(&arguments[0])?, body: raw(&arguments[1])? };
     let subscribers = context.subscribers.matching(&arguments[0]);
     Ok(Plan::Compute(Vec::new(), Operation::Publish(message, subscribers)))
 }

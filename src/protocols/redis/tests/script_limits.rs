@@ -285,8 +285,8 @@ async fn small_renewal_never_commits_over_change_of_its_key() {
             // This write bypasses the latches, as if they had timed out.
             let payload = payload(&vec![b'0'; version + 1]).ok();
             let write = Mutation::Write { payload, ttl: NewTtl::Keep };
-            let steps = vec![step(name_of("k"), Precondition::Held, write)];
-            solo.apply(Command::Transact(Txn { steps, messages: Vec::new() })).expect("an outcome");
+            let ops = vec![step(name_of("k"), Precondition::Held, write)];
+            solo.apply(Command::Transact(Txn { ops, messages: Vec::new() })).expect("an outcome");
         }
 
         WriteReply::One.run(&[expire(name_of("k"), ttl(60_000))], &mut attempt.overlay)?;

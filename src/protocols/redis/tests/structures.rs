@@ -179,7 +179,7 @@ async fn lock_of_another_protocol_reads_as_empty_with_finite_ttl() {
         name: lock,
         owner,
         mode: Mode::Exclusive,
-        term: LeaseLifetime::Forever,
+        lifetime: LeaseLifetime::Forever,
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,

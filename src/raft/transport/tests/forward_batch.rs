@@ -49,7 +49,7 @@ fn acquire(lease: u128) -> RpcRequest {
         name: LockName::new("a").expect("a name"),
         owner: Owner::new("me").expect("an owner"),
         mode: Mode::Exclusive,
-        term: LeaseLifetime::Forever,
+        lifetime: LeaseLifetime::Forever,
         wait: Wait::new(0).expect("a wait"),
         grace: Grace::new(1_000).expect("a grace"),
         request_id: None,

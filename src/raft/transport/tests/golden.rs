@@ -359,7 +359,7 @@ fn forwarded_responses_match_golden_bytes() {
         value: None,
     };
     let page = LockPage { locks: vec![], next: Some(name()), now: LeaseTime(6) };
-    let end = PastEnd { how: EndReason::Forced, wall_ms: 251, reason: None };
+    let end = PastEnd { end_reason: EndReason::Forced, wall_ms: 251, reason: None };
     let past = PastGrant {
         name: name(),
         token: Token(300),
@@ -379,7 +379,7 @@ fn forwarded_responses_match_golden_bytes() {
         ),
         (ResponseBody::Locks(page), "02000103612f6206"),
         (ResponseBody::Lease(LeaseView::Unknown), "0303"),
-        (ResponseBody::Session(SessionView::Ended { how: EndReason::SessionExpired }), "040104"),
+        (ResponseBody::Session(SessionView::Ended { end_reason: EndReason::SessionExpired }), "040104"),
         (ResponseBody::Fence(Some(holder)), "0501026d6501fb2c0105fa0601070001"),
         (
             ResponseBody::History(HistoryPage { grants: vec![], next: Some(Token(300)) }),

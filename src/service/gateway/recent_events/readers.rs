@@ -162,11 +162,11 @@ fn for_each_match(
         EventKind::Granted { .. } => {
             index(InterestKind::GrantsOf).get(key).into_iter().for_each(visit);
         }
-        EventKind::Ended { ended, .. } if ended.how == EndReason::Expired => {
+        EventKind::Ended { ended, .. } if ended.end_reason == EndReason::Expired => {
             prefixes_of(index(InterestKind::ExpiriesUnder), key).for_each(visit);
         }
         EventKind::Ended { ended, .. }
-            if matches!(ended.how, EndReason::Released | EndReason::Forced) =>
+            if matches!(ended.end_reason, EndReason::Released | EndReason::Forced) =>
         {
             prefixes_of(index(InterestKind::ReleasesUnder), key).for_each(visit);
         }

@@ -31,13 +31,13 @@ fn name(text: &str) -> LockName {
     LockName::new(text).expect("a name")
 }
 
-fn acquire(lease: u128, lock: &str, mode: Mode, term: LeaseLifetime) -> Acquire {
+fn acquire(lease: u128, lock: &str, mode: Mode, lifetime: LeaseLifetime) -> Acquire {
     Acquire {
         lease_id: LeaseId(lease),
         name: name(lock),
         owner: Owner::new("me").expect("an owner"),
         mode,
-        term,
+        lifetime,
         wait: Wait::new(9_000).expect("a wait"),
         grace: Grace::new(500).expect("a grace"),
         request_id: None,
@@ -71,7 +71,7 @@ fn machine() -> Machine {
     let many = AcquireMany {
         claims: vec![claim(6, "m"), claim(7, "n")],
         owner: owner(),
-        term: LeaseLifetime::Forever,
+        lifetime: LeaseLifetime::Forever,
         wait: Wait::new(9_000).expect("a wait"),
         grace: Grace::new(500).expect("a grace"),
         request_id: None,
@@ -102,7 +102,7 @@ fn machine() -> Machine {
         Command::PutRecord {
             key: RecordKey::new("a/1").expect("a key"),
             value: RecordValue::new(&[1, 0xff]).ok(),
-            expected: RecordPrecondition::Absent,
+            precondition: RecordPrecondition::Absent,
         },
         Command::Acquire(acquire(8, "q", Mode::Exclusive, own)).charged_to(account),
     ];

@@ -162,9 +162,9 @@ impl ReferenceModel {
         let grant = self.grant(id);
         let event = EventKind::Granted {
             grant: Box::new(grant.clone()),
-            attached: true,
-            queued: false,
-            in_group,
+            is_attached: true,
+            was_queued: false,
+            is_in_group: in_group,
         };
         self.announce_grant(id, event, true);
         grant

@@ -189,7 +189,7 @@ impl ReferenceModel {
 
         let in_use_until = revoked.iter().map(|id| self.in_use_until(self.lease(*id))).max();
         let closed_until = in_use_until.max(self.closed_until(name));
-        if take_over.is_now || closed_until <= Some(self.clock) {
+        if take_over.reopens_immediately || closed_until <= Some(self.clock) {
             return Ok(Decision::TakeOverNow);
         }
 

@@ -141,7 +141,7 @@ impl ReferenceModel {
     pub(super) fn store_build(&mut self, id: LeaseId, number: u64) {
         let name = self.lease(id).name.clone();
         let account = if self.level >= 7 { self.account_of(id) } else { None };
-        let kept_until = self.clock.plus_ms(self.limits.build_kept_ms);
+        let kept_until = self.clock.plus_ms(self.limits.build_retention_ms);
         self.lock_mut(&name).build = Some(StoredBuild { number, kept_until, account });
 
         self.evict_surplus_builds();

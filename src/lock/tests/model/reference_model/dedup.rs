@@ -82,7 +82,7 @@ impl Content {
             ..request.clone()
         };
         if let Some(take_over) = &mut content.take_over {
-            take_over.is_now = false;
+            take_over.reopens_immediately = false;
             take_over.reason = Reason::new("any").expect("a reason");
         }
         for claim in &mut content.claims {
@@ -197,8 +197,8 @@ impl ReferenceModel {
     }
 
     fn request_ids_max(&self) -> usize {
-        let limit = self.limits.answers_max;
-        if self.level >= 7 { limit } else { limit.min(self.limits.answers_max_below_level_7) }
+        let limit = self.limits.request_ids_max;
+        if self.level >= 7 { limit } else { limit.min(self.limits.request_ids_max_below_level_7) }
     }
 
     pub(super) fn is_dedup_full(&self) -> bool {
@@ -214,13 +214,13 @@ impl ReferenceModel {
     }
 
     /// Records a request that creates no lease, as if its first lease had ended at once.
-    pub(super) fn record_without_lease(&mut self, request: &Request, how: EndReason) {
+    pub(super) fn record_without_lease(&mut self, request: &Request, end_reason: EndReason) {
         let first = &request.claims[0];
         let ended = LeaseEnd {
             lease_id: first.lease_id,
             name: first.name.clone(),
             token: None,
-            how,
+            end_reason,
             ended_at: self.clock,
         };
         self.add_tombstone(Tombstone {
@@ -236,13 +236,13 @@ impl ReferenceModel {
         let chunks = if tombstone.request_id.is_some() {
             &mut self.tombstones_with_request_id
         } else {
-            if self.other_tombstones.iter().flatten().count() >= self.limits.recent_ends_max {
+            if self.other_tombstones.iter().flatten().count() >= self.limits.tombstones_without_request_id_max {
                 self.other_tombstones.remove(0);
             }
             &mut self.other_tombstones
         };
         match chunks.last_mut() {
-            Some(chunk) if chunk.len() < self.limits.answers_per_chunk => chunk.push(tombstone),
+            Some(chunk) if chunk.len() < self.limits.tombstones_per_chunk => chunk.push(tombstone),
             _ => chunks.push(vec![tombstone]),
         }
     }
@@ -260,7 +260,7 @@ impl ReferenceModel {
 
     fn is_oldest_chunk_expired(&self, chunks: &[Vec<Tombstone>]) -> bool {
         let Some(latest) = chunks.first().and_then(|chunk| chunk.last()) else { return false };
-        latest.ended_at.plus_ms(self.limits.answer_kept_ms) < self.clock
+        latest.ended_at.plus_ms(self.limits.tombstone_retention_ms) < self.clock
     }
 
     pub(super) fn lease_ends(&self) -> impl Iterator<Item = &LeaseEnd> {

@@ -33,7 +33,7 @@ impl ReferenceModel {
             self.reconcile_holders();
         }
 
-        let chunks_max = self.limits.chunks_forgotten_per_advance_max;
+        let chunks_max = self.limits.chunks_evicted_per_advance_max;
         let chunks = if self.level < 5 {
             chunks_max
         } else if is_advance && is_within_limit {

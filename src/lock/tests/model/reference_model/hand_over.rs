@@ -17,7 +17,7 @@ impl ReferenceModel {
         to_holder: Option<(&HolderId, NewHolderTtl)>,
     ) -> CommandResult {
         let holder = to_holder.map(|(id, _)| id);
-        if holder.is_some() && hand_over.term != LeaseLifetime::Forever {
+        if holder.is_some() && hand_over.lifetime != LeaseLifetime::Forever {
             return Err(Rejection::ClaimsInvalid);
         }
         let content = Content::of_hand_over(hand_over, holder);
@@ -33,7 +33,7 @@ impl ReferenceModel {
 
         let claim = old.claim_for(hand_over.new_lease_id);
         let mut request = Request {
-            lifetime: hand_over.term,
+            lifetime: hand_over.lifetime,
             grace_ms: old.grace_ms,
             request_id: hand_over.request_id,
             options: self.options_of_successor(&old),
@@ -64,7 +64,7 @@ impl ReferenceModel {
         }
         self.check_dedup_capacity(hand_over.request_id)?;
 
-        if let LeaseLifetime::Session(id) = hand_over.term {
+        if let LeaseLifetime::Session(id) = hand_over.lifetime {
             self.session_info(id)?;
             let other_leases = self.leases_of_session(id).into_iter().filter(|id| *id != old.id);
             self.check_leases_per_session(other_leases.count() + 1)?;

@@ -16,7 +16,7 @@ impl ReferenceModel {
         if let Some(build) = lease.options.build {
             notes.push(("oarlock.build", build.to_string()));
         }
-        let has_expired = end.as_ref().is_some_and(|end| end.how == EndReason::Expired);
+        let has_expired = end.as_ref().is_some_and(|end| end.end_reason == EndReason::Expired);
         if has_expired && lease.latest_end().is_some_and(|end| end <= self.clock) {
             notes.push(("oarlock.max_hold", "over".to_owned()));
         }
@@ -44,8 +44,8 @@ impl ReferenceModel {
     }
 
     /// Records an ended grant. From level 6 on, each exception of a freeze is an entry too.
-    pub(super) fn add_to_history(&mut self, lease: &Lease, how: EndReason, reason: Option<Reason>) {
-        let grant = self.history_entry(lease, Some(PastEnd { how, wall_ms: self.wall_ms, reason }));
+    pub(super) fn add_to_history(&mut self, lease: &Lease, end_reason: EndReason, reason: Option<Reason>) {
+        let grant = self.history_entry(lease, Some(PastEnd { end_reason, wall_ms: self.wall_ms, reason }));
         self.push_to_ring(grant.clone());
         if self.level < 6 {
             return;
@@ -66,7 +66,7 @@ impl ReferenceModel {
             self.archive_oldest();
         }
         match self.history.last_mut() {
-            Some(chunk) if chunk.len() < self.limits.answers_per_chunk => chunk.push(grant),
+            Some(chunk) if chunk.len() < self.limits.tombstones_per_chunk => chunk.push(grant),
             _ => self.history.push(vec![grant]),
         }
     }

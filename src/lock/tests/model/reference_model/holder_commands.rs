@@ -133,5 +133,5 @@ impl ReferenceModel {
 fn released(mut ended: Vec<LeaseEnd>, running: usize) -> Outcome {
     ended.sort_by_key(|end| (end.name.clone(), end.token));
     ended.dedup_by_key(|end| (end.name.clone(), end.token));
-    Outcome::HolderReleased { ended, running: running as u64 }
+    Outcome::HolderReleased { ended, running_count: running as u64 }
 }

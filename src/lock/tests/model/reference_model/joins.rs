@@ -72,7 +72,7 @@ impl ReferenceModel {
         }
 
         let name = &request.claims[0].name;
-        let only_reopens = take_over.is_now && self.grants_of(name).is_empty();
+        let only_reopens = take_over.reopens_immediately && self.grants_of(name).is_empty();
         let waits_at_front = self.own_leases(id, name).iter().any(|own| {
             !own.holds() && !own.kind.is_inherited() && own.waiting().ticket.rank == Rank::Front
         });

@@ -205,8 +205,8 @@ impl ReferenceModel {
             Command::DeleteValue { name } => self.delete_value(name),
             Command::Transact(txn) => self.transact(txn, None),
             Command::TransactAs(bound) => self.transact_as(&bound.transact, &bound.holder),
-            Command::PutRecord { key, value, expected } => {
-                self.put_record(key, value.as_ref(), *expected)
+            Command::PutRecord { key, value, precondition } => {
+                self.put_record(key, value.as_ref(), *precondition)
             }
             other => self.acquire(&Request::of(other).expect("all other commands are acquires")),
         }

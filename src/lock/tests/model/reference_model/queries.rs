@@ -86,7 +86,7 @@ impl ReferenceModel {
             mode: waiter.mode,
             position: self.queue_position(waiter.id).position,
             waiting_ms: self.clock.ms_since(waiter.requested_at),
-            attached: waiter.kind.is_background() || self.is_attached(waiter),
+            is_attached: waiter.kind.is_background() || self.is_attached(waiter),
             metadata: waiter.metadata.clone(),
         }
     }
@@ -146,7 +146,7 @@ impl ReferenceModel {
     pub(crate) fn session_view(&self, id: SessionId) -> SessionView {
         match self.session_info(id) {
             Ok(info) => SessionView::Open(info),
-            Err(Rejection::SessionGone { how }) => SessionView::Ended { how },
+            Err(Rejection::SessionGone { end_reason }) => SessionView::Ended { end_reason },
             Err(_) => SessionView::Unknown,
         }
     }
@@ -184,7 +184,7 @@ impl ReferenceModel {
             leases_held: held as u64,
             leases_waiting: (self.leases.len() - held) as u64,
             sessions: (self.sessions.len() + self.holders.len()) as u64,
-            answers: self.tombstones_with_request_id.iter().flatten().count() as u64,
+            request_ids: self.tombstones_with_request_id.iter().flatten().count() as u64,
         }
     }
 }

@@ -125,18 +125,18 @@ impl ReferenceModel {
     fn demand_of_txn(&self, txn: &Txn, account: AccountId) -> Demand {
         let mut created = 0_u64;
         let mut released = 0;
-        for op in &txn.steps {
+        for op in &txn.ops {
             let is_own = self.grants_of(&op.name).iter().any(|lease| {
                 lease.account == Some(account) && (lease.key.is_some() || self.level < 5)
             });
-            match op.change {
+            match op.mutation {
                 Mutation::Put(_) if !is_own => created += 1,
                 Mutation::Release if is_own && self.level >= 5 => released += 1,
                 _ => {}
             }
         }
 
-        let puts = txn.steps.iter().filter_map(TxnOp::put);
+        let puts = txn.ops.iter().filter_map(TxnOp::put);
         Demand {
             subjects: puts.map(|put| Subject::Lease(put.lease_id)).collect(),
             more_leases: created.saturating_sub(released),

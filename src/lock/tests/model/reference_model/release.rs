@@ -34,7 +34,7 @@ impl ReferenceModel {
     pub(super) fn release(&mut self, id: LeaseId) -> CommandResult {
         let Some(lease) = self.find(id) else {
             return match self.lease_end(id) {
-                Some(ended) if ended.how == EndReason::Released => {
+                Some(ended) if ended.end_reason == EndReason::Released => {
                     Ok(Outcome::Released(ended.clone()))
                 }
                 _ => Err(self.lease_gone(id)),
@@ -152,19 +152,19 @@ impl ReferenceModel {
     pub(super) fn end_lease(
         &mut self,
         id: LeaseId,
-        how: EndReason,
+        end_reason: EndReason,
         reason: Option<&Reason>,
     ) -> LeaseEnd {
         let lease = self.lease(id).clone();
         self.leases.retain(|other| other.id != id);
-        self.record_end_for_holder(&lease, how);
+        self.record_end_for_holder(&lease, end_reason);
 
         let token = lease.token();
         let grant_continues = token.is_some_and(|token| !self.leases_of_grant(token).is_empty());
-        let placeholder_until = self.close_after(&lease, how, grant_continues);
+        let placeholder_until = self.close_after(&lease, end_reason, grant_continues);
 
         let ended =
-            LeaseEnd { lease_id: id, name: lease.name.clone(), token, how, ended_at: self.clock };
+            LeaseEnd { lease_id: id, name: lease.name.clone(), token, end_reason, ended_at: self.clock };
         self.add_tombstone(Tombstone {
             request_id: lease.request_id,
             content: lease.content.clone(),
@@ -173,13 +173,13 @@ impl ReferenceModel {
         });
 
         if grant_continues {
-            self.leave_grant(&lease, how);
+            self.leave_grant(&lease, end_reason);
             return ended;
         }
 
         self.announce_end(&lease, &ended, reason);
         if lease.holds() {
-            self.record_end_of_tick(&lease, how);
+            self.record_end_of_tick(&lease, end_reason);
             self.end_stranded_joins(&lease);
         }
         if let Some(until) = placeholder_until {
@@ -194,7 +194,7 @@ impl ReferenceModel {
         let mut held_ms = 0;
         if lease.holds() {
             // A plain release would suggest that all work under the grant has finished.
-            if ended.how == EndReason::Released
+            if ended.end_reason == EndReason::Released
                 && lease.acting_holder().is_some()
                 && lease.mode == Mode::Exclusive
                 && self.lock_delay_until(&lease.name) > Some(self.clock)
@@ -202,7 +202,7 @@ impl ReferenceModel {
                 reason = Some(Reason::new("a command may still be running").expect("a reason"));
             }
             held_ms = self.clock.ms_since(lease.held().granted_at);
-            self.add_to_history(lease, ended.how, reason.clone());
+            self.add_to_history(lease, ended.end_reason, reason.clone());
         }
 
         let event = EventKind::Ended {

@@ -70,7 +70,7 @@ impl Options {
             build: options.build,
             priority: options.priority.number(),
             is_pool: options.is_any,
-            bypass: options.passes.as_deref().cloned(),
+            bypass: options.bypass.as_deref().cloned(),
             except: options.except.clone(),
         }
     }
@@ -145,7 +145,7 @@ impl Request {
         let Acquire { lease_id, mode, lock_delay, .. } = *acquire;
         let claim = Claim { lease_id, name: acquire.name.clone(), mode, lock_delay };
         Self {
-            lifetime: acquire.term,
+            lifetime: acquire.lifetime,
             wait_ms: acquire.wait.ms(),
             grace_ms: acquire.grace.ms(),
             request_id: acquire.request_id,
@@ -156,7 +156,7 @@ impl Request {
     fn of_list(list: &AcquireMany) -> Self {
         Self {
             encoding: Encoding::List,
-            lifetime: list.term,
+            lifetime: list.lifetime,
             wait_ms: list.wait.ms(),
             grace_ms: list.grace.ms(),
             request_id: list.request_id,
@@ -167,7 +167,7 @@ impl Request {
     fn with_options(acquire: &AcquireWithOptions) -> Self {
         Self {
             encoding: Encoding::WithOptions,
-            options: Options::of(&acquire.terms),
+            options: Options::of(&acquire.options),
             ..Self::of_list(&acquire.request)
         }
     }

@@ -54,7 +54,7 @@ impl ReferenceModel {
         let leases_ended = match self.session_info(id) {
             Ok(_) => self.end_session(id, EndReason::SessionClosed),
             // A retry succeeds too.
-            Err(Rejection::SessionGone { how: EndReason::SessionClosed }) => 0,
+            Err(Rejection::SessionGone { end_reason: EndReason::SessionClosed }) => 0,
             Err(rejection) => return Err(rejection),
         };
         Ok(Outcome::SessionClosed { session_id: id, leases_ended })
@@ -102,7 +102,7 @@ impl ReferenceModel {
     pub(super) fn session_info(&self, id: SessionId) -> Result<SessionInfo, Rejection> {
         let Some(session) = self.session(id) else {
             return Err(match self.session_end(id) {
-                Some(how) => Rejection::SessionGone { how },
+                Some(how) => Rejection::SessionGone { end_reason: how },
                 None => Rejection::SessionUnknown,
             });
         };

@@ -87,7 +87,7 @@ impl ReferenceModel {
                 started_wall_ms: start.wall_ms,
                 granted_at: self.clock,
                 kept_until: self.clock.plus_ms(start.period.ms()),
-                how: None,
+                end_reason: None,
             };
 
             // The account of the first tick keeps paying for the record.
@@ -121,7 +121,7 @@ impl ReferenceModel {
         if let Some(tick) = &mut self.lock_mut(&ended.name).tick
             && Some(tick.item.token) == ended.token()
         {
-            tick.item.how = Some(how);
+            tick.item.end_reason = Some(how);
         }
     }
 
@@ -130,7 +130,7 @@ impl ReferenceModel {
         let extended_until = self.clock.plus_ms(MINUTE_MS);
         let lock = self.lock_mut(name);
         match &mut lock.tick {
-            Some(tick) if tick.item.how.is_none() => tick.item.kept_until = extended_until,
+            Some(tick) if tick.item.end_reason.is_none() => tick.item.kept_until = extended_until,
             _ => lock.tick = None,
         }
         self.remove_if_idle(name);

@@ -38,7 +38,7 @@ impl ReferenceModel {
         if !self.holders.contains_key(holder) {
             return Err(Rejection::HolderUnknown);
         }
-        self.check_holder_capacity(holder, txn.steps.iter().filter_map(TxnOp::put).count())?;
+        self.check_holder_capacity(holder, txn.ops.iter().filter_map(TxnOp::put).count())?;
 
         let leases = self.leases_of_holder(holder);
         let is_running = leases.iter().any(|lease| lease.is_running_command());
@@ -54,11 +54,11 @@ impl ReferenceModel {
         self.check_preconditions(txn)?;
         self.check_txn_limits(txn)?;
 
-        let in_group = txn.steps.iter().filter_map(|op| self.new_grant_of(op)).count() > 1;
+        let in_group = txn.ops.iter().filter_map(|op| self.new_grant_of(op)).count() > 1;
         let results: Vec<TxnOpResult> =
-            txn.steps.iter().map(|op| self.apply_op(op, binding, in_group)).collect();
+            txn.ops.iter().map(|op| self.apply_op(op, binding, in_group)).collect();
 
-        for (op, result) in txn.steps.iter().zip(&results) {
+        for (op, result) in txn.ops.iter().zip(&results) {
             if matches!(result, TxnOpResult::Released(_)) {
                 self.grant_waiters(&op.name);
             }
@@ -71,13 +71,13 @@ impl ReferenceModel {
 
     fn is_valid_txn(&self, txn: &Txn) -> bool {
         let ops_max = if self.level >= 5 { 256 } else { 64 };
-        let names: BTreeSet<&LockName> = txn.steps.iter().map(|op| &op.name).collect();
-        let puts: Vec<&Put> = txn.steps.iter().filter_map(TxnOp::put).collect();
+        let names: BTreeSet<&LockName> = txn.ops.iter().map(|op| &op.name).collect();
+        let puts: Vec<&Put> = txn.ops.iter().filter_map(TxnOp::put).collect();
         let ids: BTreeSet<LeaseId> = puts.iter().map(|put| put.lease_id).collect();
-        txn.steps.len() + txn.messages.len() > 0
-            && txn.steps.len() <= ops_max
+        txn.ops.len() + txn.messages.len() > 0
+            && txn.ops.len() <= ops_max
             && txn.messages.len() <= 8
-            && names.len() == txn.steps.len()
+            && names.len() == txn.ops.len()
             && ids.len() == puts.len()
     }
 
@@ -89,10 +89,10 @@ impl ReferenceModel {
     /// releases a key, or that sets a key for the owner of another key in the transaction.
     fn freezes_bypassed_by(&self, txn: &Txn) -> Vec<LeaseId> {
         let mut bypassed = Vec::new();
-        for op in &txn.steps {
+        for op in &txn.ops {
             let Some((lease, _)) = self.key_lease(&op.name) else { continue };
-            let mut puts = txn.steps.iter().filter_map(TxnOp::put);
-            if op.change != Mutation::Release && !puts.any(|put| put.owner == lease.owner) {
+            let mut puts = txn.ops.iter().filter_map(TxnOp::put);
+            if op.mutation != Mutation::Release && !puts.any(|put| put.owner == lease.owner) {
                 continue;
             }
             if self.level < 6 {
@@ -118,9 +118,9 @@ impl ReferenceModel {
 
     fn check_preconditions(&self, txn: &Txn) -> Result<(), Rejection> {
         let bypassed = self.freezes_bypassed_by(txn);
-        for (step, op) in (0..).zip(&txn.steps) {
+        for (step, op) in (0..).zip(&txn.ops) {
             let is_free = self.is_free(&op.name, &bypassed);
-            let is_allowed = if op.change == Mutation::Nothing {
+            let is_allowed = if op.mutation == Mutation::Nothing {
                 // A read may expect the state that a client sees without bypassing any freeze.
                 self.is_met(op, is_free)
                     || (self.level >= 6 && self.is_met(op, self.is_free(&op.name, &[])))
@@ -128,7 +128,7 @@ impl ReferenceModel {
                 self.is_met(op, is_free) && (is_free || self.key_lease(&op.name).is_some())
             };
             if !is_allowed {
-                return Err(Rejection::Unexpected { step, found: self.actual_state(op, is_free) });
+                return Err(Rejection::Unexpected { op_index: step, actual: self.actual_state(op, is_free) });
             }
         }
         Ok(())
@@ -137,7 +137,7 @@ impl ReferenceModel {
     fn is_met(&self, op: &TxnOp, is_free: bool) -> bool {
         let key = self.key_lease(&op.name).map(|(_, key)| key);
         let payload = key.map(|key| &key.payload);
-        match &op.expect {
+        match &op.precondition {
             Precondition::Anything => is_free || key.is_some(),
             Precondition::Free => is_free,
             Precondition::Held => key.is_some(),
@@ -157,7 +157,7 @@ impl ReferenceModel {
         match self.key_lease(&op.name) {
             Some((lease, key)) => ActualKeyState::Held {
                 token: lease.held().token,
-                is_same: op.put().is_some_and(|put| put.payload == key.payload),
+                has_same_payload: op.put().is_some_and(|put| put.payload == key.payload),
             },
             None if is_free => ActualKeyState::Free,
             None => ActualKeyState::Other(Box::new(self.obstacles(&op.name))),
@@ -175,7 +175,7 @@ impl ReferenceModel {
         let mut new_grants = 0;
         let mut new_leases = 0;
         let mut payload_bytes: usize = self.leases.iter().map(Lease::payload_bytes).sum();
-        for op in &txn.steps {
+        for op in &txn.ops {
             let bytes_before = self.key_lease(&op.name).map(|(lease, _)| lease.payload_bytes());
             if let Some(put) = self.new_grant_of(op) {
                 if self.is_known(Subject::Lease(put.lease_id)) {
@@ -185,7 +185,7 @@ impl ReferenceModel {
                 new_leases += usize::from(bytes_before.is_none());
             }
 
-            let bytes_after = match &op.change {
+            let bytes_after = match &op.mutation {
                 Mutation::Put(put) => put.payload.as_bytes().len(),
                 Mutation::Write { payload: Some(payload), .. } if bytes_before.is_some() => {
                     payload.as_bytes().len()
@@ -201,8 +201,8 @@ impl ReferenceModel {
         // As released, this rejects even a transaction that adds no lease, such as a release, while
         // the cluster is beyond its limit.
         self.check_lease_capacity(new_leases)?;
-        if payload_bytes > self.limits.payloads_bytes_max {
-            return Err(Rejection::PayloadsFull { limit: self.limits.payloads_bytes_max as u64 });
+        if payload_bytes > self.limits.total_payload_bytes_max {
+            return Err(Rejection::PayloadsFull { limit: self.limits.total_payload_bytes_max as u64 });
         }
         Ok(())
     }
@@ -215,7 +215,7 @@ impl ReferenceModel {
         let id = lease.id;
         let token = lease.held().token;
 
-        match &op.change {
+        match &op.mutation {
             Mutation::Nothing => return TxnOpResult::Unchanged,
             Mutation::Release => {
                 self.end_lease(id, EndReason::Released, None);

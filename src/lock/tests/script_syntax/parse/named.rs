@@ -8,7 +8,7 @@ use oarlock_core::named::{
 };
 use oarlock_core::time::{HolderTtl, MaxHold, Period};
 
-use super::{Words, duration_ms, hand_over, many, name, number, terms, transact};
+use super::{Words, duration_ms, hand_over, many, name, number, options, transact};
 
 /// Parses a command that the parent module does not handle.
 ///
@@ -26,13 +26,13 @@ pub(super) fn command(words: &mut Words) -> Command {
                 period: Period::new(ms("period")).expect("a period"),
                 wall_ms: ms("at"),
             };
-            let asked = AcquireWithOptions { terms: terms(words), request: many(words) };
+            let asked = AcquireWithOptions { options: options(words), request: many(words) };
             Command::AcquireOnce(Box::new(AcquireOnce { asked, start }))
         }
         "hand-over-to" => {
             let ttl = holder_ttl(words.take("ttl").unwrap_or("10s"));
             let mut hand_over = hand_over(words);
-            hand_over.term = LeaseLifetime::Forever;
+            hand_over.lifetime = LeaseLifetime::Forever;
             Command::HandOverTo(Box::new(HandOverTo { hand_over, holder: holder(words), ttl }))
         }
         "bind" => Command::TransactAs(Box::new(TransactAs {
@@ -112,17 +112,17 @@ fn acquire_with(words: &mut Words) -> AcquireExtended {
         }
         _ => None,
     };
-    let mut asked = AcquireWithOptions { terms: terms(words), request: many(words) };
+    let mut asked = AcquireWithOptions { options: options(words), request: many(words) };
     if matches!(kind, Some(LeaseKind::Kept { .. })) {
-        asked.request.term = LeaseLifetime::Forever;
+        asked.request.lifetime = LeaseLifetime::Forever;
     }
     let only_if_held = words.take("held").is_some();
-    let is_now = words.take("now").is_some();
+    let reopens_immediately = words.take("now").is_some();
     AcquireExtended {
         asked,
         any_count: words.take("count").map(number),
         holder: kind.map(|kind| AsHolder { id: holder(words), kind, only_if_held }),
-        take_over: words.take("take-over").map(|why| TakeOver { reason: reason(why), is_now }),
+        take_over: words.take("take-over").map(|why| TakeOver { reason: reason(why), reopens_immediately }),
     }
 }
 

@@ -42,7 +42,7 @@ fn with_options(machine: &Machine, acquire: &AcquireWithOptions) -> String {
     }
 
     for claim in &acquire.request.claims {
-        let (is_frozen, newer_build) = machine.kept_out(&claim.name, &acquire.terms);
+        let (is_frozen, newer_build) = machine.kept_out(&claim.name, &acquire.options);
         if is_frozen {
             parts.push(format!("{} is frozen", claim.name));
         }

@@ -179,7 +179,7 @@ pub(crate) fn run_query(machine: &Machine, query: &str) -> Vec<String> {
         "session" => {
             vec![match machine.session(SessionId(number(words.plain(1)))) {
                 SessionView::Open(info) => session(&info),
-                SessionView::Ended { how } => format!("ended {}", end_reason(how)),
+                SessionView::Ended { end_reason: how } => format!("ended {}", end_reason(how)),
                 SessionView::Unknown => "unknown".to_string(),
             }]
         }
@@ -212,7 +212,7 @@ pub(crate) fn run_query(machine: &Machine, query: &str) -> Vec<String> {
                 totals.leases_held,
                 totals.leases_waiting,
                 totals.sessions,
-                totals.answers
+                totals.request_ids
             )]
         }
         "records" => records(machine, words.take("prefix").unwrap_or_default()),

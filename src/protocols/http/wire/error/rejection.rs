@@ -53,7 +53,7 @@ impl ApiError {
                 "this lease does not hold the lock yet; while it waits it needs no renewal, and \
                  keeps its queue position while its connection is open and for grace_ms afterward",
             ),
-            Rejection::SessionGone { how } => Self::session_gone(*how),
+            Rejection::SessionGone { end_reason } => Self::session_gone(*end_reason),
             Rejection::SessionUnknown => Self::session_unknown(),
             Rejection::PermitLimitDiffers { limit } => Self::permit_limit_differs(*limit),
             Rejection::ClaimsInvalid => Self::bad_request(format!(
@@ -96,7 +96,7 @@ impl ApiError {
     }
 
     pub(in crate::http) fn lease_gone(ended: &LeaseEnd) -> Self {
-        let (how, why) = labels::lease_end_with_sentence(ended.how);
+        let (how, why) = labels::lease_end_with_sentence(ended.end_reason);
         let name = &ended.name;
         let error = if ended.is_removed_waiter() {
             // Not `lease-gone`, after which released clients join the queue again.
@@ -104,7 +104,7 @@ impl ApiError {
             let detail = format!("an operator removed this request while it waited for `{name}`");
             WAITER_REMOVED.error(detail)
         } else {
-            let kind = if ended.how == EndReason::Superseded { SUPERSEDED } else { LEASE_GONE };
+            let kind = if ended.end_reason == EndReason::Superseded { SUPERSEDED } else { LEASE_GONE };
             kind.error(format!("the lease on `{name}` ended: {why}"))
         };
         error.with(|problem| {
@@ -157,10 +157,10 @@ impl ApiError {
         let ended = last.and_then(|grant| Some((grant, grant.end.as_ref()?)));
         let before = ended.map(|(grant, end)| {
             let token = grant.token.0;
-            let how = if end.how == EndReason::Expired {
+            let how = if end.end_reason == EndReason::Expired {
                 contention::expiry(grant)
             } else {
-                labels::lease_end_with_sentence(end.how).1
+                labels::lease_end_with_sentence(end.end_reason).1
             };
             let given = end.reason.as_ref().filter(|reason| contention::is_specified(reason));
             let reason = given.map(|reason| format!(": \"{reason}\"")).unwrap_or_default();
@@ -174,13 +174,13 @@ impl ApiError {
         );
         NOT_HELD.error(detail).with_contention(contention, now).with(|problem| {
             problem.token = ended.map(|(grant, _)| grant.token.0);
-            problem.how = ended.map(|(_, end)| labels::lease_end(end.how).to_owned());
+            problem.how = ended.map(|(_, end)| labels::lease_end(end.end_reason).to_owned());
         })
     }
 
     fn tick_taken(name: &LockName, run: &TickRun) -> Self {
         let wire::Tick { owner, started, .. } = translate::tick(run);
-        let state = match run.how {
+        let state = match run.end_reason {
             None => "is still running".to_owned(),
             Some(how) if run.has_failed() => format!(
                 "did not release the lock ({}); to rerun the job, acquire the lock without `once`",
