@@ -120,7 +120,10 @@ impl Machine {
             let due = DeadlineKind::Tick(name.clone());
             ensure(self.deadlines.contains(run.kept_until, due), "tick is not indexed")?;
             let is_running = lock.holders.get(run.token).is_some();
-            ensure(is_running == run.end_reason.is_none(), "tick does not record how its run ended")?;
+            ensure(
+                is_running == run.end_reason.is_none(),
+                "tick does not record how its run ended",
+            )?;
         }
         if let Some(newest) = lock.newest_build() {
             let due = DeadlineKind::Build(name.clone());
@@ -231,7 +234,7 @@ impl Machine {
             return Ok(());
         }
         let Some(all) = self.table.group(lease_id) else {
-            return Err(format!("waits in a nonexistent group: {:?}", lease.more));
+            return Err(format!("waits in a nonexistent group: {:?}", lease.extras));
         };
         ensure(all.contains(&lease_id), "is missing from its group")?;
         let waits = |id: &LeaseId| {
@@ -281,7 +284,8 @@ impl Machine {
         let is_within = builds <= self.limits.builds_max || self.level < LEVEL_OF_BUILD_EVICTION;
         ensure(is_within, "too many stored build numbers")?;
         let waits_with_build = |lease: &&LeaseEntry| {
-            lease.token().is_none() && lease.options().is_some_and(|options| options.build.is_some())
+            lease.token().is_none()
+                && lease.options().is_some_and(|options| options.build.is_some())
         };
         let waiting_builds: usize =
             locks().filter_map(|lock| Some(lock.extras().builds.as_ref()?.waiting.len())).sum();

@@ -27,6 +27,7 @@
 //! - `collections/`: containers that grow without latency spikes.
 //! - `types/`: commands, outcomes, events, ids and limits.
 //! - `state/`: the tables and indexes of the replicated state.
+//! - `format/`: the stored form of commands and leases. No other module names their encodings.
 //! - `machine.rs`: the state machine and its `apply` loop; `invariants.rs` checks it.
 //! - `rules/`: the behaviour of each command.
 //! - `query/` and `snapshot/`: read-only queries, and conversion to and from rows.
@@ -204,6 +205,7 @@
 extern crate alloc;
 
 mod collections;
+mod format;
 mod invariants;
 pub mod machine;
 pub mod query;

@@ -6,7 +6,7 @@
 //! node that started from a snapshot.
 //!
 //! A node serves no client while it applies a command, so the work per command is bounded. Expiries
-//! and grants beyond the budget are left to [`Command::Advance`], which the leader proposes
+//! and grants beyond the budget are left to [`Operation::Advance`], which the leader proposes
 //! whenever [`Machine::next_due`] has passed.
 //!
 //! This file defines the state and dispatches commands. The rules themselves are further
@@ -20,7 +20,7 @@ use crate::state::deadlines::{DeadlineKind, Deadlines};
 use crate::state::dedup::DedupTable;
 use crate::state::dirty_rows::DirtyRows;
 use crate::state::history::EndedGrants;
-use crate::state::lease::{Lease, LeaseExtras, LeaseState, earlier};
+use crate::state::lease::{Lease, LeaseState, earlier};
 use crate::state::named_holder_table::NamedHolder;
 use crate::state::quota_usage::Accounts;
 use crate::state::session_table::Sessions;
@@ -29,14 +29,14 @@ use crate::state::tables::Tables;
 use crate::state::thaw_queue::ThawQueue;
 use crate::state::tombstone::RequestEffect;
 use crate::types::command::named::HolderId;
-use crate::types::command::{Command, Entry};
+use crate::types::command::{Command, Entry, Operation};
 use crate::types::event::{Event, EventKind};
 use crate::types::feature_level::{
     LEVEL, LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_MORE_REQUEST_IDS, LEVEL_OF_SKIPPED_WAITERS,
 };
 use crate::types::ids::{AccountId, LockName, RequestId, Revision, Subject, Token};
 use crate::types::limits::{CHUNKS_EVICTED_MAX_AT_LEVEL_5, Limits};
-use crate::types::outcome::{EndReason, Outcome};
+use crate::types::outcome::{CommandResult, EndReason, Outcome};
 use crate::types::time::LeaseTime;
 
 pub use crate::state::thaw_queue::PendingThaw;
@@ -147,7 +147,7 @@ impl GrantBudget {
         Self { left: usize::MAX, allows_oversized: true, is_exhausted: false };
 
     pub(crate) fn of(command: &Command, limits: &Limits) -> Self {
-        let allows_oversized = matches!(command, Command::Advance);
+        let allows_oversized = matches!(command.operation, Operation::Advance);
         let left = if allows_oversized {
             limits.grants_per_advance_max
         } else {
@@ -273,43 +273,47 @@ impl Machine {
     }
 
     fn run(&mut self, command: &Command, ctx: &mut ApplyContext) -> Outcome {
-        let command_result = match command {
-            Command::Advance => Ok(Outcome::Done),
-            Command::Acquire(acquire) => self.acquire(&acquire.into(), ctx),
-            Command::AcquireMany(many) => self.acquire(&many.into(), ctx),
-            Command::AcquireWithOptions(asked) => self.acquire(&asked.as_ref().into(), ctx),
-            Command::Attach { lease_id } => self.resume(*lease_id, true, ctx),
-            Command::Detach { lease_id } => Ok(self.detach(*lease_id)),
-            Command::DetachAll => Ok(self.detach_all(ctx)),
-            Command::Renew { lease_id } => self.renew(*lease_id, ctx),
-            Command::Release { lease_id } => self.release(*lease_id, ctx),
-            Command::ForceRelease { name, target, reason, lock_delay } => {
+        let command_result = match &command.account {
+            Some(account) => self.run_charged(&command.operation, account, ctx),
+            None => self.run_operation(&command.operation, ctx),
+        };
+        command_result.unwrap_or_else(Outcome::Rejected)
+    }
+
+    /// Dispatches an operation to its rule.
+    pub(crate) fn run_operation(
+        &mut self,
+        operation: &Operation,
+        ctx: &mut ApplyContext,
+    ) -> CommandResult {
+        match operation {
+            Operation::Advance => Ok(Outcome::Done),
+            Operation::Acquire(acquire) => self.run_acquire(acquire, ctx),
+            Operation::Attach { lease_id } => self.resume(*lease_id, true, ctx),
+            Operation::Detach { lease_id } => Ok(self.detach(*lease_id)),
+            Operation::DetachAll => Ok(self.detach_all(ctx)),
+            Operation::Renew { lease_id } => self.renew(*lease_id, ctx),
+            Operation::Release { lease_id } => self.release(*lease_id, ctx),
+            Operation::ForceRelease { name, target, reason, lock_delay } => {
                 Ok(self.force_release(name, *target, reason, *lock_delay, ctx))
             }
-            Command::OpenSession(open) => self.open_session(open, ctx),
-            Command::RenewSession { session_id } => self.renew_session(*session_id),
-            Command::CloseSession { session_id } => self.close_session(*session_id, ctx),
-            Command::SetValue { name, lease_id, value } => {
+            Operation::OpenSession(open) => self.open_session(open, ctx),
+            Operation::RenewSession { session_id } => self.renew_session(*session_id),
+            Operation::CloseSession { session_id } => self.close_session(*session_id, ctx),
+            Operation::SetValue { name, lease_id, value } => {
                 self.set_value(name, *lease_id, value.as_ref(), ctx)
             }
-            Command::DeleteValue { name } => self.delete_value(name, ctx),
-            Command::HandOver(hand_over) => self.hand_over(hand_over, None, ctx),
-            Command::PutRecord { key, value, precondition } => {
+            Operation::DeleteValue { name } => self.delete_value(name, ctx),
+            Operation::HandOver(hand_over) => self.hand_over(hand_over, ctx),
+            Operation::PutRecord { key, value, precondition } => {
                 let limit = self.limits.records_max;
                 self.records.put(key, value.as_ref(), *precondition, limit, &mut self.dirty)
             }
-            Command::Transact(transact) => self.transact(transact, None, ctx),
-            Command::AcquireExtended(with) => self.acquire_with(with, ctx),
-            Command::HandOverTo(to) => self.hand_over(&to.hand_over, Some(to), ctx),
-            Command::TransactAs(bound) => self.transact_as(bound, ctx),
-            Command::RenewHolder(renew) => self.renew_holder(renew),
-            Command::ReleaseHolder(release) => Ok(self.release_holder(release, ctx)),
-            Command::Edit(edit) => self.edit(edit, ctx),
-            Command::HolderRequest(request) => self.holder_request(request, ctx),
-            Command::AcquireOnce(once) => self.acquire_once(once, ctx),
-            Command::Charged(charged) => self.charged(charged, ctx),
-        };
-        command_result.unwrap_or_else(Outcome::Rejected)
+            Operation::Transact(txn) => self.transact(txn, ctx),
+            Operation::RenewHolder(renew) => self.renew_holder_once(renew),
+            Operation::ReleaseHolder(release) => self.release_holder_once(release, ctx),
+            Operation::Edit(edit) => self.edit(edit, ctx),
+        }
     }
 
     /// Advances the lease clock and expires everything that has passed its deadline, in (deadline,
@@ -322,8 +326,8 @@ impl Machine {
     /// grants.
     fn advance(&mut self, at: LeaseTime, before: &Command, ctx: &mut ApplyContext) {
         self.clock = self.clock.max(at);
-        let (budget, mut single) = match before {
-            Command::Advance => (self.limits.expiries_per_advance_max, true),
+        let (budget, mut single) = match before.operation {
+            Operation::Advance => (self.limits.expiries_per_advance_max, true),
             _ => (self.limits.expiries_per_command_max, false),
         };
         let mut spent = 0_usize;
@@ -348,7 +352,8 @@ impl Machine {
                     self.end_session(session_id, EndReason::SessionExpired, ctx);
                 }
                 DeadlineKind::Lease(lease_id) => {
-                    let end_reason = self.table.leases.get(&lease_id).map(|lease| due_reason(lease));
+                    let end_reason =
+                        self.table.leases.get(&lease_id).map(|lease| due_reason(lease));
                     if let Some(end_reason) = end_reason {
                         self.end_and_grant_waiters(lease_id, end_reason, ctx);
                     }
@@ -360,7 +365,7 @@ impl Machine {
             }
             spent = spent.saturating_add(self.reconcile_holders(ctx));
         }
-        let advances = matches!(before, Command::Advance);
+        let advances = matches!(before.operation, Operation::Advance);
         if advances {
             self.grant_deferred(ctx);
             self.continue_thaws(ctx);
@@ -432,9 +437,7 @@ fn due_reason(lease: &Lease) -> EndReason {
             Some(grace_until) if grace_until < waiting.wait_until => EndReason::Abandoned,
             Some(_) | None => EndReason::WaitTimeout,
         },
-        LeaseState::Held(_) if lease.more.as_deref() == Some(&LeaseExtras::Placeholder) => {
-            EndReason::Released
-        }
+        LeaseState::Held(_) if lease.is_placeholder() => EndReason::Released,
         LeaseState::Held(held) => match (held.claim_until.as_deref(), held.expires_at) {
             (Some(_), None) => EndReason::Abandoned,
             (Some(claim), Some(expires)) if *claim <= expires => EndReason::Abandoned,

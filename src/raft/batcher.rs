@@ -21,7 +21,7 @@ use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use oarlock_core::command::{Acquire, Chargeable, Command, Entry};
+use oarlock_core::command::{Acquire, Command, Entry, Operation};
 use oarlock_core::limits::COMMANDS_PER_ENTRY_MAX;
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LeaseTime;
@@ -221,7 +221,7 @@ impl Batcher {
         pending.leader = Some(leader);
         pending.level = level;
         pending.clock.start(base, clock::now(), until);
-        let command = Command::DetachAll;
+        let command = Command::from(Operation::DetachAll);
         let reply = Some(reply);
         let bytes = command_bytes(&command);
         pending.push(QueuedCommand { at: base, command, bytes, is_deferrable: false, reply });
@@ -246,7 +246,7 @@ impl Batcher {
             drop(pending);
             return send_reply(reply, Err(ProposeError::NotLeader(None)));
         };
-        let command = Command::DetachAll;
+        let command = Command::from(Operation::DetachAll);
         let bytes = command_bytes(&command);
         pending.push(QueuedCommand { at, command, bytes, is_deferrable: false, reply });
         drop(pending);
@@ -318,14 +318,10 @@ impl Batcher {
     /// Returns whether the command can wait for others without delaying a grant or shortening a
     /// lease.
     fn is_deferrable(&self, command: &Command) -> bool {
-        let acquire = if let Command::Acquire(acquire) = command {
-            acquire
-        } else if let Command::Charged(charged) = command
-            && let Chargeable::Acquire(acquire) = &charged.request
-        {
-            acquire
-        } else {
-            return matches!(command, Command::Renew { .. } | Command::RenewSession { .. });
+        let acquire = match &command.operation {
+            Operation::Acquire(acquire) if acquire.plain_claim().is_some() => acquire,
+            Operation::Renew { .. } | Operation::RenewSession { .. } => return true,
+            _ => return false,
         };
         match (self.ahead)(acquire) {
             None => false,
@@ -365,8 +361,9 @@ impl Batcher {
         // Two commands are exempt from the capacity limit. The number of `Detach` commands is
         // bounded by the waiting requests, and dropping one would leave a dead waiter in a queue.
         // There is only one `Advance` at a time, and it is needed to free space.
-        let is_bounded =
-            all().any(|command| !matches!(command, Command::Detach { .. } | Command::Advance));
+        let is_bounded = all().any(|command| {
+            !matches!(command.operation, Operation::Detach { .. } | Operation::Advance)
+        });
         let is_deferrable = all().all(|command| self.is_deferrable(command));
         let mut pending = lock(&self.pending);
         let at = match pending.clock.read(clock::now(), until) {

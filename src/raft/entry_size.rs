@@ -48,8 +48,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use oarlock_core::command::{
-        Acquire, AcquireMany, Claim, ForceTarget, HandOver, LeaseLifetime, Message, Mode, Mutation,
-        NewTtl, OpenSession, Precondition, Put, RecordPrecondition, Txn, TxnOp,
+        Acquire, Claim, Claims, ForceTarget, HandOver, LeaseLifetime, Message, Mode, Mutation,
+        NewTtl, OpenSession, Operation, Precondition, Put, RecordPrecondition, Txn, TxnOp,
     };
     use oarlock_core::ids::{
         LeaseId, LockName, Owner, Payload, Permits, Reason, RecordKey, RecordValue, RequestId,
@@ -105,6 +105,7 @@ mod tests {
         Txn {
             ops: vec![step; STEPS_PER_TRANSACT_MAX_AT_LEVEL_5],
             messages: vec![message; MESSAGES_PER_TRANSACT_MAX],
+            holder: None,
         }
     }
 
@@ -123,58 +124,58 @@ mod tests {
         let claim = Claim { lease_id, name: name.clone(), mode, lock_delay };
         let value = Value::new(&"v".repeat(VALUE_BYTES_MAX)).expect("a value");
         vec![
-            Command::Transact(largest_transact(&name, &owner)),
-            Command::Acquire(Acquire {
-                lease_id,
-                name: name.clone(),
-                owner: owner.clone(),
-                mode,
-                lifetime: term(),
-                wait,
-                grace,
-                request_id,
-                metadata: metadata.clone(),
-                lock_delay,
-            }),
-            Command::AcquireMany(AcquireMany {
-                claims: vec![claim; LOCKS_PER_ACQUIRE_MAX],
+            Command::from(largest_transact(&name, &owner)),
+            Command::from(Acquire {
+                claims: Claims::One(Claim { lease_id, name: name.clone(), mode, lock_delay }),
                 owner: owner.clone(),
                 lifetime: term(),
                 wait,
                 grace,
                 request_id,
                 metadata: metadata.clone(),
+                extras: None,
             }),
-            Command::OpenSession(OpenSession {
+            Command::from(Acquire {
+                claims: Claims::List(vec![claim; LOCKS_PER_ACQUIRE_MAX]),
+                owner: owner.clone(),
+                lifetime: term(),
+                wait,
+                grace,
+                request_id,
+                metadata: metadata.clone(),
+                extras: None,
+            }),
+            Command::from(OpenSession {
                 session_id: SessionId(u128::MAX),
                 owner: owner.clone(),
                 ttl: Ttl::new(TTL_MS_MAX).expect("a ttl"),
                 request_id,
                 metadata: metadata.clone(),
             }),
-            Command::HandOver(HandOver {
+            Command::from(HandOver {
                 lease_id,
                 new_lease_id: lease_id,
                 owner,
                 lifetime: term(),
                 request_id,
                 metadata,
+                holder: None,
             }),
-            Command::ForceRelease {
+            Command::from(Operation::ForceRelease {
                 name: name.clone(),
                 target: ForceTarget::Token(Token(u64::MAX)),
                 reason: Reason::new(&"r".repeat(REASON_BYTES_MAX)).expect("a reason"),
                 lock_delay: Some(lock_delay),
-            },
-            Command::SetValue { name: name.clone(), lease_id, value: Some(value) },
-            Command::DeleteValue { name },
-            Command::PutRecord {
+            }),
+            Command::from(Operation::SetValue { name: name.clone(), lease_id, value: Some(value) }),
+            Command::from(Operation::DeleteValue { name }),
+            Command::from(Operation::PutRecord {
                 key: RecordKey::new(&"k".repeat(RECORD_KEY_BYTES_MAX)).expect("a key"),
                 value: RecordValue::new(&[7; RECORD_BYTES_MAX]).ok(),
                 precondition: RecordPrecondition::At(Revision(u64::MAX)),
-            },
-            Command::Renew { lease_id },
-            Command::CloseSession { session_id: SessionId(u128::MAX) },
+            }),
+            Command::from(Operation::Renew { lease_id }),
+            Command::from(Operation::CloseSession { session_id: SessionId(u128::MAX) }),
         ]
     }
 

@@ -87,7 +87,7 @@ pub fn replaced_clusters(machine: &Machine) -> BTreeSet<u128> {
 
 #[cfg(test)]
 mod tests {
-    use oarlock_core::command::{Command, Entry, LEVEL, RecordPrecondition};
+    use oarlock_core::command::{Command, Entry, LEVEL, Operation, RecordPrecondition};
     use oarlock_core::ids::Token;
 
     use super::*;
@@ -106,7 +106,11 @@ mod tests {
             let value = RecordValue::new(kept.encode().as_bytes()).ok();
             (
                 LeaseTime(100_000_000),
-                Command::PutRecord { key, value, precondition: RecordPrecondition::Absent },
+                Command::from(Operation::PutRecord {
+                    key,
+                    value,
+                    precondition: RecordPrecondition::Absent,
+                }),
             )
         };
         let commands =

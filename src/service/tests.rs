@@ -24,7 +24,9 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use oarlock_core::command::{Acquire, Command, ForceTarget, LeaseLifetime, Mode};
+use oarlock_core::command::{
+    Acquire, Claim, Claims, Command, ForceTarget, LeaseLifetime, Mode, Operation,
+};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Reason, RequestId};
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::{EndReason, Grant, Outcome, Rejection};
@@ -229,22 +231,25 @@ fn acquire(id: u128, wait_ms: u64, request: Option<u128>) -> RpcRequest {
 }
 
 fn acquire_for(ttl_ms: u64, id: u128, wait_ms: u64, request: Option<u128>) -> RpcRequest {
-    RpcRequest::Propose(Command::Acquire(Acquire {
-        lease_id: LeaseId(id),
-        name: name(),
+    RpcRequest::Propose(Command::from(Acquire {
+        claims: Claims::One(Claim {
+            lease_id: LeaseId(id),
+            name: name(),
+            mode: Mode::Exclusive,
+            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        }),
         owner: Owner::new("me").expect("an owner"),
-        mode: Mode::Exclusive,
         lifetime: LeaseLifetime::Ttl(Ttl::new(ttl_ms).expect("a TTL")),
         wait: Wait::new(wait_ms).expect("a wait"),
         grace: Grace::new(2_000).expect("a grace"),
         request_id: request.map(RequestId),
         metadata: Metadata::default(),
-        lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        extras: None,
     }))
 }
 
 fn release(id: u128) -> Command {
-    Command::Release { lease_id: LeaseId(id) }
+    Command::from(Operation::Release { lease_id: LeaseId(id) })
 }
 
 async fn submit<R: Replicator>(
@@ -388,7 +393,7 @@ async fn detached_but_connected_waiter_gets_full_ttl() {
     granted(&service, acquire(101, 0, None)).await;
     let waiter = start(&service, acquire(102, 60_000, None));
     settle().await;
-    node.apply(Command::DetachAll).expect("a detach");
+    node.apply(Operation::DetachAll.into()).expect("a detach");
     node.apply(release(101)).expect("a release");
     match waiter.await.expect("no panic") {
         Ok(Outcome::Granted(grant)) => {
@@ -474,7 +479,7 @@ async fn retried_acquire_with_request_id_is_granted_once() {
 async fn acquire_without_request_id_is_resumed_by_lease_id() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
     assert_eq!(granted(&pair.local, acquire(101, 0, None)).await.token.0, 1);
-    let attach = RpcRequest::Propose(Command::Attach { lease_id: LeaseId(101) });
+    let attach = RpcRequest::Propose(Operation::Attach { lease_id: LeaseId(101) }.into());
     assert_eq!(pair.follower.sent()[1], (2, attach));
 }
 
@@ -545,12 +550,12 @@ async fn partitioned_follower_fails_waiting_requests() {
 #[tokio::test(start_paused = true)]
 async fn force_release_of_all_holders_is_not_retried() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
-    let command = Command::ForceRelease {
+    let command = Command::from(Operation::ForceRelease {
         name: name(),
         target: ForceTarget::All,
         lock_delay: None,
         reason: Reason::new("stuck").expect("a reason"),
-    };
+    });
     let result = submit(&pair.local, RpcRequest::Propose(command)).await;
     assert!(matches!(result, Err(ServiceError::Unknown(_))), "{result:?}");
     assert_eq!(pair.follower.sent().len(), 1);
@@ -561,7 +566,7 @@ async fn follower_retries_renew_and_release_after_lost_response() {
     let pair = follower_of(&[]);
     granted(&pair.local, acquire(101, 0, None)).await;
     pair.follower.failures.lock().expect("no panic").push_back(ForwardFailure::BrokenAfter);
-    let renew = Command::Renew { lease_id: LeaseId(101) };
+    let renew = Command::from(Operation::Renew { lease_id: LeaseId(101) });
     let renewed = submit(&pair.local, RpcRequest::Propose(renew)).await;
     assert!(matches!(renewed, Ok(Outcome::Renewed(_))), "{renewed:?}");
     pair.follower.failures.lock().expect("no panic").push_back(ForwardFailure::BrokenAfter);
@@ -633,7 +638,7 @@ async fn waiter_keeps_queue_position_across_leader_change() {
     sleep(Duration::from_millis(500)).await;
     assert!(!waiter.is_finished());
     pair.leader_node.set_leadership(serves(3));
-    pair.leader_node.apply(Command::DetachAll).expect("a detach");
+    pair.leader_node.apply(Operation::DetachAll.into()).expect("a detach");
     sleep(Duration::from_millis(500)).await;
     pair.leader_node.apply(release(101)).expect("a release");
     assert_eq!(token(&waiter.await.expect("no panic")), 2);
@@ -648,7 +653,7 @@ async fn follower_resumes_waiter_of_draining_leader() {
     pair.leader.drain();
     sleep(Duration::from_secs(1)).await;
     assert!(!waiter.is_finished());
-    let attach = RpcRequest::Propose(Command::Attach { lease_id: LeaseId(102) });
+    let attach = RpcRequest::Propose(Operation::Attach { lease_id: LeaseId(102) }.into());
     assert!(pair.follower.sent().contains(&(2, attach)));
 }
 
@@ -676,7 +681,23 @@ async fn fence_check_follows_log_not_leader_clock() {
     // The clock of the next leader starts at the last log entry, so the lease may continue.
     let due = service.call(fence(), REQUEST_DEADLINE).await.expect("an answer");
     assert!(answered(due), "due, and not ended");
-    node.apply(Command::Advance).expect("the end");
+    node.apply(Operation::Advance.into()).expect("the end");
     let ended = service.call(fence(), REQUEST_DEADLINE).await.expect("an answer");
     assert!(!answered(ended));
+}
+
+/// Returns the acquire that a request proposes.
+fn acquire_in(call: RpcRequest) -> Acquire {
+    let RpcRequest::Propose(Command { operation: Operation::Acquire(acquire), .. }) = call else {
+        panic!("the request is not an acquire")
+    };
+    acquire
+}
+
+/// Returns the claim of a plain acquire for modification.
+fn claim_of(acquire: &mut Acquire) -> &mut Claim {
+    let Claims::One(claim) = &mut acquire.claims else {
+        panic!("the acquire has a list of claims")
+    };
+    claim
 }

@@ -189,25 +189,30 @@ mod tests {
     /// format version instead of updating the expected value.
     #[test]
     fn log_entry_encoding_is_stable() {
-        use oarlock_core::command::{Acquire, Command, Entry, LeaseLifetime, Mode};
+        use oarlock_core::command::{
+            Acquire, Claim, Claims, Command, Entry, LeaseLifetime, Mode, Operation,
+        };
         use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
         use oarlock_core::time::{Grace, LeaseTime, LockDelay, Ttl, Wait};
 
         let acquire = Acquire {
-            lease_id: LeaseId(0x0102),
-            name: LockName::new("a/b").expect("a name"),
+            claims: Claims::One(Claim {
+                lease_id: LeaseId(0x0102),
+                name: LockName::new("a/b").expect("a name"),
+                mode: Mode::Shared,
+                lock_delay: LockDelay::new(0).expect("a lock-delay"),
+            }),
             owner: Owner::new("me").expect("an owner"),
-            mode: Mode::Shared,
             lifetime: LeaseLifetime::Ttl(Ttl::new(1000).expect("a TTL")),
             wait: Wait::new(0).expect("a wait"),
             grace: Grace::new(5000).expect("a grace"),
             request_id: Some(RequestId(7)),
             metadata: Metadata::default(),
-            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+            extras: None,
         };
         let commands = vec![
-            (LeaseTime(5), Command::Acquire(acquire)),
-            (LeaseTime(6), Command::Release { lease_id: LeaseId(9) }),
+            (LeaseTime(5), Command::from(acquire)),
+            (LeaseTime(6), Command::from(Operation::Release { lease_id: LeaseId(9) })),
         ];
         let entry = Entry { level: 1, wall_ms: 250, commands };
         let bytes = encode(&entry);

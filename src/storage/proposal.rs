@@ -2,7 +2,7 @@
 //!
 //! Each acquire of a workload has the subject and run of its JWT as metadata. That makes the command
 //! about twice as large, and every node would encode, decode and write the same text for each
-//! command of a busy workload. If the commands of authenticated clients ([`Command::Charged`])
+//! command of a busy workload. If the commands of authenticated clients, which have an account,
 //! repeat their metadata, the entry is therefore encoded in a compact form, which has it only once:
 //!
 //! ```text
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use oarlock_core::command::{Command, Entry, LEVEL_OF_COMPACT_ENTRIES};
+use oarlock_core::command::{Entry, LEVEL_OF_COMPACT_ENTRIES};
 use oarlock_core::ids::Metadata;
 use serde::de::{self, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -114,8 +114,11 @@ fn restore_metadata(entry: &mut Entry, repetitions: &[Repetition]) -> Option<()>
 }
 
 fn metadata_at(entry: &mut Entry, position: usize) -> Option<&mut Metadata> {
-    let (_, Command::Charged(charged)) = entry.commands.get_mut(position)? else { return None };
-    charged.request.metadata_mut()
+    let (_, command) = entry.commands.get_mut(position)?;
+    // The compact form is defined only for commands with an account. Other releases reject an entry
+    // that refers to any other command.
+    command.account.as_ref()?;
+    command.operation.metadata_mut()
 }
 
 impl Serialize for Proposal {
@@ -170,7 +173,7 @@ fn next_field<'de, A: SeqAccess<'de>, T: Deserialize<'de>>(fields: &mut A) -> Re
 
 #[cfg(test)]
 mod tests {
-    use oarlock_core::command::{Account, OpenSession};
+    use oarlock_core::command::{Account, Command, OpenSession, Operation};
     use oarlock_core::ids::{AccountId, Owner, SessionId};
     use oarlock_core::time::{LeaseTime, Ttl};
 
@@ -181,7 +184,7 @@ mod tests {
     fn entry(level: u16, pattern: &str) -> Entry {
         let command = |character: char| {
             let metadata = match character {
-                '.' => return Command::Advance,
+                '.' => return Command::from(Operation::Advance),
                 '-' => Metadata::default(),
                 _ => Metadata::default().with("k", &character.to_string()).expect("small"),
             };
@@ -193,7 +196,7 @@ mod tests {
                 metadata,
             };
             let account = Account { id: AccountId(2), leases_max: None, sessions_max: None };
-            Command::OpenSession(open).charged_to(account)
+            Command::from(open).charged_to(account)
         };
         let commands = pattern.chars().map(|it| (LeaseTime(5), command(it))).collect();
         Entry { level, wall_ms: 9, commands }

@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oarlock_core::command::{Account, Acquire, Command, ForceTarget, LEVEL, LeaseLifetime, Mode};
+use oarlock_core::command::{
+    Account, Acquire, Claim, Claims, Command, ForceTarget, LEVEL, LeaseLifetime, Mode, Operation,
+};
 use oarlock_core::ids::{
     AccountId, LeaseId, LockName, Metadata, Owner, Reason, RequestId, WaiterId,
 };
@@ -66,23 +68,31 @@ fn lock_name() -> LockName {
 fn acquire(lease_id: u128) -> Command {
     let owner = format!("runner-{lease_id}");
     let label = BTreeMap::from([(LABEL_KEY.to_owned(), owner.clone())]);
-    Command::Acquire(Acquire {
-        lease_id: LeaseId(lease_id),
-        name: lock_name(),
+    Command::from(Acquire {
+        claims: Claims::One(Claim {
+            lease_id: LeaseId(lease_id),
+            name: lock_name(),
+            mode: Mode::Exclusive,
+            lock_delay: LockDelay::NONE,
+        }),
         owner: Owner::new(&owner).expect("an owner"),
-        mode: Mode::Exclusive,
         lifetime: LeaseLifetime::Ttl(Ttl::new(86_400_000).expect("a TTL")),
         wait: Wait::NONE,
         grace: Grace::new(500).expect("a grace"),
         request_id: None,
         metadata: Metadata::try_from(label).expect("metadata"),
-        lock_delay: LockDelay::NONE,
+        extras: None,
     })
 }
 
 fn force_all(lock_delay: Option<LockDelay>) -> Command {
     let reason = Reason::new("runner died").expect("a reason");
-    Command::ForceRelease { name: lock_name(), target: ForceTarget::All, reason, lock_delay }
+    Command::from(Operation::ForceRelease {
+        name: lock_name(),
+        target: ForceTarget::All,
+        reason,
+        lock_delay,
+    })
 }
 
 /// The feature level of the log, if all running nodes agree on it.
@@ -125,11 +135,11 @@ fn waiter_from_level_6_can_be_removed_after_upgrade() {
     let mut fixture = Fixture::new(&[(3, 6)]);
     assert!(fixture.runs_until(TIMEOUT_MS, |fixture| fixture.cluster.agrees()), "no node serves");
     assert!(matches!(fixture.run(&acquire(1)), Outcome::Granted(_)));
-    let Command::Acquire(second) = acquire(2) else { panic!("not an acquire") };
+    let Operation::Acquire(second) = acquire(2).operation else { panic!("not an acquire") };
     let wait = Wait::new(3_600_000).expect("a wait");
     let grace = Grace::new(60_000).expect("a grace period");
     let request_id = Some(RequestId(2));
-    let waiting = Command::Acquire(Acquire { wait, grace, request_id, ..second });
+    let waiting = Command::from(Acquire { wait, grace, request_id, ..second });
     let response = fixture.start(&waiting);
     let all_queues_have = |length: usize| {
         move |fixture: &Fixture| {
@@ -142,12 +152,12 @@ fn waiter_from_level_6_can_be_removed_after_upgrade() {
     upgrade(&mut fixture, 3, 7);
     let risen = fixture.runs_until(TIMEOUT_MS, |fixture| level_of_all(fixture) == Some(7));
     assert!(risen, "the log stays at level 6");
-    let removal = Command::ForceRelease {
+    let removal = Command::from(Operation::ForceRelease {
         name: lock_name(),
         target: ForceTarget::Waiter(WaiterId::of(LeaseId(2))),
         reason: Reason::new("stuck").expect("a reason"),
         lock_delay: None,
-    };
+    });
     let Outcome::ForceReleased(removed) = fixture.run(&removal) else { panic!("rejected") };
     let [removed] = removed.as_slice() else { panic!("{removed:?}") };
     assert!(removed.is_removed_waiter());

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use oarlock_core::command::{Command, RecordPrecondition};
+use oarlock_core::command::{Command, Operation, RecordPrecondition};
 use oarlock_core::ids::{RecordKey, RecordValue};
 use oarlock_node::config::{Config, MemberConfig};
 use oarlock_node::{FirstStart, Node, NodeError, NodeParts, StartParams};
@@ -233,14 +233,19 @@ impl RunningNode {
     /// Proposes a command that changes no lock.
     pub(crate) fn propose(&self) {
         let replicator = Arc::clone(&self.replicator);
-        self.handle.spawn(async move { replicator.propose(Command::Advance).await.is_ok() });
+        self.handle
+            .spawn(async move { replicator.propose(Operation::Advance.into()).await.is_ok() });
     }
 
     /// Proposes a command that does not fit into one packet.
     pub(crate) fn propose_large(&self) {
         let key = RecordKey::new("large").expect("a key");
         let value = Some(RecordValue::new(&[b'x'; 2_000]).expect("a value"));
-        let command = Command::PutRecord { key, value, precondition: RecordPrecondition::Anything };
+        let command = Command::from(Operation::PutRecord {
+            key,
+            value,
+            precondition: RecordPrecondition::Anything,
+        });
         let replicator = Arc::clone(&self.replicator);
         self.handle.spawn(async move { replicator.propose(command).await.is_ok() });
     }

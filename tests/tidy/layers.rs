@@ -77,6 +77,28 @@ const SRC: &[&str] = &["src/"];
 
 const CORE: &[&str] = &["src/lock/"];
 
+/// The only directory that knows how commands and leases are stored.
+const FORMAT: &str = "src/lock/format/";
+
+/// The names of stored forms. Most are private to [`FORMAT`], but another module could define a
+/// type of its own for an encoding.
+const STORED_FORMS: &[&str] = &[
+    "CommandEncoding",
+    "EncodingChoice::",
+    "ExtrasLayer",
+    "AcquireMany",
+    "AcquireWithOptions",
+    "AcquireExtended",
+    "AcquireOnce",
+    "HandOverTo",
+    "TransactAs",
+    "HolderRequest",
+    "HolderAction",
+    "Chargeable",
+    "QuotaCommand",
+    "FirstOfAny",
+];
+
 #[rustfmt::skip]
 const BANS: &[Ban] = &[
     Ban { word: "SystemTime::now", banned_in: SRC, except: CLOCKS, instead: "take the time as a value, from `raft::clock`" },
@@ -145,6 +167,23 @@ fn linux_only_code_occurs_only_in_platform_package() {
     passes(check("src/cli/a.rs", "#[cfg(test)]\nmod tests {\n    use std::os::linux;\n}\n"));
 }
 
+/// If other modules depended on the encodings, each new option would have to change all of them.
+#[test]
+fn stored_forms_are_named_only_in_format_module() {
+    let files = rust();
+    assert!(files.iter().any(|file| file.path.starts_with(FORMAT)), "{FORMAT} has moved");
+    passes(stored_forms(&files));
+
+    let check = |path: &str, text: &str| stored_forms(&[File::new(path, text)]);
+    for name in STORED_FORMS {
+        let text = format!("fn a() {{ {name} }}\n");
+        fails(check("src/service/a.rs", &text), "src/service/a.rs:1:");
+        fails(check("src/lock/rules/a.rs", &text), "src/lock/rules/a.rs:1:");
+        passes(check("src/lock/format/a.rs", &text));
+    }
+    passes(check("src/protocols/a.rs", "fn a(request: wire::AcquireManyRequest) {}\n"));
+}
+
 /// After a file is moved, a ban on its old path would silently check nothing.
 #[test]
 fn ban_prefixes_match_existing_files() {
@@ -200,6 +239,25 @@ fn linux_only_code(files: &[File]) -> Vec<String> {
             if let Some(text) = found.filter(|_| code != TEST_LINE) {
                 let place = format!("{}:{}", file.path, index + 1);
                 violations.push(format!("{place}: `{text}` is not portable: use `src/platform`"));
+            }
+        }
+    }
+    violations
+}
+
+fn stored_forms(files: &[File]) -> Vec<String> {
+    let mut violations = Vec::new();
+    for file in files {
+        if !file.is_production() || !file.path.starts_with("src/") || file.path.starts_with(FORMAT)
+        {
+            continue;
+        }
+
+        let code = file.production();
+        for name in STORED_FORMS {
+            for at in words(&code, name) {
+                let place = format!("{}:{}", file.path, line_of(&code, at));
+                violations.push(format!("{place}: `{name}` is a stored form: use `Command`"));
             }
         }
     }

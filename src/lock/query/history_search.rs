@@ -115,7 +115,8 @@ impl Machine {
     /// Returns the lock's last ended grant if it expired or was force-released, and may thus have
     /// caused a lock-delay. Scans at most `searched_max` ended grants of all locks.
     pub fn last_loss(&self, name: &LockName, searched_max: usize) -> Option<&PastGrant> {
-        let is_loss = |end: &PastEnd| end.end_reason == EndReason::Forced || end.end_reason.is_holder_loss();
+        let is_loss =
+            |end: &PastEnd| end.end_reason == EndReason::Forced || end.end_reason.is_holder_loss();
         let part = self.history.part(None, searched_max, |_| true);
         let mut newest = part.grants().take(searched_max);
         let last = newest.find(|grant| grant.name == *name)?;

@@ -7,7 +7,7 @@ use alloc::boxed::Box;
 use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
 use crate::rules::admission::Decision;
-use crate::rules::lock_request::{Claims, LockRequest};
+use crate::rules::lock_request::LockRequest;
 use crate::state::lease::{
     GrantState, Lease, LeaseExtras, LeaseState, WaitState, earlier, own_deadline,
 };
@@ -17,10 +17,10 @@ use crate::state::queue::{Rank, TICKET_OF_OVERRIDES, may_inherit};
 use crate::state::tables::LeaseEntry;
 use crate::state::tombstone::{RequestEffect, Tombstone, TombstoneKind};
 use crate::types::acquire_options::{AcquireOptions, FreezeBypass, Priority};
-use crate::types::command::{Claim, LeaseLifetime};
+use crate::types::command::{Acquire, Claim, Claims, LeaseLifetime};
 use crate::types::event::EventKind;
 use crate::types::feature_level::{
-    LEVEL_OF_BUILD_ORDER, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_SKIPPED_WAITERS, LEVEL_OF_OPTIONS,
+    LEVEL_OF_BUILD_ORDER, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_OPTIONS, LEVEL_OF_SKIPPED_WAITERS,
 };
 use crate::types::ids::{LeaseId, LockName, RequestId, Revision, Subject, Token};
 use crate::types::limits::count;
@@ -41,6 +41,23 @@ pub(crate) struct GrantFlags {
 }
 
 impl Machine {
+    /// Runs an acquire command. The rules for ticks and for named holders add their own steps
+    /// around [`Self::acquire`].
+    pub(crate) fn run_acquire(
+        &mut self,
+        acquire: &Acquire,
+        ctx: &mut ApplyContext,
+    ) -> CommandResult {
+        let request = LockRequest::new(acquire);
+        if let Some(start) = acquire.job_start() {
+            self.acquire_once(&request, start, ctx)
+        } else if acquire.holder().is_some() {
+            self.acquire_as_holder(&request, ctx)
+        } else {
+            self.acquire(&request, ctx)
+        }
+    }
+
     /// Grants the locks of a request or queues it. A duplicate returns the current state of the
     /// original request.
     pub(crate) fn acquire(
@@ -66,12 +83,8 @@ impl Machine {
         match self.decide(request, lookup.as_ref().map(|lookup| lookup.lock)) {
             Ok(Decision::Grant) => Ok(self.grant_immediately(request, lookup, ctx)),
             Ok(Decision::GrantOnly(claims)) => {
-                let narrowed = LockRequest {
-                    claims: Claims::List(&claims),
-                    link: request.link.clone(),
-                    ..*request
-                };
-                Ok(self.grant_immediately(&narrowed, lookup, ctx))
+                let narrowed = Acquire { claims: Claims::List(claims), ..Acquire::clone(request) };
+                Ok(self.grant_immediately(&request.modified(&narrowed), lookup, ctx))
             }
             Ok(Decision::Queue) => Ok(self.enqueue(request, lookup, ctx)),
             Ok(Decision::TakeOver { is_open }) => self.take_over(request, lookup, is_open, ctx),
@@ -108,15 +121,15 @@ impl Machine {
             if self.joined_by(request, claim).is_some() {
                 return self.join_immediately(request, claim, &lookup, ctx);
             }
-            self.replace_builds(&claim.name, request.options, ctx);
+            self.replace_builds(&claim.name, request.options(), ctx);
             self.set_limit(lookup.lock, claim);
             let token = self.next_token()?;
-            let held = self.new_grant_state(token, request.lifetime, request.options, ctx);
-            let more = LeaseExtras::of(request, claim);
-            self.insert_claim(request, claim, &lookup, more, LeaseState::Held(held));
+            let held = self.new_grant_state(token, request.lifetime, request.options(), ctx);
+            let extras = LeaseExtras::of(request, claim);
+            self.insert_claim(request, claim, &lookup, extras, LeaseState::Held(held));
             let grant = self.emit_immediate_grant(claim.lease_id, request.single().is_none(), ctx);
             // The superseded builds may have been blocking other waiters.
-            if request.options.is_some_and(|options| options.build.is_some()) {
+            if request.options().is_some_and(|options| options.build.is_some()) {
                 self.grant_waiters_at(lookup.lock, &claim.name, ctx);
             }
             grant
@@ -147,7 +160,7 @@ impl Machine {
         };
         // A higher priority or an override can put the request at the front, and a raised permit
         // limit adds capacity. Either can make a waiter grantable.
-        if request.options.is_some() || has_new_limit {
+        if request.options().is_some() || has_new_limit {
             for claim in request.claims() {
                 self.grant_waiters(&claim.name, ctx);
             }
@@ -165,9 +178,9 @@ impl Machine {
         rank: Option<Rank>,
         ctx: &mut ApplyContext,
     ) -> QueuePosition {
-        let replaced = self.replace_builds(&claim.name, request.options, ctx);
+        let replaced = self.replace_builds(&claim.name, request.options(), ctx);
         let queue = &self.lock_of(claim, Some(lookup.lock)).queue;
-        let front = request.take_over.and_then(|_| queue.front_ticket());
+        let front = request.take_over().and_then(|_| queue.front_ticket());
         let first = if ctx.level >= LEVEL_OF_NAMED_HOLDERS { TICKET_OF_OVERRIDES } else { 0 };
         let last = front.unwrap_or_else(|| queue.next_ticket(rank).max(first));
         let inherited = replaced.into_iter().filter(|ticket| may_inherit(last, *ticket));
@@ -178,7 +191,7 @@ impl Machine {
         let lock = self.lock_of(claim, Some(lookup.lock));
         let queue_length = count(lock.queue.len());
         let position =
-            if request.options.is_some() { self.position(lock, ticket) } else { queue_length };
+            if request.options().is_some() { self.position(lock, ticket) } else { queue_length };
         let name = claim.name.clone();
         let metadata = request.metadata.clone();
         let kind = EventKind::Queued { name, owner: request.owner.clone(), metadata, queue_length };
@@ -189,11 +202,11 @@ impl Machine {
 
     /// Returns the queue rank of a request. The rank is the same in all its queues, so that two
     /// multi-lock requests can never be ordered differently and wait for each other.
-    pub(crate) fn rank(&self, request: &LockRequest<'_>) -> Rank {
-        if request.take_over.is_some() {
+    pub(crate) fn rank(&self, request: &Acquire) -> Rank {
+        if request.take_over().is_some() {
             return Rank::Overrides;
         }
-        let Some(options) = request.options else { return Rank::Of(Priority::default()) };
+        let Some(options) = request.options() else { return Rank::Of(Priority::default()) };
         let is_covered = |claim: &Claim, by: LeaseId| self.table.is_covered_by(by, &claim.name);
         match options.bypass.as_deref() {
             Some(FreezeBypass::All(_)) => Rank::Overrides,
@@ -289,24 +302,26 @@ impl Machine {
     ) {
         let Claim { lease_id, name, .. } = first.clone();
         let ended = LeaseEnd { lease_id, name, token: None, end_reason, ended_at: self.clock };
-        let LockRequest { request_id, fingerprint, .. } = *request;
+        let (request_id, fingerprint) = (request.request_id, request.fingerprint);
         let tombstone = Tombstone { request_id, fingerprint, end: TombstoneKind::Lease(ended) };
         self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
     }
 
-    /// Creates and returns a grant on behalf of a command other than an acquire.
+    /// Inserts a held lease on behalf of a command other than an acquire, and returns its grant.
+    /// The lease's named holder, if any, must already exist.
     pub(crate) fn start_grant(
         &mut self,
-        request: &LockRequest<'_>,
-        more: Option<LeaseExtras>,
-        held: GrantState,
+        lease_id: LeaseId,
+        mut lease: Lease,
         in_group: bool,
         ctx: &mut ApplyContext,
     ) -> Option<Box<Grant>> {
-        let claim = request.single()?;
-        let lookup = self.table.locks.find_or_insert(&claim.name);
-        self.insert_claim(request, claim, &lookup, more, LeaseState::Held(held));
-        self.emit_immediate_grant(claim.lease_id, in_group, ctx)
+        // All leases of a lock share one allocation for its name.
+        let lookup = self.table.locks.find_or_insert(&lease.name);
+        lease.name = lookup.name.clone();
+
+        self.insert_lease(lease_id, &lookup, lease);
+        self.emit_immediate_grant(lease_id, in_group, ctx)
     }
 
     /// Emits the event for a grant to a connected client that did not queue, and returns the grant.
@@ -348,11 +363,11 @@ impl Machine {
         request: &LockRequest<'_>,
         claim: &Claim,
         lookup: &LockLookup,
-        more: Option<LeaseExtras>,
+        extras: LeaseExtras,
         state: LeaseState,
     ) {
-        let lease = self.new_lease(request, claim, lookup, more, state);
-        self.open_holder(request);
+        let lease = self.new_lease(request, claim, lookup, extras, state);
+        self.open_holder_of(request);
         self.insert_lease(claim.lease_id, lookup, lease);
     }
 
@@ -362,18 +377,17 @@ impl Machine {
         request: &LockRequest<'_>,
         claim: &Claim,
         lookup: &LockLookup,
-        more: Option<LeaseExtras>,
+        mut extras: LeaseExtras,
         state: LeaseState,
     ) -> Lease {
         // Only the first lease of a request carries its id.
         let is_first = request.claims().first().is_some_and(|it| it.lease_id == claim.lease_id);
         let request_id = if is_first { request.request_id } else { None };
-        let link = request.link.as_ref().and_then(|link| {
-            Some(HolderLink {
-                holder: link.holder.clone(),
-                role: self.role_for(request, &claim.name)?,
-            })
-        });
+        if let Some(holder) = request.holder()
+            && let Some(role) = self.role_for(request, &claim.name)
+        {
+            extras.link = Some(Box::new(HolderLink { holder: holder.id.clone(), role }));
+        }
         Lease {
             name: lookup.name.clone(),
             owner: request.owner.clone(),
@@ -385,7 +399,7 @@ impl Machine {
             fingerprint: request.fingerprint,
             acquired_at: self.clock,
             lock_delay: claim.lock_delay,
-            more: LeaseExtras::linked(link, more),
+            extras: extras.boxed(),
             state,
         }
     }
@@ -426,7 +440,15 @@ impl Machine {
             lease.and_then(|lease| lease.options()).is_some_and(|options| options.build.is_some());
         let lock = lease.map(|lease| lease.lock);
         let GrantFlags { attached, queued, in_group } = flags;
-        let revision = self.emit(EventKind::Granted { grant, is_attached: attached, was_queued: queued, is_in_group: in_group }, ctx);
+        let revision = self.emit(
+            EventKind::Granted {
+                grant,
+                is_attached: attached,
+                was_queued: queued,
+                is_in_group: in_group,
+            },
+            ctx,
+        );
         if let Some(lock) = lock {
             self.touch(lock, &name, revision);
         }

@@ -10,11 +10,10 @@ use alloc::vec::Vec;
 
 use crate::collections::slab::SlotId;
 use crate::machine::Machine;
-use crate::rules::lock_request::LockRequest;
 use crate::rules::next_waiter::NextWaiter;
 use crate::state::lock_table::Lock;
 use crate::types::acquire_options::AcquireOptions;
-use crate::types::command::{Acquire, AcquireWithOptions, Claim, LeaseLifetime};
+use crate::types::command::{Acquire, Claim, LeaseLifetime};
 use crate::types::feature_level::{
     LEVEL_OF_BOUNDED_QUEUES, LEVEL_OF_INHERITED_OPTIONS, LEVEL_OF_NEW_LIMITS,
 };
@@ -39,19 +38,26 @@ pub(crate) enum Decision {
     },
 }
 
+impl Decision {
+    /// Whether the request gets its locks without queueing.
+    pub(crate) fn is_granted(&self) -> bool {
+        !matches!(self, Self::Queue | Self::TakeOver { is_open: false })
+    }
+}
+
 impl Machine {
     /// Makes the admission decision for a new request. `slot_id` is the slot of its only lock, if
     /// the caller knows it.
     pub(crate) fn decide(
         &self,
-        request: &LockRequest<'_>,
+        request: &Acquire,
         slot_id: Option<SlotId>,
     ) -> Result<Decision, Rejection> {
         self.check_dedup_capacity(request.request_id)?;
         if let LeaseLifetime::Session(session_id) = request.lifetime {
             self.known_session(session_id)?;
         }
-        if request.only_if_held {
+        if request.only_if_held() {
             self.check_holder_has_locks(request)?;
             self.check_has_expiry(request)?;
         }
@@ -71,8 +77,8 @@ impl Machine {
         if let LeaseLifetime::Session(session_id) = request.lifetime {
             self.check_session_lease_capacity(session_id, leases)?;
         }
-        if let Some(link) = &request.link {
-            self.check_holder_capacity(&link.holder, leases)?;
+        if let Some(holder) = request.holder() {
+            self.check_holder_capacity(&holder.id, leases)?;
         }
         self.check_lease_capacity(leases)?;
         Ok(decision)
@@ -81,7 +87,7 @@ impl Machine {
     /// Decides from the state of the locks whether the request is granted immediately or queued.
     fn decide_locks(
         &self,
-        request: &LockRequest<'_>,
+        request: &Acquire,
         slot_id: Option<SlotId>,
     ) -> Result<Decision, Rejection> {
         let claims = request.claims();
@@ -93,7 +99,7 @@ impl Machine {
         }
         self.check_no_recent_tick(request)?;
         let joins = |claim: &&Claim| self.joined_by(request, claim).is_some();
-        if let (Some(take_over), [claim]) = (request.take_over, claims) {
+        if let (Some(take_over), [claim]) = (request.take_over(), claims) {
             return self.decide_take_over(request, take_over, claim, self.lock_of(claim, slot_id));
         }
         let decide =
@@ -139,7 +145,7 @@ impl Machine {
     /// the freezes that cover it.
     fn decide_claim(
         &self,
-        request: &LockRequest<'_>,
+        request: &Acquire,
         claim: &Claim,
         lock: &Lock,
     ) -> Result<Decision, Rejection> {
@@ -147,7 +153,7 @@ impl Machine {
             return self.decide_join(request, claim, lock);
         }
         self.admits(request, claim, lock)?;
-        let is_frozen = self.table.is_frozen(&claim.name, request.options);
+        let is_frozen = self.table.is_frozen(&claim.name, request.options());
         let compatible = !is_frozen
             && self.next_waiter(lock, None) == NextWaiter::New
             && lock.extras().closed_until.is_none()
@@ -169,7 +175,7 @@ impl Machine {
     /// Decides whether a claim joins the grant of its holder now, or waits until it can.
     fn decide_join(
         &self,
-        request: &LockRequest<'_>,
+        request: &Acquire,
         claim: &Claim,
         lock: &Lock,
     ) -> Result<Decision, Rejection> {
@@ -178,7 +184,7 @@ impl Machine {
             return Ok(Decision::Grant);
         }
         // A waiting kept lease has no role that would restrict it to joining.
-        if request.may_wait() && !(request.only_if_held && request.is_kept()) {
+        if request.may_wait() && !(request.only_if_held() && request.is_kept()) {
             return self.check_queue_capacity(request, claim, lock).map(|()| Decision::Queue);
         }
         Err(Rejection::LockHeld(Box::new(self.contention(&claim.name, lock))))
@@ -188,7 +194,7 @@ impl Machine {
     /// cannot wait.
     pub(crate) fn admits(
         &self,
-        request: &LockRequest<'_>,
+        request: &Acquire,
         claim: &Claim,
         lock: &Lock,
     ) -> Result<(), Rejection> {
@@ -198,31 +204,30 @@ impl Machine {
         {
             return Err(Rejection::PermitLimitDiffers { limit: u64::from(limit) });
         }
-        request.options.map_or(Ok(()), |options| self.check_no_newer_build(&claim.name, lock, options))
+        request
+            .options()
+            .map_or(Ok(()), |options| self.check_no_newer_build(&claim.name, lock, options))
     }
 
     /// Rejects a claim if the queue of its lock is full.
     pub(crate) fn check_queue_capacity(
         &self,
-        request: &LockRequest<'_>,
+        request: &Acquire,
         claim: &Claim,
         lock: &Lock,
     ) -> Result<(), Rejection> {
         if lock.queue.len() >= self.limits.queue_length_max {
             return Err(Rejection::QueueFull { limit: count(self.limits.queue_length_max) });
         }
-        request.options.map_or(Ok(()), |options| self.check_build_capacity(&claim.name, lock, options))
+        request
+            .options()
+            .map_or(Ok(()), |options| self.check_build_capacity(&claim.name, lock, options))
     }
 
     /// Returns the rejection for a claim that is blocked by a freeze or by other clients.
-    pub(crate) fn unavailable(
-        &self,
-        request: &LockRequest<'_>,
-        claim: &Claim,
-        lock: &Lock,
-    ) -> Rejection {
+    pub(crate) fn unavailable(&self, request: &Acquire, claim: &Claim, lock: &Lock) -> Rejection {
         let others = self.contention(&claim.name, lock);
-        if self.table.is_frozen(&claim.name, request.options) {
+        if self.table.is_frozen(&claim.name, request.options()) {
             let freezes = self.freezes_over(&claim.name);
             return Rejection::Frozen(Box::new(FrozenLock { lock: others, freezes }));
         }
@@ -239,30 +244,34 @@ impl Machine {
         }
     }
 
-    /// Whether the request would be granted now, without queueing.
-    pub fn would_grant(&self, asked: &AcquireWithOptions) -> Result<bool, Rejection> {
-        let request = LockRequest::from(asked);
-        Ok(self.decide(&request, None)? != Decision::Queue && request.is_valid())
+    /// Whether the request would be granted now, without queueing. Ticks are not considered.
+    pub fn would_grant(&self, acquire: &Acquire) -> Result<bool, Rejection> {
+        if acquire.holder().is_some() {
+            return self.would_grant_to_holder(acquire);
+        }
+        Ok(self.decide(acquire, None)?.is_granted() && acquire.is_valid())
     }
 
     /// Whether a new plain acquire would get a grant of its own now.
     pub fn is_grantable(&self, acquire: &Acquire) -> bool {
-        self.decide(&acquire.into(), None) == Ok(Decision::Grant)
+        self.decide(acquire, None) == Ok(Decision::Grant)
     }
 
-    /// Returns the queue length of the lock if the request is new and would not be granted now.
-    /// Returns `None` for a request of a session, which may already hold the lock.
+    /// Returns the queue length of the lock if a plain acquire is new and would not be granted now.
+    /// Returns `None` for any other acquire, and for a request of a session, which may already hold
+    /// the lock.
     pub fn waiters_ahead(&self, acquire: &Acquire) -> Option<usize> {
-        let slot_id = self.table.locks.find(&acquire.name)?;
-        let is_known = self.is_known(Subject::Lease(acquire.lease_id))
+        let claim = acquire.plain_claim()?;
+        let slot_id = self.table.locks.find(&claim.name)?;
+        let is_known = self.is_known(Subject::Lease(claim.lease_id))
             || self.by_request(acquire.request_id).is_some();
         if is_known
             || matches!(acquire.lifetime, LeaseLifetime::Session(_))
-            || self.decide(&acquire.into(), Some(slot_id)) == Ok(Decision::Grant)
+            || self.decide(acquire, Some(slot_id)) == Ok(Decision::Grant)
         {
             return None;
         }
-        self.table.locks.get(&acquire.name).map(|lock| lock.queue.len())
+        self.table.locks.get(&claim.name).map(|lock| lock.queue.len())
     }
 
     /// Returns whether a freeze blocks a request with these options, and the newer build that

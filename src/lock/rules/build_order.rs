@@ -13,12 +13,12 @@ use alloc::vec::Vec;
 
 use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
-use crate::rules::lock_request::LockRequest;
 use crate::state::deadlines::DeadlineKind;
 use crate::state::lock_table::{LatestBuild, Lock, LockBuilds, LockLookup};
 use crate::state::quota_usage::QuotaItem;
 use crate::state::row_key::RowKey;
 use crate::types::acquire_options::{AcquireOptions, FreezeBypass};
+use crate::types::command::Acquire;
 use crate::types::feature_level::{
     LEVEL_OF_ACCOUNTS, LEVEL_OF_BUILD_EVICTION, LEVEL_OF_BUILD_ORDER, LEVEL_OF_CHECKED_JOINS,
     LEVEL_OF_INHERITED_OPTIONS,
@@ -81,13 +81,16 @@ impl Machine {
     /// granted. Waiting builds are ignored, because they never displace a holder.
     pub(crate) fn check_join_build_order(
         &self,
-        request: &LockRequest<'_>,
+        request: &Acquire,
         name: &LockName,
     ) -> Result<(), Rejection> {
         if self.level < LEVEL_OF_CHECKED_JOINS {
             return Ok(());
         }
-        let build = request.options.filter(|options| !options.overrides()).and_then(|options| options.build);
+        let build = request
+            .options()
+            .filter(|options| !options.overrides())
+            .and_then(|options| options.build);
         match build.and_then(|build| self.newest_build(name).filter(|newest| *newest > build)) {
             Some(build) => Err(Rejection::Superseded { build }),
             None => Ok(()),

@@ -34,11 +34,10 @@ use alloc::vec::Vec;
 
 use crate::collections::slab::SlotId;
 use crate::machine::Machine;
-use crate::rules::lock_request::LockRequest;
 use crate::state::lease::{Lease, LeaseState};
 use crate::state::named_holder_table::NamedHolder;
 use crate::types::command::named::HolderId;
-use crate::types::command::{Claim, LeaseLifetime, Mode};
+use crate::types::command::{Acquire, Claim, LeaseLifetime, Mode};
 use crate::types::feature_level::{LEVEL_OF_BOUNDED_STEPS, LEVEL_OF_INDEPENDENT_COMMANDS};
 use crate::types::ids::{LeaseId, LockName, Owner, SessionId};
 use crate::types::limits::DEADLOCK_SEARCH_MAX_AT_LEVEL_5;
@@ -119,10 +118,10 @@ struct CycleSearch<'a> {
 
 impl Machine {
     /// Rejects a request if queueing it would close a cycle.
-    pub(crate) fn check_no_deadlock(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
-        let target = match (request.lifetime, &request.link) {
+    pub(crate) fn check_no_deadlock(&self, request: &Acquire) -> Result<(), Rejection> {
+        let target = match (request.lifetime, request.holder()) {
             (LeaseLifetime::Session(session_id), _) => WaitForNode::Session(session_id),
-            (_, Some(link)) if !link.role.is_inherited() => WaitForNode::Holder(&link.holder),
+            (_, Some(holder)) if !request.is_inherited() => WaitForNode::Holder(&holder.id),
             (LeaseLifetime::Ttl(_) | LeaseLifetime::Forever, _) => return Ok(()),
         };
         let claims = request.claims();
@@ -133,12 +132,12 @@ impl Machine {
         if !self.may_be_waited_for(target, claims) || claims.iter().any(sets_limit) {
             return Ok(());
         }
-        let rank = request.options.is_some().then(|| self.rank(request));
+        let rank = request.options().is_some().then(|| self.rank(request));
         let wait_edges = claims.iter().map(|claim| {
             let lock = self.table.locks.find(&claim.name);
             let queue = lock.and_then(|lock| self.table.locks.at(lock)).map(|lock| &lock.queue);
             WaitForEdge {
-                owner: request.owner,
+                owner: &request.owner,
                 graph_node: target,
                 name: &claim.name,
                 lock,

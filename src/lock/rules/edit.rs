@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
-use crate::state::lease::{Lease, LeaseExtras, LeaseState};
+use crate::state::lease::{Lease, LeaseState};
 use crate::types::command::named::{Edit, EditTarget, NewEnd};
 use crate::types::event::{EventKind, Notice, NoticeKind};
 use crate::types::ids::{LeaseId, LockName};
@@ -20,7 +20,7 @@ impl Machine {
         let lease = self.table.leases.get(&lease_id).ok_or_else(|| self.lease_gone(lease_id))?;
         let token = lease.token().ok_or(Rejection::LeaseWaiting)?;
         // The ids of these leases are never given to clients.
-        if matches!(lease.more(), Some(LeaseExtras::Payload(_) | LeaseExtras::Placeholder)) {
+        if lease.attached().is_some() || lease.is_placeholder() {
             return Err(Rejection::LeaseUnknown);
         }
         let metadata = match &edit.reason {

@@ -18,7 +18,7 @@ use crate::state::row_key::RowKey;
 use crate::state::tables::Tables;
 use crate::state::thaw_queue::PendingThaw;
 use crate::types::acquire_options::{AcquireOptions, FreezeBypass};
-use crate::types::command::AcquireMany;
+use crate::types::command::Acquire;
 use crate::types::feature_level::{
     LEVEL_OF_ACCOUNTS, LEVEL_OF_COUNTED_THAWS, LEVEL_OF_RESERVED_FREEZES,
 };
@@ -68,8 +68,8 @@ impl Machine {
     }
 
     /// Whether the request is a duplicate, by request id or lease id.
-    pub fn knows(&self, request: &AcquireMany) -> bool {
-        let mut claims = request.claims.iter();
+    pub fn knows(&self, request: &Acquire) -> bool {
+        let mut claims = request.claims().iter();
         self.by_request(request.request_id).is_some()
             || claims.any(|claim| self.is_known(Subject::Lease(claim.lease_id)))
     }

@@ -2,85 +2,95 @@
 //!
 //! The queue is bypassed, because the holder chooses which client continues its work.
 
+use alloc::boxed::Box;
+
 use crate::machine::{ApplyContext, Machine};
 use crate::rules::deadlock::WaitForNode;
-use crate::rules::lock_request::LockRequest;
-use crate::state::dedup::hand_over_fingerprint;
 use crate::state::lease::{Lease, LeaseExtras};
 use crate::state::named_holder_table::{HolderLink, LeaseStatus};
-use crate::types::command::named::{HandOverTo, HolderId, HolderRole, NewHolderTtl};
+use crate::types::command::named::{HolderId, HolderRole, NewHolderTtl};
 use crate::types::command::{HandOver, LeaseLifetime};
 use crate::types::feature_level::LEVEL_OF_INHERITED_OPTIONS;
 use crate::types::ids::LeaseId;
 use crate::types::outcome::{CommandResult, EndReason, Outcome, Rejection};
 
 impl Machine {
-    /// Transfers the lock. If `to` is set, the successor is a kept lease of that named holder.
+    /// Transfers the lock to a new lease, which inherits its mode, lock-delay, grace and options.
     pub(crate) fn hand_over(
         &mut self,
         hand_over: &HandOver,
-        to: Option<&HandOverTo>,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let holder = to.map(|to| &to.holder);
-        if holder.is_some() && hand_over.lifetime != LeaseLifetime::Forever {
+        // A kept lease expires with its holder, so it cannot have a lifetime of its own.
+        if hand_over.holder.is_some() && hand_over.lifetime != LeaseLifetime::Forever {
             return Err(Rejection::ClaimsInvalid);
         }
-        let fingerprint = hand_over_fingerprint(hand_over, holder);
+
+        let fingerprint = hand_over.fingerprint();
         let successor_id = hand_over.new_lease_id;
         if let Some(outcome) =
             self.resolve_duplicate(hand_over.request_id, successor_id, fingerprint, ctx)?
         {
             return Ok(outcome);
         }
+
         let Some(lease) = self.table.leases.get(&hand_over.lease_id) else {
             return Err(self.lease_gone(hand_over.lease_id));
         };
+        self.check_hand_over(hand_over, lease)?;
+
+        // Copy what the successor inherits, before the lease ends.
+        let claim = lease.claim_for(successor_id);
+        let grace = lease.grace;
+        let continues_limits = ctx.level >= LEVEL_OF_INHERITED_OPTIONS;
+        let held_ms = if continues_limits { lease.held_for_ms(self.clock) } else { 0 };
+        let options = lease.options().map(|options| options.inherited(held_ms));
+
+        let token = self.next_token().ok_or(Rejection::TokensExhausted)?;
+        self.end_lease(hand_over.lease_id, EndReason::HandedOver, None, ctx);
+
+        let held = self.new_grant_state(token, hand_over.lifetime, options.as_ref(), ctx);
+        let mut extras = LeaseExtras::with_options(options);
+        if let Some(holder) = &hand_over.holder {
+            self.open_holder(&holder.id, holder.ttl, core::slice::from_ref(&claim));
+            let role = HolderRole::kept(holder.ttl == NewHolderTtl::Exempt, false);
+            extras.link = Some(Box::new(HolderLink { holder: holder.id.clone(), role }));
+        }
+        let successor = Lease {
+            metadata: hand_over.metadata.clone(),
+            lifetime: hand_over.lifetime,
+            grace,
+            request_id: hand_over.request_id.map(Box::new),
+            fingerprint,
+            extras: extras.boxed(),
+            ..Lease::granted(&claim, &hand_over.owner, held)
+        };
+        let grant = self.start_grant(successor_id, successor, false, ctx);
+        Ok(grant.map_or(Outcome::Done, Outcome::Granted))
+    }
+
+    /// Rejects a hand-over unless `lease` holds its grant alone and the successor may receive it.
+    fn check_hand_over(&self, hand_over: &HandOver, lease: &Lease) -> Result<(), Rejection> {
         let token = lease.token().ok_or(Rejection::LeaseWaiting)?;
         if self.table.shares.contains_key(&token) {
             return Err(Rejection::GrantShared);
         }
-        let is_pinned = to.is_some_and(|to| to.ttl == NewHolderTtl::Exempt);
-        let successor = LockRequest {
-            lifetime: hand_over.lifetime,
-            grace: lease.grace,
-            request_id: hand_over.request_id,
-            link: holder.map(|id| HolderLink {
-                holder: id.clone(),
-                role: HolderRole::kept(is_pinned, false),
-            }),
-            holder_ttl: to.map_or(NewHolderTtl::Keep, |to| to.ttl),
-            fingerprint,
-            ..LockRequest::plain(
-                lease.claim_for(successor_id),
-                &hand_over.owner,
-                &hand_over.metadata,
-            )
-        };
-        let options = lease.options().map(|options| {
-            let begun_ms = lease.held_for_ms(self.clock);
-            options.inherited(if ctx.level >= LEVEL_OF_INHERITED_OPTIONS { begun_ms } else { 0 })
-        });
         self.check_dedup_capacity(hand_over.request_id)?;
+
         if let LeaseLifetime::Session(session_id) = hand_over.lifetime {
             self.known_session(session_id)?;
             // Within one session the new lease replaces the old one and needs no extra capacity.
-            let more = usize::from(lease.session_id() != Some(session_id));
-            self.check_session_lease_capacity(session_id, more)?;
+            let added_leases = usize::from(lease.session_id() != Some(session_id));
+            self.check_session_lease_capacity(session_id, added_leases)?;
             let node = WaitForNode::Session(session_id);
             self.check_no_deadlock_after_hand_over(hand_over.lease_id, node, &hand_over.owner)?;
         }
-        if let Some(id) = holder {
-            self.may_inherit(id, hand_over.lease_id, lease)?;
-            let node = WaitForNode::Holder(id);
+        if let Some(holder) = &hand_over.holder {
+            self.may_inherit(&holder.id, hand_over.lease_id, lease)?;
+            let node = WaitForNode::Holder(&holder.id);
             self.check_no_deadlock_after_hand_over(hand_over.lease_id, node, &hand_over.owner)?;
         }
-        let token = self.next_token().ok_or(Rejection::TokensExhausted)?;
-        self.end_lease(hand_over.lease_id, EndReason::HandedOver, None, ctx);
-        let held = self.new_grant_state(token, hand_over.lifetime, options.as_ref(), ctx);
-        let more = options.map(|options| LeaseExtras::with(&options, None));
-        let grant = self.start_grant(&successor, more, held, false, ctx);
-        Ok(grant.map_or(Outcome::Done, Outcome::Granted))
+        Ok(())
     }
 
     /// Rejects a hand-over that would give a named holder a second grant of the lock, a second

@@ -1,165 +1,53 @@
-//! The normalized form of a lock request.
-//!
-//! The log has four acquire commands, each with or without an account, and their encodings cannot
-//! change. All of them are converted to one [`LockRequest`], so that the rules exist only once. The
-//! original form then matters only for the fingerprint and for [`LockRequest::single`].
+//! An acquire as the rules see it: its fingerprint, its validity, and what follows from its fields.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
+use core::ops::Deref;
 
-use crate::state::dedup::{
-    acquire_fingerprint, fingerprint_of_named, fingerprint_with, many_fingerprint,
-};
-use crate::state::lease::LeaseExtras;
-use crate::state::named_holder_table::HolderLink;
+use crate::state::lease::{LeaseExtras, Membership};
 use crate::types::acquire_options::AcquireOptions;
-use crate::types::command::named::{AcquireExtended, AsHolder, NewHolderTtl, TakeOver};
-use crate::types::command::{Acquire, AcquireMany, AcquireWithOptions, Claim, LeaseLifetime, Mode};
-use crate::types::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
+use crate::types::command::{Acquire, Claim, LeaseLifetime, Mode};
+use crate::types::ids::{LeaseId, LockName};
 use crate::types::limits::{EXCEPTIONS_MAX, LOCKS_PER_ACQUIRE_MAX};
-use crate::types::outcome::{Grant, Outcome};
-use crate::types::time::{Grace, LeaseTime, Wait};
+use crate::types::time::LeaseTime;
 
-/// A request for one or more locks, normalized from any acquire command. The undocumented fields
-/// correspond to those of [`AcquireMany`].
+/// An acquire, with the fingerprint of the request that the client sent.
+///
+/// A rule may continue with a modified acquire, for example with only the chosen locks of a pool.
+/// The leases must still get the original fingerprint, so that a retry is recognized.
 pub(crate) struct LockRequest<'a> {
-    pub(crate) claims: Claims<'a>,
-    pub(crate) owner: &'a Owner,
-    pub(crate) lifetime: LeaseLifetime,
-    pub(crate) wait: Wait,
-    pub(crate) grace: Grace,
-    pub(crate) request_id: Option<RequestId>,
-    pub(crate) metadata: &'a Metadata,
-    pub(crate) options: Option<&'a AcquireOptions>,
-    /// The named holder that gets the leases.
-    pub(crate) link: Option<HolderLink>,
-    pub(crate) holder_ttl: NewHolderTtl,
-    /// For an inherited name: the leases of the enclosing commands.
-    pub(crate) enclosing: &'a [LeaseId],
-    /// Rejects the request unless the named holder already holds the locks.
-    pub(crate) only_if_held: bool,
-    pub(crate) take_over: Option<&'a TakeOver>,
-    /// The number of locks that an any-of request needs, if more than one.
-    pub(crate) any_count: Option<u8>,
-    /// Distinguishes a retry from a different request that reuses the id.
+    acquire: &'a Acquire,
     pub(crate) fingerprint: u64,
 }
 
-/// The claims of a request, in the form of the original command.
-pub(crate) enum Claims<'a> {
-    One(Claim),
-    List(&'a [Claim]),
-}
-
-impl<'a> From<&'a Acquire> for LockRequest<'a> {
-    #[inline]
-    fn from(acquire: &'a Acquire) -> Self {
-        let Acquire { lease_id, mode, lock_delay, lifetime, wait, grace, request_id, .. } = *acquire;
-        let claim = Claim { lease_id, name: acquire.name.clone(), mode, lock_delay };
-        let plain = Self::plain(claim, &acquire.owner, &acquire.metadata);
-        Self { lifetime, wait, grace, request_id, fingerprint: acquire_fingerprint(acquire), ..plain }
-    }
-}
-
-impl<'a> From<&'a AcquireMany> for LockRequest<'a> {
-    fn from(many: &'a AcquireMany) -> Self {
-        Self {
-            claims: Claims::List(&many.claims),
-            owner: &many.owner,
-            lifetime: many.lifetime,
-            wait: many.wait,
-            grace: many.grace,
-            request_id: many.request_id,
-            metadata: &many.metadata,
-            options: None,
-            link: None,
-            holder_ttl: NewHolderTtl::Keep,
-            enclosing: &[],
-            only_if_held: false,
-            take_over: None,
-            any_count: None,
-            fingerprint: many_fingerprint(many),
-        }
-    }
-}
-
-impl<'a> From<&'a AcquireWithOptions> for LockRequest<'a> {
-    fn from(asked: &'a AcquireWithOptions) -> Self {
-        let plain = Self::from(&asked.request);
-        let fingerprint = fingerprint_with(plain.fingerprint, asked);
-        Self { options: Some(&asked.options), fingerprint, ..plain }
-    }
-}
-
-impl<'a> From<&'a AcquireExtended> for LockRequest<'a> {
-    fn from(with: &'a AcquireExtended) -> Self {
-        let plain = Self::from(&with.asked);
-        Self {
-            link: with.holder.as_ref().map(AsHolder::link),
-            holder_ttl: with.holder.as_ref().map_or(NewHolderTtl::Keep, AsHolder::ttl),
-            enclosing: with.holder.as_ref().map_or(&[], AsHolder::enclosing),
-            only_if_held: with.holder.as_ref().is_some_and(|holder| holder.only_if_held),
-            take_over: with.take_over.as_ref(),
-            any_count: with.any_count,
-            fingerprint: fingerprint_of_named(plain.fingerprint, with),
-            ..plain
-        }
-    }
-}
-
 impl<'a> LockRequest<'a> {
-    /// Builds a request for one lock without a wait, a TTL or a request id.
-    pub(crate) fn plain(claim: Claim, owner: &'a Owner, metadata: &'a Metadata) -> Self {
-        Self {
-            claims: Claims::One(claim),
-            owner,
-            lifetime: LeaseLifetime::Forever,
-            wait: Wait::NONE,
-            grace: Grace::NONE,
-            request_id: None,
-            metadata,
-            options: None,
-            link: None,
-            holder_ttl: NewHolderTtl::Keep,
-            enclosing: &[],
-            only_if_held: false,
-            take_over: None,
-            any_count: None,
-            fingerprint: 0,
-        }
+    pub(crate) fn new(acquire: &'a Acquire) -> Self {
+        Self { acquire, fingerprint: acquire.fingerprint() }
     }
 
-    /// Returns one claim per lock. The client identifies the request by the lease id of the first.
-    pub(crate) fn claims(&self) -> &[Claim] {
-        match &self.claims {
-            Claims::One(claim) => core::slice::from_ref(claim),
-            Claims::List(claims) => claims,
-        }
+    /// Returns the request that continues this one with a modified acquire.
+    pub(crate) fn modified<'b>(&self, acquire: &'b Acquire) -> LockRequest<'b> {
+        LockRequest { acquire, fingerprint: self.fingerprint }
     }
+}
 
-    /// Returns the only claim of a single-lock request. Otherwise the leases form a group and the
-    /// outcome is a list. A list without options is a group even if it has only one claim.
-    pub(crate) fn single(&self) -> Option<&Claim> {
-        match &self.claims {
-            Claims::One(claim) => Some(claim),
-            Claims::List([claim]) if self.options.is_some() => Some(claim),
-            Claims::List(_) => None,
-        }
+impl Deref for LockRequest<'_> {
+    type Target = Acquire;
+
+    fn deref(&self) -> &Acquire {
+        self.acquire
     }
+}
 
-    /// Whether this is an any-of request, which needs only one or some of its locks.
-    pub(crate) fn is_any(&self) -> bool {
-        self.options.is_some_and(|options| options.is_any)
-    }
-
+impl Acquire {
     /// Returns the number of locks that the request needs.
     pub(crate) fn needed(&self) -> usize {
-        if self.is_any() { self.any_count.map_or(1, usize::from) } else { self.claims().len() }
+        if self.is_any() { self.any_count().map_or(1, usize::from) } else { self.claims().len() }
     }
 
     /// Whether it waits without a connection and without a deadline.
     pub(crate) fn is_background(&self) -> bool {
-        self.link.as_ref().is_some_and(|link| link.role.is_background())
+        self.holder().is_some_and(|holder| holder.role().is_background())
     }
 
     pub(crate) fn may_wait(&self) -> bool {
@@ -171,34 +59,31 @@ impl<'a> LockRequest<'a> {
         if self.is_background() { LeaseTime(u64::MAX) } else { now.plus_ms(self.wait.ms()) }
     }
 
-    /// Builds the outcome that reports these grants.
-    pub(crate) fn granted(&self, mut grants: impl Iterator<Item = Box<Grant>>) -> Outcome {
-        if self.single().is_some() || (self.is_any() && self.any_count.is_none()) {
-            return grants.next().map_or(Outcome::Done, Outcome::Granted);
-        }
-        Outcome::GrantedMany(grants.map(|grant| *grant).collect())
-    }
-
-    /// Whether the request is a freeze. Only a list can be one.
-    pub(crate) fn is_freeze(&self) -> bool {
-        matches!(self.claims, Claims::List(claims) if has_freeze(claims))
-    }
-
     /// Whether the claims are within the limit, have distinct names and lease ids, and are
-    /// consistent with the options.
+    /// consistent with the extras.
     pub(crate) fn is_valid(&self) -> bool {
-        let Claims::List(claims) = self.claims else { return true };
+        // None of the checks can fail for a plain acquire, and the sets would cost allocations.
+        if self.plain_claim().is_some() {
+            return true;
+        }
+
+        let claims = self.claims();
         let names: BTreeSet<&LockName> = claims.iter().map(|claim| &claim.name).collect();
         let ids: BTreeSet<LeaseId> = claims.iter().map(|claim| claim.lease_id).collect();
-        (1..=LOCKS_PER_ACQUIRE_MAX).contains(&claims.len())
-            && names.len() == claims.len()
-            && ids.len() == claims.len()
-            && self.options.is_none_or(|options| self.suits(options))
-            && self.suits_holder()
-            && self
-                .any_count
-                .is_none_or(|count| self.is_any() && (2..=claims.len()).contains(&count.into()))
-            && (self.take_over.is_none() || (claims.len() == 1 && !self.is_freeze()))
+        let are_distinct = names.len() == claims.len() && ids.len() == claims.len();
+        if !(1..=LOCKS_PER_ACQUIRE_MAX).contains(&claims.len()) || !are_distinct {
+            return false;
+        }
+
+        if let Some(count) = self.any_count()
+            && !(self.is_any() && (2..=claims.len()).contains(&count.into()))
+        {
+            return false;
+        }
+        if self.take_over().is_some() && (claims.len() != 1 || self.is_freeze()) {
+            return false;
+        }
+        self.options().is_none_or(|options| self.suits(options)) && self.suits_holder()
     }
 
     fn suits(&self, options: &AcquireOptions) -> bool {
@@ -229,38 +114,27 @@ impl<'a> LockRequest<'a> {
     }
 }
 
-impl AcquireWithOptions {
-    /// Whether this request is a freeze.
-    pub fn is_freeze(&self) -> bool {
-        has_freeze(&self.request.claims)
+impl LeaseExtras {
+    /// Builds the extras of a claim's lease: the options of the request and its group membership.
+    pub(crate) fn of(request: &Acquire, claim: &Claim) -> Self {
+        let membership = Membership::of(request, claim).map(Box::new);
+        let options = request.options().map(|options| Box::new(options.clone()));
+        Self { options, membership, ..Self::default() }
     }
 }
 
-fn has_freeze(claims: &[Claim]) -> bool {
-    claims.iter().any(|claim| claim.name.frozen().is_some())
-}
-
-impl LeaseExtras {
-    /// Builds the extras of a claim's lease: the options of the request and its group membership.
-    /// The first lease lists the whole group.
-    pub(crate) fn of(request: &LockRequest<'_>, claim: &Claim) -> Option<Self> {
-        let membership = match request.claims() {
-            all @ [first, ..] if request.single().is_none() => {
-                Some(if claim.lease_id == first.lease_id {
-                    let all = all.iter().map(|claim| claim.lease_id).collect();
-                    match request.any_count {
-                        Some(count) => Self::FirstOfAny { all, count },
-                        None => Self::First(all),
-                    }
-                } else {
-                    Self::Member(first.lease_id)
-                })
-            }
-            _ => None,
-        };
-        match request.options {
-            Some(options) => Some(Self::with(options, membership)),
-            None => membership,
+impl Membership {
+    /// Returns the place of a claim's lease in its group, or `None` for a single lease.
+    fn of(request: &Acquire, claim: &Claim) -> Option<Self> {
+        if request.single().is_some() {
+            return None;
         }
+
+        let first = request.claims().first()?.lease_id;
+        if claim.lease_id != first {
+            return Some(Self::Member { first });
+        }
+        let all = request.claims().iter().map(|claim| claim.lease_id).collect();
+        Some(Self::First { all, any_count: request.any_count() })
     }
 }

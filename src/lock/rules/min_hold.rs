@@ -9,13 +9,12 @@
 use alloc::collections::BTreeMap;
 
 use crate::machine::{ApplyContext, Machine};
-use crate::rules::lock_request::LockRequest;
 use crate::state::lease::{GrantState, Lease, LeaseExtras};
 use crate::state::lock_table::Lock;
 use crate::state::quota_usage::QuotaItem;
 use crate::state::row_key::RowKey;
 use crate::state::tables::LeaseEntry;
-use crate::types::command::{Claim, Mode};
+use crate::types::command::{Claim, LeaseLifetime, Mode};
 use crate::types::feature_level::LEVEL_OF_PLACEHOLDERS;
 use crate::types::ids::{AccountId, LeaseId, LockName, Metadata, Subject};
 use crate::types::outcome::EndReason;
@@ -95,12 +94,13 @@ impl Machine {
         let reason = BTreeMap::from([("reason".into(), REASON.into())]);
         let metadata = Metadata::try_from(reason).unwrap_or_default();
         let claim = Claim { lock_delay: LockDelay::NONE, ..ended.claim_for(lease_id) };
-        let request = LockRequest::plain(claim, &ended.owner, &metadata);
         let held = GrantState {
             expires_at: Some(until),
-            ..self.new_grant_state(token, request.lifetime, None, ctx)
+            ..self.new_grant_state(token, LeaseLifetime::Forever, None, ctx)
         };
-        self.start_grant(&request, Some(LeaseExtras::Placeholder), held, false, ctx);
+        let extras = LeaseExtras { is_placeholder: true, ..LeaseExtras::default() }.boxed();
+        let placeholder = Lease { metadata, extras, ..Lease::granted(&claim, &ended.owner, held) };
+        self.start_grant(lease_id, placeholder, false, ctx);
         if let Some(account) = account {
             self.charge(QuotaItem::Lease(lease_id), account);
         }

@@ -11,7 +11,7 @@
 //!                                                  +-> rejected
 //! ```
 //!
-//! [`lock_request`] normalizes the acquire commands. [`acquire`] deduplicates the request and
+//! [`lock_request`] validates an acquire. [`acquire`] deduplicates the request and
 //! executes the decision of [`admission`]. [`release`] ends a lease for any cause, after which
 //! [`grant_waiters`] grants the lock to the waiter that [`next_waiter`] selects. Read these six
 //! modules first.

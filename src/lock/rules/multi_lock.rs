@@ -10,11 +10,12 @@
 //!
 //! An *any-of* request waits in the same way, but needs only one or a given number of its locks.
 
+use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
-use crate::state::lease::{LeaseExtras, LeaseState};
+use crate::state::lease::{LeaseState, Membership};
 use crate::types::feature_level::LEVEL_OF_JOINT_CLAIMS;
 use crate::types::ids::{LeaseId, LockName};
 use crate::types::outcome::{CommandResult, EndReason, Grant, Outcome, QueuePosition};
@@ -46,12 +47,16 @@ impl Machine {
             left.extend(lock.zip(ended).map(|(lock, ended)| (lock, ended.name)));
         }
         if let Some(first) = kept.first().and_then(|first| self.table.leases.get_mut(first))
-            && let Some(LeaseExtras::Terms(with)) =
-                first.lease.more.as_deref_mut().and_then(LeaseExtras::unlinked)
+            && first.is_any()
+            && let Some(extras) = &mut first.lease.extras
         {
-            let count = u8::try_from(needed).unwrap_or(u8::MAX);
-            with.membership =
-                (needed > 1).then(|| LeaseExtras::FirstOfAny { all: kept.to_vec(), count });
+            // The group shrinks to the granted leases. A single one is no group.
+            extras.membership = if needed > 1 {
+                let any_count = Some(u8::try_from(needed).unwrap_or(u8::MAX));
+                Some(Box::new(Membership::First { all: kept.to_vec(), any_count }))
+            } else {
+                None
+            };
         }
         for lease_id in kept {
             self.grant_waiter(*lease_id, attached, needed > 1, ctx);

@@ -1,8 +1,8 @@
 //! Quota enforcement.
 //!
 //! Quotas are counted in the replicated state, so they apply across the whole cluster. Only objects
-//! created through [`Command::Charged`](crate::command::Command::Charged) belong to an account; a
-//! lease from before level 4 never counts.
+//! created by a command with an [`Account`] belong to that account; a lease from before level 4
+//! never counts.
 //!
 //! Closed locks and values outlive their lease and have cluster-wide limits, which one client could
 //! otherwise exhaust. From level 5 on, they are charged to the account too.
@@ -13,98 +13,58 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
-use crate::rules::lock_request::LockRequest;
 use crate::rules::txn::{BypassedFreezes, KeyState};
 use crate::state::quota_usage::{AccountUsage, Accounts, QuotaItem, Usage};
 use crate::state::row_key::RowKey;
 use crate::state::tables::Tables;
-use crate::types::command::named::{AcquireExtended, HandOverTo, HolderId, TransactAs};
-use crate::types::command::{
-    Account, AcquireOnce, Chargeable, HandOver, Mutation, OpenSession, QuotaCommand, Txn, TxnOp,
-};
+use crate::types::command::named::HolderId;
+use crate::types::command::{Account, Acquire, Mutation, Operation, Txn, TxnOp};
 use crate::types::feature_level::{LEVEL_OF_FAIR_QUOTAS, LEVEL_OF_WHOLE_QUOTAS};
-use crate::types::ids::{AccountId, LeaseId, LockName, Payload, RequestId, Subject, Value};
+use crate::types::ids::{AccountId, LeaseId, Payload, Subject};
 use crate::types::limits::{VALUES_PER_QUOTA_LOCK, count};
-use crate::types::outcome::{CommandResult, Outcome, Rejection};
+use crate::types::outcome::{CommandResult, Rejection};
 use crate::types::txn_effect::TxnEffect;
 
-/// The part of a command that consumes quota, such as new leases, a session or a value. The state
-/// machine checks it against the account's limits before it applies the command.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "the value exists only on the stack, for one command"
-)]
-enum QuotaRequest<'a> {
-    Locks(LockRequest<'a>, Option<&'a AcquireExtended>),
-    HandOver(&'a HandOver, Option<&'a HandOverTo>),
-    Session(&'a OpenSession),
-    Transact(&'a Txn, Option<&'a TransactAs>),
-    Value { name: &'a LockName, lease_id: LeaseId, value: &'a Value },
-}
-
-impl<'a> QuotaRequest<'a> {
-    fn of(request: &'a Chargeable) -> Self {
-        match request {
-            Chargeable::Acquire(it) => Self::Locks(it.into(), None),
-            Chargeable::AcquireMany(it) => Self::Locks(it.into(), None),
-            Chargeable::AcquireWithOptions(it) => Self::Locks(it.as_ref().into(), None),
-            Chargeable::AcquireExtended(it) => Self::Locks(it.as_ref().into(), Some(it)),
-            Chargeable::AcquireOnce(it) => Self::Locks((&it.asked).into(), None),
-            Chargeable::HandOverTo(it) => Self::HandOver(&it.hand_over, Some(it)),
-            Chargeable::TransactAs(it) => Self::Transact(&it.transact, Some(it)),
-            Chargeable::HandOver(it) => Self::HandOver(it, None),
-            Chargeable::OpenSession(it) => Self::Session(it),
-            Chargeable::Transact(it) => Self::Transact(it, None),
-            Chargeable::SetValue { name, lease_id, value } => {
-                Self::Value { name, lease_id: *lease_id, value }
-            }
-        }
-    }
-
-    fn request_id(&self) -> Option<RequestId> {
+impl Operation {
+    /// Returns the named holder that the operation would create if it does not exist.
+    fn created_holder(&self) -> Option<&HolderId> {
         match self {
-            Self::Locks(it, _) => it.request_id,
-            Self::HandOver(it, _) => it.request_id,
-            Self::Session(it) => it.request_id,
-            Self::Transact(..) | Self::Value { .. } => None,
-        }
-    }
-
-    /// Returns the named holder that the request would create if it does not exist.
-    fn holder(&self) -> Option<&'a HolderId> {
-        match self {
-            Self::Locks(_, with) => (*with)?.holder.as_ref().map(|holder| &holder.id),
-            Self::HandOver(_, to) => to.map(|to| &to.holder),
-            Self::Session(_) | Self::Transact(..) | Self::Value { .. } => None,
+            Self::Acquire(acquire) => Some(&acquire.holder()?.id),
+            Self::HandOver(hand_over) => Some(&hand_over.holder.as_ref()?.id),
+            _ => None,
         }
     }
 
     /// Returns the leases or the session to charge if the request is new and accepted.
     fn counted(&self, level: u16) -> Vec<Subject> {
         match self {
-            Self::Locks(it, _) => {
-                let claims = it.claims().iter().take(it.counted_leases(level));
+            Self::Acquire(acquire) => {
+                let claims = acquire.claims().iter().take(acquire.counted_leases(level));
                 claims.map(|claim| Subject::Lease(claim.lease_id)).collect()
             }
-            Self::HandOver(it, _) => vec![Subject::Lease(it.new_lease_id)],
-            Self::Session(it) => vec![Subject::Session(it.session_id)],
-            Self::Transact(it, _) => {
-                let puts = it.ops.iter().filter_map(TxnOp::put);
+            Self::HandOver(hand_over) => vec![Subject::Lease(hand_over.new_lease_id)],
+            Self::OpenSession(open) => vec![Subject::Session(open.session_id)],
+            Self::Transact(txn) => {
+                let puts = txn.ops.iter().filter_map(TxnOp::put);
                 puts.map(|put| Subject::Lease(put.lease_id)).collect()
             }
-            Self::Value { .. } => Vec::new(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns the value or the ticks that the operation stores on its locks if it is accepted.
+    fn stored_items(&self) -> Vec<QuotaItem> {
+        match self {
+            Self::SetValue { name, .. } => vec![QuotaItem::Value(name.clone())],
+            Self::Acquire(acquire) if acquire.job_start().is_some() => {
+                acquire.claims().iter().map(|claim| QuotaItem::Tick(claim.name.clone())).collect()
+            }
+            _ => Vec::new(),
         }
     }
 }
 
-impl QuotaCommand {
-    /// Returns the request id of the command, if it has one.
-    pub fn request_id(&self) -> Option<RequestId> {
-        QuotaRequest::of(&self.request).request_id()
-    }
-}
-
-impl LockRequest<'_> {
+impl Acquire {
     /// Returns how many leases count towards a quota, starting from the first. An any-of request
     /// retains only as many leases as it needs.
     fn counted_leases(&self, level: u16) -> usize {
@@ -118,42 +78,31 @@ impl LockRequest<'_> {
 
 impl Machine {
     /// Checks the account's quotas, runs the request, and charges the account for what it created.
-    pub(crate) fn charged(
+    pub(crate) fn run_charged(
         &mut self,
-        charged: &QuotaCommand,
+        operation: &Operation,
+        account: &Account,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let account = charged.account;
-        let demand = QuotaRequest::of(&charged.request);
-        if let Some(limit) = self.exceeded_at(charged, &demand, ctx.level) {
+        if let Some(limit) = self.exceeded_at(operation, account, ctx.level) {
             return Err(Rejection::OverQuota { limit });
         }
-        let new_holder = self.new_holder(&demand).map(|id| QuotaItem::Holder(id.clone().into()));
-        let created = demand.counted(ctx.level);
-        ctx.new_lease = created.first().map(|first| (*first, account.id));
-        let outcome = match demand {
-            QuotaRequest::Locks(_, Some(with)) => self.acquire_with(with, ctx),
-            QuotaRequest::Locks(ref it, None) => match &charged.request {
-                Chargeable::AcquireOnce(once) => self.charged_once(once, account.id, ctx),
-                _ => self.acquire(it, ctx),
-            },
-            QuotaRequest::HandOver(it, to) => self.hand_over(it, to, ctx),
-            QuotaRequest::Session(it) => self.open_session(it, ctx),
-            QuotaRequest::Transact(_, Some(bound)) => self.transact_as(bound, ctx),
-            QuotaRequest::Transact(it, None) => self.transact(it, None, ctx),
-            QuotaRequest::Value { name, lease_id, value } => {
-                let is_new = self.value(name).is_none();
-                let outcome = self.set_value(name, lease_id, Some(value), ctx);
-                if is_new && matches!(outcome, Ok(Outcome::ValueSet(Some(_)))) {
-                    self.charge(QuotaItem::Value(name.clone()), account.id);
-                }
-                outcome
-            }
-        };
+
+        // A holder, value or tick that exists already stays with the account that created it.
+        let new_holder = self.new_holder(operation).map(|id| QuotaItem::Holder(id.clone().into()));
+        let mut new_items = operation.stored_items();
+        new_items.retain(|item| !self.exists(item));
+        let subjects = operation.counted(ctx.level);
+
+        ctx.new_lease = subjects.first().map(|first| (*first, account.id));
+        let outcome = self.run_operation(operation, ctx);
         ctx.new_lease = None;
-        for created in created.into_iter().map(QuotaItem::from).chain(new_holder) {
-            if self.exists(&created) {
-                self.charge(created, account.id);
+
+        // A rejected request has created nothing, and a duplicate nothing under its own ids.
+        let subjects = subjects.into_iter().map(QuotaItem::from);
+        for item in new_items.into_iter().chain(subjects).chain(new_holder) {
+            if self.exists(&item) {
+                self.charge(item, account.id);
             }
         }
         outcome
@@ -161,33 +110,33 @@ impl Machine {
 
     /// Returns the quota that the request would exceed now. A duplicate never exceeds a quota: it
     /// creates nothing, and its client needs the result of the original request.
-    pub fn exceeded_quota(&self, charged: &QuotaCommand) -> Option<u64> {
-        self.exceeded_at(charged, &QuotaRequest::of(&charged.request), self.level)
+    pub fn exceeded_quota(&self, operation: &Operation, account: &Account) -> Option<u64> {
+        self.exceeded_at(operation, account, self.level)
     }
 
     /// Returns the most that a request could add to its account, or `None` if it is a duplicate.
     /// Freezes and builds are not included.
-    pub fn demand(&self, charged: &QuotaCommand) -> Option<AccountUsage> {
-        let request = QuotaRequest::of(&charged.request);
-        if self.is_duplicate(&request, self.level) {
+    pub fn demand(&self, operation: &Operation, account: AccountId) -> Option<AccountUsage> {
+        if self.is_duplicate(operation, self.level) {
             return None;
         }
+
         let mut demand = AccountUsage::default();
-        match &request {
-            QuotaRequest::Locks(it, _) => demand.locks = count(it.counted_leases(self.level)),
-            QuotaRequest::HandOver(..) => {}
-            QuotaRequest::Session(_) => demand.sessions = 1,
-            QuotaRequest::Transact(it, _) => {
-                demand.locks = count(self.new_leases(charged.account.id, it));
-                demand.payload_bytes = count(self.payload_growth(it));
+        match operation {
+            Operation::Acquire(acquire) => {
+                demand.locks = count(acquire.counted_leases(self.level));
+                demand.values = count(self.new_ticks(acquire));
             }
-            QuotaRequest::Value { name, .. } => demand.values = self.value(name).is_none().into(),
+            Operation::OpenSession(_) => demand.sessions = 1,
+            Operation::Transact(txn) => {
+                demand.locks = count(self.new_leases(account, txn));
+                demand.payload_bytes = count(self.payload_growth(txn));
+            }
+            Operation::SetValue { name, .. } => demand.values = self.value(name).is_none().into(),
+            _ => {}
         }
-        if self.new_holder(&request).is_some() {
+        if self.new_holder(operation).is_some() {
             demand.sessions = 1;
-        }
-        if let Chargeable::AcquireOnce(once) = &charged.request {
-            demand.values = count(self.new_ticks(once));
         }
         Some(demand)
     }
@@ -214,82 +163,80 @@ impl Machine {
         after.saturating_sub(before)
     }
 
-    fn exceeded_at(
+    /// Returns the quota that the request would exceed under the rules of `level`.
+    fn exceeded_at(&self, operation: &Operation, account: &Account, level: u16) -> Option<u64> {
+        let usage = self.accounts.usage.get(&account.id).copied().unwrap_or_default();
+        let limit = self
+            .exceeded_sessions(operation, account, &usage)
+            .or_else(|| self.exceeded_leases(operation, account, &usage, level))
+            .or_else(|| self.exceeded_values(operation, account, &usage))?;
+        if self.is_duplicate(operation, level) { None } else { Some(limit) }
+    }
+
+    /// Returns the quota of sessions if the request would exceed it. A named holder counts as a
+    /// session.
+    fn exceeded_sessions(
         &self,
-        charged: &QuotaCommand,
-        demand: &QuotaRequest<'_>,
+        operation: &Operation,
+        account: &Account,
+        usage: &Usage,
+    ) -> Option<u64> {
+        let limit = u64::from(account.sessions_max?);
+        let adds_session =
+            matches!(operation, Operation::OpenSession(_)) || self.new_holder(operation).is_some();
+        exceeded(limit, usage.sessions, usize::from(adds_session))
+    }
+
+    /// Returns the quota of leases if the request would exceed it. A hand-over never does.
+    fn exceeded_leases(
+        &self,
+        operation: &Operation,
+        account: &Account,
+        usage: &Usage,
         level: u16,
     ) -> Option<u64> {
-        let account = charged.account;
-        self.exceeded_by(demand, account, level).or_else(|| {
-            let Chargeable::AcquireOnce(once) = &charged.request else { return None };
-            let limit = u64::from(account.leases_max?).saturating_mul(count(VALUES_PER_QUOTA_LOCK));
-            let used = self.accounts.usage.get(&account.id).map_or(0, |usage| usage.values);
-            let more = self.new_ticks(once);
-            let is_over = more > 0 && count(used.saturating_add(more)) > limit;
-            (is_over && !self.is_duplicate(demand, level)).then_some(limit)
-        })
-    }
-
-    /// Runs a start of a scheduled job, and charges the account for the ticks that it recorded.
-    fn charged_once(
-        &mut self,
-        once: &AcquireOnce,
-        id: AccountId,
-        ctx: &mut ApplyContext,
-    ) -> CommandResult {
-        let claims = once.asked.request.claims.iter();
-        let mut new: Vec<QuotaItem> = claims.map(|it| QuotaItem::Tick(it.name.clone())).collect();
-        new.retain(|tick| !self.exists(tick));
-        let outcome = self.acquire_once(once, ctx);
-        new.retain(|tick| self.exists(tick));
-        for tick in new {
-            self.charge(tick, id);
-        }
-        outcome
-    }
-
-    fn new_holder<'a>(&self, demand: &QuotaRequest<'a>) -> Option<&'a HolderId> {
-        demand.holder().filter(|id| !self.table.named.contains_key(id))
-    }
-
-    fn exceeded_by(&self, demand: &QuotaRequest<'_>, account: Account, level: u16) -> Option<u64> {
-        let usage = self.accounts.usage.get(&account.id).copied().unwrap_or_default();
-        if let Some(limit) = self.new_holder(demand).and(account.sessions_max).map(u64::from)
-            && count(usage.sessions) >= limit
-            && !self.is_duplicate(demand, level)
-        {
-            return Some(limit);
-        }
+        let limit = u64::from(account.leases_max?);
         let counts_closed = level >= LEVEL_OF_WHOLE_QUOTAS;
-        let locks_max = account.leases_max.map(u64::from);
-        let with_closed = usage.leases.saturating_add(if counts_closed { usage.closed } else { 0 });
-        let (limit, used, more) = match demand {
-            QuotaRequest::HandOver(..) => return None,
-            QuotaRequest::Session(_) => (u64::from(account.sessions_max?), usage.sessions, 1),
-            QuotaRequest::Value { name, .. } => {
-                let limit = locks_max?.saturating_mul(count(VALUES_PER_QUOTA_LOCK));
-                (limit, usage.values, usize::from(self.value(name).is_none()))
+        let used = usage.leases.saturating_add(if counts_closed { usage.closed } else { 0 });
+
+        match operation {
+            Operation::Acquire(acquire) => {
+                let used = used.saturating_sub(self.counted_again(account.id, acquire, level));
+                exceeded(limit, used.max(usage.leases), acquire.counted_leases(level))
             }
-            QuotaRequest::Locks(it, _) => {
-                let limit = locks_max?;
-                let used = with_closed.saturating_sub(self.counted_again(account.id, it, level));
-                (limit, used.max(usage.leases), it.counted_leases(level))
+            Operation::Transact(txn) if counts_closed => {
+                exceeded(limit, used, self.new_leases(account.id, txn))
             }
-            QuotaRequest::Transact(it, _) if counts_closed => {
-                (locks_max?, with_closed, self.new_leases(account.id, it))
+            Operation::Transact(txn) => {
+                exceeded(limit, used, self.new_leases_at_level_4(account.id, txn))
             }
-            QuotaRequest::Transact(it, _) => {
-                (locks_max?, with_closed, self.new_leases_at_level_4(account.id, it))
-            }
+            _ => None,
+        }
+    }
+
+    /// Returns the quota of values if the request would exceed it. A tick counts as a value.
+    fn exceeded_values(
+        &self,
+        operation: &Operation,
+        account: &Account,
+        usage: &Usage,
+    ) -> Option<u64> {
+        let limit = u64::from(account.leases_max?).saturating_mul(count(VALUES_PER_QUOTA_LOCK));
+        let added = match operation {
+            Operation::SetValue { name, .. } => usize::from(self.value(name).is_none()),
+            Operation::Acquire(acquire) => self.new_ticks(acquire),
+            _ => 0,
         };
-        let is_over = more > 0 && count(used.saturating_add(more)) > limit;
-        (is_over && !self.is_duplicate(demand, level)).then_some(limit)
+        exceeded(limit, usage.values, added)
+    }
+
+    fn new_holder<'a>(&self, operation: &'a Operation) -> Option<&'a HolderId> {
+        operation.created_holder().filter(|id| !self.table.named.contains_key(id))
     }
 
     /// Returns how many leases of the request are already charged. A closed lock that is charged to
     /// the account is not counted a second time when the account requests it again.
-    fn counted_again(&self, account: AccountId, request: &LockRequest<'_>, level: u16) -> usize {
+    fn counted_again(&self, account: AccountId, request: &Acquire, level: u16) -> usize {
         let claims = request.claims();
         let charged = claims
             .iter()
@@ -333,10 +280,13 @@ impl Machine {
         puts.filter(|step| !self.is_held_by(account, step)).count()
     }
 
-    fn is_duplicate(&self, demand: &QuotaRequest<'_>, level: u16) -> bool {
-        self.by_request(demand.request_id()).is_some()
-            || demand.counted(level).first().is_some_and(|first| self.is_known(*first))
-            || matches!(demand, QuotaRequest::Locks(_, Some(with)) if self.duplicates_kept_leases(with))
+    fn is_duplicate(&self, operation: &Operation, level: u16) -> bool {
+        self.by_request(operation.request_id()).is_some()
+            || operation.counted(level).first().is_some_and(|first| self.is_known(*first))
+            || match operation {
+                Operation::Acquire(acquire) => self.duplicates_kept_leases(acquire),
+                _ => false,
+            }
     }
 
     /// Checks invariant 18.
@@ -410,6 +360,13 @@ impl Machine {
         self.dirty.deleted(RowKey::account_of(counted));
         Some(account)
     }
+}
+
+/// Returns `limit` if the added amount does not fit. A request that adds nothing always fits, even
+/// if the account is above a quota that was lowered.
+fn exceeded(limit: u64, used: usize, added: usize) -> Option<u64> {
+    let is_over = added > 0 && count(used.saturating_add(added)) > limit;
+    is_over.then_some(limit)
 }
 
 fn usage_of(table: &Tables, item: &QuotaItem) -> Usage {

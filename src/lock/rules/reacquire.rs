@@ -65,12 +65,12 @@ impl Machine {
             LeaseState::Held(GrantState { renewed_at: self.clock, claim_until: None, ..held });
         // Copy the options, so that the hold limits apply whichever lease ends last.
         let options = self.table.leases.get(&first).and_then(|lease| lease.options());
-        let more = options.map(|options| LeaseExtras::with(options, None));
-        self.insert_claim(request, claim, lookup, more, state);
+        let extras = LeaseExtras::with_options(options.cloned());
+        self.insert_claim(request, claim, lookup, extras, state);
         if was_unclaimed {
             self.record_claimed_build(claim.lease_id, ctx);
         }
-        if let Some(build) = request.options.and_then(|options| options.build) {
+        if let Some(build) = request.options().and_then(|options| options.build) {
             self.raise_build(lookup, build, claim.lease_id, ctx);
         }
         Ok(self.grant(claim.lease_id).map_or(Outcome::Done, Outcome::Granted))

@@ -267,8 +267,13 @@ impl Machine {
             });
         let placeholder_until =
             self.close_after(lease_id, &lease, end_reason, is_still_held, account, ctx);
-        let ended =
-            LeaseEnd { lease_id, name: lease.name.clone(), token, end_reason, ended_at: self.clock };
+        let ended = LeaseEnd {
+            lease_id,
+            name: lease.name.clone(),
+            token,
+            end_reason,
+            ended_at: self.clock,
+        };
         let tombstone = Tombstone {
             request_id: lease.request_id(),
             fingerprint: lease.fingerprint,
@@ -363,7 +368,11 @@ impl Machine {
         let held_ms = match &lease.state {
             LeaseState::Waiting(_) => 0,
             LeaseState::Held(held) => {
-                let end = PastEnd { end_reason: ended.end_reason, wall_ms: ctx.wall_ms, reason: reason.cloned() };
+                let end = PastEnd {
+                    end_reason: ended.end_reason,
+                    wall_ms: ctx.wall_ms,
+                    reason: reason.cloned(),
+                };
                 let grant = PastGrant::new(lease, held, self.clock, Some(end), ctx.level);
                 if lease.except().is_empty() || ctx.level < LEVEL_OF_PAST_EXCEPTIONS {
                     self.record_past(grant);

@@ -10,7 +10,6 @@ use alloc::vec::Vec;
 use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
 use crate::state::deadlines::DeadlineKind;
-use crate::state::dedup::session_fingerprint;
 use crate::state::quota_usage::QuotaItem;
 use crate::state::row_key::RowKey;
 use crate::state::session_table::{OpenedSession, Session};
@@ -27,7 +26,7 @@ impl Machine {
         open: &OpenSession,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let fingerprint = session_fingerprint(open);
+        let fingerprint = open.fingerprint();
         let new = Subject::Session(open.session_id);
         if let Some(RequestEffect::Created(Subject::Session(first))) =
             self.find_original(open.request_id, new, fingerprint)?

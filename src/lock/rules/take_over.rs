@@ -10,7 +10,7 @@ use crate::rules::admission::Decision;
 use crate::rules::lock_request::LockRequest;
 use crate::state::lock_table::{Lock, LockLookup};
 use crate::types::command::named::TakeOver;
-use crate::types::command::{Claim, ForceTarget};
+use crate::types::command::{Acquire, Claim, ForceTarget};
 use crate::types::limits::WAIT_MS_MAX;
 use crate::types::outcome::{CommandResult, Contention, EndReason, Rejection};
 
@@ -19,7 +19,7 @@ impl Machine {
     /// no longer be working.
     pub(crate) fn decide_take_over(
         &self,
-        request: &LockRequest<'_>,
+        request: &Acquire,
         take_over: &TakeOver,
         claim: &Claim,
         lock: &Lock,
@@ -29,7 +29,7 @@ impl Machine {
         let last = self.table.holders(lock).next_back().map(|(_, lease_id)| lease_id);
         // One command revokes a bounded number of grants, which may not be all of them.
         let ends_all = last.is_none_or(|last| taken.contains(&last));
-        if !ends_all || self.table.is_frozen(&claim.name, request.options) {
+        if !ends_all || self.table.is_frozen(&claim.name, request.options()) {
             return Err(self.unavailable(request, claim, lock));
         }
         let relied_on = taken.iter().map(|id| self.in_use_until(*id, self.level)).max();
@@ -57,7 +57,7 @@ impl Machine {
         is_open: bool,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let (Some(take_over), Some(claim)) = (request.take_over, request.single()) else {
+        let (Some(take_over), Some(claim)) = (request.take_over(), request.single()) else {
             return Err(Rejection::ClaimsInvalid);
         };
         if !is_open {

@@ -17,7 +17,7 @@ use crate::state::deadlines::DeadlineKind;
 use crate::state::quota_usage::QuotaItem;
 use crate::state::row_key::RowKey;
 use crate::state::tables::LeaseEntry;
-use crate::types::command::{AcquireOnce, Claim, JobStart, Mode};
+use crate::types::command::{Acquire, Claim, JobStart, Mode};
 use crate::types::ids::LockName;
 use crate::types::limits::count;
 use crate::types::outcome::{CommandResult, Contention, EndReason, Rejection, TickRun};
@@ -62,36 +62,42 @@ impl Machine {
     /// Grants the locks to a start whose tick has not run, and records the run.
     pub(crate) fn acquire_once(
         &mut self,
-        once: &AcquireOnce,
+        request: &LockRequest<'_>,
+        start: JobStart,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let request = LockRequest { wait: Wait::NONE, ..LockRequest::from(&once.asked) };
-        let is_valid =
-            request.claims().iter().all(|claim| claim.mode == Mode::Exclusive) && !request.is_any();
-        let (Some(first), true) = (request.claims().first(), is_valid) else {
+        let claims = request.claims();
+        let Some(first) = claims.first() else { return Err(Rejection::ClaimsInvalid) };
+        if request.is_any() || claims.iter().any(|claim| claim.mode != Mode::Exclusive) {
             return Err(Rejection::ClaimsInvalid);
-        };
-        let LockRequest { request_id, fingerprint, .. } = request;
+        }
+
+        // A retry of the start that took the tick must get its grant, and not `TickTaken`.
         if let Some(outcome) =
-            self.resolve_duplicate(request_id, first.lease_id, fingerprint, ctx)?
+            self.resolve_duplicate(request.request_id, first.lease_id, request.fingerprint, ctx)?
         {
             return Ok(outcome);
         }
-        for claim in request.claims() {
-            self.tick_is_new(&claim.name, once.start)?;
+
+        for claim in claims {
+            self.tick_is_new(&claim.name, start)?;
         }
-        if self.tick_count.saturating_add(self.new_ticks(once)) > self.limits.leases_max {
+        if self.tick_count.saturating_add(self.new_ticks(request)) > self.limits.leases_max {
             return Err(Rejection::LeasesFull { limit: count(self.limits.leases_max) });
         }
-        let command_result = self.acquire(&request, ctx);
+
+        let without_wait = Acquire { wait: Wait::NONE, ..Acquire::clone(request) };
+        let command_result = self.acquire(&request.modified(&without_wait), ctx);
         match &command_result {
-            Ok(_) => request.claims().iter().for_each(|claim| self.start_tick(claim, once.start)),
+            Ok(_) => {
+                for claim in claims {
+                    self.start_tick(claim, start);
+                }
+            }
             // A start never waits. As for any acquire, a wait makes the rejection final: a delayed
             // copy of the request cannot take the lock, and the tick, without its client.
-            Err(Rejection::LockHeld(_) | Rejection::Frozen(_))
-                if once.asked.request.wait > Wait::NONE =>
-            {
-                self.record_without_lease(&request, first, EndReason::WaitTimeout);
+            Err(Rejection::LockHeld(_) | Rejection::Frozen(_)) if request.wait > Wait::NONE => {
+                self.record_without_lease(request, first, EndReason::WaitTimeout);
             }
             Err(_) => {}
         }
@@ -113,18 +119,22 @@ impl Machine {
         }
     }
 
-    /// Returns the number of locks in the request that do not store a tick yet.
-    pub(crate) fn new_ticks(&self, once: &AcquireOnce) -> usize {
-        let claims = once.asked.request.claims.iter();
-        claims.filter(|claim| self.last_tick(&claim.name).is_none()).count()
+    /// Returns the number of locks on which the request would store a tick for the first time.
+    pub(crate) fn new_ticks(&self, request: &Acquire) -> usize {
+        if request.job_start().is_none() {
+            return 0;
+        }
+        request.claims().iter().filter(|claim| self.last_tick(&claim.name).is_none()).count()
     }
 
     /// Clients of earlier releases implement a schedule with a minimum hold time. This rejects them
     /// as if the last run had used that minimum too, so that a job does not run twice while its
     /// machines are being upgraded. They send a wait of 1 ms, only to make a rejection final.
-    pub(crate) fn check_no_recent_tick(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
-        let Some(min_hold) = request.options.and_then(|options| options.min_hold) else { return Ok(()) };
-        if request.wait.ms() > 1 || request.link.is_some() {
+    pub(crate) fn check_no_recent_tick(&self, request: &Acquire) -> Result<(), Rejection> {
+        let Some(min_hold) = request.options().and_then(|options| options.min_hold) else {
+            return Ok(());
+        };
+        if request.wait.ms() > 1 || request.holder().is_some() {
             return Ok(());
         }
         for claim in request.claims() {
@@ -169,7 +179,9 @@ impl Machine {
         if let Some(lock) = self.table.locks.at_mut(ended.lock)
             && lock.extras().tick.as_ref().is_some_and(|run| Some(run.token) == ended.token())
         {
-            lock.update_extras(|extras| extras.tick.iter_mut().for_each(|run| run.end_reason = Some(end_reason)));
+            lock.update_extras(|extras| {
+                extras.tick.iter_mut().for_each(|run| run.end_reason = Some(end_reason))
+            });
             self.dirty.changed(RowKey::Tick(ended.name.clone()));
         }
     }

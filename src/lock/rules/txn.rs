@@ -11,12 +11,12 @@
 //! require two exceptions to the usual guarantees. An overwrite bypasses the queue, like a
 //! hand-over (P8), and a write may shorten the TTL (P3).
 
+use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use crate::collections::slab::SlotId;
 use crate::machine::{ApplyContext, Machine};
-use crate::rules::lock_request::LockRequest;
 use crate::rules::next_waiter::NextWaiter;
 use crate::state::lease::{GrantState, Lease, LeaseExtras, LeasePayload, LeaseState};
 use crate::state::lock_table::Lock;
@@ -139,13 +139,9 @@ impl Txn {
 }
 
 impl Machine {
-    /// Validates and applies a transaction. `link` binds the new grants to a named holder.
-    pub(crate) fn transact(
-        &mut self,
-        transact: &Txn,
-        link: Option<&HolderLink>,
-        ctx: &mut ApplyContext,
-    ) -> CommandResult {
+    /// Validates and applies a transaction.
+    pub(crate) fn transact(&mut self, transact: &Txn, ctx: &mut ApplyContext) -> CommandResult {
+        let link = self.link_for_bound_leases(transact)?;
         let plan = self.decide_steps(transact, ctx.level)?;
         let grants =
             plan.iter().filter(|planned| matches!(planned.effect, TxnEffect::Grant(_))).count();
@@ -154,7 +150,7 @@ impl Machine {
         for (asked, planned) in transact.ops.iter().zip(plan) {
             done.push(match (planned.effect, planned.lease_id) {
                 (TxnEffect::Grant(put), overwrites) => {
-                    self.put(&asked.name, put, overwrites, link, grants > 1, ctx)
+                    self.put(&asked.name, put, overwrites, link.as_ref(), grants > 1, ctx)
                 }
                 (TxnEffect::Write { payload, ttl }, Some(lease_id)) => {
                     self.write(lease_id, payload, ttl)
@@ -335,8 +331,11 @@ impl Machine {
         let bypassed = self.bypassed_by(transact, level);
         for (index, step) in (0..).zip(&transact.ops) {
             let key = self.key_for(step, &bypassed);
-            let planned =
-                if key.meets(&step.precondition) { key.planned(&step.mutation, &mut needs) } else { None };
+            let planned = if key.meets(&step.precondition) {
+                key.planned(&step.mutation, &mut needs)
+            } else {
+                None
+            };
             plan.push(planned.ok_or_else(|| Rejection::Unexpected {
                 op_index: index,
                 actual: self.found(&key, step),
@@ -407,9 +406,11 @@ impl Machine {
             Metadata::default().with(HOLDER_KEY, link.holder.name.as_str()).ok()
         };
         let metadata = link.and_then(shown).unwrap_or_default();
-        let request =
-            LockRequest { link: link.cloned(), ..LockRequest::plain(claim, &put.owner, &metadata) };
-        self.start_grant(&request, Some(LeaseExtras::Payload(attached)), held, in_group, ctx);
+        let link = link.cloned().map(Box::new);
+        let extras = LeaseExtras { link, payload: Some(attached), ..LeaseExtras::default() };
+        let lease =
+            Lease { metadata, extras: extras.boxed(), ..Lease::granted(&claim, &put.owner, held) };
+        self.start_grant(put.lease_id, lease, in_group, ctx);
         TxnOpResult::Granted(token)
     }
 
@@ -421,8 +422,8 @@ impl Machine {
         };
         let before = until(lease_entry);
         let lease = &mut lease_entry.lease;
-        let (Some(LeaseExtras::Payload(attached)), LeaseState::Held(held)) =
-            (lease.more.as_deref_mut().and_then(LeaseExtras::unlinked), &mut lease.state)
+        let (Some(LeaseExtras { payload: Some(attached), .. }), LeaseState::Held(held)) =
+            (lease.extras.as_deref_mut(), &mut lease.state)
         else {
             return TxnOpResult::Unchanged;
         };

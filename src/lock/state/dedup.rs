@@ -32,15 +32,10 @@ use crate::state::tombstone::{
     RequestEffect, Tombstone, TombstoneChunk, TombstoneKind, TombstoneRef,
 };
 use crate::state::tombstone_index::{LogKind, TombstoneIndex, TombstonePos};
-use crate::types::acquire_options::FreezeBypass;
-use crate::types::command::named::{AcquireExtended, HolderAction, HolderId, LeaseKind};
-use crate::types::command::{
-    Acquire, AcquireMany, AcquireWithOptions, HandOver, LeaseLifetime, Mode, OpenSession,
-};
-use crate::types::ids::{LeaseId, Metadata, RequestId, SessionId, Subject};
-use crate::types::limits::{Limits, count};
+use crate::types::ids::{LeaseId, RequestId, SessionId, Subject};
+use crate::types::limits::Limits;
 use crate::types::outcome::{EndReason, LeaseEnd};
-use crate::types::time::{LeaseTime, MaxHold, MinHold};
+use crate::types::time::LeaseTime;
 
 impl LogKind {
     pub(crate) fn row_key(self, chunk: u64) -> RowKey {
@@ -194,7 +189,9 @@ impl DedupTable {
         dirty: &mut DirtyRows,
     ) {
         let kind = if tombstone.request_id.is_some() { LogKind::Answers } else { LogKind::Recent };
-        while kind == LogKind::Recent && self.recent.len >= limits.tombstones_without_request_id_max.max(1) {
+        while kind == LogKind::Recent
+            && self.recent.len >= limits.tombstones_without_request_id_max.max(1)
+        {
             self.evict_chunk(kind, dirty);
         }
         if let Some(request_id) = tombstone.request_id {
@@ -263,181 +260,4 @@ impl DedupTable {
             }
         }
     }
-}
-
-/// An FNV-1a hash of a request's content, which distinguishes a retry from an accidental reuse of
-/// its id. Each field is hashed as its length or a tag, followed by its bytes. The hash need not
-/// resist attacks, because a client can only collide with its own request.
-struct Fingerprint(u64);
-
-const PRIME: u64 = 0x0100_0000_01b3;
-
-impl Fingerprint {
-    fn new(kind: u8) -> Self {
-        let mut hasher = Self(0xcbf2_9ce4_8422_2325);
-        hasher.bytes(&[kind]);
-        hasher
-    }
-
-    fn bytes(&mut self, bytes: &[u8]) {
-        for byte in bytes {
-            self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(PRIME);
-        }
-    }
-
-    fn number(&mut self, number: u64) {
-        self.bytes(&number.to_le_bytes());
-    }
-
-    fn text(&mut self, text: &str) {
-        self.number(count(text.len()));
-        self.bytes(text.as_bytes());
-    }
-
-    fn mode(&mut self, mode: Mode) {
-        match mode {
-            Mode::Exclusive => self.bytes(&[0]),
-            Mode::Shared => self.bytes(&[1]),
-            Mode::Permits(permits) => {
-                self.bytes(&[2]);
-                self.number(u64::from(permits.count()));
-                self.number(u64::from(permits.limit()));
-            }
-        }
-    }
-
-    fn lifetime(&mut self, lifetime: LeaseLifetime) {
-        match lifetime {
-            LeaseLifetime::Ttl(ttl) => {
-                self.bytes(&[0]);
-                self.number(ttl.ms());
-            }
-            LeaseLifetime::Forever => self.bytes(&[1]),
-            LeaseLifetime::Session(session_id) => {
-                self.bytes(&[2]);
-                self.bytes(&session_id.0.to_le_bytes());
-            }
-        }
-    }
-
-    fn holder(&mut self, id: &HolderId) {
-        self.bytes(&id.identity.map_or(0, |identity| identity.0).to_le_bytes());
-        self.text(id.name.as_str());
-    }
-
-    fn metadata(&mut self, metadata: &Metadata) {
-        for (key, value) in metadata.entries() {
-            self.text(key);
-            self.text(value);
-        }
-    }
-}
-
-/// Fingerprints an acquire. Ignores the ids and the wait, which may differ in a retry.
-pub(crate) fn acquire_fingerprint(acquire: &Acquire) -> u64 {
-    let mut hasher = Fingerprint::new(1);
-    hasher.text(acquire.name.as_str());
-    hasher.text(acquire.owner.as_str());
-    hasher.mode(acquire.mode);
-    hasher.lifetime(acquire.lifetime);
-    hasher.number(acquire.grace.ms());
-    hasher.number(acquire.lock_delay.ms());
-    hasher.metadata(&acquire.metadata);
-    hasher.0
-}
-
-/// Fingerprints a multi-lock request. The order of the locks is significant.
-pub(crate) fn many_fingerprint(many: &AcquireMany) -> u64 {
-    let mut hasher = Fingerprint::new(3);
-    for claim in &many.claims {
-        hasher.text(claim.name.as_str());
-        hasher.mode(claim.mode);
-        hasher.number(claim.lock_delay.ms());
-    }
-    hasher.text(many.owner.as_str());
-    hasher.lifetime(many.lifetime);
-    hasher.number(many.grace.ms());
-    hasher.metadata(&many.metadata);
-    hasher.0
-}
-
-/// Adds the options to a fingerprint. Ignores the duration of a freeze: if the client specifies the
-/// end as a wall-clock time, a retry has a shorter duration.
-pub(crate) fn fingerprint_with(without_terms: u64, asked: &AcquireWithOptions) -> u64 {
-    let mut hasher = Fingerprint(without_terms);
-    let options = &asked.options;
-    let max_hold = if asked.is_freeze() { None } else { options.max_hold };
-    hasher.number(max_hold.map_or(0, MaxHold::ms));
-    hasher.number(options.min_hold.map_or(0, MinHold::ms));
-    hasher.number(options.build.map_or(0, |build| build.saturating_add(1)));
-    hasher.bytes(&[options.priority.number(), u8::from(options.is_any)]);
-    match options.bypass.as_deref() {
-        None => hasher.bytes(&[0]),
-        Some(FreezeBypass::Under(lease_id)) => {
-            hasher.bytes(&[1]);
-            hasher.bytes(&lease_id.0.to_le_bytes());
-        }
-        Some(FreezeBypass::All(reason)) => {
-            hasher.bytes(&[2]);
-            hasher.text(reason.as_str());
-        }
-    }
-    for name in &options.except {
-        hasher.text(name.as_str());
-    }
-    hasher.0
-}
-
-/// Adds the named holder to a fingerprint. A request for kept leases is identified by its holder
-/// and locks only, and may change everything else.
-pub(crate) fn fingerprint_of_named(without_holder: u64, with: &AcquireExtended) -> u64 {
-    let mut hasher = Fingerprint::new(5);
-    if let Some(holder) = &with.holder {
-        hasher.holder(&holder.id);
-    }
-    if let Some(count) = with.any_count {
-        hasher.bytes(&[count]);
-    }
-    if matches!(with.holder.as_ref().map(|holder| &holder.kind), Some(LeaseKind::Kept { .. })) {
-        with.asked.request.claims.iter().for_each(|claim| hasher.text(claim.name.as_str()));
-    } else {
-        hasher.number(without_holder);
-        hasher.bytes(&[u8::from(with.take_over.is_some())]);
-    }
-    hasher.0
-}
-
-/// Fingerprints an operation by name: its kind, holder and lock.
-pub(crate) fn holder_fingerprint(action: &HolderAction) -> u64 {
-    let (kind, holder, lock) = match action {
-        HolderAction::Renew(it) => (6, &it.holder, &it.lock),
-        HolderAction::Release(it) => (7, &it.holder, &it.lock),
-        HolderAction::ReleaseAbandoned(it) => (8, &it.holder, &it.lock),
-    };
-    let mut hasher = Fingerprint::new(kind);
-    hasher.holder(holder);
-    hasher.text(lock.as_ref().map_or("", |name| name.as_str()));
-    hasher.0
-}
-
-/// Fingerprints a hand-over.
-pub(crate) fn hand_over_fingerprint(hand_over: &HandOver, holder: Option<&HolderId>) -> u64 {
-    let mut hasher = Fingerprint::new(4);
-    if let Some(holder) = holder {
-        hasher.holder(holder);
-    }
-    hasher.bytes(&hand_over.lease_id.0.to_le_bytes());
-    hasher.text(hand_over.owner.as_str());
-    hasher.lifetime(hand_over.lifetime);
-    hasher.metadata(&hand_over.metadata);
-    hasher.0
-}
-
-/// Fingerprints a request to open a session. Ignores the ids.
-pub(crate) fn session_fingerprint(open: &OpenSession) -> u64 {
-    let mut hasher = Fingerprint::new(2);
-    hasher.text(open.owner.as_str());
-    hasher.number(open.ttl.ms());
-    hasher.metadata(&open.metadata);
-    hasher.0
 }

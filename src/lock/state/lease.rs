@@ -1,4 +1,4 @@
-//! The stored form of a lease, and properties derived from it.
+//! A lease, and properties derived from it.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -31,71 +31,67 @@ pub struct Lease {
     pub(crate) fingerprint: u64,
     pub(crate) acquired_at: LeaseTime,
     pub(crate) lock_delay: LockDelay,
-    pub(crate) more: Option<Box<LeaseExtras>>,
+    /// `None` if all extras are absent.
+    pub(crate) extras: Option<Box<LeaseExtras>>,
     pub(crate) state: LeaseState,
 }
 
-/// The optional data of a lease: group membership, options, payload or named holder. Persisted
-/// within the lease, so append variants and never reorder them.
-///
-/// While a multi-lock request waits, its first lease represents the group: only that lease has a
-/// deadline and is attached or detached.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum LeaseExtras {
-    /// In the first lease of a request: all its leases, in the order of the request.
-    First(Vec<LeaseId>),
-    /// In the other leases: the first lease.
-    Member(LeaseId),
-    /// In a lease that is held with a payload. Such a lease has no session and no request id, takes
-    /// its TTL from the payload, and never waits.
-    Payload(LeasePayload),
-    /// In the leases of a request with options.
-    Terms(Box<OptionsExtras>),
-    /// In a lease that occupies part of a lock for the rest of a minimum hold. Since level 6.
-    Placeholder,
-    /// In a lease of a named holder, since level 6.
-    Named(Box<HolderExtras>),
-    /// As [`LeaseExtras::First`], for a request that needs `count` of its locks, since level 6.
-    FirstOfAny { all: Vec<LeaseId>, count: u8 },
+/// The optional data of a lease. `format` converts it to and from its stored form.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct LeaseExtras {
+    /// The named holder that the lease belongs to.
+    pub(crate) link: Option<Box<HolderLink>>,
+    /// The options of the request.
+    pub(crate) options: Option<Box<AcquireOptions>>,
+    /// Set in the leases of a multi-lock request.
+    pub(crate) membership: Option<Box<Membership>>,
+    /// Set in a lease that a transaction has created. Such a lease has no session, request id,
+    /// options or group, takes its TTL from the payload, and never waits.
+    pub(crate) payload: Option<LeasePayload>,
+    /// Whether the lease occupies part of a lock for the rest of a minimum hold. Such a lease has
+    /// no other extras.
+    pub(crate) is_placeholder: bool,
 }
 
-/// The extras of a lease that belongs to a named holder. Persisted within the lease.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HolderExtras {
-    link: HolderLink,
-    /// The extras that the lease would have without a holder.
-    more: Option<LeaseExtras>,
+// Every key of the Redis protocol has extras, and there may be millions of keys.
+const _: () = assert!(size_of::<LeaseExtras>() <= 64);
+
+/// The place of a lease in the group of a multi-lock request.
+///
+/// While the request waits, its first lease represents the group: only that lease has a deadline
+/// and is attached or detached.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Membership {
+    First {
+        /// All leases of the group, in the order of the request.
+        all: Vec<LeaseId>,
+        /// The number of locks that an any-of request needs, if more than one.
+        any_count: Option<u8>,
+    },
+    Member {
+        first: LeaseId,
+    },
 }
 
 impl LeaseExtras {
-    /// Builds the extras of a lease with options. `membership` is its group membership, if any.
-    pub(crate) fn with(options: &AcquireOptions, membership: Option<Self>) -> Self {
-        Self::Terms(Box::new(OptionsExtras { options: options.clone(), membership }))
+    /// Builds extras that consist of these options only.
+    pub(crate) fn with_options(options: Option<AcquireOptions>) -> Self {
+        Self { options: options.map(Box::new), ..Self::default() }
     }
 
-    /// Returns the extras without the link to a named holder.
-    pub(crate) fn unlinked(&mut self) -> Option<&mut Self> {
-        match self {
-            Self::Named(with) => with.more.as_mut(),
-            more => Some(more),
-        }
+    pub(crate) fn is_empty(&self) -> bool {
+        let Self { link, options, membership, payload, is_placeholder } = self;
+        link.is_none()
+            && options.is_none()
+            && membership.is_none()
+            && payload.is_none()
+            && !is_placeholder
     }
 
-    /// Wraps `more` in a link to a named holder, if there is one.
-    pub(crate) fn linked(link: Option<HolderLink>, more: Option<Self>) -> Option<Box<Self>> {
-        match link {
-            Some(link) => Some(Box::new(Self::Named(Box::new(HolderExtras { link, more })))),
-            None => more.map(Box::new),
-        }
+    /// Returns the extras as a lease holds them. Most leases have none, and need no allocation.
+    pub(crate) fn boxed(self) -> Option<Box<Self>> {
+        if self.is_empty() { None } else { Some(Box::new(self)) }
     }
-}
-
-/// The extras of a lease whose request had options. Persisted within the lease.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct OptionsExtras {
-    pub(crate) options: AcquireOptions,
-    /// [`LeaseExtras::First`] or [`LeaseExtras::Member`] if the request is for multiple locks.
-    pub(crate) membership: Option<LeaseExtras>,
 }
 
 /// The payload of a lease that was created by a transaction. Persisted within the lease.
@@ -139,6 +135,24 @@ pub(crate) struct GrantState {
 }
 
 impl Lease {
+    /// Builds a held lease without a TTL, a request id, metadata or extras.
+    pub(crate) fn granted(claim: &Claim, owner: &Owner, held: GrantState) -> Self {
+        Self {
+            name: claim.name.clone(),
+            owner: owner.clone(),
+            metadata: Metadata::default(),
+            mode: claim.mode,
+            lifetime: LeaseLifetime::Forever,
+            grace: Grace::NONE,
+            request_id: None,
+            fingerprint: 0,
+            acquired_at: held.granted_at,
+            lock_delay: claim.lock_delay,
+            extras: None,
+            state: LeaseState::Held(held),
+        }
+    }
+
     /// Returns when the lease expires, ignoring the deadline of its session.
     pub(crate) fn deadline(&self) -> Option<LeaseTime> {
         match &self.state {
@@ -160,17 +174,12 @@ impl Lease {
         self.mode == other.mode && (by_session || by_name)
     }
 
-    /// The extra data, apart from the link to a holder.
-    pub(crate) fn more(&self) -> Option<&LeaseExtras> {
-        match self.more.as_deref()? {
-            LeaseExtras::Named(with) => with.more.as_ref(),
-            more => Some(more),
-        }
+    pub(crate) fn is_placeholder(&self) -> bool {
+        self.extras.as_ref().is_some_and(|extras| extras.is_placeholder)
     }
 
     pub(crate) fn link(&self) -> Option<&HolderLink> {
-        let LeaseExtras::Named(with) = self.more.as_deref()? else { return None };
-        Some(&with.link)
+        self.extras.as_ref()?.link.as_deref()
     }
 
     pub(crate) fn role(&self) -> Option<HolderRole> {
@@ -213,8 +222,10 @@ impl Lease {
 
     /// Changes the role of a named holder's lease.
     pub(crate) fn set_role(&mut self, role: HolderRole) {
-        if let Some(LeaseExtras::Named(with)) = self.more.as_deref_mut() {
-            with.link.role = role;
+        if let Some(extras) = &mut self.extras
+            && let Some(link) = &mut extras.link
+        {
+            link.role = role;
         }
     }
 
@@ -225,33 +236,28 @@ impl Lease {
 
     /// Modifies the options of the lease, starting from the defaults if it has none.
     pub(crate) fn change_options(&mut self, change: impl FnOnce(&mut AcquireOptions)) {
-        let mut options = self.options().cloned().unwrap_or_default();
-        change(&mut options);
-        let more = LeaseExtras::with(&options, self.membership().cloned());
-        self.more = LeaseExtras::linked(self.link().cloned(), Some(more));
+        debug_assert!(
+            self.attached().is_none() && !self.is_placeholder(),
+            "a lease with a payload and a placeholder cannot have options"
+        );
+        change(self.extras.get_or_insert_default().options.get_or_insert_default());
     }
 
     /// Returns the group membership of a lease of a multi-lock request.
-    pub(crate) fn membership(&self) -> Option<&LeaseExtras> {
-        match self.more()? {
-            LeaseExtras::Terms(with) => with.membership.as_ref(),
-            membership @ (LeaseExtras::First(_)
-            | LeaseExtras::FirstOfAny { .. }
-            | LeaseExtras::Member(_)) => Some(membership),
-            LeaseExtras::Payload(_) | LeaseExtras::Placeholder | LeaseExtras::Named(_) => None,
-        }
+    pub(crate) fn membership(&self) -> Option<&Membership> {
+        self.extras.as_ref()?.membership.as_deref()
     }
 
     /// Whether another lease represents this one while it waits.
     pub(crate) fn is_member(&self) -> bool {
-        matches!(self.membership(), Some(LeaseExtras::Member(_)))
+        matches!(self.membership(), Some(Membership::Member { .. }))
     }
 
     /// Whether it represents a request that needs multiple locks atomically.
     pub(crate) fn is_joint(&self) -> bool {
         match self.membership() {
-            Some(LeaseExtras::First(_)) => !self.is_any(),
-            membership => matches!(membership, Some(LeaseExtras::FirstOfAny { .. })),
+            Some(Membership::First { any_count, .. }) => any_count.is_some() || !self.is_any(),
+            Some(Membership::Member { .. }) | None => false,
         }
     }
 
@@ -262,17 +268,13 @@ impl Lease {
 
     /// Returns all leases of its group, if it is the first of them.
     pub(crate) fn members(&self) -> Option<&Vec<LeaseId>> {
-        let (LeaseExtras::First(all) | LeaseExtras::FirstOfAny { all, .. }) = self.membership()?
-        else {
-            return None;
-        };
+        let Membership::First { all, .. } = self.membership()? else { return None };
         Some(all)
     }
 
     /// Returns the options of the lease's request.
     pub(crate) fn options(&self) -> Option<&AcquireOptions> {
-        let LeaseExtras::Terms(with) = self.more()? else { return None };
-        Some(&with.options)
+        self.extras.as_ref()?.options.as_deref()
     }
 
     /// Returns the exceptions of a freeze.
@@ -294,8 +296,7 @@ impl Lease {
 
     /// The payload with which it holds the lock, if there is one.
     pub(crate) fn attached(&self) -> Option<&LeasePayload> {
-        let LeaseExtras::Payload(attached) = self.more()? else { return None };
-        Some(attached)
+        self.extras.as_ref()?.payload.as_ref()
     }
 
     pub(crate) fn payload_bytes(&self) -> usize {
@@ -312,7 +313,10 @@ impl Lease {
             LeaseState::Held(held) => held.granted_at,
             LeaseState::Waiting(_) => now,
         };
-        earlier(own_deadline(self.lifetime, now), self.options().and_then(|it| it.latest_end(granted_at)))
+        earlier(
+            own_deadline(self.lifetime, now),
+            self.options().and_then(|it| it.latest_end(granted_at)),
+        )
     }
 
     /// Returns the grant, if a client may be working under it.
@@ -338,7 +342,8 @@ impl Lease {
         let min_hold = self.options()?.min_hold?;
         let held = self.used_grant(level)?;
         let is_voluntary = matches!(end_reason, EndReason::Released | EndReason::SessionClosed);
-        (is_voluntary || end_reason.is_holder_loss()).then(|| held.granted_at.plus_ms(min_hold.ms()))
+        (is_voluntary || end_reason.is_holder_loss())
+            .then(|| held.granted_at.plus_ms(min_hold.ms()))
     }
 
     /// Builds the claim for a lease that replaces this one.

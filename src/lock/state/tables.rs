@@ -12,7 +12,7 @@ use crate::collections::id_map::IdMap;
 use crate::collections::slab::{NO_SLOT, SlotId};
 use crate::collections::sorted_index::SortedIndex;
 use crate::state::freeze_index::FreezeIndex;
-use crate::state::lease::{Lease, LeaseExtras, LeaseState};
+use crate::state::lease::{Lease, LeaseState, Membership};
 use crate::state::lock_table::{Lock, LockTable};
 use crate::state::named_holder_table::NamedHolders;
 use crate::types::command::Mode;
@@ -238,15 +238,15 @@ impl Tables {
     fn first_of(&self, lease_id: LeaseId) -> Option<&LeaseEntry> {
         let lease = self.leases.get(&lease_id)?;
         match lease.membership()? {
-            LeaseExtras::Member(first) => self.leases.get(first),
-            _ => Some(lease),
+            Membership::Member { first } => self.leases.get(first),
+            Membership::First { .. } => Some(lease),
         }
     }
 
     /// Returns how many locks the request of a waiter needs.
     pub(crate) fn needed_by(&self, lease_id: LeaseId) -> usize {
         match self.first_of(lease_id).and_then(|first| first.membership()) {
-            Some(LeaseExtras::FirstOfAny { count, .. }) => usize::from(*count),
+            Some(Membership::First { any_count: Some(count), .. }) => usize::from(*count),
             _ => self.all_of(lease_id).map_or(1, Vec::len),
         }
     }

@@ -121,7 +121,13 @@ impl TombstoneChunk {
         let name_len = u16::try_from(ended.name.as_str().len()).unwrap_or(u16::MAX);
         self.names.push_str(ended.name.as_str());
         let token = ended.token.and_then(|Token(token)| NonZeroU64::new(token));
-        PackedKind::Lease { lease_id: ended.lease_id, token, name_start, name_len, end_reason: ended.end_reason }
+        PackedKind::Lease {
+            lease_id: ended.lease_id,
+            token,
+            name_start,
+            name_len,
+            end_reason: ended.end_reason,
+        }
     }
 }
 
@@ -254,7 +260,13 @@ mod tests {
 
     fn lease_end(name: LockName, token: Option<Token>) -> LeaseEnd {
         let ended_at = LeaseTime(u64::MAX);
-        LeaseEnd { lease_id: LeaseId(u128::MAX), name, token, end_reason: EndReason::Forced, ended_at }
+        LeaseEnd {
+            lease_id: LeaseId(u128::MAX),
+            name,
+            token,
+            end_reason: EndReason::Forced,
+            ended_at,
+        }
     }
 
     /// One tombstone of each kind, with the extreme values of its fields.
@@ -262,8 +274,12 @@ mod tests {
         let name = |text: &str| LockName::new(text).expect("a name");
         let granted = lease_end(name("größe"), Some(Token(u64::MAX)));
         let ended = vec![granted.clone()];
-        let result =
-            HolderResult { request_id: RequestId(3), applied_at: LeaseTime(4), ended, running_count: 5 };
+        let result = HolderResult {
+            request_id: RequestId(3),
+            applied_at: LeaseTime(4),
+            ended,
+            running_count: 5,
+        };
         let end_reason = EndReason::SessionExpired;
         let ends = [
             TombstoneKind::Lease(granted),

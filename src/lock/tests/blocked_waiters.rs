@@ -3,7 +3,7 @@
 
 use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{
-    AcquireMany, AcquireWithOptions, Claim, Command, Entry, LEVEL, LeaseLifetime, Mode,
+    Acquire, Claim, Claims, Command, Entry, LEVEL, LeaseLifetime, Mode, Operation,
 };
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner};
 use oarlock_core::machine::Machine;
@@ -34,17 +34,17 @@ impl Cluster {
             let (lease_id, lock_delay) = (LeaseId(self.leases), LockDelay::NONE);
             Claim { lease_id, name: name.clone(), mode, lock_delay }
         });
-        let request = AcquireMany {
-            claims: claims.collect(),
+        let request = Acquire {
+            claims: Claims::List(claims.collect()),
             owner: Owner::new("me").expect("an owner"),
             lifetime: LeaseLifetime::Forever,
             wait: Wait::new(wait_ms).expect("a wait"),
             grace: Grace::NONE,
             request_id: None,
             metadata: Metadata::default(),
+            extras: None,
         };
-        let acquire = AcquireWithOptions { request, options: AcquireOptions::default() };
-        (first, self.apply(Command::AcquireWithOptions(Box::new(acquire))))
+        (first, self.apply(request.with_options(AcquireOptions::default()).into()))
     }
 
     /// Queues `size` multi-lock requests, each for `cold` and a separate `warm/` lock. Another
@@ -84,7 +84,7 @@ fn freeze_unblocks_all_waiters_behind_frozen_requests() {
         assert!(cluster.held(size) < 10, "one command lets in a few");
         assert_eq!(cluster.held(size) > 0, is_immediate, "{size} requests");
         while cluster.machine.next_due().is_some_and(|due| due <= cluster.machine.now()) {
-            cluster.apply(Command::Advance);
+            cluster.apply(Operation::Advance.into());
         }
         assert_eq!(cluster.held(size), size);
         cluster.machine.check().expect("every invariant holds");
@@ -101,11 +101,11 @@ fn new_request_skips_bounded_number_of_frozen_waiters() {
         for _ in 0..size {
             cluster.acquire(&[name("open"), name("cold")], Mode::Exclusive, 60_000);
         }
-        cluster.apply(Command::Release { lease_id: LeaseId(1) });
+        cluster.apply(Operation::Release { lease_id: LeaseId(1) }.into());
         let (_, outcome) = cluster.acquire(&[name("open")], Mode::Exclusive, 60_000);
         assert_eq!(matches!(outcome, Outcome::Granted(_)), bypass, "{outcome:?}");
         cluster.machine.check().expect("every invariant holds");
-        cluster.apply(Command::Release { lease_id: freeze });
+        cluster.apply(Operation::Release { lease_id: freeze }.into());
         cluster.machine.check().expect("every invariant holds");
     }
 }

@@ -8,8 +8,8 @@ use std::fmt::Write;
 
 use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
 use oarlock_core::command::{
-    Account, AcquireMany, AcquireWithOptions, Claim, Command, Entry, LeaseLifetime, Message, Mode,
-    Mutation, NewTtl, Precondition, Put, Txn, TxnOp,
+    Account, Acquire, Claim, Claims, Command, Entry, LeaseLifetime, Message, Mode, Mutation,
+    NewTtl, Operation, Precondition, Put, Txn, TxnOp,
 };
 use oarlock_core::ids::{
     AccountId, LeaseId, LockName, Metadata, Owner, Payload, Permits, Reason, Token, Value,
@@ -67,28 +67,29 @@ fn leases_after(level: u16, commands: Vec<Command>) -> Vec<String> {
 }
 
 /// Acquires the locks `m` and `n` with the lease ids `first` and `first + 1`.
-fn many(first: u128) -> Command {
+fn many(first: u128) -> Acquire {
     let claim = |lease, lock| Claim {
         lease_id: LeaseId(lease),
         name: name(lock),
         mode: Mode::Exclusive,
         lock_delay: LockDelay::NONE,
     };
-    Command::AcquireMany(AcquireMany {
-        claims: vec![claim(first, "m"), claim(first + 1, "n")],
+    Acquire {
+        claims: Claims::List(vec![claim(first, "m"), claim(first + 1, "n")]),
         owner: owner(),
         lifetime: LeaseLifetime::Forever,
         wait: Wait::new(9_000).expect("a wait"),
         grace: Grace::new(500).expect("a grace"),
         request_id: None,
         metadata: Metadata::default(),
-    })
+        extras: None,
+    }
 }
 
 #[test]
 fn multi_lock_leases_keep_level_1_encoding() {
     assert_eq!(
-        leases_after(1, vec![many(6)]),
+        leases_after(1, vec![many(6).into()]),
         [
             "0102016d026d65000001fbf40100fd63a206d468bcb67efb36010001000206070101fb3601fafb36010000",
             "0102016e026d65000001fbf40100fd63a206d468bcb67efb3601000101060102fb3601fafb36010000",
@@ -98,8 +99,9 @@ fn multi_lock_leases_keep_level_1_encoding() {
 
 #[test]
 fn detach_changes_only_first_lease_row_of_request() {
-    let waiting = leases_after(1, vec![many(1), many(3)]);
-    let detached = leases_after(1, vec![many(1), many(3), Command::DetachAll]);
+    let waiting = leases_after(1, vec![many(1).into(), many(3).into()]);
+    let detached =
+        leases_after(1, vec![many(1).into(), many(3).into(), Command::from(Operation::DetachAll)]);
     let changes = |lease: &usize| waiting[*lease] != detached[*lease];
     assert_eq!((0..4).filter(changes).collect::<Vec<usize>>(), [2]);
 }
@@ -134,13 +136,13 @@ fn transact() -> Txn {
         mutation,
     });
     let messages = vec![Message { channel: payload("c"), body: payload("t") }];
-    Txn { ops: steps.collect(), messages }
+    Txn { ops: steps.collect(), messages, holder: None }
 }
 
 #[test]
 fn lease_with_payload_has_fixed_bytes() {
     let first = transact().ops.into_iter().take(2).collect();
-    let leases = leases_after(3, vec![Command::Transact(Txn { ops: first, messages: vec![] })]);
+    let leases = leases_after(3, vec![Command::from(Txn::new(first))]);
     assert_eq!(
         leases,
         [
@@ -152,7 +154,7 @@ fn lease_with_payload_has_fixed_bytes() {
 
 #[test]
 fn transaction_entry_has_fixed_bytes() {
-    let commands = vec![(LeaseTime(310), Command::Transact(transact()))];
+    let commands = vec![(LeaseTime(310), Command::from(transact()))];
     let entry = Entry { level: 3, wall_ms: 250, commands };
     assert_eq!(entry.commands[0].1.level(), 3);
     let bytes = encode(&entry);
@@ -168,7 +170,7 @@ fn transaction_entry_has_fixed_bytes() {
 fn quota_command_and_account_row_have_fixed_bytes() {
     let ops = transact().ops.into_iter().take(1).collect();
     let account = Account { id: AccountId(5), leases_max: Some(300), sessions_max: None };
-    let command = Command::Transact(Txn { ops, messages: vec![] }).charged_to(account);
+    let command = Command::from(Txn::new(ops)).charged_to(account);
     assert_eq!(command.level(), 4);
     let entry = Entry { level: 4, wall_ms: 250, commands: vec![(LeaseTime(310), command)] };
     let bytes = encode(&entry);
@@ -187,7 +189,8 @@ fn quota_command_and_account_row_have_fixed_bytes() {
 fn commands_and_rows_of_level_5_have_fixed_bytes() {
     let account = Account { id: AccountId(5), leases_max: Some(300), sessions_max: None };
     let value = Some(Value::new("x").expect("a value"));
-    let command = Command::SetValue { name: name("a"), lease_id: LeaseId(1), value };
+    let command =
+        Command::from(Operation::SetValue { name: name("a"), lease_id: LeaseId(1), value });
     let command = command.charged_to(account);
     assert_eq!(command.level(), 5);
     assert_eq!(decode::<Command>(&encode(&command)), command);
@@ -205,8 +208,11 @@ fn commands_and_rows_of_level_5_have_fixed_bytes() {
 /// Covers a request with acquire options, a freeze, and the build and thaw rows that they leave.
 #[test]
 fn acquire_options_and_freezes_have_fixed_bytes() {
-    let Command::AcquireMany(mut request) = many(1) else { unreachable!("several locks") };
-    request.claims.truncate(1);
+    let claim = |lease, name, mode| {
+        let lock_delay = LockDelay::NONE;
+        Claims::List(vec![Claim { lease_id: LeaseId(lease), name, mode, lock_delay }])
+    };
+    let request = Acquire { claims: claim(1, name("m"), Mode::Exclusive), ..many(1) };
     let options = AcquireOptions {
         max_hold: Some(MaxHold::new(60_000).expect("a maximum")),
         min_hold: Some(MinHold::new(300).expect("a minimum")),
@@ -216,28 +222,23 @@ fn acquire_options_and_freezes_have_fixed_bytes() {
         bypass: Some(Box::new(FreezeBypass::All(Reason::new("why").expect("a reason")))),
         except: Vec::new(),
     };
-    let requested = Command::AcquireWithOptions(Box::new(AcquireWithOptions {
-        request: request.clone(),
-        options,
-    }));
+    let requested = Command::from(request.with_options(options));
     assert_eq!(requested.level(), 5);
     assert_eq!(decode::<Command>(&encode(&requested)), requested);
     let mut bytes = vec![hex(&encode(&requested))];
     bytes.extend(leases_after(5, vec![requested.clone()]));
 
-    request.claims[0].name = name("p/").of_freeze();
-    request.claims[0].mode = Mode::Shared;
-    request.wait = Wait::NONE;
     let options = AcquireOptions { except: vec![name("p/a")], ..AcquireOptions::default() };
-    let freeze = Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, options }));
-    assert_eq!(decode::<Command>(&encode(&freeze)), freeze);
-    bytes.extend(leases_after(5, vec![freeze.clone()]));
+    let freeze = |lease| {
+        let claims = claim(lease, name("p/").of_freeze(), Mode::Shared);
+        Command::from(Acquire { claims, wait: Wait::NONE, ..many(1) }.with_options(options.clone()))
+    };
+    assert_eq!(decode::<Command>(&encode(&freeze(1))), freeze(1));
+    bytes.extend(leases_after(5, vec![freeze(1)]));
 
     let mut machine = Machine::new();
-    let Command::AcquireWithOptions(mut as_second) = freeze else { unreachable!("a freeze") };
-    as_second.request.claims[0].lease_id = LeaseId(2);
-    let freeze = Command::AcquireWithOptions(as_second);
-    let commands = [requested, freeze, Command::Release { lease_id: LeaseId(2) }];
+    let commands =
+        [requested, freeze(2), Command::from(Operation::Release { lease_id: LeaseId(2) })];
     let commands = commands.map(|command| (LeaseTime(310), command)).into();
     machine.apply(&Entry { level: 5, wall_ms: 250, commands }).expect("a known level");
     let of_kind = |(key, _): &(RowKey, Row)| matches!(key, RowKey::Build(_) | RowKey::Thaw(_));

@@ -3,7 +3,9 @@
 
 use std::ops::ControlFlow;
 
-use oarlock_core::command::{Acquire, Command, Entry, LEVEL, LeaseLifetime, Mode};
+use oarlock_core::command::{
+    Acquire, Claim, Claims, Command, Entry, LEVEL, LeaseLifetime, Mode, Operation,
+};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Token};
 use oarlock_core::limits::Limits;
 use oarlock_core::machine::Machine;
@@ -28,19 +30,24 @@ fn limits() -> Limits {
 fn churn(machine: &mut Machine, locks: impl Iterator<Item = String>) {
     for lock in locks {
         let lease_id = LeaseId(machine.token_ceiling().0.into());
-        let acquire = Command::Acquire(Acquire {
-            lease_id,
-            name: name(&lock),
+        let acquire = Command::from(Acquire {
+            claims: Claims::One(Claim {
+                lease_id,
+                name: name(&lock),
+                mode: Mode::Exclusive,
+                lock_delay: LockDelay::NONE,
+            }),
             owner: Owner::new("me").expect("an owner"),
-            mode: Mode::Exclusive,
             lifetime: LeaseLifetime::Forever,
             wait: Wait::new(0).expect("a wait"),
             grace: Grace::new(0).expect("a grace"),
             request_id: None,
             metadata: Metadata::default(),
-            lock_delay: LockDelay::NONE,
+            extras: None,
         });
-        let commands = [acquire, Command::Release { lease_id }].map(|it| (LeaseTime(1), it)).into();
+        let commands = [acquire, Command::from(Operation::Release { lease_id })]
+            .map(|it| (LeaseTime(1), it))
+            .into();
         machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
     }
 }

@@ -9,4 +9,5 @@ mod history_eviction;
 mod pagination;
 mod random_runs;
 mod restore;
+mod round_trip;
 mod txn_limits;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use oarlock_core::command::{
-    Acquire, Command, Entry, LEVEL, LeaseLifetime, Mode, Mutation, NewTtl, Precondition, Put, Txn,
-    TxnOp,
+    Acquire, Claim, Claims, Command, Entry, LEVEL, LeaseLifetime, Mode, Mutation, NewTtl,
+    Precondition, Put, Txn, TxnOp,
 };
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Payload};
 use oarlock_core::limits::{METADATA_BYTES_MAX, PAGE_BYTES_MAX, PAYLOAD_BYTES_MAX};
@@ -16,17 +16,20 @@ use oarlock_core::time::{Grace, LeaseTime, LockDelay, Wait};
 /// Builds an acquire with metadata of the maximum size.
 fn heavy(number: usize) -> Command {
     let text = BTreeMap::from([("k".to_owned(), "v".repeat(METADATA_BYTES_MAX - 1))]);
-    Command::Acquire(Acquire {
-        lease_id: LeaseId(number as u128 + 1),
-        name: LockName::new(&format!("heavy/{number:04}")).expect("a name"),
+    Command::from(Acquire {
+        claims: Claims::One(Claim {
+            lease_id: LeaseId(number as u128 + 1),
+            name: LockName::new(&format!("heavy/{number:04}")).expect("a name"),
+            mode: Mode::Exclusive,
+            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        }),
         owner: Owner::new("me").expect("an owner"),
-        mode: Mode::Exclusive,
         lifetime: LeaseLifetime::Forever,
         wait: Wait::new(0).expect("a wait"),
         grace: Grace::new(0).expect("a grace"),
         request_id: None,
         metadata: Metadata::try_from(text).expect("metadata"),
-        lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        extras: None,
     })
 }
 
@@ -83,8 +86,9 @@ fn page_with_large_payloads_ends_early() {
             ttl: NewTtl::Never,
         };
         let name = LockName::new(&format!("{number:04}")).expect("a name");
-        let ops = vec![TxnOp { name, precondition: Precondition::Free, mutation: Mutation::Put(put) }];
-        (LeaseTime(1), Command::Transact(Txn { ops, messages: Vec::new() }))
+        let ops =
+            vec![TxnOp { name, precondition: Precondition::Free, mutation: Mutation::Put(put) }];
+        (LeaseTime(1), Command::from(Txn::new(ops)))
     };
     let commands = (0..40).map(put).collect();
     machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");

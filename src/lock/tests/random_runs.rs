@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use oarlock_core::command::{Command, Entry, LEVEL};
+use oarlock_core::command::{Command, Entry, LEVEL, Operation};
 use oarlock_core::ids::{LeaseId, Token};
 use oarlock_core::limits::Limits;
 use oarlock_core::machine::Machine;
@@ -98,7 +98,7 @@ impl Run {
             if self.machine.next_due().is_none_or(|due| due > now) {
                 return;
             }
-            self.apply(vec![(now, Command::Advance)]);
+            self.apply(vec![(now, Command::from(Operation::Advance))]);
         }
         panic!("a deadline stays due after 10,000 advances");
     }
@@ -120,7 +120,11 @@ impl Run {
         let mut now = clients.now;
         for _ in 0..12 {
             now = now.plus_ms(400);
-            let entry = Entry { level: LEVEL, wall_ms: 9, commands: vec![(now, Command::Advance)] };
+            let entry = Entry {
+                level: LEVEL,
+                wall_ms: 9,
+                commands: vec![(now, Command::from(Operation::Advance))],
+            };
             assert_eq!(restored.apply(&entry), again.apply(&entry), "the restored one differs");
             restored.check().expect("every invariant holds after a restore");
         }
@@ -133,14 +137,17 @@ impl Run {
             let now = clients.now;
             let queued = NAMES.iter().flat_map(|lock| self.machine.queue(&name(lock)));
             let leases: Vec<LeaseId> = self.oracle.held().into_iter().chain(queued).collect();
-            let leases = leases.into_iter().map(|lease_id| Command::Release { lease_id });
-            let values = NAMES.map(|lock| Command::DeleteValue { name: name(lock) });
+            let leases =
+                leases.into_iter().map(|lease_id| Command::from(Operation::Release { lease_id }));
+            let values =
+                NAMES.map(|lock| Command::from(Operation::DeleteValue { name: name(lock) }));
             let sessions = clients.sessions.drain(..);
-            let sessions = sessions.map(|session_id| Command::CloseSession { session_id });
+            let sessions =
+                sessions.map(|session_id| Command::from(Operation::CloseSession { session_id }));
             let commands = leases.chain(values).chain(sessions).map(|command| (now, command));
             self.apply(commands.collect());
             clients.now = now.plus_ms(86_400_000);
-            self.apply(vec![(clients.now, Command::Advance)]);
+            self.apply(vec![(clients.now, Command::from(Operation::Advance))]);
             if !self.machine.has_pending() {
                 break;
             }

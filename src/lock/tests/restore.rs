@@ -2,8 +2,8 @@
 //! rows.
 
 use oarlock_core::command::{
-    Acquire, Command, Entry, LEVEL, LeaseLifetime, Mode, Mutation, NewTtl, Precondition, Put,
-    RecordPrecondition, Txn, TxnOp,
+    Acquire, Claim, Claims, Command, Entry, LEVEL, LeaseLifetime, Mode, Mutation, NewTtl,
+    Operation, Precondition, Put, RecordPrecondition, Txn, TxnOp,
 };
 use oarlock_core::ids::{
     LeaseId, LockName, Metadata, Owner, Payload, RecordKey, RecordValue, Token,
@@ -36,17 +36,20 @@ fn restore_that_leaves_too_few_tokens_is_rejected() {
 }
 
 fn held(lease: u128, name: &str, ttl_ms: u64) -> Command {
-    Command::Acquire(Acquire {
-        lease_id: LeaseId(lease),
-        name: LockName::new(name).expect("a name"),
+    Command::from(Acquire {
+        claims: Claims::One(Claim {
+            lease_id: LeaseId(lease),
+            name: LockName::new(name).expect("a name"),
+            mode: Mode::Exclusive,
+            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        }),
         owner: Owner::new("me").expect("an owner"),
-        mode: Mode::Exclusive,
         lifetime: LeaseLifetime::Ttl(Ttl::new(ttl_ms).expect("a TTL")),
         wait: Wait::new(0).expect("a wait"),
         grace: Grace::new(0).expect("a grace"),
         request_id: None,
         metadata: Metadata::default(),
-        lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        extras: None,
     })
 }
 
@@ -59,7 +62,7 @@ fn lock_held_only_on_diverged_member_is_blocked_for_its_ttl() {
     apply(&mut machine, 2, held(2, "here", 10_000));
     apply(&mut other, 2, held(3, "there", 20_000));
     apply(&mut other, 3, held(4, "there/too", 30_000));
-    apply(&mut other, 4, Command::Release { lease_id: LeaseId(3) });
+    apply(&mut other, 4, Command::from(Operation::Release { lease_id: LeaseId(3) }));
     apply(&mut other, 5, held(5, "there", 20_000));
     assert_eq!(machine.protect(&other), 2);
     assert_eq!(machine.protect(&other), 0, "once is enough");
@@ -93,12 +96,12 @@ fn restore_restarts_ttl_of_held_leases() {
     let mut machine = Machine::new();
     apply(&mut machine, 0, held(1, "a", 10_000));
     // The backup is taken with one second left. The client may have renewed the lease since.
-    apply(&mut machine, 9_000, Command::Advance);
+    apply(&mut machine, 9_000, Command::from(Operation::Advance));
     machine.restored(Token(0)).expect("there are tokens");
     machine.check().expect("every invariant holds");
-    apply(&mut machine, 18_999, Command::Advance);
+    apply(&mut machine, 18_999, Command::from(Operation::Advance));
     assert!(matches!(machine.lease(LeaseId(1)), LeaseView::Held { .. }), "ten seconds from there");
-    apply(&mut machine, 19_000, Command::Advance);
+    apply(&mut machine, 19_000, Command::from(Operation::Advance));
     assert!(matches!(machine.lease(LeaseId(1)), LeaseView::Ended(_)));
 }
 
@@ -125,7 +128,11 @@ fn restore_keeps_only_auth_and_keep_records() {
         apply(
             &mut machine,
             0,
-            Command::PutRecord { key, value, precondition: RecordPrecondition::Absent },
+            Command::from(Operation::PutRecord {
+                key,
+                value,
+                precondition: RecordPrecondition::Absent,
+            }),
         );
     }
     machine.restored(Token(0)).expect("there are tokens");
@@ -152,7 +159,11 @@ fn record_changes_are_listed_or_require_full_reload() {
         apply(
             machine,
             0,
-            Command::PutRecord { key, value, precondition: RecordPrecondition::Anything },
+            Command::from(Operation::PutRecord {
+                key,
+                value,
+                precondition: RecordPrecondition::Anything,
+            }),
         );
     };
     let changed = |machine: &Machine, seen| -> Option<Vec<String>> {
@@ -179,7 +190,7 @@ fn import_rejects_duplicate_tombstone_or_tombstone_of_live_lease() {
     let mut machine = Machine::new();
     apply(&mut machine, 0, held(1, "a", 10_000));
     let before = rows(&machine);
-    apply(&mut machine, 1, Command::Release { lease_id: LeaseId(1) });
+    apply(&mut machine, 1, Command::from(Operation::Release { lease_id: LeaseId(1) }));
     let after = rows(&machine);
     let ends = after.iter().find(|(key, _)| *key == RowKey::Recent(0)).expect("a chunk of ends");
     let with =
@@ -195,7 +206,11 @@ fn import_rejects_two_holders_of_exclusive_lock() {
         let mut machine = Machine::new();
         for number in 0..past {
             apply(&mut machine, 0, held(100 + number, "b", 10_000));
-            apply(&mut machine, 0, Command::Release { lease_id: LeaseId(100 + number) });
+            apply(
+                &mut machine,
+                0,
+                Command::from(Operation::Release { lease_id: LeaseId(100 + number) }),
+            );
         }
         apply(&mut machine, 0, held(lease, "a", 10_000));
         machine.rows().collect::<Vec<(RowKey, Row)>>()
@@ -212,7 +227,7 @@ fn import_rejects_two_holders_of_exclusive_lock() {
 fn change(name: &str, mutation: Mutation) -> Command {
     let name = LockName::new(name).expect("a name");
     let ops = vec![TxnOp { name, precondition: Precondition::Anything, mutation }];
-    Command::Transact(Txn { ops, messages: Vec::new() })
+    Command::from(Txn::new(ops))
 }
 
 fn put(lease: u128, name: &str, ttl: NewTtl) -> Command {
@@ -257,7 +272,7 @@ fn restore_restarts_latest_ttl_of_key() {
         1_000,
         change("written", Mutation::Write { payload: None, ttl: ms(5_000) }),
     );
-    apply(&mut machine, 4_000, Command::Advance);
+    apply(&mut machine, 4_000, Command::from(Operation::Advance));
     machine.restored(Token(0)).expect("there are tokens");
     machine.check().expect("every invariant holds");
     let found = ["first", "written", "never"].map(|name| remaining_ms(&machine, name));
@@ -271,7 +286,7 @@ fn latest_grant_time_ignores_wrong_clock_at_earlier_grant() {
     for (wall_ms, command, latest_ms) in [
         (9_000, held(1, "a", 10_000), 9_000),
         (100, held(2, "b", 10_000), 100),
-        (200, Command::Release { lease_id: LeaseId(2) }, 100),
+        (200, Command::from(Operation::Release { lease_id: LeaseId(2) }), 100),
     ] {
         let commands = vec![(LeaseTime(0), command)];
         machine.apply(&Entry { level: LEVEL, wall_ms, commands }).expect("a known level");

@@ -26,16 +26,16 @@ fn put(number: usize, payload: &Payload) -> TxnOp {
 }
 
 fn apply(machine: &mut Machine, transact: Txn) -> ApplyResult {
-    let commands = vec![(LeaseTime(0), Command::Transact(transact))];
+    let commands = vec![(LeaseTime(0), Command::from(transact))];
     let applied = machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
     machine.check().expect("every invariant holds");
     applied.expect("a known level")
 }
 
-/// Returns whether one transaction may put `steps` keys with this payload.
-fn is_accepted(ops: usize, payload: &Payload, messages: Vec<Message>) -> bool {
-    let ops = (0..steps).map(|number| put(number, payload)).collect();
-    match &apply(&mut Machine::new(), Txn { ops, messages }).outcomes[..] {
+/// Returns whether one transaction may put `op_count` keys with this payload.
+fn is_accepted(op_count: usize, payload: &Payload, messages: Vec<Message>) -> bool {
+    let ops = (0..op_count).map(|number| put(number, payload)).collect();
+    match &apply(&mut Machine::new(), Txn { ops, messages, holder: None }).outcomes[..] {
         [Outcome::Transacted(_)] => true,
         [Outcome::Rejected(Rejection::TransactInvalid)] => false,
         other => panic!("{other:?}"),
@@ -58,7 +58,7 @@ fn transaction_over_op_or_byte_limit_is_rejected() {
     assert!(!is_accepted(fit - 1, &longest, on_channel(b"1")), "channels count");
     let mut ops: Vec<TxnOp> = (0..fit).map(|number| put(number, &longest)).collect();
     ops[0].precondition = Precondition::IsNot(payload(b"1"));
-    let rejected = apply(&mut Machine::new(), Txn { ops, messages: vec![] });
+    let rejected = apply(&mut Machine::new(), Txn::new(ops));
     let invalid = Outcome::Rejected(Rejection::TransactInvalid);
     assert_eq!(rejected.outcomes, [invalid], "what is expected counts");
 }
@@ -75,7 +75,7 @@ fn payload_size_and_ttl_are_bounded() {
 fn payload_is_absent_from_debug_output_and_events() {
     let secret = payload(b"secret");
     let mut machine = Machine::new();
-    let transact = Txn { ops: vec![put(1, &secret)], messages: vec![] };
+    let transact = Txn::new(vec![put(1, &secret)]);
     let requested = format!("{transact:?}");
     let applied = apply(&mut machine, transact);
     let name = LockName::new("1").expect("a name");

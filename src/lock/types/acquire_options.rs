@@ -6,14 +6,13 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::feature_level::{LEVEL_OF_LONG_MINIMUMS, LEVEL_OF_OPTIONS};
 use crate::types::ids::{LeaseId, LockName, Reason, ValidationError};
-use crate::types::limits::{MIN_HOLD_MS_MAX_BELOW_LEVEL_6, PRIORITY_MAX};
+use crate::types::limits::PRIORITY_MAX;
 use crate::types::time::{LeaseTime, MaxHold, MinHold};
 
 /// The optional parameters of a lock request: hold limits, build number, priority and freeze
-/// handling. Persisted within its leases.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// handling. The leases of the request keep them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AcquireOptions {
     /// The time after which the grant expires, regardless of renewals.
     pub max_hold: Option<MaxHold>,
@@ -77,12 +76,6 @@ impl From<Priority> for u8 {
 }
 
 impl AcquireOptions {
-    /// Returns the lowest feature level that supports these options.
-    pub(crate) fn level(&self) -> u16 {
-        let is_long = self.min_hold.is_some_and(|it| it.ms() > MIN_HOLD_MS_MAX_BELOW_LEVEL_6);
-        if is_long { LEVEL_OF_LONG_MINIMUMS } else { LEVEL_OF_OPTIONS }
-    }
-
     /// Whether the request overrides all freezes and the build order.
     pub(crate) fn overrides(&self) -> bool {
         matches!(self.bypass.as_deref(), Some(FreezeBypass::All(_)))

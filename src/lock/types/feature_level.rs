@@ -10,10 +10,10 @@
 /// - Level 1 has the rules in the crate documentation, except those listed by the constants in this
 ///   module.
 /// - Level 2 lets a force release of all holders override the lock-delay.
-/// - Level 3 adds `Command::Transact` and leases with payloads.
-/// - Level 4 adds `Command::Charged`, which enforces quotas in the log.
+/// - Level 3 adds transactions and leases with payloads.
+/// - Level 4 adds commands with an account, which enforce quotas in the log.
 /// - Level 5 bounds the work of each command, charges closed locks and values to quotas, and adds
-///   `Command::AcquireWithOptions` for deployments.
+///   acquire options for deployments.
 /// - Level 6 lets requests skip the waiters that a freeze blocks, and leaves no lock held or closed
 ///   for a client that has disconnected. It adds named holders, take-overs and edits. Nodes that
 ///   support it exchange their durable state in the handshake.
@@ -30,10 +30,10 @@ pub const LEVEL: u16 = 7;
 /// extend that time, and does nothing to a lock without holders.
 pub(crate) const LEVEL_OF_DELAY_OVERRIDE: u16 = 2;
 
-/// The first level at which entries may carry `Command::Transact`.
+/// The first level at which entries may carry transactions.
 pub(crate) const LEVEL_OF_TRANSACTIONS: u16 = 3;
 
-/// The first level at which entries may carry `Command::Charged`.
+/// The first level at which entries may carry commands with an account.
 pub const LEVEL_OF_QUOTAS: u16 = 4;
 
 /// From this level on, one command grants, revokes and detaches only a bounded number of leases.
@@ -52,7 +52,7 @@ pub const LEVEL_OF_WHOLE_QUOTAS: u16 = 5;
 /// From this level on, a grant that was never claimed causes no lock-delay, even if it expires.
 pub(crate) const LEVEL_OF_UNCLAIMED_GRANTS: u16 = 5;
 
-/// The first level at which entries may carry `Command::AcquireWithOptions`.
+/// The first level at which entries may carry acquire options.
 pub const LEVEL_OF_OPTIONS: u16 = 5;
 
 /// From this level on, a transaction may have 256 operations. Below it, 64.
@@ -129,7 +129,7 @@ pub(crate) const LEVEL_OF_LONG_MINIMUMS: u16 = 6;
 pub(crate) const LEVEL_OF_ARCHIVE: u16 = 6;
 
 /// The first level at which entries may carry inherited names, TTLs that apply to one lock,
-/// `Command::HolderRequest`, `Command::AcquireOnce`, and waits of more than an hour.
+/// request ids for operations by name, starts of scheduled jobs, and waits of more than an hour.
 pub const LEVEL_OF_HOLDER_RULES: u16 = 7;
 
 /// From this level on, a lease that joins a grant is subject to lock-delay, build order and the

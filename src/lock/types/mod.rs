@@ -13,8 +13,9 @@
 //! - [`limits`] lists all size and work limits, and [`feature_level`] the versions of the rules.
 //!
 //! These types are stored in the log and in snapshots and are sent between nodes. The encoding is
-//! positional, so fields and variants may be renamed but never reordered or removed. A new variant
-//! goes at the end, and needs a new feature level if a log entry can contain it.
+//! positional, so the fields and variants of a type that derives `Serialize` may be renamed, but
+//! never reordered or removed, and no field may be added. A new variant goes at the end, and needs
+//! a new feature level if a log entry can contain it.
 //!
 //! The crate root re-exports all of these modules.
 

@@ -12,7 +12,6 @@ use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::feature_level::LEVEL_OF_HOLDER_RULES;
 use crate::types::ids::ValidationError;
 use crate::types::limits;
 
@@ -56,7 +55,9 @@ macro_rules! bounded_ms {
             Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
         )]
         #[serde(try_from = "u64", into = "u64")]
-        // Each lease has several durations, so the type is as small as the longest one allows.
+        // Each lease has several durations, so the type is as small as the longest one allows,
+        // and needs no padding beside 32-bit fields.
+        #[repr(Rust, packed(4))]
         pub struct $name($inner);
 
         impl $name {
@@ -121,11 +122,6 @@ impl Wait {
         let units = u64::from(self.0);
         let seconds = units.saturating_sub(limits::WAIT_MS_MAX);
         units.min(limits::WAIT_MS_MAX).saturating_add(seconds.saturating_mul(1000))
-    }
-
-    /// The lowest feature level that supports this wait.
-    pub(crate) fn level(self) -> u16 {
-        if self.ms() > limits::WAIT_MS_MAX { LEVEL_OF_HOLDER_RULES } else { 1 }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Converts applied log entries and client requests into audit records. The action names, field
 //! names and details are a released format.
 
-use oarlock_core::command::{Command, Mode};
+use oarlock_core::command::{Command, Mode, Operation};
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::ids::{LockName, Metadata, Owner};
 use oarlock_core::named::{EditTarget, HOLDER_KEY, NewEnd};
@@ -244,22 +244,19 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
     if let Outcome::Rejected(reason) = outcome {
         return rejected(command, labels::rejection(reason));
     }
-    match command {
-        Command::ForceRelease { name, reason, target, .. } => {
+    match &command.operation {
+        Operation::ForceRelease { name, reason, target, .. } => {
             let ended = if let Outcome::ForceReleased(ended) = outcome { ended.len() } else { 0 };
             let record = AuditRecord::new("forced")
                 .on([name])
                 .with_detail(format!("{target}; taken from {ended}"));
             Some(AuditRecord { reason: Some(reason.as_str().to_owned()), ..record })
         }
-        Command::PutRecord { key, value, .. } => {
+        Operation::PutRecord { key, value, .. } => {
             let what = if value.is_some() { "written" } else { "deleted" };
             Some(AuditRecord::new("record").with_detail(format!("{} {what}", key.as_str())))
         }
-        Command::AcquireWithOptions(_)
-        | Command::AcquireExtended(_)
-        | Command::AcquireOnce(_)
-        | Command::Charged(_) => {
+        Operation::Acquire(acquire) if acquire.extras.is_some() => {
             let descriptor = CommandInfo::of(command);
             let (action, reason) = match descriptor.takes_over {
                 Some(reason) => ("take-over", reason),
@@ -272,7 +269,7 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
             let reason = Some(reason.as_str().to_owned());
             Some(AuditRecord { reason, ..record.of_holder(descriptor.metadata) })
         }
-        Command::Edit(edit) => {
+        Operation::Edit(edit) => {
             let Outcome::Renewed(grant) = outcome else { return None };
             let by = match edit.target {
                 EditTarget::Lease(_) => "by its lease id",
@@ -297,8 +294,8 @@ fn of_command(command: &Command, outcome: &Outcome) -> Option<AuditRecord> {
 /// session id, because the audit log must not contain those.
 fn rejected(command: &Command, reason: &str) -> Option<AuditRecord> {
     let descriptor = CommandInfo::of(command);
-    let what = match command {
-        Command::PutRecord { key, .. } => key.as_str(),
+    let what = match &command.operation {
+        Operation::PutRecord { key, .. } => key.as_str(),
         _ => descriptor.rejected_action?,
     };
     let record =

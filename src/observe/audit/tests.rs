@@ -5,7 +5,7 @@ use std::io::BufReader;
 use std::path::Path;
 use std::sync::Arc;
 
-use oarlock_core::command::{Command, Entry, LEVEL};
+use oarlock_core::command::{Command, Entry, LEVEL, Operation};
 use oarlock_core::ids::{LockName, Reason};
 use oarlock_core::machine::{ApplyResult, Machine};
 use oarlock_core::outcome::{Outcome, Rejection};
@@ -23,12 +23,12 @@ use crate::metrics::Metrics;
 const CLUSTER: u128 = 7;
 
 fn forced(name: &str) -> (Entry, ApplyResult) {
-    let command = Command::ForceRelease {
+    let command = Command::from(Operation::ForceRelease {
         name: LockName::new(name).expect("a name"),
         target: oarlock_core::command::ForceTarget::All,
         reason: Reason::new("it hangs").expect("a reason"),
         lock_delay: None,
-    };
+    });
     let entry = Entry { level: LEVEL, wall_ms: 7, commands: vec![(LeaseTime(1), command)] };
     let applied = Machine::new().apply(&entry).expect("its level is known");
     (entry, applied)

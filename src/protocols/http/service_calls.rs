@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use oarlock_client::wire::{self};
-use oarlock_core::command::{Acquire, Command};
+use oarlock_core::command::{Acquire, Command, Operation};
 use oarlock_core::ids::LeaseId;
 use oarlock_core::outcome::Outcome;
 use oarlock_core::query::LeaseView;
@@ -131,18 +131,23 @@ impl<R: Replicator> App<R> {
         })?)
     }
 
-    /// Returns a copy of an acquire without its wait, if the connection has a batch and this node's
-    /// state shows that the lock is available.
+    /// Returns a copy of a plain acquire without its wait, if the connection has a batch and this
+    /// node's state shows that the lock is available.
     ///
     /// A batch cannot contain an acquire that may wait, because its response would delay all
     /// others. Most such acquires find their lock free, and would each cost an RPC. The copy has
     /// the same request id and lease id, so the original cannot take effect in addition to it.
     fn without_needless_wait(&self, call: &RpcRequest) -> Option<RpcRequest> {
         self.batch.as_ref()?;
-        let RpcRequest::Propose(Command::Acquire(acquire)) = call else { return None };
+        let RpcRequest::Propose(command) = call else { return None };
+        let acquire = match &command.operation {
+            Operation::Acquire(acquire) if acquire.plain_claim().is_some() => acquire,
+            _ => return None,
+        };
+
         let immediate = Acquire { wait: Wait::NONE, ..acquire.clone() };
         let is_available = self.service.is_grantable(&immediate);
-        is_available.then_some(RpcRequest::Propose(Command::Acquire(immediate)))
+        is_available.then_some(RpcRequest::Propose(immediate.into()))
     }
 
     /// Whether the command is a duplicate of a queued request, according to this node's state.

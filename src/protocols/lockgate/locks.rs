@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
-use oarlock_core::command::{Acquire, Command, LeaseLifetime, Mode};
+use oarlock_core::command::{Acquire, Claim, Claims, LeaseLifetime, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Owner, Token};
 use oarlock_core::outcome::Rejection;
 use oarlock_core::query::LeaseView;
-use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
+use oarlock_core::time::{LockDelay, Ttl};
 use oarlock_observe::stopwatch::Stopwatch;
 use oarlock_service::Service;
 use oarlock_service::gateway::upkeep::UpkeepTarget;
@@ -69,25 +69,14 @@ impl<R: Replicator> LockgateLocks<'_, R> {
     ) -> Result<(LeaseId, Token), LockgateError> {
         let lease_id = self.service.mint_lease_id();
         let ttl = Ttl::new(TTL_MS).map_err(|invalid| LockgateError::Message(invalid.0))?;
-        let acquire = Acquire {
-            lease_id,
-            name,
-            owner,
-            mode: if is_shared { Mode::Shared } else { Mode::Exclusive },
-            lifetime: LeaseLifetime::Ttl(ttl),
-            wait: Wait::NONE,
-            grace: Grace::NONE,
-            request_id: None,
-            metadata: self
-                .request
-                .caller
-                .jwt()
-                .map(|jwt| jwt.origin.metadata())
-                .unwrap_or_default(),
-            lock_delay: LockDelay::NONE,
-        };
+        let mode = if is_shared { Mode::Shared } else { Mode::Exclusive };
+        let claim = Claim { lease_id, name, mode, lock_delay: LockDelay::NONE };
+        let mut acquire = Acquire::new(Claims::One(claim), owner, LeaseLifetime::Ttl(ttl));
+        if let Some(jwt) = self.request.caller.jwt() {
+            acquire.metadata = jwt.origin.metadata();
+        }
         let should_wait = || LockgateError::Message(SHOULD_WAIT.to_owned());
-        match self.propose(typed::acquire(Command::Acquire(acquire))).await {
+        match self.propose(typed::acquire(acquire)).await {
             Ok(Ok(grant)) => Ok((grant.lease_id, grant.token)),
             Ok(Err(
                 Rejection::LockHeld(_) | Rejection::HoldersFull { .. } | Rejection::Frozen(_),

@@ -58,7 +58,7 @@ pub(super) async fn find<R: Replicator>(service: &Service<R>) -> Vec<Txn> {
                     LargeValueRef::of(Some(&service.local_key(&key))).is_none_or(|it| it.id != id)
                 });
                 chunk_prefix = is_orphan.then(|| format!("{}/", name.as_str()));
-                deletes.extend(is_orphan.then(|| Txn { ops: Vec::new(), messages: Vec::new() }));
+                deletes.extend(is_orphan.then(Txn::default));
             }
             let is_orphaned = |prefix: &String| !is_chunk || name.as_str().starts_with(prefix);
             if let Some(delete) = deletes.last_mut()

@@ -166,25 +166,28 @@ async fn key_is_visible_as_native_lock() {
 
 #[tokio::test(start_paused = true)]
 async fn owner_from_another_protocol_is_escaped_in_replies() {
-    use oarlock_core::command::{Acquire, Command, LeaseLifetime, Mode};
+    use oarlock_core::command::{Acquire, Claim, Claims, LeaseLifetime, Mode};
     use oarlock_core::ids::{LockName, Metadata, Owner};
     use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
     use oarlock_service::rpc::messages::{REQUEST_DEADLINE, RpcRequest};
 
     let node = node();
     let acquire = Acquire {
-        lease_id: node.service.mint_lease_id(),
-        name: LockName::new("redis/0/job").expect("a name"),
+        claims: Claims::One(Claim {
+            lease_id: node.service.mint_lease_id(),
+            name: LockName::new("redis/0/job").expect("a name"),
+            mode: Mode::Exclusive,
+            lock_delay: LockDelay::NONE,
+        }),
         owner: Owner::new("a\u{202e} ##vso[task.complete]").expect("an owner"),
-        mode: Mode::Exclusive,
         lifetime: LeaseLifetime::Ttl(Ttl::new(30_000).expect("a TTL")),
         wait: Wait::new(0).expect("a wait"),
         grace: Grace::new(0).expect("a grace"),
         request_id: None,
         metadata: Metadata::default(),
-        lock_delay: LockDelay::NONE,
+        extras: None,
     };
-    let call = RpcRequest::Propose(Command::Acquire(acquire));
+    let call = RpcRequest::Propose(acquire.into());
     node.service.call(call, REQUEST_DEADLINE).await.expect("a grant");
     let escaped = r"held by a\u{202e} #\#vso[task.complete]";
     let mut client = node.connect();

@@ -285,7 +285,7 @@ impl<R: Replicator> Backend<'_, R> {
         let release = |name| step(name, Precondition::Anything, Mutation::Release);
         let mut ops: Vec<TxnOp> = chunks.into_iter().map(release).collect();
         ops.push(step(self.state.clone(), Precondition::IsNot(manifest), Mutation::Nothing));
-        self.service.propose_all(self.request, [Txn { ops, messages: Vec::new() }].into()).await;
+        self.service.propose_all(self.request, [Txn::new(ops)].into()).await;
     }
 
     /// Deletes the state. The lock must be free.

@@ -3,10 +3,9 @@
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt as _;
-use oarlock_core::acquire_options::AcquireOptions;
-use oarlock_core::command::{AcquireMany, AcquireWithOptions, Claim, Command, LeaseLifetime, Mode};
+use oarlock_core::command::{Acquire, AcquireExtras, Claim, Claims, LeaseLifetime, Mode};
 use oarlock_core::ids::{HolderName, LockName, Metadata, Owner};
-use oarlock_core::named::{AcquireExtended, AsHolder, LeaseKind};
+use oarlock_core::named::{AsHolder, LeaseKind};
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
 use oarlock_service::access::PresentedCredential;
 use oarlock_service::access::caller::Caller;
@@ -96,26 +95,20 @@ async fn start_run(node: &Node) {
         mode: Mode::Exclusive,
         lock_delay: LockDelay::NONE,
     };
-    let request = AcquireMany {
-        claims: vec![claim],
+    let request = Acquire {
+        claims: Claims::List(vec![claim]),
         owner: Owner::new("run 17").expect("an owner"),
         lifetime: LeaseLifetime::Ttl(Ttl::new(10_000).expect("a TTL")),
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,
         metadata: Metadata::default(),
+        extras: None,
     };
     let id = Caller::default().holder(HolderName::new("run 17").expect("a name"));
     let holder = Some(AsHolder { id, kind: LeaseKind::Inside, only_if_held: false });
-    let with = AcquireExtended {
-        asked: AcquireWithOptions { request, options: AcquireOptions::default() },
-        holder,
-        take_over: None,
-        any_count: None,
-    };
-    let taken = service
-        .send(&RequestContext::default(), typed::acquire(Command::AcquireExtended(Box::new(with))))
-        .await;
+    let acquire = request.with_extras(AcquireExtras { holder, ..AcquireExtras::default() });
+    let taken = service.send(&RequestContext::default(), typed::acquire(acquire)).await;
     assert!(taken.is_ok_and(|reply| reply.body.is_ok()));
 }
 
@@ -286,23 +279,26 @@ async fn bad_requests_get_descriptive_errors() {
 
 #[tokio::test]
 async fn lock_held_through_another_protocol_returns_holder_info() {
-    use oarlock_core::command::{Acquire, Command, LeaseLifetime, Mode};
+    use oarlock_core::command::Command;
     use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner};
     use oarlock_core::time::{Grace, LockDelay, Wait};
     use oarlock_service::rpc::messages::{REQUEST_DEADLINE, RpcRequest};
 
     let node = node();
-    let acquire = Command::Acquire(Acquire {
-        lease_id: LeaseId(7),
-        name: LockName::new("terraform/prod/network").expect("a name"),
+    let acquire = Command::from(Acquire {
+        claims: Claims::One(Claim {
+            lease_id: LeaseId(7),
+            name: LockName::new("terraform/prod/network").expect("a name"),
+            mode: Mode::Exclusive,
+            lock_delay: LockDelay::NONE,
+        }),
         owner: Owner::new("operator").expect("an owner"),
-        mode: Mode::Exclusive,
         lifetime: LeaseLifetime::Forever,
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,
         metadata: Metadata::default(),
-        lock_delay: LockDelay::NONE,
+        extras: None,
     });
     let call = RpcRequest::Propose(acquire);
     let held = node.0.0.call(call, REQUEST_DEADLINE).await;

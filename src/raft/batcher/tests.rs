@@ -3,7 +3,9 @@
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use oarlock_core::command::{Entry, LEVEL, LeaseLifetime, Message, Mode, Txn};
+use oarlock_core::command::{
+    Acquire, Claim, Claims, Command, Entry, LEVEL, LeaseLifetime, Message, Mode, Operation, Txn,
+};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Payload, Value};
 use oarlock_core::time::{Grace, LockDelay, Wait};
 use oarlock_storage::types::LogId;
@@ -87,7 +89,7 @@ fn leader(term: u64) -> CommittedLeaderId {
 }
 
 fn release(id: u128) -> Command {
-    Command::Release { lease_id: LeaseId(id) }
+    Command::from(Operation::Release { lease_id: LeaseId(id) })
 }
 
 impl Fixture {
@@ -101,7 +103,7 @@ impl Fixture {
             Box::new(move || started + *until.lock().expect("unpoisoned")),
             Box::new(move || common_level.load(Ordering::Relaxed)),
             clock::wall_ms,
-            Box::new(|acquire| match acquire.name.as_str() {
+            Box::new(|acquire| match acquire.claims()[0].name.as_str() {
                 "busy" => Some(0),
                 "crowded" => Some(2),
                 _ => None,
@@ -123,7 +125,10 @@ impl Fixture {
     async fn lead(&mut self, term: u64) {
         let begun = self.batcher.begin(leader(term), LeaseTime(1_000_000), 0);
         let first = self.next().await;
-        assert_eq!((first.commands(), first.leader), (vec![&Command::DetachAll], leader(term)));
+        assert_eq!(
+            (first.commands(), first.leader),
+            (vec![&Command::from(Operation::DetachAll)], leader(term))
+        );
         first.complete();
         assert_eq!(begun.await, Ok(Ok(Outcome::Done)));
         self.batcher.open(leader(term));
@@ -195,7 +200,7 @@ async fn idle_batcher_proposes_immediately() {
 
 #[tokio::test(start_paused = true)]
 async fn deferrable_commands_wait_only_shortly_after_an_entry() {
-    let renew = |id| Command::Renew { lease_id: LeaseId(id) };
+    let renew = |id| Command::from(Operation::Renew { lease_id: LeaseId(id) });
     let mut fixture = Fixture::open().await;
     let last_proposed_at = clock::now();
     let _outcome = fixture.submit(renew(1));
@@ -228,17 +233,20 @@ async fn deferrable_commands_wait_only_shortly_after_an_entry() {
 #[tokio::test(start_paused = true)]
 async fn acquire_that_would_queue_does_not_delay_release() {
     let acquire = |name: &str| {
-        Command::Acquire(Acquire {
-            lease_id: LeaseId(1),
-            name: LockName::new(name).expect("a name"),
+        Command::from(Acquire {
+            claims: Claims::One(Claim {
+                lease_id: LeaseId(1),
+                name: LockName::new(name).expect("a name"),
+                mode: Mode::Exclusive,
+                lock_delay: LockDelay::NONE,
+            }),
             owner: Owner::new("me").expect("an owner"),
-            mode: Mode::Exclusive,
             lifetime: LeaseLifetime::Forever,
             wait: Wait::new(60_000).expect("a wait"),
             grace: Grace::NONE,
             request_id: None,
             metadata: Metadata::default(),
-            lock_delay: LockDelay::NONE,
+            extras: None,
         })
     };
     let mut fixture = Fixture::open().await;
@@ -287,7 +295,7 @@ async fn entries_use_common_feature_level() {
 async fn command_above_common_feature_level_is_rejected() {
     let payload = || Payload::new(b"x").expect("a payload");
     let messages = vec![Message { channel: payload(), body: payload() }];
-    let transact = Command::Transact(Txn { ops: vec![], messages });
+    let transact = Command::from(Txn { ops: vec![], messages, holder: None });
     let needed = transact.level();
     let mut fixture = Fixture::new();
     fixture.level.store(needed - 1, Ordering::Relaxed);
@@ -325,7 +333,7 @@ async fn detach_all_is_proposed_until_no_waiter_is_attached() {
     for outcome in [Outcome::DetachedSome, Outcome::DetachedSome, Outcome::Done] {
         assert!(begun.try_recv().is_err(), "waiters are left");
         let entry = fixture.next().await;
-        assert_eq!(entry.commands(), [&Command::DetachAll]);
+        assert_eq!(entry.commands(), [&Command::from(Operation::DetachAll)]);
         entry.end(Ok(Outcomes(vec![outcome])));
     }
     assert_eq!(begun.await, Ok(Ok(Outcome::Done)));
@@ -430,7 +438,10 @@ async fn leadership_loss_fails_queued_commands_and_leaves_proposed_unknown() {
     drop(entry);
     assert!(proposed.await.is_err(), "a dropped reply stands for unknown");
     let first = fixture.next().await;
-    assert_eq!((first.commands(), first.leader), (vec![&Command::DetachAll], leader(2)));
+    assert_eq!(
+        (first.commands(), first.leader),
+        (vec![&Command::from(Operation::DetachAll)], leader(2))
+    );
     first.complete();
     assert_eq!(begun.await, Ok(Ok(Outcome::Done)));
     fixture.assert_no_entry().await;
@@ -487,11 +498,11 @@ async fn entry_is_limited_in_commands_and_bytes() {
     assert_eq!(in_flight, [1, 1]);
 
     let text = "v".repeat(oarlock_core::limits::VALUE_BYTES_MAX);
-    let large = Command::SetValue {
+    let large = Command::from(Operation::SetValue {
         name: LockName::new("n").expect("a name"),
         lease_id: LeaseId(1),
         value: Some(Value::new(&text).expect("a value")),
-    };
+    });
     let fit = ENTRY_BYTES_MAX / command_bytes(&large);
     assert!(fit < COMMANDS_PER_ENTRY_MAX);
     let _large: Vec<_> = (0..=fit).map(|_| fixture.submit(large.clone())).collect();
@@ -522,11 +533,11 @@ async fn full_queue_rejects_all_but_detach_and_advance() {
     let _second = (fixture.submit_many(0..32), fixture.next().await);
     let _third = (fixture.submit_many(0..32), fixture.next().await);
     let text = "v".repeat(oarlock_core::limits::VALUE_BYTES_MAX);
-    let large = Command::SetValue {
+    let large = Command::from(Operation::SetValue {
         name: LockName::new("n").expect("a name"),
         lease_id: LeaseId(1),
         value: Some(Value::new(&text).expect("a value")),
-    };
+    });
     let fit = QUEUED_BYTES_MAX / command_bytes(&large);
     let _queued: Vec<_> = (0..fit).map(|_| fixture.submit(large.clone())).collect();
     let (reply, _outcome) = oneshot::channel();
@@ -547,7 +558,10 @@ async fn full_queue_rejects_all_but_detach_and_advance() {
 
 /// Asserts that a full queue accepts the internal commands that free capacity.
 fn assert_accepts_internal_commands(fixture: &Fixture) {
-    for command in [Command::Detach { lease_id: LeaseId(1) }, Command::Advance] {
+    for command in [
+        Command::from(Operation::Detach { lease_id: LeaseId(1) }),
+        Command::from(Operation::Advance),
+    ] {
         let taken = fixture.batcher.submit(command.clone(), None);
         assert_eq!(taken, Ok(()), "{command:?}");
     }
@@ -559,7 +573,7 @@ async fn quorum_loss_fails_queued_commands() {
     let proposed = fixture.submit(release(0));
     let entry = fixture.next().await;
     let waiting = fixture.submit(release(1));
-    let detach = Command::Detach { lease_id: LeaseId(1) };
+    let detach = Command::from(Operation::Detach { lease_id: LeaseId(1) });
     fixture.batcher.submit(detach.clone(), None).expect("taken");
     fixture.batcher.reject_if_quorum_lost();
     fixture.assert_no_entry().await;

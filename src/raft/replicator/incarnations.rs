@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use oarlock_core::command::{Command, RecordPrecondition};
+use oarlock_core::command::{Command, Operation, RecordPrecondition};
 use oarlock_core::ids::{RecordKey, RecordValue};
 use oarlock_core::outcome::Outcome;
 use oarlock_service::members::STARTED;
@@ -67,8 +67,11 @@ impl RaftReplicator {
         let key = RecordKey::new(&format!("{STARTED}{member}")).map_err(|invalid| invalid.0)?;
         let text = format!("{} {:016x}", incarnation.number, incarnation.process);
         let value = RecordValue::new(text.as_bytes()).map_err(|invalid| invalid.0)?;
-        let put =
-            Command::PutRecord { key, value: Some(value), precondition: RecordPrecondition::Anything };
+        let put = Command::from(Operation::PutRecord {
+            key,
+            value: Some(value),
+            precondition: RecordPrecondition::Anything,
+        });
         match self.propose(put).await {
             // After an error, this leader or the next one retries at the next heartbeat.
             Ok(Outcome::RecordPut(_)) | Err(_) => Ok(()),

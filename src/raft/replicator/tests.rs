@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use futures_util::FutureExt;
+use oarlock_core::command::Operation;
 use oarlock_service::rpc::messages::Query;
 use oarlock_service::telemetry::observer::NoopObserver;
 use oarlock_service::{Options, Service};
@@ -290,7 +291,7 @@ async fn status_reads_do_not_deadlock_raft() {
         }
     });
     while !reader.is_finished() {
-        let proposal = node.replicator.propose(Command::Advance);
+        let proposal = node.replicator.propose(Operation::Advance.into());
         let _done_or_rejected = tokio::time::timeout(TIMEOUT, proposal).await.expect("in time");
     }
     reader.join().expect("no panic");
@@ -301,13 +302,13 @@ async fn status_reads_do_not_deadlock_raft() {
 async fn replicator_stops_serving_after_raft_shutdown() {
     let disk = Disk::new();
     let mut node = Node::alone(&disk).await;
-    assert_eq!(node.replicator.propose(Command::Advance).await, Ok(Outcome::Done));
+    assert_eq!(node.replicator.propose(Operation::Advance.into()).await, Ok(Outcome::Done));
     node.raft.shutdown().await.expect("Raft stops");
     let ended = tokio::time::timeout(TIMEOUT, &mut node.running).await;
     ended.expect("run returns").expect("without a panic");
     let now = *node.replicator.leadership().borrow();
     assert_eq!((now.leader_id, now.serving_here), (None, false));
-    let rejected = node.replicator.propose(Command::Advance).await;
+    let rejected = node.replicator.propose(Operation::Advance.into()).await;
     assert_eq!(rejected, Err(ProposeError::NotLeader(None)));
     node.machine.close(Duration::MAX);
 }
@@ -322,7 +323,7 @@ async fn backup_contains_all_acknowledged_writes() {
     let mut before = 0;
     for _ in 0..3 {
         // From the second round on there is an older snapshot.
-        assert_eq!(node.replicator.propose(Command::Advance).await, Ok(Outcome::Done));
+        assert_eq!(node.replicator.propose(Operation::Advance.into()).await, Ok(Outcome::Done));
         let acknowledged = node.replicator.status().applied_index;
         assert!(acknowledged > before);
         let backup = tokio::time::timeout(

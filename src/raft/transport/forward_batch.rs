@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::join_all;
-use oarlock_core::command::Command;
+use oarlock_core::command::{Command, Operation};
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::LeaseTime;
 use oarlock_service::replicator::ForwardError;
@@ -46,11 +46,17 @@ pub(super) struct ForwardBatch(Mutex<Vec<ForwardItem>>);
 
 /// Returns whether a command may be batched: it is frequent, and never waits at the leader.
 pub(super) fn is_batchable(command: &Command) -> bool {
-    match command {
-        Command::Acquire(acquire) => acquire.wait.ms() == 0,
-        Command::Renew { .. } | Command::RenewSession { .. } | Command::Release { .. } => true,
+    match &command.operation {
+        Operation::Acquire(acquire) => acquire.plain_claim().is_some() && acquire.wait.ms() == 0,
+        Operation::Renew { .. } | Operation::RenewSession { .. } | Operation::Release { .. } => {
+            true
+        }
         _ => false,
     }
+}
+
+fn is_acquire(command: &Command) -> bool {
+    matches!(command.operation, Operation::Acquire(_))
 }
 
 impl ForwardBatch {
@@ -89,8 +95,7 @@ async fn send(channel: Arc<PeerChannel>, items: Vec<ForwardItem>) {
     let mut by_client: BTreeMap<_, Vec<_>> = BTreeMap::new();
     // Drop the acquires of clients that disconnected meanwhile. Their other commands are still
     // sent.
-    let is_wanted =
-        |it: &ForwardItem| !(it.response.is_closed() && matches!(it.command, Command::Acquire(_)));
+    let is_wanted = |item: &ForwardItem| !(item.response.is_closed() && is_acquire(&item.command));
     for ForwardItem { by, command, response } in items.into_iter().filter(is_wanted) {
         by_client.entry(by).or_default().push((command, response));
     }
@@ -98,7 +103,7 @@ async fn send(channel: Arc<PeerChannel>, items: Vec<ForwardItem>) {
         let (commands, mut senders): (Vec<_>, Vec<_>) = items.into_iter().unzip();
         let channel = &channel;
         // Releases and renewals complete even if their clients disconnect.
-        let may_cancel = commands.iter().all(|it| matches!(it, Command::Acquire(_)));
+        let may_cancel = commands.iter().all(is_acquire);
         async move {
             let request = Request::call(by, RpcRequest::ProposeAll(commands));
             let response = tokio::select! {

@@ -3,7 +3,7 @@
 //! The service checks every request here, so a protocol cannot forget to. The matches are
 //! exhaustive: a new request type does not compile until it has a permission.
 
-use oarlock_core::command::Command;
+use oarlock_core::command::{Command, Operation};
 use oarlock_core::ids::{LockName, Owner};
 use oarlock_core::outcome::{CycleStep, Freeze, Outcome, Rejection};
 
@@ -82,7 +82,8 @@ fn check_command(credential: &Credential, command: &Command) -> Result<(), Servi
     let mut locks = info.locks().peekable();
     if locks.peek().is_none() {
         // Published messages go to Redis clients, so they need a permission under the Redis prefix.
-        let sends = matches!(command, Command::Transact(it) if !it.messages.is_empty());
+        let sends =
+            matches!(&command.operation, Operation::Transact(txn) if !txn.messages.is_empty());
         if sends
             && permitted_prefixes(credential, &[action], REDIS).is_some_and(|part| part.is_empty())
         {

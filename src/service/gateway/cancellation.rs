@@ -10,9 +10,8 @@
 //! All other requests continue after a cancellation. This includes a release, unless it could end
 //! the grant of a later holder.
 
-use oarlock_core::command::{Command, Mutation, Precondition, Txn};
+use oarlock_core::command::{Command, Mutation, Operation, Precondition, Txn};
 use oarlock_core::ids::{LeaseId, LockName};
-use oarlock_core::named::HolderAction;
 use oarlock_core::outcome::{Outcome, TxnOpResult};
 
 use crate::request::{Cancellation, RequestContext};
@@ -120,10 +119,10 @@ fn names(command: &Command) -> impl Iterator<Item = &str> {
 /// Whether a request must not be sent after a cancellation.
 pub(super) fn stops_at_cancel(call: &RpcRequest) -> bool {
     match call {
-        // By now, a later job may have acquired a lock under the same holder name.
-        RpcRequest::Propose(Command::ReleaseHolder(_)) => true,
-        RpcRequest::Propose(Command::HolderRequest(request)) => {
-            matches!(request.action, HolderAction::Release(_))
+        // By now, a later job may have acquired a lock under the same holder name. A release of
+        // abandoned leases spares that lock.
+        RpcRequest::Propose(Command { operation: Operation::ReleaseHolder(release), .. }) => {
+            !release.only_abandoned
         }
         RpcRequest::Propose(command) | RpcRequest::LatchedTxn { command, .. } => {
             acquires_lock(command)
@@ -145,16 +144,9 @@ pub(super) fn stops_at_cancel(call: &RpcRequest) -> bool {
 }
 
 pub(crate) fn acquires_lock(command: &Command) -> bool {
-    match command {
-        Command::Acquire(_)
-        | Command::AcquireMany(_)
-        | Command::AcquireWithOptions(_)
-        | Command::AcquireExtended(_)
-        | Command::AcquireOnce(_)
-        | Command::HandOver(_)
-        | Command::HandOverTo(_)
-        | Command::TransactAs(_) => true,
-        Command::Transact(transact) => !only_releases(transact),
+    match &command.operation {
+        Operation::Acquire(_) | Operation::HandOver(_) => true,
+        Operation::Transact(txn) => txn.holder.is_some() || !only_releases(txn),
         _ => false,
     }
 }
@@ -163,7 +155,9 @@ pub(crate) fn acquires_lock(command: &Command) -> bool {
 fn only_releases(transact: &Txn) -> bool {
     transact.ops.iter().all(|step| match step.mutation {
         Mutation::Nothing => true,
-        Mutation::Release => matches!(step.precondition, Precondition::Is(_) | Precondition::Seen { .. }),
+        Mutation::Release => {
+            matches!(step.precondition, Precondition::Is(_) | Precondition::Seen { .. })
+        }
         Mutation::Put(_) | Mutation::Write { .. } => false,
     })
 }
@@ -198,11 +192,9 @@ fn is_grant(outcome: &Outcome) -> bool {
 /// kind may be released on the client's behalf.
 fn leases_only_in_response(call: &RpcRequest) -> Vec<LeaseId> {
     let RpcRequest::Propose(command) = call else { return Vec::new() };
-    match (command, CommandInfo::of(command)) {
-        (Command::Acquire(it), CommandInfo { request_id: None, .. }) => vec![it.lease_id],
-        (_, CommandInfo { request_id: None, persistent_holder: None, claims, .. }) => {
-            claims.iter().map(|claim| claim.lease_id).collect()
-        }
-        _ => Vec::new(),
+    let Operation::Acquire(acquire) = &command.operation else { return Vec::new() };
+    if acquire.request_id.is_some() || CommandInfo::of(command).persistent_holder.is_some() {
+        return Vec::new();
     }
+    acquire.claims().iter().map(|claim| claim.lease_id).collect()
 }

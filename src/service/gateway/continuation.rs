@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use oarlock_core::command::Command;
+use oarlock_core::command::{Command, Operation};
 use oarlock_core::ids::{LockName, Metadata, Payload, RequestId};
 use oarlock_core::named::EditTarget;
 use oarlock_core::query::KeyView;
@@ -36,7 +36,10 @@ impl<R: Replicator> Service<R> {
     ) -> Result<RpcResponse, ServiceError> {
         let started = Instant::now();
         let allowed = self.continue_work(request, call).await?;
-        let is_attach = matches!(allowed, RpcRequest::Propose(Command::Attach { .. }));
+        let is_attach = matches!(
+            allowed,
+            RpcRequest::Propose(Command { operation: Operation::Attach { .. }, .. })
+        );
         let time_left = deadline.saturating_sub(Instant::now() - started);
         let mut reply = self.call_with_deadline(request, allowed, time_left).await?;
         if is_attach {
@@ -66,7 +69,7 @@ impl<R: Replicator> Service<R> {
         let now = self.lease_time_for(request, &call).await?;
         match self.verdict(caller, &call, now) {
             Verdict::Allow | Verdict::AllowNow => Ok(call),
-            Verdict::Replace(command) => Ok(RpcRequest::Propose(*command)),
+            Verdict::Replace(operation) => Ok(RpcRequest::Propose((*operation).into())),
             Verdict::Reject => Err(restriction.into()),
         }
     }
@@ -150,7 +153,8 @@ impl<R: Replicator> Service<R> {
         request: &RequestContext,
         call: &RpcRequest,
     ) -> Result<LeaseTime, ServiceError> {
-        if let RpcRequest::Propose(Command::Edit(edit)) = call
+        if let RpcRequest::Propose(command) = call
+            && let Operation::Edit(edit) = &command.operation
             && let EditTarget::Lease(lease_id) = edit.target
         {
             let read = RpcRequest::Read(Query::Lease(lease_id));

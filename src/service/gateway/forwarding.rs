@@ -22,7 +22,7 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use oarlock_core::command::Command;
+use oarlock_core::command::{Command, Operation};
 use oarlock_core::ids::LeaseId;
 use oarlock_core::outcome::{Outcome, Rejection};
 use tokio::sync::watch;
@@ -164,7 +164,7 @@ impl PendingRequest<'_> {
         match retry_policy(&self.call) {
             RetryPolicy::Idempotent => true,
             RetryPolicy::Resume(lease_id) => {
-                let attach = RpcRequest::Propose(Command::Attach { lease_id });
+                let attach = RpcRequest::Propose(Operation::Attach { lease_id }.into());
                 self.lost = Some(std::mem::replace(&mut self.call, attach));
                 true
             }
@@ -388,7 +388,7 @@ impl<R: Replicator> Service<R> {
         Box::pin(async move {
             let request = RequestContext::new(request.caller.clone());
             for lease_id in leases {
-                let release = RpcRequest::Propose(Command::Release { lease_id });
+                let release = RpcRequest::Propose(Operation::Release { lease_id }.into());
                 let released = self.call_as(&request, release).await;
                 if let (Err(error), Some(cancellable)) = (released, &pending.cancellable) {
                     cancellable.count(pending.original(), None);

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use oarlock_core::command::{Command, Message, Mutation, NewTtl, Precondition, Put, Txn, TxnOp};
 use oarlock_core::ids::{LockName, Owner, Payload, Token};
 use oarlock_core::limits::STEPS_PER_TRANSACT_MAX_AT_LEVEL_5;
-use oarlock_core::named::{HolderId, TransactAs};
+use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{LeaseEnd, Outcome, Rejection, TxnOpResult};
 use oarlock_core::query::KeyView;
 use oarlock_core::time::LeaseTime;
@@ -153,7 +153,7 @@ impl<R: Replicator> Service<R> {
             // A batch is denied as a whole. Keep a copy to retry one by one, in case the caller is
             // permitted only some of the transactions.
             let each = if self.requires_credentials() { transacts.clone() } else { smallvec![] };
-            let commands = transacts.into_iter().map(Command::Transact).collect();
+            let commands = transacts.into_iter().map(Command::from).collect();
             match self.send(request, typed::outcomes(commands)).await {
                 Ok(results) => return results.body.into(),
                 Err(error) if error.is_denial() && !each.is_empty() => transacts = each,
@@ -162,7 +162,7 @@ impl<R: Replicator> Service<R> {
         }
         let mut results = OneOrMany::new();
         for transact in transacts {
-            let result = self.send(request, typed::outcome(Command::Transact(transact))).await;
+            let result = self.send(request, typed::outcome(transact.into())).await;
             results.push(result.map(|reply| as_transacted(reply.body)));
         }
         results
@@ -342,7 +342,7 @@ impl<R: Replicator> Service<R> {
         if progress.latch_id.is_some() {
             // A conflict has left nothing to commit. An empty transaction releases its latches. If
             // that fails, they time out.
-            let release = Command::Transact(Txn { ops: Vec::new(), messages: Vec::new() });
+            let release = Command::from(Txn::default());
             let _ = self.transact_latched(request, progress.latch_id.take(), release).await;
         }
         Ok(Commit::Applied { first_token: None })
@@ -496,11 +496,7 @@ fn as_command(keys: &KeySnapshot, mut changes: WriteSet) -> Command {
             if mutation == Mutation::Release { Precondition::Anything } else { Precondition::Held };
         TxnOp { name, precondition, mutation }
     }));
-    let transact = Txn { ops, messages: changes.messages };
-    match changes.bound_to {
-        Some(holder) => Command::TransactAs(Box::new(TransactAs { transact, holder })),
-        None => Command::Transact(transact),
-    }
+    Txn { ops, messages: changes.messages, holder: changes.bound_to.map(Box::new) }.into()
 }
 
 fn as_keys(

@@ -4,7 +4,7 @@
 //! client that happens to trigger it. Nothing here checks a permission, and the results must never
 //! reach a client. Reads come from the local state, and may be stale.
 
-use oarlock_core::command::{Command, Txn};
+use oarlock_core::command::Txn;
 use oarlock_core::ids::LockName;
 use oarlock_core::query::{KeyPage, KeyView};
 
@@ -39,6 +39,6 @@ impl<R: Replicator> Service<R> {
     /// Proposes a transaction without waiting for its outcome. Does nothing unless this node is the
     /// leader.
     pub fn propose_as_node(&self, transact: Txn) {
-        self.replicator.propose_detached(Command::Transact(transact));
+        self.replicator.propose_detached(transact.into());
     }
 }

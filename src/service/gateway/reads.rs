@@ -11,7 +11,6 @@ use oarlock_core::command::{Acquire, Command, LEVEL};
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{LeaseId, LockName, SessionId, Token};
 use oarlock_core::machine::Machine;
-use oarlock_core::named::AcquireExtended;
 use oarlock_core::outcome::{Freeze, Rejection};
 use oarlock_core::query::overview::{Overview, OverviewSearch, StateFilter};
 use oarlock_core::query::recent_grants::{HistoryScope, RecentGrants, RecentSearch};
@@ -144,18 +143,13 @@ impl<R: Replicator> Service<R> {
 
     /// Returns whether a freeze blocks a request with these options, and the newer build number
     /// that blocks it, if any.
-    pub fn kept_out(&self, name: &LockName, terms: &AcquireOptions) -> (bool, Option<u64>) {
-        self.replicator.with_machine(|machine| machine.kept_out(name, terms))
+    pub fn kept_out(&self, name: &LockName, options: &AcquireOptions) -> (bool, Option<u64>) {
+        self.replicator.with_machine(|machine| machine.kept_out(name, options))
     }
 
     /// Whether an acquire would be granted immediately, according to the local state.
-    pub fn would_grant(&self, caller: &Caller, with: &AcquireExtended) -> Result<bool, Rejection> {
-        let result = self.replicator.with_machine(|machine| match with {
-            AcquireExtended { asked, holder: None, take_over: None, any_count: None } => {
-                machine.would_grant(asked)
-            }
-            with => machine.would_grant_with(with),
-        });
+    pub fn would_grant(&self, caller: &Caller, acquire: &Acquire) -> Result<bool, Rejection> {
+        let result = self.replicator.with_machine(|machine| machine.would_grant(acquire));
         result.map_err(|mut rejection| {
             caller.redact_rejection(&mut rejection);
             rejection

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oarlock_core::command::Command;
+use oarlock_core::command::{Command, Operation};
 use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::outcome::{EndReason, Grant, LeaseEnd, Outcome, Rejection};
 use oarlock_core::query::LeaseView;
@@ -90,7 +90,7 @@ impl<R: Replicator> LeaderService<R> {
                 other => {
                     other.into_iter().for_each(Waiter::settle);
                     registered = Some(self.register_queued_waiter(lease_id)?);
-                    attach = Some(Command::Attach { lease_id });
+                    attach = Some(Command::from(Operation::Attach { lease_id }));
                     continue;
                 }
             };
@@ -116,7 +116,7 @@ impl<R: Replicator> LeaderService<R> {
                 WaitEnd::Woken(Wake::AttachFirst) => {
                     waiter.register_again();
                     registered = Some(waiter);
-                    attach = Some(Command::Attach { lease_id });
+                    attach = Some(Command::from(Operation::Attach { lease_id }));
                 }
                 WaitEnd::LeaderLost => {
                     waiter.settle();
@@ -206,7 +206,7 @@ impl<R: Replicator> LeaderService<R> {
     /// failure is reported as an unknown outcome.
     fn register_queued_waiter(&self, lease_id: LeaseId) -> Result<Waiter<'_, R>, ServiceError> {
         self.register_waiter(lease_id).map_err(|_full| {
-            self.replicator.propose_detached(Command::Detach { lease_id });
+            self.replicator.propose_detached(Operation::Detach { lease_id }.into());
             ServiceError::unknown(
                 "the request is queued, but too many requests are waiting on this node",
             )
@@ -273,7 +273,13 @@ impl<R: Replicator> LeaderService<R> {
                 && until > Some(deadline.plus_ms(ms(OWN_TIMEOUT_SLACK)))
             {
                 let end_reason = EndReason::WaitTimeout;
-                return Box::new(LeaseEnd { lease_id, name, token: None, end_reason, ended_at: deadline });
+                return Box::new(LeaseEnd {
+                    lease_id,
+                    name,
+                    token: None,
+                    end_reason,
+                    ended_at: deadline,
+                });
             }
             tokio::time::sleep(OWN_TIMEOUT_SLACK).await;
         }
@@ -339,7 +345,8 @@ impl<R: Replicator> LeaderService<R> {
                     guard = Some(self.advance_mutex.lock().await);
                 }
                 LeaseView::Held(_) => {
-                    self.propose(&Command::Advance).await.map_err(|error| as_unknown(&error))?;
+                    let advance = Command::from(Operation::Advance);
+                    self.propose(&advance).await.map_err(|error| as_unknown(&error))?;
                 }
                 // The lease's tombstone has been evicted, so it ended long ago.
                 LeaseView::Waiting { .. } | LeaseView::Unknown => {

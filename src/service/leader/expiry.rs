@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use oarlock_core::command::Command;
+use oarlock_core::command::Operation;
 use oarlock_core::machine::Machine;
 use oarlock_core::time::LeaseTime;
 use tokio::time::Sleep;
@@ -89,7 +89,7 @@ impl<R: Replicator> LeaderService<R> {
             if due.is_some_and(|due| due <= now) || every.is_some_and(|every| idle >= every) {
                 is_forgetting = true;
                 // `Advance` has no outcome; expiries are reported as events.
-                if self.replicator.propose(Command::Advance).await.is_err() {
+                if self.replicator.propose(Operation::Advance.into()).await.is_err() {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 continue;

@@ -4,7 +4,7 @@
 //! The leader releases the remaining grants individually by fencing token. It only includes grants
 //! that existed when the request arrived, so later holders are not affected.
 
-use oarlock_core::command::{Command, ForceTarget, LEVEL_OF_NAMED_OPENING};
+use oarlock_core::command::{Command, ForceTarget, LEVEL_OF_NAMED_OPENING, Operation};
 use oarlock_core::ids::{LockName, Token};
 use oarlock_core::outcome::Outcome;
 
@@ -26,17 +26,20 @@ impl<R: Replicator> LeaderService<R> {
         &self,
         command: &Command,
     ) -> Result<RpcResponse, ServiceError> {
-        let Command::ForceRelease { name, target, reason, lock_delay } = command else {
+        let Operation::ForceRelease { name, target, reason, lock_delay } = &command.operation
+        else {
             return self.execute(command).await;
         };
         if let ForceTarget::Waiter(_) = target {
             return self.execute(command).await;
         }
-        let force = |target| Command::ForceRelease {
-            name: name.clone(),
-            target,
-            reason: reason.clone(),
-            lock_delay: *lock_delay,
+        let force = |target| {
+            Command::from(Operation::ForceRelease {
+                name: name.clone(),
+                target,
+                reason: reason.clone(),
+                lock_delay: *lock_delay,
+            })
         };
         if let ForceTarget::Token(token) = target {
             // Below this feature level, a release by token cannot end a lock-delay. Emulate it with

@@ -1,7 +1,7 @@
 //! Keeps ordinary clients out of the freeze capacity that [`limits`] reserves for operators and
 //! schedules.
 
-use oarlock_core::command::Command;
+use oarlock_core::command::{Command, Operation};
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::query::utilization::LimitUsage;
 
@@ -28,16 +28,16 @@ impl<R: Replicator> LeaderService<R> {
         id: Option<&str>,
         command: &Command,
     ) -> Option<LimitUsage> {
-        let (asked, holder) = match command {
-            Command::AcquireWithOptions(asked) => (&**asked, None),
-            Command::AcquireExtended(with) => (&with.asked, with.holder.as_ref()),
-            _ => return None,
-        };
-        let mut claims = asked.request.claims.iter();
+        let Operation::Acquire(acquire) = &command.operation else { return None };
+        if !acquire.is_freeze() {
+            return None;
+        }
+        let mut claims = acquire.claims().iter();
         let freeze = claims.find(|claim| claim.name.frozen().is_some())?;
         // Neither a retry nor a named holder's edit of its own freeze creates a new one.
-        let is_retry = self.replicator.with_machine(|machine| machine.knows(&asked.request));
-        let holder = self.replicator.with_machine(|machine| machine.named_holder(&holder?.id));
+        let is_retry = self.replicator.with_machine(|machine| machine.knows(acquire));
+        let holder =
+            self.replicator.with_machine(|machine| machine.named_holder(&acquire.holder()?.id));
         let mut held = holder.iter().flat_map(|holder| &holder.leases);
         if is_retry || held.any(|lease| lease.grant.name == freeze.name) {
             return None;

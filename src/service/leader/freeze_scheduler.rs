@@ -6,7 +6,9 @@ use std::pin::pin;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use oarlock_core::command::{Command, ForceTarget, LEVEL_OF_ACCOUNTS, RecordPrecondition};
+use oarlock_core::command::{
+    Command, ForceTarget, LEVEL_OF_ACCOUNTS, Operation, RecordPrecondition,
+};
 use oarlock_core::ids::{LeaseId, LockName, Reason};
 use oarlock_core::limits::RECORD_BYTES_MAX;
 use oarlock_core::outcome::{Outcome, Rejection};
@@ -212,13 +214,13 @@ impl<R: Replicator> LeaderService<R> {
         let LeaseView::Held(grant) = view else { return Ok(()) };
         let reason = by.and_then(|by| Reason::new(&format!("its plan was removed by {by}")).ok());
         let command = match reason {
-            Some(reason) => Command::ForceRelease {
+            Some(reason) => Command::from(Operation::ForceRelease {
                 name: grant.name,
                 target: ForceTarget::Token(grant.token),
                 reason,
                 lock_delay: None,
-            },
-            None => Command::Release { lease_id },
+            }),
+            None => Command::from(Operation::Release { lease_id }),
         };
         self.replicator.propose(command).await?;
         Ok(())

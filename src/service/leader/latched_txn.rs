@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use oarlock_core::command::{Command, Mutation, Txn};
+use oarlock_core::command::{Command, Mutation, Operation, Txn};
 use oarlock_core::ids::LockName;
 use oarlock_core::outcome::{Outcome, Rejection, TxnOpResult};
 
@@ -24,10 +24,8 @@ impl<R: Replicator> LeaderService<R> {
         latch_id: Option<u64>,
         command: &Command,
     ) -> Result<RpcResponse, ServiceError> {
-        let transact = match command {
-            Command::Transact(transact) => transact,
-            Command::TransactAs(bound) => &bound.transact,
-            _ => return self.execute_within_quota(credential_id, command).await,
+        let Operation::Transact(transact) = &command.operation else {
+            return self.execute_within_quota(credential_id, command).await;
         };
         let names: BTreeSet<&LockName> = transact.ops.iter().map(|step| &step.name).collect();
         // The new state may have led the gateway to further keys, such as those of a lock's new
@@ -72,11 +70,16 @@ impl<R: Replicator> LeaderService<R> {
     /// Queues plain transactions behind any read-modify-write transactions on the same locks.
     /// Returns `None` if none of the locks is latched.
     pub(super) async fn wait_for_latches(&self, commands: &[Command]) -> Option<LatchGuard> {
-        let steps = commands.iter().flat_map(|command| match command {
-            Command::Transact(transact) => transact.ops.as_slice(),
-            _ => &[],
-        });
-        self.latches.acquire_contended(steps.map(|step| &step.name)).await
+        let ops = commands.iter().filter_map(unbound_txn).flat_map(|txn| &txn.ops);
+        self.latches.acquire_contended(ops.map(|op| &op.name)).await
+    }
+}
+
+/// Returns the transaction of a command, unless it binds its grants to a named holder.
+pub(super) fn unbound_txn(command: &Command) -> Option<&Txn> {
+    match &command.operation {
+        Operation::Transact(txn) if txn.holder.is_none() => Some(txn),
+        _ => None,
     }
 }
 

@@ -43,7 +43,7 @@ mod workload_rules;
 
 use std::sync::{Arc, OnceLock};
 
-use oarlock_core::command::Command;
+use oarlock_core::command::Operation;
 use oarlock_core::machine::Machine;
 use oarlock_core::query::utilization::LimitUsage;
 use tokio::sync::{Mutex, watch};
@@ -176,7 +176,9 @@ impl<R: Replicator> LeaderService<R> {
             self.admit_feature(credential_id, call, level)?;
         }
         match call {
-            RpcRequest::Propose(command @ Command::ForceRelease { .. }) => {
+            RpcRequest::Propose(command)
+                if matches!(command.operation, Operation::ForceRelease { .. }) =>
+            {
                 Box::pin(self.force_release(command)).await
             }
             RpcRequest::Propose(command) => {

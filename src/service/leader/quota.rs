@@ -8,8 +8,9 @@
 use std::sync::Arc;
 
 use oarlock_core::command::{
-    Account, Command, LEVEL_OF_ACCOUNTS, LEVEL_OF_QUOTAS, LEVEL_OF_WHOLE_QUOTAS, QuotaCommand,
+    Account, Command, LEVEL_OF_ACCOUNTS, LEVEL_OF_QUOTAS, LEVEL_OF_WHOLE_QUOTAS, Operation,
 };
+use oarlock_core::ids::AccountId;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::query::utilization::LimitUsage;
 
@@ -17,6 +18,7 @@ use crate::access::caller::Identity;
 use crate::accounts::account::digest;
 use crate::accounts::{Charge, Resource};
 use crate::leader::LeaderService;
+use crate::leader::latched_txn::unbound_txn;
 use crate::replicator::Replicator;
 use crate::rpc::command_info::CommandInfo;
 use crate::rpc::error::ServiceError;
@@ -118,26 +120,32 @@ impl<R: Replicator> LeaderService<R> {
         command: &Command,
         is_in_batch: bool,
     ) -> Result<Admitted, ServiceError> {
-        let is_value = matches!(command, Command::SetValue { .. });
+        let is_value = matches!(command.operation, Operation::SetValue { .. });
         let charged = if is_value && !self.replicator.writes_level(LEVEL_OF_WHOLE_QUOTAS) {
             command.clone()
         } else {
             command.clone().charged_to(payer.account)
         };
-        let mut receipt = Receipt::default();
-        if let Command::Charged(request) = &charged {
-            let has_quota = payer.account.leases_max.or(payer.account.sessions_max).is_some();
-            let is_deferred = is_in_batch && matches!(command, Command::Transact(_));
-            if has_quota
-                && !is_deferred
-                && let Some(limit) = self.replicator.with_machine(|it| it.exceeded_quota(request))
-            {
-                return Err(payer.over_quota(command, limit));
-            }
-            if self.replicator.writes_level(LEVEL_OF_ACCOUNTS) {
-                receipt = self.check_demand(&payer.identity, command, request)?;
-            }
+        let Some(account) = &charged.account else {
+            return Ok(Admitted { command: charged, receipt: Receipt::default() });
+        };
+
+        let operation = &charged.operation;
+        let has_quota = payer.account.leases_max.or(payer.account.sessions_max).is_some();
+        let is_deferred = is_in_batch && unbound_txn(command).is_some();
+        if has_quota
+            && !is_deferred
+            && let Some(limit) =
+                self.replicator.with_machine(|machine| machine.exceeded_quota(operation, account))
+        {
+            return Err(payer.over_quota(command, limit));
         }
+
+        let receipt = if self.replicator.writes_level(LEVEL_OF_ACCOUNTS) {
+            self.check_demand(&payer.identity, command, account.id)?
+        } else {
+            Receipt::default()
+        };
         Ok(Admitted { command: charged, receipt })
     }
 
@@ -147,10 +155,11 @@ impl<R: Replicator> LeaderService<R> {
         &self,
         identity: &Identity,
         command: &Command,
-        request: &QuotaCommand,
+        account: AccountId,
     ) -> Result<Receipt, ServiceError> {
         let (demand, used, state) = self.replicator.with_machine(|machine| {
-            (machine.demand(request), machine.account_usage(request.account.id), machine.fills())
+            let demand = machine.demand(&command.operation, account);
+            (demand, machine.account_usage(account), machine.fills())
         });
         // A retry creates nothing, and its client needs the result of the original request.
         let Some(demand) = demand else { return Ok(Receipt::default()) };
@@ -169,7 +178,7 @@ impl<R: Replicator> LeaderService<R> {
         if CommandInfo::of(command).queueing.is_some() {
             identity.check_share(Resource::Waiting, live, 1, self.calls_waiting())?;
         }
-        let has_new_request_id = request.request_id().is_some();
+        let has_new_request_id = command.operation.request_id().is_some();
         if has_new_request_id {
             let used = live + identity.account.used(Resource::RequestIds);
             identity.check_share(Resource::RequestIds, used, 1, state.request_ids)?;
@@ -230,11 +239,11 @@ impl Payer {
     /// quota.
     fn over_quota(&self, command: &Command, limit: u64) -> ServiceError {
         let is_limit = |quota: Option<u32>| quota.map(u64::from) == Some(limit);
-        let resource = match command {
-            Command::OpenSession(_) | Command::HandOverTo(_) => Resource::Sessions,
-            Command::SetValue { .. } => Resource::Values,
+        let resource = match &command.operation {
+            Operation::OpenSession(_) | Operation::HandOver(_) => Resource::Sessions,
+            Operation::SetValue { .. } => Resource::Values,
             _ if is_limit(self.account.leases_max) => Resource::Locks,
-            Command::AcquireOnce(_) => Resource::Values,
+            Operation::Acquire(acquire) if acquire.job_start().is_some() => Resource::Values,
             _ => Resource::Sessions,
         };
         let quota = self.identity.quota(resource);

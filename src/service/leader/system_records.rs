@@ -1,7 +1,7 @@
 //! Writes the system records for members, credentials and scheduled freezes. Only the leader writes
 //! them.
 
-use oarlock_core::command::{Command, RecordPrecondition};
+use oarlock_core::command::{Operation, RecordPrecondition};
 use oarlock_core::ids::{RecordKey, RecordValue, Revision};
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::system_records::Record;
@@ -55,7 +55,10 @@ impl<R: Replicator> LeaderService<R> {
             .map(|text| RecordValue::new(text.as_bytes()))
             .transpose()
             .map_err(|invalid| unexpected(&invalid.0))?;
-        Ok(self.replicator.propose(Command::PutRecord { key, value, precondition: expected }).await?)
+        Ok(self
+            .replicator
+            .propose(Operation::PutRecord { key, value, precondition: expected }.into())
+            .await?)
     }
 }
 

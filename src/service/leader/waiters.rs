@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use oarlock_core::command::Command;
+use oarlock_core::command::Operation;
 use oarlock_core::ids::LeaseId;
 use oarlock_core::outcome::{Grant, LeaseEnd};
 use tokio::sync::oneshot;
@@ -135,11 +135,11 @@ impl<R: Replicator> Drop for Waiter<'_, R> {
         let is_last = self.waiters.remove(self.lease_id, self.key);
         if is_last && self.detaches {
             let lease_id = self.lease_id;
-            self.replicator.propose_detached(Command::Detach { lease_id });
+            self.replicator.propose_detached(Operation::Detach { lease_id }.into());
             // Another request may have registered and attached just before the detach. Attach again
             // so that the detach does not win.
             if self.waiters.entries().has(lease_id) {
-                self.replicator.propose_detached(Command::Attach { lease_id });
+                self.replicator.propose_detached(Operation::Attach { lease_id }.into());
             }
         }
     }

@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use oarlock_core::acquire_options::FreezeBypass;
 use oarlock_core::command::{
-    Acquire, AcquireMany, AcquireOnce, AcquireWithOptions, Chargeable, Claim, Command, ForceTarget,
-    HandOver, Message, Mutation, OpenSession, Precondition, Txn, TxnOp,
+    Acquire, AcquireExtras, Claim, Command, ForceTarget, HandOver, Message, Mutation, OpenSession,
+    Operation, Precondition, Txn, TxnOp,
 };
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Reason, RequestId, Value};
 use oarlock_core::limits::WAIT_MS_MAX;
 use oarlock_core::named::{
-    AcquireExtended, AsHolder, Edit, EditTarget, HandOverTo, HolderAction, HolderId, HolderRequest,
-    LeaseKind, NewHolderTtl, ReleaseHolder, RenewHolder,
+    Edit, EditTarget, HolderId, LeaseKind, NewHolderTtl, ReleaseHolder, RenewHolder,
 };
 
 use crate::auth::permission::Action;
@@ -54,9 +53,9 @@ pub struct CommandInfo<'a> {
     /// The named holder, if the command acquires persistent leases. The holder's name then
     /// deduplicates the command.
     pub persistent_holder: Option<&'a HolderId>,
-    /// The lock of a single-lock command.
+    /// The lock of a plain acquire, or of another command that can have only one.
     pub lock: Option<&'a LockName>,
-    /// The locks of a multi-lock acquire, each with its lease id.
+    /// The locks of an acquire that is not plain, each with its lease id.
     pub claims: &'a [Claim],
     /// The operations of a transaction, one per lock.
     pub steps: &'a [TxnOp],
@@ -91,81 +90,57 @@ const ACQUIRE: Option<Action> = Some(Action::Acquire);
 
 impl<'a> CommandInfo<'a> {
     pub fn of(command: &'a Command) -> Self {
-        match command {
-            Command::Acquire(it) => Self::acquire(it),
-            Command::AcquireMany(it) => Self::acquire_many(it),
-            Command::AcquireWithOptions(it) => Self::acquire_as(it),
-            Command::OpenSession(it) => Self::open_session(it),
-            Command::HandOver(it) => Self::hand_over(it),
-            Command::Attach { lease_id } => Self {
+        match &command.operation {
+            Operation::Acquire(acquire) => Self::acquire(acquire),
+            Operation::OpenSession(open) => Self::open_session(open),
+            Operation::HandOver(hand_over) => Self::hand_over(hand_over),
+            Operation::Attach { lease_id } => Self {
                 action: "wait",
                 is_audited: false,
                 queueing: queueing(Some(*lease_id), WAIT_MS_MAX),
                 ..Self::new("attach", ACQUIRE, RetryPolicy::Idempotent)
             },
-            Command::Detach { .. } => Self {
+            Operation::Detach { .. } => Self {
                 action: "wait",
                 is_audited: false,
                 ..Self::new("detach", ACQUIRE, RetryPolicy::Idempotent)
             },
-            Command::Renew { .. } => {
+            Operation::Renew { .. } => {
                 Self { is_audited: false, ..Self::new("renew", ACQUIRE, RetryPolicy::Idempotent) }
             }
-            Command::Release { .. } => Self::new("release", ACQUIRE, RetryPolicy::Idempotent),
-            Command::ForceRelease { name, target, reason, .. } => Self {
+            Operation::Release { .. } => Self::new("release", ACQUIRE, RetryPolicy::Idempotent),
+            Operation::ForceRelease { name, target, reason, .. } => Self {
                 rejected_action: Some("force-release"),
                 lock: Some(name),
                 other_bytes: reason.as_str().len(),
                 ..Self::new("force-release", Some(Action::Force), retry_of_force(*target))
             },
-            Command::RenewSession { .. } => Self {
+            Operation::RenewSession { .. } => Self {
                 is_audited: false,
                 ..Self::new("renew-session", ACQUIRE, RetryPolicy::Idempotent)
             },
-            Command::CloseSession { .. } => {
+            Operation::CloseSession { .. } => {
                 Self::new("close-session", ACQUIRE, RetryPolicy::Idempotent)
             }
-            Command::SetValue { name, value, .. } => Self::set_value(name, value.as_ref()),
-            Command::DeleteValue { name } => Self {
+            Operation::SetValue { name, value, .. } => Self::set_value(name, value.as_ref()),
+            Operation::DeleteValue { name } => Self {
                 rejected_action: Some("delete-value"),
                 lock: Some(name),
                 ..Self::new("delete-value", ACQUIRE, RetryPolicy::Never)
             },
-            Command::PutRecord { key, value, .. } => {
+            Operation::PutRecord { key, value, .. } => {
                 let value_bytes = value.as_ref().map_or(0, |value| value.as_bytes().len());
                 Self {
                     other_bytes: key.as_str().len() + value_bytes,
                     ..Self::new("put-record", None, RetryPolicy::Never)
                 }
             }
-            Command::Transact(it) => Self::transact(it),
-            Command::AcquireExtended(it) => Self::acquire_with(it),
-            Command::HandOverTo(it) => Self::hand_over_to(it),
-            Command::TransactAs(it) => Self::transact(&it.transact).of_holder(&it.holder),
-            Command::RenewHolder(it) => Self::renew_holder(it),
-            Command::ReleaseHolder(it) => Self::release_holder(it),
-            Command::HolderRequest(it) => Self::holder_request(it),
-            Command::AcquireOnce(it) => Self::acquire_once(it),
-            Command::Edit(it) => Self::edit(it),
-            Command::Charged(it) => Self::charged(&it.request),
-            Command::Advance => Self::new("advance", None, RetryPolicy::Idempotent),
-            Command::DetachAll => Self::new("detach-all", None, RetryPolicy::Idempotent),
-        }
-    }
-
-    fn charged(request: &'a Chargeable) -> Self {
-        match request {
-            Chargeable::Acquire(it) => Self::acquire(it),
-            Chargeable::AcquireMany(it) => Self::acquire_many(it),
-            Chargeable::AcquireWithOptions(it) => Self::acquire_as(it),
-            Chargeable::AcquireExtended(it) => Self::acquire_with(it),
-            Chargeable::AcquireOnce(it) => Self::acquire_once(it),
-            Chargeable::HandOver(it) => Self::hand_over(it),
-            Chargeable::HandOverTo(it) => Self::hand_over_to(it),
-            Chargeable::OpenSession(it) => Self::open_session(it),
-            Chargeable::Transact(it) => Self::transact(it),
-            Chargeable::TransactAs(it) => Self::transact(&it.transact).of_holder(&it.holder),
-            Chargeable::SetValue { name, value, .. } => Self::set_value(name, Some(value)),
+            Operation::Transact(txn) => Self::transact(txn),
+            Operation::RenewHolder(renew) => Self::renew_holder(renew),
+            Operation::ReleaseHolder(release) => Self::release_holder(release),
+            Operation::Edit(edit) => Self::edit(edit),
+            Operation::Advance => Self::new("advance", None, RetryPolicy::Idempotent),
+            Operation::DetachAll => Self::new("detach-all", None, RetryPolicy::Idempotent),
         }
     }
 
@@ -180,85 +155,65 @@ impl<'a> CommandInfo<'a> {
         }
     }
 
-    fn acquire(it: &'a Acquire) -> Self {
-        Self {
+    fn acquire(acquire: &'a Acquire) -> Self {
+        let first = acquire.claims().first().map(|claim| claim.lease_id);
+        let info = Self {
             rejected_action: Some("acquire"),
             grows_state: true,
-            queueing: queueing(Some(it.lease_id), it.wait.ms()),
-            request_id: it.request_id,
-            owner: Some(&it.owner),
-            metadata: Some(&it.metadata),
-            lock: Some(&it.name),
-            ..Self::new("acquire", ACQUIRE, resume(Some(it.lease_id), it.request_id))
-        }
-    }
-
-    fn acquire_many(it: &'a AcquireMany) -> Self {
-        let first = it.claims.first().map(|claim| claim.lease_id);
-        Self {
-            action: "acquire",
-            rejected_action: Some("acquire"),
-            grows_state: true,
-            queueing: queueing(first, it.wait.ms()),
-            request_id: it.request_id,
-            owner: Some(&it.owner),
-            metadata: Some(&it.metadata),
-            claims: &it.claims,
-            ..Self::new("acquire-many", ACQUIRE, resume(first, it.request_id))
-        }
-    }
-
-    fn acquire_as(it: &'a AcquireWithOptions) -> Self {
-        let action = if it.is_freeze() { "freeze" } else { "acquire" };
-        let reason = match it.options.bypass.as_deref() {
-            Some(FreezeBypass::All(reason)) => Some(reason),
-            Some(FreezeBypass::Under(_)) | None => None,
+            queueing: queueing(first, acquire.wait.ms()),
+            request_id: acquire.request_id,
+            owner: Some(&acquire.owner),
+            metadata: Some(&acquire.metadata),
+            ..Self::new("acquire", ACQUIRE, resume(first, acquire.request_id))
         };
-        let except = it.options.except.iter().map(|name| name.as_str().len());
-        Self {
-            action,
-            rejected_action: Some(action),
-            overrides: reason,
-            other_bytes: reason.map_or(0, |reason| reason.as_str().len()) + except.sum::<usize>(),
-            ..Self::acquire_many(&it.request)
+        if let Some(claim) = acquire.plain_claim() {
+            return Self { lock: Some(&claim.name), ..info };
+        }
+
+        let info = Self { label: "acquire-many", claims: acquire.claims(), ..info };
+        match &acquire.extras {
+            Some(extras) => info.with_extras(extras, acquire.is_freeze()),
+            None => info,
         }
     }
 
-    fn acquire_with(it: &'a AcquireExtended) -> Self {
-        let mut info = Self::acquire_as(&it.asked);
-        if let Some(take_over) = &it.take_over {
-            info.action = "take-over";
-            info.rejected_action = Some("take-over");
-            info.takes_over = Some(&take_over.reason);
-            info.other_bytes += take_over.reason.as_str().len();
+    /// Adds what follows from the extras of an acquire.
+    fn with_extras(mut self, extras: &'a AcquireExtras, is_freeze: bool) -> Self {
+        if is_freeze {
+            self.action = "freeze";
         }
-        let Some(holder @ AsHolder { id, kind, .. }) = &it.holder else { return info };
-        info.other_bytes += holder.enclosing().len() * LEASE_ID_BYTES;
-        if let LeaseKind::Kept { ttl, is_background } = *kind {
+        if let Some(take_over) = &extras.take_over {
+            self.action = "take-over";
+            self.takes_over = Some(&take_over.reason);
+            self.other_bytes += take_over.reason.as_str().len();
+        }
+        self.rejected_action = Some(self.action);
+
+        if let Some(FreezeBypass::All(reason)) = extras.options.bypass.as_deref() {
+            self.overrides = Some(reason);
+            self.other_bytes += reason.as_str().len();
+        }
+        for name in &extras.options.except {
+            self.other_bytes += name.as_str().len();
+        }
+
+        // The start of a scheduled job never waits. Its wait only makes a rejection final.
+        if extras.job_start.is_some() {
+            self.queueing = None;
+        }
+
+        let Some(holder) = &extras.holder else { return self };
+        self.other_bytes += holder.enclosing().len() * LEASE_ID_BYTES;
+        if let LeaseKind::Kept { ttl, is_background } = holder.kind {
             // The holder's name deduplicates the command, even without a request id.
-            info.retry = RetryPolicy::Idempotent;
-            info.persistent_holder = Some(id);
-            info.affected_holder = ttl.affects_other_leases().then_some(id);
+            self.retry = RetryPolicy::Idempotent;
+            self.persistent_holder = Some(&holder.id);
+            self.affected_holder = ttl.affects_other_leases().then_some(&holder.id);
             if is_background {
-                info.queueing = None;
+                self.queueing = None;
             }
         }
-        info.of_holder(id)
-    }
-
-    fn acquire_once(it: &'a AcquireOnce) -> Self {
-        Self { queueing: None, ..Self::acquire_as(&it.asked) }
-    }
-
-    /// The request id makes an operation by name safe to retry.
-    fn holder_request(it: &'a HolderRequest) -> Self {
-        let info = match &it.action {
-            HolderAction::Renew(renew) => Self::renew_holder(renew),
-            HolderAction::Release(release) | HolderAction::ReleaseAbandoned(release) => {
-                Self::release_holder(release)
-            }
-        };
-        Self { retry: RetryPolicy::Idempotent, request_id: Some(it.request_id), ..info }
+        self.of_holder(&holder.id)
     }
 
     fn of_holder(self, holder: &'a HolderId) -> Self {
@@ -266,62 +221,67 @@ impl<'a> CommandInfo<'a> {
         Self { holder: Some(holder), other_bytes, ..self }
     }
 
-    fn hand_over_to(it: &'a HandOverTo) -> Self {
-        let affected_holder = it.ttl.affects_other_leases().then_some(&it.holder);
-        Self { affected_holder, ..Self::hand_over(&it.hand_over) }.of_holder(&it.holder)
-    }
-
-    /// A new TTL can end the locks early, and a delayed duplicate could overwrite a newer TTL.
-    fn renew_holder(it: &'a RenewHolder) -> Self {
-        let sets_ttl = it.ttl != NewHolderTtl::Keep;
-        let retry = if sets_ttl { RetryPolicy::Never } else { RetryPolicy::Idempotent };
+    fn renew_holder(renew: &'a RenewHolder) -> Self {
+        // A new TTL can end the locks early. Without a request id, a delayed duplicate could also
+        // overwrite a newer TTL.
+        let sets_ttl = renew.ttl != NewHolderTtl::Keep;
+        let is_idempotent = !sets_ttl || renew.request_id.is_some();
+        let retry = if is_idempotent { RetryPolicy::Idempotent } else { RetryPolicy::Never };
         Self {
             is_audited: sets_ttl,
-            affected_holder: sets_ttl.then_some(&it.holder),
-            lock: it.lock.as_ref(),
+            request_id: renew.request_id,
+            affected_holder: sets_ttl.then_some(&renew.holder),
+            lock: renew.lock.as_ref(),
             ..Self::new("renew-holder", ACQUIRE, retry)
         }
-        .of_holder(&it.holder)
+        .of_holder(&renew.holder)
     }
 
-    /// Not retried: a delayed duplicate could release a lock that the next job has acquired under
-    /// the same holder name.
-    fn release_holder(it: &'a ReleaseHolder) -> Self {
+    fn release_holder(release: &'a ReleaseHolder) -> Self {
+        // Without a request id, a delayed duplicate could release a lock that the next job has
+        // acquired under the same holder name.
+        let retry =
+            if release.request_id.is_some() { RetryPolicy::Idempotent } else { RetryPolicy::Never };
         Self {
-            affected_holder: it.lock.is_none().then_some(&it.holder),
-            lock: it.lock.as_ref(),
-            ..Self::new("release-holder", ACQUIRE, RetryPolicy::Never)
+            request_id: release.request_id,
+            affected_holder: release.lock.is_none().then_some(&release.holder),
+            lock: release.lock.as_ref(),
+            ..Self::new("release-holder", ACQUIRE, retry)
         }
-        .of_holder(&it.holder)
+        .of_holder(&release.holder)
     }
 
     /// Not retried: a delayed duplicate could undo a newer edit.
-    fn edit(it: &'a Edit) -> Self {
-        let (lock, required_action) = match &it.target {
+    fn edit(edit: &'a Edit) -> Self {
+        let (lock, required_action) = match &edit.target {
             EditTarget::Lease(_) => (None, ACQUIRE),
             EditTarget::Freeze { name, .. } => (Some(name), Some(Action::Force)),
         };
-        let other_bytes = it.reason.as_ref().map_or(0, |reason| reason.as_str().len());
+        let other_bytes = edit.reason.as_ref().map_or(0, |reason| reason.as_str().len());
         Self { lock, other_bytes, ..Self::new("edit", required_action, RetryPolicy::Never) }
     }
 
-    fn hand_over(it: &'a HandOver) -> Self {
-        Self {
+    fn hand_over(hand_over: &'a HandOver) -> Self {
+        let info = Self {
             rejected_action: Some("hand-over"),
-            request_id: it.request_id,
-            owner: Some(&it.owner),
-            metadata: Some(&it.metadata),
+            request_id: hand_over.request_id,
+            owner: Some(&hand_over.owner),
+            metadata: Some(&hand_over.metadata),
             ..Self::new("hand-over", ACQUIRE, RetryPolicy::Idempotent)
-        }
+        };
+        let Some(holder) = &hand_over.holder else { return info };
+
+        let affected_holder = holder.ttl.affects_other_leases().then_some(&holder.id);
+        Self { affected_holder, ..info }.of_holder(&holder.id)
     }
 
-    fn open_session(it: &'a OpenSession) -> Self {
+    fn open_session(open: &'a OpenSession) -> Self {
         Self {
             rejected_action: Some("open-session"),
             grows_state: true,
-            request_id: it.request_id,
-            owner: Some(&it.owner),
-            metadata: Some(&it.metadata),
+            request_id: open.request_id,
+            owner: Some(&open.owner),
+            metadata: Some(&open.metadata),
             ..Self::new("open-session", ACQUIRE, RetryPolicy::Idempotent)
         }
     }
@@ -337,26 +297,30 @@ impl<'a> CommandInfo<'a> {
         }
     }
 
-    fn transact(it: &'a Txn) -> Self {
+    fn transact(txn: &'a Txn) -> Self {
         let writes = |step: &TxnOp| {
             matches!(step.mutation, Mutation::Put(_) | Mutation::Write { payload: Some(_), .. })
         };
         // Only a put on a free lock always creates a grant, whose lease then proves that the
         // transaction was applied.
-        let retry = match it.ops.as_slice() {
+        let retry = match txn.ops.as_slice() {
             [TxnOp { precondition: Precondition::Free, mutation: Mutation::Put(put), .. }]
-                if it.messages.is_empty() =>
+                if txn.messages.is_empty() =>
             {
                 RetryPolicy::Resume(put.lease_id)
             }
             _ => RetryPolicy::Never,
         };
-        Self {
+        let info = Self {
             rejected_action: Some("transact"),
-            grows_state: it.ops.iter().any(writes),
-            steps: &it.ops,
-            other_bytes: it.messages.iter().map(Message::bytes).sum(),
+            grows_state: txn.ops.iter().any(writes),
+            steps: &txn.ops,
+            other_bytes: txn.messages.iter().map(Message::bytes).sum(),
             ..Self::new("transact", ACQUIRE, retry)
+        };
+        match &txn.holder {
+            Some(holder) => info.of_holder(holder),
+            None => info,
         }
     }
 

@@ -2,14 +2,15 @@
 //! returns an [`RpcResponse`] or a [`ServiceError`].
 //!
 //! These types are part of the peer protocol. Bincode encodes positions instead of names, so
-//! variants and fields may be renamed or appended, but never reordered.
+//! variants and fields may be renamed, but never reordered. A new variant goes at the end of its
+//! enum. A field can never be added, because nodes of other releases could not decode the message.
 
 use std::fmt;
 use std::time::Duration;
 
 use oarlock_core::command::{
     Command, ForceTarget, LEVEL_OF_ACCOUNTS, LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_OPTIONS,
-    LEVEL_OF_WAITER_REMOVAL,
+    LEVEL_OF_WAITER_REMOVAL, Operation,
 };
 use oarlock_core::history::{HistoryPage, PastGrant};
 use oarlock_core::ids::{LeaseId, LockName, SessionId, Token, WaiterId};
@@ -83,8 +84,8 @@ impl RpcRequest {
     /// nodes that advertise at least this level.
     pub fn level(&self) -> u16 {
         match self {
-            Self::Propose(command)
-            | Self::LatchedTxn { command: command @ Command::TransactAs(_), .. } => command.level(),
+            Self::Propose(command) => command.level(),
+            Self::LatchedTxn { command, .. } if binds_to_holder(command) => command.level(),
             Self::Read(Query::LockWithWaiterIds { .. }) => LEVEL_OF_WAITER_REMOVAL,
             Self::MeterReadings(_) | Self::Tokens(CredentialRequest::ChangeIdentities(_)) => {
                 LEVEL_OF_ACCOUNTS
@@ -128,19 +129,9 @@ impl RpcRequest {
     /// client gets `ServiceError::NotUpgraded`. `None` if the request needs no such check.
     pub fn required_feature_level(&self) -> Option<u16> {
         match self {
-            Self::Propose(command) | Self::LatchedTxn { command, .. } => match command {
-                Command::AcquireWithOptions(_)
-                | Command::AcquireExtended(_)
-                | Command::HandOverTo(_)
-                | Command::TransactAs(_)
-                | Command::RenewHolder(_)
-                | Command::ReleaseHolder(_)
-                | Command::HolderRequest(_)
-                | Command::AcquireOnce(_)
-                | Command::ForceRelease { target: ForceTarget::Waiter(_), .. }
-                | Command::Edit(_) => Some(command.level()),
-                _ => None,
-            },
+            Self::Propose(command) | Self::LatchedTxn { command, .. } => {
+                needs_level_check(command).then(|| command.level())
+            }
             Self::Read(Query::Holder(_) | Query::FreezesOf(_))
             | Self::Schedules(ScheduleRequest::CreateNamed { .. }) => Some(LEVEL_OF_NAMED_HOLDERS),
             Self::Read(Query::Freezes { .. }) | Self::Schedules(_) => Some(LEVEL_OF_OPTIONS),
@@ -163,6 +154,24 @@ impl RpcRequest {
             }
             _ => self.wait().unwrap_or_default(),
         }
+    }
+}
+
+fn binds_to_holder(command: &Command) -> bool {
+    matches!(&command.operation, Operation::Transact(txn) if txn.holder.is_some())
+}
+
+/// Whether a command uses a feature for which a client of an older cluster gets `NotUpgraded`.
+fn needs_level_check(command: &Command) -> bool {
+    match &command.operation {
+        Operation::Acquire(acquire) => acquire.extras.is_some(),
+        Operation::HandOver(hand_over) => hand_over.holder.is_some(),
+        Operation::Transact(txn) => txn.holder.is_some(),
+        Operation::RenewHolder(_)
+        | Operation::ReleaseHolder(_)
+        | Operation::ForceRelease { target: ForceTarget::Waiter(_), .. }
+        | Operation::Edit(_) => true,
+        _ => false,
     }
 }
 

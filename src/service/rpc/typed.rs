@@ -5,10 +5,10 @@
 //! protocol handler receives a `LockView` or a `Grant` and never matches on variants. An unexpected
 //! variant is handled in one place, [`ResponseDecoder::of`].
 
-use oarlock_core::command::{Command, ForceTarget, OpenSession};
+use oarlock_core::command::{Command, ForceTarget, OpenSession, Operation};
 use oarlock_core::history::{HistoryPage, PastGrant};
 use oarlock_core::ids::{LeaseId, LockName, Reason, SessionId, Token, Value, WaiterId};
-use oarlock_core::named::{Edit, HolderId, HolderView};
+use oarlock_core::named::{Edit, HolderId, HolderView, ReleaseHolder, RenewHolder};
 use oarlock_core::outcome::{
     Freeze, Grant, Holder, LeaseEnd, Outcome, Rejection, SessionInfo, ValueInfo,
 };
@@ -81,7 +81,7 @@ macro_rules! decoder {
 macro_rules! proposal {
     ($command:expr, $outcome:pat => $value:expr) => {
         TypedRequest {
-            call: RpcRequest::Propose($command),
+            call: RpcRequest::Propose($command.into()),
             decoder: decoder!(
                 ResponseBody::Outcome($outcome) => Ok($value),
                 ResponseBody::Outcome(Outcome::Rejected(rejection)) => Err(rejection),
@@ -199,31 +199,30 @@ pub fn outcomes(commands: Vec<Command>) -> TypedRequest<Vec<Result<Outcome, Serv
 }
 
 /// Proposes a command that yields a single grant without waiting: an acquire, freeze or hand-over.
-pub fn acquire(acquire: Command) -> Proposal<Box<Grant>> {
+pub fn acquire(acquire: impl Into<Command>) -> Proposal<Box<Grant>> {
     proposal!(acquire, Outcome::Granted(grant) => grant)
 }
 
 pub fn renew(lease_id: LeaseId) -> Proposal<Box<Grant>> {
-    proposal!(Command::Renew { lease_id }, Outcome::Renewed(grant) => grant)
+    proposal!(Operation::Renew { lease_id }, Outcome::Renewed(grant) => grant)
 }
 
 pub fn release(lease_id: LeaseId) -> Proposal<LeaseEnd> {
-    proposal!(Command::Release { lease_id }, Outcome::Released(ended) => ended)
+    proposal!(Operation::Release { lease_id }, Outcome::Released(ended) => ended)
 }
 
 pub fn edit(edit: Edit) -> Proposal<Box<Grant>> {
-    proposal!(Command::Edit(Box::new(edit)), Outcome::Renewed(grant) => grant)
+    proposal!(Operation::Edit(Box::new(edit)), Outcome::Renewed(grant) => grant)
 }
 
-/// Proposes `command`, which must renew a named holder.
-pub fn renew_holder(command: Command) -> Proposal<Box<HolderView>> {
-    proposal!(command, Outcome::HolderRenewed(view) => view)
+pub fn renew_holder(renew: RenewHolder) -> Proposal<Box<HolderView>> {
+    proposal!(renew, Outcome::HolderRenewed(view) => view)
 }
 
-/// Proposes `command`, which must release locks of a named holder. Yields the ended leases and the
-/// number of command-scoped leases that held a lock.
-pub fn release_holder(command: Command) -> Proposal<(Vec<LeaseEnd>, u64)> {
-    proposal!(command, Outcome::HolderReleased { ended, running_count } => (ended, running_count))
+/// Releases locks of a named holder. Yields the ended leases and the number of command-scoped
+/// leases that held a lock.
+pub fn release_holder(release: ReleaseHolder) -> Proposal<(Vec<LeaseEnd>, u64)> {
+    proposal!(release, Outcome::HolderReleased { ended, running_count } => (ended, running_count))
 }
 
 pub fn force_release(
@@ -232,22 +231,22 @@ pub fn force_release(
     reason: Reason,
     lock_delay: Option<LockDelay>,
 ) -> Proposal<Vec<LeaseEnd>> {
-    let command = Command::ForceRelease { name, target, reason, lock_delay };
-    proposal!(command, Outcome::ForceReleased(ended) => ended)
+    let operation = Operation::ForceRelease { name, target, reason, lock_delay };
+    proposal!(operation, Outcome::ForceReleased(ended) => ended)
 }
 
 pub fn open_session(open: OpenSession) -> Proposal<SessionInfo> {
-    proposal!(Command::OpenSession(open), Outcome::SessionOpened(info) => info)
+    proposal!(Operation::OpenSession(open), Outcome::SessionOpened(info) => info)
 }
 
 pub fn renew_session(session_id: SessionId) -> Proposal<SessionInfo> {
-    proposal!(Command::RenewSession { session_id }, Outcome::SessionRenewed(info) => info)
+    proposal!(Operation::RenewSession { session_id }, Outcome::SessionRenewed(info) => info)
 }
 
 /// Closes a session. Yields the number of leases that ended with it.
 pub fn close_session(session_id: SessionId) -> Proposal<u64> {
-    let command = Command::CloseSession { session_id };
-    proposal!(command, Outcome::SessionClosed { leases_ended, .. } => leases_ended)
+    let operation = Operation::CloseSession { session_id };
+    proposal!(operation, Outcome::SessionClosed { leases_ended, .. } => leases_ended)
 }
 
 pub fn set_value(
@@ -255,12 +254,12 @@ pub fn set_value(
     lease_id: LeaseId,
     value: Option<Value>,
 ) -> Proposal<Option<Box<ValueInfo>>> {
-    proposal!(Command::SetValue { name, lease_id, value }, Outcome::ValueSet(written) => written)
+    proposal!(Operation::SetValue { name, lease_id, value }, Outcome::ValueSet(written) => written)
 }
 
 /// Deletes the value of a lock. Yields whether it had one.
 pub fn delete_value(name: LockName) -> Proposal<bool> {
-    proposal!(Command::DeleteValue { name }, Outcome::ValueDeleted { existed } => existed)
+    proposal!(Operation::DeleteValue { name }, Outcome::ValueDeleted { existed } => existed)
 }
 
 /// The leader's result for a read-modify-write transaction: either it was applied, or it conflicted

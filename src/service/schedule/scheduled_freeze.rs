@@ -2,11 +2,11 @@
 //! so tests can simulate years.
 
 use oarlock_core::acquire_options::AcquireOptions;
-use oarlock_core::command::{AcquireMany, AcquireWithOptions, Claim, Command, LeaseLifetime, Mode};
+use oarlock_core::command::{Acquire, Claim, Claims, Command, LeaseLifetime, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner};
 use oarlock_core::limits::MAX_HOLD_MS_MAX;
 use oarlock_core::named::HOLDER_KEY;
-use oarlock_core::time::{Grace, LockDelay, MaxHold, Wait};
+use oarlock_core::time::{LockDelay, MaxHold};
 use oarlock_crypto::sha256;
 use serde::{Deserialize, Serialize};
 
@@ -203,21 +203,16 @@ impl ScheduledFreeze {
             mode: Mode::Shared,
             lock_delay: LockDelay::NONE,
         };
-        let request = AcquireMany {
-            claims: vec![claim],
-            owner: self.owner.clone(),
-            lifetime: LeaseLifetime::Forever,
-            wait: Wait::NONE,
-            grace: Grace::NONE,
-            request_id: None,
+        let freeze = Acquire {
             metadata: self.metadata.clone(),
+            ..Acquire::new(Claims::One(claim), self.owner.clone(), LeaseLifetime::Forever)
         };
         let options = AcquireOptions {
             max_hold: Some(rest),
             except: self.except.clone(),
             ..AcquireOptions::default()
         };
-        Some(Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, options })))
+        Some(freeze.with_options(options).into())
     }
 
     /// Records that `window` has been frozen.

@@ -78,7 +78,9 @@ async fn audit_reports_writes_with_identity_but_not_renewals() {
     let root = known(&service, &key);
     let call = async |call| service.call_as(&RequestContext::new(root.clone()), call).await;
     call(take_any(2)).await.expect("granted");
-    call(RpcRequest::Propose(Command::Renew { lease_id: LeaseId(2) })).await.expect("renewed");
+    call(RpcRequest::Propose(Operation::Renew { lease_id: LeaseId(2) }.into()))
+        .await
+        .expect("renewed");
     call(RpcRequest::Read(Query::Lease(LeaseId(2)))).await.expect("read");
     call(take_any(3)).await.expect("told");
     call(RpcRequest::Propose(release(2))).await.expect("released");

@@ -1,7 +1,7 @@
 //! Batches of commands that are sent to the leader as one request.
 
 use oarlock_core::acquire_options::AcquireOptions;
-use oarlock_core::command::{AcquireMany, AcquireWithOptions};
+use oarlock_core::command::{Command, Operation};
 
 use super::*;
 use crate::gateway::cancellation::acquiring_commands;
@@ -10,7 +10,10 @@ use crate::gateway::cancellation::acquiring_commands;
 async fn idempotent_batch_is_retried_after_lost_response() {
     let pair = follower_of(&[ForwardFailure::BrokenAfter]);
     let RpcRequest::Propose(first) = acquire(101, 0, Some(5)) else { panic!("a command") };
-    let call = RpcRequest::ProposeAll(vec![first, Command::Renew { lease_id: LeaseId(101) }]);
+    let call = RpcRequest::ProposeAll(vec![
+        first,
+        Command::from(Operation::Renew { lease_id: LeaseId(101) }),
+    ]);
     let reply = pair.local.call(call, REQUEST_DEADLINE).await.expect("outcomes");
     let ResponseBody::Outcomes(all) = reply.body else { panic!("{reply:?}") };
     assert!(matches!(&all[0], Ok(Outcome::Granted(grant)) if grant.lease_id == LeaseId(101)));
@@ -18,24 +21,10 @@ async fn idempotent_batch_is_retried_after_lost_response() {
 
 #[test]
 fn batch_requires_highest_level_of_its_commands() {
-    let renew = Command::Renew { lease_id: LeaseId(1) };
-    let RpcRequest::Propose(Command::Acquire(one)) = acquire(101, 0, Some(5)) else {
-        panic!("a command")
-    };
-    let request = AcquireMany {
-        claims: Vec::new(),
-        owner: one.owner,
-        lifetime: one.lifetime,
-        wait: one.wait,
-        grace: one.grace,
-        request_id: one.request_id,
-        metadata: one.metadata,
-    };
-    let with_terms = Command::AcquireWithOptions(Box::new(AcquireWithOptions {
-        request,
-        options: AcquireOptions::default(),
-    }));
-    let (newest, batch) = (with_terms.level(), RpcRequest::ProposeAll(vec![renew, with_terms]));
+    let renew = Command::from(Operation::Renew { lease_id: LeaseId(1) });
+    let plain = acquire_in(acquire(101, 0, Some(5)));
+    let with_options = Command::from(plain.with_options(AcquireOptions::default()));
+    let (newest, batch) = (with_options.level(), RpcRequest::ProposeAll(vec![renew, with_options]));
     assert!(newest > 3 && batch.level() == newest, "{newest}");
 }
 
@@ -43,9 +32,7 @@ fn batch_requires_highest_level_of_its_commands() {
 async fn waiters_ahead_is_reported_only_for_new_request_on_held_lock() {
     let (node, service) = leader();
     let ahead = |id| {
-        let RpcRequest::Propose(Command::Acquire(request)) = acquire(id, 60_000, None) else {
-            panic!("a command")
-        };
+        let request = acquire_in(acquire(id, 60_000, None));
         node.with_machine(|machine| machine.waiters_ahead(&request))
     };
     assert_eq!(ahead(102), None, "the lock is free");

@@ -29,7 +29,7 @@ fn payload(value: &str) -> Payload {
 
 fn step(precondition: Precondition, mutation: Mutation) -> RpcRequest {
     let ops = vec![TxnOp { name: name(), precondition, mutation }];
-    RpcRequest::Propose(Command::Transact(Txn { ops, messages: Vec::new() }))
+    RpcRequest::Propose(Txn::new(ops).into())
 }
 
 pub(super) fn is_held(node: &SingleNode) -> bool {

@@ -7,12 +7,10 @@ use super::*;
 
 /// Builds an acquire of `lock` in the given mode.
 fn taken(id: u128, lock: &LockName, mode: Mode) -> Command {
-    let RpcRequest::Propose(Command::Acquire(mut acquire)) = acquire_for(60_000, id, 0, None)
-    else {
-        panic!("an acquire")
-    };
-    (acquire.name, acquire.mode) = (lock.clone(), mode);
-    Command::Acquire(acquire)
+    let mut acquire = acquire_in(acquire_for(60_000, id, 0, None));
+    let claim = claim_of(&mut acquire);
+    (claim.name, claim.mode) = (lock.clone(), mode);
+    Command::from(acquire)
 }
 
 #[tokio::test(start_paused = true)]
@@ -22,11 +20,13 @@ async fn force_release_of_all_ends_every_existing_grant() {
         node.apply(taken(id, &name(), Mode::Shared)).expect("it is applied");
     }
     let reason = Reason::new("stuck").expect("a reason");
-    let force = |target, lock_delay| Command::ForceRelease {
-        name: name(),
-        target,
-        lock_delay,
-        reason: reason.clone(),
+    let force = |target, lock_delay| {
+        Command::from(Operation::ForceRelease {
+            name: name(),
+            target,
+            lock_delay,
+            reason: reason.clone(),
+        })
     };
     let outcome = submit(&service, RpcRequest::Propose(force(ForceTarget::All, None))).await;
     let Ok(Outcome::ForceReleased(ended)) = outcome else { panic!("{outcome:?}") };

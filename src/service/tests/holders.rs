@@ -1,12 +1,8 @@
 //! Requests of named holders under lost responses, disconnects and leader changes.
 
-use oarlock_core::acquire_options::AcquireOptions;
-use oarlock_core::command::{AcquireMany, AcquireWithOptions, Claim, LEVEL_OF_OPTIONS};
+use oarlock_core::command::{Acquire, AcquireExtras, Claim, Claims, LEVEL_OF_OPTIONS};
 use oarlock_core::ids::HolderName;
-use oarlock_core::named::{
-    AcquireExtended, AsHolder, HolderAction, HolderId, HolderRequest, LeaseKind, NewHolderTtl,
-    ReleaseHolder,
-};
+use oarlock_core::named::{AsHolder, HolderId, LeaseKind, NewHolderTtl, ReleaseHolder};
 
 use super::cancellation::{cancel_during_election, is_held};
 use super::queued_failures::ScriptedLeader;
@@ -28,30 +24,28 @@ fn acquire_as(lease_id: u128, kind: LeaseKind) -> RpcRequest {
         lock_delay: LockDelay::NONE,
     };
     let ttl = LeaseLifetime::Ttl(Ttl::new(60_000).expect("a TTL"));
-    let request = AcquireMany {
-        claims: vec![claim],
+    let request = Acquire {
+        claims: Claims::List(vec![claim]),
         owner: Owner::new("me").expect("an owner"),
         lifetime: if kind == LeaseKind::Inside { ttl } else { LeaseLifetime::Forever },
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,
         metadata: Metadata::default(),
+        extras: None,
     };
-    let asked = AcquireWithOptions { request, options: AcquireOptions::default() };
     let holder = Some(AsHolder { id: holder(), kind, only_if_held: false });
-    RpcRequest::Propose(Command::AcquireExtended(Box::new(AcquireExtended {
-        asked,
-        holder,
-        take_over: None,
-        any_count: None,
-    })))
+    let extras = AcquireExtras { holder, ..AcquireExtras::default() };
+    RpcRequest::Propose(request.with_extras(extras).into())
+}
+
+fn release_by_name(request_id: Option<RequestId>) -> RpcRequest {
+    let release = ReleaseHolder { holder: holder(), lock: None, only_abandoned: false, request_id };
+    RpcRequest::Propose(release.into())
 }
 
 fn release_all() -> RpcRequest {
-    RpcRequest::Propose(Command::ReleaseHolder(Box::new(ReleaseHolder {
-        holder: holder(),
-        lock: None,
-    })))
+    release_by_name(None)
 }
 
 fn lease_count(node: &SingleNode) -> usize {
@@ -96,9 +90,7 @@ async fn release_by_name_with_request_id_is_retried_after_lost_response() {
     pair.leader_node.apply(acquire).expect("the pipeline holds the lock");
     let follower = Arc::clone(&pair.follower);
     let local = Service::new(follower, Arc::new(NoopObserver), counting_ids(), Options::default());
-    let action = HolderAction::Release(ReleaseHolder { holder: holder(), lock: None });
-    let request = HolderRequest { request_id: RequestId(7), action };
-    let call = RpcRequest::Propose(Command::HolderRequest(Box::new(request)));
+    let call = release_by_name(Some(RequestId(7)));
     let reply = local.call_as(&RequestContext::default(), call).await.expect("a reply");
     let ResponseBody::Outcome(Outcome::HolderReleased { ended, .. }) = reply.body else {
         panic!("{reply:?}")

@@ -1,6 +1,6 @@
 //! Membership changes, including removals that a new leader has to finish.
 
-use oarlock_core::command::RecordPrecondition;
+use oarlock_core::command::{Command, Operation, RecordPrecondition};
 use oarlock_core::ids::{RecordKey, RecordValue};
 
 use super::*;
@@ -9,7 +9,11 @@ use crate::rpc::messages::{JoinRequest, MembershipRequest, MembershipResponse};
 async fn put(service: &Service<SingleNode>, under: &str) {
     let key = RecordKey::new(under).expect("a key");
     let value = Some(RecordValue::new(b"1").expect("a value"));
-    let command = Command::PutRecord { key, value, precondition: RecordPrecondition::Absent };
+    let command = Command::from(Operation::PutRecord {
+        key,
+        value,
+        precondition: RecordPrecondition::Absent,
+    });
     let put = service.replicator.propose(command).await.expect("proposed");
     assert!(matches!(put, Outcome::RecordPut(_)), "{put:?}");
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use oarlock_core::command::{Command, RecordPrecondition};
+use oarlock_core::command::{Command, Operation, RecordPrecondition};
 use tokio::time::{Instant, sleep};
 
 use super::permissions::{enable_auth, new_credential};
@@ -29,7 +29,11 @@ impl FollowerAndLeader {
         });
         for (key, value) in records {
             let expected = RecordPrecondition::Absent;
-            let put = Command::PutRecord { key, value: Some(value), precondition: expected };
+            let put = Command::from(Operation::PutRecord {
+                key,
+                value: Some(value),
+                precondition: expected,
+            });
             self.follower.local.apply(put).expect("applied");
         }
     }

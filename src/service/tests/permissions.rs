@@ -3,7 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
-use oarlock_core::command::RecordPrecondition;
+use oarlock_core::command::{Command, Operation, RecordPrecondition};
 use oarlock_core::ids::{RecordKey, RecordValue};
 use oarlock_core::time::LeaseTime;
 
@@ -60,8 +60,9 @@ async fn leader_reauthorizes_forwarded_request() {
     assert!(matches!(rejected, Err(ServiceError::Unauthenticated(_))), "{rejected:?}");
     let by = |by: &str, call: RpcRequest| pair.leader.call_of_peer(Some(by.to_owned()), call);
     assert!(by(&id, acquire(7, 0, None)).await.is_ok());
-    let other =
-        RpcRequest::Propose(Command::DeleteValue { name: LockName::new("x").expect("a name") });
+    let other = RpcRequest::Propose(
+        Operation::DeleteValue { name: LockName::new("x").expect("a name") }.into(),
+    );
     let rejected = by(&id, other).await;
     assert!(matches!(rejected, Err(ServiceError::Forbidden(_))), "{rejected:?}");
     let rejected = by("0123456789abcdef", acquire(8, 0, None)).await;
@@ -106,7 +107,11 @@ async fn forwarded_request_carries_credential_id() {
     }) {
         let expected = RecordPrecondition::Anything;
         pair.follower.local.set_leadership(serves(1));
-        let put = Command::PutRecord { key, value: Some(record), precondition: expected };
+        let put = Command::from(Operation::PutRecord {
+            key,
+            value: Some(record),
+            precondition: expected,
+        });
         pair.follower.local.propose(put).await.expect("applied");
     }
     pair.follower.local.set_leadership(leads(2, 1));
@@ -182,7 +187,8 @@ async fn request_is_reauthorized_after_waiting_for_leader() {
     let key = RecordKey::new(&format!("{RECORDS}0123456789abcdef")).expect("a key");
     let value = Some(RecordValue::new(b"of a newer version").expect("a value"));
     let expected = RecordPrecondition::Absent;
-    node.apply(Command::PutRecord { key, value, precondition: expected }).expect("applied");
+    node.apply(Operation::PutRecord { key, value, precondition: expected }.into())
+        .expect("applied");
     node.set_leadership(serves(3));
     let rejected = call.await.expect("no panic");
     assert!(matches!(rejected, Err(ServiceError::Unauthenticated(_))), "{rejected:?}");
@@ -223,7 +229,7 @@ async fn break_glass_token_grants_access_and_is_audited() {
     // The leader trusts a member, but not with commands that only the cluster itself proposes.
     let by = |call| pair.leader.call_of_peer(Some("break-glass".to_owned()), call);
     assert!(by(acquire(9, 0, None)).await.is_ok());
-    let rejected = by(RpcRequest::Propose(Command::Advance)).await;
+    let rejected = by(RpcRequest::Propose(Operation::Advance.into())).await;
     assert!(matches!(rejected, Err(ServiceError::Forbidden(_))), "{rejected:?}");
 
     assert!(pair.leader.set_break_glass(None));

@@ -4,7 +4,7 @@ use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::task::{Context, Waker};
 
-use oarlock_core::command::LEVEL;
+use oarlock_core::command::{Command, LEVEL, Operation};
 use oarlock_core::limits::EXPIRIES_PER_ADVANCE_MAX;
 use oarlock_core::query::LeaseView;
 
@@ -92,7 +92,7 @@ impl ScriptedLeader {
         }
         tokio::task::yield_now().await;
         self.advances().under_way -= 1;
-        self.node.propose(Command::Advance).await
+        self.node.propose(Operation::Advance.into()).await
     }
 
     /// Appends a failure to the script.
@@ -111,7 +111,7 @@ impl Replicator for ScriptedLeader {
     }
 
     async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        if matches!(command, Command::Advance) {
+        if matches!(command.operation, Operation::Advance) {
             return self.advance().await;
         }
         match self.next() {
@@ -238,7 +238,7 @@ async fn detach_does_not_override_concurrent_attach() {
     // A second connection registers at the moment when the first is detached.
     let again = Arc::clone(&service);
     let again: Hook = Box::new(move |command| {
-        if matches!(command, Command::Detach { .. }) {
+        if matches!(command.operation, Operation::Detach { .. }) {
             let service = Arc::clone(&again);
             let retry = async move { submit(&service, acquire(103, 60_000, Some(7))).await };
             let mut retry = Box::pin(retry);
@@ -251,7 +251,10 @@ async fn detach_does_not_override_concurrent_attach() {
     first.abort();
     settle().await;
     let lease_id = LeaseId(102);
-    let said = [Command::Detach { lease_id }, Command::Attach { lease_id }];
+    let said = [
+        Command::from(Operation::Detach { lease_id }),
+        Command::from(Operation::Attach { lease_id }),
+    ];
     assert_eq!(replicator.detached(), said);
     sleep(Duration::from_secs(10)).await;
     assert_eq!(queue_length(&replicator.node), 1, "it was attached last");
@@ -323,13 +326,9 @@ async fn late_grants_share_sequential_advance_proposals() {
     let (replicator, service) = ScriptedLeader::without_expiry(script, Options::default());
     let acquire_own = |id: usize| {
         // The response arrives after the lease's TTL, but before the request's deadline.
-        let RpcRequest::Propose(Command::Acquire(mut acquire)) =
-            acquire_for(100, id as u128, 0, None)
-        else {
-            panic!("an acquire")
-        };
-        acquire.name = LockName::new(&format!("own/{id}")).expect("a name");
-        start(&service, RpcRequest::Propose(Command::Acquire(acquire)))
+        let mut acquire = acquire_in(acquire_for(100, id as u128, 0, None));
+        claim_of(&mut acquire).name = LockName::new(&format!("own/{id}")).expect("a name");
+        start(&service, RpcRequest::Propose(acquire.into()))
     };
     let calls: Vec<_> = (1..=count).map(acquire_own).collect();
     for call in calls {

@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use oarlock_core::command::{
-    LEVEL_OF_ACCOUNTS, LEVEL_OF_QUOTAS, Mutation, NewTtl, OpenSession, Precondition, Put, Txn,
-    TxnOp,
+    Command, LEVEL_OF_ACCOUNTS, LEVEL_OF_QUOTAS, Mutation, NewTtl, OpenSession, Operation,
+    Precondition, Put, Txn, TxnOp,
 };
 use oarlock_core::ids::{Payload, SessionId};
 
@@ -52,9 +52,9 @@ async fn credential<R: Replicator>(service: &Service<R>, wanted: NewCredential) 
 
 /// Changes the lock of an acquire.
 fn on(name: &str, call: RpcRequest) -> RpcRequest {
-    let RpcRequest::Propose(Command::Acquire(mut acquire)) = call else { panic!("an acquire") };
-    acquire.name = LockName::new(name).expect("a name");
-    RpcRequest::Propose(Command::Acquire(acquire))
+    let mut acquire = acquire_in(call);
+    claim_of(&mut acquire).name = LockName::new(name).expect("a name");
+    RpcRequest::Propose(acquire.into())
 }
 
 /// An acquire whose lock is named after the lease.
@@ -64,13 +64,13 @@ fn take(id: u128, request: Option<u128>) -> RpcRequest {
 
 /// An acquire whose lease belongs to a session.
 fn under(session: u128, call: RpcRequest) -> RpcRequest {
-    let RpcRequest::Propose(Command::Acquire(mut acquire)) = call else { panic!("an acquire") };
+    let mut acquire = acquire_in(call);
     acquire.lifetime = LeaseLifetime::Session(SessionId(session));
-    RpcRequest::Propose(Command::Acquire(acquire))
+    RpcRequest::Propose(acquire.into())
 }
 
 fn open(id: u128) -> RpcRequest {
-    RpcRequest::Propose(Command::OpenSession(OpenSession {
+    RpcRequest::Propose(Command::from(OpenSession {
         session_id: SessionId(id),
         owner: Owner::new("me").expect("an owner"),
         ttl: Ttl::new(30_000).expect("a TTL"),
@@ -110,7 +110,7 @@ async fn quota_limits_locks_and_sessions() {
     assert!(by(open(71)).await.is_ok());
     let rejected = by(open(72)).await;
     assert!(is_over(&rejected) && format!("{rejected:?}").contains("sessions"), "{rejected:?}");
-    let close = Command::CloseSession { session_id: SessionId(71) };
+    let close = Command::from(Operation::CloseSession { session_id: SessionId(71) });
     assert!(by(RpcRequest::Propose(close)).await.is_ok() && by(open(73)).await.is_ok());
 }
 
@@ -132,7 +132,7 @@ async fn quota_usage_survives_leader_change() {
     let next = Service::new(Arc::clone(&node), Arc::new(NoopObserver), counting_ids(), options);
     let by = async |call| next.call_of_peer(Some(one.clone()), call).await;
     assert!(is_over(&by(take(4, None)).await) && is_over(&by(open(72)).await));
-    let close = Command::CloseSession { session_id: SessionId(71) };
+    let close = Command::from(Operation::CloseSession { session_id: SessionId(71) });
     assert!(by(RpcRequest::Propose(close)).await.is_ok());
     assert!(by(take(4, None)).await.is_ok() && by(take(5, None)).await.is_ok());
     assert!(is_over(&by(take(6, None)).await));
@@ -174,7 +174,7 @@ async fn request_over_quota_creates_no_log_entry() {
     let is_over = |result: &Result<_, _>| matches!(result, Err(ServiceError::OverQuota { .. }));
     assert!(results.len() == 3 && results.iter().all(is_over), "{results:?}");
     assert_eq!(clock(), before);
-    let release = Command::Release { lease_id: LeaseId(1) };
+    let release = Command::from(Operation::Release { lease_id: LeaseId(1) });
     assert!(by(RpcRequest::Propose(release)).await.is_ok() && clock() > before);
 }
 
@@ -277,7 +277,7 @@ async fn payload_quota_counts_net_growth_and_commands_in_flight() {
             Mutation::Put(Put { lease_id: LeaseId(id), owner, payload, ttl: NewTtl::Never });
         let name = LockName::new(key).expect("a name");
         let ops = vec![TxnOp { name, precondition: Precondition::Anything, mutation }];
-        Command::Transact(Txn { ops, messages: Vec::new() })
+        Command::from(Txn::new(ops))
     };
     let by = async |call| service.call_of_peer(Some(one.clone()), call).await;
     let reply = by(RpcRequest::ProposeAll(vec![set("a", 1, 60), set("b", 2, 60)])).await;

@@ -1,6 +1,6 @@
 //! Garbage collection of expired records, which must never fill the record table.
 
-use oarlock_core::command::RecordPrecondition;
+use oarlock_core::command::{Command, Operation, RecordPrecondition};
 use oarlock_core::ids::{RecordKey, RecordValue};
 use oarlock_core::limits::RECORDS_MAX;
 
@@ -18,7 +18,9 @@ const DAY: Duration = Duration::from_hours(24);
 pub(super) fn put(node: &SingleNode, key: &str, text: &str) {
     let key = RecordKey::new(key).expect("a key");
     let value = RecordValue::new(text.as_bytes()).ok();
-    let put = node.apply(Command::PutRecord { key, value, precondition: RecordPrecondition::Absent });
+    let put = node.apply(
+        Operation::PutRecord { key, value, precondition: RecordPrecondition::Absent }.into(),
+    );
     assert!(matches!(put, Ok(Outcome::RecordPut(_))), "{put:?}");
 }
 
@@ -151,7 +153,11 @@ async fn credential_cache_detects_deletion_in_snapshot() {
     let cache = CredentialCache::new(Arc::clone(&node), false);
     assert_eq!(cache.latest().index.len(), 2);
     let key = RecordKey::new("auth/ffff000000000000").expect("a key");
-    let deletion = Command::PutRecord { key, value: None, precondition: RecordPrecondition::Anything };
+    let deletion = Command::from(Operation::PutRecord {
+        key,
+        value: None,
+        precondition: RecordPrecondition::Anything,
+    });
     node.apply(deletion).expect("applied");
     assert_eq!(cache.latest().index.len(), 1);
 }

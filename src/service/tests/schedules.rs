@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use oarlock_core::command::{Command, RecordPrecondition};
+use oarlock_core::command::{Command, Operation, RecordPrecondition};
 use oarlock_core::ids::{LockName, Metadata, Owner, RecordKey};
 use oarlock_core::named::HOLDER_KEY;
 use tokio::time::sleep;
@@ -85,7 +85,11 @@ async fn new_schedule_starts_before_next_pass_of_scheduler() {
 
 fn delete(node: &SingleNode, id: &str) {
     let key = RecordKey::new(&key_of(id)).expect("a key");
-    let command = Command::PutRecord { key, value: None, precondition: RecordPrecondition::Anything };
+    let command = Command::from(Operation::PutRecord {
+        key,
+        value: None,
+        precondition: RecordPrecondition::Anything,
+    });
     node.apply(command).expect("applied");
 }
 

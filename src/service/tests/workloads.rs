@@ -7,10 +7,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use oarlock_core::acquire_options::AcquireOptions;
-use oarlock_core::command::{AcquireMany, AcquireWithOptions, Claim, Command, LeaseLifetime, Mode};
+use oarlock_core::command::{
+    Acquire, AcquireExtras, Claim, Claims, LeaseLifetime, Mode, Operation,
+};
 use oarlock_core::ids::{HolderName, LeaseId, LockName, Owner};
-use oarlock_core::named::{AcquireExtended, AsHolder, LeaseKind};
+use oarlock_core::named::{AsHolder, LeaseKind};
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
 use serde_json::json;
@@ -156,7 +157,7 @@ async fn expired_jwt_continues_its_lease_but_starts_nothing() {
     let Ok(Outcome::Granted(grant)) = fixture.propose(&fresh, acquire(1, 0, Some(1))).await else {
         panic!("a grant")
     };
-    let renew = RpcRequest::Propose(Command::Renew { lease_id: grant.lease_id });
+    let renew = RpcRequest::Propose(Operation::Renew { lease_id: grant.lease_id }.into());
     assert!(matches!(fixture.propose(&expired, renew.clone()).await, Ok(Outcome::Renewed(_))));
     let retry = fixture.propose(&expired, acquire(2, 0, Some(1))).await;
     assert!(matches!(retry, Ok(Outcome::Granted(same)) if same.token == grant.token));
@@ -180,27 +181,25 @@ async fn join_of_expired_jwt_gets_no_grant_if_lock_is_released_after_decision() 
     let expired = fixture.caller(&fixture.jwt(&fixture.key, -3_600)).await.expect("it continues");
     let command = |lease_id, kind| {
         let name = LockName::new("a").expect("a name");
-        let request = AcquireMany {
-            claims: vec![Claim {
+        let request = Acquire {
+            claims: Claims::List(vec![Claim {
                 lease_id,
                 name,
                 mode: Mode::Exclusive,
                 lock_delay: LockDelay::NONE,
-            }],
+            }]),
             owner: Owner::new("job").expect("an owner"),
             lifetime: LeaseLifetime::Ttl(Ttl::new(9_000).expect("a TTL")),
             wait: Wait::NONE,
             grace: Grace::NONE,
             request_id: None,
             metadata: expired.jwt().expect("a workload").origin.metadata(),
+            extras: None,
         };
         let id = expired.holder(HolderName::new("job").expect("a name"));
-        RpcRequest::Propose(Command::AcquireExtended(Box::new(AcquireExtended {
-            asked: AcquireWithOptions { request, options: AcquireOptions::default() },
-            holder: Some(AsHolder { id, kind, only_if_held: false }),
-            take_over: None,
-            any_count: None,
-        })))
+        let holder = Some(AsHolder { id, kind, only_if_held: false });
+        let extras = AcquireExtras { holder, ..AcquireExtras::default() };
+        RpcRequest::Propose(request.with_extras(extras).into())
     };
     let context = RequestContext::new(expired.clone());
     let inherited = LeaseKind::Inherited { enclosing: vec![LeaseId(3)] };
@@ -208,7 +207,7 @@ async fn join_of_expired_jwt_gets_no_grant_if_lock_is_released_after_decision() 
         fixture.propose(&fresh, command(outer, LeaseKind::Inside)).await.expect("granted");
         let join = command(LeaseId(outer.0 + 1), kind);
         let decided = fixture.service.continue_work(&context, join).await.expect("allowed");
-        let release = RpcRequest::Propose(Command::Release { lease_id: outer });
+        let release = RpcRequest::Propose(Operation::Release { lease_id: outer }.into());
         fixture.propose(&fresh, release).await.expect("released");
         let outcome = fixture.propose(&fresh, decided).await;
         assert!(matches!(outcome, Ok(Outcome::Rejected(Rejection::NotHeld(_)))), "{outcome:?}");
@@ -224,11 +223,11 @@ async fn retry_of_expired_jwt_does_not_depend_on_tombstone() {
         panic!("a grant")
     };
     let lease_id = grant.lease_id;
-    let release = RpcRequest::Propose(Command::Release { lease_id });
+    let release = RpcRequest::Propose(Operation::Release { lease_id }.into());
     fixture.propose(&expired, release).await.expect("released");
     let context = RequestContext::new(fixture.caller(&expired).await.expect("it continues"));
     let decided = fixture.service.continue_work(&context, acquire(2, 0, Some(1))).await;
-    assert_eq!(decided, Ok(RpcRequest::Propose(Command::Attach { lease_id })));
+    assert_eq!(decided, Ok(RpcRequest::Propose(Operation::Attach { lease_id }.into())));
 }
 
 #[tokio::test(start_paused = true)]

@@ -29,21 +29,20 @@
 
 use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
 use oarlock_core::command::{
-    AcquireMany, AcquireWithOptions, Claim, Command, HandOver, LeaseLifetime, Mutation,
+    Acquire, AcquireExtras, Claim, Command, HandOver, LeaseLifetime, Mutation, Operation,
     Precondition, Txn, TxnOp,
 };
-use oarlock_core::ids::{LeaseId, LockName, RequestId, Token};
+use oarlock_core::ids::{LeaseId, LockName, Token};
 use oarlock_core::limits::HOLDER_TTL_MS_DEFAULT;
 use oarlock_core::machine::Machine;
 use oarlock_core::named::{
-    AcquireExtended, AsHolder, EditTarget, HandOverTo, HolderAction, HolderEntry, HolderId,
-    HolderRequest, LeaseKind, NewEnd, NewHolderTtl, ReleaseHolder, RenewHolder,
+    AsHolder, EditTarget, HolderEntry, HolderId, LeaseKind, NewEnd, NewHolderTtl, ReceivingHolder,
+    ReleaseHolder, RenewHolder,
 };
 use oarlock_core::outcome::Outcome;
 use oarlock_core::query::{KeyView, SessionView};
 use oarlock_core::time::{LeaseTime, MinHold};
 
-use crate::rpc::command_info::CommandInfo;
 use crate::rpc::messages::{Query, ResponseBody, RpcRequest};
 use crate::workload::origin::Origin;
 
@@ -62,8 +61,8 @@ pub(crate) enum Verdict {
     Allow,
     /// The request is allowed in the state that was examined, which must be the latest.
     AllowNow,
-    /// Like `AllowNow`, but this command must be proposed instead.
-    Replace(Box<Command>),
+    /// Like `AllowNow`, but this operation must be proposed instead.
+    Replace(Box<Operation>),
     Reject,
 }
 
@@ -90,17 +89,19 @@ impl OwnKey {
     /// Whether a transaction applies only while this grant lasts, or merely cleans up other keys,
     /// such as the chunks of a rejected Terraform state.
     fn covers(&self, transaction: &Txn) -> bool {
-        let Txn { ops: steps, messages } = transaction;
-        let requires_grant = |step: &TxnOp| {
-            step.name == self.name
-                && matches!(step.precondition, Precondition::Seen { token, .. } if token == self.token)
+        let Txn { ops, messages, holder } = transaction;
+        let requires_grant = |step: &TxnOp| match step.precondition {
+            Precondition::Seen { token, .. } => step.name == self.name && token == self.token,
+            _ => false,
         };
         let cleans_up = |step: &TxnOp| match step.mutation {
             Mutation::Nothing => true,
             Mutation::Release => step.name != self.name,
             Mutation::Put(_) | Mutation::Write { .. } => false,
         };
-        messages.is_empty() && (steps.iter().any(requires_grant) || steps.iter().all(cleans_up))
+        messages.is_empty()
+            && holder.is_none()
+            && (ops.iter().any(requires_grant) || ops.iter().all(cleans_up))
     }
 }
 
@@ -117,9 +118,10 @@ impl Continuation<'_> {
     pub(crate) fn decide(&self, call: &RpcRequest) -> Verdict {
         match call {
             RpcRequest::Propose(command)
-            | RpcRequest::LatchedTxn { command: command @ Command::Transact(_), .. } => {
-                self.command(command)
-            }
+            | RpcRequest::LatchedTxn {
+                command: command @ Command { operation: Operation::Transact(_), .. },
+                ..
+            } => self.command(command),
             RpcRequest::Read(query) => self.query(query),
             RpcRequest::LatchedTxn { .. }
             | RpcRequest::ProposeAll(_)
@@ -167,101 +169,103 @@ impl Continuation<'_> {
     }
 
     fn command(&self, command: &Command) -> Verdict {
-        match command {
-            Command::Attach { .. }
-            | Command::Detach { .. }
-            | Command::Renew { .. }
-            | Command::Release { .. }
-            | Command::RenewSession { .. }
-            | Command::CloseSession { .. }
-            | Command::SetValue { .. } => Verdict::Allow,
-            Command::Edit(edit) => match edit.target {
+        // Only the leader chooses an account.
+        if command.account.is_some() {
+            return Verdict::Reject;
+        }
+
+        let operation = &command.operation;
+        match operation {
+            Operation::Attach { .. }
+            | Operation::Detach { .. }
+            | Operation::Renew { .. }
+            | Operation::Release { .. }
+            | Operation::RenewSession { .. }
+            | Operation::CloseSession { .. }
+            | Operation::SetValue { .. } => Verdict::Allow,
+            Operation::Edit(edit) => match edit.target {
                 EditTarget::Lease(id) => Verdict::allow_now_if(self.ends_no_later(id, edit.end)),
                 EditTarget::Freeze { .. } => Verdict::Reject,
             },
-            Command::Transact(transaction) => match self.key {
+            Operation::Transact(transaction) => match self.key {
                 Some(key) if key.covers(transaction) => Verdict::Allow,
                 Some(_) | None => Verdict::Reject,
             },
-            Command::Acquire(_)
-            | Command::AcquireMany(_)
-            | Command::AcquireWithOptions(_)
-            | Command::AcquireOnce(_)
-            | Command::OpenSession(_) => self.retry_or(command, || None),
-            Command::AcquireExtended(request) => self.retry_or(command, || {
-                self.attach_to_duplicate(request).or_else(|| self.join(request))
+            Operation::OpenSession(_) => self.retry_or(operation, || None),
+            Operation::Acquire(acquire) => self.retry_or(operation, || {
+                self.attach_to_duplicate(acquire).or_else(|| self.join(acquire))
             }),
-            Command::HandOver(request) => self.retry_or(command, || {
-                self.may_hand_over(request, self.ttl_of(request.lifetime)).then(|| command.clone())
-            }),
-            Command::HandOverTo(request) => self.retry_or(command, || self.hand_over_to(request)),
-            Command::RenewHolder(renewal) => Verdict::allow_now_if(self.may_renew(renewal)),
-            Command::ReleaseHolder(release) => {
-                Verdict::allow_now_if(self.may_release(release, None))
+            Operation::HandOver(hand_over) => {
+                self.retry_or(operation, || self.hand_over(hand_over))
             }
-            Command::HolderRequest(request) => {
-                let HolderRequest { request_id, action } = &**request;
-                Verdict::allow_now_if(match action {
-                    HolderAction::Renew(renewal) => self.may_renew(renewal),
-                    HolderAction::Release(release) | HolderAction::ReleaseAbandoned(release) => {
-                        self.may_release(release, Some(*request_id))
-                    }
-                })
-            }
-            Command::ForceRelease { .. }
-            | Command::DeleteValue { .. }
-            | Command::TransactAs(_)
-            | Command::PutRecord { .. }
-            | Command::Charged(_)
-            | Command::Advance
-            | Command::DetachAll => Verdict::Reject,
+            Operation::RenewHolder(renewal) => Verdict::allow_now_if(self.may_renew(renewal)),
+            Operation::ReleaseHolder(release) => Verdict::allow_now_if(self.may_release(release)),
+            Operation::ForceRelease { .. }
+            | Operation::DeleteValue { .. }
+            | Operation::PutRecord { .. }
+            | Operation::Advance
+            | Operation::DetachAll => Verdict::Reject,
         }
     }
 
     /// Decides about a command that creates a lease or a session, unless it is a retry. `by_name`
     /// returns a form of the command that rule 2 allows.
-    fn retry_or(&self, command: &Command, by_name: impl FnOnce() -> Option<Command>) -> Verdict {
-        let request_id = CommandInfo::of(command).request_id;
+    fn retry_or(
+        &self,
+        operation: &Operation,
+        by_name: impl FnOnce() -> Option<Operation>,
+    ) -> Verdict {
+        let request_id = operation.request_id();
         if request_id.is_some_and(|id| self.machine.is_live_request(id)) {
             return Verdict::AllowNow;
         }
         let ended = request_id.and_then(|id| self.machine.lease_of_request(id));
         // The tombstone may be dropped at any moment, after which the retry would be a new request.
         // An attach reports how the lease ended too.
-        let replacement = by_name().or(ended.map(|lease_id| Command::Attach { lease_id }));
-        replacement.map_or(Verdict::Reject, |command| Verdict::Replace(Box::new(command)))
+        let replacement = by_name().or(ended.map(|lease_id| Operation::Attach { lease_id }));
+        replacement.map_or(Verdict::Reject, |operation| Verdict::Replace(Box::new(operation)))
     }
 
     /// Parallel jobs that request the same persistent lease share one waiter, which has the request
     /// id of the first. The others continue their wait by name.
-    fn attach_to_duplicate(&self, request: &AcquireExtended) -> Option<Command> {
-        let holder = request.holder.as_ref()?;
+    fn attach_to_duplicate(&self, request: &Acquire) -> Option<Operation> {
+        let holder = request.holder()?;
         let lease_id = self.machine.waiting_duplicate(request)?;
         let leases = self.machine.holder_entries(&holder.id);
         let is_own = leases.iter().any(|lease| lease.lease_id == lease_id && self.is_own(lease));
-        let waits = request.asked.request.wait.ms() > 0;
+        let waits = request.wait.ms() > 0;
         (is_own && waits && self.extends_no_ttl(&holder.id, holder.ttl(), &leases))
-            .then_some(Command::Attach { lease_id })
+            .then_some(Operation::Attach { lease_id })
     }
 
     /// Returns the request as one that can only join, if the run holds its locks and no option has an
     /// effect beyond the run's grant.
-    fn join(&self, request: &AcquireExtended) -> Option<Command> {
-        let AcquireExtended { asked, holder, take_over, any_count: _ } = request;
-        let AcquireWithOptions { request: locks, options: terms } = asked;
-        let AcquireMany { claims, lifetime: term, owner: _, wait: _, grace: _, request_id: _, metadata: _ } =
-            locks;
-        let AcquireOptions { max_hold, min_hold, build, bypass: passes, is_any, priority: _, except: _ } =
-            terms;
+    fn join(&self, request: &Acquire) -> Option<Operation> {
+        let Acquire {
+            claims,
+            lifetime,
+            extras,
+            owner: _,
+            wait: _,
+            grace: _,
+            request_id: _,
+            metadata: _,
+        } = request;
+        let AcquireExtras { options, holder, take_over, any_count: _, job_start: _, encoding: _ } =
+            extras.as_deref()?;
+        let AcquireOptions { max_hold, min_hold, build, bypass, is_any, priority: _, except: _ } =
+            options;
+        let claims = claims.as_slice();
         let holder = holder.as_ref()?;
         let AsHolder { id, kind, only_if_held: _ } = holder;
-        let overrides = match passes.as_deref() {
+        let overrides = match bypass.as_deref() {
             Some(FreezeBypass::All(_)) => true,
             Some(FreezeBypass::Under(_)) | None => false,
         };
         // A higher build number would supersede the next deployments.
         let supersedes = |claim: &Claim| *build > self.machine.newest_build(&claim.name);
-        if take_over.is_some() || overrides || asked.is_freeze() || claims.iter().any(supersedes) {
+        if take_over.is_some() || overrides || request.is_freeze() || claims.iter().any(supersedes)
+        {
             return None;
         }
 
@@ -281,7 +285,7 @@ impl Continuation<'_> {
                 && (!is_persistent || (lease.role.is_kept() && repeats_max_hold))
         };
         let can_join = |claim: &Claim| {
-            self.can_join(&claim.name, kind, *term, &leases)
+            self.can_join(&claim.name, kind, *lifetime, &leases)
                 && held(&leases, &claim.name).any(|lease| repeats_options(claim, lease))
         };
         // The state machine chooses among the locks of a pool that the holder has.
@@ -302,12 +306,12 @@ impl Continuation<'_> {
                     return None;
                 }
                 // The maximum hold time would start again.
-                joining.asked.options.max_hold = None;
+                joining.extras_mut().options.max_hold = None;
                 kind.clone()
             }
         };
-        joining.holder = Some(AsHolder { id: id.clone(), kind, only_if_held: true });
-        Some(Command::AcquireExtended(Box::new(joining)))
+        joining.extras_mut().holder = Some(AsHolder { id: id.clone(), kind, only_if_held: true });
+        Some(joining.into())
     }
 
     /// Whether the run holds a lock in a way that a new lease of this kind and lifetime may join.
@@ -315,12 +319,12 @@ impl Continuation<'_> {
         &self,
         name: &LockName,
         kind: &LeaseKind,
-        term: LeaseLifetime,
+        lifetime: LeaseLifetime,
         leases: &[HolderEntry<'_>],
     ) -> bool {
         let mut own = held(leases, name).filter(|lease| self.is_own(lease));
         let lasts_as_long = |lease: &HolderEntry<'_>| {
-            let LeaseLifetime::Ttl(ttl) = term else { return false };
+            let LeaseLifetime::Ttl(ttl) = lifetime else { return false };
             lease.ttl_ms.is_none_or(|own_ms| ttl.ms() <= own_ms.max(SHORT_TTL_MS))
         };
         match kind {
@@ -384,12 +388,17 @@ impl Continuation<'_> {
         }
     }
 
-    /// The lease id allows a hand-over, but not a change to the other locks of the receiving holder.
-    fn hand_over_to(&self, request: &HandOverTo) -> Option<Command> {
-        let HandOverTo { hand_over, holder, ttl } = request;
-        if !self.may_hand_over(hand_over, self.ttl_in_holder(holder, *ttl)) {
+    /// Returns the form of a hand-over that is allowed, if there is one.
+    fn hand_over(&self, request: &HandOver) -> Option<Operation> {
+        let Some(ReceivingHolder { id: holder, ttl }) = request.holder.as_deref() else {
+            let is_allowed = self.may_hand_over(request, self.ttl_of(request.lifetime));
+            return is_allowed.then(|| request.clone().into());
+        };
+        if !self.may_hand_over(request, self.ttl_in_holder(holder, *ttl)) {
             return None;
         }
+
+        // The lease id allows a hand-over, but no change to the receiving holder's other locks.
         let leases = self.machine.holder_entries(holder);
         let ttl = match *ttl {
             // For a new holder, these have the same effect. They spare the leases of a client that
@@ -401,11 +410,12 @@ impl Continuation<'_> {
             ttl if !ttl.affects_other_leases() || self.extends_no_ttl(holder, ttl, &leases) => ttl,
             _ => return None,
         };
-        Some(Command::HandOverTo(Box::new(HandOverTo { ttl, ..request.clone() })))
+        let holder = Some(Box::new(ReceivingHolder { id: holder.clone(), ttl }));
+        Some(HandOver { holder, ..request.clone() }.into())
     }
 
     fn may_renew(&self, renewal: &RenewHolder) -> bool {
-        let RenewHolder { holder, ttl, lock } = renewal;
+        let RenewHolder { holder, ttl, lock, request_id: _ } = renewal;
         let leases = self.machine.holder_entries(holder);
         let is_own = match lock {
             Some(name) => held(&leases, name).any(|lease| self.is_own(lease)),
@@ -415,8 +425,8 @@ impl Continuation<'_> {
     }
 
     /// Several runs can use one holder name, so a release must not end a lease of another run.
-    fn may_release(&self, release: &ReleaseHolder, request_id: Option<RequestId>) -> bool {
-        let ReleaseHolder { holder, lock } = release;
+    fn may_release(&self, release: &ReleaseHolder) -> bool {
+        let ReleaseHolder { holder, lock, request_id, only_abandoned: _ } = release;
         let leases = self.machine.holder_entries(holder);
         let spares_others = match lock {
             Some(name) => leases.iter().all(|lease| lease.name != name || self.is_own(lease)),

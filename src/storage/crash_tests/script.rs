@@ -1,7 +1,7 @@
 //! Sequences of log operations for the crash tests: a few fixed scripts, and random ones from a
 //! seed.
 
-use oarlock_core::command::{Command, Entry as CoreEntry};
+use oarlock_core::command::{Command, Entry as CoreEntry, Operation};
 use oarlock_core::time::LeaseTime;
 use openraft::RaftTypeConfig;
 use openraft::entry::RaftEntry;
@@ -126,7 +126,7 @@ pub(super) fn entry(term: u64, index: u64, commands: usize) -> LogEntry {
         return LogEntry::new_blank(id(term, index));
     }
     let mut random = Random::new(term << 32 | index);
-    let command = |_| (LeaseTime(random.number()), Command::Advance);
+    let command = |_| (LeaseTime(random.number()), Command::from(Operation::Advance));
     let commands = (0..commands).map(command).collect();
     LogEntry::new_normal(
         id(term, index),

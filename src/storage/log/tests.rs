@@ -12,7 +12,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use oarlock_core::command::{Command, Entry as CoreEntry};
+use oarlock_core::command::{Command, Entry as CoreEntry, Operation};
 use oarlock_core::time::LeaseTime;
 use openraft::entry::RaftEntry;
 use openraft::storage::RaftLogStorage;
@@ -103,7 +103,7 @@ fn evicted_entries_are_read_from_segment() {
     assert!(sizes.segments > 3, "{sizes:?}");
     assert_eq!(ids(&store).len(), 100);
     assert_eq!(now(store.try_get_log_entries(5..=6)).unwrap(), [blank(1, 5), blank(1, 6)]);
-    let commands = vec![(LeaseTime(7), Command::Advance); 3];
+    let commands = vec![(LeaseTime(7), Command::from(Operation::Advance)); 3];
     let proposal = Proposal::new(CoreEntry { level: 1, wall_ms: 9, commands });
     let entry = LogEntry::new_normal(log_id(1, 100), proposal);
     append(&store, vec![entry.clone()]).unwrap();
@@ -117,7 +117,7 @@ fn entry_cache_is_bounded_by_decoded_size() {
     let store = try_open(&files, LogOptions { segment_bytes: 1 << 20, cache_bytes: 1 << 20 });
     let store = store.unwrap();
     save_vote(&store, 1).unwrap();
-    let commands = vec![(LeaseTime(7), Command::Advance); 1000];
+    let commands = vec![(LeaseTime(7), Command::from(Operation::Advance)); 1000];
     let least = size_of_val(commands.as_slice());
     let proposal = Proposal::new(CoreEntry { level: 1, wall_ms: 9, commands });
     append(&store, vec![LogEntry::new_normal(log_id(1, 0), proposal.clone())]).unwrap();

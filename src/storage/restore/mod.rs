@@ -329,7 +329,7 @@ mod tests {
     use super::*;
     use crate::log::{LogOptions, LogStore};
     use crate::snapshot::SnapshotFile;
-    use oarlock_core::command::{Command, Entry, LEVEL};
+    use oarlock_core::command::{Command, Entry, LEVEL, Operation};
     use oarlock_core::time::LeaseTime;
 
     /// The time at which the test backups are written and restored.
@@ -350,7 +350,7 @@ mod tests {
     /// Writes a backup of a state machine whose lease clock has advanced.
     fn backup(dir: &Path) -> PathBuf {
         let mut machine = Machine::new();
-        let commands = vec![(LeaseTime(9), Command::Advance)];
+        let commands = vec![(LeaseTime(9), Command::from(Operation::Advance))];
         machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("a known level");
         let at = LogId::new(Vote::new(5, 3).leader_id().to_committed(), 40);
         let meta = SnapshotMeta { last_log_id: Some(at), ..SnapshotMeta::default() };

@@ -16,7 +16,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::stream;
-use oarlock_core::command::{Acquire, Command, Entry, LEVEL, LeaseLifetime, Mode};
+use oarlock_core::command::{
+    Acquire, Claim, Claims, Command, Entry, LEVEL, LeaseLifetime, Mode, Operation,
+};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
 use oarlock_core::machine::Machine;
 use oarlock_core::snapshot::{Row, RowKey};
@@ -66,22 +68,25 @@ fn core_entry(index: u64) -> Entry {
     let at = LeaseTime(index * 40_000);
     let mode = if index.is_multiple_of(3) { Mode::Shared } else { Mode::Exclusive };
     let acquire = Acquire {
-        lease_id: LeaseId(u128::from(index) << 64 | 5),
-        name: lock_name(index % 37),
+        claims: Claims::One(Claim {
+            lease_id: LeaseId(u128::from(index) << 64 | 5),
+            name: lock_name(index % 37),
+            mode,
+            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        }),
         owner: Owner::new("tester").expect("an owner"),
-        mode,
         lifetime: LeaseLifetime::Ttl(Ttl::new(2_000).expect("a ttl")),
         wait: Wait::new(1_000).expect("a wait"),
         grace: Grace::new(500).expect("a grace"),
         request_id: index.is_multiple_of(2).then(|| RequestId(u128::from(index))),
         metadata: Metadata::default(),
-        lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        extras: None,
     };
     let old = |back: u64| LeaseId(u128::from(index.saturating_sub(back)) << 64 | 5);
     let commands = vec![
-        (at, Command::Acquire(acquire)),
-        (at, Command::Renew { lease_id: old(7) }),
-        (at, Command::Release { lease_id: old(11) }),
+        (at, Command::from(acquire)),
+        (at, Command::from(Operation::Renew { lease_id: old(7) })),
+        (at, Command::from(Operation::Release { lease_id: old(11) })),
     ];
     Entry { level: LEVEL, wall_ms: index, commands }
 }

@@ -2,7 +2,9 @@
 //! trip. Any decoded log entry must be safe to apply, because the state machine accepts every
 //! command.
 
-use oarlock_core::command::{Acquire, Command, Entry, LEVEL, LeaseLifetime, Mode};
+use oarlock_core::command::{
+    Acquire, Claim, Claims, Command, Entry, LEVEL, LeaseLifetime, Mode, Operation,
+};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
 use oarlock_core::machine::Machine;
 use oarlock_core::snapshot::{Row, RowKey};
@@ -33,26 +35,29 @@ pub(crate) fn run(data: &[u8]) {
 /// Returns a log entry with various commands, and a frame that contains it.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let acquire = |id: u128| {
-        Command::Acquire(Acquire {
-            lease_id: LeaseId(id),
-            name: LockName::new("deploy/prod").expect("a name"),
+        Command::from(Acquire {
+            claims: Claims::One(Claim {
+                lease_id: LeaseId(id),
+                name: LockName::new("deploy/prod").expect("a name"),
+                mode: if id.is_multiple_of(2) { Mode::Shared } else { Mode::Exclusive },
+                lock_delay: LockDelay::new(50).expect("a lock-delay"),
+            }),
             owner: Owner::new("me").expect("an owner"),
-            mode: if id.is_multiple_of(2) { Mode::Shared } else { Mode::Exclusive },
             lifetime: LeaseLifetime::Ttl(Ttl::new(1_000).expect("a TTL")),
             wait: Wait::new(5_000).expect("a wait"),
             grace: Grace::new(100).expect("a grace"),
             request_id: Some(RequestId(id + 7)),
             metadata: Metadata::default(),
-            lock_delay: LockDelay::new(50).expect("a lock-delay"),
+            extras: None,
         })
     };
     let commands = vec![
         (LeaseTime(1), acquire(1)),
         (LeaseTime(2), acquire(2)),
-        (LeaseTime(3), Command::Renew { lease_id: LeaseId(1) }),
-        (LeaseTime(4), Command::Release { lease_id: LeaseId(1) }),
-        (LeaseTime(900_000), Command::Advance),
-        (LeaseTime(900_000), Command::DetachAll),
+        (LeaseTime(3), Command::from(Operation::Renew { lease_id: LeaseId(1) })),
+        (LeaseTime(4), Command::from(Operation::Release { lease_id: LeaseId(1) })),
+        (LeaseTime(900_000), Command::from(Operation::Advance)),
+        (LeaseTime(900_000), Command::from(Operation::DetachAll)),
     ];
     let entry = codec::encode(&Entry { level: LEVEL, wall_ms: 0, commands });
     let mut frame = Vec::new();

@@ -2,7 +2,7 @@
 //! keeps its invariants. Even a backup with valid checksums can contain rows that no state machine
 //! wrote, so a restore also validates the decoded rows.
 
-use oarlock_core::command::{Command, Entry, LEVEL};
+use oarlock_core::command::{Command, Entry, LEVEL, Operation};
 use oarlock_core::machine::Machine;
 use oarlock_core::snapshot::{Row, RowKey};
 use oarlock_core::time::LeaseTime;
@@ -20,7 +20,10 @@ pub(crate) fn run(data: &[u8]) {
     let again = Machine::from_rows(machine.rows().collect::<Vec<_>>()).expect("its own image");
     assert!(again.rows().eq(machine.rows()), "and is its own image");
     let later = LeaseTime(machine.now().0.saturating_add(3_600_000_000));
-    let commands = vec![(later, Command::DetachAll), (later, Command::Advance)];
+    let commands = vec![
+        (later, Command::from(Operation::DetachAll)),
+        (later, Command::from(Operation::Advance)),
+    ];
     machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands }).expect("it goes on");
     machine.check().expect("and stays whole");
 }

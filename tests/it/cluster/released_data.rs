@@ -12,7 +12,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use oarlock_core::command::{Acquire, Command, Entry, LEVEL, LeaseLifetime, Mode};
+use oarlock_core::command::{
+    Acquire, Claim, Claims, Command, Entry, LEVEL, LeaseLifetime, Mode, Operation,
+};
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, SessionId};
 use oarlock_core::machine::Machine;
@@ -404,17 +406,20 @@ fn assert_restores(recording: &Recording, nodes: u64, source: &[&str]) {
 }
 
 fn acquire(lease_id: u128, name: &str) -> Command {
-    Command::Acquire(Acquire {
-        lease_id: LeaseId(lease_id),
-        name: LockName::new(name).expect("a name"),
+    Command::from(Acquire {
+        claims: Claims::One(Claim {
+            lease_id: LeaseId(lease_id),
+            name: LockName::new(name).expect("a name"),
+            mode: Mode::Exclusive,
+            lock_delay: LockDelay::NONE,
+        }),
         owner: Owner::new("upgraded").expect("an owner"),
-        mode: Mode::Exclusive,
         lifetime: LeaseLifetime::Ttl(Ttl::new(60_000).expect("a TTL")),
         wait: Wait::NONE,
         grace: Grace::new(500).expect("a grace"),
         request_id: None,
         metadata: Metadata::default(),
-        lock_delay: LockDelay::NONE,
+        extras: None,
     })
 }
 
@@ -479,7 +484,11 @@ async fn released_request_id_deduplicates_release_by_name() {
         let mut machine = data.stored.clone();
         data.apply(&mut machine, data.applied + 1..);
         let mut logged = data.log.iter().flat_map(|(_, entry)| &entry.commands);
-        let release = logged.find(|(_, command)| matches!(command, Command::HolderRequest(_)));
+        let release = logged.find(|(_, command)| match &command.operation {
+            Operation::RenewHolder(renew) => renew.request_id.is_some(),
+            Operation::ReleaseHolder(release) => release.request_id.is_some(),
+            _ => false,
+        });
         let commands = vec![(machine.now(), release.expect("a release by name").1.clone())];
 
         let retry = Entry { level: recording.level, wall_ms: 0, commands };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oarlock_core::command::{Command, Mutation, NewTtl, Precondition, Put, Txn, TxnOp};
+use oarlock_core::command::{Mutation, NewTtl, Precondition, Put, Txn, TxnOp};
 use oarlock_core::ids::{LeaseId, LockName, Owner, Payload, Token};
 use oarlock_core::outcome::{Outcome, TxnOpResult};
 use oarlock_core::query::KeyView;
@@ -70,7 +70,7 @@ impl Client {
 }
 
 fn transact(step: TxnOp) -> RpcRequest {
-    RpcRequest::Propose(Command::Transact(Txn { ops: vec![step], messages: Vec::new() }))
+    RpcRequest::Propose(Txn::new(vec![step]).into())
 }
 
 fn observed(name: &LockName, token: Token, count: u64) -> Observation {

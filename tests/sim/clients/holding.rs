@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{
-    AcquireMany, AcquireWithOptions, Claim, Command, ForceTarget, HandOver, LeaseLifetime, Mode,
+    Acquire, Claim, Claims, Command, ForceTarget, HandOver, LeaseLifetime, Mode, Operation,
 };
 use oarlock_core::ids::{LeaseId, LockName, Owner, Reason, RequestId, Value};
 use oarlock_core::outcome::{Grant, Outcome, Rejection};
@@ -52,7 +52,7 @@ impl Client {
         for grant in grants {
             let lease_id = grant.lease_id;
             self.env.report(self.id, self.env.now.ms(), Observation::Releasing { lease_id });
-            let call = RpcRequest::Propose(Command::Release { lease_id });
+            let call = RpcRequest::Propose(Operation::Release { lease_id }.into());
             self.send_request(call, REQUEST_TIMEOUT, |reply| conclude_release(lease_id, reply))
                 .await;
         }
@@ -64,7 +64,7 @@ impl Client {
             return self.renew_session().await;
         };
         let _in_flight = self.env.coverage.renewing();
-        let call = RpcRequest::Propose(Command::Renew { lease_id });
+        let call = RpcRequest::Propose(Operation::Renew { lease_id }.into());
         let conclude = |reply: &RpcResponse| match outcome(reply) {
             Some(Outcome::Renewed(_)) => Observation::Renewed { lease_id, ttl_ms },
             other => conclude_rejection(lease_id, other),
@@ -92,7 +92,7 @@ impl Client {
         let value = Some(Value::new(&text).expect("a value"));
         let writes = Observation::Writes { name: name.clone(), text };
         self.env.report(self.id, self.env.now.ms(), writes);
-        let command = Command::SetValue { name: name.clone(), lease_id, value };
+        let command = Command::from(Operation::SetValue { name: name.clone(), lease_id, value });
         let conclude = move |reply: &RpcResponse| match outcome(reply) {
             Some(Outcome::ValueSet(Some(value))) => {
                 Observation::Written { name, value: value.clone() }
@@ -120,13 +120,14 @@ impl Client {
             repeats: false,
         };
         self.env.report(self.id, self.env.now.ms(), Observation::Releasing { lease_id });
-        let command = Command::HandOver(HandOver {
+        let command = Command::from(HandOver {
             lease_id,
             new_lease_id: LeaseId(self.random.next_u128()),
             owner: Owner::new(&request.label).expect("an owner"),
             lifetime: request.term,
             request_id: request.request_id,
             metadata: metadata(&request.label, delay_ms),
+            holder: None,
         });
         let call = RpcRequest::Propose(command);
         let observed =
@@ -148,7 +149,7 @@ impl Client {
         }
         let name = name_of(self.random.within(0, self.locks));
         if self.random.per_mille(300) {
-            let call = RpcRequest::Propose(Command::DeleteValue { name });
+            let call = RpcRequest::Propose(Operation::DeleteValue { name }.into());
             let conclude =
                 |reply: &RpcResponse| Observation::Refused(format!("{:?}", outcome(reply)));
             self.send_request(call, REQUEST_TIMEOUT, conclude).await;
@@ -165,12 +166,12 @@ impl Client {
         let delay_ms = delay_ms.map(|ms| if target == ForceTarget::All { 0 } else { ms });
         let reason =
             delay_ms.map_or_else(|| FORCED_GENTLY.to_owned(), |ms| format!("{FORCED_FOR_MS}{ms}"));
-        let command = Command::ForceRelease {
+        let command = Command::from(Operation::ForceRelease {
             name,
             target,
             reason: Reason::new(&reason).expect("a reason"),
             lock_delay: delay_ms.map(|ms| LockDelay::new(ms).expect("a delay")),
-        };
+        });
         self.send_request(RpcRequest::Propose(command), REQUEST_TIMEOUT, conclude_force).await;
     }
 
@@ -189,12 +190,12 @@ impl Client {
         };
         self.send_request(call, REQUEST_TIMEOUT, conclude).await;
         let Some(waiter) = first else { return };
-        let command = Command::ForceRelease {
+        let command = Command::from(Operation::ForceRelease {
             name,
             target: ForceTarget::Waiter(waiter),
             reason: Reason::new(FORCED_GENTLY).expect("a reason"),
             lock_delay: None,
-        };
+        });
         self.send_request(RpcRequest::Propose(command), REQUEST_TIMEOUT, conclude_force).await;
     }
 
@@ -202,23 +203,24 @@ impl Client {
     pub(super) async fn freeze(&mut self, covered: LockName) {
         self.claims += 1;
         let label = format!("c{}-{}", self.id, self.claims);
-        let request = AcquireMany {
-            claims: vec![Claim {
+        let request = Acquire {
+            claims: Claims::List(vec![Claim {
                 lease_id: LeaseId(self.random.next_u128()),
                 name: covered.of_freeze(),
                 mode: Mode::Shared,
                 lock_delay: LockDelay::NONE,
-            }],
+            }]),
             owner: Owner::new(&label).expect("an owner"),
             lifetime: LeaseLifetime::Forever,
             wait: Wait::NONE,
             grace: Grace::NONE,
             request_id: None,
             metadata: metadata(&label, 0),
+            extras: None,
         };
         let max_hold = MaxHold::new(self.random.within(1_000, 2_500)).expect("a maximum");
         let options = AcquireOptions { max_hold: Some(max_hold), ..AcquireOptions::default() };
-        let command = Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, options }));
+        let command = Command::from(request.with_options(options));
         let conclude = |reply: &RpcResponse| match outcome(reply) {
             // After a slow commit, the freeze may have ended before the response.
             Some(Outcome::Granted(_) | Outcome::Rejected(Rejection::LeaseGone(_))) => {

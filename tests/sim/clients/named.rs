@@ -4,17 +4,16 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{
-    AcquireMany, AcquireWithOptions, Claim, Command, LeaseLifetime, Mode, Mutation, NewTtl,
+    Acquire, Claim, Claims, Command, LeaseLifetime, Mode, Mutation, NewTtl, Operation,
     Precondition, Put, Txn, TxnOp,
 };
 use oarlock_core::ids::{
     HolderName, LeaseId, LockName, Metadata, Owner, Payload, Reason, RequestId,
 };
 use oarlock_core::named::{
-    AcquireExtended, AsHolder, HOLDER_KEY, HolderAction, HolderId, HolderRequest, HolderRole,
-    LeaseKind, NewHolderTtl, ReleaseHolder, RenewHolder, TakeOver, TransactAs,
+    AsHolder, HOLDER_KEY, HolderId, HolderRole, LeaseKind, NewHolderTtl, ReleaseHolder,
+    RenewHolder, TakeOver,
 };
 use oarlock_core::outcome::{Grant, Outcome, Rejection};
 use oarlock_core::time::{Grace, HolderTtl, LockDelay, Ttl, Wait};
@@ -46,8 +45,8 @@ impl Client {
                 3..5 => self.run_nested(name).await,
                 _ => {
                     let command = self.command_by_name(name);
-                    let is_inside = matches!(&command, Command::AcquireExtended(with)
-                        if with.asked.request.lifetime != LeaseLifetime::Forever);
+                    let is_inside = matches!(&command.operation, Operation::Acquire(acquire)
+                        if acquire.lifetime != LeaseLifetime::Forever);
                     let grants = self.send_by_name(name, command).await;
                     if is_inside {
                         self.work_inside(grants).await;
@@ -61,15 +60,15 @@ impl Client {
         let holder = holder_id(name);
         let random = &mut self.random;
         let inherited = LeaseKind::Inherited { enclosing: Vec::new() };
-        let with = match random.within(0, 26) {
+        let acquire = match random.within(0, 26) {
             0..6 => deployment(name, kept(random.per_mille(250)), self.env.now.ms(), random),
             6..10 => deployment(name, LeaseKind::Inside, self.env.now.ms(), random),
             10..13 => deployment(name, inherited, self.env.now.ms(), random),
             13..17 => {
                 let kind = if random.per_mille(300) { kept(false) } else { inherited };
-                let mut with = request(name, kind, &POOL, Mode::Exclusive, 1_500, random);
-                with.asked.options.is_any = true;
-                with
+                let mut acquire = request(name, kind, &POOL, Mode::Exclusive, 1_500, random);
+                acquire.extras_mut().options.is_any = true;
+                acquire
             }
             17 => {
                 let ttl = NewHolderTtl::AtLeast(HolderTtl::new(BRIEF_TTL_MS).expect("a TTL"));
@@ -77,17 +76,19 @@ impl Client {
                 request(name, kind, &[BRIEF_LOCK], Mode::Shared, 0, random)
             }
             18..22 => {
-                let renew = RenewHolder { holder, ttl: NewHolderTtl::Keep, lock: None };
-                return Command::RenewHolder(Box::new(renew));
+                let renew =
+                    RenewHolder { holder, ttl: NewHolderTtl::Keep, lock: None, request_id: None };
+                return renew.into();
             }
             22..24 => {
-                let action = HolderAction::Release(ReleaseHolder { holder, lock: None });
-                let request_id = RequestId(random.next_u128());
-                return Command::HolderRequest(Box::new(HolderRequest { request_id, action }));
+                let request_id = Some(RequestId(random.next_u128()));
+                let release =
+                    ReleaseHolder { holder, lock: None, only_abandoned: false, request_id };
+                return release.into();
             }
             _ => return bind(holder, random),
         };
-        Command::AcquireExtended(Box::new(with))
+        acquire.into()
     }
 
     /// Sends a command, sometimes disconnecting before the response. Returns the granted leases.
@@ -113,12 +114,12 @@ impl Client {
         for _ in 0..2 {
             let enclosing = grants.iter().map(|grant| grant.lease_id).collect();
             let kind = LeaseKind::Inherited { enclosing };
-            let mut with =
+            let mut acquire =
                 request(name, kind, &[JOB_LOCK], Mode::Exclusive, 1_500, &mut self.random);
             if let Some(outer) = grants.first() {
-                note(&mut with, ENCLOSING_KEY, outer.token.0);
+                note(&mut acquire, ENCLOSING_KEY, outer.token.0);
             }
-            grants.extend(self.send_by_name(name, Command::AcquireExtended(Box::new(with))).await);
+            grants.extend(self.send_by_name(name, acquire.into()).await);
         }
         self.work_inside(grants).await;
     }
@@ -128,7 +129,8 @@ impl Client {
         sleep(Duration::from_millis(self.random.within(0, 600))).await;
         for grant in grants {
             if self.random.per_mille(800) {
-                let call = RpcRequest::Propose(Command::Release { lease_id: grant.lease_id });
+                let call =
+                    RpcRequest::Propose(Operation::Release { lease_id: grant.lease_id }.into());
                 let node = *self.random.pick(&self.env.nodes);
                 // If the release is lost, the lease expires.
                 let _ = self.env.call(node, call, REQUEST_TIMEOUT, &mut self.random).await;
@@ -141,9 +143,9 @@ impl Client {
 /// holder expires.
 pub(crate) async fn probe_by_name(env: ClientEnv, mut random: Random) {
     let locks = [LOCKS[0], LOCKS[1], POOL[0], POOL[1], JOB_LOCK, BRIEF_LOCK, "state"];
-    let with = request("probe", kept(false), &locks, Mode::Exclusive, 20_000, &mut random);
+    let acquire = request("probe", kept(false), &locks, Mode::Exclusive, 20_000, &mut random);
     let node = *random.pick(&env.nodes);
-    let call = RpcRequest::Propose(Command::AcquireExtended(Box::new(with)));
+    let call = RpcRequest::Propose(acquire.into());
     let answer = env.call(node, call, REQUEST_TIMEOUT, &mut random).await;
     if !matches!(answer.as_ref().map(outcome), Ok(Some(Outcome::GrantedMany(_)))) {
         let why = format!("progress: the locks of holders could not be taken: {answer:?}");
@@ -165,33 +167,35 @@ fn kept(is_background: bool) -> LeaseKind {
 }
 
 /// A request for one or both of [`LOCKS`], sometimes with a lock-delay, a build or a take-over.
-fn deployment(name: &str, kind: LeaseKind, now_ms: u64, random: &mut Random) -> AcquireExtended {
+fn deployment(name: &str, kind: LeaseKind, now_ms: u64, random: &mut Random) -> Acquire {
     let locks = if random.per_mille(200) { LOCKS.to_vec() } else { vec![*random.pick(&LOCKS)] };
     let mode = if random.per_mille(400) { Mode::Shared } else { Mode::Exclusive };
     let wait_ms = if random.per_mille(700) { random.within(100, 3_000) } else { 0 };
-    let mut with = request(name, kind, &locks, mode, wait_ms, random);
+    let mut acquire = request(name, kind, &locks, mode, wait_ms, random);
     if random.per_mille(400) {
         let delay_ms = random.within(200, 1_200);
-        for claim in &mut with.asked.request.claims {
+        let Claims::List(claims) = &mut acquire.claims else { unreachable!("a list of claims") };
+        for claim in claims {
             claim.lock_delay = LockDelay::new(delay_ms).expect("a delay");
         }
-        note(&mut with, DELAY_KEY, delay_ms);
+        note(&mut acquire, DELAY_KEY, delay_ms);
     }
     if locks.len() == 1 && mode == Mode::Exclusive && random.per_mille(500) {
         let build = now_ms / 1_000 + random.within(0, 5);
-        with.asked.options.build = Some(build);
-        note(&mut with, BUILD_KEY, build);
+        acquire.extras_mut().options.build = Some(build);
+        note(&mut acquire, BUILD_KEY, build);
     }
     if locks.len() == 1 && random.per_mille(80) {
         let reason = Reason::new("outage").expect("a reason");
-        with.take_over = Some(TakeOver { reason, reopens_immediately: random.per_mille(500) });
+        acquire.extras_mut().take_over =
+            Some(TakeOver { reason, reopens_immediately: random.per_mille(500) });
     }
-    with
+    acquire
 }
 
 /// Stores a property of the request in its metadata, for the invariants to read.
-pub(super) fn note(with: &mut AcquireExtended, key: &str, fact: impl std::fmt::Display) {
-    let metadata = &mut with.asked.request.metadata;
+pub(super) fn note(acquire: &mut Acquire, key: &str, fact: impl std::fmt::Display) {
+    let metadata = &mut acquire.metadata;
     *metadata = metadata.with(key, &fact.to_string()).expect("metadata");
 }
 
@@ -202,7 +206,7 @@ pub(super) fn request(
     mode: Mode,
     wait_ms: u64,
     random: &mut Random,
-) -> AcquireExtended {
+) -> Acquire {
     let claims = locks.iter().map(|lock| Claim {
         lease_id: LeaseId(random.next_u128()),
         name: lock_name(lock),
@@ -215,23 +219,20 @@ pub(super) fn request(
         LeaseKind::Inside => (ttl, "inside"),
         LeaseKind::Inherited { .. } => (ttl, "inherited"),
     };
-    let request = AcquireMany {
-        claims: claims.collect(),
+    let mut acquire = Acquire {
+        claims: Claims::List(claims.collect()),
         owner: Owner::new(name).expect("an owner"),
         lifetime,
         wait: Wait::new(wait_ms).expect("a wait"),
         grace: Grace::new(2_000).expect("a grace"),
         request_id: Some(RequestId(random.next_u128())),
         metadata: Metadata::default().with(HOLDER_KEY, name).expect("metadata"),
+        extras: None,
     };
-    let mut with = AcquireExtended {
-        asked: AcquireWithOptions { request, options: AcquireOptions::default() },
-        holder: Some(AsHolder { id: holder_id(name), kind, only_if_held: false }),
-        take_over: None,
-        any_count: None,
-    };
-    note(&mut with, KIND_KEY, kind_name);
-    with
+
+    acquire.extras_mut().holder = Some(AsHolder { id: holder_id(name), kind, only_if_held: false });
+    note(&mut acquire, KIND_KEY, kind_name);
+    acquire
 }
 
 fn bind(holder: HolderId, random: &mut Random) -> Command {
@@ -241,10 +242,12 @@ fn bind(holder: HolderId, random: &mut Random) -> Command {
         payload: Payload::new(b"a lock document").expect("a payload"),
         ttl: NewTtl::Never,
     };
-    let step =
-        TxnOp { name: lock_name("state"), precondition: Precondition::Free, mutation: Mutation::Put(put) };
-    let transact = Txn { ops: vec![step], messages: Vec::new() };
-    Command::TransactAs(Box::new(TransactAs { transact, holder }))
+    let step = TxnOp {
+        name: lock_name("state"),
+        precondition: Precondition::Free,
+        mutation: Mutation::Put(put),
+    };
+    Txn { holder: Some(Box::new(holder)), ..Txn::new(vec![step]) }.into()
 }
 
 fn conclude(name: &str, reply: &RpcResponse) -> Observation {

@@ -1,6 +1,6 @@
 //! Checks that a healthy cluster grants every lock.
 
-use oarlock_core::command::{Acquire, Command, LeaseLifetime, Mode};
+use oarlock_core::command::{Acquire, Claim, Claims, Command, LeaseLifetime, Mode, Operation};
 use oarlock_core::ids::{LeaseId, Owner, RequestId};
 use oarlock_core::outcome::Outcome;
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
@@ -15,17 +15,20 @@ use crate::random::Random;
 /// Acquires and releases a lock. After healing, both must succeed.
 pub(crate) async fn probe(env: ClientEnv, number: u64, mut random: Random) {
     let label = format!("probe-{number}");
-    let command = Command::Acquire(Acquire {
-        lease_id: LeaseId(random.next_u128()),
-        name: name_of(number),
+    let command = Command::from(Acquire {
+        claims: Claims::One(Claim {
+            lease_id: LeaseId(random.next_u128()),
+            name: name_of(number),
+            mode: Mode::Exclusive,
+            lock_delay: LockDelay::new(0).expect("a delay"),
+        }),
         owner: Owner::new(&label).expect("an owner"),
-        mode: Mode::Exclusive,
         lifetime: LeaseLifetime::Ttl(Ttl::new(5_000).expect("a TTL")),
         wait: Wait::new(10_000).expect("a wait"),
         grace: Grace::new(2_000).expect("a grace"),
         request_id: Some(RequestId(random.next_u128())),
         metadata: metadata(&label, 0),
-        lock_delay: LockDelay::new(0).expect("a delay"),
+        extras: None,
     });
     let node = *random.pick(&env.nodes);
     let sent_at = env.now.ms();
@@ -41,7 +44,7 @@ pub(crate) async fn probe(env: ClientEnv, number: u64, mut random: Random) {
     let observed = Observation::Granted { label, first_sent_at: sent_at, repeats: false, grants };
     env.report(number, sent_at, observed);
     env.report(number, env.now.ms(), Observation::Releasing { lease_id });
-    let call = RpcRequest::Propose(Command::Release { lease_id });
+    let call = RpcRequest::Propose(Operation::Release { lease_id }.into());
     let released = env.call(node, call, REQUEST_TIMEOUT, &mut random).await;
     if !matches!(released.as_ref().map(outcome), Ok(Some(Outcome::Released(_)))) {
         let why = format!("progress: {} was not released: {released:?}", name_of(number));

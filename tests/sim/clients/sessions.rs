@@ -1,6 +1,6 @@
 //! Session actions: open, renew, close, or abandon until expiry.
 
-use oarlock_core::command::{Command, OpenSession};
+use oarlock_core::command::{Command, OpenSession, Operation};
 use oarlock_core::ids::{Metadata, Owner, RequestId, SessionId};
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::time::Ttl;
@@ -14,7 +14,7 @@ impl Client {
     pub(super) async fn renew_session(&mut self) {
         let Some((session_id, ttl_ms)) = self.session else { return };
         let _in_flight = self.env.coverage.renewing();
-        let call = RpcRequest::Propose(Command::RenewSession { session_id });
+        let call = RpcRequest::Propose(Operation::RenewSession { session_id }.into());
         let conclude = |reply: &RpcResponse| match outcome(reply) {
             Some(Outcome::SessionRenewed(_)) => Observation::Session { session_id, ttl_ms },
             other => Observation::Refused(format!("{other:?}")),
@@ -29,7 +29,7 @@ impl Client {
             0..6 => self.renew_session().await,
             6..8 => {
                 self.session = None;
-                let call = RpcRequest::Propose(Command::CloseSession { session_id });
+                let call = RpcRequest::Propose(Operation::CloseSession { session_id }.into());
                 let conclude = |reply: &RpcResponse| match outcome(reply) {
                     Some(Outcome::SessionClosed { .. }) => {
                         Observation::SessionClosed { session_id }
@@ -47,7 +47,7 @@ impl Client {
         let (session_id, ttl_ms) =
             (SessionId(self.random.next_u128()), self.random.within(1_500, 5_000));
         let label = format!("s{}-{}", self.id, self.claims);
-        let command = Command::OpenSession(OpenSession {
+        let command = Command::from(OpenSession {
             session_id,
             owner: Owner::new(&label).expect("an owner"),
             ttl: Ttl::new(ttl_ms).expect("a TTL"),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oarlock_core::command::{AcquireOnce, Command, JobStart, Mode};
+use oarlock_core::command::{AcquireExtras, Command, JobStart, Mode};
 use oarlock_core::named::LeaseKind;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::time::Period;
@@ -22,11 +22,13 @@ impl Client {
         sleep(Duration::from_millis(PERIOD_MS - self.env.now.ms() % PERIOD_MS + late_ms)).await;
         let wall_ms = self.env.now.ms();
         let tick = wall_ms / PERIOD_MS;
-        let mut with =
+        let mut acquire =
             request("cron", LeaseKind::Inside, &["cron"], Mode::Exclusive, 0, &mut self.random);
-        note(&mut with, TICK_KEY, tick);
+        note(&mut acquire, TICK_KEY, tick);
         let start = JobStart { period: Period::new(PERIOD_MS).expect("a period"), wall_ms };
-        let command = Command::AcquireOnce(Box::new(AcquireOnce { asked: with.asked, start }));
+        // The start of a job has no named holder.
+        let extras = AcquireExtras { job_start: Some(start), ..AcquireExtras::default() };
+        let command = Command::from(acquire.with_extras(extras));
         let mut grants = Vec::new();
         let conclude = |reply: &RpcResponse| match outcome(reply) {
             Some(Outcome::Granted(grant)) => {

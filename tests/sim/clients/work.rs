@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use oarlock_core::command::{Acquire, AcquireMany, Claim, Command, LeaseLifetime, Mode};
+use oarlock_core::command::{Acquire, Claim, Claims, Command, LeaseLifetime, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Permits, RequestId, SessionId};
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
 use oarlock_service::rpc::messages::{RpcRequest, RpcResponse};
@@ -148,17 +148,20 @@ impl Client {
         let lock_delay = LockDelay::new(request.delay_ms).expect("a delay");
         let metadata = metadata(&request.label, request.delay_ms);
         if let ([name], [mode]) = (request.names.as_slice(), request.modes.as_slice()) {
-            return Command::Acquire(Acquire {
-                lease_id: LeaseId(self.random.next_u128()),
-                name: name.clone(),
+            return Command::from(Acquire {
+                claims: Claims::One(Claim {
+                    lease_id: LeaseId(self.random.next_u128()),
+                    name: name.clone(),
+                    mode: *mode,
+                    lock_delay,
+                }),
                 owner,
-                mode: *mode,
                 lifetime,
                 wait,
                 grace,
                 request_id,
                 metadata,
-                lock_delay,
+                extras: None,
             });
         }
         let claims = request.names.iter().zip(&request.modes).map(|(name, mode)| Claim {
@@ -168,7 +171,16 @@ impl Client {
             lock_delay,
         });
         let claims = claims.collect();
-        Command::AcquireMany(AcquireMany { claims, owner, lifetime, wait, grace, request_id, metadata })
+        Command::from(Acquire {
+            claims: Claims::List(claims),
+            owner,
+            lifetime,
+            wait,
+            grace,
+            request_id,
+            metadata,
+            extras: None,
+        })
     }
 
     /// Sends the request to two nodes concurrently. The first connection may close early.

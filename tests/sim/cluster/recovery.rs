@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use oarlock_core::command::Command;
+use oarlock_core::command::Operation;
 use oarlock_service::rpc::messages::RpcRequest;
 
 use super::Cluster;
@@ -60,7 +60,10 @@ impl Cluster {
             let Some((handle, service)) = self.listeners.service(member) else { continue };
             let served = Arc::clone(served);
             handle.spawn(async move {
-                if service.call(RpcRequest::Propose(Command::Advance), WRITE_TIMEOUT).await.is_ok()
+                if service
+                    .call(RpcRequest::Propose(Operation::Advance.into()), WRITE_TIMEOUT)
+                    .await
+                    .is_ok()
                 {
                     lock(&served).insert(member);
                 }

@@ -38,7 +38,9 @@ impl Invariant for Counts {
     }
 
     fn applied(&mut self, entry: &Entry<'_>) -> Result<(), String> {
-        for ended in entry.ends().filter(|it| it.end_reason == EndReason::Released && is_key(&it.name)) {
+        for ended in
+            entry.ends().filter(|it| it.end_reason == EndReason::Released && is_key(&it.name))
+        {
             self.puts.remove(&ended.name);
         }
         for grant in entry.grants().filter(|grant| is_key(&grant.name)) {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use oarlock_core::command::Command;
+use oarlock_core::command::Operation;
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::{LockName, Token};
 use oarlock_core::outcome::{EndReason, LeaseEnd, Outcome};
@@ -40,7 +40,8 @@ impl Delay {
     /// event reports that.
     fn note_replaced_delays(&mut self, entry: &Entry<'_>) {
         for ((at, command), outcome) in entry.commands.iter().zip(entry.outcomes) {
-            if let Command::ForceRelease { name, lock_delay: Some(delay), .. } = command
+            if let Operation::ForceRelease { name, lock_delay: Some(delay), .. } =
+                &command.operation
                 && matches!(outcome, Outcome::ForceReleased(ended) if ended.is_empty())
                 && let Some(until) = self.closed.get_mut(name)
             {

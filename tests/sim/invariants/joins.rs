@@ -125,7 +125,9 @@ impl Invariant for Joins {
         for event in entry.events.iter().filter(|event| is_of_holders(event)) {
             match &event.kind {
                 // A take-over with `now` is granted first, and clears the lock-delay afterwards.
-                EventKind::Granted { grant, was_queued: false, .. } if entry.reopens(&grant.name) => {
+                EventKind::Granted { grant, was_queued: false, .. }
+                    if entry.reopens(&grant.name) =>
+                {
                     self.in_lock_delay.remove(&grant.name);
                     self.admit(grant.lease_id, &grant.name, false);
                 }

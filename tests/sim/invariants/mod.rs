@@ -33,7 +33,7 @@ use std::collections::BTreeMap;
 
 pub(crate) use counts::KEYS;
 pub(crate) use named::{ByName, HOLDER_TTL_MS, NAMED, is_of_holders};
-use oarlock_core::command::{Command, Mode};
+use oarlock_core::command::{Command, Mode, Operation};
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::ids::{LeaseId, LockName, SessionId, Token};
 use oarlock_core::outcome::{EndReason, Grant, LeaseEnd, Outcome, ValueInfo};
@@ -106,16 +106,15 @@ pub(crate) enum Effect {
 impl Effect {
     pub(crate) fn of(call: &RpcRequest) -> Option<Self> {
         let RpcRequest::Propose(command) = call else { return None };
-        match command {
-            Command::Acquire(it) => Some(Self::Claim(it.owner.as_str().to_owned())),
-            Command::AcquireMany(it) => Some(Self::Claim(it.owner.as_str().to_owned())),
-            Command::AcquireWithOptions(it) => {
-                Some(Self::Claim(it.request.owner.as_str().to_owned()))
-            }
-            Command::HandOver(it) => Some(Self::Claim(it.owner.as_str().to_owned())),
-            Command::Release { lease_id } => Some(Self::Release(*lease_id)),
-            Command::OpenSession(it) => Some(Self::Open(it.session_id)),
-            Command::Transact(it) => {
+        match &command.operation {
+            // The label of a named holder or of a job does not identify one request.
+            Operation::Acquire(it) if it.holder().is_some() || it.job_start().is_some() => None,
+            Operation::Transact(it) if it.holder.is_some() => None,
+            Operation::Acquire(it) => Some(Self::Claim(it.owner.as_str().to_owned())),
+            Operation::HandOver(it) => Some(Self::Claim(it.owner.as_str().to_owned())),
+            Operation::Release { lease_id } => Some(Self::Release(*lease_id)),
+            Operation::OpenSession(it) => Some(Self::Open(it.session_id)),
+            Operation::Transact(it) => {
                 let put = it.ops.iter().find_map(|step| step.put());
                 put.map(|put| Self::Claim(put.owner.as_str().to_owned()))
             }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use oarlock_core::command::Command;
+use oarlock_core::command::Operation;
 use oarlock_core::ids::LeaseId;
 use oarlock_raft::transport::wire::{
     Hello, KIND_HELLO, KIND_REQUEST, KIND_RESPONSE, Purpose, Request, Response,
@@ -70,8 +70,12 @@ impl Tap {
                 self.keep(whole);
             }
             Ok(Request::Append(_) | Request::PreVote(_) | Request::Transfer(_)) => self.keep(whole),
-            Ok(Request::Call(RpcRequest::Propose(Command::Acquire(acquire)))) => {
-                self.forwarded.push(acquire.lease_id);
+            Ok(Request::Call(RpcRequest::Propose(command))) => {
+                if let Operation::Acquire(acquire) = &command.operation
+                    && let Some(claim) = acquire.plain_claim()
+                {
+                    self.forwarded.push(claim.lease_id);
+                }
             }
             _ => {}
         }

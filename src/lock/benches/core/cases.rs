@@ -2,7 +2,7 @@
 
 use std::hint::black_box;
 
-use oarlock_core::command::{Command, Entry};
+use oarlock_core::command::{Command, Entry, Operation};
 use oarlock_core::limits::EXPIRIES_PER_ADVANCE_MAX;
 use oarlock_core::machine::Machine;
 use oarlock_core::snapshot::{Row, RowKey};
@@ -68,7 +68,8 @@ pub(crate) fn all(mut measure: impl FnMut(Case<'_>)) {
     drop(machine);
     let mut machine = Machine::new();
     open(&mut machine, MANY);
-    let renewals = spread_over(MANY).map(|n| Command::RenewSession { session_id: session_id(n) });
+    let renewals = spread_over(MANY)
+        .map(|n| Command::from(Operation::RenewSession { session_id: session_id(n) }));
     let renewals = entries(renewals, COMMANDS_PER_ENTRY);
     run(&mut || apply_all(&mut machine, &renewals));
     assert!(names.next().is_none(), "each name has a case");
@@ -83,11 +84,12 @@ fn apply_cases(machine: &mut Machine, run: &mut impl FnMut(&mut dyn FnMut())) {
     let held = machine.rows().count() as u64 / 2;
     let new = acquires(FRESH..FRESH + COMMANDS);
     run(&mut || apply_all(machine, &new));
-    let renewals = spread_over(held).map(|n| Command::Renew { lease_id: lease_id(n) });
+    let renewals =
+        spread_over(held).map(|n| Command::from(Operation::Renew { lease_id: lease_id(n) }));
     let renewals = entries(renewals, COMMANDS_PER_ENTRY);
     run(&mut || apply_all(machine, &renewals));
-    let releases =
-        (FRESH..FRESH + COMMANDS).map(|number| Command::Release { lease_id: lease_id(number) });
+    let releases = (FRESH..FRESH + COMMANDS)
+        .map(|number| Command::from(Operation::Release { lease_id: lease_id(number) }));
     let releases = entries(releases, COMMANDS_PER_ENTRY);
     run(&mut || apply_all(machine, &releases));
 }
@@ -96,7 +98,8 @@ fn queue_case(run: &mut impl FnMut(&mut dyn FnMut())) {
     let mut machine = Machine::new();
     let claim = |number| acquire(number, "the-one", 3_600_000, own_ttl());
     apply_all(&mut machine, &entries((0..=WAITING).map(claim), COMMANDS_PER_ENTRY));
-    let releases = (0..COMMANDS / 2).map(|n| Command::Release { lease_id: lease_id(n) });
+    let releases =
+        (0..COMMANDS / 2).map(|n| Command::from(Operation::Release { lease_id: lease_id(n) }));
     let releases = entries(releases, 1);
     run(&mut || apply_all(&mut machine, &releases));
 }
@@ -104,7 +107,8 @@ fn queue_case(run: &mut impl FnMut(&mut dyn FnMut())) {
 fn expiry_case(run: &mut impl FnMut(&mut dyn FnMut())) {
     let mut machine = holding(1_024);
     // Each `Advance` expires as many leases as its budget allows.
-    let advances = (0..1_024_usize.div_ceil(EXPIRIES_PER_ADVANCE_MAX)).map(|_| Command::Advance);
+    let advances = (0..1_024_usize.div_ceil(EXPIRIES_PER_ADVANCE_MAX))
+        .map(|_| Command::from(Operation::Advance));
     let mut advance = entries(advances, 1);
     for entry in &mut advance {
         entry.commands[0].0 = LeaseTime(120_000_000);

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{
-    AcquireMany, AcquireWithOptions, Claim, Command, Entry, ForceTarget, LEVEL, LeaseLifetime,
-    Mode, Mutation, NewTtl, OpenSession, Precondition, Put, Txn, TxnOp,
+    Acquire, Claim, Claims, Command, Entry, ForceTarget, LEVEL, LeaseLifetime, Mode, Mutation,
+    NewTtl, OpenSession, Operation, Precondition, Put, Txn, TxnOp,
 };
 use oarlock_core::ids::{LockName, Metadata, Owner, Payload, Reason, RequestId, SessionId};
 use oarlock_core::limits::{
@@ -66,19 +66,21 @@ fn day() -> LeaseLifetime {
 }
 
 fn in_mode(mode: Mode, mut command: Command) -> Command {
-    if let Command::Acquire(acquire) = &mut command {
-        acquire.mode = mode;
+    if let Operation::Acquire(acquire) = &mut command.operation
+        && let Claims::One(claim) = &mut acquire.claims
+    {
+        claim.mode = mode;
     }
     command
 }
 
 fn force(name: &str) -> Command {
-    Command::ForceRelease {
+    Command::from(Operation::ForceRelease {
         name: lock(name),
         target: ForceTarget::All,
         reason: Reason::new("a bench").expect("a reason"),
         lock_delay: Some(LockDelay::NONE),
-    }
+    })
 }
 
 impl Bench {
@@ -101,7 +103,7 @@ impl Bench {
     fn advance_while_due(&mut self, what: &'static str) {
         while self.machine.next_due().is_some_and(|due| due <= self.now) {
             self.now = LeaseTime(self.now.0 + 1);
-            self.apply(what, Command::Advance);
+            self.apply(what, Command::from(Operation::Advance));
         }
     }
 
@@ -110,7 +112,13 @@ impl Bench {
         self.fresh
     }
 
-    fn take(&mut self, what: &'static str, name: &str, wait_ms: u64, lifetime: LeaseLifetime) -> u64 {
+    fn take(
+        &mut self,
+        what: &'static str,
+        name: &str,
+        wait_ms: u64,
+        lifetime: LeaseLifetime,
+    ) -> u64 {
         self.take_as(what, Mode::Exclusive, name, wait_ms, lifetime)
     }
 
@@ -132,7 +140,7 @@ impl Bench {
         let session_id = session_id(self.number());
         self.apply(
             "open a session",
-            Command::OpenSession(OpenSession {
+            Command::from(OpenSession {
                 session_id,
                 owner: owner(),
                 ttl: Ttl::new(ttl_ms).expect("a TTL"),
@@ -144,7 +152,8 @@ impl Bench {
     }
 
     fn release(&mut self, what: &'static str, number: u64) {
-        let outcome = self.apply(what, Command::Release { lease_id: lease_id(number) });
+        let outcome =
+            self.apply(what, Command::from(Operation::Release { lease_id: lease_id(number) }));
         assert!(matches!(outcome, Outcome::Released(_)), "{outcome:?}");
     }
 
@@ -154,7 +163,7 @@ impl Bench {
             assert!(matches!(outcome, Outcome::Granted(_)), "{outcome:?}");
         }
         for number in (0..leases).step_by(97) {
-            self.apply("renew", Command::Renew { lease_id: lease_id(number) });
+            self.apply("renew", Command::from(Operation::Renew { lease_id: lease_id(number) }));
         }
         for number in (0..leases).step_by(101) {
             self.release("release", number);
@@ -193,19 +202,22 @@ impl Bench {
             let claims = claims.collect();
             let outcome = self.apply(
                 "wait for 64 locks",
-                Command::AcquireMany(AcquireMany {
-                    claims,
+                Command::from(Acquire {
+                    claims: Claims::List(claims),
                     owner: owner(),
                     lifetime: day(),
                     wait: Wait::new(HOUR_MS).expect("a wait"),
                     grace: Grace::new(SHORT_MS).expect("a grace"),
                     request_id: None,
                     metadata: Metadata::default(),
+                    extras: None,
                 }),
             );
             assert!(matches!(outcome, Outcome::QueuedMany(_)), "{outcome:?}");
         }
-        while self.apply("detach all waiters", Command::DetachAll) == Outcome::DetachedSome {}
+        while self.apply("detach all waiters", Command::from(Operation::DetachAll))
+            == Outcome::DetachedSome
+        {}
         self.release("release a lock for which 5,000 requests for 64 locks wait", holder);
         self.advance_while_due("let in requests for 64 locks");
         self.now = self.now.plus_ms(SHORT_MS);
@@ -226,7 +238,7 @@ impl Bench {
                 self.advance_while_due("expire a session of 1,000 locks");
             } else {
                 let what = "close a session of 1,000 locks";
-                self.apply(what, Command::CloseSession { session_id: session });
+                self.apply(what, Command::from(Operation::CloseSession { session_id: session }));
                 self.advance_while_due("let in waiters for 1,000 locks");
             }
         }
@@ -261,10 +273,14 @@ impl Bench {
             let payload = Payload::new(&number.to_le_bytes()).expect("a payload");
             let (lease_id, owner, ttl) = (lease_id(number), owner(), NewTtl::Never);
             let mutation = Mutation::Put(Put { lease_id, owner, payload, ttl });
-            TxnOp { name: lock(&format!("{prefix}{key}")), precondition: Precondition::Anything, mutation }
+            TxnOp {
+                name: lock(&format!("{prefix}{key}")),
+                precondition: Precondition::Anything,
+                mutation,
+            }
         });
-        let puts = Txn { ops: puts.collect(), messages: Vec::new() };
-        let outcome = self.apply(what, Command::Transact(puts));
+        let puts = Txn::new(puts.collect());
+        let outcome = self.apply(what, Command::from(puts));
         assert!(matches!(outcome, Outcome::Transacted(_)), "{outcome:?}");
     }
 
@@ -281,12 +297,12 @@ impl Bench {
                 let (owner, payload, ttl) = (owner(), payload.clone(), NewTtl::Never);
                 step(number, Mutation::Put(Put { lease_id, owner, payload, ttl }))
             });
-            let puts = Txn { ops: puts.collect(), messages: Vec::new() };
-            self.apply("put 256 keys", Command::Transact(puts));
+            let puts = Txn::new(puts.collect());
+            self.apply("put 256 keys", Command::from(puts));
             let steps = (0..STEPS_PER_TRANSACT_MAX_AT_LEVEL_5)
                 .map(|number| step(number, Mutation::Release));
-            let deletes = Txn { ops: steps.collect(), messages: Vec::new() };
-            self.apply("delete 256 keys", Command::Transact(deletes));
+            let deletes = Txn::new(steps.collect());
+            self.apply("delete 256 keys", Command::from(deletes));
         }
     }
 
@@ -305,22 +321,17 @@ impl Bench {
             mode,
             lock_delay: LockDelay::NONE,
         });
-        let request = AcquireMany {
-            claims: claims.collect(),
+        let request = Acquire {
+            claims: Claims::List(claims.collect()),
             owner: owner(),
             lifetime: LeaseLifetime::Forever,
             wait: Wait::new(wait_ms).expect("a wait"),
             grace: Grace::new(SHORT_MS).expect("a grace"),
             request_id: None,
             metadata: Metadata::default(),
+            extras: None,
         };
-        (
-            first,
-            self.apply(
-                what,
-                Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, options })),
-            ),
-        )
+        (first, self.apply(what, Command::from(request.with_options(options))))
     }
 
     fn freeze(&mut self, what: &'static str, covered: &str, except: Vec<LockName>) -> u64 {
@@ -391,9 +402,11 @@ impl Bench {
         for _ in 0..DEDUP_ENTRIES {
             let number = self.number();
             let mut command = acquire(number, &format!("once-{number}"), 0, own_ttl());
-            if let Command::Acquire(acquire) = &mut command {
+            if let Operation::Acquire(acquire) = &mut command.operation
+                && let Claims::One(claim) = &mut acquire.claims
+            {
                 acquire.request_id = Some(RequestId(u128::from(number)));
-                acquire.lock_delay = LockDelay::new(1_000).expect("a lock-delay");
+                claim.lock_delay = LockDelay::new(1_000).expect("a lock-delay");
             }
             self.apply("acquire with a request id", command);
             if number.is_multiple_of(2) {
@@ -404,7 +417,7 @@ impl Bench {
         self.advance_while_due("expire leases");
         self.now = self.now.plus_ms(61_000);
         while self.machine.next_eviction_at().is_some_and(|at| at <= self.now) {
-            self.apply("forget answers", Command::Advance);
+            self.apply("forget answers", Command::from(Operation::Advance));
         }
     }
 }

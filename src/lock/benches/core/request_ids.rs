@@ -1,6 +1,6 @@
 //! Measures the deduplication table under a sustained rate of finished requests.
 
-use oarlock_core::command::{Command, Entry, LEVEL};
+use oarlock_core::command::{Command, Entry, LEVEL, Operation};
 use oarlock_core::ids::RequestId;
 use oarlock_core::machine::Machine;
 use oarlock_core::snapshot::RowKey;
@@ -27,8 +27,10 @@ pub(crate) fn report(per_second: u64, is_random: bool) {
         let at = LeaseTime(0).plus_ms(round * ENTRY_INTERVAL_MS);
         let numbers = round * per_entry..(round + 1) * per_entry;
         let acquires = numbers.clone().map(|number| acquire_with_request_id(number, is_random));
-        let releases = numbers.map(|number| Command::Release { lease_id: lease_id(number) });
-        let commands = acquires.chain(releases).chain([Command::Advance]).map(|it| (at, it));
+        let releases =
+            numbers.map(|number| Command::from(Operation::Release { lease_id: lease_id(number) }));
+        let commands =
+            acquires.chain(releases).chain([Command::from(Operation::Advance)]).map(|it| (at, it));
         let entry = Entry { level: LEVEL, wall_ms: 0, commands: commands.collect() };
         apply_all(&mut machine, &[entry]);
     }
@@ -43,7 +45,7 @@ pub(crate) fn report(per_second: u64, is_random: bool) {
 
 fn acquire_with_request_id(number: u64, is_random: bool) -> Command {
     let mut command = acquire(number, &name(number % 1_000), 0, own_ttl());
-    if let Command::Acquire(acquire) = &mut command {
+    if let Operation::Acquire(acquire) = &mut command.operation {
         let id = if is_random { spread(number) } else { u128::from(number) };
         acquire.request_id = Some(RequestId(id));
     }

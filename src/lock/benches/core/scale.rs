@@ -1,6 +1,6 @@
 //! Measures the cost of a million clients for one Raft group: memory, log bytes, entries and rows.
 
-use oarlock_core::command::{Command, LeaseLifetime};
+use oarlock_core::command::{Command, LeaseLifetime, Operation};
 use oarlock_core::limits::{COMMANDS_PER_ENTRY_MAX, SESSIONS_MAX};
 use oarlock_core::machine::Machine;
 
@@ -30,9 +30,12 @@ pub(crate) fn report() {
         "memory for a lease in it, with its lock {:>6} bytes",
         (with_leases - with_sessions) / clients
     );
-    let by_session =
-        renewals(&mut machine, clients, |n| Command::RenewSession { session_id: session_id(n) });
-    let by_lease = renewals(&mut machine, clients, |n| Command::Renew { lease_id: lease_id(n) });
+    let by_session = renewals(&mut machine, clients, |n| {
+        Command::from(Operation::RenewSession { session_id: session_id(n) })
+    });
+    let by_lease = renewals(&mut machine, clients, |n| {
+        Command::from(Operation::Renew { lease_id: lease_id(n) })
+    });
     for (what, cost) in [("a session", by_session), ("a lease of it", by_lease)] {
         println!("\nto renew {what}");
         println!("  in the log                            {:>6} bytes", cost.log_bytes / clients);

@@ -1,6 +1,8 @@
 //! Builds state machines of any size, and commands for them. All of it is deterministic.
 
-use oarlock_core::command::{Acquire, Command, Entry, LEVEL, LeaseLifetime, Mode, OpenSession};
+use oarlock_core::command::{
+    Acquire, Claim, Claims, Command, Entry, LEVEL, LeaseLifetime, Mode, OpenSession,
+};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, SessionId};
 use oarlock_core::limits::COMMANDS_PER_ENTRY_MAX;
 use oarlock_core::machine::Machine;
@@ -27,17 +29,20 @@ pub(crate) fn session_id(number: u64) -> SessionId {
 
 /// Builds an exclusive acquire of `lock`, with the lease id for `number`.
 pub(crate) fn acquire(number: u64, lock: &str, wait_ms: u64, lifetime: LeaseLifetime) -> Command {
-    Command::Acquire(Acquire {
-        lease_id: lease_id(number),
-        name: LockName::new(lock).expect("a name"),
+    Command::from(Acquire {
+        claims: Claims::One(Claim {
+            lease_id: lease_id(number),
+            name: LockName::new(lock).expect("a name"),
+            mode: Mode::Exclusive,
+            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        }),
         owner: Owner::new("runner-7").expect("an owner"),
-        mode: Mode::Exclusive,
         lifetime,
         wait: Wait::new(wait_ms).expect("a wait"),
         grace: Grace::new(5_000).expect("a grace"),
         request_id: None,
         metadata: Metadata::default(),
-        lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        extras: None,
     })
 }
 
@@ -55,7 +60,7 @@ pub(crate) fn acquires(numbers: std::ops::Range<u64>) -> Vec<Entry> {
 
 pub(crate) fn opens(numbers: std::ops::Range<u64>) -> Vec<Entry> {
     let open = |number| {
-        Command::OpenSession(OpenSession {
+        Command::from(OpenSession {
             session_id: session_id(number),
             owner: Owner::new("runner-7").expect("an owner"),
             ttl: Ttl::new(TTL_MS).expect("a TTL"),

@@ -3,17 +3,15 @@
 //! Unless a request is a [duplicate](super::duplicate), its claims are adapted to the leases that
 //! the holder already has, and it then follows the ordinary acquire path.
 
+use alloc::borrow::Cow;
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
-use crate::rules::admission::Decision;
-use crate::rules::lock_request::{Claims, LockRequest};
+use crate::rules::lock_request::LockRequest;
 use crate::rules::named::duplicate::ExistingLeases;
-use crate::state::named_holder_table::{HolderLink, LeaseStatus, NamedHolder};
-use crate::types::command::named::{
-    AcquireExtended, AsHolder, HolderId, HolderRole, LeaseKind, NewHolderTtl,
-};
-use crate::types::command::{Claim, LeaseLifetime, Mode};
+use crate::state::named_holder_table::{LeaseStatus, NamedHolder};
+use crate::types::command::named::{AsHolder, HolderId, HolderRole, LeaseKind, NewHolderTtl};
+use crate::types::command::{Acquire, Claim, Claims, LeaseLifetime, Mode};
 use crate::types::feature_level::LEVEL_OF_CHECKED_JOINS;
 use crate::types::ids::{LeaseId, LockName};
 use crate::types::limits::{ENCLOSING_LEASES_MAX, count};
@@ -36,56 +34,64 @@ impl AsHolder {
         }
     }
 
-    pub(crate) fn link(&self) -> HolderLink {
-        let role = match self.kind {
+    /// The role of the requested leases, before it is adapted to each lock.
+    pub(crate) fn role(&self) -> HolderRole {
+        match self.kind {
             LeaseKind::Kept { ttl, is_background } => {
                 HolderRole::kept(ttl == NewHolderTtl::Exempt, is_background)
             }
             LeaseKind::Inside => HolderRole::Inside,
             LeaseKind::Inherited { .. } => HolderRole::Inherited { enclosing: None },
-        };
-        HolderLink { holder: self.id.clone(), role }
+        }
     }
 }
 
-impl LockRequest<'_> {
+impl Acquire {
     /// Whether the lifetime and the locks suit the kind of the leases.
     pub(crate) fn suits_holder(&self) -> bool {
+        let Some(holder) = self.holder() else { return true };
         let is_command = matches!(self.lifetime, LeaseLifetime::Ttl(_)) && !self.is_freeze();
-        match self.link.as_ref().map(|link| link.role) {
-            None => true,
-            Some(HolderRole::Kept { .. } | HolderRole::Pinned { .. }) => {
-                self.lifetime == LeaseLifetime::Forever
+        match &holder.kind {
+            LeaseKind::Kept { .. } => self.lifetime == LeaseLifetime::Forever,
+            LeaseKind::Inside => is_command,
+            LeaseKind::Inherited { enclosing } => {
+                is_command && !holder.only_if_held && enclosing.len() <= ENCLOSING_LEASES_MAX
             }
-            Some(HolderRole::Inside) => is_command,
-            Some(HolderRole::Inherited { .. }) => {
-                is_command && !self.only_if_held && self.enclosing.len() <= ENCLOSING_LEASES_MAX
-            }
-            Some(HolderRole::Bound { .. } | HolderRole::JoinOnly) => false,
         }
     }
 
     pub(crate) fn is_inherited(&self) -> bool {
-        self.link.as_ref().is_some_and(|link| link.role.is_inherited())
+        self.holder().is_some_and(|holder| holder.role().is_inherited())
     }
 
     pub(crate) fn is_kept(&self) -> bool {
-        self.link.as_ref().is_some_and(|link| link.role.is_kept())
+        self.holder().is_some_and(|holder| holder.role().is_kept())
+    }
+
+    /// Whether the request is rejected unless its named holder already holds the locks.
+    pub(crate) fn only_if_held(&self) -> bool {
+        self.holder().is_some_and(|holder| holder.only_if_held)
+    }
+
+    pub(super) fn holder_ttl(&self) -> NewHolderTtl {
+        self.holder().map_or(NewHolderTtl::Keep, AsHolder::ttl)
     }
 }
 
 impl Machine {
-    pub(crate) fn acquire_with(
+    /// Runs the acquire of a named holder.
+    pub(crate) fn acquire_as_holder(
         &mut self,
-        with: &AcquireExtended,
+        request: &LockRequest<'_>,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let claims = self.adapted_claims(with)?;
-        let request = self.request_with(with, &claims);
+        let adapted = self.adapt_to_holder(request)?;
+        let request = request.modified(&adapted);
+
         let outcome = match self.existing_kept_leases(&request) {
-            Some(kept) => self.update_kept_leases(&request, &kept, ctx),
-            None => self.acquire(&request, ctx),
-        }?;
+            Some(kept) => self.update_kept_leases(&request, &kept, ctx)?,
+            None => self.acquire(&request, ctx)?,
+        };
         Ok(match outcome {
             Outcome::Queued(one) if request.is_background() => {
                 Outcome::QueuedInBackground(alloc::vec![one])
@@ -95,58 +101,74 @@ impl Machine {
         })
     }
 
-    /// Whether the request would be granted now, without queueing.
-    pub fn would_grant_with(&self, with: &AcquireExtended) -> Result<bool, Rejection> {
-        let claims = self.adapted_claims(with)?;
-        let request = self.request_with(with, &claims);
-        Ok(match self.existing_kept_leases(&request) {
+    /// Whether the request of a named holder would be granted now, without queueing.
+    pub(crate) fn would_grant_to_holder(&self, request: &Acquire) -> Result<bool, Rejection> {
+        let request = self.adapt_to_holder(request)?;
+        match self.existing_kept_leases(&request) {
             Some(ExistingLeases::Held(_)) => {
-                self.check_duplicate_build_order(&request).map(|()| true)?
+                self.check_duplicate_build_order(&request)?;
+                Ok(true)
             }
-            Some(ExistingLeases::Waiting(_)) => false,
-            None => !matches!(
-                self.decide(&request, None)?,
-                Decision::Queue | Decision::TakeOver { is_open: false }
-            ),
-        })
+            Some(ExistingLeases::Waiting(_)) => Ok(false),
+            None => Ok(self.decide(&request, None)?.is_granted()),
+        }
     }
 
     /// Whether the request duplicates existing kept leases, and thus creates nothing.
-    pub(crate) fn duplicates_kept_leases(&self, with: &AcquireExtended) -> bool {
-        let claims = self.adapted_claims(with);
-        claims.is_ok_and(|claims| {
-            self.existing_kept_leases(&self.request_with(with, &claims)).is_some()
-        })
+    pub(crate) fn duplicates_kept_leases(&self, request: &Acquire) -> bool {
+        self.duplicated_leases(request).is_some()
     }
 
     /// The waiting kept lease that the request duplicates, and would therefore wait with.
-    pub fn waiting_duplicate(&self, with: &AcquireExtended) -> Option<LeaseId> {
-        let claims = self.adapted_claims(with).ok()?;
-        match self.existing_kept_leases(&self.request_with(with, &claims))? {
+    pub fn waiting_duplicate(&self, request: &Acquire) -> Option<LeaseId> {
+        match self.duplicated_leases(request)? {
             ExistingLeases::Waiting(leases) => leases.first().copied(),
             ExistingLeases::Held(_) => None,
         }
     }
 
-    /// The claims of a valid request. A claim takes the mode in which its holder has or awaits the
-    /// lock, and a pool request that may only join claims only the holder's locks.
-    fn adapted_claims(&self, with: &AcquireExtended) -> Result<Vec<Claim>, Rejection> {
-        let request = LockRequest::from(with);
+    /// The kept leases that a request would update. A request that would be rejected updates none.
+    fn duplicated_leases(&self, request: &Acquire) -> Option<ExistingLeases> {
+        // Every charged acquire gets here, and most need not be validated and adapted.
+        if !request.is_kept() {
+            return None;
+        }
+        let adapted = self.adapt_to_holder(request).ok()?;
+        self.existing_kept_leases(&adapted)
+    }
+
+    /// Validates a request, and adapts it to the leases that its holder already has.
+    fn adapt_to_holder<'a>(&self, request: &'a Acquire) -> Result<Cow<'a, Acquire>, Rejection> {
         if !request.is_valid() {
             return Err(Rejection::ClaimsInvalid);
         }
-        let in_mode = |claim: &Claim| match self.mode_for(&request, &claim.name) {
+
+        let mut adapted = Cow::Borrowed(request);
+        let claims = self.adapted_claims(request)?;
+        if claims != request.claims() {
+            adapted.to_mut().claims = Claims::List(claims);
+        }
+        if self.is_take_over_done(&adapted) {
+            adapted.to_mut().extras_mut().take_over = None;
+        }
+        Ok(adapted)
+    }
+
+    /// The claims of a valid request. A claim takes the mode in which its holder has or awaits the
+    /// lock, and a pool request that may only join claims only the holder's locks.
+    fn adapted_claims(&self, request: &Acquire) -> Result<Vec<Claim>, Rejection> {
+        let in_mode = |claim: &Claim| match self.mode_for(request, &claim.name) {
             None => Ok(claim.clone()),
             Some(mode) if mode.covers(claim.mode) => Ok(Claim { mode, ..claim.clone() }),
             Some(mode) => Err(Rejection::HeldInOtherMode { name: claim.name.clone(), mode }),
         };
         let claims: Vec<Claim> = request.claims().iter().map(in_mode).collect::<Result<_, _>>()?;
-        if !request.only_if_held || !request.is_any() || self.level < LEVEL_OF_CHECKED_JOINS {
+        if !request.only_if_held() || !request.is_any() || self.level < LEVEL_OF_CHECKED_JOINS {
             return Ok(claims);
         }
         // The client identifies the request by its first lease ids, so the chosen locks are
         // assigned to those.
-        let own = claims.iter().filter(|claim| self.anchor_for(&request, claim).is_some());
+        let own = claims.iter().filter(|claim| self.anchor_for(request, claim).is_some());
         let renumbered =
             |(first, own): (&Claim, &Claim)| Claim { lease_id: first.lease_id, ..own.clone() };
         let own: Vec<Claim> = claims.iter().zip(own).map(renumbered).collect();
@@ -154,8 +176,8 @@ impl Machine {
     }
 
     /// The mode that a request has to use on a lock so that it does not wait for its own holder.
-    fn mode_for(&self, request: &LockRequest<'_>, name: &LockName) -> Option<Mode> {
-        let id = &request.link.as_ref()?.holder;
+    fn mode_for(&self, request: &Acquire, name: &LockName) -> Option<Mode> {
+        let id = &request.holder()?.id;
         let explicit = if request.is_inherited() { None } else { self.mode_of(id, name) };
         explicit.or_else(|| Some(self.own_lease(id, self.role_for(request, name)?, name)?.mode))
     }
@@ -168,22 +190,22 @@ impl Machine {
         leases.find(|lease| !lease.is_inherited()).map(|lease| lease.mode)
     }
 
-    /// The request with these claims, and without its take-over if that has nothing left to do.
-    fn request_with<'a>(&self, with: &'a AcquireExtended, claims: &'a [Claim]) -> LockRequest<'a> {
-        let mut request = LockRequest { claims: Claims::List(claims), ..LockRequest::from(with) };
-        if let (Some(take_over), [claim]) = (request.take_over, claims) {
-            let only_opens = take_over.reopens_immediately && self.lock_of(claim, None).holders.is_empty();
-            let has_taken_over = !only_opens && self.waits_after_take_over(&request, &claim.name);
-            if has_taken_over || self.anchor_for(&request, claim).is_some() {
-                request.take_over = None;
-            }
-        }
-        request
+    /// Whether the request has a take-over with nothing left to do, because its holder already has
+    /// the lock or waits for it after an earlier take-over.
+    fn is_take_over_done(&self, request: &Acquire) -> bool {
+        let Some(take_over) = request.take_over() else { return false };
+        let [claim] = request.claims() else { return false };
+
+        // A take-over that only reopens the lock revokes nobody, so it may follow an earlier one.
+        let only_opens =
+            take_over.reopens_immediately && self.lock_of(claim, None).holders.is_empty();
+        let has_taken_over = !only_opens && self.waits_after_take_over(request, &claim.name);
+        has_taken_over || self.anchor_for(request, claim).is_some()
     }
 
     /// Whether the request duplicates a take-over whose holder is still waiting for the lock. The
     /// duplicate must not revoke a client that was granted the lock in the meantime.
-    fn waits_after_take_over(&self, request: &LockRequest<'_>, name: &LockName) -> bool {
+    fn waits_after_take_over(&self, request: &Acquire, name: &LockName) -> bool {
         let Some(holder) = self.holder_of(request) else { return false };
         let mut waiters =
             holder.at(name, LeaseStatus::Waits).filter_map(|id| self.table.leases.get(&id));
@@ -191,15 +213,12 @@ impl Machine {
             && waiters.any(|waiter| waiter.takes_over() && !waiter.is_inherited())
     }
 
-    pub(super) fn holder_of(&self, request: &LockRequest<'_>) -> Option<&NamedHolder> {
-        self.table.named.get(&request.link.as_ref()?.holder)
+    pub(super) fn holder_of(&self, request: &Acquire) -> Option<&NamedHolder> {
+        self.table.named.get(&request.holder()?.id)
     }
 
     /// Rejects a request that may only join, unless its holder has enough of the locks.
-    pub(crate) fn check_holder_has_locks(
-        &self,
-        request: &LockRequest<'_>,
-    ) -> Result<(), Rejection> {
+    pub(crate) fn check_holder_has_locks(&self, request: &Acquire) -> Result<(), Rejection> {
         let lacks = |claim: &&Claim| self.anchor_for(request, claim).is_none();
         let lacking: Vec<&Claim> = request.claims().iter().filter(lacks).collect();
         let held = request.claims().len().saturating_sub(lacking.len());
@@ -210,10 +229,10 @@ impl Machine {
     }
 
     /// Rejects new kept leases that would never expire although no client requested that.
-    pub(crate) fn check_has_expiry(&self, request: &LockRequest<'_>) -> Result<(), Rejection> {
+    pub(crate) fn check_has_expiry(&self, request: &Acquire) -> Result<(), Rejection> {
         let is_endless = request.is_kept()
-            && request.holder_ttl == NewHolderTtl::Keep
-            && request.options.is_none_or(|options| options.max_hold.is_none())
+            && request.holder_ttl() == NewHolderTtl::Keep
+            && request.options().is_none_or(|options| options.max_hold.is_none())
             && self.holder_of(request).is_none_or(|holder| holder.row.ttl.is_none());
         if is_endless { Err(Rejection::TtlNeeded) } else { Ok(()) }
     }

@@ -16,11 +16,10 @@
 //! one lock share one grant.
 
 use crate::machine::Machine;
-use crate::rules::lock_request::LockRequest;
 use crate::state::lease::{GrantState, Lease};
 use crate::state::named_holder_table::{LeaseStatus, NamedHolder};
 use crate::types::command::named::{HolderId, HolderRole};
-use crate::types::command::{Claim, Mode};
+use crate::types::command::{Acquire, Claim, Mode};
 use crate::types::feature_level::LEVEL_OF_CHECKED_JOINS;
 use crate::types::ids::{LeaseId, LockName};
 
@@ -68,21 +67,17 @@ impl Machine {
     }
 
     /// The role of the lease that a request creates on one lock.
-    pub(crate) fn role_for(
-        &self,
-        request: &LockRequest<'_>,
-        name: &LockName,
-    ) -> Option<HolderRole> {
-        let link = request.link.as_ref()?;
-        Some(match link.role {
+    pub(crate) fn role_for(&self, request: &Acquire, name: &LockName) -> Option<HolderRole> {
+        let holder = request.holder()?;
+        Some(match holder.role() {
             // The lock of an enclosing command is in use, so a pool request never joins it.
             HolderRole::Inherited { .. } if !request.is_any() => {
-                let encloses = |id: &&LeaseId| self.holds_for(**id, &link.holder, name);
-                let is_held = self.grant_of(&link.holder, name).is_some();
-                let enclosing = is_held.then(|| request.enclosing.iter().find(encloses));
+                let encloses = |id: &&LeaseId| self.holds_for(**id, &holder.id, name);
+                let is_held = self.grant_of(&holder.id, name).is_some();
+                let enclosing = is_held.then(|| holder.enclosing().iter().find(encloses));
                 HolderRole::Inherited { enclosing: enclosing.flatten().copied() }
             }
-            HolderRole::Inside if request.only_if_held && self.level >= LEVEL_OF_CHECKED_JOINS => {
+            HolderRole::Inside if holder.only_if_held && self.level >= LEVEL_OF_CHECKED_JOINS => {
                 HolderRole::JoinOnly
             }
             role => role,
@@ -128,8 +123,8 @@ impl Machine {
     }
 
     /// The anchor of a new claim.
-    pub(crate) fn anchor_for(&self, request: &LockRequest<'_>, claim: &Claim) -> Option<&Lease> {
-        let id = &request.link.as_ref()?.holder;
+    pub(crate) fn anchor_for(&self, request: &Acquire, claim: &Claim) -> Option<&Lease> {
+        let id = &request.holder()?.id;
         self.anchor(id, self.role_for(request, &claim.name)?, &claim.name, claim.mode)
     }
 
@@ -139,8 +134,8 @@ impl Machine {
     }
 
     /// The anchor of a new claim, if the claim can join it now.
-    pub(crate) fn joined_by(&self, request: &LockRequest<'_>, claim: &Claim) -> Option<&Lease> {
-        let is_inside = request.link.as_ref()?.role.is_inside();
+    pub(crate) fn joined_by(&self, request: &Acquire, claim: &Claim) -> Option<&Lease> {
+        let is_inside = request.holder()?.role().is_inside();
         let anchor = self.anchor_for(request, claim)?;
         self.is_joinable(anchor, is_inside && request.is_any()).then_some(anchor)
     }

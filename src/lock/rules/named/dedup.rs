@@ -8,52 +8,88 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
-use crate::state::dedup::holder_fingerprint;
 use crate::state::tombstone::{
     HolderResult, RequestEffect, Tombstone, TombstoneKind, TombstoneRef,
 };
-use crate::types::command::named::{HolderAction, HolderRequest, NewHolderTtl, RenewHolder};
+use crate::types::command::named::{NewHolderTtl, ReleaseHolder, RenewHolder};
 use crate::types::ids::{RequestId, Subject};
 use crate::types::limits::RELEASED_REMEMBERED_MAX;
 use crate::types::outcome::{CommandResult, Outcome, Rejection};
 
 impl Machine {
-    pub(crate) fn holder_request(
+    /// Renews a named holder. A retry with the same request id does not set the TTL again.
+    pub(crate) fn renew_holder_once(&mut self, renew: &RenewHolder) -> CommandResult {
+        let Some(request_id) = renew.request_id else { return self.renew_holder(renew) };
+        let fingerprint = renew.fingerprint();
+
+        // A later request may have set another TTL, which the retry must not undo.
+        if self.find_original_by_name(request_id, fingerprint)?.is_some() {
+            return self.renew_holder(&RenewHolder { ttl: NewHolderTtl::Keep, ..renew.clone() });
+        }
+
+        let outcome = self.renew_holder(renew)?;
+        self.record_holder_result(request_id, fingerprint, &outcome);
+        Ok(outcome)
+    }
+
+    /// Releases the leases of a named holder. A retry with the same request id ends nothing, and
+    /// returns the result of the original.
+    pub(crate) fn release_holder_once(
         &mut self,
-        request: &HolderRequest,
+        release: &ReleaseHolder,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let request_id = request.request_id;
-        let fingerprint = holder_fingerprint(&request.action);
-        if let Some(first) = self.by_request(Some(request_id)) {
-            if self.fingerprint_of(first) != Some(fingerprint) {
-                return Err(Rejection::RequestIdReused);
-            }
-            return self.respond_to_retry(&request.action, first);
+        let fingerprint = release.fingerprint();
+        if let Some(request_id) = release.request_id
+            && let Some(original) = self.find_original_by_name(request_id, fingerprint)?
+        {
+            return self.result_of_release(original);
         }
-        if self.is_lease_id(request_id) {
-            return Err(Rejection::RequestIdReused);
-        }
-        let outcome = match &request.action {
-            HolderAction::Renew(renew) => self.renew_holder(renew)?,
-            HolderAction::Release(release) => self.release_holder(release, ctx),
-            HolderAction::ReleaseAbandoned(release) => self.release_abandoned(release, ctx),
+
+        let outcome = if release.only_abandoned {
+            self.release_abandoned(release, ctx)
+        } else {
+            self.release_holder(release, ctx)
         };
-        // A full table must not prevent a release. The request then has no protection against a
-        // retry, like one without an id.
-        if self.check_dedup_capacity(Some(request_id)).is_ok() {
-            let (ended, running_count) = match &outcome {
-                Outcome::HolderReleased { ended, running_count } => {
-                    (ended.iter().take(RELEASED_REMEMBERED_MAX).cloned().collect(), *running_count)
-                }
-                _ => (Vec::new(), 0),
-            };
-            let result = HolderResult { request_id, applied_at: self.clock, ended, running_count };
-            let end = TombstoneKind::Holder(Box::new(result));
-            let tombstone = Tombstone { request_id: Some(request_id), fingerprint, end };
-            self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
+        if let Some(request_id) = release.request_id {
+            self.record_holder_result(request_id, fingerprint, &outcome);
         }
         Ok(outcome)
+    }
+
+    /// Returns the effect of an earlier request with this id, or `None` for a new request. Rejects
+    /// an id that belongs to a different request or to a lease.
+    fn find_original_by_name(
+        &self,
+        request_id: RequestId,
+        fingerprint: u64,
+    ) -> Result<Option<RequestEffect>, Rejection> {
+        let original = self.by_request(Some(request_id));
+        let is_reused = match original {
+            Some(original) => self.fingerprint_of(original) != Some(fingerprint),
+            None => self.is_lease_id(request_id),
+        };
+        if is_reused { Err(Rejection::RequestIdReused) } else { Ok(original) }
+    }
+
+    /// Stores the result of an operation by name for its retries.
+    fn record_holder_result(&mut self, request_id: RequestId, fingerprint: u64, outcome: &Outcome) {
+        // A full table must not prevent a release. The request then has no protection against a
+        // retry, like one without an id.
+        if self.is_dedup_full() {
+            return;
+        }
+
+        let (ended, running_count) = match outcome {
+            Outcome::HolderReleased { ended, running_count } => {
+                (ended.iter().take(RELEASED_REMEMBERED_MAX).cloned().collect(), *running_count)
+            }
+            _ => (Vec::new(), 0),
+        };
+        let result = HolderResult { request_id, applied_at: self.clock, ended, running_count };
+        let end = TombstoneKind::Holder(Box::new(result));
+        let tombstone = Tombstone { request_id: Some(request_id), fingerprint, end };
+        self.dedup.insert_tombstone(tombstone, &self.limits, &mut self.dirty);
     }
 
     /// Whether a live or ended lease has an id with the same bits as this request id.
@@ -79,15 +115,14 @@ impl Machine {
         }
     }
 
-    fn respond_to_retry(&mut self, action: &HolderAction, first: RequestEffect) -> CommandResult {
-        if let HolderAction::Renew(renew) = action {
-            // A later request may have set another TTL, which the retry must not undo.
-            return self.renew_holder(&RenewHolder { ttl: NewHolderTtl::Keep, ..renew.clone() });
-        }
-        match self.dedup.tombstone_of(first).map(TombstoneRef::end) {
+    /// Returns the stored result of an earlier release by name.
+    fn result_of_release(&self, original: RequestEffect) -> CommandResult {
+        match self.dedup.tombstone_of(original).map(TombstoneRef::end) {
             Some(TombstoneKind::Holder(result)) => {
-                Ok(Outcome::HolderReleased { ended: result.ended, running_count: result.running_count })
+                let HolderResult { ended, running_count, .. } = *result;
+                Ok(Outcome::HolderReleased { ended, running_count })
             }
+            // The fingerprints of two different kinds of request have collided.
             Some(_) | None => Err(Rejection::RequestIdReused),
         }
     }
@@ -96,15 +131,16 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::command::named::{HolderId, ReleaseHolder};
+    use crate::types::command::named::HolderId;
     use crate::types::command::{Command, Entry, LEVEL};
     use crate::types::ids::HolderName;
     use crate::types::time::LeaseTime;
 
     fn release_by_name(request_id: RequestId) -> (LeaseTime, Command) {
         let holder = HolderId { identity: None, name: HolderName::new("run").expect("a name") };
-        let action = HolderAction::Release(ReleaseHolder { holder, lock: None });
-        (LeaseTime(1), Command::HolderRequest(Box::new(HolderRequest { request_id, action })))
+        let request_id = Some(request_id);
+        let release = ReleaseHolder { holder, lock: None, only_abandoned: false, request_id };
+        (LeaseTime(1), release.into())
     }
 
     #[test]

@@ -11,6 +11,7 @@ use crate::rules::lock_request::LockRequest;
 use crate::state::lease::{Lease, LeaseState};
 use crate::state::named_holder_table::LeaseStatus;
 use crate::types::acquire_options::AcquireOptions;
+use crate::types::command::Acquire;
 use crate::types::command::named::{HolderRole, NewEnd, NewHolderTtl};
 use crate::types::feature_level::LEVEL_OF_SAFE_DUPLICATES;
 use crate::types::ids::{LeaseId, Metadata, Subject};
@@ -28,8 +29,8 @@ pub(super) enum ExistingLeases {
 }
 
 impl Machine {
-    pub(super) fn existing_kept_leases(&self, request: &LockRequest<'_>) -> Option<ExistingLeases> {
-        if !request.link.as_ref()?.role.is_kept() {
+    pub(super) fn existing_kept_leases(&self, request: &Acquire) -> Option<ExistingLeases> {
+        if !request.is_kept() {
             return None;
         }
         let holder = self.holder_of(request)?;
@@ -39,7 +40,7 @@ impl Machine {
         if held.len() == request.needed() {
             return Some(ExistingLeases::Held(held));
         }
-        if request.take_over.is_some() || request.only_if_held {
+        if request.take_over().is_some() || request.only_if_held() {
             return None;
         }
         let mut waiters = holder.at(&claims.first()?.name, LeaseStatus::Waits);
@@ -54,7 +55,7 @@ impl Machine {
     /// A foreground request does not replace a background request, which would then end with the
     /// connection. It is queued separately, and joins the grant when the background request is
     /// granted.
-    fn waits_for_same(&self, lease_id: LeaseId, request: &LockRequest<'_>) -> Option<Vec<LeaseId>> {
+    fn waits_for_same(&self, lease_id: LeaseId, request: &Acquire) -> Option<Vec<LeaseId>> {
         let lease = self.table.leases.get(&lease_id)?;
         let in_line = |options: &AcquireOptions| AcquireOptions {
             max_hold: None,
@@ -69,7 +70,7 @@ impl Machine {
         let would_replace = lease.is_background() && !request.is_background() && request.may_wait();
         let is_same = lease.is_kept()
             && !(would_replace && self.level >= LEVEL_OF_SAFE_DUPLICATES)
-            && lease.options().map(in_line) == request.options.map(in_line)
+            && lease.options().map(in_line) == request.options().map(in_line)
             && all.len() == request.claims().len()
             && self.table.needed_by(lease_id) == request.needed()
             && all.iter().all(is_claimed);
@@ -94,12 +95,12 @@ impl Machine {
             }
             self.check_dedup_capacity(request.request_id)?;
             self.record_without_lease(request, claim, EndReason::Released);
-            let holder_ttl = match request.holder_ttl {
+            let holder_ttl = match request.holder_ttl() {
                 NewHolderTtl::Default => NewHolderTtl::Keep,
                 ttl => ttl,
             };
-            if let Some(link) = &request.link {
-                self.extend_holder_for(&link.holder, holder_ttl, request.claims());
+            if let Some(holder) = request.holder() {
+                self.extend_holder_for(&holder.id, holder_ttl, request.claims());
             }
         }
         match kept {
@@ -109,10 +110,7 @@ impl Machine {
     }
 
     /// Rejects a duplicate with an older build than the lock was granted.
-    pub(super) fn check_duplicate_build_order(
-        &self,
-        request: &LockRequest<'_>,
-    ) -> Result<(), Rejection> {
+    pub(super) fn check_duplicate_build_order(&self, request: &Acquire) -> Result<(), Rejection> {
         request
             .claims()
             .iter()
@@ -123,13 +121,13 @@ impl Machine {
     /// owner, metadata and maximum hold time.
     fn update_held(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &Acquire,
         leases: &[LeaseId],
         is_retry: bool,
         ctx: &mut ApplyContext,
     ) -> CommandResult {
-        let options = request.options.ok_or(Rejection::ClaimsInvalid)?;
-        let keeps_end = request.only_if_held || request.holder_ttl == NewHolderTtl::Default;
+        let options = request.options().ok_or(Rejection::ClaimsInvalid)?;
+        let keeps_end = request.only_if_held() || request.holder_ttl() == NewHolderTtl::Default;
         let unnamed = if keeps_end { NewEnd::Keep } else { NewEnd::Never };
         let end = options.max_hold.map_or(unnamed, NewEnd::After);
         let Self { clock, level, .. } = *self;
@@ -160,7 +158,7 @@ impl Machine {
     /// for them, so they keep the later of the two deadlines.
     fn update_waiting(
         &mut self,
-        request: &LockRequest<'_>,
+        request: &Acquire,
         leases: &[LeaseId],
         is_retry: bool,
         ctx: &mut ApplyContext,
@@ -190,8 +188,8 @@ impl Machine {
                 lease.restate(request, level);
                 lease.change_options(|own| {
                     let before =
-                        core::mem::replace(own, request.options.cloned().unwrap_or_default());
-                    if request.holder_ttl == NewHolderTtl::Default {
+                        core::mem::replace(own, request.options().cloned().unwrap_or_default());
+                    if request.holder_ttl() == NewHolderTtl::Default {
                         own.max_hold = own.max_hold.or(before.max_hold);
                     }
                 });
@@ -201,7 +199,7 @@ impl Machine {
     }
 
     /// The rejection of a request that does not wait, for the first lock that its holder lacks.
-    fn rejection_for_missing_lock(&self, request: &LockRequest<'_>) -> Rejection {
+    fn rejection_for_missing_lock(&self, request: &Acquire) -> Rejection {
         let mut lacking =
             request.claims().iter().filter(|it| self.joined_by(request, it).is_none());
         let Some(claim) = lacking.next() else { return Rejection::ClaimsInvalid };
@@ -211,18 +209,18 @@ impl Machine {
 
 impl Lease {
     /// Copies from a duplicate all fields that do not affect the grant decision.
-    fn restate(&mut self, request: &LockRequest<'_>, level: u16) {
+    fn restate(&mut self, request: &Acquire, level: u16) {
         self.owner = request.owner.clone();
         self.metadata = self.metadata_after(request);
         self.grace = request.grace;
         if let Some(claim) = request.claims().iter().find(|claim| claim.name == self.name) {
             let names_none =
                 claim.lock_delay == LockDelay::NONE && level >= LEVEL_OF_SAFE_DUPLICATES;
-            let keeps_own = request.only_if_held || names_none;
+            let keeps_own = request.only_if_held() || names_none;
             let least = if keeps_own { self.lock_delay } else { LockDelay::NONE };
             self.lock_delay = claim.lock_delay.max(least);
         }
-        let is_pinned = match request.holder_ttl {
+        let is_pinned = match request.holder_ttl() {
             NewHolderTtl::Keep | NewHolderTtl::Default => {
                 self.role().is_some_and(HolderRole::is_pinned)
             }
@@ -233,9 +231,9 @@ impl Lease {
 
     /// Returns the metadata after a duplicate. A user who extends a reservation does not need to
     /// restate its reason.
-    fn metadata_after(&self, request: &LockRequest<'_>) -> Metadata {
+    fn metadata_after(&self, request: &Acquire) -> Metadata {
         let keeps_reason =
-            request.holder_ttl == NewHolderTtl::Exempt && reason_in(request.metadata).is_none();
+            request.holder_ttl() == NewHolderTtl::Exempt && reason_in(&request.metadata).is_none();
         let reason = if keeps_reason { self.reason() } else { None };
         let with_reason = reason.and_then(|reason| request.metadata.with("reason", reason).ok());
         with_reason.unwrap_or_else(|| request.metadata.clone())

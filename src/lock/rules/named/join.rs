@@ -111,7 +111,7 @@ impl Machine {
         let mut lease =
             self.new_lease(request, claim, lookup, LeaseExtras::of(request, claim), state);
         lease.join(&from, self.clock, None);
-        self.open_holder(request);
+        self.open_holder_of(request);
         self.insert_lease(claim.lease_id, lookup, lease);
         self.emit_change(claim.lease_id, &claim.name, None, ctx);
         self.record_build(claim.lease_id, ctx);

@@ -9,7 +9,6 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use crate::machine::{ApplyContext, Machine};
-use crate::rules::lock_request::LockRequest;
 use crate::state::deadlines::DeadlineKind;
 use crate::state::lease::{Lease, LeaseState};
 use crate::state::lock_table::Lock;
@@ -17,8 +16,9 @@ use crate::state::named_holder_table::{HolderLink, LeaseStatus, NamedHolder};
 use crate::state::quota_usage::QuotaItem;
 use crate::state::row_key::RowKey;
 use crate::types::command::named::{
-    HolderId, HolderRole, NewHolderTtl, ReleaseHolder, RenewHolder, TransactAs,
+    HolderId, HolderRole, NewHolderTtl, ReleaseHolder, RenewHolder,
 };
+use crate::types::command::{Acquire, Claim, Txn};
 use crate::types::feature_level::{LEVEL_OF_CHECKED_JOINS, LEVEL_OF_STORED_DELAYS};
 use crate::types::ids::{LeaseId, LockName};
 use crate::types::limits::count;
@@ -26,14 +26,20 @@ use crate::types::outcome::{CommandResult, EndReason, LeaseEnd, Outcome, Rejecti
 use crate::types::time::LeaseTime;
 
 impl Machine {
-    /// Creates the holder of an accepted request unless it exists, and applies the request's TTL.
-    pub(crate) fn open_holder(&mut self, request: &LockRequest<'_>) {
-        let Some(link) = request.link.as_ref().filter(|link| !link.role.is_bound()) else { return };
-        if !self.table.named.contains_key(&link.holder) {
-            self.table.named.insert(link.holder.clone(), NamedHolder::default());
-            self.dirty.created(RowKey::Holder(link.holder.clone().into()));
+    /// Opens the named holder of an accepted request, if it has one.
+    pub(crate) fn open_holder_of(&mut self, request: &Acquire) {
+        if let Some(holder) = request.holder() {
+            self.open_holder(&holder.id, holder.ttl(), request.claims());
         }
-        self.extend_holder_for(&link.holder, request.holder_ttl, request.claims());
+    }
+
+    /// Creates a holder unless it exists, and applies the TTL of its request for `claims`.
+    pub(crate) fn open_holder(&mut self, id: &HolderId, ttl: NewHolderTtl, claims: &[Claim]) {
+        if !self.table.named.contains_key(id) {
+            self.table.named.insert(id.clone(), NamedHolder::default());
+            self.dirty.created(RowKey::Holder(id.clone().into()));
+        }
+        self.extend_holder_for(id, ttl, claims);
     }
 
     /// Records that a lease was created, granted, claimed or renewed, which is a use of the name.
@@ -153,7 +159,8 @@ impl Machine {
     ) -> Vec<LeaseEnd> {
         let mut ended = Vec::new();
         for lease_id in leases {
-            if let Some(end_reason) = self.table.leases.get(lease_id).map(|lease| end_reason(lease)) {
+            if let Some(end_reason) = self.table.leases.get(lease_id).map(|lease| end_reason(lease))
+            {
                 ended.extend(self.end_lease(*lease_id, end_reason, None, ctx));
             }
         }
@@ -181,7 +188,7 @@ impl Machine {
         self.end_all(&leases, end_reason, ctx);
     }
 
-    pub(crate) fn renew_holder(&mut self, renew: &RenewHolder) -> CommandResult {
+    pub(super) fn renew_holder(&mut self, renew: &RenewHolder) -> CommandResult {
         if let Some(name) = &renew.lock
             && self.grant_of(&renew.holder, name).is_none()
         {
@@ -200,7 +207,7 @@ impl Machine {
 
     /// Ends the leases of a holder. A command running under one of them notices that only at its
     /// next renewal, so its lock stays closed until its lease would have expired (P10).
-    pub(crate) fn release_holder(
+    pub(super) fn release_holder(
         &mut self,
         release: &ReleaseHolder,
         ctx: &mut ApplyContext,
@@ -286,26 +293,19 @@ impl Machine {
         self.record_lock_delay(&name, until);
     }
 
-    /// Runs a transaction, and binds its new grants to a holder.
-    ///
-    /// The request does not say which command, if any, it comes from. A holder that keeps a lock
-    /// may run unrelated commands, so only one that keeps none binds the grants to its commands.
-    pub(crate) fn transact_as(
-        &mut self,
-        bound: &TransactAs,
-        step: &mut ApplyContext,
-    ) -> CommandResult {
-        let holder = self.table.named.get(&bound.holder).ok_or(Rejection::HolderUnknown)?;
+    /// Returns the link that binds the new grants of a transaction to its named holder, if it has
+    /// one. Rejects the transaction if that holder does not exist or has no capacity for them.
+    pub(crate) fn link_for_bound_leases(&self, txn: &Txn) -> Result<Option<HolderLink>, Rejection> {
+        let Some(id) = txn.holder.as_deref() else { return Ok(None) };
+        let holder = self.table.named.get(id).ok_or(Rejection::HolderUnknown)?;
+        let put_count = txn.ops.iter().filter(|op| op.put().is_some()).count();
+        self.check_holder_capacity(id, put_count)?;
+
+        // The request does not say which command, if any, it comes from. A holder that keeps a lock
+        // may run unrelated commands, so only one that keeps none binds the grants to its commands.
         let outlives_commands = self.level >= LEVEL_OF_STORED_DELAYS && holder.keeps_any();
-        let role =
-            HolderRole::Bound { ends_with_inside: holder.running_count > 0 && !outlives_commands };
-        let puts = bound.transact.ops.iter().filter(|step| step.put().is_some());
-        self.check_holder_capacity(&bound.holder, puts.count())?;
-        self.transact(
-            &bound.transact,
-            Some(&HolderLink { holder: bound.holder.clone(), role }),
-            step,
-        )
+        let ends_with_inside = holder.running_count > 0 && !outlives_commands;
+        Ok(Some(HolderLink { holder: id.clone(), role: HolderRole::Bound { ends_with_inside } }))
     }
 }
 

@@ -33,8 +33,7 @@ mod view;
 pub use view::{HolderEntry, LeaseLimits};
 
 pub use crate::types::command::named::{
-    AcquireExtended, AsHolder, Edit, EditTarget, HOLDER_KEY, HandOverTo, HolderAction, HolderId,
-    HolderRequest, HolderRole, LeaseKind, NewEnd, NewHolderTtl, ReleaseHolder, RenewHolder,
-    TakeOver, TransactAs,
+    AsHolder, Edit, EditTarget, HOLDER_KEY, HolderId, HolderRole, LeaseKind, NewEnd, NewHolderTtl,
+    ReceivingHolder, ReleaseHolder, RenewHolder, TakeOver,
 };
 pub use crate::types::outcome::named::{HolderLease, HolderView, HolderWait};

@@ -58,7 +58,10 @@ impl Machine {
             ttl_ms,
             max_hold_ms: lease.options().and_then(|options| options.max_hold).map(MaxHold::ms),
             latest_end: lease.latest_end(),
-            min_hold_ms: lease.options().and_then(|options| options.min_hold).map_or(0, MinHold::ms),
+            min_hold_ms: lease
+                .options()
+                .and_then(|options| options.min_hold)
+                .map_or(0, MinHold::ms),
             lock_delay_ms: lease.lock_delay.ms(),
             is_freeze_or_persistent: lease.name.frozen().is_some() || lease.is_kept(),
         })

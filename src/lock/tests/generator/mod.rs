@@ -9,9 +9,8 @@ pub(crate) mod oracle;
 
 use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
 use oarlock_core::command::{
-    Account, Acquire, AcquireMany, AcquireWithOptions, Chargeable, Claim, Command, ForceTarget,
-    HandOver, LEVEL_OF_WAITER_REMOVAL, LeaseLifetime, Mode, Mutation, NewTtl, OpenSession,
-    Precondition, Put, Txn, TxnOp,
+    Account, Acquire, Claim, Claims, Command, ForceTarget, HandOver, LEVEL_OF_WAITER_REMOVAL,
+    LeaseLifetime, Mode, Mutation, NewTtl, OpenSession, Operation, Precondition, Put, Txn, TxnOp,
 };
 use oarlock_core::ids::{
     AccountId, LeaseId, LockName, Metadata, Owner, Payload, Permits, Reason, RequestId, SessionId,
@@ -49,7 +48,7 @@ impl SplitMix64 {
         self.below(count) == 0
     }
 
-    fn pick<T: Clone>(&mut self, all: &[T]) -> T {
+    pub(crate) fn pick<T: Clone>(&mut self, all: &[T]) -> T {
         let index = usize::try_from(self.below(all.len() as u64)).expect("an index");
         all[index].clone()
     }
@@ -94,7 +93,7 @@ impl CommandGenerator {
         for _ in 0..=self.rng.below(3) {
             let mut command = self.command();
             // The checksums of released levels depend on the random sequence, so draw nothing there.
-            if let Command::ForceRelease { target, .. } = &mut command
+            if let Operation::ForceRelease { target, .. } = &mut command.operation
                 && level >= LEVEL_OF_WAITER_REMOVAL
                 && self.rng.one_in(4)
             {
@@ -106,7 +105,7 @@ impl CommandGenerator {
                 command = command.charged_to(Account { id, leases_max, sessions_max: Some(2) });
             }
             if command.level() > level {
-                command = Command::Advance;
+                command = Operation::Advance.into();
             }
             if self.rng.one_in(4) {
                 push_bounded(&mut self.sent, command.clone(), RECENT);
@@ -114,11 +113,8 @@ impl CommandGenerator {
             self.now = LeaseTime(self.now.0 + self.rng.below(300));
             commands.push((self.now, command));
         }
-        let alone = commands.iter().position(|(_, command)| match command {
-            Command::Transact(_) => true,
-            Command::Charged(it) => matches!(it.request, Chargeable::Transact(_)),
-            _ => false,
-        });
+        let is_txn = |command: &Command| matches!(command.operation, Operation::Transact(_));
+        let alone = commands.iter().position(|(_, command)| is_txn(command));
         alone.map_or(commands.clone(), |index| vec![commands[index].clone()])
     }
 
@@ -159,7 +155,7 @@ impl CommandGenerator {
         self.rng.one_in(3).then(|| RequestId(self.number()))
     }
 
-    fn many(&mut self, size: u64, is_exclusive: bool) -> AcquireMany {
+    fn many(&mut self, size: u64, is_exclusive: bool) -> Acquire {
         let mut names = NAMES.to_vec();
         let mut claims = Vec::new();
         for _ in 0..size {
@@ -171,35 +167,24 @@ impl CommandGenerator {
             claims.push(Claim { lease_id: self.new_lease(), name: name(lock), mode, lock_delay });
         }
         let wait_ms = self.rng.pick(&[0, 0, 500, 5_000, 60_000, 3_600_000]);
-        AcquireMany {
-            claims,
+        Acquire {
+            claims: Claims::List(claims),
             owner: Owner::new("client").expect("an owner"),
             lifetime: self.lifetime(),
             wait: Wait::new(wait_ms).expect("a wait"),
             grace: Grace::new(self.rng.pick(&[0, 300, 5_000])).expect("a grace"),
             request_id: self.request_id(),
             metadata: Metadata::default(),
+            extras: None,
         }
     }
 
-    fn acquire(&mut self) -> Command {
+    fn acquire(&mut self) -> Operation {
         let many = self.many(1, false);
-        let claim = many.claims[0].clone();
-        Command::Acquire(Acquire {
-            lease_id: claim.lease_id,
-            name: claim.name,
-            owner: many.owner,
-            mode: claim.mode,
-            lifetime: many.lifetime,
-            wait: many.wait,
-            grace: many.grace,
-            request_id: many.request_id,
-            metadata: many.metadata,
-            lock_delay: claim.lock_delay,
-        })
+        Acquire { claims: Claims::One(many.claims()[0].clone()), ..many }.into()
     }
 
-    fn acquire_as(&mut self) -> Command {
+    fn acquire_as(&mut self) -> Operation {
         let under = self.known_lease();
         let is_any = self.rng.one_in(4);
         let build = (!is_any && self.rng.one_in(3)).then(|| self.rng.below(12));
@@ -222,15 +207,18 @@ impl CommandGenerator {
         };
         let size = if build.is_some() { 1 } else { 1 + self.rng.below(4) };
         let request = self.many(size, is_any || build.is_some());
-        Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, options }))
+        request.with_options(options).into()
     }
 
-    fn freeze(&mut self) -> Command {
+    fn freeze(&mut self) -> Operation {
         let covered = self.rng.pick(&COVERED);
         let mut request = self.many(1, false);
-        request.claims[0].name = name(covered).of_freeze();
-        request.claims[0].mode = Mode::Shared;
-        request.claims[0].lock_delay = LockDelay::NONE;
+        request.claims = Claims::One(Claim {
+            lease_id: request.claims()[0].lease_id,
+            name: name(covered).of_freeze(),
+            mode: Mode::Shared,
+            lock_delay: LockDelay::NONE,
+        });
         request.wait = Wait::NONE;
         if matches!(request.lifetime, LeaseLifetime::Session(_)) {
             request.lifetime = LeaseLifetime::Forever;
@@ -242,10 +230,10 @@ impl CommandGenerator {
             except: except.into_iter().collect(),
             ..AcquireOptions::default()
         };
-        Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, options }))
+        request.with_options(options).into()
     }
 
-    fn transact(&mut self) -> Command {
+    fn transact(&mut self) -> Operation {
         let mut names = NAMES.to_vec();
         let mut ops = Vec::new();
         for _ in 0..=self.rng.below(3) {
@@ -272,15 +260,15 @@ impl CommandGenerator {
             ]);
             ops.push(TxnOp { name: name(lock), precondition, mutation });
         }
-        Command::Transact(Txn { ops, messages: Vec::new() })
+        Operation::Transact(Txn::new(ops))
     }
 
-    fn force(&mut self) -> Command {
+    fn force(&mut self) -> Operation {
         let lock = name(self.rng.pick(&NAMES));
         let freeze = name(self.rng.pick(&COVERED)).of_freeze();
         let token = Token(self.rng.below(5_000));
         let delay = LockDelay::new(self.rng.pick(&[0, 0, 900])).expect("a lock-delay");
-        Command::ForceRelease {
+        Operation::ForceRelease {
             name: if self.rng.one_in(4) { freeze } else { lock },
             target: if self.rng.one_in(3) { ForceTarget::Token(token) } else { ForceTarget::All },
             reason: Reason::new("test").expect("a reason"),
@@ -288,10 +276,10 @@ impl CommandGenerator {
         }
     }
 
-    fn open(&mut self) -> Command {
+    fn open(&mut self) -> Operation {
         let session_id = SessionId(self.number());
         push_bounded(&mut self.sessions, session_id, 6);
-        Command::OpenSession(OpenSession {
+        Operation::OpenSession(OpenSession {
             session_id,
             owner: Owner::new("worker").expect("an owner"),
             ttl: Ttl::new(500 + self.rng.below(6_000)).expect("a TTL"),
@@ -302,42 +290,44 @@ impl CommandGenerator {
 
     fn command(&mut self) -> Command {
         let lease_id = self.known_lease();
-        match self.rng.below(100) {
+        let operation = match self.rng.below(100) {
             0..18 => self.acquire(),
             18..24 => {
                 let size = 1 + self.rng.below(4);
-                Command::AcquireMany(self.many(size, false))
+                Operation::Acquire(self.many(size, false))
             }
             24..44 => self.acquire_as(),
             44..49 => self.freeze(),
-            49..63 => Command::Release { lease_id },
-            63..69 => Command::Renew { lease_id },
-            69..72 => Command::Attach { lease_id },
-            72..76 => Command::Detach { lease_id },
-            76 => Command::DetachAll,
-            77..80 => Command::HandOver(HandOver {
+            49..63 => Operation::Release { lease_id },
+            63..69 => Operation::Renew { lease_id },
+            69..72 => Operation::Attach { lease_id },
+            72..76 => Operation::Detach { lease_id },
+            76 => Operation::DetachAll,
+            77..80 => Operation::HandOver(HandOver {
                 lease_id,
                 new_lease_id: self.new_lease(),
                 owner: Owner::new("heir").expect("an owner"),
                 lifetime: self.lifetime(),
                 request_id: self.request_id(),
                 metadata: Metadata::default(),
+                holder: None,
             }),
             80..84 => self.force(),
             84..90 => self.transact(),
             90..92 => {
                 let value = Some(Value::new("v").expect("a value"));
-                Command::SetValue { name: name(self.rng.pick(&NAMES)), lease_id, value }
+                Operation::SetValue { name: name(self.rng.pick(&NAMES)), lease_id, value }
             }
             92..95 => self.open(),
             95 if !self.sessions.is_empty() => {
-                Command::CloseSession { session_id: self.rng.pick(&self.sessions) }
+                Operation::CloseSession { session_id: self.rng.pick(&self.sessions) }
             }
             96 if !self.sessions.is_empty() => {
-                Command::RenewSession { session_id: self.rng.pick(&self.sessions) }
+                Operation::RenewSession { session_id: self.rng.pick(&self.sessions) }
             }
-            _ if !self.sent.is_empty() => self.rng.pick(&self.sent),
-            _ => Command::Advance,
-        }
+            _ if !self.sent.is_empty() => return self.rng.pick(&self.sent),
+            _ => Operation::Advance,
+        };
+        operation.into()
     }
 }

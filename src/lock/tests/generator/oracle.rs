@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
-use oarlock_core::command::{AcquireMany, Chargeable, Command, ForceTarget, Mode, TxnOp};
+use oarlock_core::command::{Command, ForceTarget, Mode, Operation, TxnOp};
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::ids::{LeaseId, LockName, Token};
 use oarlock_core::machine::Machine;
@@ -86,12 +86,13 @@ impl Oracle {
     /// Records the parameters of a command. Must be called before the command is applied.
     pub(crate) fn record_command(&mut self, command: &Command, now: LeaseTime) {
         self.touched.clear();
-        let many = |it: &AcquireMany| it.claims.iter().map(|claim| claim.lease_id).collect();
-        let (group, options, kind): (Vec<LeaseId>, AcquireOptions, Kind) = match command {
-            Command::Acquire(it) => (vec![it.lease_id], AcquireOptions::default(), Kind::Acquire),
-            Command::AcquireMany(it) => (many(it), AcquireOptions::default(), Kind::Acquire),
-            Command::AcquireWithOptions(it) => (many(&it.request), it.options.clone(), Kind::Acquire),
-            Command::HandOver(it) => {
+        let (group, options, kind): (Vec<LeaseId>, AcquireOptions, Kind) = match &command.operation
+        {
+            Operation::Acquire(acquire) => {
+                let group = acquire.claims().iter().map(|claim| claim.lease_id).collect();
+                (group, acquire.options().cloned().unwrap_or_default(), Kind::Acquire)
+            }
+            Operation::HandOver(it) => {
                 let before = self.params.get(&it.lease_id).map(|it| it.options.clone());
                 let hold = self.held.get(&it.lease_id);
                 let over_ms = hold.map_or(0, |hold| now.ms_since(hold.granted_at));
@@ -101,31 +102,16 @@ impl Oracle {
                 let options = AcquireOptions { bypass: None, is_any: false, min_hold, ..before };
                 (vec![it.new_lease_id], options, Kind::HandOver)
             }
-            Command::Transact(it) => {
+            Operation::Transact(it) => {
                 let is_held = |step: &&TxnOp| self.held.values().any(|hold| hold.name == step.name);
                 let held = it.ops.iter().filter(is_held).map(|step| step.name.clone());
                 self.touched = held.collect();
                 let puts = it.ops.iter().filter_map(TxnOp::put);
                 (puts.map(|put| put.lease_id).collect(), AcquireOptions::default(), Kind::Put)
             }
-            Command::Charged(charged) => {
-                let inner = match charged.request.clone() {
-                    Chargeable::Acquire(it) => Command::Acquire(it),
-                    Chargeable::AcquireMany(it) => Command::AcquireMany(it),
-                    Chargeable::AcquireWithOptions(it) => Command::AcquireWithOptions(it),
-                    Chargeable::HandOver(it) => Command::HandOver(it),
-                    Chargeable::Transact(it) => Command::Transact(it),
-                    Chargeable::OpenSession(_) | Chargeable::SetValue { .. } => return,
-                    Chargeable::AcquireExtended(_)
-                    | Chargeable::AcquireOnce(_)
-                    | Chargeable::HandOverTo(_)
-                    | Chargeable::TransactAs(_) => unreachable!("these runs use no names"),
-                };
-                return self.record_command(&inner, now);
-            }
-            Command::ForceRelease { target: ForceTarget::Waiter(_), .. } => return,
+            Operation::ForceRelease { target: ForceTarget::Waiter(_), .. } => return,
             // A force release can clear a minimum hold time, so stop checking the recorded ones.
-            Command::ForceRelease { .. } => return self.closed.clear(),
+            Operation::ForceRelease { .. } => return self.closed.clear(),
             _ => return,
         };
         for lease_id in &group {
@@ -228,7 +214,8 @@ impl Oracle {
             hold.name,
             hold.promised
         );
-        let is_voluntary = matches!(ended.end_reason, EndReason::Released | EndReason::SessionClosed);
+        let is_voluntary =
+            matches!(ended.end_reason, EndReason::Released | EndReason::SessionClosed);
         let min_hold = self.params.get(&ended.lease_id).and_then(|it| it.options.min_hold);
         if let Some(min_hold) = min_hold
             && is_voluntary

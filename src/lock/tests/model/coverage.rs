@@ -18,7 +18,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
-use oarlock_core::command::Command;
+use oarlock_core::command::Operation;
 use oarlock_core::event::EventKind;
 use oarlock_core::ids::{LeaseId, LockName};
 use oarlock_core::machine::{ApplyResult, Machine};
@@ -195,7 +195,7 @@ impl Observer {
         self.waiting.extend(&step.new_leases);
         self.waiting.retain(|id| matches!(machine.lease(*id), LeaseView::Waiting { .. }));
 
-        if let Command::ForceRelease { name, .. } = &step.command
+        if let Operation::ForceRelease { name, .. } = &step.command.operation
             && self.closed_until.get(name) > Some(&machine.now())
         {
             let is_closed = machine.lock(name, 0, 0).closed_until.is_some();

@@ -29,7 +29,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
-use oarlock_core::command::{Command, Entry, LEVEL};
+use oarlock_core::command::{Command, Entry, LEVEL, Operation};
 use oarlock_core::ids::Token;
 use oarlock_core::limits::{Limits, TOKEN_MAX};
 use oarlock_core::machine::{ApplyResult, Machine, UnknownLevelError};
@@ -184,7 +184,7 @@ fn restored_state_preserves_invariants_and_releases_holders() {
 fn entry_of_unknown_feature_level_is_rejected() {
     let mut machine = Machine::new();
     for found in [0, LEVEL + 1] {
-        let commands = vec![(LeaseTime(5), Command::Advance)];
+        let commands = vec![(LeaseTime(5), Command::from(Operation::Advance))];
         let result = machine.apply(&Entry { level: found, wall_ms: 0, commands });
         assert_eq!(result, Err(UnknownLevelError { entry_level: found, supported_level: LEVEL }));
     }

@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use oarlock_core::command::{Command, Entry, LEVEL};
+use oarlock_core::command::{Command, Entry, LEVEL, Operation};
 use oarlock_core::ids::Token;
 use oarlock_core::machine::Machine;
 use oarlock_core::snapshot::{Row, RowKey};
@@ -59,7 +59,7 @@ fn commands_and_rows_of_holders_have_fixed_bytes() {
         "5 with b:10 d:11 e:12 any=yes count=2 wait=1s",
     ];
     let commands: Vec<Command> = lines[1..].iter().map(|line| parse::command(line).1).collect();
-    let is_release = |command: &Command| matches!(command, Command::Release { .. });
+    let is_release = |command: &Command| matches!(command.operation, Operation::Release { .. });
     assert!(commands.iter().all(|command| command.level() == 6 || is_release(command)));
     let is_new = |(key, _): &(RowKey, Row)| {
         matches!(

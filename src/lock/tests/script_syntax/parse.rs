@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 
 use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
 use oarlock_core::command::{
-    Account, Acquire, AcquireMany, AcquireWithOptions, Claim, Command, ForceTarget, HandOver,
-    LeaseLifetime, Message, Mode, Mutation, NewTtl, OpenSession, Precondition, Put,
-    RecordPrecondition, Txn, TxnOp,
+    Account, Acquire, Claim, Claims, Command, ForceTarget, HandOver, LeaseLifetime, Message, Mode,
+    Mutation, NewTtl, OpenSession, Operation, Precondition, Put, RecordPrecondition, Txn, TxnOp,
 };
 use oarlock_core::ids::{
     AccountId, LeaseId, LockName, Metadata, Owner, Payload, Permits, Reason, RecordKey,
@@ -98,15 +97,15 @@ pub(crate) fn command(line: &str) -> (LeaseTime, Command) {
     let mut words = Words::new(rest);
     let lease_id = |words: &Words| LeaseId(number(words.plain(1)));
     let session_id = |words: &Words| SessionId(number(words.plain(1)));
-    let command = match words.plain(0) {
-        "advance" => Command::Advance,
-        "acquire" => Command::Acquire(acquire(&mut words)),
-        "attach" => Command::Attach { lease_id: lease_id(&words) },
-        "detach" => Command::Detach { lease_id: lease_id(&words) },
-        "detach-all" => Command::DetachAll,
-        "renew" => Command::Renew { lease_id: lease_id(&words) },
-        "release" => Command::Release { lease_id: lease_id(&words) },
-        "force" => Command::ForceRelease {
+    let operation = match words.plain(0) {
+        "advance" => Operation::Advance,
+        "acquire" => Operation::Acquire(acquire(&mut words)),
+        "attach" => Operation::Attach { lease_id: lease_id(&words) },
+        "detach" => Operation::Detach { lease_id: lease_id(&words) },
+        "detach-all" => Operation::DetachAll,
+        "renew" => Operation::Renew { lease_id: lease_id(&words) },
+        "release" => Operation::Release { lease_id: lease_id(&words) },
+        "force" => Operation::ForceRelease {
             name: name(words.plain(1)),
             target: match (words.take("token"), words.take("waiter")) {
                 (Some(token), _) => ForceTarget::Token(Token(number(token))),
@@ -121,18 +120,15 @@ pub(crate) fn command(line: &str) -> (LeaseTime, Command) {
                 delay => Some(lock_delay(delay)),
             },
         },
-        "set" => Command::SetValue {
+        "set" => Operation::SetValue {
             name: name(words.plain(1)),
             lease_id: LeaseId(number(words.plain(2))),
             value: words.take("value").map(|text| Value::new(text).expect("a valid value")),
         },
-        "many" => Command::AcquireMany(many(&mut words)),
-        "as" => {
-            let (options, request) = (options(&mut words), many(&mut words));
-            Command::AcquireWithOptions(Box::new(AcquireWithOptions { request, options }))
-        }
-        "hand-over" => Command::HandOver(hand_over(&mut words)),
-        "put" => Command::PutRecord {
+        "many" => Operation::Acquire(many(&mut words)),
+        "as" => Operation::Acquire(with_options(&mut words)),
+        "hand-over" => Operation::HandOver(hand_over(&mut words)),
+        "put" => Operation::PutRecord {
             key: RecordKey::new(words.plain(1)).expect("a valid key"),
             value: words.take("value").map(record_value),
             precondition: match words.take("expect") {
@@ -141,17 +137,17 @@ pub(crate) fn command(line: &str) -> (LeaseTime, Command) {
                 Some(revision) => RecordPrecondition::At(Revision(number(revision))),
             },
         },
-        "transact" => Command::Transact(transact(&mut words)),
-        "unset" => Command::DeleteValue { name: name(words.plain(1)) },
-        "open" => Command::OpenSession(open(&mut words)),
-        "renew-session" => Command::RenewSession { session_id: session_id(&words) },
-        "close" => Command::CloseSession { session_id: session_id(&words) },
-        _ => named::command(&mut words),
+        "transact" => Operation::Transact(transact(&mut words)),
+        "unset" => Operation::DeleteValue { name: name(words.plain(1)) },
+        "open" => Operation::OpenSession(open(&mut words)),
+        "renew-session" => Operation::RenewSession { session_id: session_id(&words) },
+        "close" => Operation::CloseSession { session_id: session_id(&words) },
+        _ => named::operation(&mut words),
     };
-    let command = match words.take("account") {
-        Some(text) => command.charged_to(account(text)),
-        None => command,
-    };
+    let mut command = Command::from(operation);
+    if let Some(text) = words.take("account") {
+        command = command.charged_to(account(text));
+    }
     words.done();
     (timestamp(at), command)
 }
@@ -194,23 +190,26 @@ fn acquire_of(words: &mut Words, what: &str, id: &str, name: &LockName) -> Acqui
         (Some(_), Some(_)) => panic!("a session's lease has no TTL: {what}"),
     };
     Acquire {
-        lease_id: LeaseId(number(id)),
-        name: name.clone(),
+        claims: Claims::One(Claim {
+            lease_id: LeaseId(number(id)),
+            name: name.clone(),
+            mode: mode(words.take("mode")),
+            lock_delay: lock_delay(words.take("delay")),
+        }),
         owner: owner(words.take("owner").unwrap_or(&format!("client-{id}"))),
-        mode: mode(words.take("mode")),
         lifetime,
         wait: Wait::new(words.take("wait").map_or(0, duration_ms)).expect("a valid wait"),
         grace: Grace::new(words.take("grace").map_or(GRACE_MS_DEFAULT, duration_ms))
             .expect("a valid grace"),
         request_id: words.take("request").map(|id| RequestId(number(id))),
         metadata: metadata(words.take("metadata")),
-        lock_delay: lock_delay(words.take("delay")),
+        extras: None,
     }
 }
 
 /// Parses `many a:1 b:2:shared …`. Each argument is `lock:lease_id[:mode[:lock_delay]]`, and the
 /// options are those of `acquire`.
-fn many(words: &mut Words) -> AcquireMany {
+fn many(words: &mut Words) -> Acquire {
     let mut claims = Vec::new();
     let delay = lock_delay(words.take("delay"));
     for word in words.plain.iter().skip(1) {
@@ -229,15 +228,13 @@ fn many(words: &mut Words) -> AcquireMany {
         });
     }
     let one = acquire_of(words, "many", &{ claims[0].lease_id.0 }.to_string(), &claims[0].name);
-    AcquireMany {
-        claims,
-        owner: one.owner,
-        lifetime: one.lifetime,
-        wait: one.wait,
-        grace: one.grace,
-        request_id: one.request_id,
-        metadata: one.metadata,
-    }
+    Acquire { claims: Claims::List(claims), ..one }
+}
+
+/// Parses the locks of `many`, and the options.
+fn with_options(words: &mut Words) -> Acquire {
+    let options = options(words);
+    many(words).with_options(options)
 }
 
 /// Parses the acquire options: `build=7 priority=3 any=yes max=1h min=1m under=4 override=why
@@ -269,6 +266,7 @@ fn hand_over(words: &mut Words) -> HandOver {
         lifetime: one.lifetime,
         request_id: one.request_id,
         metadata: one.metadata,
+        holder: None,
     }
 }
 
@@ -281,7 +279,7 @@ fn transact(words: &mut Words) -> Txn {
         let (channel, text) = text.split_once('/').expect("channel/text");
         Message { channel: payload(channel), body: payload(text) }
     };
-    Txn { ops, messages: messages.map(message).collect() }
+    Txn { ops, messages: messages.map(message).collect(), holder: None }
 }
 
 fn payload(text: &str) -> Payload {

@@ -244,7 +244,10 @@ fn rejection(rejection: &Rejection) -> (&'static str, String) {
         Rejection::GrantShared => ("GrantShared", String::new()),
         Rejection::Deadlock(cycle) => {
             let op_index = |op_index: &CycleStep| {
-                format!("{} waits for {} of {}", op_index.owner, op_index.waits_for, op_index.held_by)
+                format!(
+                    "{} waits for {} of {}",
+                    op_index.owner, op_index.waits_for, op_index.held_by
+                )
             };
             ("Deadlock", cycle.iter().map(op_index).collect::<Vec<String>>().join("; "))
         }

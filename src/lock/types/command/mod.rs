@@ -1,6 +1,11 @@
-//! The commands that a log entry can contain. They are persisted and sent between nodes, so append
-//! variants and fields and never reorder them.
+//! The commands that a log entry can contain.
+//!
+//! Commands are persisted and sent between nodes. A type that derives `Serialize` is stored as it
+//! is, by position. Its fields are frozen: even one appended at the end would make earlier entries
+//! undecodable. An enum can get a variant at its end, with a new feature level. The other types,
+//! such as [`Command`] and [`Acquire`], get their bytes from `format`, and can get new fields.
 
+mod acquire;
 pub(crate) mod named;
 
 use alloc::boxed::Box;
@@ -9,21 +14,18 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::acquire_options::AcquireOptions;
-use crate::types::command::named::{
-    AcquireExtended, Edit, HandOverTo, HolderRequest, ReleaseHolder, RenewHolder, TransactAs,
-};
-use crate::types::feature_level::LEVEL_OF_TRANSACTIONS;
+use crate::types::command::named::{Edit, HolderId, ReceivingHolder, ReleaseHolder, RenewHolder};
 use crate::types::ids::{
     AccountId, LeaseId, LockName, Metadata, Owner, Payload, Permits, Reason, RecordKey,
     RecordValue, RequestId, Revision, SessionId, Token, Value, WaiterId,
 };
-use crate::types::time::{Grace, LeaseTime, LockDelay, PayloadTtl, Period, Ttl, Wait};
+use crate::types::time::{LeaseTime, LockDelay, PayloadTtl, Ttl};
 
+pub use self::acquire::{Acquire, AcquireExtras, Claim, Claims, EncodingChoice, JobStart};
 pub use crate::types::feature_level::{
     LEVEL, LEVEL_OF_ACCOUNTS, LEVEL_OF_COMPACT_ENTRIES, LEVEL_OF_HOLDER_RULES,
-    LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_NAMED_OPENING, LEVEL_OF_QUOTAS, LEVEL_OF_STORED_DELAYS,
-    LEVEL_OF_OPTIONS, LEVEL_OF_WAITER_REMOVAL, LEVEL_OF_WHOLE_QUOTAS,
+    LEVEL_OF_NAMED_HOLDERS, LEVEL_OF_NAMED_OPENING, LEVEL_OF_OPTIONS, LEVEL_OF_QUOTAS,
+    LEVEL_OF_STORED_DELAYS, LEVEL_OF_WAITER_REMOVAL, LEVEL_OF_WHOLE_QUOTAS,
 };
 
 /// The payload of one Raft log entry: a batch of commands, each with the lease time at which the
@@ -38,13 +40,27 @@ pub struct Entry {
     pub commands: Vec<(LeaseTime, Command)>,
 }
 
-/// An operation on the lock state machine, such as an acquire or a release. The leader writes it to
-/// the Raft log, and every node applies it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Command {
+/// One request to the lock state machine. The leader writes it to the Raft log, and every node
+/// applies it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Command {
+    /// What the state machine is to do.
+    pub operation: Operation,
+    /// The account whose quotas apply to the leases, sessions and values that the operation
+    /// creates. Only the leader sets it, with [`Command::charged_to`].
+    pub account: Option<Box<Account>>,
+}
+
+// A command is moved many times on its way to the log, and is part of the future of each request.
+// A new field belongs in a box, such as `AcquireExtras`.
+const _: () = assert!(size_of::<Command>() <= 160);
+
+/// An operation on the lock state machine, such as an acquire or a release.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Operation {
     /// Advances the lease clock, which expires leases and resumes deferred work.
     Advance,
-    /// Acquires a lock or joins its queue.
+    /// Acquires or freezes locks, or joins their queues.
     Acquire(Acquire),
     /// Marks a waiter as connected again, and claims its grant if it has one.
     Attach {
@@ -108,8 +124,6 @@ pub enum Command {
         /// The lock.
         name: LockName,
     },
-    /// Acquires multiple locks atomically, or joins all their queues.
-    AcquireMany(AcquireMany),
     /// Atomically transfers a held lock to a new lease with a new token.
     HandOver(HandOver),
     /// Writes or deletes a system record if its precondition holds.
@@ -123,101 +137,102 @@ pub enum Command {
     },
     /// Atomically modifies locks that are held with payloads.
     Transact(Txn),
-    /// Creates leases or a session that count against the quotas of an account.
-    Charged(Box<QuotaCommand>),
-    /// Acquires or freezes locks, with options such as a build number.
-    AcquireWithOptions(Box<AcquireWithOptions>),
-    /// Acquires locks for a named holder, takes over a lock, or acquires some locks of a pool.
-    AcquireExtended(Box<AcquireExtended>),
-    /// Gives a held lock to a named holder.
-    HandOverTo(Box<HandOverTo>),
-    /// Changes locks that are held with payloads, and binds the new grants to a named holder.
-    TransactAs(Box<TransactAs>),
     /// Restarts the TTL of a named holder.
     RenewHolder(Box<RenewHolder>),
     /// Ends the leases of a named holder.
     ReleaseHolder(Box<ReleaseHolder>),
     /// Changes the maximum hold time or the reason of a held lease.
     Edit(Box<Edit>),
-    /// Renews or releases a named holder, at most once for each request id.
-    HolderRequest(Box<HolderRequest>),
-    /// Acquires locks for one start of a scheduled job, unless its tick has already run.
-    AcquireOnce(Box<AcquireOnce>),
 }
 
 impl Command {
-    /// Wraps the command so that the leases, sessions and values that it creates are charged to
-    /// `account`. Other commands are returned unchanged.
+    /// Charges the leases, sessions and values that the command creates to `account`. A command
+    /// that can create none of them, or that already has an account, is returned unchanged.
     #[must_use]
-    pub fn charged_to(self, account: Account) -> Self {
-        let request = match self {
-            Self::Acquire(it) => Chargeable::Acquire(it),
-            Self::AcquireMany(it) => Chargeable::AcquireMany(it),
-            Self::AcquireWithOptions(it) => Chargeable::AcquireWithOptions(it),
-            Self::AcquireExtended(it) => Chargeable::AcquireExtended(it),
-            Self::AcquireOnce(it) => Chargeable::AcquireOnce(it),
-            Self::HandOverTo(it) => Chargeable::HandOverTo(it),
-            Self::TransactAs(it) => Chargeable::TransactAs(it),
-            Self::HandOver(it) => Chargeable::HandOver(it),
-            Self::OpenSession(it) => Chargeable::OpenSession(it),
-            Self::Transact(it) => Chargeable::Transact(it),
-            Self::SetValue { name, lease_id, value: Some(value) } => {
-                Chargeable::SetValue { name, lease_id, value }
-            }
-            other => return other,
-        };
-        Self::Charged(Box::new(QuotaCommand { account, request }))
+    pub fn charged_to(mut self, account: Account) -> Self {
+        if self.account.is_none() && self.operation.is_chargeable() {
+            self.account = Some(Box::new(account));
+        }
+        self
+    }
+}
+
+impl<T: Into<Operation>> From<T> for Command {
+    fn from(operation: T) -> Self {
+        Self { operation: operation.into(), account: None }
+    }
+}
+
+impl Operation {
+    /// Whether the operation can create leases, a session or a value.
+    pub(crate) fn is_chargeable(&self) -> bool {
+        matches!(
+            self,
+            Self::Acquire(_)
+                | Self::HandOver(_)
+                | Self::OpenSession(_)
+                | Self::Transact(_)
+                | Self::SetValue { value: Some(_), .. }
+        )
     }
 
-    /// Returns the lowest feature level at which an entry may contain this command.
-    pub fn level(&self) -> u16 {
+    /// Returns the idempotency key of the operation, if it has one.
+    pub fn request_id(&self) -> Option<RequestId> {
         match self {
-            Self::Charged(charged) => LEVEL_OF_QUOTAS.max(match &charged.request {
-                Chargeable::SetValue { .. } => LEVEL_OF_WHOLE_QUOTAS,
-                Chargeable::Acquire(it) => it.wait.level(),
-                Chargeable::AcquireMany(it) => it.wait.level(),
-                Chargeable::AcquireWithOptions(it) => it.level(),
-                Chargeable::AcquireExtended(it) => it.level(),
-                Chargeable::AcquireOnce(_) => LEVEL_OF_HOLDER_RULES,
-                Chargeable::HandOverTo(it) => it.ttl.level(),
-                Chargeable::TransactAs(_) => LEVEL_OF_NAMED_HOLDERS,
-                Chargeable::HandOver(_) | Chargeable::OpenSession(_) | Chargeable::Transact(_) => 1,
-            }),
-            Self::Transact(_) => LEVEL_OF_TRANSACTIONS,
-            Self::Acquire(it) => it.wait.level(),
-            Self::AcquireMany(it) => it.wait.level(),
-            Self::AcquireWithOptions(it) => it.level(),
-            Self::AcquireExtended(it) => it.level(),
-            Self::HandOverTo(it) => it.ttl.level(),
-            Self::RenewHolder(it) => it.ttl.level(),
-            Self::TransactAs(_) | Self::ReleaseHolder(_) | Self::Edit(_) => LEVEL_OF_NAMED_HOLDERS,
-            Self::HolderRequest(_) | Self::AcquireOnce(_) => LEVEL_OF_HOLDER_RULES,
-            Self::ForceRelease { target: ForceTarget::Waiter(_), .. } => LEVEL_OF_WAITER_REMOVAL,
-            Self::Advance
-            | Self::Attach { .. }
-            | Self::Detach { .. }
-            | Self::DetachAll
-            | Self::Renew { .. }
-            | Self::Release { .. }
-            | Self::ForceRelease { .. }
-            | Self::OpenSession(_)
-            | Self::RenewSession { .. }
-            | Self::CloseSession { .. }
-            | Self::SetValue { .. }
-            | Self::DeleteValue { .. }
-            | Self::HandOver(_)
-            | Self::PutRecord { .. } => 1,
+            Self::Acquire(acquire) => acquire.request_id,
+            Self::HandOver(hand_over) => hand_over.request_id,
+            Self::OpenSession(open) => open.request_id,
+            Self::RenewHolder(renew) => renew.request_id,
+            Self::ReleaseHolder(release) => release.request_id,
+            _ => None,
+        }
+    }
+
+    /// Returns the metadata of the leases or the session that the operation creates.
+    pub fn metadata_mut(&mut self) -> Option<&mut Metadata> {
+        match self {
+            Self::Acquire(acquire) => Some(&mut acquire.metadata),
+            Self::HandOver(hand_over) => Some(&mut hand_over.metadata),
+            Self::OpenSession(open) => Some(&mut open.metadata),
+            _ => None,
         }
     }
 }
 
-/// A command together with the account whose quotas apply to it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QuotaCommand {
-    /// The account of the client.
-    pub account: Account,
-    /// The command.
-    pub request: Chargeable,
+impl From<Acquire> for Operation {
+    fn from(acquire: Acquire) -> Self {
+        Self::Acquire(acquire)
+    }
+}
+
+impl From<HandOver> for Operation {
+    fn from(hand_over: HandOver) -> Self {
+        Self::HandOver(hand_over)
+    }
+}
+
+impl From<OpenSession> for Operation {
+    fn from(open: OpenSession) -> Self {
+        Self::OpenSession(open)
+    }
+}
+
+impl From<Txn> for Operation {
+    fn from(txn: Txn) -> Self {
+        Self::Transact(txn)
+    }
+}
+
+impl From<RenewHolder> for Operation {
+    fn from(renew: RenewHolder) -> Self {
+        Self::RenewHolder(Box::new(renew))
+    }
+}
+
+impl From<ReleaseHolder> for Operation {
+    fn from(release: ReleaseHolder) -> Self {
+        Self::ReleaseHolder(Box::new(release))
+    }
 }
 
 /// A client's quota account and its limits; `None` means unlimited. A changed quota applies from
@@ -234,66 +249,23 @@ pub struct Account {
     pub sessions_max: Option<u32>,
 }
 
-/// A command that can create leases, a session or a value.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Chargeable {
-    /// Acquires a lock or joins its queue.
-    Acquire(Acquire),
-    /// Acquires multiple locks atomically.
-    AcquireMany(AcquireMany),
-    /// Gives a held lock to a new lease. The account gets the new lease even beyond its quota.
-    HandOver(HandOver),
-    /// Opens a session.
-    OpenSession(OpenSession),
-    /// Changes locks that are held with payloads.
-    Transact(Txn),
-    /// Writes the value of a lock, since level 5.
-    SetValue {
-        /// The lock.
-        name: LockName,
-        /// The lease that holds it.
-        lease_id: LeaseId,
-        /// The new value.
-        value: Value,
-    },
-    /// Acquires or freezes locks with options, since level 5.
-    AcquireWithOptions(Box<AcquireWithOptions>),
-    /// Acquires locks for a named holder, or takes over a lock, since level 6.
-    AcquireExtended(Box<AcquireExtended>),
-    /// Gives a held lock to a named holder, since level 6. A new holder counts against the quota of
-    /// sessions.
-    HandOverTo(Box<HandOverTo>),
-    /// Binds locks with payloads to a named holder, since level 6.
-    TransactAs(Box<TransactAs>),
-    /// Acquires locks for one tick, since level 7. The record of the tick counts as a value.
-    AcquireOnce(Box<AcquireOnce>),
-}
-
-impl Chargeable {
-    /// Returns the metadata of the leases or the session that the command creates.
-    pub fn metadata_mut(&mut self) -> Option<&mut Metadata> {
-        match self {
-            Self::Acquire(it) => Some(&mut it.metadata),
-            Self::AcquireMany(it) => Some(&mut it.metadata),
-            Self::AcquireWithOptions(it) => Some(&mut it.request.metadata),
-            Self::AcquireExtended(it) => Some(&mut it.asked.request.metadata),
-            Self::AcquireOnce(it) => Some(&mut it.asked.request.metadata),
-            Self::HandOver(it) => Some(&mut it.metadata),
-            Self::HandOverTo(it) => Some(&mut it.hand_over.metadata),
-            Self::OpenSession(it) => Some(&mut it.metadata),
-            Self::Transact(_) | Self::TransactAs(_) | Self::SetValue { .. } => None,
-        }
-    }
-}
-
 /// A conditional multi-key transaction, for clients that identify a lock by name and payload and
 /// keep no lease id. If any precondition fails, nothing changes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Txn {
     /// One operation per lock. Lock names and the lease ids of puts must be distinct.
     pub ops: Vec<TxnOp>,
     /// Published to watchers after the operations.
     pub messages: Vec<Message>,
+    /// An existing named holder, to which the new grants are bound.
+    pub holder: Option<Box<HolderId>>,
+}
+
+impl Txn {
+    /// Creates a transaction without messages and without a named holder.
+    pub fn new(ops: Vec<TxnOp>) -> Self {
+        Self { ops, ..Self::default() }
+    }
 }
 
 /// One operation of a [`Txn`]: a precondition and a mutation for one lock.
@@ -399,76 +371,9 @@ pub enum RecordPrecondition {
     At(Revision),
 }
 
-/// A request for multiple locks, which are granted atomically or not at all.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AcquireMany {
-    /// One claim for each lock, in the order of the request. Their names and lease ids differ.
-    pub claims: Vec<Claim>,
-    /// A human-readable name of the client.
-    pub owner: Owner,
-    /// The lifetime of the leases.
-    pub lifetime: LeaseLifetime,
-    /// The maximum time in the queues. Zero means that the request never queues.
-    pub wait: Wait,
-    /// How long the waiter keeps its queue positions after losing its connection.
-    pub grace: Grace,
-    /// The idempotency key: a retry with the same id has no second effect (P7).
-    pub request_id: Option<RequestId>,
-    /// Displayed to other clients along with the owner.
-    pub metadata: Metadata,
-}
-
-/// The replicated command that acquires one or more locks with [`AcquireOptions`], such as a
-/// priority or a build number.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AcquireWithOptions {
-    /// The locks and the client.
-    pub request: AcquireMany,
-    /// The options.
-    pub options: AcquireOptions,
-}
-
-impl AcquireWithOptions {
-    /// The lowest feature level that supports this request.
-    pub(crate) fn level(&self) -> u16 {
-        self.options.level().max(self.request.wait.level())
-    }
-}
-
-/// One start of a scheduled job. Its locks are exclusive. It does not wait, but with a wait above
-/// zero its request id is recorded even if a lock is unavailable.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AcquireOnce {
-    /// The locks and their options.
-    pub asked: AcquireWithOptions,
-    /// The schedule and the time of this start.
-    pub start: JobStart,
-}
-
-/// The schedule and the wall-clock start time of one run of a scheduled job.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobStart {
-    /// The time between two ticks.
-    pub period: Period,
-    /// The wall clock of the scheduler, in milliseconds since 1970.
-    pub wall_ms: u64,
-}
-
-/// The per-lock part of a request: one lock, its mode and the id of the lease to create.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
-    /// Generated at random by the node that received the request.
-    pub lease_id: LeaseId,
-    /// The lock.
-    pub name: LockName,
-    /// Exclusive, shared or with permits.
-    pub mode: Mode,
-    /// How long the lock stays closed if the holder is lost.
-    pub lock_delay: LockDelay,
-}
-
-/// A request to transfer a held lock atomically to a new lease of another client.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A request to transfer a held lock atomically to a new lease of another client. An account gets
+/// the new lease even beyond its quota, but a new named holder counts against its sessions.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HandOver {
     /// The current lease, which ends.
     pub lease_id: LeaseId,
@@ -482,31 +387,9 @@ pub struct HandOver {
     pub request_id: Option<RequestId>,
     /// Displayed to other clients along with the owner.
     pub metadata: Metadata,
-}
-
-/// The replicated command that acquires a single lock, or joins its wait queue.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Acquire {
-    /// Generated at random by the node that received the request.
-    pub lease_id: LeaseId,
-    /// The lock.
-    pub name: LockName,
-    /// A human-readable name of the client.
-    pub owner: Owner,
-    /// Exclusive, shared or with permits.
-    pub mode: Mode,
-    /// The lifetime of the lease.
-    pub lifetime: LeaseLifetime,
-    /// The maximum time in the queue. Zero means that the request never queues.
-    pub wait: Wait,
-    /// How long the waiter keeps its queue position after losing its connection.
-    pub grace: Grace,
-    /// The idempotency key: a retry with the same id has no second effect (P7).
-    pub request_id: Option<RequestId>,
-    /// Displayed to other clients along with the owner.
-    pub metadata: Metadata,
-    /// How long the lock stays closed if the holder is lost.
-    pub lock_delay: LockDelay,
+    /// The named holder that gets the new lease as a kept lease. The lifetime must then be
+    /// [`LeaseLifetime::Forever`].
+    pub holder: Option<Box<ReceivingHolder>>,
 }
 
 /// Determines when a lease expires: by its own TTL, never, or with a session.

@@ -1,12 +1,10 @@
-//! Commands for named holders, take-overs and edits. They are persisted in the log, so append
-//! variants and never reorder them.
+//! The parts of commands for named holders, take-overs and edits. The [parent module](super)
+//! explains which of these types can change.
 
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::command::{AcquireWithOptions, HandOver, Txn};
-use crate::types::feature_level::{LEVEL_OF_HOLDER_RULES, LEVEL_OF_NAMED_HOLDERS};
 use crate::types::ids::{AccountId, HolderName, LeaseId, LockName, Reason, RequestId, Token};
 use crate::types::time::{HolderTtl, MaxHold};
 
@@ -84,41 +82,6 @@ impl NewHolderTtl {
     pub fn affects_other_leases(self) -> bool {
         self.is_explicit() || matches!(self, Self::AtLeast(_))
     }
-
-    /// The lowest feature level that supports it.
-    pub(crate) fn level(self) -> u16 {
-        match self {
-            Self::Keep | Self::Never | Self::Ms(_) => LEVEL_OF_NAMED_HOLDERS,
-            Self::Default | Self::AtLeast(_) | Self::Exempt => LEVEL_OF_HOLDER_RULES,
-        }
-    }
-}
-
-/// A lock request with the features of level 6: a named holder, a take-over, or a number of locks
-/// from a pool.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AcquireExtended {
-    /// The locks and their options.
-    pub asked: AcquireWithOptions,
-    /// The holder that gets the leases.
-    pub holder: Option<AsHolder>,
-    /// Set to revoke the current holders of the lock.
-    pub take_over: Option<TakeOver>,
-    /// The number of locks that an [any-of](crate::acquire_options::AcquireOptions::is_any) request
-    /// needs, if more than one.
-    pub any_count: Option<u8>,
-}
-
-impl AcquireExtended {
-    /// The lowest feature level that supports it.
-    pub(crate) fn level(&self) -> u16 {
-        let of_holder = match self.holder.as_ref().map(|holder| &holder.kind) {
-            None | Some(LeaseKind::Inside) => LEVEL_OF_NAMED_HOLDERS,
-            Some(LeaseKind::Kept { ttl, .. }) => ttl.level(),
-            Some(LeaseKind::Inherited { .. }) => LEVEL_OF_HOLDER_RULES,
-        };
-        of_holder.max(self.asked.level())
-    }
 }
 
 /// The part of a lock request that specifies its named holder.
@@ -165,29 +128,17 @@ pub struct TakeOver {
     pub reopens_immediately: bool,
 }
 
-/// Gives a held lock to a kept lease of a named holder.
+/// The named holder to which a hand-over gives its lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HandOverTo {
-    /// The lease and its successor, whose lifetime must be
-    /// [`Forever`](crate::command::LeaseLifetime::Forever).
-    pub hand_over: HandOver,
+pub struct ReceivingHolder {
     /// The holder, which is created if it does not exist.
-    pub holder: HolderId,
+    pub id: HolderId,
     /// The TTL of the holder from now on.
     pub ttl: NewHolderTtl,
 }
 
-/// A transaction whose new grants are bound to an existing named holder.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TransactAs {
-    /// The transaction.
-    pub transact: Txn,
-    /// The holder.
-    pub holder: HolderId,
-}
-
 /// A request to restart the TTL of a named holder.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenewHolder {
     /// The holder.
     pub holder: HolderId,
@@ -195,36 +146,22 @@ pub struct RenewHolder {
     pub ttl: NewHolderTtl,
     /// Rejects the renewal unless the holder has this lock.
     pub lock: Option<LockName>,
+    /// The idempotency key: a retry with the same id has no second effect (P7). Since level 7.
+    pub request_id: Option<RequestId>,
 }
 
 /// A request to release the held and waiting leases of a named holder.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReleaseHolder {
     /// The holder.
     pub holder: HolderId,
     /// Ends only the leases on this lock.
     pub lock: Option<LockName>,
-}
-
-/// An operation by name with a request id, so that it can be retried. Since level 7.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HolderRequest {
-    /// A second request with this id changes nothing (P7).
-    pub request_id: RequestId,
-    /// The operation.
-    pub action: HolderAction,
-}
-
-/// The operation that a [`HolderRequest`] command performs on a named holder: renewing it or
-/// releasing its leases.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HolderAction {
-    /// Renews the holder.
-    Renew(RenewHolder),
-    /// Ends its leases.
-    Release(ReleaseHolder),
-    /// Ends only its kept leases that wait without their connection or are still unclaimed.
-    ReleaseAbandoned(ReleaseHolder),
+    /// Ends only the kept leases that wait without their connection or are still unclaimed.
+    /// Requires a request id.
+    pub only_abandoned: bool,
+    /// The idempotency key: a retry with the same id has no second effect (P7). Since level 7.
+    pub request_id: Option<RequestId>,
 }
 
 /// A request to change the maximum hold time or the reason of a held lease. The token does not

@@ -1,6 +1,7 @@
 //! The results of commands. Every node computes the same outcomes from the same log.
 //!
-//! Outcomes are sent between nodes, so append variants and fields and never reorder them.
+//! Outcomes are sent between nodes, and encoded by position. A new variant goes at the end of its
+//! enum. Fields can be neither added nor reordered: nodes of other releases could not decode them.
 
 pub(crate) mod named;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use oarlock_client::stream::Cause;
 use oarlock_client::wire;
-use oarlock_core::command::Command;
+use oarlock_core::command::{Command, Operation};
 use oarlock_core::ids::LockName;
 use oarlock_core::named::HolderId;
 use oarlock_core::outcome::{Contention, EndReason, Grant, LeaseEnd, Outcome, Rejection};
@@ -32,11 +32,14 @@ pub(crate) struct AcquireContext {
 }
 
 impl AcquireContext {
-    pub(crate) fn of(acquire: &Command) -> Self {
-        let CommandInfo { claims, holder, takes_over, .. } = CommandInfo::of(acquire);
+    pub(crate) fn of(command: &Command) -> Self {
+        let CommandInfo { claims, holder, takes_over, .. } = CommandInfo::of(command);
         let multiple = if claims.len() > 1 { claims } else { &[] };
         let locks = multiple.iter().map(|claim| claim.name.clone()).collect();
-        let is_scheduled = matches!(acquire, Command::AcquireOnce(_));
+        let is_scheduled = match &command.operation {
+            Operation::Acquire(acquire) => acquire.job_start().is_some(),
+            _ => false,
+        };
         Self { locks, holder: holder.cloned(), takes_over: takes_over.is_some(), is_scheduled }
     }
 
@@ -109,7 +112,9 @@ async fn acquire_error<R: Replicator>(
         return error;
     }
     if context.is_scheduled {
-        if let Some(run) = app.service.last_tick(&contention.name).filter(|it| it.end_reason.is_none()) {
+        if let Some(run) =
+            app.service.last_tick(&contention.name).filter(|it| it.end_reason.is_none())
+        {
             return error.with_tick(&run);
         }
         if app.service.is_held_for_minimum(&contention.name) {

@@ -1,18 +1,18 @@
 //! Validates acquire requests and converts them to state machine commands.
 //!
-//! A cluster that is being upgraded can apply only the commands of its feature level. Each request
-//! is therefore expressed as the oldest command variant that can represent it.
+//! A request without acquire options gets no extras. Its command then needs only feature level 1,
+//! so a cluster that is being upgraded can apply it.
 
 use oarlock_client::wire::{self, BACKGROUND_KEY, HOLDER_KEY, ONCE_KEY, WithTerms};
 use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass, Priority};
 use oarlock_core::command::{
-    Acquire, AcquireMany, AcquireOnce, AcquireWithOptions, Claim, Command, LEVEL_OF_HOLDER_RULES,
-    LEVEL_OF_NAMED_HOLDERS, LeaseLifetime, Mode,
+    Acquire, AcquireExtras, Claim, Claims, Command, LEVEL_OF_HOLDER_RULES, LEVEL_OF_NAMED_HOLDERS,
+    LeaseLifetime, Mode,
 };
 use oarlock_core::history::{BUILD_KEY, MAX_HOLD_KEY};
 use oarlock_core::ids::{LockName, Metadata, Owner, Permits, Reason, RequestId};
 use oarlock_core::limits;
-use oarlock_core::named::{AcquireExtended, AsHolder, LeaseKind};
+use oarlock_core::named::{AsHolder, LeaseKind};
 use oarlock_core::query::SessionView;
 use oarlock_core::time::{Grace, LockDelay, MaxHold, MinHold, Ttl, Wait as WaitMs};
 use oarlock_service::replicator::Replicator;
@@ -28,30 +28,31 @@ use crate::http::wire::translate::IDENTITY_KEY;
 /// The metadata key for the reason of a freeze override. Only nodes set it.
 pub(crate) const OVERRIDE: &str = "oarlock.override";
 
-/// Builds the command for an acquire of one lock. Only a request with acquire options (`AcquireOptions`)
-/// needs a newer command than `Acquire`.
+/// Builds the command for an acquire of one lock.
 pub(crate) async fn one<R: Replicator>(
     app: &App<R>,
     lock: LockName,
-    wanted: WithTerms<wire::AcquireRequest>,
+    params: WithTerms<wire::AcquireRequest>,
     key: Option<&str>,
 ) -> Result<Command, ApiError> {
-    if wanted.terms == wire::Terms::default() {
-        return Ok(Command::Acquire(acquire(app, lock, wanted.request, key).await?));
+    if params.terms == wire::Terms::default() {
+        return Ok(acquire(app, lock, params.request, key).await?.into());
     }
+
     // Boxed to keep this future small: most requests have no options.
-    let once = wanted.terms.once;
-    scheduled(app, Box::pin(one_with_terms(app, lock, wanted, key)).await?, once)
+    let once = params.terms.once;
+    finish(app, Box::pin(one_with_extras(app, lock, params, key)).await?, once)
 }
 
-/// Builds an acquire of one lock in the most general form, which can express every option.
-pub(crate) async fn one_with_terms<R: Replicator>(
+/// Builds an acquire of one lock that has extras, even if the client sent no options. It still has
+/// to be passed to [`finish`].
+pub(crate) async fn one_with_extras<R: Replicator>(
     app: &App<R>,
     lock: LockName,
-    wanted: WithTerms<wire::AcquireRequest>,
+    params: WithTerms<wire::AcquireRequest>,
     key: Option<&str>,
-) -> Result<AcquireExtended, ApiError> {
-    let WithTerms { mut request, terms } = wanted;
+) -> Result<Acquire, ApiError> {
+    let WithTerms { mut request, terms } = params;
     let fields = LeaseFields {
         owner: &mut request.owner,
         ttl_ms: &mut request.ttl_ms,
@@ -59,16 +60,16 @@ pub(crate) async fn one_with_terms<R: Replicator>(
         wait_ms: request.wait_ms,
     };
     let holder = holder_fields::holder(app, &terms, fields)?;
-    with_terms(to_multi_lock(acquire(app, lock, request, key).await?), &terms, holder)
+    with_extras(acquire(app, lock, request, key).await?, &terms, holder)
 }
 
 /// Builds the command for a multi-lock acquire.
 pub(crate) async fn many<R: Replicator>(
     app: &App<R>,
-    wanted: WithTerms<wire::AcquireManyRequest>,
+    params: WithTerms<wire::AcquireManyRequest>,
     key: Option<&str>,
 ) -> Result<Command, ApiError> {
-    let WithTerms { mut request, terms } = wanted;
+    let WithTerms { mut request, terms } = params;
     let fields = LeaseFields {
         owner: &mut request.owner,
         ttl_ms: &mut request.ttl_ms,
@@ -76,49 +77,32 @@ pub(crate) async fn many<R: Replicator>(
         wait_ms: request.wait_ms,
     };
     let holder = holder_fields::holder(app, &terms, fields)?;
-    let many = acquire_many(app, request, key).await?;
+
+    let acquire = acquire_many(app, request, key).await?;
     if terms == wire::Terms::default() {
-        return Ok(Command::AcquireMany(many));
+        return Ok(acquire.into());
     }
-    scheduled(app, with_terms(many, &terms, holder)?, terms.once)
+    finish(app, with_extras(acquire, &terms, holder)?, terms.once)
 }
 
-/// The command for a request that may be the start of a scheduled job.
-pub(crate) fn scheduled<R: Replicator>(
+/// Turns an acquire with extras into its command. `once` makes it the start of a scheduled job.
+pub(crate) fn finish<R: Replicator>(
     app: &App<R>,
-    mut with: AcquireExtended,
+    mut acquire: Acquire,
     once: Option<wire::Once>,
 ) -> Result<Command, ApiError> {
-    let Some(once) = once else { return Ok(oldest_command(with)) };
-    Ok(match ticks::job_start(app, &mut with, once)? {
-        Some(start) => Command::AcquireOnce(Box::new(AcquireOnce { asked: with.asked, start })),
-        None => oldest_command(with),
-    })
-}
-
-/// Returns the oldest command variant that can express an acquire with options.
-pub(crate) fn oldest_command(with: AcquireExtended) -> Command {
-    match with {
-        AcquireExtended { asked, holder: None, take_over: None, any_count: None } => {
-            Command::AcquireWithOptions(Box::new(asked))
-        }
-        with => Command::AcquireExtended(Box::new(with_request_id(with))),
+    if let Some(once) = once {
+        ticks::schedule(app, &mut acquire, once)?;
     }
-}
 
-/// Assigns a request id to a named holder's request for persistent leases, if it has none.
-///
-/// The service retries such a request after a lost response. If only the holder name identified it,
-/// a delayed duplicate would undo a newer request of the same holder.
-fn with_request_id(mut with: AcquireExtended) -> AcquireExtended {
-    let is_kept = with.holder.as_ref().is_some_and(|it| matches!(it.kind, LeaseKind::Kept { .. }));
-    let request = &mut with.asked.request;
-    if let Some(first) = request.claims.first()
-        && is_kept
-    {
-        request.request_id.get_or_insert(RequestId(first.lease_id.0));
+    // The service retries a named holder's request for persistent leases after a lost response. If
+    // only the holder name identified it, a delayed duplicate would undo a newer request of the
+    // same holder.
+    let kind = acquire.holder().map(|holder| &holder.kind);
+    if matches!(kind, Some(LeaseKind::Kept { .. })) && acquire.request_id.is_none() {
+        acquire.request_id = acquire.claims().first().map(|first| RequestId(first.lease_id.0));
     }
-    with
+    Ok(acquire.into())
 }
 
 async fn acquire<R: Replicator>(
@@ -128,35 +112,32 @@ async fn acquire<R: Replicator>(
     key: Option<&str>,
 ) -> Result<Acquire, ApiError> {
     name::check_new(lock.as_str())?;
-    let term = term(request.ttl_ms, request.session_id.as_deref())?;
+    let lifetime = lifetime(request.ttl_ms, request.session_id.as_deref())?;
     let request_id = request_id(request.request_id.as_deref(), key)?;
     let metadata = metadata_of(app, request_id, request.metadata)?;
-    Ok(Acquire {
-        name: lock,
-        lifetime: term,
-        request_id,
-        wait: wait(app, request.wait_ms)?,
-        grace: Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?,
-        metadata,
-        mode: mode_of(request.mode, request.permits, request.limit)?,
-        lock_delay: LockDelay::new(request.lock_delay_ms.unwrap_or(0))?,
-        owner: owner(app, request.owner.as_deref(), term).await?,
-        lease_id: app.service.mint_lease_id(),
-    })
+    let wait = wait(app, request.wait_ms)?;
+    let grace = Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?;
+    let mode = mode_of(request.mode, request.permits, request.limit)?;
+    let lock_delay = LockDelay::new(request.lock_delay_ms.unwrap_or(0))?;
+    let owner = owner(app, request.owner.as_deref(), lifetime).await?;
+
+    let lease_id = app.service.mint_lease_id();
+    let claims = Claims::One(Claim { lease_id, name: lock, mode, lock_delay });
+    Ok(Acquire { claims, owner, lifetime, wait, grace, request_id, metadata, extras: None })
 }
 
 async fn acquire_many<R: Replicator>(
     app: &App<R>,
     request: wire::AcquireManyRequest,
     key: Option<&str>,
-) -> Result<AcquireMany, ApiError> {
+) -> Result<Acquire, ApiError> {
     let count = request.locks.len();
     let max = limits::LOCKS_PER_ACQUIRE_MAX;
     if count == 0 || count > max {
         let detail = format!("`locks` must have 1 to {max} entries, got {count}");
         return Err(ApiError::bad_request(detail));
     }
-    let term = term(request.ttl_ms, request.session_id.as_deref())?;
+    let lifetime = lifetime(request.ttl_ms, request.session_id.as_deref())?;
     let claim = |one: &wire::ClaimRequest| {
         name::check_new(&one.name)?;
         Ok::<_, ApiError>(Claim {
@@ -168,14 +149,15 @@ async fn acquire_many<R: Replicator>(
     };
     let request_id = request_id(request.request_id.as_deref(), key)?;
     let metadata = metadata_of(app, request_id, request.metadata)?;
-    Ok(AcquireMany {
-        claims: request.locks.iter().map(claim).collect::<Result<_, _>>()?,
-        lifetime: term,
+    Ok(Acquire {
+        claims: Claims::List(request.locks.iter().map(claim).collect::<Result<_, _>>()?),
+        lifetime,
         wait: wait(app, request.wait_ms)?,
         grace: Grace::new(request.grace_ms.unwrap_or(limits::GRACE_MS_DEFAULT))?,
         request_id,
         metadata,
-        owner: owner(app, request.owner.as_deref(), term).await?,
+        owner: owner(app, request.owner.as_deref(), lifetime).await?,
+        extras: None,
     })
 }
 
@@ -188,49 +170,37 @@ fn wait<R: Replicator>(app: &App<R>, wait_ms: Option<u64>) -> Result<WaitMs, Api
     Ok(wait)
 }
 
-/// Converts a single-lock acquire to the multi-lock form.
-fn to_multi_lock(acquire: Acquire) -> AcquireMany {
-    let Acquire { lease_id, name, mode, lock_delay, .. } = acquire;
-    AcquireMany {
-        claims: vec![Claim { lease_id, name, mode, lock_delay }],
-        owner: acquire.owner,
-        lifetime: acquire.lifetime,
-        wait: acquire.wait,
-        grace: acquire.grace,
-        request_id: acquire.request_id,
-        metadata: acquire.metadata,
-    }
-}
-
-/// Validates the acquire options, which may be empty, and attaches them and the named holder to the
-/// request.
-fn with_terms(
-    mut request: AcquireMany,
-    wanted: &wire::Terms,
+/// Validates the acquire options, which may be empty, and adds them and the named holder to the
+/// request as its extras.
+fn with_extras(
+    mut acquire: Acquire,
+    terms: &wire::Terms,
     holder: Option<AsHolder>,
-) -> Result<AcquireExtended, ApiError> {
-    let terms = terms_of(wanted)?;
-    let take_over = holder_fields::take_over(wanted, request.claims.len())?;
-    let any_count = any_count(wanted, request.claims.len())?;
-    let is_exclusive = request.claims.iter().all(|claim| claim.mode == Mode::Exclusive);
-    if terms.build.is_some() && (terms.is_any || request.claims.len() > 1 || !is_exclusive) {
+) -> Result<Acquire, ApiError> {
+    let lock_count = acquire.claims().len();
+    let options = options_of(terms)?;
+    let take_over = holder_fields::take_over(terms, lock_count)?;
+    let any_count = any_count(terms, lock_count)?;
+
+    let is_exclusive = acquire.claims().iter().all(|claim| claim.mode == Mode::Exclusive);
+    if options.build.is_some() && (options.is_any || lock_count > 1 || !is_exclusive) {
         return Err(ApiError::bad_request("`build` requires a single lock in exclusive mode"));
     }
-    if terms.is_any && !is_exclusive {
+    if options.is_any && !is_exclusive {
         return Err(ApiError::bad_request("`any` requires exclusive mode"));
     }
+
+    // Other clients see the holder's name and the reason of an override only in the metadata.
     if let Some(holder) = &holder {
-        request.metadata = holder_fields::with_holder_metadata(request.metadata, holder)?;
+        acquire.metadata = holder_fields::with_holder_metadata(acquire.metadata, holder)?;
     }
-    if let Some(FreezeBypass::All(reason)) = terms.bypass.as_deref() {
-        request.metadata = with_override_reason(request.metadata, reason);
+    if let Some(FreezeBypass::All(reason)) = options.bypass.as_deref() {
+        acquire.metadata = with_override_reason(acquire.metadata, reason);
     }
-    Ok(AcquireExtended {
-        asked: AcquireWithOptions { request, options: terms },
-        holder,
-        take_over,
-        any_count,
-    })
+
+    let extras =
+        AcquireExtras { options, holder, take_over, any_count, ..AcquireExtras::default() };
+    Ok(acquire.with_extras(extras))
 }
 
 /// Validates `count` of an `any` request. Returns the number of locks to acquire, or `None` for the
@@ -256,8 +226,8 @@ fn with_override_reason(metadata: Metadata, reason: &Reason) -> Metadata {
     Metadata::try_from(map).unwrap_or(metadata)
 }
 
-fn terms_of(terms: &wire::Terms) -> Result<AcquireOptions, ApiError> {
-    let passes = match (&terms.under, &terms.overrides) {
+fn options_of(terms: &wire::Terms) -> Result<AcquireOptions, ApiError> {
+    let bypass = match (&terms.under, &terms.overrides) {
         (Some(_), Some(_)) => {
             return Err(ApiError::bad_request(
                 "`under` and `override` cannot be combined; send the lease ID of a freeze in \
@@ -277,7 +247,7 @@ fn terms_of(terms: &wire::Terms) -> Result<AcquireOptions, ApiError> {
         build: terms.build,
         priority: Priority::try_from(terms.priority.unwrap_or_default())?,
         is_any: terms.any.unwrap_or_default(),
-        bypass: passes.map(Box::new),
+        bypass: bypass.map(Box::new),
         except: Vec::new(),
     })
 }
@@ -287,14 +257,14 @@ fn terms_of(terms: &wire::Terms) -> Result<AcquireOptions, ApiError> {
 pub(crate) async fn owner<R: Replicator>(
     app: &App<R>,
     given: Option<&str>,
-    term: LeaseLifetime,
+    lifetime: LeaseLifetime,
 ) -> Result<Owner, ApiError> {
-    match (given, term) {
+    match (given, lifetime) {
         (Some(owner), _) => parse_owner(app, owner),
         (None, LeaseLifetime::Session(id)) => {
             match Box::pin(app.service.session(&app.request, id)).await? {
                 SessionView::Open(info) => Ok(info.owner),
-                SessionView::Ended { end_reason: how } => Err(ApiError::session_gone(how)),
+                SessionView::Ended { end_reason } => Err(ApiError::session_gone(end_reason)),
                 SessionView::Unknown => Err(ApiError::session_unknown()),
             }
         }
@@ -345,7 +315,7 @@ pub(crate) fn mode_of(
 
 /// Determines the lifetime of the requested lease. Exactly one of `ttl_ms` and `session_id` is
 /// required.
-pub(crate) fn term(ttl: wire::TtlMs, session: Option<&str>) -> Result<LeaseLifetime, ApiError> {
+pub(crate) fn lifetime(ttl: wire::TtlMs, session: Option<&str>) -> Result<LeaseLifetime, ApiError> {
     match (session, ttl) {
         (Some(id), wire::TtlMs::Absent) => Ok(LeaseLifetime::Session(name::session_id(id)?)),
         (Some(_), wire::TtlMs::Forever | wire::TtlMs::Ms(_)) => Err(ApiError::bad_request(

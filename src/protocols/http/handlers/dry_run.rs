@@ -6,9 +6,8 @@ use std::time::Duration;
 use oarlock_client::stream::Cause;
 use oarlock_client::wire::{self, Obstacle};
 use oarlock_core::acquire_options::FreezeBypass;
-use oarlock_core::command::Command;
+use oarlock_core::command::{Acquire, Command, Operation};
 use oarlock_core::ids::{LockName, Reason, Token};
-use oarlock_core::named::AcquireExtended;
 use oarlock_core::outcome::Rejection;
 use oarlock_core::query::LockView;
 use oarlock_service::auth::permission::{Action, Scope};
@@ -38,11 +37,10 @@ pub(crate) async fn acquire<R: Replicator>(
     lock: LockName,
     body: &[u8],
 ) -> Result<Vec<u8>, ApiError> {
-    let wanted: wire::WithTerms<wire::AcquireRequest> = body::parse(body)?;
-    let once = wanted.terms.once;
-    let with = command::one_with_terms(app, lock.clone(), wanted, None).await?;
-    let command = command::scheduled(app, with.clone(), once)?;
-    let terms = &with.asked.options;
+    let params: wire::WithTerms<wire::AcquireRequest> = body::parse(body)?;
+    let once = params.terms.once;
+    let acquire = command::one_with_extras(app, lock.clone(), params, None).await?;
+    let command = command::finish(app, acquire.clone(), once)?;
     let mut obstacles = missing_permissions(app, &lock, &command);
     let view = match synchronized_view(app, &lock).await {
         Ok(view) => view,
@@ -52,22 +50,25 @@ pub(crate) async fn acquire<R: Replicator>(
         }
         Err(error) => return Err(error),
     };
-    if let (Some(holder), true) = (&with.holder, obstacles.is_empty()) {
+    if let (Some(holder), true) = (acquire.holder(), obstacles.is_empty()) {
         // If the feature level does not support named holders yet, this read fails with the same
         // error as the real request.
         app.call_leader(typed::holder(holder.id.clone())).await?;
     }
-    if obstacles.is_empty() && with.holder.is_some() && app.service.is_below_level(command.level())
+    if obstacles.is_empty()
+        && acquire.holder().is_some()
+        && app.service.is_below_level(command.level())
     {
         return Err(ServiceError::NotUpgraded.into());
     }
-    if let Command::AcquireOnce(once) = &command
-        && let Err(taken) = app.service.tick_is_new(&lock, once.start)
+    if let Operation::Acquire(scheduled) = &command.operation
+        && let Some(start) = scheduled.job_start()
+        && let Err(taken) = app.service.tick_is_new(&lock, start)
     {
         obstacles.push(ApiError::from_rejection(&taken, view.now).as_obstacle());
     }
-    if app.service.would_grant(app.caller(), &with) != Ok(true) {
-        match app.service.would_grant(app.caller(), &with_override(with.clone())) {
+    if app.service.would_grant(app.caller(), &acquire) != Ok(true) {
+        match app.service.would_grant(app.caller(), &with_override(acquire.clone())) {
             Ok(true) => {}
             Ok(false) | Err(Rejection::LockHeld(_) | Rejection::HoldersFull { .. }) => {
                 let why = app.explain_ignoring_freezes(&contention::of_view(&view), view.now);
@@ -79,7 +80,8 @@ pub(crate) async fn acquire<R: Replicator>(
                 obstacles.push(error.as_obstacle());
             }
         }
-        let (is_frozen, newer_build) = app.service.kept_out(&lock, terms);
+        let options = acquire.options().cloned().unwrap_or_default();
+        let (is_frozen, newer_build) = app.service.kept_out(&lock, &options);
         if is_frozen {
             let freezes = app.freezes_covering(&lock, view.now);
             obstacles.push(Obstacle::new("frozen", contention::frozen(&freezes)));
@@ -136,10 +138,10 @@ fn missing_permissions<R: Replicator>(
 }
 
 /// Adds an override to the request, so that neither freezes nor newer builds block it.
-fn with_override(mut with: AcquireExtended) -> AcquireExtended {
-    with.asked.options.bypass =
+fn with_override(mut acquire: Acquire) -> Acquire {
+    acquire.extras_mut().options.bypass =
         Reason::new("dry run").ok().map(|reason| Box::new(FreezeBypass::All(reason)));
-    with
+    acquire
 }
 
 fn kind(cause: Cause) -> &'static str {

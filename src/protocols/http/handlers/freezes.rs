@@ -8,12 +8,12 @@ use axum::response::Response;
 use oarlock_client::wire::{self, TtlMs};
 use oarlock_core::acquire_options::AcquireOptions;
 use oarlock_core::command::{
-    AcquireMany, AcquireWithOptions, Claim, ForceTarget, LeaseLifetime, Mode,
+    Acquire, AcquireExtras, Claim, Claims, ForceTarget, LeaseLifetime, Mode,
 };
 use oarlock_core::ids::{LeaseId, LockName, Owner, Reason};
 use oarlock_core::limits::EXCEPTIONS_MAX;
-use oarlock_core::named::{AcquireExtended, AsHolder, LeaseKind};
-use oarlock_core::time::{Grace, LockDelay, MaxHold, Ttl, Wait};
+use oarlock_core::named::{AsHolder, LeaseKind};
+use oarlock_core::time::{LockDelay, MaxHold, Ttl};
 use oarlock_service::auth::permission::Scope;
 use oarlock_service::auth::route_actions;
 use oarlock_service::replicator::Replicator;
@@ -120,28 +120,15 @@ pub(crate) async fn freeze<R: Replicator>(
         mode: Mode::Shared,
         lock_delay: LockDelay::NONE,
     };
-    let freeze = AcquireMany {
-        claims: vec![claim],
-        owner,
-        lifetime: match params.ttl_ms {
-            Some(ms) if holder.is_none() => LeaseLifetime::Ttl(Ttl::new(ms)?),
-            Some(_) | None => LeaseLifetime::Forever,
-        },
-        wait: Wait::NONE,
-        grace: Grace::NONE,
-        request_id,
-        metadata,
+    let lifetime = match params.ttl_ms {
+        Some(ms) if holder.is_none() => LeaseLifetime::Ttl(Ttl::new(ms)?),
+        Some(_) | None => LeaseLifetime::Forever,
     };
-    let asked = AcquireWithOptions {
-        request: freeze,
-        options: AcquireOptions { max_hold, except, ..AcquireOptions::default() },
-    };
-    let command = command::oldest_command(AcquireExtended {
-        asked,
-        holder,
-        take_over: None,
-        any_count: None,
-    });
+    let freeze =
+        Acquire { request_id, metadata, ..Acquire::new(Claims::One(claim), owner, lifetime) };
+    let options = AcquireOptions { max_hold, except, ..AcquireOptions::default() };
+    let extras = AcquireExtras { options, holder, ..AcquireExtras::default() };
+    let command = command::finish(app, freeze.with_extras(extras), None)?;
     let RpcResponse { now, body: grant } = app.propose(typed::acquire(command)).await?;
     let ends_in_ms = translate::remaining(grant.deadline, now);
     let lease_id = grant.lease_id.to_string();

@@ -154,7 +154,11 @@ pub(crate) fn take_over(
     let invalid = |why: &str| Err(ApiError::bad_request(why));
     let reopens_immediately = terms.now == Some(true);
     let Some(reason) = &terms.take_over else {
-        return if reopens_immediately { invalid("`now` requires a reason in `take_over`") } else { Ok(None) };
+        return if reopens_immediately {
+            invalid("`now` requires a reason in `take_over`")
+        } else {
+            Ok(None)
+        };
     };
     if lock_count > 1 || terms.any == Some(true) {
         return invalid("`take_over` requires a single lock");

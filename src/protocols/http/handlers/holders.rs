@@ -5,11 +5,9 @@
 
 use axum::response::Response;
 use oarlock_client::wire;
-use oarlock_core::command::{Command, LEVEL_OF_HOLDER_RULES};
+use oarlock_core::command::LEVEL_OF_HOLDER_RULES;
 use oarlock_core::ids::RequestId;
-use oarlock_core::named::{
-    HolderAction, HolderLease, HolderRequest, HolderView, NewHolderTtl, ReleaseHolder, RenewHolder,
-};
+use oarlock_core::named::{HolderLease, HolderView, NewHolderTtl, ReleaseHolder, RenewHolder};
 use oarlock_core::outcome::{LeaseEnd, Rejection};
 use oarlock_core::time::LeaseTime;
 use oarlock_service::gateway::upkeep::UpkeepTarget;
@@ -29,17 +27,14 @@ pub(crate) async fn renew<R: Replicator>(mut request: ApiRequest<R>) -> Result<R
     let app = &request.app;
     let holder = holder_fields::holder_id(app.caller(), &wanted.holder)?;
     app.count_upkeep(UpkeepTarget::Holder(&holder)).await?;
-    let renew = RenewHolder {
-        holder: holder.clone(),
-        ttl: holder_fields::holder_ttl(wanted.ttl_ms)?,
-        lock: wanted.lock.as_deref().map(name::checked).transpose()?,
-    };
+    let ttl = holder_fields::holder_ttl(wanted.ttl_ms)?;
+    let lock = wanted.lock.as_deref().map(name::checked).transpose()?;
+    let request_id = request_id(&request, wanted.request_id.as_deref())?;
+
     // A renewal that sets no TTL is idempotent by itself.
-    let command = match request_id(&request, wanted.request_id.as_deref())? {
-        Some(id) if renew.ttl != NewHolderTtl::Keep => with_id(id, HolderAction::Renew(renew)),
-        Some(_) | None => Command::RenewHolder(Box::new(renew)),
-    };
-    let RpcResponse { now, body } = app.call_leader(typed::renew_holder(command)).await?;
+    let request_id = if ttl == NewHolderTtl::Keep { None } else { request_id };
+    let renew = RenewHolder { holder: holder.clone(), ttl, lock, request_id };
+    let RpcResponse { now, body } = app.call_leader(typed::renew_holder(renew)).await?;
     match body {
         Ok(view) => Ok(json_response(&shown(&view, now))),
         Err(Rejection::NotHeld(contention)) => Err(app.not_held(&holder, &contention, now).await),
@@ -70,14 +65,15 @@ pub(crate) async fn release<R: Replicator>(
         (None, None) => None,
     };
     request.app.count_upkeep(UpkeepTarget::Holder(&holder)).await?;
-    let release = ReleaseHolder { holder, lock };
-    let command = match request_id(&request, wanted.request_id.as_deref())? {
-        Some(id) if wanted.abandoned => with_id(id, HolderAction::ReleaseAbandoned(release)),
-        Some(id) => with_id(id, HolderAction::Release(release)),
-        None if wanted.abandoned => return Err(ServiceError::NotUpgraded.into()),
-        None => Command::ReleaseHolder(Box::new(release)),
-    };
-    let (ended, running) = request.app.propose(typed::release_holder(command)).await?.body;
+
+    // Releasing only abandoned leases needs a request id, which an older cluster cannot store.
+    let request_id = request_id(&request, wanted.request_id.as_deref())?;
+    if wanted.abandoned && request_id.is_none() {
+        return Err(ServiceError::NotUpgraded.into());
+    }
+
+    let release = ReleaseHolder { holder, lock, only_abandoned: wanted.abandoned, request_id };
+    let (ended, running) = request.app.propose(typed::release_holder(release)).await?.body;
     let mut released = wire::HolderReleased::default();
     released.holder = wanted.holder;
     released.released = ended.iter().map(released_lock).collect();
@@ -99,10 +95,6 @@ fn request_id<R: Replicator>(
         return Ok(None);
     }
     Ok(given.or_else(|| Some(RequestId(service.mint_lease_id().0))))
-}
-
-fn with_id(request_id: RequestId, action: HolderAction) -> Command {
-    Command::HolderRequest(Box::new(HolderRequest { request_id, action }))
 }
 
 fn released_lock(ended: &LeaseEnd) -> wire::ReleasedLock {

@@ -3,8 +3,8 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use oarlock_client::wire::{self, WithTerms};
-use oarlock_core::command::{Command, HandOver};
-use oarlock_core::named::HandOverTo;
+use oarlock_core::command::HandOver;
+use oarlock_core::named::ReceivingHolder;
 use oarlock_core::outcome::Grant;
 use oarlock_core::time::LeaseTime;
 use oarlock_service::replicator::Replicator;
@@ -75,7 +75,7 @@ pub(crate) async fn hand_over<R: Replicator>(
         wait_ms: None,
     };
     let holder = holder_fields::holder(app, &terms, fields)?;
-    let lifetime = command::term(params.ttl_ms, params.session_id.as_deref())?;
+    let lifetime = command::lifetime(params.ttl_ms, params.session_id.as_deref())?;
     let request_id = command::request_id(params.request_id.as_deref(), request.idempotency_key()?)?;
     let mut hand_over = HandOver {
         lease_id,
@@ -84,15 +84,12 @@ pub(crate) async fn hand_over<R: Replicator>(
         request_id,
         metadata: command::metadata_of(app, request_id, params.metadata)?,
         owner: command::owner(app, params.owner.as_deref(), lifetime).await?,
+        holder: None,
     };
-    let command = match holder {
-        Some(holder) => {
-            hand_over.metadata = holder_fields::with_holder_metadata(hand_over.metadata, &holder)?;
-            let ttl = holder.ttl();
-            Command::HandOverTo(Box::new(HandOverTo { hand_over, holder: holder.id, ttl }))
-        }
-        None => Command::HandOver(hand_over),
-    };
-    let RpcResponse { now, body: grant } = app.propose(typed::acquire(command)).await?;
+    if let Some(holder) = holder {
+        hand_over.metadata = holder_fields::with_holder_metadata(hand_over.metadata, &holder)?;
+        hand_over.holder = Some(Box::new(ReceivingHolder { ttl: holder.ttl(), id: holder.id }));
+    }
+    let RpcResponse { now, body: grant } = app.propose(typed::acquire(hand_over)).await?;
     Ok(json_response(&translate::named_lease(&grant, now)))
 }

@@ -3,7 +3,7 @@
 
 use axum::body::Body;
 use axum::http::Request;
-use oarlock_core::command::{Acquire, Command, LeaseLifetime, Mode};
+use oarlock_core::command::{Acquire, Claim, Claims, LeaseLifetime, Mode};
 use oarlock_core::ids::{LockName, Metadata, Owner};
 use oarlock_core::time::{Grace, LockDelay, Ttl, Wait};
 use oarlock_service::REQUEST_DEADLINE;
@@ -130,18 +130,21 @@ async fn existing_lock_with_confusable_name_remains_usable() {
     for ends_by_force in [false, true] {
         let lease_id = node.service.mint_lease_id();
         let acquire = Acquire {
-            lease_id,
-            name: LockName::new("pr\u{200b}od ").expect("a stored name"),
+            claims: Claims::One(Claim {
+                lease_id,
+                name: LockName::new("pr\u{200b}od ").expect("a stored name"),
+                mode: Mode::Exclusive,
+                lock_delay: LockDelay::NONE,
+            }),
             owner: Owner::new("me").expect("an owner"),
-            mode: Mode::Exclusive,
             lifetime: LeaseLifetime::Ttl(Ttl::new(30_000).expect("a TTL")),
             wait: Wait::new(0).expect("a wait"),
             grace: Grace::new(0).expect("a grace"),
             request_id: None,
             metadata: Metadata::default(),
-            lock_delay: LockDelay::NONE,
+            extras: None,
         };
-        let call = RpcRequest::Propose(Command::Acquire(acquire));
+        let call = RpcRequest::Propose(acquire.into());
         node.service.call(call, REQUEST_DEADLINE).await.expect("a grant");
         let path = "/v1/locks/pr%E2%80%8Bod%20";
         assert_eq!(node.get(path).await.ok()["held"], true);

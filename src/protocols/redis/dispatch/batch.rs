@@ -93,10 +93,10 @@ impl PendingWrite {
         // Only DEL and UNLINK can have more steps than fit into one transaction.
         while self.steps.len() > STEPS_PER_TRANSACT_MAX {
             let ops = self.steps.drain(..STEPS_PER_TRANSACT_MAX).collect();
-            transacts.push(Txn { ops, messages: Vec::new() });
+            transacts.push(Txn::new(ops));
         }
         let ops = std::mem::take(&mut self.steps);
-        transacts.push(Txn { ops, messages: Vec::new() });
+        transacts.push(Txn::new(ops));
     }
 }
 

@@ -334,7 +334,7 @@ async fn store_script<R: Replicator>(session: &Session<R>, digest: &str, text: &
     let Some(name) = name_of(digest) else { return };
     let Ok(put) = session.context().put(text, ttl(SCRIPT_TTL_MS)) else { return };
     let ops = vec![step(name, Precondition::Anything, put)];
-    let transacts = [Txn { ops, messages: Vec::new() }].into();
+    let transacts = [Txn::new(ops)].into();
     let results = session.shared.service.propose_all(&session.request, transacts).await;
     if let Some(Err(error)) = results.first() {
         tracing::debug!(%error, "the script was loaded on this node only, because storing it in \

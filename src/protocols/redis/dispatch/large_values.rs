@@ -156,7 +156,10 @@ impl Upload {
                     Outcome::Transacted(_) => stored.push(name),
                     // Report the chunk like a step of the commit, not like the client's condition.
                     Outcome::Rejected(Rejection::Unexpected { actual, .. }) => {
-                        return Ok(Outcome::Rejected(Rejection::Unexpected { op_index: 1, actual }));
+                        return Ok(Outcome::Rejected(Rejection::Unexpected {
+                            op_index: 1,
+                            actual,
+                        }));
                     }
                     other => return Ok(other),
                 }
@@ -170,7 +173,7 @@ impl Upload {
         };
         if is_rejected && !stored.is_empty() {
             // Best effort, also after a disconnect. If it fails, the chunks expire.
-            let deletes = smallvec![Txn { ops: delete(stored), messages: Vec::new() }];
+            let deletes = smallvec![Txn::new(delete(stored))];
             session.shared.service.propose_all(&session.request.detached(), deletes).await;
         }
         result
@@ -199,7 +202,7 @@ async fn propose<R: Replicator>(
     session: &Session<R>,
     ops: Vec<TxnOp>,
 ) -> Result<Outcome, ServiceError> {
-    let transact = Txn { ops, messages: Vec::new() };
+    let transact = Txn::new(ops);
     session.shared.service.propose_all(&session.request, smallvec![transact]).await.remove(0)
 }
 

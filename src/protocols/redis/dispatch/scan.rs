@@ -269,8 +269,7 @@ pub(crate) async fn flush<R: Replicator>(session: &Session<R>, prefix: &str) -> 
     loop {
         let page = page(session, prefix, after.as_ref(), None).await?;
         for names in page.names.chunks(FLUSH_BATCH_KEYS) {
-            let delete =
-                |name: &LockName| Txn { ops: delete([name.clone()]), messages: Vec::new() };
+            let delete = |name: &LockName| Txn::new(delete([name.clone()]));
             let deletes = names.iter().map(delete).collect();
             for result in service.propose_all(&session.request, deletes).await {
                 match result? {

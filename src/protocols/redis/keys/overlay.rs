@@ -284,7 +284,7 @@ mod tests {
     }
 
     fn apply(machine: &mut Machine, ops: Vec<TxnOp>) -> Outcome {
-        let transact = Command::Transact(Txn { ops, messages: Vec::new() });
+        let transact = Command::from(Txn::new(ops));
         let commands = vec![(machine.now(), transact)];
         let applied = machine.apply(&Entry { level: LEVEL, wall_ms: 0, commands });
         applied.expect("its own level").outcomes.remove(0)

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use oarlock_core::command::{Command, Mutation, NewTtl, Precondition, Txn};
+use oarlock_core::command::{Mutation, NewTtl, Precondition, Txn};
 use oarlock_core::ids::LockName;
 use oarlock_core::query::KeyView;
 use oarlock_service::gateway::work_pool::thread_cpu_time;
@@ -286,7 +286,7 @@ async fn small_renewal_never_commits_over_change_of_its_key() {
             let payload = payload(&vec![b'0'; version + 1]).ok();
             let write = Mutation::Write { payload, ttl: NewTtl::Keep };
             let ops = vec![step(name_of("k"), Precondition::Held, write)];
-            solo.apply(Command::Transact(Txn { ops, messages: Vec::new() })).expect("an outcome");
+            solo.apply(Txn::new(ops).into()).expect("an outcome");
         }
 
         WriteReply::One.run(&[expire(name_of("k"), ttl(60_000))], &mut attempt.overlay)?;

@@ -1,6 +1,6 @@
 //! Tests of hashes, lists, sets and sorted sets, blocking pops, and keyspace notifications.
 
-use oarlock_core::command::{Acquire, Command, LeaseLifetime, Mode};
+use oarlock_core::command::{Acquire, Claim, Claims, LeaseLifetime, Mode};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner};
 use oarlock_core::time::{Grace, LockDelay, Wait};
 use oarlock_service::replicator::Replicator as _;
@@ -175,18 +175,21 @@ async fn lock_of_another_protocol_reads_as_empty_with_finite_ttl() {
     let lock = LockName::new("redis/0/k").expect("a name");
     let (owner, lease_id) = (Owner::new("ann").expect("an owner"), LeaseId(7));
     let acquire = Acquire {
-        lease_id,
-        name: lock,
+        claims: Claims::One(Claim {
+            lease_id,
+            name: lock,
+            mode: Mode::Exclusive,
+            lock_delay: LockDelay::NONE,
+        }),
         owner,
-        mode: Mode::Exclusive,
         lifetime: LeaseLifetime::Forever,
         wait: Wait::NONE,
         grace: Grace::NONE,
         request_id: None,
         metadata: Metadata::default(),
-        lock_delay: LockDelay::NONE,
+        extras: None,
     };
-    node.solo.propose(Command::Acquire(acquire)).await.expect("granted");
+    node.solo.propose(acquire.into()).await.expect("granted");
     let mut client = node.connect();
     client.assert_replies("exists k\r\nhexists k me\r\npttl k\r\n", ":1\r\n:0\r\n:1000\r\n").await;
     client

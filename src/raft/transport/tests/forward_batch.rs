@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use oarlock_core::command::{Acquire, Command, LeaseLifetime, Mode};
+use oarlock_core::command::{Acquire, Claim, Claims, Command, LeaseLifetime, Mode, Operation};
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, Token};
 use oarlock_core::outcome::{Grant, Outcome};
 use oarlock_core::time::{Grace, LeaseTime, LockDelay, Wait};
@@ -40,21 +40,24 @@ fn expired() -> Outcome {
 }
 
 fn release(lease: u128) -> RpcRequest {
-    RpcRequest::Propose(Command::Release { lease_id: LeaseId(lease) })
+    RpcRequest::Propose(Operation::Release { lease_id: LeaseId(lease) }.into())
 }
 
 fn acquire(lease: u128) -> RpcRequest {
-    RpcRequest::Propose(Command::Acquire(Acquire {
-        lease_id: LeaseId(lease),
-        name: LockName::new("a").expect("a name"),
+    RpcRequest::Propose(Command::from(Acquire {
+        claims: Claims::One(Claim {
+            lease_id: LeaseId(lease),
+            name: LockName::new("a").expect("a name"),
+            mode: Mode::Exclusive,
+            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        }),
         owner: Owner::new("me").expect("an owner"),
-        mode: Mode::Exclusive,
         lifetime: LeaseLifetime::Forever,
         wait: Wait::new(0).expect("a wait"),
         grace: Grace::new(1_000).expect("a grace"),
         request_id: None,
         metadata: Metadata::default(),
-        lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        extras: None,
     }))
 }
 
@@ -66,12 +69,12 @@ fn respond(by: Option<&str>, call: RpcRequest) -> Result<RpcResponse, ServiceErr
             return Err(ServiceError::Forbidden("one of them".into()));
         }
         RpcRequest::ProposeAll(commands) => {
-            let outcome = |command: &Command| match command {
-                Command::Release { lease_id: LeaseId(REJECTED) } => Err(ServiceError::NoLeader),
-                Command::Release { lease_id: LeaseId(QUEUED) } => {
+            let outcome = |command: &Command| match command.operation {
+                Operation::Release { lease_id: LeaseId(REJECTED) } => Err(ServiceError::NoLeader),
+                Operation::Release { lease_id: LeaseId(QUEUED) } => {
                     Ok(Outcome::QueuedMany(Vec::new()))
                 }
-                Command::Release { lease_id: LeaseId(EXPIRED) } => Ok(expired()),
+                Operation::Release { lease_id: LeaseId(EXPIRED) } => Ok(expired()),
                 _ => Ok(Outcome::Done),
             };
             let outcomes = commands.iter().map(outcome).collect();

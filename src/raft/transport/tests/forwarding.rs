@@ -79,7 +79,7 @@ async fn forwarded_requests_complete_out_of_order() {
     });
     assert_eq!(seeing.recv().await, Some(Seen::Begun(1)));
     // The first request waits, and a second one overtakes it.
-    let command = RpcRequest::Propose(oarlock_core::command::Command::Advance);
+    let command = RpcRequest::Propose(oarlock_core::command::Operation::Advance.into());
     let rejected = peers.forward(2, None, command).await;
     assert_eq!(rejected, Err(ForwardError::Remote(ServiceError::NoLeader)));
     permits.add_permits(1);

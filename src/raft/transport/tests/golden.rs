@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use oarlock_core::command::{Command, Entry, ForceTarget, Mode};
+use oarlock_core::command::{Command, Entry, ForceTarget, Mode, Operation};
 use oarlock_core::history::{HistoryPage, PastEnd, PastGrant};
 use oarlock_core::ids::{
     HolderName, LeaseId, LockName, Metadata, Owner, Reason, SessionId, Token, WaiterId,
@@ -148,7 +148,7 @@ fn hello_and_welcome_match_golden_bytes() {
 fn requests_match_golden_bytes() {
     let frame = wire::request(5, &Request::Ping);
     assert_eq!(hex(&frame), "01710900000005000000000000000bf1d666db");
-    let commands = vec![(LeaseTime(5), Command::DetachAll)];
+    let commands = vec![(LeaseTime(5), Command::from(Operation::DetachAll))];
     let proposal = Proposal::new(Entry { level: 1, wall_ms: 250, commands });
     let entry = |index, payload| LogEntry { log_id: log_id(index), payload };
     let mut appended = append(8);
@@ -253,14 +253,14 @@ fn responses_match_golden_bytes() {
 #[test]
 fn forwarded_requests_match_golden_bytes() {
     assert_golden(&[
-        (RpcRequest::Propose(Command::Release { lease_id: LeaseId(9) }), "000609"),
+        (RpcRequest::Propose(Operation::Release { lease_id: LeaseId(9) }.into()), "000609"),
         (
-            RpcRequest::Propose(Command::ForceRelease {
+            RpcRequest::Propose(Command::from(Operation::ForceRelease {
                 name: name(),
                 target: ForceTarget::Waiter(WaiterId(7)),
                 reason: Reason::new("r").expect("a reason"),
                 lock_delay: None,
-            }),
+            })),
             "000703612f620207017200",
         ),
         (RpcRequest::Read(Query::Token(Token(300))), "0106fb2c01"),
@@ -268,12 +268,17 @@ fn forwarded_requests_match_golden_bytes() {
         (RpcRequest::TransferLeader(Some(2)), "030102"),
         (RpcRequest::Members(MembershipRequest::Promote(4)), "040204"),
         (RpcRequest::Tokens(CredentialRequest::Revoke { id: "ab".to_owned() }), "0501026162"),
-        (RpcRequest::ProposeAll(vec![Command::Release { lease_id: LeaseId(9) }]), "06010609"),
+        (
+            RpcRequest::ProposeAll(vec![Command::from(Operation::Release {
+                lease_id: LeaseId(9),
+            })]),
+            "06010609",
+        ),
         (RpcRequest::StateHashes, "07"),
         (
             RpcRequest::LatchedTxn {
                 latch_id: Some(3),
-                command: Command::Release { lease_id: LeaseId(9) },
+                command: Command::from(Operation::Release { lease_id: LeaseId(9) }),
             },
             "0801030609",
         ),
@@ -379,7 +384,10 @@ fn forwarded_responses_match_golden_bytes() {
         ),
         (ResponseBody::Locks(page), "02000103612f6206"),
         (ResponseBody::Lease(LeaseView::Unknown), "0303"),
-        (ResponseBody::Session(SessionView::Ended { end_reason: EndReason::SessionExpired }), "040104"),
+        (
+            ResponseBody::Session(SessionView::Ended { end_reason: EndReason::SessionExpired }),
+            "040104",
+        ),
         (ResponseBody::Fence(Some(holder)), "0501026d6501fb2c0105fa0601070001"),
         (
             ResponseBody::History(HistoryPage { grants: vec![], next: Some(Token(300)) }),

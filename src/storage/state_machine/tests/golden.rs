@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use oarlock_core::command::{
-    Account, AcquireMany, Claim, ForceTarget, OpenSession, RecordPrecondition,
+    Account, Acquire, Claim, Claims, Command, ForceTarget, OpenSession, Operation,
+    RecordPrecondition,
 };
 use oarlock_core::ids::{AccountId, Permits, Reason, RecordKey, RecordValue, SessionId, Value};
 use openraft::Membership;
@@ -33,16 +34,19 @@ fn name(text: &str) -> LockName {
 
 fn acquire(lease: u128, lock: &str, mode: Mode, lifetime: LeaseLifetime) -> Acquire {
     Acquire {
-        lease_id: LeaseId(lease),
-        name: name(lock),
+        claims: Claims::One(Claim {
+            lease_id: LeaseId(lease),
+            name: name(lock),
+            mode,
+            lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        }),
         owner: Owner::new("me").expect("an owner"),
-        mode,
         lifetime,
         wait: Wait::new(9_000).expect("a wait"),
         grace: Grace::new(500).expect("a grace"),
         request_id: None,
         metadata: Metadata::default(),
-        lock_delay: LockDelay::new(0).expect("a lock-delay"),
+        extras: None,
     }
 }
 
@@ -59,7 +63,7 @@ fn machine() -> Machine {
         metadata: Metadata::default(),
     };
     let remembered =
-        |acquire| Command::Acquire(Acquire { request_id: Some(RequestId(91)), ..acquire });
+        |acquire| Command::from(Acquire { request_id: Some(RequestId(91)), ..acquire });
     let own = LeaseLifetime::Ttl(ttl);
     let permits = Mode::Permits(Permits::new(2, 3).expect("permits"));
     let claim = |lease, lock| Claim {
@@ -68,43 +72,44 @@ fn machine() -> Machine {
         mode: Mode::Exclusive,
         lock_delay: LockDelay::new(0).expect("a lock-delay"),
     };
-    let many = AcquireMany {
-        claims: vec![claim(6, "m"), claim(7, "n")],
+    let many = Acquire {
+        claims: Claims::List(vec![claim(6, "m"), claim(7, "n")]),
         owner: owner(),
         lifetime: LeaseLifetime::Forever,
         wait: Wait::new(9_000).expect("a wait"),
         grace: Grace::new(500).expect("a grace"),
         request_id: None,
         metadata: Metadata::default(),
+        extras: None,
     };
     let account = Account { id: AccountId(9), leases_max: None, sessions_max: None };
     let commands = [
-        Command::OpenSession(session).charged_to(account),
-        Command::Acquire(acquire(1, "s", Mode::Shared, LeaseLifetime::Session(session_id))),
-        Command::Acquire(acquire(2, "p", permits, LeaseLifetime::Forever)),
-        Command::Acquire(acquire(3, "p", permits, own)),
-        Command::Detach { lease_id: LeaseId(3) },
+        Command::from(session).charged_to(account),
+        Command::from(acquire(1, "s", Mode::Shared, LeaseLifetime::Session(session_id))),
+        Command::from(acquire(2, "p", permits, LeaseLifetime::Forever)),
+        Command::from(acquire(3, "p", permits, own)),
+        Command::from(Operation::Detach { lease_id: LeaseId(3) }),
         remembered(acquire(4, "v", Mode::Exclusive, own)),
-        Command::SetValue {
+        Command::from(Operation::SetValue {
             name: name("v"),
             lease_id: LeaseId(4),
             value: Some(Value::new("x").expect("a value")),
-        },
-        Command::Release { lease_id: LeaseId(4) },
-        Command::Acquire(acquire(5, "f", Mode::Exclusive, own)),
-        Command::ForceRelease {
+        }),
+        Command::from(Operation::Release { lease_id: LeaseId(4) }),
+        Command::from(acquire(5, "f", Mode::Exclusive, own)),
+        Command::from(Operation::ForceRelease {
             name: name("f"),
             target: ForceTarget::All,
             reason: Reason::new("because").expect("a reason"),
             lock_delay: Some(LockDelay::new(700).expect("a lock-delay")),
-        },
-        Command::AcquireMany(many),
-        Command::PutRecord {
+        }),
+        Command::from(many),
+        Command::from(Operation::PutRecord {
             key: RecordKey::new("a/1").expect("a key"),
             value: RecordValue::new(&[1, 0xff]).ok(),
             precondition: RecordPrecondition::Absent,
-        },
-        Command::Acquire(acquire(8, "q", Mode::Exclusive, own)).charged_to(account),
+        }),
+        Command::from(acquire(8, "q", Mode::Exclusive, own)).charged_to(account),
     ];
     let commands = (300..).map(LeaseTime).zip(commands).collect();
     let mut machine = Machine::new();

@@ -37,8 +37,10 @@ fn large_flush_is_atomic() {
         let mut entry = core_entry(index);
         entry.commands.iter_mut().for_each(|(at, command)| {
             *at = LeaseTime(1);
-            if let Command::Acquire(acquire) = command {
-                acquire.name = LockName::new(&format!("lock/{index}")).expect("a name");
+            if let Operation::Acquire(acquire) = &mut command.operation
+                && let Claims::One(claim) = &mut acquire.claims
+            {
+                claim.name = LockName::new(&format!("lock/{index}")).expect("a name");
             }
         });
         entry.commands.truncate(1);

@@ -3,9 +3,9 @@
 
 use std::rc::Rc;
 
-use oarlock_core::command::{HandOver, OpenSession};
+use oarlock_core::command::{HandOver, OpenSession, Operation};
 use oarlock_core::ids::{LeaseId, LockName, Reason, RequestId, SessionId};
-use oarlock_core::named::{HolderAction, HolderId, NewHolderTtl, RenewHolder};
+use oarlock_core::named::{HolderId, NewHolderTtl};
 use oarlock_core::outcome::{EndReason, LeaseEnd, Outcome, Rejection};
 use oarlock_core::time::LeaseTime;
 
@@ -27,7 +27,7 @@ pub(super) enum Content {
     },
     HandOver(HandOver, Option<HolderId>),
     OpenSession(OpenSession),
-    ByName(HolderAction),
+    ByName(Operation),
 }
 
 /// What a request has created.
@@ -97,7 +97,12 @@ impl Content {
     }
 
     pub(super) fn of_hand_over(hand_over: &HandOver, holder: Option<&HolderId>) -> Self {
-        let content = HandOver { new_lease_id: LeaseId(0), request_id: None, ..hand_over.clone() };
+        let content = HandOver {
+            new_lease_id: LeaseId(0),
+            request_id: None,
+            holder: None,
+            ..hand_over.clone()
+        };
         Self::HandOver(content, holder.cloned())
     }
 
@@ -109,13 +114,12 @@ impl Content {
         })
     }
 
-    pub(super) fn of_action(action: &HolderAction) -> Self {
-        Self::ByName(match action.clone() {
-            HolderAction::Renew(renew) => {
-                HolderAction::Renew(RenewHolder { ttl: NewHolderTtl::Keep, ..renew })
-            }
-            release => release,
-        })
+    pub(super) fn of_operation_by_name(operation: &Operation) -> Self {
+        let mut content = operation.clone();
+        if let Operation::RenewHolder(renew) = &mut content {
+            renew.ttl = NewHolderTtl::Keep;
+        }
+        Self::ByName(content)
     }
 }
 
@@ -236,7 +240,9 @@ impl ReferenceModel {
         let chunks = if tombstone.request_id.is_some() {
             &mut self.tombstones_with_request_id
         } else {
-            if self.other_tombstones.iter().flatten().count() >= self.limits.tombstones_without_request_id_max {
+            if self.other_tombstones.iter().flatten().count()
+                >= self.limits.tombstones_without_request_id_max
+            {
                 self.other_tombstones.remove(0);
             }
             &mut self.other_tombstones

@@ -209,7 +209,12 @@ impl ReferenceModel {
 
         let attached = is_attached || is_background;
         let grant = Box::new(self.grant(id));
-        let event = EventKind::Granted { grant, is_attached: attached, was_queued: true, is_in_group: in_group };
+        let event = EventKind::Granted {
+            grant,
+            is_attached: attached,
+            was_queued: true,
+            is_in_group: in_group,
+        };
         self.announce_grant(id, event, attached);
     }
 }

@@ -11,11 +11,8 @@ use super::request::{Options, Request};
 use super::{CommandResult, ReferenceModel};
 
 impl ReferenceModel {
-    pub(super) fn hand_over(
-        &mut self,
-        hand_over: &HandOver,
-        to_holder: Option<(&HolderId, NewHolderTtl)>,
-    ) -> CommandResult {
+    pub(super) fn hand_over(&mut self, hand_over: &HandOver) -> CommandResult {
+        let to_holder = hand_over.holder.as_ref().map(|holder| (&holder.id, holder.ttl));
         let holder = to_holder.map(|(id, _)| id);
         if holder.is_some() && hand_over.lifetime != LeaseLifetime::Forever {
             return Err(Rejection::ClaimsInvalid);

@@ -44,8 +44,14 @@ impl ReferenceModel {
     }
 
     /// Records an ended grant. From level 6 on, each exception of a freeze is an entry too.
-    pub(super) fn add_to_history(&mut self, lease: &Lease, end_reason: EndReason, reason: Option<Reason>) {
-        let grant = self.history_entry(lease, Some(PastEnd { end_reason, wall_ms: self.wall_ms, reason }));
+    pub(super) fn add_to_history(
+        &mut self,
+        lease: &Lease,
+        end_reason: EndReason,
+        reason: Option<Reason>,
+    ) {
+        let grant =
+            self.history_entry(lease, Some(PastEnd { end_reason, wall_ms: self.wall_ms, reason }));
         self.push_to_ring(grant.clone());
         if self.level < 6 {
             return;

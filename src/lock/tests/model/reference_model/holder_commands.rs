@@ -1,7 +1,8 @@
 //! Renewal and release by name, and their retries.
 
+use oarlock_core::command::Operation;
 use oarlock_core::ids::LeaseId;
-use oarlock_core::named::{HolderAction, HolderRequest, NewHolderTtl, ReleaseHolder, RenewHolder};
+use oarlock_core::named::{NewHolderTtl, ReleaseHolder, RenewHolder};
 use oarlock_core::outcome::{EndReason, LeaseEnd, Outcome, Rejection};
 
 use super::dedup::{Content, Ending, Tombstone};
@@ -10,24 +11,22 @@ use super::{CommandResult, ReferenceModel};
 
 impl ReferenceModel {
     /// Runs an operation by name at most once for each request id (P7).
-    pub(super) fn run_holder_request(&mut self, request: &HolderRequest) -> CommandResult {
-        let request_id = Some(request.request_id);
-        let content = Content::of_action(&request.action);
+    pub(super) fn run_by_name(&mut self, operation: &Operation) -> CommandResult {
+        let request_id = operation.request_id();
+        let Some(id) = request_id else { return self.renew_or_release(operation) };
+
+        let content = Content::of_operation_by_name(operation);
         if let Some(original) = self.request_with_id(request_id) {
             if *original.content != content {
                 return Err(Rejection::RequestIdReused);
             }
-            return self.repeat_holder_request(request);
+            return self.repeat_by_name(operation);
         }
-        if self.is_lease_id(request.request_id) {
+        if self.is_lease_id(id) {
             return Err(Rejection::RequestIdReused);
         }
 
-        let outcome = match &request.action {
-            HolderAction::Renew(renew) => self.renew_holder(renew, renew.ttl)?,
-            HolderAction::Release(release) => self.release_holder(release),
-            HolderAction::ReleaseAbandoned(release) => self.release_abandoned(release),
-        };
+        let outcome = self.renew_or_release(operation)?;
 
         // A full table does not prevent a release. The request id is then not recorded.
         if !self.is_dedup_full() {
@@ -37,14 +36,25 @@ impl ReferenceModel {
         Ok(outcome)
     }
 
-    fn repeat_holder_request(&mut self, request: &HolderRequest) -> CommandResult {
+    fn renew_or_release(&mut self, operation: &Operation) -> CommandResult {
+        match operation {
+            Operation::RenewHolder(renew) => self.renew_holder(renew, renew.ttl),
+            Operation::ReleaseHolder(release) if release.only_abandoned => {
+                Ok(self.release_abandoned(release))
+            }
+            Operation::ReleaseHolder(release) => Ok(self.release_holder(release)),
+            other => unreachable!("not an operation by name: {other:?}"),
+        }
+    }
+
+    fn repeat_by_name(&mut self, operation: &Operation) -> CommandResult {
         // A later request may have set another TTL, which the retry must not undo.
-        if let HolderAction::Renew(renew) = &request.action {
+        if let Operation::RenewHolder(renew) = operation {
             return self.renew_holder(renew, NewHolderTtl::Keep);
         }
 
         let first_outcome = self.tombstones().find_map(|tombstone| match &tombstone.ending {
-            Ending::ByName(outcome) if tombstone.request_id == Some(request.request_id) => {
+            Ending::ByName(outcome) if tombstone.request_id == operation.request_id() => {
                 Some(outcome)
             }
             _ => None,
@@ -52,7 +62,7 @@ impl ReferenceModel {
         Ok(first_outcome.expect("the original has a tombstone").clone())
     }
 
-    pub(super) fn renew_holder(&mut self, renew: &RenewHolder, ttl: NewHolderTtl) -> CommandResult {
+    fn renew_holder(&mut self, renew: &RenewHolder, ttl: NewHolderTtl) -> CommandResult {
         let id = &renew.holder;
         if let Some(name) = &renew.lock
             && !self.holder_has_lock(id, name)
@@ -67,7 +77,7 @@ impl ReferenceModel {
         Ok(Outcome::HolderRenewed(Box::new(self.holder_view(id).expect("the holder exists"))))
     }
 
-    pub(super) fn release_holder(&mut self, release: &ReleaseHolder) -> Outcome {
+    fn release_holder(&mut self, release: &ReleaseHolder) -> Outcome {
         let mut leases = self.leases_to_release(release, |_| true);
         let held: Vec<Lease> = leases
             .iter()

@@ -59,7 +59,7 @@ mod values;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
-use oarlock_core::command::Command;
+use oarlock_core::command::{Command, Operation};
 use oarlock_core::event::{Event, EventKind};
 use oarlock_core::history::PastGrant;
 use oarlock_core::ids::{AccountId, LeaseId, LockName, RecordKey, Revision, Token};
@@ -159,11 +159,11 @@ impl ReferenceModel {
     ) -> (Outcome, Vec<Event>) {
         self.set_level(level);
         self.wall_ms = wall_ms;
-        self.advance_clock(at, *command == Command::Advance);
+        self.advance_clock(at, command.operation == Operation::Advance);
 
-        let result = match request::without_account(command) {
-            Some((command, account)) => self.run_charged(&command, account),
-            None => self.run(command),
+        let result = match &command.account {
+            Some(account) => self.run_charged(&command.operation, **account),
+            None => self.run(&command.operation),
         };
         self.reconcile_holders();
 
@@ -179,36 +179,35 @@ impl ReferenceModel {
         self.evict_surplus_builds();
     }
 
-    fn run(&mut self, command: &Command) -> CommandResult {
-        match command {
-            Command::Advance => Ok(Outcome::Done),
-            Command::Attach { lease_id } => self.resume(*lease_id, true),
-            Command::Detach { lease_id } => Ok(self.detach(*lease_id)),
-            Command::DetachAll => Ok(self.detach_all()),
-            Command::Renew { lease_id } => self.renew(*lease_id),
-            Command::Release { lease_id } => self.release(*lease_id),
-            Command::ForceRelease { name, target, reason, lock_delay } => {
+    fn run(&mut self, operation: &Operation) -> CommandResult {
+        match operation {
+            Operation::Acquire(acquire) => self.acquire(&Request::of(acquire)),
+            Operation::Advance => Ok(Outcome::Done),
+            Operation::Attach { lease_id } => self.resume(*lease_id, true),
+            Operation::Detach { lease_id } => Ok(self.detach(*lease_id)),
+            Operation::DetachAll => Ok(self.detach_all()),
+            Operation::Renew { lease_id } => self.renew(*lease_id),
+            Operation::Release { lease_id } => self.release(*lease_id),
+            Operation::ForceRelease { name, target, reason, lock_delay } => {
                 Ok(self.force_release(name, *target, reason, *lock_delay))
             }
-            Command::HandOver(hand_over) => self.hand_over(hand_over, None),
-            Command::HandOverTo(to) => self.hand_over(&to.hand_over, Some((&to.holder, to.ttl))),
-            Command::Edit(edit) => self.edit(edit),
-            Command::OpenSession(open) => self.open_session(open),
-            Command::RenewSession { session_id } => self.renew_session(*session_id),
-            Command::CloseSession { session_id } => self.close_session(*session_id),
-            Command::RenewHolder(renew) => self.renew_holder(renew, renew.ttl),
-            Command::ReleaseHolder(release) => Ok(self.release_holder(release)),
-            Command::HolderRequest(request) => self.run_holder_request(request),
-            Command::SetValue { name, lease_id, value } => {
+            Operation::HandOver(hand_over) => self.hand_over(hand_over),
+            Operation::Edit(edit) => self.edit(edit),
+            Operation::OpenSession(open) => self.open_session(open),
+            Operation::RenewSession { session_id } => self.renew_session(*session_id),
+            Operation::CloseSession { session_id } => self.close_session(*session_id),
+            Operation::RenewHolder(_) | Operation::ReleaseHolder(_) => self.run_by_name(operation),
+            Operation::SetValue { name, lease_id, value } => {
                 self.set_value(name, *lease_id, value.as_ref())
             }
-            Command::DeleteValue { name } => self.delete_value(name),
-            Command::Transact(txn) => self.transact(txn, None),
-            Command::TransactAs(bound) => self.transact_as(&bound.transact, &bound.holder),
-            Command::PutRecord { key, value, precondition } => {
+            Operation::DeleteValue { name } => self.delete_value(name),
+            Operation::Transact(txn) => match &txn.holder {
+                Some(holder) => self.transact_as(txn, holder),
+                None => self.transact(txn, None),
+            },
+            Operation::PutRecord { key, value, precondition } => {
                 self.put_record(key, value.as_ref(), *precondition)
             }
-            other => self.acquire(&Request::of(other).expect("all other commands are acquires")),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Quotas. Each object stores its account, and the usage is recounted for each request.
 
-use oarlock_core::command::{Account, Command, Mutation, Txn, TxnOp};
+use oarlock_core::command::{Account, Mutation, Operation, Txn, TxnOp};
 use oarlock_core::ids::{AccountId, LeaseId, LockName, RequestId};
 use oarlock_core::named::HolderId;
 use oarlock_core::outcome::Rejection;
@@ -31,8 +31,8 @@ struct Demand {
 
 impl ReferenceModel {
     /// Checks the quotas of an account, runs the command, and charges what it has created.
-    pub(super) fn run_charged(&mut self, command: &Command, account: Account) -> CommandResult {
-        let demand = self.demand_of(command, account.id);
+    pub(super) fn run_charged(&mut self, operation: &Operation, account: Account) -> CommandResult {
+        let demand = self.demand_of(operation, account.id);
         if let Some(limit) = self.exceeded_quota(&demand, account)
             && !self.is_duplicate(&demand)
         {
@@ -42,7 +42,7 @@ impl ReferenceModel {
         if let Some(Subject::Lease(first)) = demand.subjects.first() {
             self.lease_to_charge = Some((*first, account.id));
         }
-        let result = self.run(command);
+        let result = self.run(operation);
         self.lease_to_charge = None;
 
         self.charge(&demand, account.id);
@@ -57,30 +57,27 @@ impl ReferenceModel {
         }
     }
 
-    fn demand_of(&self, command: &Command, account: AccountId) -> Demand {
-        match command {
-            Command::OpenSession(open) => Demand {
+    fn demand_of(&self, operation: &Operation, account: AccountId) -> Demand {
+        match operation {
+            Operation::OpenSession(open) => Demand {
                 request_id: open.request_id,
                 subjects: vec![Subject::Session(open.session_id)],
                 ..Demand::default()
             },
             // The successor of a hand-over is charged even beyond the quota.
-            Command::HandOver(hand_over) => Demand {
+            Operation::HandOver(hand_over) => Demand {
                 request_id: hand_over.request_id,
                 subjects: vec![Subject::Lease(hand_over.new_lease_id)],
+                new_holder: self.if_new_holder(hand_over.holder.as_ref().map(|holder| &holder.id)),
                 ..Demand::default()
             },
-            Command::HandOverTo(to) => Demand {
-                new_holder: self.if_new_holder(Some(&to.holder)),
-                ..self.demand_of(&Command::HandOver(to.hand_over.clone()), account)
-            },
-            Command::SetValue { name, .. } => Demand {
+            Operation::SetValue { name, .. } => Demand {
                 new_value: self.value(name).is_none().then(|| name.clone()),
                 ..Demand::default()
             },
-            Command::Transact(txn) => self.demand_of_txn(txn, account),
-            Command::TransactAs(bound) => self.demand_of_txn(&bound.transact, account),
-            other => self.demand_of_acquire(&Request::of(other).expect("an acquire"), account),
+            Operation::Transact(txn) => self.demand_of_txn(txn, account),
+            Operation::Acquire(acquire) => self.demand_of_acquire(&Request::of(acquire), account),
+            other => unreachable!("cannot be charged: {other:?}"),
         }
     }
 

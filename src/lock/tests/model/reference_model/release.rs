@@ -163,8 +163,13 @@ impl ReferenceModel {
         let grant_continues = token.is_some_and(|token| !self.leases_of_grant(token).is_empty());
         let placeholder_until = self.close_after(&lease, end_reason, grant_continues);
 
-        let ended =
-            LeaseEnd { lease_id: id, name: lease.name.clone(), token, end_reason, ended_at: self.clock };
+        let ended = LeaseEnd {
+            lease_id: id,
+            name: lease.name.clone(),
+            token,
+            end_reason,
+            ended_at: self.clock,
+        };
         self.add_tombstone(Tombstone {
             request_id: lease.request_id,
             content: lease.content.clone(),

@@ -1,15 +1,13 @@
-//! Converts every acquire command to one [`Request`]. No other file of the model names the
-//! encodings of an acquire.
+//! The model's own form of an acquire, with the encoding in which the log stores it.
 
 use std::collections::BTreeSet;
 
 use oarlock_core::acquire_options::{AcquireOptions, FreezeBypass};
 use oarlock_core::command::{
-    Account, Acquire, AcquireMany, AcquireWithOptions, Chargeable, Claim, Command, JobStart,
-    LeaseLifetime, Mode,
+    Acquire, AcquireExtras, Claim, Claims, EncodingChoice, JobStart, LeaseLifetime, Mode,
 };
 use oarlock_core::ids::{LeaseId, LockName, Metadata, Owner, RequestId};
-use oarlock_core::named::{AcquireExtended, HolderId, LeaseKind, NewHolderTtl, TakeOver};
+use oarlock_core::named::{HolderId, LeaseKind, NewHolderTtl, TakeOver};
 use oarlock_core::time::{LeaseTime, MinHold};
 
 use super::dedup::Content;
@@ -50,6 +48,23 @@ pub(super) enum Encoding {
     Extended,
 }
 
+impl Encoding {
+    fn of(acquire: &Acquire) -> Self {
+        let Some(extras) = &acquire.extras else {
+            return if matches!(acquire.claims, Claims::One(_)) {
+                Self::Single
+            } else {
+                Self::List
+            };
+        };
+        let is_extended = extras.holder.is_some()
+            || extras.take_over.is_some()
+            || extras.any_count.is_some()
+            || extras.encoding == EncodingChoice::Extended;
+        if is_extended { Self::Extended } else { Self::WithOptions }
+    }
+}
+
 /// The acquire options, which a lease keeps.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Options {
@@ -80,41 +95,20 @@ impl Options {
     }
 }
 
-/// Splits a charged command into the plain command and its account.
-pub(super) fn without_account(command: &Command) -> Option<(Command, Account)> {
-    let Command::Charged(charged) = command else { return None };
-    let plain = match charged.request.clone() {
-        Chargeable::Acquire(acquire) => Command::Acquire(acquire),
-        Chargeable::AcquireMany(acquire) => Command::AcquireMany(acquire),
-        Chargeable::AcquireWithOptions(acquire) => Command::AcquireWithOptions(acquire),
-        Chargeable::AcquireExtended(acquire) => Command::AcquireExtended(acquire),
-        Chargeable::AcquireOnce(acquire) => Command::AcquireOnce(acquire),
-        Chargeable::HandOver(hand_over) => Command::HandOver(hand_over),
-        Chargeable::HandOverTo(hand_over) => Command::HandOverTo(hand_over),
-        Chargeable::OpenSession(open) => Command::OpenSession(open),
-        Chargeable::Transact(txn) => Command::Transact(txn),
-        Chargeable::TransactAs(txn) => Command::TransactAs(txn),
-        Chargeable::SetValue { name, lease_id, value } => {
-            Command::SetValue { name, lease_id, value: Some(value) }
-        }
-    };
-    Some((plain, charged.account))
-}
-
 impl Request {
-    /// Returns the request of an acquire command, or `None` for any other command.
-    pub(super) fn of(command: &Command) -> Option<Self> {
-        let request = match command {
-            Command::Acquire(acquire) => Self::of_single(acquire),
-            Command::AcquireMany(list) => Self::of_list(list),
-            Command::AcquireWithOptions(acquire) => Self::with_options(acquire),
-            Command::AcquireExtended(extended) => Self::of_extended(extended),
-            Command::AcquireOnce(once) => {
-                Self { job_start: Some(once.start), ..Self::with_options(&once.asked) }
-            }
-            _ => return None,
+    pub(super) fn of(acquire: &Acquire) -> Self {
+        let mut request = Self {
+            encoding: Encoding::of(acquire),
+            lifetime: acquire.lifetime,
+            wait_ms: acquire.wait.ms(),
+            grace_ms: acquire.grace.ms(),
+            request_id: acquire.request_id,
+            ..Self::plain(acquire.claims().to_vec(), &acquire.owner, &acquire.metadata)
         };
-        Some(Self { content: Content::of_acquire(&request), ..request })
+        if let Some(extras) = &acquire.extras {
+            request.add_extras(extras);
+        }
+        Self { content: Content::of_acquire(&request), ..request }
     }
 
     /// Builds a request without a wait, a TTL or options, for a lease that no acquire creates.
@@ -141,61 +135,27 @@ impl Request {
         }
     }
 
-    fn of_single(acquire: &Acquire) -> Self {
-        let Acquire { lease_id, mode, lock_delay, .. } = *acquire;
-        let claim = Claim { lease_id, name: acquire.name.clone(), mode, lock_delay };
-        Self {
-            lifetime: acquire.lifetime,
-            wait_ms: acquire.wait.ms(),
-            grace_ms: acquire.grace.ms(),
-            request_id: acquire.request_id,
-            ..Self::plain(vec![claim], &acquire.owner, &acquire.metadata)
-        }
-    }
+    fn add_extras(&mut self, extras: &AcquireExtras) {
+        self.options = Options::of(&extras.options);
+        self.pool_count = extras.any_count.map(usize::from);
+        self.take_over.clone_from(&extras.take_over);
+        self.job_start = extras.job_start;
+        let Some(holder) = &extras.holder else { return };
 
-    fn of_list(list: &AcquireMany) -> Self {
-        Self {
-            encoding: Encoding::List,
-            lifetime: list.lifetime,
-            wait_ms: list.wait.ms(),
-            grace_ms: list.grace.ms(),
-            request_id: list.request_id,
-            ..Self::plain(list.claims.clone(), &list.owner, &list.metadata)
-        }
-    }
-
-    fn with_options(acquire: &AcquireWithOptions) -> Self {
-        Self {
-            encoding: Encoding::WithOptions,
-            options: Options::of(&acquire.options),
-            ..Self::of_list(&acquire.request)
-        }
-    }
-
-    fn of_extended(extended: &AcquireExtended) -> Self {
-        let mut request = Self {
-            encoding: Encoding::Extended,
-            pool_count: extended.any_count.map(usize::from),
-            take_over: extended.take_over.clone(),
-            ..Self::with_options(&extended.asked)
-        };
-        let Some(holder) = &extended.holder else { return request };
-
-        request.holder = Some(holder.id.clone());
-        request.only_if_held = holder.only_if_held;
+        self.holder = Some(holder.id.clone());
+        self.only_if_held = holder.only_if_held;
         match &holder.kind {
             &LeaseKind::Kept { ttl, is_background } => {
                 let is_pinned = ttl == NewHolderTtl::Exempt;
-                request.kind = Kind::Persistent { is_pinned, is_background };
-                request.holder_ttl = ttl;
+                self.kind = Kind::Persistent { is_pinned, is_background };
+                self.holder_ttl = ttl;
             }
-            LeaseKind::Inside => request.kind = Kind::Command,
+            LeaseKind::Inside => self.kind = Kind::Command,
             LeaseKind::Inherited { enclosing } => {
-                request.kind = Kind::Inherited { enclosing: None };
-                request.enclosing.clone_from(enclosing);
+                self.kind = Kind::Inherited { enclosing: None };
+                self.enclosing.clone_from(enclosing);
             }
         }
-        request
     }
 
     /// Whether the leases form a group. As released, a list without options is a group even if it

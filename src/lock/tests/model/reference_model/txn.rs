@@ -128,7 +128,10 @@ impl ReferenceModel {
                 self.is_met(op, is_free) && (is_free || self.key_lease(&op.name).is_some())
             };
             if !is_allowed {
-                return Err(Rejection::Unexpected { op_index: step, actual: self.actual_state(op, is_free) });
+                return Err(Rejection::Unexpected {
+                    op_index: step,
+                    actual: self.actual_state(op, is_free),
+                });
             }
         }
         Ok(())
@@ -202,7 +205,9 @@ impl ReferenceModel {
         // the cluster is beyond its limit.
         self.check_lease_capacity(new_leases)?;
         if payload_bytes > self.limits.total_payload_bytes_max {
-            return Err(Rejection::PayloadsFull { limit: self.limits.total_payload_bytes_max as u64 });
+            return Err(Rejection::PayloadsFull {
+                limit: self.limits.total_payload_bytes_max as u64,
+            });
         }
         Ok(())
     }

@@ -1,69 +1,63 @@
 //! Parses the commands for named holders, take-overs, edits and ticks.
 
-use oarlock_core::command::{AcquireOnce, AcquireWithOptions, Command, JobStart, LeaseLifetime};
+use oarlock_core::command::{Acquire, EncodingChoice, JobStart, LeaseLifetime, Operation, Txn};
 use oarlock_core::ids::{AccountId, HolderName, LeaseId, Reason, RequestId, Token};
 use oarlock_core::named::{
-    AcquireExtended, AsHolder, Edit, EditTarget, HandOverTo, HolderAction, HolderId, HolderRequest,
-    LeaseKind, NewEnd, NewHolderTtl, ReleaseHolder, RenewHolder, TakeOver, TransactAs,
+    AsHolder, Edit, EditTarget, HolderId, LeaseKind, NewEnd, NewHolderTtl, ReceivingHolder,
+    ReleaseHolder, RenewHolder, TakeOver,
 };
 use oarlock_core::time::{HolderTtl, MaxHold, Period};
 
-use super::{Words, duration_ms, hand_over, many, name, number, options, transact};
+use super::{Words, duration_ms, hand_over, name, number, transact, with_options};
 
 /// Parses a command that the parent module does not handle.
 ///
 /// `keep db:1 as=run` requests a persistent lease, `inside db:2 as=run` a command-scoped lease, and
 /// `inherit db:3 as=run in=2` a command-scoped lease under an inherited name. `with db:4` and
 /// `once db:5 period=10s at=12s` have no named holder. All five accept the options of `as`.
-pub(super) fn command(words: &mut Words) -> Command {
+pub(super) fn operation(words: &mut Words) -> Operation {
     match words.plain(0) {
-        "keep" | "inside" | "inherit" | "with" => {
-            Command::AcquireExtended(Box::new(acquire_with(words)))
-        }
+        "keep" | "inside" | "inherit" | "with" => extended_acquire(words).into(),
         "once" => {
             let mut ms = |name| duration_ms(words.take(name).expect("a period and a start"));
             let start = JobStart {
                 period: Period::new(ms("period")).expect("a period"),
                 wall_ms: ms("at"),
             };
-            let asked = AcquireWithOptions { options: options(words), request: many(words) };
-            Command::AcquireOnce(Box::new(AcquireOnce { asked, start }))
+            let mut acquire = with_options(words);
+            acquire.extras_mut().job_start = Some(start);
+            acquire.into()
         }
         "hand-over-to" => {
             let ttl = holder_ttl(words.take("ttl").unwrap_or("10s"));
             let mut hand_over = hand_over(words);
             hand_over.lifetime = LeaseLifetime::Forever;
-            Command::HandOverTo(Box::new(HandOverTo { hand_over, holder: holder(words), ttl }))
+            hand_over.holder = Some(Box::new(ReceivingHolder { id: holder(words), ttl }));
+            hand_over.into()
         }
-        "bind" => Command::TransactAs(Box::new(TransactAs {
-            transact: transact(words),
+        "bind" => Txn { holder: Some(Box::new(holder(words))), ..transact(words) }.into(),
+        "renew-holder" => Operation::from(RenewHolder {
             holder: holder(words),
-        })),
-        "renew-holder" => {
-            let ttl = holder_ttl(words.take("ttl").unwrap_or("keep"));
-            let renew =
-                RenewHolder { holder: holder(words), ttl, lock: words.take("lock").map(name) };
-            match words.take("request") {
-                Some(id) => with_id(id, HolderAction::Renew(renew)),
-                None => Command::RenewHolder(Box::new(renew)),
-            }
-        }
+            ttl: holder_ttl(words.take("ttl").unwrap_or("keep")),
+            lock: words.take("lock").map(name),
+            request_id: request_id(words),
+        }),
         "release-holder" => {
-            let release =
-                ReleaseHolder { holder: holder(words), lock: words.take("lock").map(name) };
-            match (words.take("request"), words.take("abandoned")) {
-                (Some(id), None) => with_id(id, HolderAction::Release(release)),
-                (Some(id), Some(_)) => with_id(id, HolderAction::ReleaseAbandoned(release)),
-                (None, _) => Command::ReleaseHolder(Box::new(release)),
-            }
+            let request_id = request_id(words);
+            Operation::from(ReleaseHolder {
+                holder: holder(words),
+                lock: words.take("lock").map(name),
+                only_abandoned: words.take("abandoned").is_some() && request_id.is_some(),
+                request_id,
+            })
         }
-        "edit" => Command::Edit(Box::new(edit(words))),
+        "edit" => Operation::Edit(Box::new(edit(words))),
         other => panic!("unknown command {other}: {}", words.line),
     }
 }
 
-fn with_id(id: &str, action: HolderAction) -> Command {
-    Command::HolderRequest(Box::new(HolderRequest { request_id: RequestId(number(id)), action }))
+fn request_id(words: &mut Words) -> Option<RequestId> {
+    words.take("request").map(|id| RequestId(number(id)))
 }
 
 /// Parses a holder id: `run` without access control, or `7/run` for identity 7.
@@ -99,7 +93,7 @@ fn reason(text: &str) -> Reason {
 
 /// Parses an extended acquire, with the options `held=yes background=yes take-over=why now=yes
 /// count=2`.
-fn acquire_with(words: &mut Words) -> AcquireExtended {
+fn extended_acquire(words: &mut Words) -> Acquire {
     let kind = match words.plain(0) {
         "keep" => Some(LeaseKind::Kept {
             ttl: holder_ttl(words.take("ttl").unwrap_or("10s")),
@@ -112,18 +106,24 @@ fn acquire_with(words: &mut Words) -> AcquireExtended {
         }
         _ => None,
     };
-    let mut asked = AcquireWithOptions { options: options(words), request: many(words) };
+    let mut acquire = with_options(words);
     if matches!(kind, Some(LeaseKind::Kept { .. })) {
-        asked.request.lifetime = LeaseLifetime::Forever;
+        acquire.lifetime = LeaseLifetime::Forever;
     }
     let only_if_held = words.take("held").is_some();
     let reopens_immediately = words.take("now").is_some();
-    AcquireExtended {
-        asked,
-        any_count: words.take("count").map(number),
-        holder: kind.map(|kind| AsHolder { id: holder(words), kind, only_if_held }),
-        take_over: words.take("take-over").map(|why| TakeOver { reason: reason(why), reopens_immediately }),
+
+    let extras = acquire.extras_mut();
+    extras.any_count = words.take("count").map(number);
+    extras.holder = kind.map(|kind| AsHolder { id: holder(words), kind, only_if_held });
+    extras.take_over =
+        words.take("take-over").map(|text| TakeOver { reason: reason(text), reopens_immediately });
+
+    // A bare `with` stands for a stored command that is not in its oldest encoding.
+    if extras.holder.is_none() && extras.take_over.is_none() && extras.any_count.is_none() {
+        extras.encoding = EncodingChoice::Extended;
     }
+    acquire
 }
 
 /// Parses `edit 1 for=1h reason=why` for a lease, or `edit freeze:prod/ token=1 for=none` for a

@@ -3,7 +3,7 @@
 //! The service uses these predictions for dry runs, and to reject a command before it enters the
 //! log. A script can apply the same command next, to show that the prediction was right.
 
-use oarlock_core::command::{AcquireWithOptions, Command, QuotaCommand};
+use oarlock_core::command::{Account, Acquire, Operation};
 use oarlock_core::machine::Machine;
 use oarlock_core::outcome::{Outcome, Rejection};
 use oarlock_core::query::account_usage::AccountUsage;
@@ -14,35 +14,40 @@ use crate::script_syntax::parse;
 /// Returns what the state machine predicts for a command, which is given without a timestamp.
 pub(super) fn preview(machine: &Machine, command: &str) -> String {
     let (_, command) = parse::command(&format!("0 {command}"));
-    match &command {
-        Command::Acquire(acquire) => {
+    if let Some(account) = &command.account {
+        return quota(machine, &command.operation, account);
+    }
+    match &command.operation {
+        Operation::Acquire(acquire) if acquire.plain_claim().is_some() => {
             let grantable = machine.is_grantable(acquire);
             let ahead = or_none(machine.waiters_ahead(acquire));
             format!("grantable: {grantable}, waiters ahead: {ahead}")
         }
-        Command::AcquireWithOptions(acquire) => with_options(machine, acquire),
-        Command::AcquireExtended(acquire) => {
+        Operation::Acquire(acquire)
+            if acquire.holder().is_some() || acquire.take_over().is_some() =>
+        {
             let duplicate = machine.waiting_duplicate(acquire);
             let duplicate = duplicate.map(|id| format!(", duplicates waiter {}", { id.0 }));
-            decision(machine.would_grant_with(acquire)) + &duplicate.unwrap_or_default()
+            decision(machine.would_grant(acquire)) + &duplicate.unwrap_or_default()
         }
-        Command::Transact(txn) => format!("preconditions hold: {}", machine.meets(txn)),
-        Command::Charged(charged) => quota(machine, charged),
+        Operation::Acquire(acquire) => with_options(machine, acquire),
+        Operation::Transact(txn) => format!("preconditions hold: {}", machine.meets(txn)),
         other => panic!("no preview for {other:?}"),
     }
 }
 
-fn with_options(machine: &Machine, acquire: &AcquireWithOptions) -> String {
+fn with_options(machine: &Machine, acquire: &Acquire) -> String {
     let mut parts = vec![decision(machine.would_grant(acquire))];
     if acquire.is_freeze() {
         parts.push("is a freeze".to_string());
     }
-    if machine.knows(&acquire.request) {
+    if machine.knows(acquire) {
         parts.push("is a duplicate".to_string());
     }
 
-    for claim in &acquire.request.claims {
-        let (is_frozen, newer_build) = machine.kept_out(&claim.name, &acquire.options);
+    let options = acquire.options().expect("an acquire with options");
+    for claim in acquire.claims() {
+        let (is_frozen, newer_build) = machine.kept_out(&claim.name, options);
         if is_frozen {
             parts.push(format!("{} is frozen", claim.name));
         }
@@ -59,15 +64,16 @@ fn decision(would_grant: Result<bool, Rejection>) -> String {
     }
 }
 
-fn quota(machine: &Machine, charged: &QuotaCommand) -> String {
-    let mut parts = vec![match machine.demand(charged) {
+fn quota(machine: &Machine, operation: &Operation, account: &Account) -> String {
+    let mut parts = vec![match machine.demand(operation, account.id) {
         Some(demand) => format!("adds {}", usage(demand)),
         None => "is a duplicate".to_string(),
     }];
-    if charged.request_id().is_some() {
+    if operation.request_id().is_some() {
         parts.push("has a request id".to_string());
     }
-    parts.extend(machine.exceeded_quota(charged).map(|limit| format!("over quota of {limit}")));
+    let exceeded = machine.exceeded_quota(operation, account);
+    parts.extend(exceeded.map(|limit| format!("over quota of {limit}")));
     parts.join(", ")
 }
 

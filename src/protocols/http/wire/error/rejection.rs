@@ -104,7 +104,8 @@ impl ApiError {
             let detail = format!("an operator removed this request while it waited for `{name}`");
             WAITER_REMOVED.error(detail)
         } else {
-            let kind = if ended.end_reason == EndReason::Superseded { SUPERSEDED } else { LEASE_GONE };
+            let kind =
+                if ended.end_reason == EndReason::Superseded { SUPERSEDED } else { LEASE_GONE };
             kind.error(format!("the lease on `{name}` ended: {why}"))
         };
         error.with(|problem| {

@@ -1,0 +1,141 @@
+//! The stored form of a lease's extras.
+//!
+//! A row stores them as up to three layers, in this order. Each layer starts with its
+//! [`ExtrasLayer`]. The first two end with a flag that says whether another layer follows.
+//!
+//! ```text
+//!  [Named][link][flag]  [Options][options][flag]  [First | Member | FirstOfAny][lease ids]
+//!  [Named][link][flag]                            [Payload | Placeholder][payload]
+//! ```
+
+use alloc::boxed::Box;
+use core::fmt;
+
+use serde::de::{self, SeqAccess, Visitor};
+use serde::ser::{self, SerializeTuple};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::format::decode::read_options;
+use crate::format::encode::write_options;
+use crate::format::fields::{ANY_LENGTH, read};
+use crate::state::lease::{LeaseExtras, Membership};
+
+/// The number at the start of a layer. The position of a variant is persisted, so append variants
+/// and never reorder them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum ExtrasLayer {
+    First,
+    Member,
+    Payload,
+    Options,
+    /// Since level 6, as are all later ones.
+    Placeholder,
+    Named,
+    FirstOfAny,
+}
+
+impl Serialize for LeaseExtras {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { link, options, membership, payload, is_placeholder } = self;
+        let has_last_layer = membership.is_some() || payload.is_some() || *is_placeholder;
+        if self.is_empty() {
+            return Err(ser::Error::custom("a lease has extras, but all of them are absent"));
+        }
+
+        let mut writer = serializer.serialize_tuple(ANY_LENGTH)?;
+        if let Some(link) = link {
+            let has_next_layer = options.is_some() || has_last_layer;
+            writer.serialize_element(&(ExtrasLayer::Named, link, has_next_layer))?;
+        }
+        if let Some(options) = options {
+            writer.serialize_element(&ExtrasLayer::Options)?;
+            write_options(&mut writer, options)?;
+            writer.serialize_element(&has_last_layer)?;
+        }
+
+        // No lease has more than one of these.
+        if let Some(membership) = membership {
+            write_membership(&mut writer, membership)?;
+        } else if let Some(payload) = payload {
+            writer.serialize_element(&(ExtrasLayer::Payload, payload))?;
+        } else if *is_placeholder {
+            writer.serialize_element(&ExtrasLayer::Placeholder)?;
+        }
+        writer.end()
+    }
+}
+
+fn write_membership<W: SerializeTuple>(
+    writer: &mut W,
+    membership: &Membership,
+) -> Result<(), W::Error> {
+    match membership {
+        Membership::First { all, any_count: None } => {
+            writer.serialize_element(&(ExtrasLayer::First, all))
+        }
+        Membership::First { all, any_count: Some(count) } => {
+            writer.serialize_element(&(ExtrasLayer::FirstOfAny, all, count))
+        }
+        Membership::Member { first } => writer.serialize_element(&(ExtrasLayer::Member, first)),
+    }
+}
+
+impl<'de> Deserialize<'de> for LeaseExtras {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_tuple(ANY_LENGTH, ExtrasVisitor)
+    }
+}
+
+struct ExtrasVisitor;
+
+impl<'de> Visitor<'de> for ExtrasVisitor {
+    type Value = LeaseExtras;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the extras of a lease")
+    }
+
+    fn visit_seq<R: SeqAccess<'de>>(self, mut reader: R) -> Result<LeaseExtras, R::Error> {
+        let reader = &mut reader;
+        let mut extras = LeaseExtras::default();
+
+        // A flag and the number of the next layer have the bytes of an optional number.
+        let mut layer = Some(read(reader)?);
+        if layer == Some(ExtrasLayer::Named) {
+            extras.link = Some(read(reader)?);
+            layer = read(reader)?;
+        }
+        if layer == Some(ExtrasLayer::Options) {
+            extras.options = Some(Box::new(read_options(reader)?));
+            layer = read(reader)?;
+        }
+
+        match layer {
+            None => {}
+            Some(ExtrasLayer::First) => {
+                let all = read(reader)?;
+                extras.membership = Some(Box::new(Membership::First { all, any_count: None }));
+            }
+            Some(ExtrasLayer::FirstOfAny) => {
+                let (all, count) = read(reader)?;
+                let any_count = Some(count);
+                extras.membership = Some(Box::new(Membership::First { all, any_count }));
+            }
+            Some(ExtrasLayer::Member) => {
+                extras.membership = Some(Box::new(Membership::Member { first: read(reader)? }));
+            }
+            Some(ExtrasLayer::Payload) if extras.options.is_none() => {
+                extras.payload = Some(read(reader)?);
+            }
+            Some(ExtrasLayer::Placeholder) if extras.options.is_none() => {
+                extras.is_placeholder = true;
+            }
+            // No release writes these layers in this position.
+            Some(layer) => {
+                let problem = format_args!("the extras of a lease have a misplaced {layer:?}");
+                return Err(de::Error::custom(problem));
+            }
+        }
+        Ok(extras)
+    }
+}

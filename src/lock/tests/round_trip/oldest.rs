@@ -1,0 +1,124 @@
+//! Converts a command to the oldest released type that can hold it, as the releases' adapters did.
+
+use oarlock_core::acquire_options::AcquireOptions;
+use oarlock_core::command::{Acquire, Claim, Claims, Command, EncodingChoice, HandOver, Operation};
+
+use super::released::{self, Command as Released, HolderAction};
+
+/// Returns the released form of a command and its level, or `None` if no release can express it.
+pub(super) fn command(command: &Command) -> Option<(Released, u16)> {
+    let released = operation(command.operation.clone())?;
+    if let Some(account) = &command.account {
+        return released.charged_to(**account);
+    }
+    let level = released.level();
+    Some((released, level))
+}
+
+pub(super) fn operation(operation: Operation) -> Option<Released> {
+    Some(match operation {
+        Operation::Advance => Released::Advance,
+        Operation::Acquire(request) => acquire(request)?,
+        Operation::Attach { lease_id } => Released::Attach(lease_id),
+        Operation::Detach { lease_id } => Released::Detach(lease_id),
+        Operation::DetachAll => Released::DetachAll,
+        Operation::Renew { lease_id } => Released::Renew(lease_id),
+        Operation::Release { lease_id } => Released::Release(lease_id),
+        Operation::ForceRelease { name, target, reason, lock_delay } => {
+            Released::ForceRelease(name, target, reason, lock_delay)
+        }
+        Operation::OpenSession(open) => Released::OpenSession(open),
+        Operation::RenewSession { session_id } => Released::RenewSession(session_id),
+        Operation::CloseSession { session_id } => Released::CloseSession(session_id),
+        Operation::SetValue { name, lease_id, value } => Released::SetValue(name, lease_id, value),
+        Operation::DeleteValue { name } => Released::DeleteValue(name),
+        Operation::HandOver(request) => hand_over(request),
+        Operation::PutRecord { key, value, precondition } => {
+            Released::PutRecord(key, value, precondition)
+        }
+        Operation::Transact(txn) => {
+            let released = released::Txn(txn.ops, txn.messages);
+            match txn.holder {
+                Some(holder) => Released::TransactAs(released, *holder),
+                None => Released::Transact(released),
+            }
+        }
+        Operation::RenewHolder(renew) => {
+            let released = released::RenewHolder(renew.holder, renew.ttl, renew.lock);
+            match renew.request_id {
+                Some(id) => Released::HolderRequest(id, HolderAction::Renew(released)),
+                None => Released::RenewHolder(released),
+            }
+        }
+        Operation::ReleaseHolder(release) => {
+            let released = released::ReleaseHolder(release.holder, release.lock);
+            match (release.request_id, release.only_abandoned) {
+                (Some(id), true) => {
+                    Released::HolderRequest(id, HolderAction::ReleaseAbandoned(released))
+                }
+                (Some(id), false) => Released::HolderRequest(id, HolderAction::Release(released)),
+                (None, true) => return None,
+                (None, false) => Released::ReleaseHolder(released),
+            }
+        }
+        Operation::Edit(edit) => Released::Edit(*edit),
+    })
+}
+
+fn acquire(acquire: Acquire) -> Option<Released> {
+    let Acquire { claims, owner, lifetime, wait, grace, request_id, metadata, extras } = acquire;
+    let claims = match claims {
+        Claims::One(Claim { lease_id, name, mode, lock_delay }) if extras.is_none() => {
+            return Some(Released::Acquire(released::Acquire {
+                lease_id,
+                name,
+                owner,
+                mode,
+                lifetime,
+                wait,
+                grace,
+                request_id,
+                metadata,
+                lock_delay,
+            }));
+        }
+        Claims::One(claim) => vec![claim],
+        Claims::List(claims) => claims,
+    };
+    let request =
+        released::AcquireMany { claims, owner, lifetime, wait, grace, request_id, metadata };
+    let Some(extras) = extras else { return Some(Released::AcquireMany(request)) };
+
+    let acquire = released::AcquireWithOptions { request, options: options(&extras.options) };
+    match (extras.holder, extras.take_over, extras.any_count, extras.encoding, extras.job_start) {
+        (None, None, None, EncodingChoice::Oldest, None) => {
+            Some(Released::AcquireWithOptions(acquire))
+        }
+        (None, None, None, EncodingChoice::Oldest, Some(start)) => {
+            Some(Released::AcquireOnce(acquire, start))
+        }
+        (holder, take_over, any_count, _, None) => {
+            let extended = released::AcquireExtended { acquire, holder, take_over, any_count };
+            Some(Released::AcquireExtended(extended))
+        }
+        (.., Some(_)) => None,
+    }
+}
+
+pub(super) fn options(options: &AcquireOptions) -> released::Options {
+    let AcquireOptions { max_hold, min_hold, build, priority, is_any, bypass, except } =
+        options.clone();
+    let bypass = bypass.map(|bypass| *bypass);
+    released::Options { max_hold, min_hold, build, priority, is_any, bypass, except }
+}
+
+fn hand_over(hand_over: HandOver) -> Released {
+    let HandOver { lease_id, new_lease_id, owner, lifetime, request_id, metadata, holder } =
+        hand_over;
+    let released =
+        released::HandOver { lease_id, new_lease_id, owner, lifetime, request_id, metadata };
+    match holder {
+        Some(holder) => Released::HandOverTo(released, holder.id, holder.ttl),
+        None => Released::HandOver(released),
+    }
+}
