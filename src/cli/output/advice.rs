@@ -4,6 +4,8 @@
 //! some options exclude each other. An option is therefore suggested only if the command line would
 //! still be valid with it added. That also rules out options that the user has already given.
 
+use oarlock_client::wire::Problem;
+
 use crate::cli::CliError;
 use crate::cli::flags::holder::quoted;
 use crate::cli::output::rejection::{DelayCause, ROLLBACK_ADVICE, is_kept};
@@ -19,100 +21,144 @@ const FREEZE_MS_MAX: u64 = 24 * HOUR_MS;
 /// The placeholder for a wait whose length only the user can choose.
 const DURATION: &str = "DURATION";
 
+const BACKGROUND: &str = "--background";
+const OVERRIDE: &str = "--override REASON";
+const TAKE_OVER: &str = "--take-over REASON";
+
+/// An option that could overcome a rejection.
+struct Suggestion {
+    /// The words to add to the command line, such as `--wait 5m`.
+    words: String,
+    /// The rest of the sentence, such as "to wait in the queue".
+    purpose: &'static str,
+}
+
+impl Suggestion {
+    fn new(words: impl Into<String>, purpose: &'static str) -> Self {
+        Self { words: words.into(), purpose }
+    }
+}
+
 /// Appends advice to the message of a rejection. `accepts` returns true if the command line is
 /// still valid with the given words added.
-pub(crate) fn add(mut failure: CliError, accepts: impl Fn(&str) -> bool) -> CliError {
-    let mut options = options(&failure);
-    options.retain(|(words, _)| accepts(&words.replace(DURATION, "1h")));
-    // Only `lock` can queue in the background without further options.
+pub(crate) fn add(mut error: CliError, accepts: impl Fn(&str) -> bool) -> CliError {
+    // The parser would reject the placeholder, so it is checked with an example value.
+    let mut suggestions = suggestions(&error);
+    suggestions.retain(|suggestion| accepts(&suggestion.words.replace(DURATION, "1h")));
+
+    // Only `lock` can queue in the background without further options, and only `lock` has
+    // `--take-over`.
     if !accepts(TAKE_OVER) {
-        options.retain(|(words, _)| words != "--background");
+        suggestions.retain(|suggestion| suggestion.words != BACKGROUND);
     }
-    let options: Vec<String> =
-        options.iter().map(|(words, purpose)| format!("{words} {purpose}")).collect();
-    if !options.is_empty() {
-        let joint = if failure.message.ends_with(ROLLBACK_ADVICE) { ", or" } else { ";" };
-        failure.message = format!("{}{joint} add {}", failure.message, options.join(", or "));
+
+    if !suggestions.is_empty() {
+        let alternatives: Vec<String> = suggestions
+            .iter()
+            .map(|Suggestion { words, purpose }| format!("{words} {purpose}"))
+            .collect();
+        let separator = if error.message.ends_with(ROLLBACK_ADVICE) { ", or" } else { ";" };
+        error.message = format!("{}{separator} add {}", error.message, alternatives.join(", or "));
     }
-    if let Some(lock) = in_long_delay(&failure) {
+
+    if let Some(lock) = lock_in_long_delay(&error) {
         let lock = quoted(lock);
-        let delay = if failure.extensions.in_shortest_hold {
+        let delay = if error.extensions.in_shortest_hold {
             DelayCause::MinimumHold
         } else {
             DelayCause::LockDelay
         };
-        failure.message = format!(
-            "{}; `oarlock why {lock}` shows how to end a {}",
-            failure.message,
-            delay.name()
-        );
+        error.message =
+            format!("{}; `oarlock why {lock}` shows how to end a {}", error.message, delay.name());
     }
-    failure
+    error
 }
 
-const TAKE_OVER: &str = "--take-over REASON";
+/// Returns the options that could overcome the rejection, whether or not the command has them.
+fn suggestions(error: &CliError) -> Vec<Suggestion> {
+    let Some(problem) = error.problem.as_deref() else { return Vec::new() };
 
-/// Returns the options that could overcome the rejection, each with its purpose.
-fn options(failure: &CliError) -> Vec<(String, &'static str)> {
-    let option = |words: &str, purpose| (words.to_owned(), purpose);
-    let wait = wait_time(failure).map(|time| (format!("--wait {time}"), "to wait in the queue"));
-    let background = option("--background", "to queue without waiting");
-    let others = match failure.kind() {
-        Some("lock-held") if failure.extensions.take_over_in_ms.is_some() => {
-            return vec![option("--now", "if you know that the holder has stopped")];
+    let mut suggestions = Vec::new();
+    match problem.kind.as_str() {
+        // A take-over was rejected, because it would have to wait too long for the holder to stop.
+        "lock-held" if error.extensions.take_over_in_ms.is_some() => {
+            suggestions.push(Suggestion::new("--now", "if you know that the holder has stopped"));
         }
-        // Such a lock never expires, and its message already says how to release it.
-        Some("lock-held") if failure.problem.as_deref().is_some_and(is_kept) => return Vec::new(),
-        Some("lock-held") if unavailable_ms(failure) > 0 => vec![background],
-        Some("lock-held") => vec![background, option(TAKE_OVER, "to revoke it from its holder")],
-        Some("frozen") => vec![option(
-            "--override REASON",
-            "to bypass the freeze (requires the `force` permission)",
-        )],
-        Some("superseded") => {
+        // A kept lock never expires, and its message already says how to release it.
+        "lock-held" if !is_kept(problem) => {
+            suggestions.extend(suggest_wait(error, problem));
+            suggestions.push(Suggestion::new(BACKGROUND, "to queue without waiting"));
+
+            // Revoking the holders does not help while something else blocks the lock.
+            if unavailable_ms(error, problem) == 0 {
+                suggestions.push(Suggestion::new(TAKE_OVER, "to revoke it from its holder"));
+            }
+        }
+        "frozen" => {
+            suggestions.extend(suggest_wait(error, problem));
+            let purpose = "to bypass the freeze (requires the `force` permission)";
+            suggestions.push(Suggestion::new(OVERRIDE, purpose));
+        }
+        "superseded" => {
             let purpose =
                 "to reset the build order to this build (requires the `force` permission)";
-            return vec![option("--override REASON", purpose)];
+            suggestions.push(Suggestion::new(OVERRIDE, purpose));
         }
-        _ => return Vec::new(),
-    };
-    wait.into_iter().chain(others).collect()
+        _ => {}
+    }
+    suggestions
 }
 
-/// Returns the value to suggest for `--wait`, or `None` if the wait would be too long.
-fn wait_time(failure: &CliError) -> Option<String> {
-    let problem = failure.problem.as_deref()?;
-    let why = problem.why.as_deref();
-    let blocked_ms = unavailable_ms(failure);
-    if blocked_ms > FREEZE_MS_MAX || why.and_then(|why| why.reopens_in_ms) > Some(DELAY_MS_MAX) {
+/// Suggests `--wait` with a suitable value. Returns `None` if the wait would be too long.
+fn suggest_wait(error: &CliError, problem: &Problem) -> Option<Suggestion> {
+    let blocked_ms = unavailable_ms(error, problem);
+    if blocked_ms > FREEZE_MS_MAX || delay_ms(problem) > DELAY_MS_MAX {
         return None;
     }
+
     // A holder with a long lease may release the lock at any moment, or keep it until the end.
-    let mut holders = why.map(|why| &why.holders).into_iter().chain(&problem.holders).flatten();
-    if holders.any(|it| it.remaining_ms.is_none_or(|ms| ms > blocked_ms.max(SHORT_WAIT_MS))) {
-        return Some(DURATION.to_owned());
-    }
-    Some(match blocked_ms {
-        0 => format!("{}m", SHORT_WAIT_MS / MINUTE_MS),
-        ms @ ..=HOUR_MS => format!("{}m", ms / MINUTE_MS + 2),
-        ms => format!("{}h", (ms + MINUTE_MS).div_ceil(HOUR_MS)),
-    })
+    let wait_ms = blocked_ms.max(SHORT_WAIT_MS);
+    let explained_holders = problem.why.iter().flat_map(|why| &why.holders);
+    let mut holders = explained_holders.chain(problem.holders.iter().flatten());
+    let may_be_held_longer =
+        holders.any(|holder| holder.remaining_ms.is_none_or(|left_ms| left_ms > wait_ms));
+
+    // A wait for a known end is rounded up, with at least a minute to spare.
+    let value = if may_be_held_longer {
+        DURATION.to_owned()
+    } else if blocked_ms == 0 {
+        format!("{}m", SHORT_WAIT_MS / MINUTE_MS)
+    } else if blocked_ms <= HOUR_MS {
+        format!("{}m", blocked_ms / MINUTE_MS + 2)
+    } else {
+        format!("{}h", (blocked_ms + MINUTE_MS).div_ceil(HOUR_MS))
+    };
+    Some(Suggestion::new(format!("--wait {value}"), "to wait in the queue"))
 }
 
 /// Returns the time for which freezes, a lock-delay or a minimum hold time block the lock. Holders
 /// do not count, because they can release the lock at any moment.
-fn unavailable_ms(failure: &CliError) -> u64 {
-    let why = failure.problem.as_ref().and_then(|problem| problem.why.as_ref());
-    let freezes = failure.extensions.freezes.iter();
-    let frozen_ms = freezes.map(|freeze| freeze.ends_in_ms.unwrap_or(u64::MAX));
-    frozen_ms.chain(why.and_then(|why| why.reopens_in_ms)).max().unwrap_or(0)
+fn unavailable_ms(error: &CliError, problem: &Problem) -> u64 {
+    let mut longest_ms = delay_ms(problem);
+    for freeze in &error.extensions.freezes {
+        // A freeze without an end lasts until someone lifts it.
+        longest_ms = longest_ms.max(freeze.ends_in_ms.unwrap_or(u64::MAX));
+    }
+    longest_ms
+}
+
+/// Returns the rest of the lock-delay or minimum hold time, or 0 if there is none.
+fn delay_ms(problem: &Problem) -> u64 {
+    problem.why.as_ref().and_then(|why| why.reopens_in_ms).unwrap_or(0)
 }
 
 /// Returns the lock name if its lock-delay or minimum hold time is too long to wait for.
-fn in_long_delay(failure: &CliError) -> Option<&str> {
-    let problem = failure.problem.as_deref()?;
-    let is_long = problem.why.as_ref()?.reopens_in_ms? > DELAY_MS_MAX;
-    if is_long && problem.kind == "lock-held" { problem.lock.as_deref() } else { None }
+fn lock_in_long_delay(error: &CliError) -> Option<&str> {
+    let problem = error.problem.as_deref()?;
+    if problem.kind == "lock-held" && delay_ms(problem) > DELAY_MS_MAX {
+        return problem.lock.as_deref();
+    }
+    None
 }
 
 #[cfg(test)]

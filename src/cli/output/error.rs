@@ -113,7 +113,10 @@ impl CliError {
 
     /// Whether the cluster may be too old for the request; see [`ClientError::may_be_unsupported`].
     pub(crate) fn may_be_unsupported(&self) -> bool {
-        self.problem.clone().is_some_and(|it| ClientError::Refused(it).may_be_unsupported())
+        match &self.problem {
+            Some(problem) => ClientError::Refused(problem.clone()).may_be_unsupported(),
+            None => false,
+        }
     }
 
     /// Returns true if no node returned a usable response.
@@ -143,6 +146,7 @@ impl CliError {
         if let Some(problem) = &self.problem {
             return json!(ProblemBody { problem, extensions: &self.extensions });
         }
+
         let (kind, title, status) = match self.exit_code {
             RETRY_LATER => ("refused", "The command was rejected", 409),
             PERMANENT => ("usage", "The command or its configuration is wrong", 400),
@@ -151,6 +155,8 @@ impl CliError {
             NODE => ("node-failed", "The node could not start or go on", 500),
             _ => ("interrupted", "The command was interrupted", 500),
         };
+
+        // An interrupted command may have sent its request already.
         let is_unknown = matches!(self.exit_code, UNKNOWN | INTERRUPTED);
         let outcome = if is_unknown { "unknown" } else { "not_done" };
         json!({
@@ -185,8 +191,8 @@ impl From<ClientError> for CliError {
 }
 
 impl From<AcquireError> for CliError {
-    fn from(failed: AcquireError) -> Self {
-        let AcquireError { error, extensions, .. } = failed;
+    fn from(failure: AcquireError) -> Self {
+        let AcquireError { error, extensions, .. } = failure;
         match error {
             ClientError::Refused(problem) => {
                 let message = rejection::describe(&problem, &extensions);
@@ -202,7 +208,7 @@ impl From<AcquireError> for CliError {
             ClientError::Unreachable(_) if error.is_overloaded() => Self::unreachable(format!(
                 "{error}; the request was not applied: try again later, or run `oarlock doctor`"
             )),
-            ClientError::Unreachable(ref why) if is_peer_port(why) => {
+            ClientError::Unreachable(ref reason) if is_peer_port(reason) => {
                 Self::unreachable(format!("{error}; {PEER_PORT_ADVICE}"))
             }
             ClientError::Unreachable(_) => {
@@ -228,8 +234,8 @@ impl From<ConfigErrors> for CliError {
 impl From<NodeError> for CliError {
     fn from(error: NodeError) -> Self {
         match error {
-            NodeError::Failed(why) => Self::node(why),
-            NodeError::Refused(why) => Self::exit(PERMANENT, why),
+            NodeError::Failed(message) => Self::node(message),
+            NodeError::Refused(message) => Self::usage(message),
         }
     }
 }

@@ -15,8 +15,17 @@ pub(crate) fn short_name(owner: &str, metadata: &Metadata) -> String {
     if let Some(name) = metadata.get(HOLDER_KEY) {
         return name.clone();
     }
-    let Some((project, number)) = job(owner) else { return without_process(owner).to_owned() };
-    let number = metadata.get(BUILD_KEY).map_or(number, String::as_str);
+    let Some((project, link_number)) = parse_job_link(owner) else {
+        return without_process_id(owner).to_owned();
+    };
+
+    // The number in a link can be a long internal id, so the build number of `--ci` is preferred.
+    let number = match metadata.get(BUILD_KEY) {
+        Some(build_number) => build_number.as_str(),
+        None => link_number,
+    };
+
+    // Decoding can produce control characters.
     escape_line(&format!("{} #{number}", percent_decode_str(&project).decode_utf8_lossy()))
 }
 
@@ -27,33 +36,46 @@ pub(crate) fn workload(metadata: &Metadata) -> String {
 }
 
 /// Strips the process id from a default owner of the form `user@host:pid`.
-fn without_process(owner: &str) -> &str {
-    let is_default = |(who, id): &(&str, &str)| who.contains('@') && id.parse::<u32>().is_ok();
-    owner.rsplit_once(':').filter(is_default).map_or(owner, |(who, _)| who)
+fn without_process_id(owner: &str) -> &str {
+    if let Some((user_and_host, pid)) = owner.rsplit_once(':')
+        && user_and_host.contains('@')
+        && pid.parse::<u32>().is_ok()
+    {
+        return user_and_host;
+    }
+    owner
 }
 
-/// Extracts the project and the run number from a CI job link.
-fn job(link: &str) -> Option<(String, &str)> {
-    let rest = link.strip_prefix("https://").or_else(|| link.strip_prefix("http://"))?;
-    let parts: Vec<&str> = rest.split('/').skip(1).filter(|part| !part.is_empty()).collect();
-    let (project, number) = match parts.as_slice() {
+/// Extracts the project and the run number from a CI job link. Returns `None` for any other text.
+fn parse_job_link(link: &str) -> Option<(String, &str)> {
+    let host_and_path = link.strip_prefix("https://").or_else(|| link.strip_prefix("http://"))?;
+    let segments: Vec<&str> =
+        host_and_path.split('/').skip(1).filter(|segment| !segment.is_empty()).collect();
+
+    let (project, number) = match segments.as_slice() {
         // GitHub and Forgejo, GitLab, Buildkite.
         [project @ .., "actions", "runs", number]
         | [project @ .., "-", "jobs" | "pipelines", number]
         | [project @ .., "builds", number] => (project.to_vec(), *number),
         // Azure DevOps.
         [.., project, "_build", query] => (vec![*project], query.strip_prefix("results?buildId=")?),
-        // Jenkins.
+        // Jenkins, where each name follows a `job`: `job/shop/job/main/17`.
         [path @ .., number] if path.contains(&"job") => {
-            let jobs = path.iter().skip_while(|part| **part != "job").skip(1).step_by(2);
-            (jobs.copied().collect(), *number)
+            let names = path.iter().skip_while(|segment| **segment != "job").skip(1).step_by(2);
+            (names.copied().collect(), *number)
         }
         // CircleCI, Drone.
         [project @ .., number] => (project.to_vec(), *number),
         [] => return None,
     };
-    let is_job = !project.is_empty() && number.parse::<u64>().is_ok();
-    is_job.then(|| (project[project.len().saturating_sub(2)..].join("/"), number))
+
+    // The last patterns also match links that have nothing to do with a job.
+    if project.is_empty() || number.parse::<u64>().is_err() {
+        return None;
+    }
+
+    let last_two_segments = &project[project.len().saturating_sub(2)..];
+    Some((last_two_segments.join("/"), number))
 }
 
 #[cfg(test)]

@@ -35,7 +35,13 @@ pub(crate) const ROLLBACK_ADVICE: &str = "for a rollback, omit --build and --ci"
 /// Returns the exit code for a rejection. Apart from the types listed here, it is derived from the
 /// HTTP status.
 pub(crate) fn exit_code(problem: &Problem) -> u8 {
-    let code = match problem.kind.as_str() {
+    // Retrying with a revoked token cannot succeed, regardless of the outcome of the request that
+    // was waiting.
+    if problem.outcome == Fate::Unknown && problem.kind != "unauthenticated" {
+        return UNKNOWN;
+    }
+
+    match problem.kind.as_str() {
         "freeze-unknown" | "holder-unknown" | "lease-unknown" | "no-value" | "token-unknown" => {
             RETRY_LATER
         }
@@ -49,11 +55,7 @@ pub(crate) fn exit_code(problem: &Problem) -> u8 {
         | "tokens-exhausted" => PERMANENT,
         "unknown-outcome" => UNKNOWN,
         _ => exit_code_for_status(problem.status),
-    };
-    // Retrying with a revoked token cannot succeed, regardless of the outcome of the request that
-    // was waiting.
-    let is_final = problem.kind == "unauthenticated";
-    if problem.outcome == Fate::Unknown && !is_final { UNKNOWN } else { code }
+    }
 }
 
 fn exit_code_for_status(status: u16) -> u8 {
@@ -69,10 +71,10 @@ fn exit_code_for_status(status: u16) -> u8 {
 /// Returns the message for a rejection. Falls back to the server's `detail` for types that need no
 /// rephrasing.
 pub(crate) fn describe(problem: &Problem, extensions: &ProblemExtensions) -> String {
-    let static_message = static_message(&problem.kind).map(str::to_owned);
-    static_message
-        .or_else(|| message_from_fields(problem, extensions))
-        .unwrap_or_else(|| problem.detail.clone())
+    if let Some(message) = static_message(&problem.kind) {
+        return message.to_owned();
+    }
+    message_from_fields(problem, extensions).unwrap_or_else(|| problem.detail.clone())
 }
 
 fn static_message(kind: &str) -> Option<&'static str> {
@@ -115,22 +117,13 @@ fn static_message(kind: &str) -> Option<&'static str> {
     })
 }
 
+/// Builds a message from the fields of a rejection. Returns `None` for other types, and if a field
+/// that the message needs is missing, as it can be in the response of another release.
 fn message_from_fields(problem: &Problem, extensions: &ProblemExtensions) -> Option<String> {
     let lock = problem.lock.as_deref();
-    Some(match problem.kind.as_str() {
-        "lock-held" if extensions.take_over_in_ms.is_some() => format!(
-            "{}: {}; the lock was not taken over, because its holder may keep working for {}, \
-             which is longer than this request waits",
-            lock?,
-            describe_obstacles(problem, extensions)?,
-            span_ms(extensions.take_over_in_ms?)
-        ),
+    let message = match problem.kind.as_str() {
+        "lock-held" => describe_held(lock?, problem, extensions)?,
         "tick-failed" => describe_failed_tick(lock?, extensions)?,
-        "lock-held" => {
-            let why = describe_obstacles(problem, extensions)?;
-            let advice = kept(problem).map(|advice| format!("; {advice}"));
-            format!("{}: {why}{}", lock?, advice.unwrap_or_default())
-        }
         "frozen" if !extensions.freezes.is_empty() => {
             format!("{} is {}", lock?, describe_obstacles(problem, extensions)?)
         }
@@ -139,73 +132,100 @@ fn message_from_fields(problem: &Problem, extensions: &ProblemExtensions) -> Opt
              {ROLLBACK_ADVICE}",
             extensions.newer_build?
         ),
-        "wait-timeout" => {
-            let why = describe_obstacles(problem, extensions).map(|why| format!(": {why}"));
-            let advice = kept(problem).map(|advice| format!("; {advice}"));
-            format!(
-                "timed out waiting for {}{}{}",
-                lock?,
-                why.unwrap_or_default(),
-                advice.unwrap_or_default()
-            )
-        }
+        "wait-timeout" => describe_wait_timeout(lock?, problem, extensions),
         "permit-limit-differs" => format!(
             "the holders or waiters of this semaphore use a limit of {}: use the same limit, or \
              wait until all permits are released",
             problem.limit?
         ),
-        "deadlock" => {
-            let steps = problem.cycle.as_ref()?.iter().map(|it| {
-                format!("{} waits for {}, held by {}", it.owner, it.waits_for, it.held_by)
-            });
-            format!(
-                "waiting would deadlock ({}): release your locks and retry, or acquire all locks \
-                 in one command",
-                steps.collect::<Vec<_>>().join("; ")
-            )
-        }
+        "deadlock" => describe_deadlock(problem)?,
         "lease-gone" if problem.how.as_deref() == Some("abandoned") => format!(
             "the request was removed from the queue of {}, because its connection was lost for \
              longer than the grace period",
             lock?
         ),
         "revision-gone" => format!(
-            "the node retains only the events from revision {0} on: read the current state with \
+            "the node retains only the events from revision {} on: read the current state with \
              `oarlock list`, and resume from that revision or from new events",
             problem.oldest_revision?
         ),
         _ => return None,
-    })
+    };
+    Some(message)
+}
+
+fn describe_held(lock: &str, problem: &Problem, extensions: &ProblemExtensions) -> Option<String> {
+    let obstacles = describe_obstacles(problem, extensions)?;
+
+    if let Some(take_over_in_ms) = extensions.take_over_in_ms {
+        return Some(format!(
+            "{lock}: {obstacles}; the lock was not taken over, because its holder may keep working \
+             for {}, which is longer than this request waits",
+            span_ms(take_over_in_ms)
+        ));
+    }
+    Some(format!("{lock}: {obstacles}{}", kept_lock_suffix(lock, problem)))
+}
+
+fn describe_wait_timeout(lock: &str, problem: &Problem, extensions: &ProblemExtensions) -> String {
+    let advice = kept_lock_suffix(lock, problem);
+    match describe_obstacles(problem, extensions) {
+        Some(obstacles) => format!("timed out waiting for {lock}: {obstacles}{advice}"),
+        None => format!("timed out waiting for {lock}{advice}"),
+    }
+}
+
+fn describe_deadlock(problem: &Problem) -> Option<String> {
+    let cycle = problem.cycle.as_ref()?;
+    let steps: Vec<String> = cycle
+        .iter()
+        .map(|step| {
+            format!("{} waits for {}, held by {}", step.owner, step.waits_for, step.held_by)
+        })
+        .collect();
+    Some(format!(
+        "waiting would deadlock ({}): release your locks and retry, or acquire all locks in one \
+         command",
+        steps.join("; ")
+    ))
 }
 
 fn describe_failed_tick(lock: &str, extensions: &ProblemExtensions) -> Option<String> {
     let tick = extensions.tick.as_deref()?;
+    let cause = tick.how.as_deref()?;
+    let started = Clock::local().moment_of(&tick.started);
     Some(escape_line(&format!(
-        "{} started this scheduled run of {lock} at {} and did not release the lock ({}); to \
-         rerun it, omit --once-per",
-        tick.owner,
-        Clock::local().moment_of(&tick.started),
-        tick.how.as_deref()?
+        "{} started this scheduled run of {lock} at {started} and did not release the lock \
+         ({cause}); to rerun it, omit --once-per",
+        tick.owner
     )))
 }
 
 /// Describes what blocks a grant: freezes, the lock-delay and the holders. Without freezes, this is
-/// the server's own text.
+/// the server's own text, or `None` if the server sent none.
 fn describe_obstacles(problem: &Problem, extensions: &ProblemExtensions) -> Option<String> {
-    let why = problem.why.as_deref();
     if extensions.freezes.is_empty() {
-        return why.map(|why| escape_line(&why.text));
+        return problem.why.as_ref().map(|why| escape_line(&why.text));
     }
+
     let mut parts = vec![format!("frozen: {}", frozen(&extensions.freezes, &Clock::local()))];
+
     // A rejection because of a freeze does not say which kind of delay also applies.
-    parts.extend(why.and_then(|why| why.reopens_in_ms).map(|ms| DelayCause::Unknown.describe(ms)));
-    parts.extend(held_by(problem.holders.as_deref().unwrap_or_default()));
+    if let Some(why) = &problem.why
+        && let Some(delay_ms) = why.reopens_in_ms
+    {
+        parts.push(DelayCause::Unknown.describe(delay_ms));
+    }
+
+    if let Some(holders) = &problem.holders {
+        parts.extend(held_by(holders));
+    }
     Some(parts.join("; "))
 }
 
 /// Returns true if the requested lock is retained by `--on-failure keep`.
 pub(crate) fn is_kept(problem: &Problem) -> bool {
-    problem.holders.as_deref().and_then(keeper).is_some()
+    problem.holders.as_deref().is_some_and(|holders| keeper(holders).is_some())
 }
 
 /// Returns the holder that retains a lock after a failed command.
@@ -213,24 +233,33 @@ pub(crate) fn keeper(holders: &[Holder]) -> Option<&Holder> {
     holders.iter().find(|holder| holder.metadata.contains_key(KEPT))
 }
 
-fn kept(problem: &Problem) -> Option<String> {
-    release_advice(problem.lock.as_deref()?, problem.holders.as_deref()?)
+/// Returns `; ` and the [`release_advice`] if the lock is retained, and otherwise an empty string.
+fn kept_lock_suffix(lock: &str, problem: &Problem) -> String {
+    let holders = problem.holders.as_deref().unwrap_or_default();
+    match release_advice(lock, holders) {
+        Some(advice) => format!("; {advice}"),
+        None => String::new(),
+    }
 }
 
 /// Explains how to release a lock that is retained after a failed command. Waiting would not help,
-/// because the lease never expires.
+/// because the lease never expires. Returns `None` for any other lock.
 pub(crate) fn release_advice(lock: &str, holders: &[Holder]) -> Option<String> {
     let holder = keeper(holders)?;
     let lock = quoted(lock);
-    let by_force = format!("`oarlock force-release {lock} --all --reason TEXT`");
-    let how = match holder.metadata.get(HOLDER_KEY) {
+
+    // Without a holder name, a release needs the lease id, which only the failed job has printed.
+    let release = match holder.metadata.get(HOLDER_KEY) {
         Some(name) => format!(
-            "`oarlock release {lock} --as {}` with the access token of that job, or {by_force}",
+            "`oarlock release {lock} --as {}` with the access token of that job",
             quoted(name)
         ),
-        None => format!("the command in the log of that job, or {by_force}"),
+        None => "the command in the log of that job".to_owned(),
     };
-    Some(escape_line(&format!("a failed job keeps it locked until someone releases it: use {how}")))
+    Some(escape_line(&format!(
+        "a failed job keeps it locked until someone releases it: use {release}, or `oarlock \
+         force-release {lock} --all --reason TEXT`"
+    )))
 }
 
 /// The reason why a lock is temporarily granted to no client. The API reports both reasons in the
@@ -245,9 +274,13 @@ pub(crate) enum DelayCause {
 }
 
 impl DelayCause {
+    /// Returns the cause for a lock that is known to be unavailable.
     pub(crate) fn of(inspected: &InspectedLock) -> Self {
-        let is_lock_delay =
-            inspected.lock_delay_ms.map_or(!inspected.in_shortest_hold, |ms| ms > 0);
+        let is_lock_delay = match inspected.lock_delay_ms {
+            Some(left_ms) => left_ms > 0,
+            // A cluster below feature level 7 does not report the lock-delay separately.
+            None => !inspected.in_shortest_hold,
+        };
         if is_lock_delay { Self::LockDelay } else { Self::MinimumHold }
     }
 
@@ -265,32 +298,39 @@ impl DelayCause {
     }
 }
 
-/// Formats the holders of a lock and the reason as a sentence fragment.
+/// Formats the holders of a lock and the reason as a sentence fragment. Returns `None` if there is
+/// no holder.
 pub(crate) fn held_by(holders: &[Holder]) -> Option<String> {
     let (first, others) = holders.split_first()?;
-    let more =
+    let name = who(&first.owner, &first.metadata);
+    let and_others =
         if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-    let who = who(&first.owner, &first.metadata);
-    Some(escape_line(&format!("held by {who}{more}{}", because(first.metadata.get("reason")))))
+    let reason = reason_suffix(first.metadata.get("reason"));
+    Some(escape_line(&format!("held by {name}{and_others}{reason}")))
 }
 
 /// Formats the owner, duration and reason of each freeze as a sentence fragment.
 pub(crate) fn frozen(freezes: &[Freeze], clock: &Clock) -> String {
-    let one = |freeze: &Freeze| {
-        format!(
+    let mut descriptions = Vec::new();
+    for freeze in freezes {
+        descriptions.push(format!(
             "`{}` by {} since {}, {}{}",
             freeze.name,
             who(&freeze.owner, &freeze.metadata),
             clock.moment_of(&freeze.since),
             clock.until_lifted(freeze.ends_in_ms),
-            because(freeze.reason.as_ref())
-        )
-    };
-    escape_line(&freezes.iter().map(one).collect::<Vec<_>>().join("; "))
+            reason_suffix(freeze.reason.as_ref())
+        ));
+    }
+    escape_line(&descriptions.join("; "))
 }
 
-fn because(reason: Option<&String>) -> String {
-    reason.map(|reason| format!(": \"{reason}\"")).unwrap_or_default()
+/// Returns `: "reason"` for the end of a sentence fragment, or an empty string without a reason.
+pub(crate) fn reason_suffix(reason: Option<&String>) -> String {
+    match reason {
+        Some(reason) => format!(": \"{reason}\""),
+        None => String::new(),
+    }
 }
 
 #[cfg(test)]

@@ -53,12 +53,15 @@ impl Screen {
         if !stdout().is_terminal() {
             return None;
         }
-        let variable = |name: &str| std::env::var(name).unwrap_or_default();
-        let size = rustix::termios::tcgetwinsize(stdout()).ok();
-        let known = |count: Option<u16>| count.filter(|count| *count > 0).map(usize::from);
+
+        // A terminal that does not know its size reports 0.
+        let (columns, rows) = match rustix::termios::tcgetwinsize(stdout()) {
+            Ok(size) => (usize::from(size.ws_col), usize::from(size.ws_row)),
+            Err(_) => (0, 0),
+        };
         Some(Self {
-            width: known(size.map(|it| it.ws_col)).unwrap_or(WIDTH).max(WIDTH_MIN),
-            height: known(size.map(|it| it.ws_row)).unwrap_or(HEIGHT),
+            width: if columns == 0 { WIDTH } else { columns.max(WIDTH_MIN) },
+            height: if rows == 0 { HEIGHT } else { rows },
             has_colours: has_colours(variable),
             can_redraw: variable("TERM") != "dumb",
         })
@@ -97,12 +100,21 @@ impl Screen {
     }
 }
 
+/// Reads an environment variable. An unset variable yields an empty string.
+fn variable(name: &str) -> String {
+    std::env::var(name).unwrap_or_default()
+}
+
 /// Evaluates `NO_COLOR`, `CLICOLOR_FORCE`, `CLICOLOR` and `TERM`, in this order. An empty variable
 /// is treated as unset.
 fn has_colours(variable: impl Fn(&str) -> String) -> bool {
-    let is_forced = !matches!(variable("CLICOLOR_FORCE").as_str(), "" | "0");
-    let is_able = variable("CLICOLOR") != "0" && variable("TERM") != "dumb";
-    variable("NO_COLOR").is_empty() && (is_forced || is_able)
+    if !variable("NO_COLOR").is_empty() {
+        return false;
+    }
+    if !matches!(variable("CLICOLOR_FORCE").as_str(), "" | "0") {
+        return true;
+    }
+    variable("CLICOLOR") != "0" && variable("TERM") != "dumb"
 }
 
 /// Returns the display width of a text. Terminals disagree about joined emoji, so this is an upper
@@ -117,13 +129,17 @@ fn columns_of(character: char) -> usize {
 }
 
 /// Returns the length in bytes of the leading characters that fit into `width` columns.
-fn fitting(characters: impl Iterator<Item = char>, width: usize) -> usize {
-    let mut used = 0;
-    let fits = |character: &char| {
-        used += columns_of(*character);
-        used <= width
-    };
-    characters.take_while(fits).map(char::len_utf8).sum()
+fn fitting_bytes(characters: impl Iterator<Item = char>, width: usize) -> usize {
+    let mut used_columns = 0;
+    let mut bytes = 0;
+    for character in characters {
+        used_columns += columns_of(character);
+        if used_columns > width {
+            break;
+        }
+        bytes += character.len_utf8();
+    }
+    bytes
 }
 
 /// Shortens a text to `width` by removing its middle, because lock names tend to differ at either
@@ -132,10 +148,12 @@ pub(crate) fn abridged(text: &str, width: usize) -> String {
     if columns(text) <= width {
         return text.to_owned();
     }
-    let left = width.saturating_sub(1);
-    let head = fitting(text.chars(), left / 2);
-    let tail = fitting(text.chars().rev(), left - left / 2);
-    format!("{}…{}", &text[..head], &text[text.len() - tail..])
+
+    // The ellipsis takes one column.
+    let available = width.saturating_sub(1);
+    let head_bytes = fitting_bytes(text.chars(), available / 2);
+    let tail_bytes = fitting_bytes(text.chars().rev(), available - available / 2);
+    format!("{}…{}", &text[..head_bytes], &text[text.len() - tail_bytes..])
 }
 
 /// Wraps a text, at spaces where possible. If it is truncated, the last line ends with an ellipsis.
@@ -143,16 +161,25 @@ pub(crate) fn wrapped(text: &str, width: usize, lines_max: usize) -> Vec<String>
     let mut lines = Vec::new();
     let mut rest = text;
     while columns(rest) > width {
-        let end = fitting(rest.chars(), width);
-        if lines.len() + 1 >= lines_max || end == 0 {
-            let head = &rest[..fitting(rest.chars(), width.saturating_sub(1))];
+        let end = fitting_bytes(rest.chars(), width);
+
+        // If not even one character fits, the loop would make no progress.
+        let is_last_line = lines.len() + 1 >= lines_max;
+        if is_last_line || end == 0 {
+            let head = &rest[..fitting_bytes(rest.chars(), width.saturating_sub(1))];
             lines.push(format!("{}…", head.trim_end()));
             return lines;
         }
-        let space = if rest[end..].starts_with(' ') { Some(end) } else { rest[..end].rfind(' ') };
-        let (line, after) = rest.split_at(space.filter(|at| *at > 0).unwrap_or(end));
+
+        // Break at the last space that fits. A word that is longer than the line is split.
+        let ends_with_word = rest[end..].starts_with(' ');
+        let break_at = match rest[..end].rfind(' ') {
+            Some(space) if space > 0 && !ends_with_word => space,
+            Some(_) | None => end,
+        };
+        let (line, remainder) = rest.split_at(break_at);
         lines.push(line.trim_end().to_owned());
-        rest = after.trim_start();
+        rest = remainder.trim_start();
     }
     lines.push(rest.to_owned());
     lines
@@ -169,7 +196,9 @@ pub(crate) mod tests {
     #[test]
     fn colours_follow_standard_environment_variables() {
         let with = |set: &[(&str, &str)]| {
-            has_colours(|name| set.iter().filter(|it| it.0 == name).map(|it| it.1).collect())
+            has_colours(|name| {
+                set.iter().filter(|(key, _)| *key == name).map(|(_, value)| *value).collect()
+            })
         };
         assert!(with(&[("TERM", "xterm"), ("NO_COLOR", "")]));
         assert!(with(&[("TERM", "dumb"), ("CLICOLOR_FORCE", "1")]));

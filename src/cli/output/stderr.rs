@@ -12,7 +12,7 @@ use std::thread;
 use std::time::Duration;
 
 /// Capacity of the queue. Further lines are dropped.
-const WAITING_MAX: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 /// Maximum time that a caller waits for its line to be written. The write usually completes sooner,
 /// so that no line is lost when the process exits.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(50);
@@ -26,30 +26,36 @@ struct LogLine {
     written: SyncSender<()>,
 }
 
-static LINES: OnceLock<SyncSender<LogLine>> = OnceLock::new();
+static QUEUE: OnceLock<SyncSender<LogLine>> = OnceLock::new();
 /// True if the last write timed out. Callers do not wait again until the writer makes progress.
 static IS_STUCK: AtomicBool = AtomicBool::new(false);
 
-fn start() -> SyncSender<LogLine> {
-    let (lines, waiting) = sync_channel(WAITING_MAX);
+fn start_writer() -> SyncSender<LogLine> {
+    let (sender, receiver) = sync_channel(QUEUE_CAPACITY);
     // If the thread cannot be spawned, all lines are dropped.
-    let _ = thread::Builder::new().name("stderr".into()).spawn(move || write(&waiting));
-    lines
+    let _ = thread::Builder::new().name("stderr".into()).spawn(move || write_lines(&receiver));
+    sender
 }
 
-fn write(waiting: &Receiver<LogLine>) {
-    for LogLine { text, written } in waiting {
+fn write_lines(queue: &Receiver<LogLine>) {
+    for LogLine { text, written } in queue {
         let _ = io::stderr().write_all(&text);
         IS_STUCK.store(false, Relaxed);
+        // The caller may have stopped waiting.
         let _ = written.try_send(());
     }
 }
 
 /// Queues a line, and returns when it has been written or the timeout expires.
 fn enqueue(text: Vec<u8>, timeout: Duration) {
-    let (written, done) = sync_channel(1);
-    let is_taken = LINES.get_or_init(start).try_send(LogLine { text, written }).is_ok();
-    if is_taken && !timeout.is_zero() && done.recv_timeout(timeout).is_err() {
+    let (written, confirmation) = sync_channel(1);
+    let is_queued = QUEUE.get_or_init(start_writer).try_send(LogLine { text, written }).is_ok();
+
+    // A dropped line is never confirmed. Without a wait, a missing confirmation means nothing.
+    if !is_queued || timeout.is_zero() {
+        return;
+    }
+    if confirmation.recv_timeout(timeout).is_err() {
         IS_STUCK.store(true, Relaxed);
     }
 }
@@ -86,6 +92,8 @@ impl Write for EscapedLog {
 
 /// Waits, with a timeout, until all queued lines are written. Called before the process exits.
 pub(crate) fn finish() {
+    // Unless the writer is stuck, each caller has waited for its line. Lines are written in order,
+    // so the confirmation of an empty one covers all before it.
     if IS_STUCK.load(Relaxed) {
         enqueue(Vec::new(), FLUSH_TIMEOUT);
     }

@@ -24,6 +24,12 @@ pub(crate) enum Fit {
     Lines(usize),
 }
 
+impl Fit {
+    fn is_flexible(self) -> bool {
+        matches!(self, Self::Name | Self::Lines(_))
+    }
+}
+
 pub(crate) type Cell = (Style, String);
 
 /// Returns a cell without a style.
@@ -42,8 +48,11 @@ impl<const N: usize> Table<N> {
         headers: [(&'static str, Fit); N],
         rows: impl IntoIterator<Item = [Cell; N]>,
     ) -> Self {
-        let escaped = |row: [Cell; N]| row.map(|(style, text)| (style, escape_line(&text)));
-        Self { headers, rows: rows.into_iter().map(escaped).collect() }
+        let rows = rows
+            .into_iter()
+            .map(|row| row.map(|(style, text)| (style, escape_line(&text))))
+            .collect();
+        Self { headers, rows }
     }
 
     /// Renders the header and the rows. A table without rows renders as an empty string.
@@ -51,60 +60,106 @@ impl<const N: usize> Table<N> {
         if self.rows.is_empty() {
             return String::new();
         }
+
         let widths = self.widths(screen.width);
-        let header = self.headers.map(|(header, _)| (Style::Faint, header.to_owned()));
-        [&header].into_iter().chain(&self.rows).map(|row| self.row(row, &widths, screen)).collect()
+        let header = self.headers.map(|(title, _)| (Style::Faint, title.to_owned()));
+        let mut text = self.draw_row(&header, &widths, screen);
+        for row in &self.rows {
+            text.push_str(&self.draw_row(row, &widths, screen));
+        }
+        text
+    }
+
+    fn fit(&self, column: usize) -> Fit {
+        self.headers[column].1
     }
 
     /// Returns the width of each column, with 0 for omitted columns.
     fn widths(&self, available: usize) -> [usize; N] {
-        let fit = |at: usize| self.headers[at].1;
         let mut widths: [usize; N] =
-            std::array::from_fn(|at| match self.rows.iter().map(|row| columns(&row[at].1)).max() {
-                None | Some(0) => 0,
-                Some(widest) => widest.max(self.headers[at].0.len()).min(available),
-            });
-        let least = |at: usize, width: usize| match fit(at) {
-            Fit::Whole | Fit::Optional => width,
-            Fit::Name | Fit::Lines(_) => width.min(READABLE),
-        };
-        for at in (0..N).rev().filter(|at| fit(*at) == Fit::Optional) {
-            if total(&std::array::from_fn::<_, N, _>(|at| least(at, widths[at]))) > available {
-                widths[at] = 0;
+            std::array::from_fn(|column| self.content_width(column).min(available));
+
+        // Drop optional columns, from the right, until the others can stay readable.
+        for column in (0..N).rev() {
+            if self.fit(column) == Fit::Optional && self.readable_width(&widths) > available {
+                widths[column] = 0;
             }
         }
-        while total(&widths) > available {
-            let spare = |at: &usize| {
-                let lead =
-                    if fit(*at) == Fit::Name || widths[*at] <= READABLE { 0 } else { NAME_LEAD };
-                let is_flexible = matches!(fit(*at), Fit::Name | Fit::Lines(_));
-                (is_flexible && widths[*at] > NARROW, widths[*at] + lead)
-            };
-            let Some(widest) = (0..N).filter(|at| widths[*at] > 0).max_by_key(spare) else { break };
-            widths[widest] -= 1;
+
+        // Shrink the remaining columns by one character at a time.
+        while total_width(&widths) > available {
+            let shown = (0..N).filter(|column| widths[*column] > 0);
+            let next = shown.max_by_key(|column| shrink_rank(self.fit(*column), widths[*column]));
+            let Some(column) = next else { break };
+            widths[column] -= 1;
         }
         widths
     }
 
-    fn row(&self, cells: &[Cell; N], widths: &[usize; N], screen: &Screen) -> String {
-        let lines: [Vec<String>; N] = std::array::from_fn(|at| match self.headers[at].1 {
-            _ if widths[at] == 0 => Vec::new(),
-            Fit::Name => vec![abridged(&cells[at].1, widths[at])],
-            Fit::Lines(lines_max) => wrapped(&cells[at].1, widths[at], lines_max),
-            Fit::Whole | Fit::Optional => wrapped(&cells[at].1, widths[at], 1),
+    /// Returns the width that shows a column in full, or 0 if all its cells are empty.
+    fn content_width(&self, column: usize) -> usize {
+        let widest_cell = self.rows.iter().map(|row| columns(&row[column].1)).max().unwrap_or(0);
+        let (title, _) = self.headers[column];
+        if widest_cell == 0 { 0 } else { widest_cell.max(title.len()) }
+    }
+
+    /// Returns the width of the table if its flexible columns shrank to [`READABLE`].
+    fn readable_width(&self, widths: &[usize; N]) -> usize {
+        let mut widths = *widths;
+        for (width, (_, fit)) in widths.iter_mut().zip(self.headers) {
+            if fit.is_flexible() {
+                *width = READABLE.min(*width);
+            }
+        }
+        total_width(&widths)
+    }
+
+    /// Renders one row, which has as many lines as its longest cell.
+    fn draw_row(&self, cells: &[Cell; N], widths: &[usize; N], screen: &Screen) -> String {
+        let cell_lines: [Vec<String>; N] = std::array::from_fn(|column| {
+            fit_cell(&cells[column].1, self.fit(column), widths[column])
         });
-        let line = |number: usize| {
-            let parts = (0..N).filter(|at| widths[*at] > 0).map(|at| {
-                let text = lines[at].get(number).map_or("", String::as_str);
-                screen.paint(cells[at].0, text) + &" ".repeat(widths[at] - columns(text))
-            });
-            parts.collect::<Vec<_>>().join(GAP).trim_end().to_owned() + "\n"
-        };
-        (0..lines.iter().map(Vec::len).max().unwrap_or(0)).map(line).collect()
+        let line_count = cell_lines.iter().map(Vec::len).max().unwrap_or(0);
+
+        let mut text = String::new();
+        for line_index in 0..line_count {
+            let mut parts = Vec::new();
+            for column in (0..N).filter(|column| widths[*column] > 0) {
+                // The padding is measured before painting, because colour codes take no space.
+                let content = cell_lines[column].get(line_index).map_or("", String::as_str);
+                let padding = " ".repeat(widths[column] - columns(content));
+                let (style, _) = cells[column];
+                parts.push(screen.paint(style, content) + &padding);
+            }
+            text.push_str(parts.join(GAP).trim_end());
+            text.push('\n');
+        }
+        text
     }
 }
 
-fn total(widths: &[usize]) -> usize {
+/// Returns a sort key for a column; the one with the highest key shrinks next. Flexible columns go
+/// first until they are [`NARROW`], and among equals the widest one.
+fn shrink_rank(fit: Fit, width: usize) -> (bool, usize) {
+    // Other columns count as wider than they are, so that they shrink before a name does.
+    let handicap = if fit == Fit::Name || width <= READABLE { 0 } else { NAME_LEAD };
+    (fit.is_flexible() && width > NARROW, width + handicap)
+}
+
+/// Returns the lines of a cell in a column of this width, or none if the column is omitted.
+fn fit_cell(text: &str, fit: Fit, width: usize) -> Vec<String> {
+    if width == 0 {
+        return Vec::new();
+    }
+    match fit {
+        Fit::Name => vec![abridged(text, width)],
+        Fit::Lines(lines_max) => wrapped(text, width, lines_max),
+        Fit::Whole | Fit::Optional => wrapped(text, width, 1),
+    }
+}
+
+/// Returns the width of the shown columns and the gaps between them.
+fn total_width(widths: &[usize]) -> usize {
     let shown = widths.iter().filter(|width| **width > 0);
     shown.map(|width| width + GAP.len()).sum::<usize>().saturating_sub(GAP.len())
 }

@@ -52,7 +52,10 @@ impl Clock {
     /// Like [`Self::moment`], for a timestamp string from the API. An unparsable string is returned
     /// unchanged.
     pub(crate) fn moment_of(&self, text: &str) -> String {
-        text.parse().map_or_else(|_| text.to_owned(), |at| self.moment(at))
+        match text.parse() {
+            Ok(timestamp) => self.moment(timestamp),
+            Err(_) => text.to_owned(),
+        }
     }
 
     /// Formats a range as `Thu 24 Dec 18:00 to Sun 27 Dec 08:00`, or as `Thu 24 Dec 18:00 to 22:00`
@@ -60,12 +63,16 @@ impl Clock {
     pub(crate) fn window(&self, from: Timestamp, until: Timestamp) -> String {
         let from = self.zoned(from);
         let until = self.zoned(until);
-        let mut begin = seen_from(&self.now, &from);
+
+        // The start needs its own zone only if daylight saving time begins or ends in between.
+        let mut start = seen_from(&self.now, &from);
         if from.offset() != until.offset() {
-            begin = self.with_zone(begin, &from);
+            start = self.with_zone(start, &from);
         }
-        let day = if from.date() == until.date() { &from } else { &self.now };
-        format!("{begin} to {}", self.with_zone(seen_from(day, &until), &until))
+
+        let reference_day = if from.date() == until.date() { &from } else { &self.now };
+        let end = self.with_zone(seen_from(reference_day, &until), &until);
+        format!("{start} to {end}")
     }
 
     /// Formats a remaining duration as `until 14:44 (2 h)`, or as `for 20 s` if it is under a
@@ -82,7 +89,10 @@ impl Clock {
 
     /// Like [`Self::until`], but returns `until it is lifted` for an indefinite freeze.
     pub(crate) fn until_lifted(&self, left_ms: Option<u64>) -> String {
-        left_ms.map_or_else(|| "until it is lifted".to_owned(), |ms| self.until(ms))
+        match left_ms {
+            Some(left_ms) => self.until(left_ms),
+            None => "until it is lifted".to_owned(),
+        }
     }
 
     /// Formats a time as `14:44`, without the date.
@@ -121,14 +131,14 @@ impl Clock {
 
 /// Formats `at`, omitting the date if it equals that of `day`, and the year if that is the same.
 fn seen_from(day: &Zoned, at: &Zoned) -> String {
-    let form = if at.date() == day.date() {
+    let format = if at.date() == day.date() {
         "%H:%M"
     } else if at.year() == day.year() {
         "%a %-d %b %H:%M"
     } else {
         "%a %-d %b %Y %H:%M"
     };
-    at.strftime(form).to_string()
+    at.strftime(format).to_string()
 }
 
 /// Returns the wall-clock time in milliseconds since the Unix epoch.
@@ -138,15 +148,14 @@ pub(crate) fn now_ms() -> u64 {
 
 /// Parses an API timestamp into milliseconds since the Unix epoch.
 pub(crate) fn wall_ms(text: &str) -> Option<u64> {
-    u64::try_from(text.parse::<Timestamp>().ok()?.as_millisecond()).ok()
+    let timestamp: Timestamp = text.parse().ok()?;
+    u64::try_from(timestamp.as_millisecond()).ok()
 }
 
-/// Converts milliseconds since the Unix epoch into a timestamp.
+/// Converts milliseconds since the Unix epoch into a timestamp, saturating at the latest one.
 pub(crate) fn from_wall_ms(ms: u64) -> Timestamp {
-    i64::try_from(ms)
-        .ok()
-        .and_then(|ms| Timestamp::from_millisecond(ms).ok())
-        .unwrap_or(Timestamp::MAX)
+    let Ok(ms) = i64::try_from(ms) else { return Timestamp::MAX };
+    Timestamp::from_millisecond(ms).unwrap_or(Timestamp::MAX)
 }
 
 #[cfg(test)]
