@@ -72,15 +72,21 @@ impl AcquireOptionArgs {
 /// A bare `--any` may precede a lock name, so clap cannot be allowed to consume the next word. A
 /// number that is followed by another number, as in `--any 1 2 3`, remains a lock name.
 pub(crate) fn join_any_count(mut arguments: Vec<OsString>) -> Vec<OsString> {
-    let number = |at: usize| arguments.get(at)?.to_str()?.parse::<u64>().ok();
-    let mut own = arguments.iter().take_while(|word| *word != "--");
-    if let Some(at) = own.position(|word| word == "--any")
-        && let (Some(count), None) = (number(at + 1), number(at + 2))
+    // Arguments after `--` belong to the child command.
+    let mut own_arguments = arguments.iter().take_while(|word| *word != "--");
+    if let Some(index) = own_arguments.position(|word| word == "--any")
+        && let Some(count) = number_at(&arguments, index + 1)
+        && number_at(&arguments, index + 2).is_none()
     {
-        arguments[at] = format!("--any={count}").into();
-        arguments.remove(at + 1);
+        arguments[index] = format!("--any={count}").into();
+        arguments.remove(index + 1);
     }
     arguments
+}
+
+/// Returns the argument at `index` if it exists and is a number.
+fn number_at(arguments: &[OsString], index: usize) -> Option<u64> {
+    arguments.get(index)?.to_str()?.parse().ok()
 }
 
 #[cfg(test)]

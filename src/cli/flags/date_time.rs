@@ -33,24 +33,26 @@ pub(crate) enum LocalTime {
 impl WrittenTime {
     /// Parses a date, a time of day or both, followed by an optional `UTC`, `+01:00`,
     /// `Europe/Berlin` or `[Europe/Berlin]`.
-    pub(crate) fn parse(given: &str) -> Result<Self, String> {
-        let given = given.split_whitespace().collect::<Vec<_>>().join(" ");
-        let (text, annotation) = split_annotation(&given);
+    pub(crate) fn parse(input: &str) -> Result<Self, String> {
+        let input = collapse_whitespace(input);
+        let (text, annotation) = split_annotation(&input);
         let (local, suffix) = split_local(text).ok_or(EXPECTED)?;
-        let Some(name) = annotation else {
-            let zone = Some(suffix).filter(|it| !it.is_empty()).map(zone).transpose()?;
-            return Ok(Self { local, zone });
-        };
+
+        // The suffix takes precedence over the annotation.
         if suffix.is_empty() {
-            return Ok(Self { local, zone: Some(zone(name)?) });
+            let zone = annotation.map(parse_zone).transpose()?;
+            return Ok(Self { local, zone });
         }
+        let offset = parse_zone(suffix)?;
+
         // In RFC 9557, `Z` states no local time, so it cannot contradict the annotation.
-        let offset = zone(suffix)?;
-        if let (LocalTime::DateTime(local), false) = (local, suffix.eq_ignore_ascii_case("z"))
-            && let Ok(at) = offset.to_timestamp(local)
-            && !zone(name).is_ok_and(|zone| zone.to_datetime(at) == local)
+        if let Some(zone_name) = annotation
+            && !suffix.eq_ignore_ascii_case("z")
+            && contradicts(local, &offset, zone_name)
         {
-            warn(&format!("`{given}`: {suffix} is not the offset of {name} then; using {suffix}"));
+            warn(&format!(
+                "`{input}`: {suffix} is not the offset of {zone_name} then; using {suffix}"
+            ));
         }
         Ok(Self { local, zone: Some(offset) })
     }
@@ -59,70 +61,113 @@ impl WrittenTime {
     /// occurrence after `after`.
     pub(crate) fn resolve(
         &self,
-        default: &TimeZone,
+        default_zone: &TimeZone,
         after: Timestamp,
     ) -> Result<Timestamp, String> {
-        let zone = self.zone.as_ref().unwrap_or(default);
-        let at = match self.local {
+        let zone = self.zone.as_ref().unwrap_or(default_zone);
+        let instant = match self.local {
             LocalTime::DateTime(local) => zone.to_timestamp(local).ok(),
             LocalTime::Date(date) => zone.to_timestamp(date.into()).ok(),
-            LocalTime::TimeOfDay(time) => {
-                let days = zone.to_datetime(after).date().series(1.day()).take(2);
-                let mut times =
-                    days.filter_map(|day| zone.to_timestamp(day.to_datetime(time)).ok());
-                times.find(|at| *at > after)
-            }
+            LocalTime::TimeOfDay(time) => next_occurrence(time, zone, after),
         };
-        at.ok_or_else(|| EXPECTED.to_owned())
+        instant.ok_or_else(|| EXPECTED.to_owned())
     }
+}
+
+/// Whether the zone `zone_name` is unknown, or does not have `offset` at the time `local`.
+fn contradicts(local: LocalTime, offset: &TimeZone, zone_name: &str) -> bool {
+    // The offset of a zone depends on both the date and the time of day.
+    let LocalTime::DateTime(local) = local else { return false };
+    // A time that is out of range is an error later, when it is resolved.
+    let Ok(instant) = offset.to_timestamp(local) else { return false };
+
+    match parse_zone(zone_name) {
+        Ok(zone) => zone.to_datetime(instant) != local,
+        Err(_) => true,
+    }
+}
+
+/// Returns the first instant after `after` at which the clocks in `zone` show `time`.
+fn next_occurrence(time: Time, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
+    let today_and_tomorrow = zone.to_datetime(after).date().series(1.day()).take(2);
+    today_and_tomorrow
+        .filter_map(|day| zone.to_timestamp(day.to_datetime(time)).ok())
+        .find(|instant| *instant > after)
+}
+
+/// Trims a text, and replaces each run of whitespace with one space.
+fn collapse_whitespace(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Splits off the zone in a suffix such as `[Europe/Berlin]`. Other annotations of RFC 9557, such
 /// as `[u-ca=iso8601]`, are ignored.
 fn split_annotation(text: &str) -> (&str, Option<&str>) {
-    let Some((text, rest)) = text.strip_suffix(']').and_then(|it| it.split_once('[')) else {
-        return (text, None);
-    };
-    let name = rest.split("][").find(|it| !it.contains('='));
-    (text.trim_end(), name.map(|name| name.trim_start_matches('!').trim()))
+    let Some(unclosed) = text.strip_suffix(']') else { return (text, None) };
+    let Some((time, annotations)) = unclosed.split_once('[') else { return (text, None) };
+
+    // The zone is the only annotation without a key. A leading `!` marks it as critical.
+    let zone_name = annotations.split("][").find(|annotation| !annotation.contains('='));
+    (time.trim_end(), zone_name.map(|name| name.trim_start_matches('!').trim()))
 }
 
-/// Parses the date and time of day at the start of the text, and returns the remainder.
+/// Parses the date and time of day at the start of the text, and returns the remainder. Returns
+/// `None` if they are invalid or ambiguous.
 fn split_local(text: &str) -> Option<(LocalTime, &str)> {
-    let is_date = |c: char| c.is_ascii_digit() || matches!(c, '-' | '/');
-    let (date, rest) = text.split_at(text.find(|c| !is_date(c)).unwrap_or(text.len()));
-    let date = date.replace('/', "-").parse::<Date>().ok();
-    let rest =
-        if date.is_some() { rest.strip_prefix([' ', 'T', 't']).unwrap_or(rest) } else { text };
-    let is_clock = |c: char| c.is_ascii_digit() || matches!(c, ':' | '.' | ',');
-    let (clock, suffix) = rest.split_at(rest.find(|c| !is_clock(c)).unwrap_or(rest.len()));
-    let is_end_of_day = matches!(clock, "24:00" | "24:00:00");
-    let time = || match clock.find(':') {
-        _ if is_end_of_day => Some(Time::midnight()),
-        Some(1) => format!("0{clock}").parse().ok(),
-        Some(_) | None => clock.parse().ok(),
+    // Leading digits that are not a date may be the hour.
+    let (date_text, after_date) = split_numeric(text, &['-', '/']);
+    let date = date_text.replace('/', "-").parse::<Date>().ok();
+    let rest = match date {
+        Some(_) => after_date.strip_prefix([' ', 'T', 't']).unwrap_or(after_date),
+        None => text,
     };
+
+    let (clock, suffix) = split_numeric(rest, &[':', '.', ',']);
     let local = match date {
         Some(date) if clock.is_empty() => LocalTime::Date(date),
-        Some(date) if is_end_of_day => LocalTime::DateTime(date.tomorrow().ok()?.into()),
-        Some(date) => LocalTime::DateTime(date.to_datetime(time()?)),
-        // Without a date, `18:00-07:00` is more likely a range than a time with an offset.
+        Some(date) if is_end_of_day(clock) => LocalTime::DateTime(date.tomorrow().ok()?.into()),
+        Some(date) => LocalTime::DateTime(date.to_datetime(parse_clock(clock)?)),
+        // Without a date, `18` need not be a time at all, and `18:00-07:00` is more likely a range
+        // than a time with an offset.
         None if !clock.contains(':') || suffix.starts_with('-') => return None,
-        None => LocalTime::TimeOfDay(time()?),
+        None => LocalTime::TimeOfDay(parse_clock(clock)?),
     };
     Some((local, suffix.trim_start()))
 }
 
+/// Splits a text after its leading run of digits and `separators`.
+fn split_numeric<'a>(text: &'a str, separators: &[char]) -> (&'a str, &'a str) {
+    let end = text.find(|c: char| !c.is_ascii_digit() && !separators.contains(&c));
+    text.split_at(end.unwrap_or(text.len()))
+}
+
+fn is_end_of_day(clock: &str) -> bool {
+    matches!(clock, "24:00" | "24:00:00")
+}
+
+/// Parses a time of day, including `24:00` and `6:00`, which jiff rejects.
+fn parse_clock(clock: &str) -> Option<Time> {
+    if is_end_of_day(clock) {
+        return Some(Time::midnight());
+    }
+    let has_one_digit_hour = clock.find(':') == Some(1);
+    if has_one_digit_hour { format!("0{clock}").parse().ok() } else { clock.parse().ok() }
+}
+
 /// Parses an offset or the name of a time zone. Abbreviations are rejected, because many are
 /// ambiguous and users write `EST` or `CET` in summer too.
-fn zone(text: &str) -> Result<TimeZone, String> {
-    let found = match text.to_ascii_uppercase().as_str() {
-        "Z" | "UTC" | "GMT" => Some(TimeZone::UTC),
-        _ if text.starts_with(['+', '-']) => DateTimeParser::new().parse_time_zone(text).ok(),
-        _ if text.contains('/') => named_zone(text),
-        _ => None,
+fn parse_zone(text: &str) -> Result<TimeZone, String> {
+    let zone = if matches!(text.to_ascii_uppercase().as_str(), "Z" | "UTC" | "GMT") {
+        Some(TimeZone::UTC)
+    } else if text.starts_with(['+', '-']) {
+        DateTimeParser::new().parse_time_zone(text).ok()
+    } else if text.contains('/') {
+        named_zone(text)
+    } else {
+        None
     };
-    found.ok_or_else(|| {
+
+    zone.ok_or_else(|| {
         format!(
             "{EXPECTED}, optionally followed by UTC, an offset such as +01:00, or a time zone such \
              as Europe/Berlin, but found `{text}`"
@@ -132,41 +177,60 @@ fn zone(text: &str) -> Result<TimeZone, String> {
 
 /// Validates a weekly schedule, and returns it in the form of the API together with the name of
 /// its time zone. A zone at the end of the text takes precedence over `default_zone`.
-pub(crate) fn weekly(given: &str, default_zone: Option<&str>) -> Result<(String, String), String> {
-    let (text, annotation) = split_annotation(given.trim());
-    let suffix =
-        text.rsplit_once(' ').filter(|(_, word)| zone(word).is_ok() && named_zone(word).is_some());
-    let (text, name) = suffix.map_or((text, annotation), |(text, name)| (text, Some(name)));
-    let zone =
-        name.or(default_zone).ok_or("`every` requires a `zone`, such as \"Europe/Berlin\"")?;
-    // A valid schedule is sent as written. Nodes compare the text to detect a changed schedule.
-    let written = if name.is_some() { text } else { given };
-    let Err(why) = Recurrence::parse(written, zone) else {
-        return Ok((written.to_owned(), zone.to_owned()));
+pub(crate) fn weekly(input: &str, default_zone: Option<&str>) -> Result<(String, String), String> {
+    // The zone is an annotation, or the last word. An offset or an abbreviation does not count.
+    let (mut schedule, mut written_zone) = split_annotation(input.trim());
+    if let Some((before, last_word)) = schedule.rsplit_once(' ')
+        && parse_zone(last_word).is_ok()
+        && named_zone(last_word).is_some()
+    {
+        schedule = before;
+        written_zone = Some(last_word);
+    }
+    let Some(zone) = written_zone.or(default_zone) else {
+        return Err("`every` requires a `zone`, such as \"Europe/Berlin\"".to_owned());
     };
-    let normalized = normalize_weekly(text);
-    Recurrence::parse(&normalized, zone).map(|_| (normalized, zone.to_owned())).map_err(|_| why)
+
+    // A valid schedule is sent as written. Nodes compare the text to detect a changed schedule.
+    let as_written = if written_zone.is_some() { schedule } else { input };
+    let Err(error) = Recurrence::parse(as_written, zone) else {
+        return Ok((as_written.to_owned(), zone.to_owned()));
+    };
+
+    // If the rewritten text is invalid too, the error is about the text that the user knows.
+    let normalized = normalize_weekly(schedule);
+    if Recurrence::parse(&normalized, zone).is_err() {
+        return Err(error);
+    }
+    Ok((normalized, zone.to_owned()))
 }
 
 /// Rewrites `sat, sun`, `mon - fri` and `18:00-07:00`. Missing days mean every day, and missing
 /// times mean the whole day.
 fn normalize_weekly(text: &str) -> String {
+    // En dashes and em dashes count as hyphens.
+    let text = text.replace(['\u{2013}', '\u{2014}'], "-");
+
+    // Remove the spaces around each separator. A hyphen after a time stands for `to`.
     let mut normalized = String::new();
-    for part in text.replace(['\u{2013}', '\u{2014}'], "-").split_inclusive([',', '-']) {
-        let part = part.split_whitespace().collect::<Vec<_>>().join(" ");
-        match part.strip_suffix([',', '-']).map(str::trim_end) {
-            Some(before)
-                if part.ends_with('-') && before.ends_with(|c: char| c.is_ascii_digit()) =>
-            {
-                normalized.extend([before, " to "]);
-            }
-            Some(before) => normalized.extend([before, &part[part.len() - 1..]]),
-            None => normalized += &part,
+    for part in text.split_inclusive([',', '-']) {
+        let part = collapse_whitespace(part);
+        if let Some(before) = part.strip_suffix('-') {
+            let before = before.trim_end();
+            let follows_time = before.ends_with(|c: char| c.is_ascii_digit());
+            normalized.extend([before, if follows_time { " to " } else { "-" }]);
+        } else if let Some(before) = part.strip_suffix(',') {
+            normalized.extend([before.trim_end(), ","]);
+        } else {
+            normalized.push_str(&part);
         }
     }
-    if normalized.starts_with(|c: char| c.is_ascii_digit()) {
+
+    let lacks_days = normalized.starts_with(|c: char| c.is_ascii_digit());
+    let has_times = normalized.contains(':');
+    if lacks_days {
         format!("daily {normalized}")
-    } else if normalized.contains(':') {
+    } else if has_times {
         normalized
     } else {
         format!("{normalized} 00:00 to 24:00")

@@ -10,20 +10,24 @@ use crate::cli::flags::warning::warn;
 
 /// Parses a duration. Units are case-insensitive and may follow a space. The exception is `M`,
 /// which means months, with a warning, unless the units around it show that it means minutes.
-pub(crate) fn parse(given: &str) -> Result<Duration, String> {
-    let given = text::value(given);
-    let normalized = lower_case_units(given);
-    let read = humantime::parse_duration(&normalized);
-    if read.is_ok() && normalized.contains('M') {
+pub(crate) fn parse(input: &str) -> Result<Duration, String> {
+    let input = text::value(input);
+    let normalized = lower_case_units(input);
+
+    let Ok(duration) = humantime::parse_duration(&normalized) else {
+        if input.parse::<f64>().is_ok() {
+            return Err(format!("the duration has no unit; did you mean {input}s?"));
+        }
+        return Err("expected a duration such as 100ms, 30s, 5m or 1h 30m".to_owned());
+    };
+
+    if normalized.contains('M') {
         warn(&format!(
-            "`M` in the duration `{given}` means months; write `m` for minutes, or `months` to \
+            "`M` in the duration `{input}` means months; write `m` for minutes, or `months` to \
              avoid this warning"
         ));
     }
-    read.map_err(|_| match given.parse::<f64>() {
-        Ok(_) => format!("the duration has no unit; did you mean {given}s?"),
-        Err(_) => "expected a duration such as 100ms, 30s, 5m or 1h 30m".to_owned(),
-    })
+    Ok(duration)
 }
 
 /// Returns a parser for a duration within bounds. Checking locally lets the error name the flag.
@@ -31,38 +35,57 @@ pub(crate) fn between(
     min_ms: u64,
     max_ms: u64,
 ) -> impl Fn(&str) -> Result<Duration, String> + Clone + Send + Sync + 'static {
-    move |given| {
-        let duration = parse(given)?;
+    move |input| {
+        let duration = parse(input)?;
         let bounds = Duration::from_millis(min_ms)..=Duration::from_millis(max_ms);
         if bounds.contains(&duration) {
             return Ok(duration);
         }
+
+        // The error shows how the input was understood, which reveals an `M` that means months.
         let max = compact(max_ms);
-        let read = compact(ms(duration));
-        Err(match min_ms {
-            0 => format!("must be at most {max}, not {read}"),
-            _ => format!("must be between {} and {max}, not {read}", compact(min_ms)),
-        })
+        let actual = compact(ms(duration));
+        match min_ms {
+            0 => Err(format!("must be at most {max}, not {actual}")),
+            _ => Err(format!("must be between {} and {max}, not {actual}", compact(min_ms))),
+        }
     }
 }
 
-/// Converts all units to lower case, except an `M` that can mean months. Units are written in
-/// descending order, so the `M` in `1H5M` or `5M30S` can only mean minutes.
-fn lower_case_units(given: &str) -> String {
+/// Converts all units to lower case, except an `M` that can mean months.
+fn lower_case_units(input: &str) -> String {
     // Each part is a unit, which may be empty, and the character that follows it.
-    let parts: Vec<&str> = given.split_inclusive(|c: char| !c.is_alphabetic()).collect();
-    let has_unit = |parts: &[&str], initials: &str| {
-        parts
-            .iter()
-            .any(|part| part.starts_with(|c: char| initials.contains(c.to_ascii_lowercase())))
-    };
-    let lower = |(at, part): (usize, &&str)| {
-        let is_months = part.trim_end_matches(|c: char| !c.is_alphabetic()) == "M"
-            && !has_unit(&parts[..at], "wdh")
-            && (has_unit(&parts[at + 1..], "wdh") || !has_unit(&parts[at + 1..], "s"));
-        if is_months { (*part).to_owned() } else { part.to_lowercase() }
-    };
-    parts.iter().enumerate().map(lower).collect()
+    let parts: Vec<&str> = input.split_inclusive(|c: char| !c.is_alphabetic()).collect();
+
+    let mut normalized = String::new();
+    for (index, part) in parts.iter().enumerate() {
+        let unit = part.trim_end_matches(|c: char| !c.is_alphabetic());
+        if unit == "M" && can_mean_months(&parts[..index], &parts[index + 1..]) {
+            normalized.push_str(part);
+        } else {
+            normalized.push_str(&part.to_lowercase());
+        }
+    }
+    normalized
+}
+
+/// Whether an `M` between these parts can mean months. Units are written in descending order.
+fn can_mean_months(before: &[&str], after: &[&str]) -> bool {
+    // Weeks, days and hours lie between months and minutes, so they decide: `1H5M` or `1M2D`.
+    if has_unit(before, "wdh") {
+        return false;
+    }
+    if has_unit(after, "wdh") {
+        return true;
+    }
+
+    // Seconds follow minutes, as in `5M30S`.
+    !has_unit(after, "s")
+}
+
+/// Whether the unit of any part starts with one of the lower-case letters in `initials`.
+fn has_unit(parts: &[&str], initials: &str) -> bool {
+    parts.iter().any(|part| part.starts_with(|c: char| initials.contains(c.to_ascii_lowercase())))
 }
 
 #[cfg(test)]

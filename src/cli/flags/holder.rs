@@ -26,31 +26,40 @@ impl HolderArgs {
         if self.explicit_name.is_some() {
             return Ok(self.explicit_name.clone());
         }
-        let wrong = |why: &str| CliError::usage(format!("{VARIABLE}: {why}"));
+
         let variable = std::env::var_os(VARIABLE).unwrap_or_default();
-        let text = variable.to_str().ok_or_else(|| wrong("the value is not valid UTF-8"))?;
-        trimmed_value(text).map(|name| holder_name(&name).map_err(|why| wrong(&why))).transpose()
+        let Some(value) = variable.to_str() else {
+            return Err(CliError::usage(format!("{VARIABLE}: the value is not valid UTF-8")));
+        };
+        let Some(name) = trimmed_value(value) else { return Ok(None) };
+
+        match holder_name(&name) {
+            Ok(name) => Ok(Some(name)),
+            Err(reason) => Err(CliError::usage(format!("{VARIABLE}: {reason}"))),
+        }
     }
 }
 
 /// Parses a holder name, which has the same limits as an owner.
-pub(crate) fn holder_name(given: &str) -> Result<String, String> {
-    let name = trimmed_value(given).ok_or(
+pub(crate) fn holder_name(input: &str) -> Result<String, String> {
+    let name = trimmed_value(input).ok_or(
         "the holder name is empty; if it comes from a variable, check that the variable is set",
     )?;
-    Owner::new(&name).map_err(|invalid| invalid.0.replace("owner", "holder name"))?;
+    Owner::new(&name).map_err(|error| error.0.replace("owner", "holder name"))?;
     Ok(name)
 }
 
-/// Returns the usage error for a flag or command that requires a holder name.
-pub(crate) fn needed_by(what: &str) -> CliError {
-    CliError::usage(format!("{what} requires a named holder: add --as HOLDER, or set {VARIABLE}"))
+/// Returns the usage error for `subject`, a flag or command that requires a holder name.
+pub(crate) fn needed_by(subject: &str) -> CliError {
+    CliError::usage(format!(
+        "{subject} requires a named holder: add --as HOLDER, or set {VARIABLE}"
+    ))
 }
 
 /// Quotes a name for use in a suggested shell command.
 pub(crate) fn quoted(name: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/@._-".contains(c);
-    if !name.is_empty() && name.chars().all(is_plain) {
+    let is_shell_safe = name.chars().all(|c| c.is_ascii_alphanumeric() || "/@._-".contains(c));
+    if is_shell_safe && !name.is_empty() {
         return name.to_owned();
     }
     format!("'{}'", name.replace('\'', r"'\''"))

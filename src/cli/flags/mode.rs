@@ -20,10 +20,12 @@ pub(crate) struct ModeArgs {
 
 impl ModeArgs {
     pub(crate) fn mode(&self) -> Mode {
-        match (self.shared, self.permits) {
-            (true, _) => Mode::Shared,
-            (false, Some(_)) => Mode::Permits,
-            (false, None) => Mode::Exclusive,
+        if self.shared {
+            Mode::Shared
+        } else if self.permits.is_some() {
+            Mode::Permits
+        } else {
+            Mode::Exclusive
         }
     }
 }

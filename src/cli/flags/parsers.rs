@@ -11,14 +11,16 @@ use crate::cli::flags::warning::warn;
 const BAD_SEGMENT: &str = "a lock name must not have an empty, `.` or `..` segment between slashes";
 
 /// Parses a lock name.
-pub(crate) fn lock_name(given: &str) -> Result<String, String> {
-    if given.strip_suffix('/').is_some_and(|rest| valid_name(rest).is_ok()) {
+pub(crate) fn lock_name(input: &str) -> Result<String, String> {
+    let is_prefix = input.strip_suffix('/').is_some_and(|name| valid_name(name).is_ok());
+    if is_prefix {
         return Err(format!(
-            "this is a prefix, but a lock name is required; `oarlock list {given}` shows the locks \
-             under it, and `oarlock freezes {given}` its freezes"
+            "this is a prefix, but a lock name is required; `oarlock list {input}` shows the locks \
+             under it, and `oarlock freezes {input}` its freezes"
         ));
     }
-    let name = valid_name(given)?;
+
+    let name = valid_name(input)?;
     if name.ends_with('*') {
         warn(&format!("`*` is not a wildcard, so `{name}` is one lock with exactly this name"));
     }
@@ -26,11 +28,12 @@ pub(crate) fn lock_name(given: &str) -> Result<String, String> {
 }
 
 /// Parses a lock name of `oarlock run`. A path such as `./deploy.sh` is probably the command.
-pub(crate) fn lock_name_before_command(given: &str) -> Result<String, String> {
-    if !given.ends_with('/') && has_bad_segment(given) {
+pub(crate) fn lock_name_before_command(input: &str) -> Result<String, String> {
+    // `lock_name` has better advice for a prefix.
+    if !input.ends_with('/') && has_bad_segment(input) {
         return Err(format!("{BAD_SEGMENT}; if this is a command to run, put `--` before it"));
     }
-    lock_name(given)
+    lock_name(input)
 }
 
 /// Nodes reject path segments that an HTTP proxy would normalize.
@@ -38,67 +41,76 @@ fn has_bad_segment(name: &str) -> bool {
     name.split('/').any(|segment| matches!(segment, "" | "." | ".."))
 }
 
-fn valid_name(given: &str) -> Result<String, String> {
-    if has_bad_segment(given) {
+fn valid_name(input: &str) -> Result<String, String> {
+    if has_bad_segment(input) {
         return Err(BAD_SEGMENT.to_owned());
     }
-    LockName::new(given).map(|name| name.to_string()).map_err(|invalid| invalid.0)
+    let name = LockName::new(input).map_err(|error| error.0)?;
+    Ok(name.to_string())
 }
 
 /// Parses the scope of a freeze: a lock name, or a prefix with a trailing slash.
-pub(crate) fn freeze_scope(given: &str) -> Result<String, String> {
-    if given != "/" {
-        valid_name(given.strip_suffix('/').unwrap_or(given))?;
+pub(crate) fn freeze_scope(input: &str) -> Result<String, String> {
+    // A slash alone stands for all locks.
+    if input != "/" {
+        valid_name(input.strip_suffix('/').unwrap_or(input))?;
     }
-    warn_of_pattern(given, "a prefix ends in a slash, such as `prod/`");
-    Ok(given.to_owned())
+    warn_of_pattern(input, "a prefix ends in a slash, such as `prod/`");
+    Ok(input.to_owned())
 }
 
 /// Parses the prefix by which a command filters locks. `/` selects all locks, as in a freeze.
 #[expect(clippy::unnecessary_wraps, reason = "clap requires a parser to return a `Result`")]
-pub(crate) fn prefix(given: &str) -> Result<String, Infallible> {
-    warn_of_pattern(given, "pass only the start of the names, such as `prod/`");
-    Ok(if given == "/" { String::new() } else { given.to_owned() })
+pub(crate) fn prefix(input: &str) -> Result<String, Infallible> {
+    warn_of_pattern(input, "pass only the start of the names, such as `prod/`");
+    Ok(if input == "/" { String::new() } else { input.to_owned() })
 }
 
 /// Warns about a name that looks like a pattern or a list. It is not rejected, because `*` and `,`
 /// are valid in lock names.
-fn warn_of_pattern(given: &str, advice: &str) {
+fn warn_of_pattern(input: &str, advice: &str) {
     // A URL in this place is an error, and may contain a secret.
-    if given.contains("://") {
+    if input.contains("://") {
         return;
     }
-    if given.contains('*') {
+
+    let looks_like_list = input.contains(',') && input.split(',').all(|part| part.contains('/'));
+    if input.contains('*') {
         warn(&format!(
-            "`*` is not a wildcard, so `{given}` matches only a name that contains `*`; {advice}"
+            "`*` is not a wildcard, so `{input}` matches only a name that contains `*`; {advice}"
         ));
-    } else if given.contains(',') && given.split(',').all(|part| part.contains('/')) {
-        warn(&format!("`,` does not separate names, so `{given}` is one name"));
+    } else if looks_like_list {
+        warn(&format!("`,` does not separate names, so `{input}` is one name"));
     }
 }
 
 /// Parses a lease id. The error covers the common mistake of passing a lock name instead.
-pub(crate) fn lease_id(given: &str) -> Result<String, String> {
-    let id = text::value(given).to_lowercase();
-    id.parse::<LeaseId>().map(|_| id).map_err(|_| {
-        "expected a lease ID (32 hexadecimal digits), as printed by `oarlock acquire` or \
-         `oarlock freeze`; to revoke a lock by its name, use `oarlock force-release`"
-            .to_owned()
-    })
+pub(crate) fn lease_id(input: &str) -> Result<String, String> {
+    let id = text::value(input).to_lowercase();
+    if id.parse::<LeaseId>().is_err() {
+        let message = "expected a lease ID (32 hexadecimal digits), as printed by `oarlock \
+                       acquire` or `oarlock freeze`; to revoke a lock by its name, use `oarlock \
+                       force-release`";
+        return Err(message.to_owned());
+    }
+    Ok(id)
 }
 
 /// Normalizes a user-supplied value with `text::value`. Returns `None` if the result is empty.
-pub(crate) fn trimmed_value(given: &str) -> Option<String> {
-    Some(text::value(given).to_owned()).filter(|value| !value.is_empty())
+pub(crate) fn trimmed_value(input: &str) -> Option<String> {
+    let value = text::value(input);
+    if value.is_empty() { None } else { Some(value.to_owned()) }
 }
 
 /// Parses a session id.
-pub(crate) fn session_id(given: &str) -> Result<String, String> {
-    let id = text::value(given).to_lowercase();
-    id.parse::<SessionId>().map(|_| id).map_err(|_| {
-        "expected a session ID (32 hexadecimal digits), as printed by `oarlock session open`"
-            .to_owned()
-    })
+pub(crate) fn session_id(input: &str) -> Result<String, String> {
+    let id = text::value(input).to_lowercase();
+    if id.parse::<SessionId>().is_err() {
+        let message =
+            "expected a session ID (32 hexadecimal digits), as printed by `oarlock session open`";
+        return Err(message.to_owned());
+    }
+    Ok(id)
 }
 
 /// Parses one entry of `--metadata`.
