@@ -16,7 +16,7 @@ use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::flags::parsers::trimmed_value;
 
 /// Maximum time that looking up the credential's name may delay a request.
-const WHOAMI_DEADLINE: Duration = Duration::from_secs(2);
+const WHOAMI_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The owner and the named holder on whose behalf a request is sent.
 #[derive(Debug, Clone)]
@@ -35,6 +35,8 @@ impl Caller {
             let owner = owner.unwrap_or_else(|| default_owner(globals));
             return Self { owner: Some(owner), holder, origin: Metadata::new() };
         }
+
+        // Other clients see the holder name, which does not tell them where the command runs.
         let origin = match ci_env::current().link() {
             Some(link) => ("job".to_owned(), link),
             None => ("host".to_owned(), format!("{}@{}", user(), host())),
@@ -52,12 +54,22 @@ impl Caller {
 
 /// Returns the owner to use if `--owner` is not given.
 pub(crate) fn default_owner(globals: &GlobalArgs) -> String {
+    if let Some(owner) = from_env() {
+        return owner;
+    }
+    if let Some(link) = ci_env::current().link() {
+        return link;
+    }
+
     // The server prepends the credential's name to an owner that starts with `@`.
     let name = if globals.is_anonymous() { user() } else { String::new() };
-    from_env()
-        .or_else(|| ci_env::current().link())
-        .or_else(|| Some(process(&name)).filter(|owner| Owner::new(owner).is_ok()))
-        .unwrap_or_else(|| format!("oarlock:{}", std::process::id()))
+    let owner = process_owner(&name);
+    if Owner::new(&owner).is_ok() {
+        return owner;
+    }
+
+    // The user name or the host name is not valid in an owner.
+    format!("oarlock:{}", std::process::id())
 }
 
 /// Makes the credential's name explicit in a default owner, before a request that may wait.
@@ -65,18 +77,24 @@ pub(crate) fn default_owner(globals: &GlobalArgs) -> String {
 /// The credential can be rotated to one with a different name during the wait. The server would
 /// then derive a different owner for a retry, and the request would lose its queue position.
 pub(crate) async fn resolve_owner(client: &Client, owner: &mut String) {
-    if *owner != process("") {
+    // Only the default owner `@host:pid` leaves the name to the server.
+    if *owner != process_owner("") {
         return;
     }
-    let credential =
-        timeout(WHOAMI_DEADLINE, client.whoami()).await.ok().and_then(Result::ok).flatten();
-    let settled = process(&credential.unwrap_or_else(user));
-    if Owner::new(&settled).is_ok() {
-        *owner = settled;
+
+    // Any name keeps the owner stable, so the local user stands in for an unknown credential.
+    let name = match timeout(WHOAMI_TIMEOUT, client.whoami()).await {
+        Ok(Ok(Some(credential_name))) => credential_name,
+        Ok(Ok(None) | Err(_)) | Err(_) => user(),
+    };
+    let resolved = process_owner(&name);
+    if Owner::new(&resolved).is_ok() {
+        *owner = resolved;
     }
 }
 
-fn process(name: &str) -> String {
+/// Returns `name@host:pid` for this process.
+fn process_owner(name: &str) -> String {
     format!("{name}@{}:{}", host(), std::process::id())
 }
 
@@ -90,14 +108,20 @@ pub(crate) fn from_env() -> Option<String> {
 /// With a credential, the name is also the same on every host. It includes the user name to
 /// distinguish people who share a credential.
 pub(crate) fn person(credential: Option<&str>) -> String {
-    let before_sudo =
-        if rustix::process::getuid().is_root() { variable("SUDO_USER") } else { None };
-    let user = before_sudo.as_deref().and_then(trimmed_value).unwrap_or_else(user);
+    let user = sudo_user().unwrap_or_else(user);
     match credential {
         Some(credential) if credential == user => user,
         Some(credential) => format!("{user} via {credential}"),
         None => format!("{user}@{}", host()),
     }
+}
+
+/// Returns the user who became root with sudo, so that a person has the same name with and without.
+fn sudo_user() -> Option<String> {
+    if !rustix::process::getuid().is_root() {
+        return None;
+    }
+    trimmed_value(&variable("SUDO_USER")?)
 }
 
 fn variable(name: &str) -> Option<String> {

@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use oarlock_client::Client;
-use oarlock_client::wire::Metadata;
+use oarlock_client::wire::{Lock, Metadata};
 use tokio::time::timeout;
 
 use crate::cli::cluster::caller::from_env;
@@ -28,14 +28,14 @@ const HISTORY_MAX: u32 = 200;
 /// Maximum time that looking up other builds may delay a job.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// With `--ci`, fills in the options that the user omitted. `ordered` is the lock name if the
+/// With `--ci`, fills in the options that the user omitted. `ordered_lock` is the lock name if the
 /// request is eligible for a build number.
 ///
 /// Fails if a newer build of the same pipeline came first and the server cannot detect that,
 /// because the lock tracks the numbers of another pipeline.
 pub(crate) async fn complete(
     client: &Client,
-    ordered: Option<&str>,
+    ordered_lock: Option<&str>,
     owner: Option<&str>,
     options: &mut AcquireOptionArgs,
     metadata: &mut Vec<(String, String)>,
@@ -43,71 +43,101 @@ pub(crate) async fn complete(
     if !options.ci {
         return Ok(());
     }
+
     // Jobs identify the builds of their pipeline by these entries.
+    let reserved_entry = metadata.iter().find(|(key, _)| key == BUILD_KEY || key == PIPELINE_KEY);
     if options.build.is_none()
-        && let Some((key, _)) = metadata.iter().find(|it| it.0 == BUILD_KEY || it.0 == PIPELINE_KEY)
+        && let Some((key, _)) = reserved_entry
     {
         return Err(CliError::usage(format!(
             "--ci sets the metadata key `{key}` itself; use another key, or pass the build \
              number with --build"
         )));
     }
-    // Entries are prepended: for a duplicate key the later entry, which is the user's, wins.
-    let mut add = |key: &str, text: Option<String>| {
-        metadata.splice(..0, text.map(|text| (key.to_owned(), text)));
-    };
-    let job = ci_env::current();
+
     // Without an explicit owner, the link is already the owner.
+    let job = ci_env::current();
     if owner.is_some() || from_env().is_some() {
-        add("job", job.link());
+        add_default(metadata, "job", job.link());
     }
+
+    // A number from `--build` is sent as it is, and needs no CI variables.
     if let Some(number) = options.build {
-        add("reason", job.build().ok().and_then(|build| build.reason));
-        add(BUILD_KEY, Some(number.to_string()));
+        if let Ok(build) = job.build() {
+            add_default(metadata, "reason", build.reason);
+        }
+        add_default(metadata, BUILD_KEY, Some(number.to_string()));
         return Ok(());
     }
-    let build = job.build().map_err(CliError::usage)?;
-    add("reason", build.reason);
-    add(BUILD_KEY, Some(build.number.to_string()));
-    add(PIPELINE_KEY, build.pipeline.clone().ok());
 
-    let Some(lock) = ordered else { return Ok(()) };
-    let build = match build.pipeline {
-        Ok(pipeline) => OrderedBuild { number: build.number, pipeline },
-        Err(why) => {
-            note(&escape_line(&format!(
-                "oarlock: queuing for {lock} without a build number: {why}"
-            )));
-            return Ok(());
+    let build = job.build().map_err(CliError::usage)?;
+    add_default(metadata, "reason", build.reason);
+    add_default(metadata, BUILD_KEY, Some(build.number.to_string()));
+    add_default(metadata, PIPELINE_KEY, build.pipeline.clone().ok());
+
+    // For other requests, the number in the metadata is only informational.
+    let Some(lock) = ordered_lock else { return Ok(()) };
+    match build.pipeline {
+        Ok(pipeline) => {
+            let build = OrderedBuild { number: build.number, pipeline };
+            set_build_number(client, lock, &build, options).await
         }
-    };
+        Err(reason) => {
+            note(&escape_line(&format!(
+                "oarlock: queuing for {lock} without a build number: {reason}"
+            )));
+            Ok(())
+        }
+    }
+}
+
+/// Adds a metadata entry if it has a value. It is prepended, because for a duplicate key the later
+/// entry, which is the user's, wins.
+fn add_default(metadata: &mut Vec<(String, String)>, key: &str, value: Option<String>) {
+    if let Some(value) = value {
+        metadata.insert(0, (key.to_owned(), value));
+    }
+}
+
+/// Puts the number of `build` into `options`, unless the lock tracks the numbers of another
+/// pipeline. In that case, fails if a newer build of its own pipeline came first.
+async fn set_build_number(
+    client: &Client,
+    lock: &str,
+    build: &OrderedBuild,
+    options: &mut AcquireOptionArgs,
+) -> Result<(), CliError> {
     let seen = SeenBuilds::read(client, lock).await;
-    let Some(other) = seen.other_pipeline(&build.pipeline) else {
+    let Some(other_pipeline) = seen.other_pipeline(&build.pipeline) else {
         options.build = Some(build.number);
         return Ok(());
     };
-    if let (Some(newer), None) = (seen.newer_than(&build), &options.override_reason) {
-        let mut failure = CliError::rejected(format!(
+
+    // The server cannot reject a request without a number, so the build order is checked here.
+    if options.override_reason.is_none()
+        && let Some(newer) = seen.newer_than(build)
+    {
+        let mut error = CliError::rejected(format!(
             "build {newer} of this pipeline was granted {lock} or is waiting for it, so older \
              builds are rejected; {ROLLBACK_ADVICE}"
         ));
-        failure.extensions.newer_build = Some(newer);
-        return Err(failure);
+        error.extensions.newer_build = Some(newer);
+        return Err(error);
     }
+
     note(&escape_line(&format!(
-        "oarlock: {lock} is ordered by the build numbers of \"{other}\", so this build queues \
-         without replacing any other"
+        "oarlock: {lock} is ordered by the build numbers of \"{other_pipeline}\", so this build \
+         queues without replacing any other"
     )));
     Ok(())
 }
 
 /// Checks whether a `--ci` request that was rejected as superseded really has a newer build in its
-/// own pipeline. A number given with `--build` is trusted without this check.
+/// own pipeline.
 pub(crate) async fn is_outdated(client: &Client, lock: &str, metadata: &Metadata) -> bool {
-    match build_of(metadata) {
-        Some(own) => SeenBuilds::read(client, lock).await.newer_than(&own).is_some(),
-        None => true,
-    }
+    // A number given with `--build` has no pipeline, and is trusted without this check.
+    let Some(own_build) = build_of(metadata) else { return true };
+    SeenBuilds::read(client, lock).await.newer_than(&own_build).is_some()
 }
 
 /// A build whose number can be compared with the others of its pipeline.
@@ -116,6 +146,7 @@ struct OrderedBuild {
     pipeline: String,
 }
 
+/// Returns the build that `--ci` has recorded in the metadata of a request, if any.
 fn build_of(metadata: &Metadata) -> Option<OrderedBuild> {
     let number = metadata.get(BUILD_KEY)?.parse().ok()?;
     Some(OrderedBuild { number, pipeline: metadata.get(PIPELINE_KEY)?.clone() })
@@ -136,37 +167,44 @@ impl SeenBuilds {
     /// acquire request that follows reports an unreachable cluster.
     async fn read(client: &Client, lock: &str) -> Self {
         let mut seen = Self::default();
-        let reading = async {
-            // The queue is read before the history, so that a build that is granted in between
-            // appears in at least one of the responses.
-            let Ok(now) = client.inspect_all(lock, false).await else { return };
-            seen.newest = now.newest_build;
-            seen.waiting.extend(now.lock.waiters.iter().filter_map(|it| build_of(&it.metadata)));
-            seen.granted.extend(now.lock.holders.iter().filter_map(|it| build_of(&it.metadata)));
-            let Ok(past) = client.history(lock, None, HISTORY_MAX).await else { return };
-            seen.granted.extend(past.grants.iter().filter_map(|it| build_of(&it.metadata)));
-        };
-        let _ = timeout(LOOKUP_TIMEOUT, reading).await;
+        let _ = timeout(LOOKUP_TIMEOUT, seen.add_from_cluster(client, lock)).await;
         seen
     }
 
-    /// Returns the pipeline whose build numbers the lock tracks, unless it is `own`.
-    fn other_pipeline(&self, own: &str) -> Option<&str> {
-        let first = match self.newest {
-            // The oldest grant with this number is the one that set it. Another pipeline may have
-            // reached the same number since.
-            Some(newest) => self.granted.iter().rfind(|it| it.number == newest),
-            None => self.waiting.first(),
-        };
-        first.map(|it| it.pipeline.as_str()).filter(|pipeline| *pipeline != own)
+    async fn add_from_cluster(&mut self, client: &Client, lock: &str) {
+        // The queue is read before the history, so that a build that is granted in between appears
+        // in at least one of the responses.
+        let Ok(inspected) = client.inspect_all(lock, false).await else { return };
+        let Lock { waiters, holders, .. } = &inspected.lock;
+        self.newest = inspected.newest_build;
+        self.waiting.extend(waiters.iter().filter_map(|waiter| build_of(&waiter.metadata)));
+        self.granted.extend(holders.iter().filter_map(|holder| build_of(&holder.metadata)));
+
+        let Ok(history) = client.history(lock, None, HISTORY_MAX).await else { return };
+        self.granted.extend(history.grants.iter().filter_map(|grant| build_of(&grant.metadata)));
     }
 
-    /// Returns the highest build number of the same pipeline if it exceeds `own`. As on the server,
-    /// only the latest grant is considered, because an override resets the sequence.
+    /// Returns the pipeline whose build numbers the lock tracks, unless it is `own_pipeline` or
+    /// unknown.
+    fn other_pipeline(&self, own_pipeline: &str) -> Option<&str> {
+        let tracked = match self.newest {
+            // The oldest grant with this number is the one that set it. Another pipeline may have
+            // reached the same number since.
+            Some(newest) => self.granted.iter().rfind(|build| build.number == newest)?,
+            // The lock stores no number yet, so the first waiter will set it.
+            None => self.waiting.first()?,
+        };
+        if tracked.pipeline == own_pipeline { None } else { Some(&tracked.pipeline) }
+    }
+
+    /// Returns the highest build number of the same pipeline if it exceeds that of `own`.
     fn newer_than(&self, own: &OrderedBuild) -> Option<u64> {
-        let last = self.granted.iter().find(|it| it.pipeline == own.pipeline);
-        let alike = self.waiting.iter().filter(|it| it.pipeline == own.pipeline).chain(last);
-        alike.map(|it| it.number).max().filter(|newest| *newest > own.number)
+        // As on the server, only the latest grant counts, because an override resets the sequence.
+        let latest_grant = self.granted.iter().find(|build| build.pipeline == own.pipeline);
+        let waiting = self.waiting.iter().filter(|build| build.pipeline == own.pipeline);
+
+        let numbers = waiting.chain(latest_grant).map(|build| build.number);
+        numbers.filter(|number| *number > own.number).max()
     }
 }
 

@@ -167,31 +167,37 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
 
     /// Returns the link to the job, if it is valid as an owner.
     pub(crate) fn link(&self) -> Option<String> {
-        let actions = || {
-            let server = self.get("GITHUB_SERVER_URL")?;
-            // Forgejo's links contain the run number instead of the run id.
-            let run = match self.get("FORGEJO_ACTIONS").or_else(|| self.get("FORGEJO_RUN_NUMBER")) {
-                Some(_) => self.get("GITHUB_RUN_NUMBER")?,
-                None => self.get("GITHUB_RUN_ID")?,
-            };
-            let server = server.trim_end_matches('/');
-            Some(format!("{server}/{}/actions/runs/{run}", self.get("GITHUB_REPOSITORY")?))
-        };
-        let azure = || {
-            let server = self.get("SYSTEM_TEAMFOUNDATIONCOLLECTIONURI")?;
-            let build = self.get("BUILD_BUILDID")?;
-            let server = server.trim_end_matches('/');
-            let project = self.get("SYSTEM_TEAMPROJECT")?.replace(' ', "%20");
-            Some(format!("{server}/{project}/_build/results?buildId={build}"))
-        };
-        let links = [actions(), azure()].into_iter().chain(LINKS.iter().map(|name| self.get(name)));
-        links.flatten().find(|link| Owner::new(link).is_ok())
+        let mut candidates = vec![self.actions_link(), self.azure_link()];
+        candidates.extend(LINKS.iter().map(|name| self.get(name)));
+        candidates.into_iter().flatten().find(|link| Owner::new(link).is_ok())
+    }
+
+    /// Builds the link of GitHub Actions, Forgejo or Gitea, if all its variables are set.
+    fn actions_link(&self) -> Option<String> {
+        let server = self.get("GITHUB_SERVER_URL")?;
+        let repository = self.get("GITHUB_REPOSITORY")?;
+
+        // Forgejo's links contain the run number instead of the run id.
+        let is_forgejo =
+            self.get("FORGEJO_ACTIONS").is_some() || self.get("FORGEJO_RUN_NUMBER").is_some();
+        let run = self.get(if is_forgejo { "GITHUB_RUN_NUMBER" } else { "GITHUB_RUN_ID" })?;
+
+        Some(format!("{}/{repository}/actions/runs/{run}", server.trim_end_matches('/')))
+    }
+
+    /// Builds the link of Azure Pipelines, if all its variables are set.
+    fn azure_link(&self) -> Option<String> {
+        let server = self.get("SYSTEM_TEAMFOUNDATIONCOLLECTIONURI")?;
+        let project = self.get("SYSTEM_TEAMPROJECT")?.replace(' ', "%20");
+        let build = self.get("BUILD_BUILDID")?;
+        Some(format!("{}/{project}/_build/results?buildId={build}", server.trim_end_matches('/')))
     }
 
     /// Returns the build, or an error message that names the missing or invalid variable.
     pub(crate) fn build(&self) -> Result<Build, String> {
-        let found = SYSTEMS.iter().find_map(|system| Some((system, self.get(system.number)?)));
-        let Some((system, given)) = found else {
+        // The first system whose build number is set is taken to be the one that runs this job.
+        let detected = SYSTEMS.iter().find_map(|system| Some((system, self.get(system.number)?)));
+        let Some((system, number_text)) = detected else {
             let names = SYSTEMS.map(|system| format!("{} ({})", system.number, system.name));
             return Err(format!(
                 "--ci found no build number, because none of these variables is set: {}. Pass \
@@ -200,8 +206,9 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
                 names.join(", ")
             ));
         };
-        let Ok(number) = given.parse() else {
-            let shown = first_line(&given, TITLE_CHARS_MAX).unwrap_or_default();
+
+        let Ok(number) = number_text.parse() else {
+            let shown = first_line(&number_text, TITLE_CHARS_MAX).unwrap_or_default();
             let name = system.number;
             return Err(format!(
                 "--ci: {name} must be an integer, not {shown:?}; set the build number with \
@@ -211,73 +218,122 @@ impl<F: Fn(&str) -> Option<String>> CiJob<F> {
         Ok(Build { number, pipeline: self.pipeline(system), reason: self.reason(system) })
     }
 
+    /// Returns the value of [`Build::pipeline`].
     fn pipeline(&self, system: &CiSystem) -> Result<String, String> {
-        let unset = |name: &str| format!("{name} is not set");
-        let required = |name: &str| self.get(name).ok_or_else(|| unset(name));
+        self.check_ordered(system)?;
+
+        let mut parts = Vec::new();
+        for name in system.pipeline {
+            parts.push(self.require(name)?);
+        }
+
+        // Each workflow file is numbered separately. Two files may declare the same name, and a
+        // renamed file starts again at 1.
+        if let Some(reference) = self.get("GITHUB_WORKFLOW_REF") {
+            parts.push(workflow_file(&reference).to_owned());
+        }
+
+        if let Some(name) = system.branch {
+            parts.push(self.require(name)?);
+        }
+
+        // Buildkite sets the variable to `false` outside of pull requests.
+        if let Some(name) = system.pull_request
+            && let Some(value) = self.get(name)
+            && let Ok(number) = value.parse::<u64>()
+        {
+            parts.push(format!("#{number}"));
+        }
+
+        for name in system.qualifiers {
+            if let Some(value) = self.get(name) {
+                parts.push(format!("{name}={value}"));
+            }
+        }
+
+        // A truncated name could be that of another branch.
+        match first_line(&parts.join(" "), usize::MAX) {
+            Some(name) if name.chars().count() <= PIPELINE_CHARS_MAX => Ok(name),
+            Some(_) | None => Err("the name of the pipeline is too long".to_owned()),
+        }
+    }
+
+    /// Fails with the reason if a higher number of this kind of run need not mean newer code.
+    fn check_ordered(&self, system: &CiSystem) -> Result<(), String> {
         let trigger = self.get(system.trigger).unwrap_or_default();
         if !system.ordered_triggers.contains(&trigger.as_str()) {
-            return Err(first_line(&trigger, TITLE_CHARS_MAX).map_or_else(
-                || unset(system.trigger),
-                |trigger| format!("runs triggered by {trigger} are not numbered in commit order"),
-            ));
+            return Err(match first_line(&trigger, TITLE_CHARS_MAX) {
+                Some(shown) => {
+                    format!("runs triggered by {shown} are not numbered in commit order")
+                }
+                None => format!("{} is not set", system.trigger),
+            });
         }
-        let (tag, prefix) = system.tag;
-        if self.get(tag).is_some_and(|value| value.starts_with(prefix)) {
-            // `worker-v1` does not replace `web-v2`, nor does a later `v1.9.1` replace `v2.0.0`.
+
+        // `worker-v1` does not replace `web-v2`, nor does a later `v1.9.1` replace `v2.0.0`.
+        let (tag_variable, tag_prefix) = system.tag;
+        if self.get(tag_variable).is_some_and(|value| value.starts_with(tag_prefix)) {
             return Err(
                 "tags are not ordered, because a later tag does not always replace an earlier one"
                     .to_owned(),
             );
         }
-        let mut parts =
-            system.pipeline.iter().map(|name| required(name)).collect::<Result<Vec<_>, _>>()?;
-        // Each workflow file is numbered separately. Two files may declare the same name, and a
-        // renamed file starts again at 1.
-        parts.extend(self.get("GITHUB_WORKFLOW_REF").and_then(|reference| {
-            Some(reference.split('@').next()?.rsplit('/').next()?.to_owned())
-        }));
-        parts.extend(system.branch.map(required).transpose()?);
-        // Buildkite sets the variable to `false` outside of pull requests.
-        let pull_request = system.pull_request.and_then(|name| self.get(name)?.parse::<u64>().ok());
-        parts.extend(pull_request.map(|number| format!("#{number}")));
-        let qualifier = |name: &&str| Some(format!("{name}={}", self.get(name)?));
-        parts.extend(system.qualifiers.iter().filter_map(qualifier));
-        // A truncated name could be that of another branch.
-        let name = parts.join(" ");
-        first_line(&name, usize::MAX)
-            .filter(|line| line.chars().count() <= PIPELINE_CHARS_MAX)
-            .ok_or_else(|| "the name of the pipeline is too long".to_owned())
+        Ok(())
     }
 
+    fn require(&self, name: &str) -> Result<String, String> {
+        self.get(name).ok_or_else(|| format!("{name} is not set"))
+    }
+
+    /// Returns the value of [`Build::reason`].
     fn reason(&self, system: &CiSystem) -> Option<String> {
         let message = match system.title {
+            // `get` would strip the quotes from a title that starts and ends with one.
             Title::InVariable(name) => self.0(name),
             Title::InEvent(name) => self.get(name).and_then(|path| title_of_event(&path)),
         };
-        message.and_then(|message| first_line(&message, TITLE_CHARS_MAX)).or_else(|| {
-            let id: String = self.get(system.commit)?.chars().take(8).collect();
-            first_line(&format!("commit {id}"), TITLE_CHARS_MAX)
-        })
+        if let Some(message) = message
+            && let Some(title) = first_line(&message, TITLE_CHARS_MAX)
+        {
+            return Some(title);
+        }
+
+        let short_id: String = self.get(system.commit)?.chars().take(8).collect();
+        first_line(&format!("commit {short_id}"), TITLE_CHARS_MAX)
     }
 }
 
+/// Returns `web.yml` for `acme/shop/.github/workflows/web.yml@refs/heads/main`.
+fn workflow_file(reference: &str) -> &str {
+    let path = reference.split('@').next().unwrap_or_default();
+    path.rsplit('/').next().unwrap_or_default()
+}
+
+/// Reads the title from an event file. Returns `None` if the file is unreadable or has no title.
 fn title_of_event(path: &str) -> Option<String> {
-    let event: Value = serde_json::from_slice(&std::fs::read(path).ok()?).ok()?;
-    EVENT_TITLES.iter().find_map(|place| event.pointer(place)?.as_str()).map(str::to_owned)
+    let json = std::fs::read(path).ok()?;
+    let event: Value = serde_json::from_slice(&json).ok()?;
+    let title = EVENT_TITLES.iter().find_map(|pointer| event.pointer(pointer)?.as_str())?;
+    Some(title.to_owned())
 }
 
 /// Returns the first non-blank line, without control characters and truncated to `chars_max`.
 fn first_line(text: &str, chars_max: usize) -> Option<String> {
-    let is_blank = |c: char| c.is_control() || c.is_whitespace();
     let line = text.split(['\n', '\r']).find(|line| !line.chars().all(is_blank))?;
     let words: Vec<&str> = line.split(is_blank).filter(|word| !word.is_empty()).collect();
+
     // Other jobs print the reason, and an earlier release of the CLI does not escape these logging
     // commands when it prints them.
     let line = words.join(" ").replace("##vso[", "## vso[").replace("##[", "## [");
+
     if line.chars().count() <= chars_max {
         return Some(line);
     }
     Some(line.chars().take(chars_max - 1).chain(['…']).collect())
+}
+
+fn is_blank(character: char) -> bool {
+    character.is_control() || character.is_whitespace()
 }
 
 #[cfg(test)]
@@ -285,7 +341,10 @@ mod tests {
     use super::*;
 
     fn job<'a>(variables: &'a [(&str, &str)]) -> CiJob<impl Fn(&str) -> Option<String> + 'a> {
-        CiJob(move |name: &str| variables.iter().find(|it| it.0 == name).map(|it| it.1.to_owned()))
+        CiJob(move |name: &str| {
+            let (_, value) = variables.iter().find(|(key, _)| *key == name)?;
+            Some((*value).to_owned())
+        })
     }
 
     fn link(variables: &[(&str, &str)]) -> Option<String> {

@@ -8,9 +8,9 @@
 //! The diagnosis must never fail a healthy command. It reports a TLS problem only if the client's
 //! own settings fail to connect, and aborts a command only if every endpoint has such a problem.
 
-use std::fmt;
 use std::path::Path;
 use std::time::Duration;
+use std::{fmt, io};
 
 use futures_util::future::{LocalBoxFuture, join_all};
 use hyper::StatusCode;
@@ -70,10 +70,10 @@ impl fmt::Display for ProbeError {
             }
             Self::TlsRequired => f.write_str(TLS_ADVICE),
             Self::PlaintextOnly => f.write_str(PLAINTEXT_ADVICE),
-            Self::NeedsToken(why)
-            | Self::BadCertificate(why)
-            | Self::NotListening(why)
-            | Self::Unresponsive(why) => f.write_str(why),
+            Self::NeedsToken(message)
+            | Self::BadCertificate(message)
+            | Self::NotListening(message)
+            | Self::Unresponsive(message) => f.write_str(message),
         }
     }
 }
@@ -88,14 +88,14 @@ impl ProbeError {
     /// Returns true if the node's host reported that nothing listens at the address. After any
     /// other error, such as a failed DNS lookup, the node may be running.
     pub(crate) fn is_connection_refused(&self) -> bool {
-        matches!(self, Self::NotListening(why) if why.contains("refused"))
+        matches!(self, Self::NotListening(message) if message.contains("refused"))
     }
 
     /// Formats an address for a list of unresponsive nodes. It points out a failed DNS lookup, which
     /// the user would otherwise mistake for a node that is down.
     pub(crate) fn label(&self, address: &str) -> String {
         match self {
-            Self::NotListening(why) if why.contains(UNRESOLVED) => {
+            Self::NotListening(message) if message.contains(UNRESOLVED) => {
                 format!("{address} ({UNRESOLVED})")
             }
             _ => address.to_owned(),
@@ -105,25 +105,28 @@ impl ProbeError {
 
 /// Queries the cluster status from one node.
 pub(crate) async fn query(globals: &GlobalArgs, address: &str) -> Result<Cluster, ProbeError> {
+    // The client would retry a failed connection until its deadline. If the node is slow to
+    // respond, the connection is therefore examined while the request continues.
     let client = globals.client_at(address, NODE_DEADLINE);
-    let examined = async {
+    let examination = async {
         sleep(EXAMINED_AFTER).await;
         examine(globals, address).await
     };
     let response = tokio::select! {
         response = client.cluster() => response,
-        Some(reason) = examined => return Err(reason),
+        Some(error) = examination => return Err(error),
     };
+
     response.map_err(|error| match error {
         ClientError::Refused(problem) if problem.status == 401 && globals.is_anonymous() => {
             ProbeError::NeedsToken(globals.token_advice())
         }
         ClientError::Refused(problem) if problem.kind == TLS_REQUIRED => ProbeError::TlsRequired,
         ClientError::Refused(problem) => ProbeError::Rejected(problem),
-        ClientError::Unreachable(why)
-        | ClientError::Unknown(why)
-        | ClientError::Insecure(why)
-        | ClientError::Protocol(why) => ProbeError::Unresponsive(why),
+        ClientError::Unreachable(message)
+        | ClientError::Unknown(message)
+        | ClientError::Insecure(message)
+        | ClientError::Protocol(message) => ProbeError::Unresponsive(message),
     })
 }
 
@@ -139,29 +142,41 @@ pub(crate) async fn query_all(
     join_all(requests).await
 }
 
-/// Fetches the alarms (stoppages) that block all grants. Prefers the leader itself if it is among
-/// `views`, and otherwise uses a node that is in contact with it.
+/// Fetches the alarms (stoppages) that block all grants. `statuses` has the address and the cluster
+/// status of each node that responded. Prefers the leader itself, and otherwise uses a node that is
+/// in contact with it.
 pub(crate) async fn stoppages<'a>(
     globals: &GlobalArgs,
-    views: impl Iterator<Item = (&'a str, &'a Cluster)>,
+    statuses: impl Iterator<Item = (&'a str, &'a Cluster)>,
 ) -> Result<Vec<Stoppage>, String> {
     // A leader that cannot commit is not ready, but still reports the reason.
-    let leads = |view: &Cluster| view.leader_id == Some(view.node_id);
-    let useful =
-        views.filter(|(_, view)| view.ready || (leads(view) && view.quorum_age_ms.is_some()));
-    let nearest = useful.max_by_key(|(_, view)| (view.ready, leads(view)));
-    let (address, view) = nearest.ok_or(NO_LEADER)?;
-    let responses = globals.client_at(address, NODE_DEADLINE).stoppages().await;
-    let is_stall = |stoppage: &Stoppage| stoppage.reason == "commit-stalled";
-    if !view.ready && !responses.as_ref().is_ok_and(|it| it.stoppages.iter().any(is_stall)) {
+    let best_source = statuses
+        .filter(|(_, status)| status.ready || (is_leader(status) && status.quorum_age_ms.is_some()))
+        .max_by_key(|(_, status)| (status.ready, is_leader(status)));
+    let Some((address, status)) = best_source else { return Err(NO_LEADER.to_owned()) };
+
+    let response = globals.client_at(address, NODE_DEADLINE).stoppages().await;
+
+    // Unless a stalled commit explains why that leader is not ready, it counts as no leader.
+    let is_commit_stalled = response.as_ref().is_ok_and(|response| {
+        response.stoppages.iter().any(|stoppage| stoppage.reason == "commit-stalled")
+    });
+    if !status.ready && !is_commit_stalled {
         return Err(NO_LEADER.to_owned());
     }
-    responses.map(|response| response.stoppages).map_err(|error| match error {
-        ClientError::Refused(problem) if problem.status == 404 => {
-            format!("{address} runs an older release that does not report alarms")
+
+    match response {
+        Ok(response) => Ok(response.stoppages),
+        Err(ClientError::Refused(problem)) if problem.status == 404 => {
+            Err(format!("{address} runs an older release that does not report alarms"))
         }
-        error => error.to_string(),
-    })
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Whether the node that returned this status considers itself the leader.
+fn is_leader(status: &Cluster) -> bool {
+    status.leader_id == Some(status.node_id)
 }
 
 /// Checks an address for a failed connection, a TLS mismatch and an invalid certificate. Returns
@@ -270,8 +285,15 @@ async fn explain_rejection_by_ca(globals: &GlobalArgs, address: &str) -> Option<
     let Ok(Err(error)) = timeout(NODE_DEADLINE, handshake).await else {
         return None;
     };
-    let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
-    matches!(tls_error, Some(Error::InvalidCertificate(_))).then(|| explain(&error))
+    match tls_error(&error) {
+        Some(Error::InvalidCertificate(_)) => Some(explain(&error)),
+        Some(_) | None => None,
+    }
+}
+
+/// Returns the TLS error inside the error of a handshake, or `None` if the transport failed.
+fn tls_error(error: &io::Error) -> Option<&Error> {
+    error.get_ref()?.downcast_ref()
 }
 
 /// Returns whether a listener serves plaintext HTTP, or `None` if it is too slow to tell. Sends no
@@ -287,8 +309,9 @@ async fn serves_plaintext(address: &str) -> Option<bool> {
 async fn is_tls(stream: TcpStream, address: &str) -> bool {
     match timeout(NODE_DEADLINE, probe::handshake(stream, address, None)).await {
         Ok(Ok(_)) => true,
+        // Only a TLS server sends a certificate or an alert, even if the handshake then fails.
         Ok(Err(error)) => {
-            let error = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
+            let error = tls_error(&error);
             matches!(error, Some(Error::InvalidCertificate(_) | Error::AlertReceived(_)))
         }
         Err(_) => false,
@@ -348,20 +371,25 @@ async fn diagnose_no_response(globals: &GlobalArgs, error: CliError) -> CliError
 
 /// Adds getting-started advice to an error if the default endpoints are in use and nothing listens
 /// on any of them.
-async fn with_first_steps(globals: &GlobalArgs, failure: CliError) -> CliError {
+async fn with_first_steps(globals: &GlobalArgs, error: CliError) -> CliError {
     let addresses = globals.addresses();
     if addresses != Options::default().endpoints {
-        return failure;
+        return error;
     }
-    let found = join_all(addresses.iter().map(|address| examine(globals, address))).await;
-    if !found.iter().all(|it| matches!(it, Some(ProbeError::NotListening(_)))) {
-        return failure;
+
+    let findings = join_all(addresses.iter().map(|address| examine(globals, address))).await;
+    let is_nothing_listening =
+        findings.iter().all(|finding| matches!(finding, Some(ProbeError::NotListening(_))));
+    if !is_nothing_listening {
+        return error;
     }
-    let text = format!(
-        "{}\n  No node is running on this host. Start a cluster with `oarlock dev`, or set OARLOCK_ENDPOINTS",
-        failure.message
+
+    let message = format!(
+        "{}\n  No node is running on this host. Start a cluster with `oarlock dev`, or set \
+         OARLOCK_ENDPOINTS",
+        error.message
     );
-    failure.with_message(text)
+    error.with_message(message)
 }
 
 /// A TLS misconfiguration that prevents communication with every running node.
@@ -395,6 +423,7 @@ async fn find_tls_mismatch(globals: &GlobalArgs) -> Option<TlsMismatch> {
                 bad_certificate.get_or_insert_with(|| format!("{address}: {reason}"));
             }
             Err(ProbeError::NotListening(_)) => has_stopped_node = true,
+            // This node speaks the client's protocol, or may only be slow.
             Ok(_)
             | Err(
                 ProbeError::NeedsToken(_) | ProbeError::Rejected(_) | ProbeError::Unresponsive(_),

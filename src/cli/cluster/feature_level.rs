@@ -9,24 +9,33 @@ use crate::cli::cluster::global_args::GlobalArgs;
 /// Queries the feature level from the node that returned `cluster`. Returns `None` on any error,
 /// for example from a node of an earlier release.
 pub(crate) async fn level_of(globals: &GlobalArgs, cluster: &Cluster) -> Option<Level> {
-    let own = cluster.members.iter().find(|member| member.id == cluster.node_id);
-    // The endpoint may differ from the address that the member advertises.
-    let client = match own.filter(|member| globals.addresses().contains(&member.api_address)) {
-        Some(member) => globals.client_at(&member.api_address, NODE_DEADLINE),
-        None => globals.client(),
+    // The address that the member advertises may be unreachable from here, so it is used only if
+    // it is also one of the endpoints.
+    let responder = cluster.members.iter().find(|member| member.id == cluster.node_id);
+    let client = match responder {
+        Some(member) if globals.addresses().contains(&member.api_address) => {
+            globals.client_at(&member.api_address, NODE_DEADLINE)
+        }
+        Some(_) | None => globals.client(),
     };
-    timeout(NODE_DEADLINE, client.level()).await.ok()?.ok()
+
+    let response = timeout(NODE_DEADLINE, client.level()).await.ok()?;
+    response.ok()
 }
 
 /// Describes the members that pin the level, if they prevent it from rising.
 pub(crate) fn held(level: &Level) -> Option<String> {
-    let holding = level.held_by.iter().map(|hold| format!("node {}", hold.node_id));
-    let nodes = holding.collect::<Vec<_>>().join(", ");
-    (!nodes.is_empty() && level.level < level.highest).then(|| {
-        format!(
-            "feature level {} of {}, pinned by `behaviour_level_max` on {nodes}: to finish the \
-             upgrade, remove that setting and restart\n",
-            level.level, level.highest
-        )
-    })
+    if level.held_by.is_empty() || level.level >= level.highest {
+        return None;
+    }
+
+    let nodes: Vec<String> =
+        level.held_by.iter().map(|pin| format!("node {}", pin.node_id)).collect();
+    Some(format!(
+        "feature level {} of {}, pinned by `behaviour_level_max` on {}: to finish the upgrade, \
+         remove that setting and restart\n",
+        level.level,
+        level.highest,
+        nodes.join(", ")
+    ))
 }

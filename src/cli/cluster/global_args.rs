@@ -4,6 +4,7 @@
 //! that contact a cluster, so that an invalid client variable breaks neither `serve` nor
 //! `completions`.
 
+use std::fmt;
 use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -123,15 +124,22 @@ impl GlobalArgs {
     /// variables for TLS and for a proxy do not apply.
     pub(crate) fn for_local_node(mut self, config: &Path) -> Result<Self, CliError> {
         let config = Config::load(Some(config))?;
-        let own = [&config.admin_address, &config.api_address];
-        let address =
-            probe::local_address(own.into_iter().find(|it| !it.is_empty()).unwrap_or(own[1]));
-        let found = address
+
+        // A node with a separate admin listener serves administrative requests only there.
+        let listen_address = if config.admin_address.is_empty() {
+            &config.api_address
+        } else {
+            &config.admin_address
+        };
+        let address = probe::local_address(listen_address);
+        let resolved = address
             .to_socket_addrs()
             .map_err(|error| CliError::usage(format!("cannot resolve {address}: {error}")))?;
-        self.endpoints = found.map(|address| address.to_string()).collect();
+        self.endpoints = resolved.map(|address| address.to_string()).collect();
+
         // An empty flag overrides `OARLOCK_PROXY`.
         self.proxy = Some(String::new());
+
         if !config.tls_cert.is_empty() {
             let certificate = PathBuf::from(config.tls_cert);
             let identity = Identity::default().with_tls_to(&read(&certificate)?);
@@ -146,11 +154,13 @@ impl GlobalArgs {
     pub(crate) fn for_members(mut self, config: &Path) -> Result<Self, CliError> {
         let config = Config::load(Some(config))?;
         if self.endpoints.is_empty() {
-            self.endpoints = config.members.into_iter().map(|it| it.api_address).collect();
+            self.endpoints = config.members.into_iter().map(|member| member.api_address).collect();
         }
+
+        // No setting names the CA of the node's own certificate. One CA usually signs them all.
         if !config.tls_cert.is_empty() && self.ca().is_none() {
-            let authorities = [config.tls_client_ca, config.peer_tls_ca];
-            self.ca = authorities.into_iter().find(|it| !it.is_empty()).map(PathBuf::from);
+            let ca_files = [config.tls_client_ca, config.peer_tls_ca];
+            self.ca = ca_files.into_iter().find(|path| !path.is_empty()).map(PathBuf::from);
         }
         self.with_credentials()
     }
@@ -158,34 +168,48 @@ impl GlobalArgs {
     /// Resolves the endpoints and loads the credentials. The client reloads the credentials when it
     /// needs to, so that they can be rotated while a command runs.
     pub(crate) fn with_credentials(mut self) -> Result<Self, CliError> {
-        let given = self.endpoints.join(",");
-        let (source, given) = match variable("OARLOCK_ENDPOINTS") {
-            _ if !self.endpoints.is_empty() => ("--endpoint", given),
-            Some(given) => ("OARLOCK_ENDPOINTS", given),
-            None => ("--endpoint", Options::default().endpoints.join(",")),
+        let (source, endpoint_list) = if !self.endpoints.is_empty() {
+            ("--endpoint", self.endpoints.join(","))
+        } else if let Some(endpoint_list) = variable("OARLOCK_ENDPOINTS") {
+            ("OARLOCK_ENDPOINTS", endpoint_list)
+        } else {
+            ("--endpoint", Options::default().endpoints.join(","))
         };
+
         // One endpoint with `https://` enables TLS for all of them.
-        let has_https = text::list(&given).filter_map(Endpoint::parse).any(|url| url.is_https());
+        let has_https =
+            text::list(&endpoint_list).filter_map(Endpoint::parse).any(|url| url.is_https());
         if self.ca().is_some() {
             self.tls_mode = TlsMode::Ca;
         } else if has_https {
             self.tls_mode = TlsMode::SystemTrustStore;
         }
-        self.endpoints = endpoints(source, &given)?;
-        let files = self.files()?;
+        self.endpoints = parse_endpoints(source, &endpoint_list)?;
+
+        let files = self.read_credentials()?;
         if files.client_certificate.is_some() && !self.uses_tls() {
-            let text =
-                "a client certificate requires TLS: add --ca FILE, or use https:// endpoints";
-            return Err(CliError::usage(text));
+            return Err(CliError::usage(
+                "a client certificate requires TLS: add --ca FILE, or use https:// endpoints",
+            ));
         }
         let identity = self.with_id_token(files.identity(&self)?)?;
+
         let globals = self.clone();
-        self.identity = identity.renewed_by(move || {
-            // A token file can be briefly empty while it is rewritten.
-            let has_all = |now: &CredentialFiles| now.token.is_some() || files.token.is_none();
-            globals.files().ok().filter(has_all)?.identity(&globals).ok()
-        });
+        let had_token = files.token.is_some();
+        self.identity = identity.renewed_by(move || globals.reload_identity(had_token));
         Ok(self)
+    }
+
+    /// Reads the credentials again for a running client. Returns `None` if they are unusable at the
+    /// moment, so that the client continues with the previous ones.
+    fn reload_identity(&self, had_token: bool) -> Option<Identity> {
+        let files = self.read_credentials().ok()?;
+
+        // A token file can be briefly empty while it is rewritten.
+        if had_token && files.token.is_none() {
+            return None;
+        }
+        files.identity(self).ok()
     }
 
     /// Returns the identity that a running client has after it has reloaded the CA file, or `None`
@@ -194,50 +218,73 @@ impl GlobalArgs {
         if self.tls_mode != TlsMode::Ca {
             return None;
         }
-        self.files().ok()?.identity(self).ok()
+        let files = self.read_credentials().ok()?;
+        files.identity(self).ok()
     }
 
     /// Returns an identity with only the caller's access token or JWT.
     pub(crate) fn token_identity(&self) -> Result<Identity, CliError> {
-        let identity = Identity::default().with_token(&self.token()?.unwrap_or_default());
-        self.with_id_token(identity.map_err(|error| CliError::usage(error.0))?)
+        let token = self.token()?.unwrap_or_default();
+        let identity =
+            Identity::default().with_token(&token).map_err(|error| CliError::usage(error.0))?;
+        self.with_id_token(identity)
     }
 
     /// Fetches an ID token from GitHub Actions if there is an audience.
     fn with_id_token(&self, identity: Identity) -> Result<Identity, CliError> {
         let audience = self.audience()?.unwrap_or_default();
+
+        // The JWT of an enclosing `oarlock run` is of use only for the same audience.
         let inherited = variable(FALLBACK_ID_TOKEN).unwrap_or_default();
-        let of_parent = inherited.split_once(' ').filter(|it| it.0 == audience).map(|it| it.1);
-        match (identity.clone().with_audience(&audience), of_parent) {
-            (Ok(identity), Some(jwt)) => Ok(identity.with_former_jwt(jwt)),
-            (Ok(identity), None) => Ok(identity),
-            (Err(error), _) if !error.is_transient() => Err(CliError::usage(error.to_string())),
-            (Err(_), Some(jwt)) => identity.with_token(jwt).map_err(|it| CliError::usage(it.0)),
-            (Err(error), None) => Err(CliError::unreachable(error.to_string())),
+        let fallback_jwt = match inherited.split_once(' ') {
+            Some((inherited_audience, jwt)) if inherited_audience == audience => Some(jwt),
+            Some(_) | None => None,
+        };
+
+        match identity.clone().with_audience(&audience) {
+            // The cluster may not know the key of the new JWT yet.
+            Ok(identity) => match fallback_jwt {
+                Some(jwt) => Ok(identity.with_former_jwt(jwt)),
+                None => Ok(identity),
+            },
+            // GitHub issues no JWT at the moment.
+            Err(error) if error.is_transient() => match fallback_jwt {
+                Some(jwt) => identity.with_token(jwt).map_err(|error| CliError::usage(error.0)),
+                None => Err(CliError::unreachable(error.to_string())),
+            },
+            Err(error) => Err(CliError::usage(error.to_string())),
         }
     }
 
     /// Returns the value of [`FALLBACK_ID_TOKEN`] for a child process, if there is an audience.
     pub(crate) fn fallback_id_token(&self, client: &Client) -> Option<String> {
-        let audience = self.audience().ok()??;
-        Some(format!("{audience} {}", client.last_accepted_jwt()?))
+        let Ok(Some(audience)) = self.audience() else { return None };
+        let jwt = client.last_accepted_jwt()?;
+        Some(format!("{audience} {jwt}"))
     }
 
     /// Returns the audience. It is an alternative to a token: a flag for one overrides the variables
     /// for the other, and `--audience ''` overrides `OARLOCK_AUDIENCE`.
     fn audience(&self) -> Result<Option<String>, CliError> {
-        let conflict = |audience: &str, token: &str| {
-            Err(CliError::usage(format!("{audience} conflicts with {token}; set only one of them")))
-        };
-        match (self.audience.as_deref().map(trimmed_value), &self.token_file) {
-            (Some(Some(_)), Some(_)) => conflict("--audience", "--token-file"),
-            (Some(flag), _) => Ok(flag),
-            (None, Some(_)) => Ok(None),
-            (None, None) => match (variable("OARLOCK_AUDIENCE"), token_variable()) {
-                (Some(_), Some(token)) => conflict("OARLOCK_AUDIENCE", token),
-                (audience, _) => Ok(audience),
-            },
+        if let Some(flag) = &self.audience {
+            let audience = trimmed_value(flag);
+            if audience.is_some() && self.token_file.is_some() {
+                return Err(conflict_error("--audience", "--token-file"));
+            }
+            return Ok(audience);
         }
+        if self.token_file.is_some() {
+            return Ok(None);
+        }
+
+        // Without either flag, the variables decide.
+        let audience = variable("OARLOCK_AUDIENCE");
+        if audience.is_some()
+            && let Some(token_variable) = token_variable()
+        {
+            return Err(conflict_error("OARLOCK_AUDIENCE", token_variable));
+        }
+        Ok(audience)
     }
 
     /// Ignores `--audience`, for a command that has its own flag with this name. clap copies the
@@ -253,30 +300,40 @@ impl GlobalArgs {
     }
 
     /// Reads the CA, the client certificate and the access token.
-    fn files(&self) -> Result<CredentialFiles, CliError> {
-        let cert = file(self.cert.as_deref(), "OARLOCK_CERT");
-        let key = file(self.key.as_deref(), "OARLOCK_KEY");
-        if cert.is_some() != key.is_some() {
-            let text = "a client certificate requires both --cert and --key";
-            return Err(CliError::usage(text));
-        }
-        let client_certificate =
-            cert.zip(key).map(|(cert, key)| Ok::<_, CliError>((pem(&cert)?, pem(&key)?)));
-        let ca = self.ca().map(|ca| pem(&ca)).transpose()?;
+    fn read_credentials(&self) -> Result<CredentialFiles, CliError> {
+        let cert_path = path_option(self.cert.as_deref(), "OARLOCK_CERT");
+        let key_path = path_option(self.key.as_deref(), "OARLOCK_KEY");
+        let client_certificate = match (cert_path, key_path) {
+            (Some(cert_path), Some(key_path)) => Some(read_key_pair(&cert_path, &key_path)),
+            (None, None) => None,
+            (Some(_), None) | (None, Some(_)) => {
+                return Err(CliError::usage("a client certificate requires both --cert and --key"));
+            }
+        };
+
+        // If several files are unreadable, the error is about the CA.
+        let ca = match self.ca() {
+            Some(path) => Some(read_pem(&path)?),
+            None => None,
+        };
         let client_certificate = client_certificate.transpose()?;
         Ok(CredentialFiles { ca, client_certificate, token: self.token()? })
     }
 
+    /// Returns the access token or JWT from the token file, or else from `OARLOCK_ACCESS_TOKEN`.
     fn token(&self) -> Result<Option<String>, CliError> {
+        // With an audience, the token comes from GitHub.
         if self.audience()?.is_some() {
             return Ok(None);
         }
-        let Some(path) = file(self.token_file.as_deref(), "OARLOCK_TOKEN_FILE") else {
+        let Some(path) = path_option(self.token_file.as_deref(), "OARLOCK_TOKEN_FILE") else {
             return Ok(variable("OARLOCK_ACCESS_TOKEN"));
         };
-        // An empty file is not an error, because the cluster may not require tokens yet.
+
         match text::access_token(&text::of_token_file(&read(&path)?)) {
-            Some(token) => Ok(Some(token.to_owned()).filter(|token| !token.is_empty())),
+            // An empty file is not an error, because the cluster may not require tokens yet.
+            Some("") => Ok(None),
+            Some(token) => Ok(Some(token.to_owned())),
             None => Err(CliError::usage(format!(
                 "{} does not contain exactly one access token: expected a word that starts with \
                  `oarkey1-`, as printed by `oarlock tokens create`, or a JWT",
@@ -292,9 +349,10 @@ impl GlobalArgs {
         if self.token_file.is_some() || !matches!(self.audience(), Ok(None)) {
             return;
         }
+
         // A pipe was already read for the credentials, and a second read could block.
         if let Some(ignored) = variable("OARLOCK_ACCESS_TOKEN")
-            && file(None, "OARLOCK_TOKEN_FILE").is_some_and(|path| path.is_file())
+            && path_option(None, "OARLOCK_TOKEN_FILE").is_some_and(|path| path.is_file())
             && let Ok(used) = self.token()
             && used.as_deref() != text::access_token(&ignored)
         {
@@ -307,7 +365,7 @@ impl GlobalArgs {
 
     /// Returns the advice for a caller that needs an access token and has none.
     pub(crate) fn token_advice(&self) -> String {
-        match file(self.token_file.as_deref(), "OARLOCK_TOKEN_FILE") {
+        match path_option(self.token_file.as_deref(), "OARLOCK_TOKEN_FILE") {
             Some(path) => {
                 format!("the cluster requires an access token, but {} is empty", path.display())
             }
@@ -322,7 +380,7 @@ impl GlobalArgs {
 
     /// Returns the path of the CA file, or the PEM text given in its place.
     fn ca(&self) -> Option<PathBuf> {
-        file(self.ca.as_deref(), "OARLOCK_CA")
+        path_option(self.ca.as_deref(), "OARLOCK_CA")
     }
 
     pub(crate) fn tls_mode(&self) -> &TlsMode {
@@ -335,7 +393,10 @@ impl GlobalArgs {
 
     /// The URL of the proxy. `--proxy ''` overrides the variable.
     fn proxy(&self) -> Option<String> {
-        self.proxy.as_deref().map_or_else(|| variable("OARLOCK_PROXY"), trimmed_value)
+        match &self.proxy {
+            Some(flag) => trimmed_value(flag),
+            None => variable("OARLOCK_PROXY"),
+        }
     }
 
     /// Whether an endpoint has a path prefix. Such a gateway must not be bypassed by contacting the
@@ -351,12 +412,13 @@ impl GlobalArgs {
 
     /// Returns the CA certificates in PEM format.
     pub(crate) fn ca_pem(&self) -> Option<Vec<u8>> {
-        pem(&self.ca()?).ok()
+        read_pem(&self.ca()?).ok()
     }
 
     /// Returns true if the caller has neither an access token nor a client certificate.
     pub(crate) fn is_anonymous(&self) -> bool {
-        self.identity.bearer().is_none() && file(self.cert.as_deref(), "OARLOCK_CERT").is_none()
+        self.identity.bearer().is_none()
+            && path_option(self.cert.as_deref(), "OARLOCK_CERT").is_none()
     }
 
     pub(crate) fn is_json(&self) -> bool {
@@ -376,25 +438,27 @@ impl GlobalArgs {
         who(owner, metadata).into()
     }
 
-    /// Like [`Self::show`], but renders the value with `drawn` on a terminal. Piped output uses
-    /// `text`.
+    /// Like [`Self::show`], but renders the value with `for_terminal` on a terminal. Piped output
+    /// uses `as_text`.
     pub(crate) fn draw<T: Serialize>(
         &self,
         value: &T,
-        drawn: impl FnOnce(&T, &Screen) -> String,
-        text: impl FnOnce(&T) -> String,
+        for_terminal: impl FnOnce(&T, &Screen) -> String,
+        as_text: impl FnOnce(&T) -> String,
     ) {
         match self.screen() {
-            Some(screen) => Screen::print(&drawn(value, &screen)),
-            None => self.show(value, text),
+            Some(screen) => Screen::print(&for_terminal(value, &screen)),
+            None => self.show(value, as_text),
         }
     }
 
-    pub(crate) fn show<T: Serialize>(&self, value: &T, text: impl FnOnce(&T) -> String) {
+    /// Prints the result of a command: formatted by `as_text`, or as JSON with `--output json`.
+    pub(crate) fn show<T: Serialize>(&self, value: &T, as_text: impl FnOnce(&T) -> String) {
         match self.output {
-            Output::Text => print_text(&text(value)),
+            Output::Text => print_text(&as_text(value)),
             Output::Json => {
-                print(&escape_json(&(serde_json::to_string(value).unwrap_or_default() + "\n")));
+                let line = serde_json::to_string(value).unwrap_or_default() + "\n";
+                print(&escape_json(&line));
             }
         }
     }
@@ -409,31 +473,42 @@ struct CredentialFiles {
 }
 
 impl CredentialFiles {
+    /// Combines these credentials with the proxy and the TLS mode of `globals`.
     fn identity(&self, globals: &GlobalArgs) -> Result<Identity, CliError> {
         let proxy = globals.proxy().unwrap_or_default();
-        let plain = Identity::default().with_proxy(&proxy).map_err(|error| {
+        let plaintext = Identity::default().with_proxy(&proxy).map_err(|error| {
             CliError::usage(format!("{error}; check --proxy and OARLOCK_PROXY"))
         })?;
-        let pem_pair = self.client_certificate.as_ref();
-        let certified = pem_pair.map(|(certificate, key)| Certified { certificate, key });
-        let secured = match &self.ca {
-            Some(ca) => plain.with_tls(ca, certified),
+
+        let key_pair = self.client_certificate.as_ref();
+        let certified = key_pair.map(|(certificate, key)| Certified { certificate, key });
+        let with_tls = match &self.ca {
+            Some(ca) => plaintext.with_tls(ca, certified),
             None if globals.tls_mode == TlsMode::SystemTrustStore => {
-                plain.with_system_tls(certified)
+                plaintext.with_system_tls(certified)
             }
-            None => Ok(plain),
+            None => Ok(plaintext),
         };
-        let mut identity = secured
+        let mut identity = with_tls
             .map_err(|error| CliError::usage(format!("{error}; check --ca, --cert and --key")))?;
+
         if let Some(token) = &self.token {
             identity = identity.with_token(token).map_err(|error| CliError::usage(error.0))?;
         }
+
+        // `--insecure` concerns only tokens, so an invalid variable is no error without one.
         let has_token = self.token.is_some() || globals.audience()?.is_some();
         if has_token && (globals.insecure || insecure_from_env()?) {
             identity = identity.insecure();
         }
         Ok(identity)
     }
+}
+
+fn conflict_error(audience_source: &str, token_source: &str) -> CliError {
+    CliError::usage(format!(
+        "{audience_source} conflicts with {token_source}; set only one of them"
+    ))
 }
 
 /// Reads an environment variable. An empty value is treated as unset.
@@ -446,36 +521,47 @@ fn token_variable() -> Option<&'static str> {
     ["OARLOCK_TOKEN_FILE", "OARLOCK_ACCESS_TOKEN"].into_iter().find(|name| variable(name).is_some())
 }
 
-/// Returns the path from a flag, falling back to the environment variable `name`.
-fn file(flag: Option<&Path>, name: &str) -> Option<PathBuf> {
-    let trimmed = |path: PathBuf| match path.to_str() {
-        Some(given) => PathBuf::from(text::value(given)),
-        None => path,
-    };
-    let named = |path: &PathBuf| !path.as_os_str().is_empty();
-    let from_env = || std::env::var_os(name).map(|path| trimmed(path.into())).filter(named);
-    flag.map(|path| trimmed(path.into())).or_else(from_env)
+/// Returns the path from a flag, falling back to an environment variable. An empty variable is
+/// treated as unset.
+fn path_option(flag: Option<&Path>, variable_name: &str) -> Option<PathBuf> {
+    if let Some(path) = flag {
+        return Some(trimmed_path(path));
+    }
+
+    let path = trimmed_path(Path::new(&std::env::var_os(variable_name)?));
+    if path.as_os_str().is_empty() { None } else { Some(path) }
+}
+
+/// Strips whitespace and quotes around a path. A path that is not UTF-8 is returned unchanged.
+fn trimmed_path(path: &Path) -> PathBuf {
+    match path.to_str() {
+        Some(path) => PathBuf::from(text::value(path)),
+        None => path.to_owned(),
+    }
 }
 
 fn insecure_from_env() -> Result<bool, CliError> {
-    let Some(given) = variable("OARLOCK_INSECURE") else { return Ok(false) };
-    text::truth(&given).ok_or_else(|| {
-        CliError::usage(format!("OARLOCK_INSECURE must be true or false, not {given:?}"))
+    let Some(value) = variable("OARLOCK_INSECURE") else { return Ok(false) };
+    text::truth(&value).ok_or_else(|| {
+        CliError::usage(format!("OARLOCK_INSECURE must be true or false, not {value:?}"))
     })
 }
 
-/// Parses an endpoint list. For example, `a:1, http://b/c/` yields `a:1` and `b:80/c`.
-fn endpoints(source: &str, given: &str) -> Result<Vec<String>, CliError> {
-    let address = |entry: &str| {
-        Endpoint::parse(entry).map(|endpoint| endpoint.to_string()).ok_or_else(|| {
+/// Parses an endpoint list. For example, `a:1, http://b/c/` yields `a:1` and `b:80/c`. `source` is
+/// the flag or variable to name in an error.
+fn parse_endpoints(source: &str, endpoint_list: &str) -> Result<Vec<String>, CliError> {
+    let mut addresses = Vec::new();
+    for entry in text::list(endpoint_list) {
+        let Some(endpoint) = Endpoint::parse(entry) else {
             let shown = text::quotable(entry);
-            CliError::usage(format!(
+            return Err(CliError::usage(format!(
                 "invalid endpoint {shown:?} in {source}: expected HOST:PORT, such as node-1:7400, \
                  or a URL, such as https://gateway.example/oarlock"
-            ))
-        })
-    };
-    let addresses: Vec<String> = text::list(given).map(address).collect::<Result<_, _>>()?;
+            )));
+        };
+        addresses.push(endpoint.to_string());
+    }
+
     if addresses.is_empty() {
         return Err(CliError::usage(format!("{source} contains no endpoint")));
     }
@@ -488,7 +574,7 @@ fn read(path: &Path) -> Result<Vec<u8>, CliError> {
 
 /// Reads a PEM file. CI systems store certificates in variables, so `path` may also be the PEM text
 /// itself.
-fn pem(path: &Path) -> Result<Vec<u8>, CliError> {
+fn read_pem(path: &Path) -> Result<Vec<u8>, CliError> {
     let bytes = match path.to_str() {
         Some(text) if text.contains(text::PEM_MARKER) => text.as_bytes().to_vec(),
         Some(_) | None => read(path)?,
@@ -496,15 +582,24 @@ fn pem(path: &Path) -> Result<Vec<u8>, CliError> {
     pem::clean(&bytes).map_err(|error| unreadable(path, &error))
 }
 
+/// Reads a certificate and its private key.
+fn read_key_pair(cert_path: &Path, key_path: &Path) -> Result<(Vec<u8>, Vec<u8>), CliError> {
+    Ok((read_pem(cert_path)?, read_pem(key_path)?))
+}
+
 /// Builds the error for an unreadable file, without quoting a secret that was given as the path.
-fn unreadable(path: &Path, error: &dyn std::fmt::Display) -> CliError {
-    CliError::usage(match path.to_str() {
-        Some(text) if text.contains(text::PEM_MARKER) => format!("cannot read the PEM text: {error}"),
-        Some(text) if text::is_secret(text) => {
-            "expected a file path, but got an access token; put the access token into OARLOCK_ACCESS_TOKEN".to_owned()
-        }
-        Some(_) | None => format!("cannot read {}: {error}", path.display()),
-    })
+fn unreadable(path: &Path, error: &dyn fmt::Display) -> CliError {
+    let argument = path.to_str().unwrap_or_default();
+    if argument.contains(text::PEM_MARKER) {
+        return CliError::usage(format!("cannot read the PEM text: {error}"));
+    }
+    if text::is_secret(argument) {
+        return CliError::usage(
+            "expected a file path, but got an access token; put the access token into \
+             OARLOCK_ACCESS_TOKEN",
+        );
+    }
+    CliError::usage(format!("cannot read {}: {error}", path.display()))
 }
 
 #[cfg(test)]
@@ -515,9 +610,9 @@ mod tests {
     fn secret_given_as_path_is_never_quoted_in_errors() {
         let token = Path::new("oarkey1-0123456789abcdef-secret");
         let key = Path::new("-----BEGIN PRIVATE KEY-----\\nsecret\\n-----END PRIVATE KEY-----");
-        assert!(pem(key).is_ok_and(|clean| clean.ends_with(b"-----END PRIVATE KEY-----\n")));
+        assert!(read_pem(key).is_ok_and(|clean| clean.ends_with(b"-----END PRIVATE KEY-----\n")));
         let cut = Path::new("-----BEGIN PRIVATE KEY-----\\nsecret");
-        for message in [read(token).map(drop), pem(cut).map(drop)] {
+        for message in [read(token).map(drop), read_pem(cut).map(drop)] {
             let message = message.expect_err("the secret is not a path").message;
             assert!(!message.contains("secret"), "{message}");
         }
@@ -532,8 +627,8 @@ mod tests {
     #[test]
     fn ca_flag_accepts_path_or_pem_text() {
         let text = "-----BEGIN CERTIFICATE-----\nQUJD\n-----END CERTIFICATE-----\n";
-        let file = tempfile::NamedTempFile::new().expect("a file");
-        std::fs::write(file.path(), text).expect("written");
+        let file = tempfile::NamedTempFile::new().expect("create a file");
+        std::fs::write(file.path(), text).expect("write the certificate");
         for given in [text, file.path().to_str().expect("UTF-8")] {
             let flag = format!("--ca={given}");
             let Arguments { globals } = clap::Parser::parse_from(["oarlock", &flag]);
@@ -543,7 +638,7 @@ mod tests {
 
     #[test]
     fn endpoints_are_normalized_and_validated() {
-        let read = |given: &str| endpoints("--endpoint", given).ok();
+        let read = |given: &str| parse_endpoints("--endpoint", given).ok();
         let both = Some(vec!["a:1".to_owned(), "[::1]:2".to_owned()]);
         assert_eq!(read(" a:1, [::1]:2\r\n"), both);
         assert_eq!(read("\"http://a:1/,https://[::1]:2\""), both);

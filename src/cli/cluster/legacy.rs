@@ -76,6 +76,7 @@ pub(crate) async fn downgrade_reservation(
     holder: &HolderClient,
     request: &LockRequest,
 ) -> Result<LockRequest, CliError> {
+    // The TTL of a holder applies to its persistent locks, and to those for which it waits.
     if let Some(state) = holder.inspect().await?
         && state.ttl_ms.is_some()
     {

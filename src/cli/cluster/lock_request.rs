@@ -156,6 +156,7 @@ impl LockRequest {
         wire.min_hold_ms = self.options.min_hold.map(ms);
         wire.build = self.options.build;
         wire.priority = self.options.priority;
+        // A pool grants one lock by default.
         wire.any = self.options.any.is_some().then_some(true);
         wire.count = self.options.any.filter(|count| *count > 1);
         wire.under.clone_from(&self.options.under);
@@ -177,7 +178,9 @@ impl LockRequest {
             let mut leases = enclosing_leases();
             leases.drain(..leases.len().saturating_sub(ENCLOSING_LEASES_MAX));
             wire.inherited = Some(true);
-            wire.enclosing = (!leases.is_empty()).then_some(leases);
+            if !leases.is_empty() {
+                wire.enclosing = Some(leases);
+            }
         }
         wire
     }

@@ -23,6 +23,7 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The ways in which a grant ends without its holder releasing it.
 const LOSSES: [&str; 3] = ["expired", "session-expired", "forced"];
 
+/// Returns the lease ids of the enclosing `oarlock run` commands, outermost first.
 pub(crate) fn enclosing_leases() -> Vec<String> {
     std::env::var(ENCLOSING).unwrap_or_default().lines().map(str::to_owned).collect()
 }
@@ -31,26 +32,36 @@ pub(crate) fn enclosing_leases() -> Vec<String> {
 pub(crate) struct OtherLeases(Vec<HolderLease>);
 
 impl OtherLeases {
-    pub(crate) async fn read(holder: &HolderClient, own: &[Lease]) -> Result<Self, ClientError> {
-        let mut leases = holder.inspect().await?.map(|state| state.leases).unwrap_or_default();
-        let is_own = |it: &HolderLease| own.iter().any(|own| own.lease_id == it.lease.lease_id);
-        leases.retain(|it| it.freeze.is_none() && !is_own(it));
+    /// Reads the holder's leases, and omits its freezes and `own_leases`.
+    pub(crate) async fn read(
+        holder: &HolderClient,
+        own_leases: &[Lease],
+    ) -> Result<Self, ClientError> {
+        // The cluster does not know a holder that has no leases.
+        let Some(state) = holder.inspect().await? else { return Ok(Self(Vec::new())) };
+
+        let mut leases = state.leases;
+        leases.retain(|held| {
+            let is_own = own_leases.iter().any(|own| own.lease_id == held.lease.lease_id);
+            held.freeze.is_none() && !is_own
+        });
         Ok(Self(leases))
     }
 
     pub(crate) fn on<'a>(&'a self, lock: &'a str) -> impl Iterator<Item = &'a HolderLease> {
-        self.0.iter().filter(move |it| it.lease.lock == lock)
+        self.0.iter().filter(move |held| held.lease.lock == lock)
     }
 
     /// Whether the holder keeps the lock, or an enclosing `oarlock run` holds it.
     pub(crate) fn cover(&self, lock: &str) -> bool {
-        self.on(lock).any(|it| !it.inside) || self.enclose(lock)
+        let has_persistent_lease = self.on(lock).any(|held| !held.inside);
+        has_persistent_lease || self.enclose(lock)
     }
 
     /// Whether an enclosing `oarlock run` holds the lock.
     pub(crate) fn enclose(&self, lock: &str) -> bool {
         let enclosing = enclosing_leases();
-        self.on(lock).any(|it| enclosing.contains(&it.lease.lease_id))
+        self.on(lock).any(|held| enclosing.contains(&held.lease.lease_id))
     }
 
     /// Releases the kept leases on a lock. Commands that run under it keep their own leases.
@@ -59,8 +70,8 @@ impl OtherLeases {
         client: &Client,
         lock: &str,
     ) -> Result<(), ClientError> {
-        for kept in self.on(lock).filter(|it| !it.inside) {
-            client.release(&kept.lease.lease_id).await?;
+        for persistent in self.on(lock).filter(|held| !held.inside) {
+            client.release(&persistent.lease.lease_id).await?;
         }
         Ok(())
     }
@@ -68,39 +79,59 @@ impl OtherLeases {
 
 /// Warns about each lock that the holder had lost before this process acquired it again. This is
 /// best effort: without access to the history, it prints nothing.
-pub(crate) async fn report_losses(client: &Client, holder: &str, own: &[Lease]) {
+pub(crate) async fn report_losses(client: &Client, holder_name: &str, leases: &[Lease]) {
     let report = async {
-        for lease in own {
-            if let Some(text) = loss(client, holder, lease).await {
-                note(&format!("oarlock: {}", escape_line(&text)));
+        for lease in leases {
+            if let Some(warning) = describe_earlier_loss(client, holder_name, lease).await {
+                note(&format!("oarlock: {}", escape_line(&warning)));
             }
         }
     };
     let _ = timeout(HISTORY_TIMEOUT, report).await;
 }
 
-async fn loss(client: &Client, name: &str, own: &Lease) -> Option<String> {
-    let lock = &own.lock;
-    let grants = client.history(lock, Some(own.token), HISTORY_MAX).await.ok()?.grants;
-    let has_name = |grant: &PastGrant| grant.metadata.get(HOLDER_KEY).is_some_and(|it| it == name);
-    let later_grants = grants.iter().position(has_name)?;
-    let previous = &grants[later_grants];
-    let how = previous.how.as_deref().filter(|how| LOSSES.contains(how))?;
+/// Returns a warning if the holder had lost this lock before it acquired `lease`.
+async fn describe_earlier_loss(
+    client: &Client,
+    holder_name: &str,
+    lease: &Lease,
+) -> Option<String> {
+    // The warning is optional, and the caller may lack the permission to read the history.
+    let lock = &lease.lock;
+    let history = client.history(lock, Some(lease.token), HISTORY_MAX).await.ok()?;
 
-    let holder = client.holder(name);
+    // The history is ordered newest first, so the index is also the number of grants since. A
+    // holder without an earlier grant has lost nothing.
+    let grants_since = history.grants.iter().position(|grant| is_held_as(grant, holder_name))?;
+    let previous_grant = &history.grants[grants_since];
+    let cause = loss_cause(previous_grant)?;
+
     // The same name with another access token is another holder. Older nodes cannot filter.
-    if let Ok(history) = holder.history(lock, Some(own.token), HISTORY_MAX).await
-        && history.grants.first().is_none_or(|grant| grant.token != previous.token)
+    let holder = client.holder(holder_name);
+    if let Ok(own_history) = holder.history(lock, Some(lease.token), HISTORY_MAX).await
+        && own_history.grants.first().is_none_or(|grant| grant.token != previous_grant.token)
     {
         return None;
     }
+
     // If this process only joined the grant, the holder has recovered the lock earlier.
-    if OtherLeases::read(&holder, std::slice::from_ref(own)).await.ok()?.on(lock).next().is_some() {
+    let other_leases = OtherLeases::read(&holder, std::slice::from_ref(lease)).await.ok()?;
+    if other_leases.on(lock).next().is_some() {
         return None;
     }
-    let others = if later_grants > 0 { ", and other clients have held it since" } else { "" };
+
+    let others = if grants_since > 0 { ", and other clients have held it since" } else { "" };
     Some(format!(
-        "{name} had lost {lock} ({how}){others}; acquired it again. Use --held to fail in this \
-         case"
+        "{holder_name} had lost {lock} ({cause}){others}; acquired it again. Use --held to fail in \
+         this case"
     ))
+}
+
+fn is_held_as(grant: &PastGrant, holder_name: &str) -> bool {
+    grant.metadata.get(HOLDER_KEY).is_some_and(|name| name == holder_name)
+}
+
+/// Returns how a grant ended if that was one of the [`LOSSES`].
+fn loss_cause(grant: &PastGrant) -> Option<&str> {
+    grant.how.as_deref().filter(|cause| LOSSES.contains(cause))
 }

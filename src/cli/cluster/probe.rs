@@ -68,6 +68,7 @@ pub(crate) async fn get(
     } else {
         ("http", HttpClient::plaintext())
     };
+
     let request = Request::get(format!("{scheme}://{address}{path}"))
         .header(HOST, address)
         .header(CONNECTION, "close")
@@ -103,13 +104,13 @@ fn tls_config(authority: Option<Arc<RootCertStore>>) -> io::Result<ClientConfig>
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(io::Error::other)?;
-    Ok(match authority {
-        Some(roots) => builder.with_root_certificates(roots).with_no_client_auth(),
+    let builder = match authority {
+        Some(roots) => builder.with_root_certificates(roots),
         None => builder
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AcceptAnyCert(provider())))
-            .with_no_client_auth(),
-    })
+            .with_custom_certificate_verifier(Arc::new(AcceptAnyCert(provider()))),
+    };
+    Ok(builder.with_no_client_auth())
 }
 
 /// A verifier that accepts any server certificate. This is safe because probes send no secrets.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::future::Future;
+use std::future::{Future, pending};
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time without a response after which the client also sends the request to a second node.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// Refresh interval of the status line on a terminal.
-const TICK: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a wait must last before it is logged.
 const LOG_AFTER: Duration = Duration::from_secs(5);
 /// Minimum interval between log lines when the holders change quickly.
@@ -57,17 +57,25 @@ struct PoolRequest {
 /// The position of a request in one lock's queue, and the time at which it was received.
 struct QueuePosition {
     queued: Queued,
-    at: Instant,
+    received_at: Instant,
 }
 
 impl QueuePosition {
-    fn line(&self, request: &LockRequest) -> String {
-        line(&self.queued.place, self.queued.freezes.as_deref(), self.at.elapsed(), request.pool())
+    fn status_line(&self, request: &LockRequest) -> String {
+        let Queued { place, freezes, .. } = &self.queued;
+        status_line(place, freezes.as_deref(), self.received_at.elapsed(), request.pool())
+    }
+
+    fn distance(&self) -> (bool, u64) {
+        distance(&self.queued.place)
     }
 }
 
 /// The latest queue position for each lock name.
-type QueuePositions = watch::Sender<BTreeMap<String, QueuePosition>>;
+type PositionsByLock = BTreeMap<String, QueuePosition>;
+
+/// Publishes the queue positions of a request to the futures that display them or cancel it.
+type QueuePositions = watch::Sender<PositionsByLock>;
 
 impl LockRequest {
     /// Returns the pool size if this is an `--any` request for multiple locks.
@@ -81,45 +89,54 @@ impl LockRequest {
 
     /// Converts a rejection into an error. For a pool the server reports only one of the locks, so
     /// the message adds that the pool as a whole is unavailable.
-    pub(crate) fn to_error(&self, failed: AcquireError) -> CliError {
-        let failure = CliError::from(failed);
-        match self.pool() {
-            Some(PoolRequest { needed, offered })
-                if matches!(failure.kind(), Some("lock-held" | "frozen" | "wait-timeout")) =>
-            {
-                let text = match needed {
-                    1 => format!("none of the {offered} locks is free; {}", failure.message),
-                    _ => format!(
-                        "fewer than {needed} of the {offered} locks are free; {}",
-                        failure.message
-                    ),
-                };
-                failure.with_message(text)
-            }
-            _ => failure,
+    pub(crate) fn to_error(&self, failure: AcquireError) -> CliError {
+        let error = CliError::from(failure);
+        let Some(PoolRequest { needed, offered }) = self.pool() else { return error };
+
+        // Other errors, such as a missing permission, say nothing about the state of the pool.
+        if !matches!(error.kind(), Some("lock-held" | "frozen" | "wait-timeout")) {
+            return error;
         }
+
+        let shortage = match needed {
+            1 => format!("none of the {offered} locks is free"),
+            _ => format!("fewer than {needed} of the {offered} locks are free"),
+        };
+        let message = format!("{shortage}; {}", error.message);
+        error.with_message(message)
     }
 
     /// Selects the queue position to display: the furthest from a grant if all locks are needed,
     /// and the nearest for a pool.
-    fn place<'a>(&self, places: &'a BTreeMap<String, QueuePosition>) -> Option<&'a QueuePosition> {
-        let distance = |place: &&QueuePosition| distance(&place.queued.place);
-        match self.pool() {
-            Some(_) => places.values().min_by_key(distance),
-            None => places.values().max_by_key(distance),
+    fn displayed_position<'a>(&self, positions: &'a PositionsByLock) -> Option<&'a QueuePosition> {
+        if self.pool().is_some() {
+            positions.values().min_by_key(|position| position.distance())
+        } else {
+            positions.values().max_by_key(|position| position.distance())
         }
     }
 
     /// Returns true if freezes block so many locks that the request cannot be granted.
-    fn is_frozen(&self, places: &BTreeMap<String, QueuePosition>) -> bool {
+    fn is_frozen(&self, positions: &PositionsByLock) -> bool {
+        // `--override` bypasses all freezes.
+        if self.options.override_reason.is_some() {
+            return false;
+        }
+
         // `--under` bypasses one freeze. Events do not contain the lease ids that would say which.
-        let bypassed = usize::from(self.options.under.is_some());
-        let is_blocked = |place: &&QueuePosition| {
-            place.queued.freezes.as_ref().is_some_and(|freezes| freezes.len() > bypassed)
+        let bypassed_freezes = usize::from(self.options.under.is_some());
+        let blocked_locks = positions
+            .values()
+            .filter_map(|position| position.queued.freezes.as_ref())
+            .filter(|freezes| freezes.len() > bypassed_freezes)
+            .count();
+
+        // A pool can do without the locks that it does not need.
+        let spare_locks = match self.pool() {
+            Some(pool) => (pool.offered as u64).saturating_sub(pool.needed),
+            None => 0,
         };
-        let blocked = places.values().filter(is_blocked).count() as u64;
-        let spare = self.pool().map_or(0, |it| (it.offered as u64).saturating_sub(it.needed));
-        self.options.override_reason.is_none() && blocked > spare
+        blocked_locks as u64 > spare_locks
     }
 
     /// Returns a copy of the request that waits for at least 1 ms.
@@ -130,21 +147,25 @@ impl LockRequest {
         Self { wait_ms: Some(self.wait_ms.unwrap_or_default().max(1)), ..self.clone() }
     }
 
+    /// Sends the request and waits for its result. Meanwhile, keeps `positions` up to date.
     async fn send(
         &self,
         client: &Client,
-        places: &QueuePositions,
+        positions: &QueuePositions,
     ) -> Result<(Vec<Lease>, Trust), AcquireError> {
-        let on_queued = |queued| record_position(places, queued);
-        let (granted, trust) = client.acquire_locks(self.to_acquire(), on_queued).await?;
+        let (granted, trust) = client
+            .acquire_locks(self.to_acquire(), |queued| record_position(positions, queued))
+            .await?;
         Ok((granted.leases, trust))
     }
 }
 
-fn record_position(places: &QueuePositions, queued: Queued) {
-    let name = queued.place.lock.clone();
-    let at = Instant::now();
-    places.send_modify(|places| drop(places.insert(name, QueuePosition { queued, at })));
+fn record_position(positions: &QueuePositions, queued: Queued) {
+    let lock = queued.place.lock.clone();
+    let position = QueuePosition { queued, received_at: Instant::now() };
+    positions.send_modify(|positions| {
+        positions.insert(lock, position);
+    });
 }
 
 /// Acquires persistent locks for a named holder, showing the queue position while it waits.
@@ -152,25 +173,28 @@ pub(crate) async fn acquire_persistent(
     holder: &HolderClient,
     request: &LockRequest,
 ) -> Result<Leases, AcquireError> {
-    let places = QueuePositions::default();
-    let requests =
-        holder.acquire_locks(request.to_acquire(), |queued| record_position(&places, queued));
+    let positions = QueuePositions::default();
+    let acquire =
+        holder.acquire_locks(request.to_acquire(), |queued| record_position(&positions, queued));
     let response = tokio::select! {
-        response = requests => response,
-        never = report(&places, request) => match never {},
+        response = acquire => response,
+        never = show_progress(&positions, request) => match never {},
     };
-    clear(&places);
-    response.map(|(granted, _)| granted)
+
+    clear_progress(&positions);
+    let (granted, _trust) = response?;
+    Ok(granted)
 }
 
 /// Shows the queue position until the future is dropped.
-async fn report(places: &QueuePositions, request: &LockRequest) -> Infallible {
+async fn show_progress(positions: &QueuePositions, request: &LockRequest) -> Infallible {
     if is_terminal() {
-        show(places.subscribe(), request).await
+        show_on_terminal(positions.subscribe(), request).await
     } else if request.wait_ms > Some(0) {
-        log(places.subscribe(), request).await
+        show_in_log(positions.subscribe(), request).await
     } else {
-        std::future::pending().await
+        // A request that does not wait has no progress to log.
+        pending().await
     }
 }
 
@@ -178,45 +202,44 @@ async fn report(places: &QueuePositions, request: &LockRequest) -> Infallible {
 ///
 /// When `interrupted` completes, with or without a signal, the request is cancelled, so that the
 /// next waiter does not have to wait for its grace period. The request must have a request id;
-/// `is_new` means that no other command uses that id. `on_queued` is called whenever the queue
+/// `has_new_id` means that no other command uses that id. `on_queued` is called whenever the queue
 /// position changes, with whether a freeze blocks the request.
 pub(crate) async fn acquire(
     client: &Client,
     request: &LockRequest,
-    is_new: bool,
+    has_new_id: bool,
     on_queued: impl Fn(bool),
     interrupted: impl Future<Output = Option<Signal>>,
 ) -> WaitEnd {
-    let places = QueuePositions::default();
+    let positions = QueuePositions::default();
     let started_at = Instant::now();
-    let deduplicated = is_new.then(|| request.deduplicated());
-    let last = deduplicated.as_ref().unwrap_or(request);
-    let reporting_places = async {
-        let mut changes = places.subscribe();
-        while changes.changed().await.is_ok() {
-            on_queued(request.is_frozen(&changes.borrow_and_update()));
-        }
-        std::future::pending::<Infallible>().await
-    };
+
+    // Confirming a rejection and cancelling both send the request again, and have its id recorded.
+    // Other commands may use an id that the user has chosen, so such a request stays as it is.
+    let deduplicated = if has_new_id { Some(request.deduplicated()) } else { None };
+    let final_retry = deduplicated.as_ref().unwrap_or(request);
+
     let signal = tokio::select! {
         biased;
         signal = interrupted => signal,
-        never = reporting_places => match never {},
-        response = request.send(client, &places) => {
-            clear(&places);
+        never = notify_of_positions(&positions, request, on_queued) => match never {},
+        response = request.send(client, &positions) => {
+            clear_progress(&positions);
+            let may_be_hedged = started_at.elapsed() > HEDGE_DELAY;
             return match response {
                 Ok((leases, trust)) => WaitEnd::Granted(leases, trust),
-                Err(failed) if is_held(&failed) && started_at.elapsed() > HEDGE_DELAY => {
-                    confirm_rejection(client, last, &places, failed).await
+                Err(failure) if is_unavailable(&failure) && may_be_hedged => {
+                    confirm_rejection(client, final_retry, &positions, failure).await
                 }
-                Err(failed) => WaitEnd::Failed(failed),
+                Err(failure) => WaitEnd::Failed(failure),
             };
         }
-        never = report(&places, request) => match never {},
+        never = show_progress(&positions, request) => match never {},
     };
-    clear(&places);
-    let left = timeout(CANCEL_TIMEOUT, cancel(client, last, &places)).await;
-    let text = match left {
+
+    // The wait was interrupted.
+    clear_progress(&positions);
+    let message = match timeout(CANCEL_TIMEOUT, cancel(client, final_retry, &positions)).await {
         Ok(true) => "interrupted; the request was canceled".to_owned(),
         Ok(false) | Err(_) => format!(
             "interrupted, but no node confirmed that the request was canceled; check {} with \
@@ -224,15 +247,31 @@ pub(crate) async fn acquire(
             request.names.join(", ")
         ),
     };
-    let failure = CliError::interrupted(text);
-    WaitEnd::Interrupted(match signal {
-        Some(signal) => failure.by_signal(signal),
-        None => failure,
-    })
+
+    let error = CliError::interrupted(message);
+    match signal {
+        Some(signal) => WaitEnd::Interrupted(error.by_signal(signal)),
+        None => WaitEnd::Interrupted(error),
+    }
 }
 
-fn is_held(failed: &AcquireError) -> bool {
-    matches!(&failed.error, ClientError::Refused(it) if ["lock-held", "frozen"].contains(&it.kind.as_str()))
+/// Calls `on_queued` after each change of the positions, with whether a freeze blocks the request.
+async fn notify_of_positions(
+    positions: &QueuePositions,
+    request: &LockRequest,
+    on_queued: impl Fn(bool),
+) -> Infallible {
+    let mut changes = positions.subscribe();
+    while changes.changed().await.is_ok() {
+        on_queued(request.is_frozen(&changes.borrow_and_update()));
+    }
+    pending().await
+}
+
+/// Whether a request was rejected without waiting, because its lock is held or frozen.
+fn is_unavailable(failure: &AcquireError) -> bool {
+    let ClientError::Refused(problem) = &failure.error else { return false };
+    matches!(problem.kind.as_str(), "lock-held" | "frozen")
 }
 
 /// Retries a rejected request once to obtain a final result.
@@ -242,69 +281,83 @@ fn is_held(failed: &AcquireError) -> bool {
 async fn confirm_rejection(
     client: &Client,
     request: &LockRequest,
-    places: &QueuePositions,
-    rejected: AcquireError,
+    positions: &QueuePositions,
+    rejection: AcquireError,
 ) -> WaitEnd {
-    match timeout(CANCEL_TIMEOUT, request.send(client, places)).await {
+    match timeout(CANCEL_TIMEOUT, request.send(client, positions)).await {
         Ok(Ok((leases, trust))) => WaitEnd::Granted(leases, trust),
-        Ok(Err(AcquireError { error: ClientError::Refused(it), .. })) if it.status != 429 => {
-            WaitEnd::Failed(rejected)
+
+        // After a 429, such as for a full queue, the retry has not queued and its id is not
+        // recorded, so the other copy can still be granted.
+        Ok(Err(AcquireError { error: ClientError::Refused(problem), .. }))
+            if problem.status != 429 =>
+        {
+            WaitEnd::Failed(rejection)
         }
         Ok(Err(_)) | Err(_) => {
-            let why =
+            let reason =
                 "the lock was held, but one node did not respond and may still grant this request";
-            WaitEnd::Failed(ClientError::Unknown(why.to_owned()).into())
+            WaitEnd::Failed(ClientError::Unknown(reason.to_owned()).into())
         }
     }
 }
 
 /// Removes the request from its queues and releases any locks that were granted in the meantime.
 /// Returns true if the cluster confirmed all of it.
-async fn cancel(client: &Client, request: &LockRequest, places: &QueuePositions) -> bool {
-    let mut known = places.subscribe();
-    let count = request.names.len();
-    if known.borrow().len() < count {
-        // Not all lease ids are known yet. A retry with the same request id returns those of the
-        // original request.
+async fn cancel(client: &Client, request: &LockRequest, positions: &QueuePositions) -> bool {
+    let mut known_positions = positions.subscribe();
+    let lock_count = request.names.len();
+
+    // Each position contains a lease id. If some are not known yet, a retry with the same request
+    // id returns those of the original request.
+    if known_positions.borrow().len() < lock_count {
         tokio::select! {
-            response = request.send(client, places) => return match response {
+            response = request.send(client, positions) => return match response {
                 Ok((leases, _)) => {
-                    release(client, leases.into_iter().map(|lease| lease.lease_id)).await
+                    release_all(client, leases.into_iter().map(|lease| lease.lease_id)).await
                 }
-                Err(failed) => matches!(failed.error, ClientError::Refused(_)),
+                // A rejected request neither holds nor waits for anything.
+                Err(failure) => matches!(failure.error, ClientError::Refused(_)),
             },
-            _ = known.wait_for(|places| places.len() >= count) => {}
+            _ = known_positions.wait_for(|positions| positions.len() >= lock_count) => {}
         }
     }
-    let lease_ids: Option<Vec<String>> =
-        known.borrow().values().map(|place| place.queued.lease_id.clone()).collect();
+
+    let lease_ids: Option<Vec<String>> = known_positions
+        .borrow()
+        .values()
+        .map(|position| position.queued.lease_id.clone())
+        .collect();
     match lease_ids {
-        Some(lease_ids) => release(client, lease_ids).await,
+        Some(lease_ids) => release_all(client, lease_ids).await,
         // Nodes of the first release do not send lease ids.
         None => false,
     }
 }
 
-async fn release(client: &Client, lease_ids: impl IntoIterator<Item = String>) -> bool {
-    let mut all = true;
+/// Releases each lease, even after a failure. Returns true if all are known to have ended.
+async fn release_all(client: &Client, lease_ids: impl IntoIterator<Item = String>) -> bool {
+    let mut have_all_ended = true;
     for lease_id in lease_ids {
-        let released = client.release(&lease_id).await;
+        let result = client.release(&lease_id).await;
         // A rejection means that the lease has already ended.
-        all &= matches!(released, Ok(_) | Err(ClientError::Refused(_)));
+        have_all_ended &= matches!(result, Ok(_) | Err(ClientError::Refused(_)));
     }
-    all
+    have_all_ended
 }
 
+/// Whether stderr is a terminal on which a line can be redrawn.
 fn is_terminal() -> bool {
     std::io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
 
-fn write(text: &str) {
+fn write_to_terminal(text: &str) {
     let _ = std::io::stderr().write_all(text.as_bytes());
 }
 
-fn clear(places: &QueuePositions) {
-    if !places.borrow().is_empty() {
+/// Clears the status line. A request that was never queued has not shown one.
+fn clear_progress(positions: &QueuePositions) {
+    if !positions.borrow().is_empty() {
         clear_line();
     }
 }
@@ -312,26 +365,36 @@ fn clear(places: &QueuePositions) {
 /// Clears the status line on the terminal.
 pub(crate) fn clear_line() {
     if is_terminal() {
-        write(CLEAR);
+        write_to_terminal(CLEAR);
     }
 }
 
 /// Keeps the status line on the terminal up to date.
-async fn show(
-    mut places: watch::Receiver<BTreeMap<String, QueuePosition>>,
+async fn show_on_terminal(
+    mut positions: watch::Receiver<PositionsByLock>,
     request: &LockRequest,
 ) -> Infallible {
-    let mut shown = String::new();
+    let mut shown_line = String::new();
     loop {
-        let place = request.place(&places.borrow_and_update()).map(|place| place.line(request));
-        if let Some(line) = place.filter(|line| *line != shown) {
+        let line = request
+            .displayed_position(&positions.borrow_and_update())
+            .map(|position| position.status_line(request));
+        if let Some(line) = line
+            && line != shown_line
+        {
             // Wrapping is disabled, because a line that wraps cannot be cleared.
-            write(&format!("{CLEAR}\x1b[?7l{line}\x1b[?7h"));
-            shown = line;
+            write_to_terminal(&format!("{CLEAR}\x1b[?7l{line}\x1b[?7h"));
+            shown_line = line;
         }
+
+        // The estimate counts down, so the line also changes without a new position.
         tokio::select! {
-            changed = places.changed() => if changed.is_err() { return std::future::pending().await },
-            () = sleep(TICK) => {}
+            changed = positions.changed() => {
+                if changed.is_err() {
+                    return pending().await;
+                }
+            }
+            () = sleep(REFRESH_INTERVAL) => {}
         }
     }
 }
@@ -342,80 +405,92 @@ fn distance(place: &Place) -> (bool, u64) {
     (matches!(place.why.cause, Cause::Held | Cause::LockDelay), place.position)
 }
 
-/// Logs what a long wait is blocked on: after [`LONG`], whenever the holders change, and every
+/// Logs what a long wait is blocked on: after [`LOG_AFTER`], whenever the holders change, and every
 /// [`LOG_EVERY`].
-async fn log(
-    mut places: watch::Receiver<BTreeMap<String, QueuePosition>>,
+async fn show_in_log(
+    mut positions: watch::Receiver<PositionsByLock>,
     request: &LockRequest,
 ) -> Infallible {
     sleep(LOG_AFTER).await;
     loop {
-        let holders = |places: &BTreeMap<String, QueuePosition>| {
-            request.place(places).map(|it| blocking_tokens(&it.queued))
+        // The borrow blocks updates of the positions, so it ends before the next `await`.
+        let (line, logged_tokens) = {
+            let positions = positions.borrow_and_update();
+            let line = match request.displayed_position(&positions) {
+                Some(position) => position.status_line(request),
+                None => {
+                    format!("waiting for {}: no node has responded yet", request.names.join(", "))
+                }
+            };
+            (line, blocking_tokens(request, &positions))
         };
-        let (text, logged) = {
-            let places = places.borrow_and_update();
-            let line = request.place(&places).map(|it| it.line(request));
-            let no_response =
-                || format!("waiting for {}: no node has responded yet", request.names.join(", "));
-            (line.unwrap_or_else(no_response), holders(&places))
-        };
-        let next = Instant::now() + LOG_EVERY;
-        note(&format!("oarlock: {text}"));
+        let repeat_at = Instant::now() + LOG_EVERY;
+        note(&format!("oarlock: {line}"));
+
+        // A busy lock must not flood the log.
         sleep(LOG_EVERY_MIN).await;
         tokio::select! {
-            _ = places.wait_for(|places| holders(places) != logged) => {}
-            () = sleep_until(next) => {}
+            _ = positions.wait_for(|latest| blocking_tokens(request, latest) != logged_tokens) => {}
+            () = sleep_until(repeat_at) => {}
         }
     }
 }
 
-/// Returns the fencing tokens of a lock's holders and freezes.
-fn blocking_tokens(queued: &Queued) -> Vec<u64> {
-    let holders = queued.place.why.holders.iter().map(|holder| holder.token);
-    holders.chain(queued.freezes.iter().flatten().map(|freeze| freeze.token)).collect()
+/// Returns the fencing tokens of the holders and freezes of the displayed lock, or `None` if the
+/// request is not known to be queued.
+fn blocking_tokens(request: &LockRequest, positions: &PositionsByLock) -> Option<Vec<u64>> {
+    let queued = &request.displayed_position(positions)?.queued;
+    let holder_tokens = queued.place.why.holders.iter().map(|holder| holder.token);
+    let freeze_tokens = queued.freezes.iter().flatten().map(|freeze| freeze.token);
+    Some(holder_tokens.chain(freeze_tokens).collect())
 }
 
-/// Formats the status line: queue position, estimated wait, and current holder.
-fn line(
+/// Formats the status line: queue position, estimated wait, and current holder. `age` is the time
+/// since the node reported `place` and `freezes`.
+fn status_line(
     place: &Place,
     freezes: Option<&[Freeze]>,
-    since: Duration,
+    age: Duration,
     pool: Option<PoolRequest>,
 ) -> String {
-    let estimate = place.estimate_ms.map(|ms| Duration::from_millis(ms).saturating_sub(since));
-    let held = held_by(&place.why.holders);
-    let left = match estimate {
-        Some(Duration::ZERO) if held.is_some() => ", longer than usual".to_owned(),
+    let holders = held_by(&place.why.holders);
+
+    let time_left = place.estimate_ms.map(|ms| Duration::from_millis(ms).saturating_sub(age));
+    let estimate = match time_left {
+        Some(Duration::ZERO) if holders.is_some() => ", longer than usual".to_owned(),
         None | Some(Duration::ZERO) => String::new(),
         Some(left) => format!(", about {} left", span(Duration::from_secs(left.as_secs().max(1)))),
     };
-    let frozen = |freezes: &[Freeze]| {
-        let mut freezes = freezes.to_vec();
-        for left_ms in freezes.iter_mut().filter_map(|freeze| freeze.ends_in_ms.as_mut()) {
-            *left_ms = left_ms.saturating_sub(ms(since));
-        }
-        format!("frozen: {}", frozen(&freezes, &Clock::local()))
-    };
-    let why = match (freezes, held) {
+
+    let obstacles = match (freezes, holders) {
         // Earlier releases report freezes only in this text.
         (None, _) | (Some([]), None) => place.why.text.clone(),
-        (Some([]), Some(held)) => held,
-        (Some(freezes), None) => frozen(freezes),
-        (Some(freezes), Some(held)) => format!("{}; {held}", frozen(freezes)),
+        (Some([]), Some(holders)) => holders,
+        (Some(freezes), None) => describe_freezes(freezes, age),
+        (Some(freezes), Some(holders)) => format!("{}; {holders}", describe_freezes(freezes, age)),
     };
-    let lock = &place.lock;
-    let position = place.position;
-    let text = match pool {
+
+    let Place { lock, position, .. } = place;
+    let subject = match pool {
         Some(PoolRequest { needed, offered }) => {
             let needed = if needed == 1 { "one".to_owned() } else { needed.to_string() };
-            format!(
-                "waiting for {needed} of {offered} locks: position {position} at {lock}{left}; {why}"
-            )
+            format!("{needed} of {offered} locks: position {position} at {lock}")
         }
-        None => format!("waiting for {lock}: position {position}{left}; {why}"),
+        None => format!("{lock}: position {position}"),
     };
-    escape_line(&text)
+    escape_line(&format!("waiting for {subject}{estimate}; {obstacles}"))
+}
+
+/// Describes freezes that were reported `age` ago. Their remaining time is reduced by that, so that
+/// the displayed end does not move.
+fn describe_freezes(freezes: &[Freeze], age: Duration) -> String {
+    let mut freezes = freezes.to_vec();
+    for freeze in &mut freezes {
+        if let Some(left_ms) = &mut freeze.ends_in_ms {
+            *left_ms = left_ms.saturating_sub(ms(age));
+        }
+    }
+    format!("frozen: {}", frozen(&freezes, &Clock::local()))
 }
 
 #[cfg(test)]
@@ -437,7 +512,7 @@ mod tests {
     #[test]
     fn status_line_shows_position_estimate_and_holders() {
         let since = Duration::from_secs(5);
-        let line = |place: &Place, since, pool| line(place, Some(&[]), since, pool);
+        let line = |place: &Place, since, pool| status_line(place, Some(&[]), since, pool);
         let expected = "waiting for a: position 2, about 1 min left; held by ann";
         assert_eq!(line(&place(Some(65_400), &["ann"]), since, None), expected);
         let expected = "waiting for a: position 2, longer than usual; held by ann and 2 more";
@@ -481,6 +556,6 @@ mod tests {
         free.why.cause = Cause::Queue;
         assert!(distance(&held) > distance(&free));
         let next = Place { position: 1, ..held };
-        assert!(distance(&next) > distance(&free), "as far in its queue, and not free");
+        assert!(distance(&next) > distance(&free), "a held lock is further at the same position");
     }
 }
