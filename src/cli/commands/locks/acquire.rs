@@ -26,7 +26,6 @@ use crate::cli::flags::duration::{self, ms};
 use crate::cli::flags::holder::{needed_by, quoted};
 use crate::cli::flags::mode::ModeArgs;
 use crate::cli::flags::parsers;
-use crate::cli::output::time_format::span_ms;
 use crate::cli::signals::{Signals, TERMINATION_SIGNALS};
 
 /// Minimum interval between two renewals of a session.
@@ -107,8 +106,9 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
 
     // `--held` requests no new grant, so the order of builds does not apply.
     let AcquireArgs { names, mode, held, owner, options, lease, .. } = &mut args;
-    let ordered = if *held { None } else { options.ordered_lock(names, mode.mode()) };
-    ci_build::complete(&client, ordered, owner.as_deref(), options, &mut lease.metadata).await?;
+    let ordered_lock = if *held { None } else { options.ordered_lock(names, mode.mode()) };
+    let metadata = &mut lease.metadata;
+    ci_build::complete(&client, ordered_lock, owner.as_deref(), options, metadata).await?;
 
     // A script that runs under `oarlock run` may be unaware of the inherited name, and releases its
     // own leases. It joins the holder's locks instead of making them persistent.
@@ -135,8 +135,8 @@ pub(crate) async fn acquire(globals: &GlobalArgs, mut args: AcquireArgs) -> Resu
     };
 
     match leases.as_slice() {
-        [lease] => globals.show(lease, granted),
-        _ => globals.show(&Leases { leases }, all_granted),
+        [lease] => globals.show(lease, describe_grant),
+        _ => globals.show(&Leases { leases }, describe_grants),
     }
     Ok(())
 }
@@ -159,8 +159,8 @@ async fn acquire_persistent(
             RequestForm::Current => request.clone(),
             RequestForm::Legacy => legacy::downgrade_persistent(&holder, &request).await?,
         };
-        let describe = |lease: &Lease| persistent::granted(lease, name);
-        persistent::take(globals, &holder, &request, describe, &undo_advice).await
+        let describe = |lease: &Lease| persistent::describe_lease(lease, name);
+        persistent::acquire(globals, &holder, &request, describe, &undo_advice).await
     })
     .await
 }
@@ -190,6 +190,8 @@ async fn join(
         if form == RequestForm::Current {
             return acquire_leases(globals, sender, request.clone()).await.map(Some);
         }
+
+        // An older cluster lets the request join any grant of the holder, so that is checked after.
         let leases = acquire_leases(globals, sender, legacy::downgrade(&request)).await?;
         let is_shared = legacy::joined_parallel_command(&holder, &leases).await;
         if matches!(is_shared, Ok(false)) {
@@ -213,7 +215,7 @@ async fn acquire_leases(
     mut request: LockRequest,
 ) -> Result<Vec<Lease>, CliError> {
     // The id is generated here, so that the error after a lost response can show it to the user.
-    let is_new = request.request_id.is_none();
+    let has_new_id = request.request_id.is_none();
     let mut retry_flags =
         format!("--request-id {}", request.request_id.get_or_insert_with(request_id));
 
@@ -229,20 +231,21 @@ async fn acquire_leases(
         let _ = write!(retry_flags, " --owner {}", quoted(owner));
     }
 
+    // Only a wait can outlast the TTL of the session.
     let session_id = if may_wait { request.session_id.clone() } else { None };
     let mut signals = Signals::register(&TERMINATION_SIGNALS);
     let interrupted = async { Some(signals.next().await) };
     let wait_end = tokio::select! {
-        wait_end = waiting::acquire(client, &request, is_new, |_| {}, interrupted) => wait_end,
+        wait_end = waiting::acquire(client, &request, has_new_id, |_| {}, interrupted) => wait_end,
         never = keep_alive(client, session_id) => match never {},
     };
 
     match wait_end {
         WaitEnd::Granted(leases, _) => Ok(leases),
-        WaitEnd::Failed(failed) if matches!(failed.error, ClientError::Unknown(_)) => {
-            Err(with_retry_advice(failed.error, &retry_flags))
+        WaitEnd::Failed(failure) if matches!(failure.error, ClientError::Unknown(_)) => {
+            Err(with_retry_advice(failure.error, &retry_flags))
         }
-        WaitEnd::Failed(failed) => Err(request.to_error(failed)),
+        WaitEnd::Failed(failure) => Err(request.to_error(failure)),
         // `acquire` exits with 128 plus the signal number instead of terminating by the signal.
         WaitEnd::Interrupted(error) => Err(CliError { signal: None, ..error }),
     }
@@ -253,9 +256,12 @@ async fn acquire_leases(
 async fn keep_alive(client: &Client, session_id: Option<String>) -> Infallible {
     let Some(session_id) = session_id else { return pending().await };
     loop {
-        // Errors are ignored, because the acquire request fails if the session has ended.
-        let ttl_ms = client.renew_session(&session_id).await.map_or(0, |session| session.ttl_ms);
-        sleep(Duration::from_millis(ttl_ms / 3).max(RENEW_INTERVAL_MIN)).await;
+        let interval = match client.renew_session(&session_id).await {
+            Ok(session) => Duration::from_millis(session.ttl_ms / 3).max(RENEW_INTERVAL_MIN),
+            // The error is ignored, because the acquire request fails if the session has ended.
+            Err(_) => RENEW_INTERVAL_MIN,
+        };
+        sleep(interval).await;
     }
 }
 
@@ -270,21 +276,20 @@ pub(super) fn with_retry_advice(error: ClientError, retry_flags: &str) -> CliErr
 }
 
 /// Formats a lease. `whose` describes the holder, for example "yours".
-pub(super) fn described(lease: &Lease, whose: &str) -> String {
-    let left = lease
-        .remaining_ms
-        .map_or_else(|| "until released".to_owned(), |ms| format!("for {}", span_ms(ms)));
-    format!(
-        "{} is {whose} {left}\n  lease  {}\n  token  {}\n",
-        lease.lock, lease.lease_id, lease.token
-    )
+pub(super) fn describe_lease(lease: &Lease, whose: &str) -> String {
+    let Lease { lock, lease_id, token, .. } = lease;
+    let lifetime = persistent::describe_lifetime(lease);
+    format!("{lock} is {whose} {lifetime}\n  lease  {lease_id}\n  token  {token}\n")
 }
 
-pub(crate) fn granted(lease: &Lease) -> String {
-    format!("{}release it: oarlock release {}\n", described(lease, "yours"), lease.lease_id)
+/// Formats a lease of the caller, with the command that releases it.
+pub(super) fn describe_grant(lease: &Lease) -> String {
+    format!("{}release it: oarlock release {}\n", describe_lease(lease, "yours"), lease.lease_id)
 }
 
-fn all_granted(granted: &Leases) -> String {
-    let leases = granted.leases.iter().map(|lease| described(lease, "yours"));
-    leases.chain(["release each: oarlock release LEASE\n".to_owned()]).collect()
+fn describe_grants(granted: &Leases) -> String {
+    let mut text: String =
+        granted.leases.iter().map(|lease| describe_lease(lease, "yours")).collect();
+    text.push_str("release each: oarlock release LEASE\n");
+    text
 }

@@ -2,6 +2,7 @@
 //! that write to a resource that cannot check tokens itself.
 
 use clap::Args;
+use oarlock_client::Client;
 use oarlock_core::limits::TOKEN_MAX;
 
 use crate::cli::CliError;
@@ -28,44 +29,64 @@ pub(crate) struct FenceArgs {
     token: Option<String>,
 }
 
+pub(crate) async fn run(globals: &GlobalArgs, args: FenceArgs) -> Result<(), CliError> {
+    let client = globals.client();
+
+    let token_text = args.token.or_else(|| token_from_env(&args.name)).unwrap_or_default();
+    let token_text = token_text.trim();
+    let Some(token) = parse_token(token_text) else {
+        return Err(invalid_token_error(&client, &args.name, token_text).await);
+    };
+
+    let fence = client.fence(&args.name, token).await?;
+    globals.show(&fence, |fence| {
+        let lifetime = match fence.remaining_ms {
+            Some(remaining_ms) => format!("for {} unless renewed", span_ms(remaining_ms)),
+            None => "without expiry".to_owned(),
+        };
+        format!("token {} holds {}, {lifetime}\n", fence.token, fence.lock)
+    });
+    Ok(())
+}
+
+/// Returns the token that `oarlock run` has set for the lock `name`, or else `OARLOCK_TOKEN`.
+fn token_from_env(name: &str) -> Option<String> {
+    token_of(name, variable).or_else(|| variable("OARLOCK_TOKEN"))
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok()
+}
+
 /// Finds the token of a lock in the variables that `oarlock run` sets, which have one line per
 /// lock.
 fn token_of(name: &str, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
-    let lists = [variable("OARLOCK_LOCKS")?, variable("OARLOCK_TOKENS")?];
-    let [locks, tokens] = lists.each_ref().map(|list| list.lines());
-    let (_, token) = locks.zip(tokens).find(|(lock, _)| *lock == name)?;
-    Some(token.to_owned())
+    let locks = variable("OARLOCK_LOCKS")?;
+    let tokens = variable("OARLOCK_TOKENS")?;
+    let index = locks.lines().position(|lock| lock == name)?;
+    tokens.lines().nth(index).map(str::to_owned)
 }
 
-pub(crate) async fn run(globals: &GlobalArgs, args: FenceArgs) -> Result<(), CliError> {
-    let variable = |key: &str| std::env::var(key).ok();
-    let known = || token_of(&args.name, variable).or_else(|| variable("OARLOCK_TOKEN"));
-    let given = args.token.clone().or_else(known).unwrap_or_default();
-    let text = given.trim();
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_digit());
-    let token = text.parse().ok().filter(|token| is_plain && (1..=TOKEN_MAX).contains(token));
-    let client = globals.client();
-    let Some(token) = token else {
-        let reason = if text.is_empty() { "is missing" } else { "is not a positive integer" };
-        // The latest token is only a hint, so the usage error is reported even if this request
-        // fails.
-        let lock = client.inspect(&args.name, false).await.ok();
-        let newest = lock
-            .and_then(|lock| lock.last_token)
-            .map_or_else(String::new, |it| format!("; the latest token is {it}"));
-        let why =
-            format!("the fencing token for {} {reason}: pass it with --token{newest}", args.name);
-        return Err(CliError::usage(why));
-    };
-    let fence = client.fence(&args.name, token).await?;
-    globals.show(&fence, |fence| {
-        let left = fence.remaining_ms.map_or_else(
-            || "without expiry".to_owned(),
-            |ms| format!("for {} unless renewed", span_ms(ms)),
-        );
-        format!("token {} holds {}, {left}\n", fence.token, fence.lock)
-    });
-    Ok(())
+/// Returns `None` unless the text is a number that a fencing token can have.
+fn parse_token(text: &str) -> Option<u64> {
+    // `parse` would also accept a leading `+`.
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok().filter(|token| (1..=TOKEN_MAX).contains(token))
+}
+
+async fn invalid_token_error(client: &Client, name: &str, token_text: &str) -> CliError {
+    let problem = if token_text.is_empty() { "is missing" } else { "is not a positive integer" };
+    let message = format!("the fencing token for {name} {problem}: pass it with --token");
+
+    // The latest token is only a hint, so the usage error is reported even if this request fails.
+    if let Ok(lock) = client.inspect(name, false).await
+        && let Some(latest) = lock.last_token
+    {
+        return CliError::usage(format!("{message}; the latest token is {latest}"));
+    }
+    CliError::usage(message)
 }
 
 #[cfg(test)]

@@ -60,8 +60,8 @@ pub(crate) struct ForceReleaseArgs {
     lock_delay: Option<Duration>,
 }
 
-fn waiter_id(given: &str) -> Result<WaiterId, String> {
-    text::value(given).to_lowercase().parse::<WaiterId>().map_err(|invalid| invalid.0)
+fn waiter_id(input: &str) -> Result<WaiterId, String> {
+    text::value(input).to_lowercase().parse::<WaiterId>().map_err(|error| error.0)
 }
 
 pub(crate) async fn force_release(
@@ -70,49 +70,58 @@ pub(crate) async fn force_release(
 ) -> Result<(), CliError> {
     let ForceReleaseArgs { name, token, waiter, reason, lock_delay, .. } = &args;
     let client = globals.client();
+
     // The response does not say whether `--lock-delay` replaced a delay that was already running.
-    let before = match lock_delay {
-        Some(_) => timeout(INSPECT_TIMEOUT, client.inspect_all(name, false))
-            .await
-            .ok()
-            .and_then(Result::ok),
-        None => None,
-    };
+    // The state is read only for that message, so a failure does not stop the force release.
+    let mut before = None;
+    if lock_delay.is_some()
+        && let Ok(result) = timeout(INSPECT_TIMEOUT, client.inspect_all(name, false)).await
+    {
+        before = result.ok();
+    }
+
     let forced = match waiter {
         Some(id) => client.remove_waiter(name, &id.to_string(), reason).await?,
         None => client.force_release(name, *token, reason, lock_delay.map(ms)).await?,
     };
+
     // Show the resulting state, because the lock-delay may be longer than the operator expects.
-    let state = client.inspect_all(name, false).await.ok();
-    globals.show(&forced, |forced| describe(&args, forced, before.as_ref(), state.as_ref()));
+    let after = client.inspect_all(name, false).await.ok();
+    globals.show(&forced, |forced| describe(&args, forced, before.as_ref(), after.as_ref()));
     Ok(())
 }
 
+/// Formats the result. `before` and `after` are the states of the lock, if they could be read.
 fn describe(
     args: &ForceReleaseArgs,
     forced: &ForceReleased,
     before: Option<&InspectedLock>,
-    state: Option<&InspectedLock>,
+    after: Option<&InspectedLock>,
 ) -> String {
     let result = match (args.waiter, forced.released.len()) {
         (Some(id), 0) => format!("waiter {id} is not in the queue; nothing was removed"),
         (Some(id), _) => format!("removed waiter {id}"),
         (None, 0) => {
-            format!("no matching holder to release; {}", delay_effect(args, before, state))
+            format!("no matching holder to release; {}", delay_effect(args, before, after))
         }
         (None, 1) => "force-released 1 holder".to_owned(),
         (None, count) => format!("force-released {count} holders"),
     };
     let mut text = format!("{}: {result}\n", forced.lock);
-    let Some(state) = state else { return text };
-    if let Some(why) = &state.lock.why {
+
+    let Some(after) = after else { return text };
+    if let Some(why) = &after.lock.why {
         let _ = writeln!(text, "  now: {}", escape_line(&why.text));
     }
-    if let (None, Some(target)) = (args.waiter, lock_delay_target(state)) {
+
+    // Removing a waiter has nothing to do with the lock-delay.
+    if args.waiter.is_none()
+        && let Some(token) = token_to_end_lock_delay(after)
+    {
         let _ = writeln!(
             text,
             "  once the former holder has stopped, you can end the lock-delay: \
-             oarlock force-release {} {target} --reason TEXT --lock-delay 0s",
+             oarlock force-release {} --token {token} --reason TEXT --lock-delay 0s",
             quoted(&forced.lock)
         );
     }
@@ -125,30 +134,45 @@ fn delay_effect(
     before: Option<&InspectedLock>,
     after: Option<&InspectedLock>,
 ) -> String {
-    let Some(chosen_ms) = args.lock_delay.map(ms) else { return "nothing changed".to_owned() };
+    let Some(requested_ms) = args.lock_delay.map(ms) else { return "nothing changed".to_owned() };
+
+    // Only a comparison of the two states shows the effect.
     let (Some(before), Some(after)) = (before, after) else {
         return "--lock-delay may have replaced a running lock-delay or minimum hold time"
             .to_owned();
     };
-    let left_ms = |state: &InspectedLock| state.lock.why.as_ref()?.reopens_in_ms;
-    let is_target = args.all || !before.lock.held && before.lock.last_token == args.token;
-    // A cluster at an old feature level leaves a running delay in place.
-    let is_applied = is_target && left_ms(after).unwrap_or(0) <= chosen_ms;
+
+    // `--token` applies to a running delay only if it is the token of the last holder. A cluster at
+    // an old feature level leaves the delay in place even then.
+    let was_delayed = delay_left_ms(before).is_some();
+    let names_last_holder = !before.lock.held && before.lock.last_token == args.token;
+    let is_applied = delay_left_ms(after).unwrap_or(0) <= requested_ms;
+    let had_effect = was_delayed && (args.all || names_last_holder) && is_applied;
+    if !had_effect {
+        return "--lock-delay had no effect".to_owned();
+    }
+
     let delay = DelayCause::of(before).name();
-    match chosen_ms {
-        _ if left_ms(before).is_none() || !is_applied => "--lock-delay had no effect".to_owned(),
+    match requested_ms {
         0 => format!("--lock-delay ended the {delay}"),
-        _ => format!("--lock-delay changed the rest of the {delay} to {}", span_ms(chosen_ms)),
+        _ => format!("--lock-delay changed the rest of the {delay} to {}", span_ms(requested_ms)),
     }
 }
 
-/// Returns the option that ends the current lock-delay without affecting a holder. There is none
-/// while a shared lock has other holders.
-fn lock_delay_target(state: &InspectedLock) -> Option<String> {
-    let lock = &state.lock;
+/// Returns the rest of the lock-delay or minimum hold time, if the lock is in either.
+fn delay_left_ms(state: &InspectedLock) -> Option<u64> {
+    state.lock.why.as_ref()?.reopens_in_ms
+}
+
+/// Returns the value of `--token` that ends the current lock-delay without affecting a holder.
+fn token_to_end_lock_delay(state: &InspectedLock) -> Option<u64> {
+    // Without an explanation, nothing blocks the lock.
+    let why = state.lock.why.as_ref()?;
+
     // A cluster below feature level 7 reports only that the lock is unavailable, not why.
-    let delay_ms = state.lock_delay_ms.or(lock.why.as_ref()?.reopens_in_ms)?;
-    let token = lock.last_token?;
-    let is_in_lock_delay = delay_ms > 0 && !lock.held && !state.in_shortest_hold;
-    is_in_lock_delay.then(|| format!("--token {token}"))
+    let delay_ms = state.lock_delay_ms.or(why.reopens_in_ms).unwrap_or(0);
+    let is_in_lock_delay = delay_ms > 0 && !state.in_shortest_hold;
+
+    // While a shared lock has other holders, the last token may be one of theirs.
+    if is_in_lock_delay && !state.lock.held { state.lock.last_token } else { None }
 }

@@ -7,7 +7,7 @@ use oarlock_client::wire::who;
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
 use crate::cli::cluster::legacy::{self, RequestForm};
-use crate::cli::commands::locks::acquire::{described, with_retry_advice};
+use crate::cli::commands::locks::acquire::{describe_lease, with_retry_advice};
 use crate::cli::commands::locks::lease_args::LeaseArgs;
 use crate::cli::flags::parsers;
 
@@ -70,7 +70,7 @@ pub(crate) async fn hand_over(globals: &GlobalArgs, args: HandOverArgs) -> Resul
     .await?;
 
     globals.show(&lease, |lease| {
-        described(lease, &format!("{}'s", who(&lease.owner, &lease.metadata)))
+        describe_lease(lease, &format!("{}'s", who(&lease.owner, &lease.metadata)))
     });
     Ok(())
 }

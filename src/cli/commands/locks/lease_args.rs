@@ -70,9 +70,12 @@ impl LeaseArgs {
         if self.forever {
             return Ok(TtlMs::Forever);
         }
+
+        // A lease in a session lives for as long as the session does.
         if self.session.is_some() {
             return Ok(TtlMs::Absent);
         }
+
         if !is_persistent {
             return checked_ttl(self.ttl.unwrap_or(TTL), limits::TTL_MS_MAX);
         }
@@ -86,12 +89,16 @@ impl LeaseArgs {
 
 /// Validates `--ttl`, whose upper bound depends on `--as`.
 fn checked_ttl(ttl: Duration, max_ms: u64) -> Result<TtlMs, CliError> {
-    if (limits::TTL_MS_MIN..=max_ms).contains(&ms(ttl)) {
-        return Ok(TtlMs::Ms(ms(ttl)));
+    let ttl_ms = ms(ttl);
+    if (limits::TTL_MS_MIN..=max_ms).contains(&ttl_ms) {
+        return Ok(TtlMs::Ms(ttl_ms));
     }
-    let [min, max, longest, given] =
-        [limits::TTL_MS_MIN, limits::TTL_MS_MAX, limits::MAX_HOLD_MS_MAX, ms(ttl)].map(compact);
+
     Err(CliError::usage(format!(
-        "--ttl must be between {min} and {max} ({longest} with --as), not {given}"
+        "--ttl must be between {} and {} ({} with --as), not {}",
+        compact(limits::TTL_MS_MIN),
+        compact(limits::TTL_MS_MAX),
+        compact(limits::MAX_HOLD_MS_MAX),
+        compact(ttl_ms)
     )))
 }

@@ -87,7 +87,7 @@ pub(crate) async fn lock(globals: &GlobalArgs, args: LockArgs) -> Result<(), Cli
     let holder = holder(globals, &client, &args.holder).await?;
     let reason = match args.reason {
         Some(reason) => Some(reason),
-        None => present_reason(&holder, &args.name).await?,
+        None => current_reason(&holder, &args.name).await?,
     };
 
     // A take-over waits by default, because leaving the queue would have revoked the holders for
@@ -127,7 +127,7 @@ pub(crate) async fn lock(globals: &GlobalArgs, args: LockArgs) -> Result<(), Cli
             RequestForm::Legacy => legacy::downgrade_reservation(&holder, &request).await?,
         };
         let describe = |lease: &Lease| describe_reservation(lease, holder.name(), &as_flag);
-        persistent::take(globals, &holder, &request, describe, &undo_advice).await
+        persistent::acquire(globals, &holder, &request, describe, &undo_advice).await
     })
     .await
 }
@@ -151,8 +151,10 @@ fn describe_reservation(lease: &Lease, holder_name: &str, as_flag: &str) -> Stri
 
 pub(crate) async fn unlock(globals: &GlobalArgs, args: UnlockArgs) -> Result<(), CliError> {
     let client = globals.client();
-    let ended = holder(globals, &client, &args.holder).await?.release(Some(&args.name)).await?;
-    renew_release::show_released(globals, &client, &ended, Some(&args.name)).await;
+    let holder = holder(globals, &client, &args.holder).await?;
+
+    let result = holder.release(Some(&args.name)).await?;
+    renew_release::show_released(globals, &client, &result, Some(&args.name)).await;
     Ok(())
 }
 
@@ -172,8 +174,11 @@ pub(crate) async fn holder(
 
 /// The reason of the current reservation. A repeated request replaces the metadata, so it has to
 /// send the reason again.
-async fn present_reason(holder: &HolderClient, lock: &str) -> Result<Option<String>, CliError> {
-    let leases = holder.inspect().await?.map(|state| state.leases).unwrap_or_default();
-    let own = leases.into_iter().find(|it| !it.inside && it.lease.lock == lock);
-    Ok(own.and_then(|mut own| own.lease.metadata.remove("reason")))
+async fn current_reason(holder: &HolderClient, lock: &str) -> Result<Option<String>, CliError> {
+    // The cluster does not know a holder that has no leases.
+    let Some(state) = holder.inspect().await? else { return Ok(None) };
+
+    // The leases of commands that run under the reservation have reasons of their own.
+    let reservation = state.leases.iter().find(|held| !held.inside && held.lease.lock == lock);
+    Ok(reservation.and_then(|held| held.lease.metadata.get("reason").cloned()))
 }

@@ -13,7 +13,7 @@ use crate::cli::cluster::lock_request::LockRequest;
 use crate::cli::cluster::waiting;
 use crate::cli::flags::holder::quoted;
 use crate::cli::output::time_format::span_ms;
-use crate::cli::signals::{Signals, TERMINATION_SIGNALS};
+use crate::cli::signals::{Signals, TERMINATION_SIGNALS, exit_code};
 
 /// Time for the cluster to detect that the connection of a cancelled wait has closed.
 const DISCONNECT_DELAY: Duration = Duration::from_millis(200);
@@ -21,47 +21,54 @@ const DISCONNECT_DELAY: Duration = Duration::from_millis(200);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Acquires the locks or queues in the background, and prints the result. `describe` formats one
-/// lease, and `undo` is the advice on releasing the locks that is printed after a signal.
+/// lease, and `undo_advice` says how to release the locks, for the message after a signal.
 ///
 /// A failure or a signal releases no lock that a client has received, because it may belong to
 /// another job with the same name.
-pub(super) async fn take(
+pub(super) async fn acquire(
     globals: &GlobalArgs,
     holder: &HolderClient,
     request: &LockRequest,
     describe: impl Fn(&Lease) -> String,
-    undo: &str,
+    undo_advice: &str,
 ) -> Result<(), CliError> {
     let mut signals = Signals::register(&TERMINATION_SIGNALS);
-    let acquiring = async {
-        if request.is_background {
-            return holder.enqueue(request.to_acquire()).await;
-        }
-        waiting::acquire_persistent(holder, request).await.map(Enqueued::Granted)
-    };
     let result = tokio::select! {
-        result = acquiring => result,
+        result = send(holder, request) => result,
         signal = signals.next() => {
             waiting::clear_line();
             let _ = timeout(CANCEL_TIMEOUT, cancel(holder, request)).await;
-            let text = format!(
-                "interrupted; the named holder keeps its locks, possibly including this one: {undo}"
+
+            // The command exits with 128 plus the signal number, and does not die of the signal.
+            let message = format!(
+                "interrupted; the named holder keeps its locks, possibly including this one: \
+                 {undo_advice}"
             );
-            return Err(CliError { signal: None, ..CliError::exit(0, text).by_signal(signal) });
+            return Err(CliError::exit(exit_code(signal), message));
         }
     };
+
     match result {
         Ok(Enqueued::Granted(granted)) => match granted.leases.as_slice() {
             [lease] => globals.show(lease, &describe),
             _ => globals.show(&granted, |Leases { leases }| leases.iter().map(&describe).collect()),
         },
-        Ok(Enqueued::Waiting(place)) => globals.show(&place, queued),
+        Ok(Enqueued::Waiting(queued)) => globals.show(&queued, describe_queued),
+        // A retry under the same name returns the same leases, so it needs no request id.
         Err(AcquireError { error: error @ ClientError::Unknown(_), .. }) => {
             return Err(CliError::unknown(format!("{error}; it is safe to retry the command")));
         }
-        Err(failed) => return Err(request.to_error(failed)),
+        Err(failure) => return Err(request.to_error(failure)),
     }
     Ok(())
+}
+
+/// Sends the request. Unless it queues in the background, also waits for the grant.
+async fn send(holder: &HolderClient, request: &LockRequest) -> Result<Enqueued, AcquireError> {
+    if request.is_background {
+        return holder.enqueue(request.to_acquire()).await;
+    }
+    waiting::acquire_persistent(holder, request).await.map(Enqueued::Granted)
 }
 
 /// Removes a cancelled wait from its queues. If this fails, the wait ends with its grace period,
@@ -74,20 +81,27 @@ async fn cancel(holder: &HolderClient, request: &LockRequest) {
 }
 
 /// Formats a lease of a named holder.
-pub(super) fn granted(lease: &Lease, holder: &str) -> String {
-    let left = lease
-        .remaining_ms
-        .map_or_else(|| "until released".to_owned(), |ms| format!("for {}", span_ms(ms)));
+pub(super) fn describe_lease(lease: &Lease, holder_name: &str) -> String {
     let Lease { lock, lease_id, token, .. } = lease;
+    let lifetime = describe_lifetime(lease);
     format!(
-        "{lock} is held by {holder} {left}\n  lease  {lease_id}\n  token  {token}\nrelease it: oarlock release {} --as {}\n",
+        "{lock} is held by {holder_name} {lifetime}\n  lease  {lease_id}\n  token  {token}\n\
+         release it: oarlock release {} --as {}\n",
         quoted(lock),
-        quoted(holder)
+        quoted(holder_name)
     )
 }
 
-fn queued(place: &Queued) -> String {
-    let Queued { lock, position, holder, .. } = place;
+/// Returns `for 30 s`, or `until released` for a lease that never expires.
+pub(super) fn describe_lifetime(lease: &Lease) -> String {
+    match lease.remaining_ms {
+        Some(remaining_ms) => format!("for {}", span_ms(remaining_ms)),
+        None => "until released".to_owned(),
+    }
+}
+
+fn describe_queued(queued: &Queued) -> String {
+    let Queued { lock, position, holder, .. } = queued;
     format!(
         "{holder} is queued for {lock} in the background: position {position}\n  leave the \
          queue: oarlock release {} --as {}\n",

@@ -6,14 +6,14 @@ use std::time::Duration;
 use clap::Args;
 use oarlock_client::Client;
 use oarlock_client::wire::{
-    HOLDER_KEY, HolderReleased, Lock, NamedHolder, ReleasedLock, TtlMs, Waiter, who,
+    HOLDER_KEY, HolderReleased, Lock, Metadata, NamedHolder, ReleasedLock, TtlMs, who,
 };
 use oarlock_core::limits::{MAX_HOLD_MS_MAX, TTL_MS_MIN};
 use tokio::time::timeout;
 
 use crate::cli::CliError;
 use crate::cli::cluster::global_args::GlobalArgs;
-use crate::cli::commands::locks::acquire::granted;
+use crate::cli::commands::locks::acquire::describe_grant;
 use crate::cli::flags::duration::{self, ms};
 use crate::cli::flags::holder::{HolderArgs, needed_by, quoted};
 use crate::cli::flags::parsers::{lease_id, lock_name};
@@ -80,26 +80,29 @@ impl SubjectArgs {
     /// Interprets the argument. A lease id is treated as one even if a holder name is inherited, so
     /// that a script behaves the same inside and outside a pipeline. `for_reservation` returns the
     /// command's own advice for a lock that `oarlock lock` has reserved.
-    async fn read(
+    async fn resolve(
         &self,
         client: &Client,
         for_reservation: impl Fn(&str) -> String,
     ) -> Result<Subject, CliError> {
         let word = self.word.as_deref();
-        if let (None, Some(Ok(id))) = (&self.holder.explicit_name, word.map(lease_id)) {
+        if self.holder.explicit_name.is_none()
+            && let Some(word) = word
+            && let Ok(id) = lease_id(word)
+        {
             return Ok(Subject::Lease(id));
         }
-        match (self.holder.name()?, word) {
-            (Some(name), _) => {
-                let lock = word.map(lock_name).transpose().map_err(CliError::usage)?;
-                Ok(Subject::Holder { name, lock })
-            }
-            (None, Some(word)) => {
-                let advice = advice_for_lock_name(client, word, for_reservation).await;
-                Err(CliError::usage(escape_line(&format!("`{word}` is not a lease ID: {advice}"))))
-            }
-            (None, None) => Err(needed_by("without a lease ID, this command")),
+
+        // With a holder name, the argument is an optional lock name.
+        if let Some(name) = self.holder.name()? {
+            let lock = word.map(lock_name).transpose().map_err(CliError::usage)?;
+            return Ok(Subject::Holder { name, lock });
         }
+
+        // Without one, it had to be a lease id. The usual mistake is to pass the lock name.
+        let Some(word) = word else { return Err(needed_by("without a lease ID, this command")) };
+        let advice = advice_for_lock_name(client, word, for_reservation).await;
+        Err(CliError::usage(escape_line(&format!("`{word}` is not a lease ID: {advice}"))))
     }
 }
 
@@ -112,6 +115,8 @@ async fn advice_for_lock_name(
 ) -> String {
     let by_lease_id = "pass the lease ID that `oarlock acquire` printed (32 hexadecimal digits)";
     let if_lost = "If the lease ID is lost, wait for the TTL or use";
+
+    // If no named holder has the lock or waits for it, only the lease id or a force release helps.
     if let Ok(Ok(lock)) = timeout(LOOKUP_TIMEOUT, client.inspect(name, false)).await
         && let [holder] = lock.holders.as_slice()
         && !holder.metadata.contains_key(HOLDER_KEY)
@@ -125,6 +130,7 @@ async fn advice_for_lock_name(
             holder.token
         );
     }
+
     format!(
         "{by_lease_id}, or add --as HOLDER for a lock that was acquired with --as. If it was \
          reserved with `oarlock lock`, use {}. {if_lost} `oarlock force-release`",
@@ -135,107 +141,139 @@ async fn advice_for_lock_name(
 pub(crate) async fn renew(globals: &GlobalArgs, args: RenewArgs) -> Result<(), CliError> {
     let client = globals.client();
     let for_reservation = |lock: &str| format!("`oarlock lock {lock} --for TIME`");
-    match args.subject.read(&client, for_reservation).await? {
-        Subject::Lease(_) if args.ttl.is_some() => {
-            return Err(CliError::usage(
-                "--ttl applies only to a named holder (--as), not to a lease ID",
-            ));
+    match args.subject.resolve(&client, for_reservation).await? {
+        Subject::Lease(id) => {
+            if args.ttl.is_some() {
+                return Err(CliError::usage(
+                    "--ttl applies only to a named holder (--as), not to a lease ID",
+                ));
+            }
+            let (lease, _trust) = client.renew(&id).await?;
+            globals.show(&lease, describe_grant);
         }
-        Subject::Lease(id) => globals.show(&client.renew(&id).await?.0, granted),
         Subject::Holder { name, lock } => {
-            let ttl_ms = args.ttl.map_or(TtlMs::Absent, |ttl| TtlMs::Ms(ms(ttl)));
+            let ttl_ms = match args.ttl {
+                Some(ttl) => TtlMs::Ms(ms(ttl)),
+                None => TtlMs::Absent,
+            };
             let holder = client.holder(name).renew_with(lock.as_deref(), ttl_ms).await?;
-            globals.show(&holder, renewed);
+            globals.show(&holder, describe_renewed);
         }
     }
     Ok(())
 }
 
-fn renewed(holder: &NamedHolder) -> String {
-    let left = holder
-        .remaining_ms
-        .map_or_else(|| "has no TTL".to_owned(), |ms| format!("is renewed for {}", span_ms(ms)));
+/// Formats a renewed holder, with its locks, freezes and queue positions.
+fn describe_renewed(holder: &NamedHolder) -> String {
+    let lifetime = match holder.remaining_ms {
+        Some(remaining_ms) => format!("is renewed for {}", span_ms(remaining_ms)),
+        None => "has no TTL".to_owned(),
+    };
+
     let mut lines: Vec<String> = Vec::new();
     for held in &holder.leases {
         let verb = if held.freeze.is_some() { "freezes" } else { "holds" };
         lines.push(format!("  {verb} {}  token {}\n", held.lease.lock, held.lease.token));
     }
+
     // Multiple leases can share one grant.
     lines.sort();
     lines.dedup();
-    let places = holder.waiting.iter();
-    lines.extend(places.map(|it| format!("  waits for {}  position {}\n", it.lock, it.position)));
-    format!("{} {left}\n{}", holder.holder, lines.concat())
+
+    for waiter in &holder.waiting {
+        lines.push(format!("  waits for {}  position {}\n", waiter.lock, waiter.position));
+    }
+    format!("{} {lifetime}\n{}", holder.holder, lines.concat())
 }
 
 pub(crate) async fn release(globals: &GlobalArgs, args: ReleaseArgs) -> Result<(), CliError> {
     let client = globals.client();
     let for_reservation = |lock: &str| format!("`oarlock unlock {lock}`");
-    match args.subject.read(&client, for_reservation).await? {
+    match args.subject.resolve(&client, for_reservation).await? {
         Subject::Lease(id) => {
-            globals.show(&client.release(&id).await?, |it| format!("{} is released\n", it.lock));
+            let result = client.release(&id).await?;
+            globals.show(&result, |result| format!("{} is released\n", result.lock));
         }
         Subject::Holder { name, lock } => {
-            let ended = client.holder(name).release(lock.as_deref()).await?;
-            show_released(globals, &client, &ended, lock.as_deref()).await;
+            let result = client.holder(name).release(lock.as_deref()).await?;
+            show_released(globals, &client, &result, lock.as_deref()).await;
         }
     }
     Ok(())
 }
 
 /// Prints the result of a release by holder name. If it released nothing, the user probably meant
-/// the lock of another holder or identity, so this also shows who has `lock`.
+/// the lock of another holder or identity, so this also shows who has the lock `name`.
 pub(super) async fn show_released(
     globals: &GlobalArgs,
     client: &Client,
-    ended: &HolderReleased,
-    lock: Option<&str>,
+    result: &HolderReleased,
+    name: Option<&str>,
 ) {
-    let mut text = released(globals, ended);
-    if let (Some(name), []) = (lock, ended.released.as_slice())
+    let mut text = released(globals, result);
+
+    if result.released.is_empty()
+        && let Some(name) = name
         && let Ok(lock) = client.inspect(name, false).await
     {
-        let holders = lock.holders.iter().map(|it| &it.metadata);
-        let mut clients = holders.chain(lock.waiters.iter().map(|it| &it.metadata));
         // The identity explains the result only if another client uses the same holder name.
-        if !clients.any(|metadata| metadata.get(HOLDER_KEY) == Some(&ended.holder)) {
-            text = format!("{} had nothing to release\n", ended.holder);
+        let holder_name = &result.holder;
+        let is_name_in_use =
+            lock.holders.iter().any(|holder| has_holder_name(&holder.metadata, holder_name))
+                || lock.waiters.iter().any(|waiter| has_holder_name(&waiter.metadata, holder_name));
+        if !is_name_in_use {
+            text = format!("{holder_name} had nothing to release\n");
         }
-        for line in other_clients(&lock, &ended.holder) {
+
+        for line in describe_other_clients(&lock, holder_name) {
             let _ = writeln!(text, "  {}", escape_line(&line));
         }
     }
-    globals.show(ended, |_| text);
+
+    globals.show(result, |_| text);
 }
 
-/// Describes the first holder of a lock, and the waiter with the name `own` or else the first one.
-fn other_clients(lock: &Lock, own: &str) -> Vec<String> {
+fn has_holder_name(metadata: &Metadata, holder_name: &str) -> bool {
+    metadata.get(HOLDER_KEY).is_some_and(|name| name == holder_name)
+}
+
+/// Describes the first holder of a lock and one waiter, each with the command that removes it.
+fn describe_other_clients(lock: &Lock, holder_name: &str) -> Vec<String> {
     let name = &lock.lock;
-    let force = format!("oarlock force-release {}", quoted(name));
+    let force_release = format!("oarlock force-release {}", quoted(name));
     let mut lines = Vec::new();
-    if let (Some(held), Some(first)) = (held_by(&lock.holders), lock.holders.first()) {
+
+    if let Some(first_holder) = lock.holders.first()
+        && let Some(held) = held_by(&lock.holders)
+    {
         lines.push(format!("{name} is {held}"));
-        lines.push(release_advice(name, &lock.holders).unwrap_or_else(|| {
-            let token = first.token;
-            format!("to revoke it (requires `force`): {force} --token {token} --reason TEXT")
-        }));
+        match release_advice(name, &lock.holders) {
+            Some(advice_for_kept_lock) => lines.push(advice_for_kept_lock),
+            None => lines.push(format!(
+                "to revoke it (requires `force`): {force_release} --token {} --reason TEXT",
+                first_holder.token
+            )),
+        }
     }
-    let is_namesake = |it: &&Waiter| it.metadata.get(HOLDER_KEY).is_some_and(|name| name == own);
-    if let Some(waiter) = lock.waiters.iter().find(is_namesake).or(lock.waiters.first()) {
-        let who = who(&waiter.owner, &waiter.metadata);
-        lines.push(format!("{who} is queued for {name}, at position {}", waiter.position));
+
+    // A waiter with the same name under another identity is probably the one that the user meant.
+    let namesake =
+        lock.waiters.iter().find(|waiter| has_holder_name(&waiter.metadata, holder_name));
+    if let Some(waiter) = namesake.or(lock.waiters.first()) {
+        let waiter_name = who(&waiter.owner, &waiter.metadata);
+        lines.push(format!("{waiter_name} is queued for {name}, at position {}", waiter.position));
         lines.push(format!(
-            "to remove it (requires `force`): {force} --waiter ID --reason TEXT, with the ID that \
-             `oarlock inspect` shows"
+            "to remove it (requires `force`): {force_release} --waiter ID --reason TEXT, with the \
+             ID that `oarlock inspect` shows"
         ));
     }
     lines
 }
 
 /// Describes the locks, waits and freezes that a release by holder name has ended.
-pub(crate) fn released(globals: &GlobalArgs, ended: &HolderReleased) -> String {
-    let holder = &ended.holder;
-    if ended.released.is_empty() {
+pub(crate) fn released(globals: &GlobalArgs, result: &HolderReleased) -> String {
+    let holder = &result.holder;
+    if result.released.is_empty() {
         let hint = if globals.is_anonymous() {
             ""
         } else {
@@ -244,18 +282,25 @@ pub(crate) fn released(globals: &GlobalArgs, ended: &HolderReleased) -> String {
         };
         return format!("{holder} had nothing to release{hint}\n");
     }
-    let line = |ReleasedLock { lock, freeze, token, .. }: &ReleasedLock| match (freeze, token) {
-        (Some(_), _) => format!("{lock} is no longer frozen by {holder}\n"),
-        (None, Some(_)) => format!("{lock} is released\n"),
-        (None, None) => format!("{holder} no longer waits for {lock}\n"),
-    };
-    let mut text: String = ended.released.iter().map(line).collect();
-    if ended.running > 0 {
+
+    let mut text = String::new();
+    for ReleasedLock { lock, freeze, token, .. } in &result.released {
+        // A request that was still waiting has no token.
+        let _ = if freeze.is_some() {
+            writeln!(text, "{lock} is no longer frozen by {holder}")
+        } else if token.is_some() {
+            writeln!(text, "{lock} is released")
+        } else {
+            writeln!(text, "{holder} no longer waits for {lock}")
+        };
+    }
+
+    if result.running > 0 {
         let _ = writeln!(
             text,
             "running commands that lost their lock: {}\ntheir locks stay in lock-delay for the \
              rest of their --ttl, or for their --lock-delay if that is longer",
-            ended.running
+            result.running
         );
     }
     text

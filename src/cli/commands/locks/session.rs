@@ -61,15 +61,20 @@ pub(crate) async fn session(globals: &GlobalArgs, args: SessionCommand) -> Resul
                 request_id,
                 metadata: Some(metadata),
             };
-            globals.show(&client.open_session(request).await?, |session| {
+            let session = client.open_session(request).await?;
+            globals.show(&session, |session| {
                 let id = &session.session_id;
-                format!("{}use it: oarlock acquire LOCK --session {id}\n", open(session))
+                format!("{}use it: oarlock acquire LOCK --session {id}\n", describe(session))
             });
         }
         SessionCommand::Renew(args) => {
-            globals.show(&client.renew_session(&args.session_id).await?, open);
+            let session = client.renew_session(&args.session_id).await?;
+            globals.show(&session, describe);
         }
-        SessionCommand::Show(args) => globals.show(&client.session(&args.session_id).await?, open),
+        SessionCommand::Show(args) => {
+            let session = client.session(&args.session_id).await?;
+            globals.show(&session, describe);
+        }
         SessionCommand::Close(args) => {
             let closed = client.close_session(&args.session_id).await?;
             globals.show(&closed, |closed| {
@@ -80,7 +85,7 @@ pub(crate) async fn session(globals: &GlobalArgs, args: SessionCommand) -> Resul
     Ok(())
 }
 
-fn open(session: &Session) -> String {
+fn describe(session: &Session) -> String {
     format!(
         "session {}\n  owner   {}\n  left    {}\n  leases  {}\n",
         session.session_id,

@@ -55,13 +55,14 @@ pub(crate) async fn value(globals: &GlobalArgs, args: ValueCommand) -> Result<()
     match args {
         ValueCommand::Get { name } => show(globals, &client.value(&name).await?),
         ValueCommand::Set { name, value: Some(value), lease, .. } => {
-            globals.show(&client.set_value(&name, &lease, &value).await?, valued);
+            let stored = client.set_value(&name, &lease, &value).await?;
+            globals.show(&stored, describe);
         }
         ValueCommand::Set { name, value: None, lease, .. } => {
             let deleted = client.delete_value(&name, &lease).await?;
             globals.show(&deleted, |deleted| {
-                let what = if deleted.deleted { "value deleted" } else { "no value to delete" };
-                format!("{}: {what}\n", deleted.lock)
+                let result = if deleted.deleted { "value deleted" } else { "no value to delete" };
+                format!("{}: {result}\n", deleted.lock)
             });
         }
     }
@@ -72,38 +73,44 @@ pub(crate) async fn value(globals: &GlobalArgs, args: ValueCommand) -> Result<()
 /// interpret it.
 fn show(globals: &GlobalArgs, value: &Value) {
     if globals.is_json() || stdout().is_terminal() {
-        globals.show(value, valued);
-    } else if !may_be_ci_log() {
+        globals.show(value, describe);
+        return;
+    }
+
+    // A script gets the exact value. The details quote another client, and are still escaped.
+    if !may_be_ci_log() {
         print(&value.value);
         print_text(&details(value));
-    } else {
-        if escape_text(&value.value) != value.value {
-            warn(
-                "control characters or logging commands in the value are escaped in a CI job; for \
-                 the exact value, use --output json or redirect the output to a file",
-            );
-        }
-        globals.show(value, valued);
+        return;
     }
+
+    // The reader may also be a script in that job, which would not notice the changed value.
+    if escape_text(&value.value) != value.value {
+        warn(
+            "control characters or logging commands in the value are escaped in a CI job; for the \
+             exact value, use --output json or redirect the output to a file",
+        );
+    }
+    globals.show(value, describe);
 }
 
 /// Whether stdout may be the log of a CI job. A process cannot distinguish the runner's pipe from
 /// the pipe of a script.
 fn may_be_ci_log() -> bool {
-    let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    let is_file = fstat(stdout()).is_ok_and(|it| FileType::from_raw_mode(it.st_mode).is_file());
-    !is_file && CI_VARIABLES.iter().any(is_set)
+    let is_file = fstat(stdout()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_file());
+    let is_in_ci = CI_VARIABLES.iter().filter_map(std::env::var_os).any(|value| !value.is_empty());
+    is_in_ci && !is_file
 }
 
-fn valued(value: &Value) -> String {
+fn describe(value: &Value) -> String {
     value.value.clone() + &details(value)
 }
 
 /// Formats the lines that follow the value.
 fn details(value: &Value) -> String {
-    let now = if value.current { "the current holder" } else { "a former holder" };
+    let role = if value.current { "the current holder" } else { "a former holder" };
     format!(
-        "\n  lock   {}\n  token  {}\n  owner  {}, {now}\n  since  {}\n",
+        "\n  lock   {}\n  token  {}\n  owner  {}, {role}\n  since  {}\n",
         value.lock,
         value.token,
         value.owner,
