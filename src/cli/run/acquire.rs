@@ -29,7 +29,7 @@ use crate::cli::output::rejection::{RETRY_LATER, is_kept};
 use crate::cli::output::time_format::span;
 use crate::cli::run::finish::release;
 use crate::cli::run::probe_server::Probe;
-use crate::cli::run::setup::interruption;
+use crate::cli::run::setup::{interrupted_error, interruption};
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::{RunArgs, log_line, skip};
 use crate::cli::signals::Signals;
@@ -41,7 +41,7 @@ const TICK_RETRY_MAX: Duration = Duration::from_secs(5);
 pub(super) struct AcquireContext<'a> {
     pub(super) client: &'a Client,
     /// End of `--wait`, on the clock since boot.
-    pub(super) until: Duration,
+    pub(super) wait_until: Duration,
     pub(super) stop_before: Duration,
     pub(super) signals: &'a mut Signals,
     pub(super) terminal: Option<&'a Terminal>,
@@ -51,22 +51,28 @@ pub(super) struct AcquireContext<'a> {
 }
 
 impl RunArgs {
-    /// Fills in the options that `--ci` implies.
-    pub(super) async fn complete(&mut self, client: &Client) -> Result<(), CliError> {
+    /// Fills in the options that `--ci` implies. Fails or skips the job if that already shows that
+    /// a newer build has replaced it.
+    pub(super) async fn apply_ci_defaults(&mut self, client: &Client) -> Result<(), CliError> {
+        // `--held` requests no new grant, so the order of builds does not apply.
         let Self { names, mode, held, owner, options, metadata, .. } = self;
-        let ordered = if *held { None } else { options.ordered_lock(names, mode.mode()) };
-        match ci_build::complete(client, ordered, owner.as_deref(), options, metadata).await {
-            Err(failure) if failure.exit_code == RETRY_LATER => {
-                Err(self.superseded(client, failure).await)
+        let ordered_lock = if *held { None } else { options.ordered_lock(names, mode.mode()) };
+
+        match ci_build::complete(client, ordered_lock, owner.as_deref(), options, metadata).await {
+            // A newer build is the only error that is not one of usage.
+            Err(error) if error.exit_code == RETRY_LATER => {
+                Err(self.superseded(client, error).await)
             }
-            completed => completed,
+            result => result,
         }
     }
 
+    /// Returns the owner and the named holder on whose behalf the locks are requested.
     pub(super) fn caller(&self, globals: &GlobalArgs) -> Result<Caller, CliError> {
-        // Instances that shared a name would all run.
+        // A singleton ignores `OARLOCK_AS`, because instances that shared a name would all run.
         let is_singleton = self.once_per.is_some() || self.probe.probe.is_some();
         let holder = if is_singleton { None } else { self.holder.name()? };
+
         if self.held && holder.is_none() {
             return Err(needed_by("--held"));
         }
@@ -75,17 +81,18 @@ impl RunArgs {
 
     /// Acquires the locks. Also returns the caller that holds them, which has no holder name if the
     /// legacy form had to queue without it.
-    pub(super) async fn take(
+    pub(super) async fn acquire(
         &self,
         mut caller: Caller,
         context: &mut AcquireContext<'_>,
     ) -> Result<(LockGuard, Caller), CliError> {
         let client = context.client;
-        if let Some(name) = &caller.holder {
-            self.reject_nested_keep(client, name).await?;
+        if let Some(holder_name) = &caller.holder {
+            self.reject_nested_keep(client, holder_name).await?;
         } else if let Some(owner) = &mut caller.owner
             && !self.wait.is_zero()
         {
+            // A waiter keeps its queue position only if each retry has the same owner.
             resolve_owner(client, owner).await;
         }
 
@@ -107,31 +114,35 @@ impl RunArgs {
         };
 
         // With `--held`, a lost lock would have failed the request.
-        if let Some(name) = &caller.holder
+        if let Some(holder_name) = &caller.holder
             && !self.held
         {
-            report_losses(client, name, lock.leases()).await;
+            report_losses(client, holder_name, lock.leases()).await;
         }
         Ok((lock, caller))
     }
 
-    /// Whether the holder name, if there is one, only comes from `OARLOCK_AS`.
+    /// Whether the holder name, if there is one, only comes from `OARLOCK_AS`. With `--held`, the
+    /// user refers to that holder on purpose, so the name counts as explicit.
     fn is_inherited(&self) -> bool {
         self.holder.explicit_name.is_none() && !self.held
     }
 
-    /// `--on-failure keep` hands the whole grant over, which fails while an enclosing command
-    /// shares it.
-    async fn reject_nested_keep(&self, client: &Client, name: &str) -> Result<(), CliError> {
+    /// Rejects `--on-failure keep` for a lock that an enclosing `oarlock run` holds. That option
+    /// hands the whole grant over, which fails while another command shares it.
+    async fn reject_nested_keep(&self, client: &Client, holder_name: &str) -> Result<(), CliError> {
         if !self.on_failure.keeps_lock() || enclosing_leases().is_empty() {
             return Ok(());
         }
-        let others = OtherLeases::read(&client.holder(name), &[]).await?;
-        let Some(lock) = self.names.iter().find(|lock| others.enclose(lock)) else { return Ok(()) };
-        Err(CliError::usage(format!(
-            "an enclosing `oarlock run` holds {lock}: move --on-failure keep to the outer \
-             `oarlock run`"
-        )))
+
+        let others = OtherLeases::read(&client.holder(holder_name), &[]).await?;
+        if let Some(lock) = self.names.iter().find(|lock| others.enclose(lock)) {
+            return Err(CliError::usage(format!(
+                "an enclosing `oarlock run` holds {lock}: move --on-failure keep to the outer \
+                 `oarlock run`"
+            )));
+        }
+        Ok(())
     }
 
     /// Acquires the locks for the current tick. A previous run that started late may still hold
@@ -145,17 +156,25 @@ impl RunArgs {
     ) -> Result<LockGuard, CliError> {
         let request = LockRequest { tick: Some(tick_of_now(period)), ..self.request(caller) };
         let backoff = (period / 20).min(TICK_RETRY_MAX);
-        let until = since_boot() + period / 2;
-        let mut is_reported = false;
+        let retry_until = since_boot() + period / 2;
+
+        let mut is_wait_reported = false;
         loop {
-            let result = self.wait_for_locks(sender, request.clone(), context).await;
-            let Err(failure) = &result else { return result };
-            let is_behind =
-                failure.kind() == Some("lock-held") && failure.extensions.tick.is_some();
-            if !is_behind || since_boot() + 2 * backoff >= until {
-                return result;
+            let error = match self.wait_for_locks(sender, request.clone(), context).await {
+                Ok(lock) => return Ok(lock),
+                Err(error) => error,
+            };
+
+            // Only the previous run is worth waiting for. The time limit leaves room for the
+            // backoff and for the next attempt.
+            let is_held_by_previous_run =
+                error.kind() == Some("lock-held") && error.extensions.tick.is_some();
+            if !is_held_by_previous_run || since_boot() + 2 * backoff >= retry_until {
+                return Err(error);
             }
-            if !std::mem::replace(&mut is_reported, true) {
+
+            if !is_wait_reported {
+                is_wait_reported = true;
                 log_line(&format!(
                     "waiting up to {} for the previous scheduled run to finish",
                     span(period / 2)
@@ -164,33 +183,38 @@ impl RunArgs {
             tokio::select! {
                 () = sleep(backoff) => {}
                 signal = interruption(context.signals, context.terminal) => {
-                    let text = "interrupted; the command did not run";
-                    return Err(CliError::exit(0, text).by_signal(signal));
+                    return Err(interrupted_error(signal));
                 }
             }
         }
     }
 
-    /// Turns the rejection of `--once-per` into a skip if another machine does the job.
-    async fn skip_taken_tick(
-        &self,
-        client: &Client,
-        failure: CliError,
-        is_legacy: bool,
-    ) -> CliError {
-        let (Some(problem), Some(_)) = (failure.problem.as_deref(), self.once_per) else {
-            return failure;
-        };
-        let is_taken = !is_kept(problem)
-            && (is_tick_taken(problem, &failure.extensions, is_legacy)
-                || is_legacy && skip::is_in_minimum_hold(client, problem).await);
-        if !is_taken {
-            return failure;
+    /// Turns the rejection of `--once-per` into a skip if another machine does the job. Returns
+    /// every other error unchanged.
+    async fn skip_taken_tick(&self, client: &Client, error: CliError, is_legacy: bool) -> CliError {
+        if self.once_per.is_none() {
+            return error;
         }
-        skip::skipped(&match &failure.extensions.tick {
-            Some(tick) => skip::tick_of(problem, tick),
-            None => skip::held_by(client, problem).await,
-        })
+        // An error without a problem is not a rejection, and says nothing about other machines.
+        let Some(problem) = error.problem.as_deref() else { return error };
+        // Nothing runs under a lock that was kept after a failure.
+        if is_kept(problem) {
+            return error;
+        }
+
+        // The legacy form marks a finished run with a minimum hold time, which the rejections of
+        // old nodes do not mention.
+        let is_taken = is_tick_taken(problem, &error.extensions, is_legacy)
+            || (is_legacy && skip::is_in_minimum_hold(client, problem).await);
+        if !is_taken {
+            return error;
+        }
+
+        let reason = match &error.extensions.tick {
+            Some(tick) => skip::describe_tick(problem, tick),
+            None => skip::describe_holder(client, problem).await,
+        };
+        skip::skipped(&reason)
     }
 
     /// Acquires the locks from a cluster below feature level 7. Removes an inherited name from
@@ -200,29 +224,47 @@ impl RunArgs {
         caller: &mut Caller,
         context: &mut AcquireContext<'_>,
     ) -> Result<LockGuard, CliError> {
-        if let Some(name) = &caller.holder
+        if let Some(holder_name) = &caller.holder
             && self.is_inherited()
         {
-            let holder = context.client.holder(name);
-            // If two commands both released a shared grant, its minimum hold would close the lock
-            // although neither ran.
-            let may_use_name = self.options.min_hold.is_none() || {
-                let others = OtherLeases::read(&holder, &[]).await?;
-                self.names.iter().any(|lock| others.cover(lock))
-            };
-            if may_use_name {
-                let request = self.legacy_request(caller);
-                let lock = self.wait_for_locks(context.client, request, context).await?;
-                let is_shared = legacy::joined_parallel_command(&holder, lock.leases()).await;
-                if matches!(is_shared, Ok(false)) {
-                    return Ok(lock);
-                }
-                release(lock).await;
-                is_shared?;
+            if let Some(lock) = self.try_inherited_name(holder_name, caller, context).await? {
+                return Ok(lock);
             }
             *caller = caller.without_holder();
         }
         self.wait_for_locks(context.client, self.legacy_request(caller), context).await
+    }
+
+    /// Sends the legacy request under an inherited holder name. Returns `None`, and holds nothing,
+    /// if the command has to queue without that name.
+    async fn try_inherited_name(
+        &self,
+        holder_name: &str,
+        caller: &Caller,
+        context: &mut AcquireContext<'_>,
+    ) -> Result<Option<LockGuard>, CliError> {
+        let holder = context.client.holder(holder_name);
+
+        // If two commands both released a shared grant, its minimum hold would close the lock
+        // although neither ran. The name is then safe only for a lock that the holder already has.
+        if self.options.min_hold.is_some() {
+            let others = OtherLeases::read(&holder, &[]).await?;
+            if !self.names.iter().any(|lock| others.cover(lock)) {
+                return Ok(None);
+            }
+        }
+
+        let request = self.legacy_request(caller);
+        let lock = self.wait_for_locks(context.client, request, context).await?;
+        let is_shared = legacy::joined_parallel_command(&holder, lock.leases()).await;
+        if matches!(is_shared, Ok(false)) {
+            return Ok(Some(lock));
+        }
+
+        // A parallel command shares the grant, or may do so if the check has failed.
+        release(lock).await;
+        is_shared?;
+        Ok(None)
     }
 
     /// Returns the request, without the wait and the request id, which differ between attempts.
@@ -265,51 +307,62 @@ impl RunArgs {
         mut request: LockRequest,
         context: &mut AcquireContext<'_>,
     ) -> Result<LockGuard, CliError> {
-        let AcquireContext { client, until, stop_before, terminal, probe, withdrawn, .. } =
+        let AcquireContext { client, wait_until, stop_before, terminal, probe, withdrawn, .. } =
             *context;
         loop {
-            // The previous id would return the result of the wait that has just ended. A request
-            // for a tick never queues.
-            let left = until.saturating_sub(since_boot());
+            // The previous id would return the result of the wait that has just ended.
             request.request_id = Some(request_id());
+
+            // A request for a tick never queues.
+            let wait_left_ms = ms(wait_until.saturating_sub(since_boot()));
             if request.tick.is_none() {
-                request.wait_ms = Some(ms(left).min(LONG_WAIT_MS_MAX));
+                request.wait_ms = Some(wait_left_ms.min(LONG_WAIT_MS_MAX));
             }
 
-            let acquiring = waiting::acquire(
+            let has_new_id = true;
+            let acquire = waiting::acquire(
                 sender,
                 &request,
-                true,
+                has_new_id,
                 |is_frozen| probe.wait(is_frozen),
                 withdrawn.run_until_cancelled(interruption(context.signals, terminal)),
             );
-            let failed = match acquiring.await {
+            let failure = match acquire.await {
                 WaitEnd::Granted(leases, trust) => {
                     let stop_before = self.fit_stop_before(stop_before, &leases);
                     return Ok(client.keep(leases, trust, Some(stop_before)).await?);
                 }
-                WaitEnd::Failed(failed) => failed,
-                WaitEnd::Interrupted(failure) => return Err(failure),
+                WaitEnd::Failed(failure) => failure,
+                WaitEnd::Interrupted(error) => return Err(error),
             };
 
-            match &failed.error {
-                // A release by name also ends the waits of the holder.
-                ClientError::Refused(problem) if problem.how.as_deref() == Some("released") => {
-                    return Err(request.to_error(failed));
-                }
-                // Below feature level 7, a wait ends after an hour.
-                ClientError::Refused(problem)
-                    if problem.kind == "wait-timeout" && ms(left) > WAIT_MS_MAX => {}
-                // No node was reachable for longer than the grace period of the waiter.
-                ClientError::Refused(problem)
-                    if problem.kind == "lease-gone" && since_boot() < until => {}
-                ClientError::Unknown(why) => {
-                    let ttl = span(self.ttl);
-                    let text = format!("{why}; if the lock was granted, it expires after {ttl}");
-                    return Err(CliError::unknown(text));
-                }
-                _ => return Err(request.to_error(failed)),
+            if let ClientError::Unknown(reason) = &failure.error {
+                let ttl = span(self.ttl);
+                let message = format!("{reason}; if the lock was granted, it expires after {ttl}");
+                return Err(CliError::unknown(message));
+            }
+            if !should_requeue(&failure.error, wait_left_ms, wait_until) {
+                return Err(request.to_error(failure));
             }
         }
+    }
+}
+
+/// Whether an error only means that a request has dropped out of the queue before the end of
+/// `--wait`. `wait_left_ms` is the part of `--wait` that remained when the request was sent.
+fn should_requeue(error: &ClientError, wait_left_ms: u64, wait_until: Duration) -> bool {
+    let ClientError::Refused(problem) = error else { return false };
+
+    // A release by name also ends the waits of the holder, and that is intended.
+    if problem.how.as_deref() == Some("released") {
+        return false;
+    }
+
+    match problem.kind.as_str() {
+        // Below feature level 7, a wait ends after an hour.
+        "wait-timeout" => wait_left_ms > WAIT_MS_MAX,
+        // No node was reachable for longer than the grace period of the waiter.
+        "lease-gone" => since_boot() < wait_until,
+        _ => false,
     }
 }

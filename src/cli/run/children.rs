@@ -9,14 +9,15 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 /// The reaper of all child processes. No other code may wait for a child, because each exit status
 /// is delivered only once.
 pub(super) struct Children {
-    changes: Signal,
-    /// True once [`Children::next`] has reported that no children remain.
+    sigchld: Signal,
+    /// True once [`Children::next`] has reported that no children remain, and before the first
+    /// child is seen.
     is_end_reported: bool,
 }
 
 impl Children {
     pub(super) fn new() -> io::Result<Self> {
-        Ok(Self { changes: signal(SignalKind::child())?, is_end_reported: true })
+        Ok(Self { sigchld: signal(SignalKind::child())?, is_end_reported: true })
     }
 
     /// Waits for the next child that exits or stops. Returns `None` once when the last child has
@@ -28,14 +29,17 @@ impl Children {
                     self.is_end_reported = false;
                     return Some(child);
                 }
+                // There are children, but none has changed its state.
                 Ok(None) => self.is_end_reported = false,
+                // `wait` fails if there are no children. Returning that each time would make the
+                // caller's loop spin.
                 Err(_) if !self.is_end_reported => {
                     self.is_end_reported = true;
                     return None;
                 }
                 Err(_) => {}
             }
-            self.changes.recv().await;
+            self.sigchld.recv().await;
         }
     }
 
@@ -46,7 +50,7 @@ impl Children {
         loop {
             tokio::select! {
                 biased;
-                done = &mut work => return done,
+                output = &mut work => return output,
                 _ = self.next() => {}
             }
         }

@@ -13,15 +13,15 @@ use tokio::time::timeout;
 use crate::cli::CliError;
 use crate::cli::output::time_format::span_ms;
 use crate::cli::run::setup::interruption;
-use crate::cli::run::supervise::{CommandExit, ExitCause, names};
+use crate::cli::run::supervise::{CommandExit, ExitCause, lock_names};
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::{LOST, OnLost, TOO_LONG, log_line};
 use crate::cli::signals::{Signals, exit_code, is_termination};
 
 /// Maximum time that an unresponsive cluster may delay the exit, per request.
-const DEADLINE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum timeout of a release, even if the lease is about to expire.
-const DEADLINE_MIN: Duration = Duration::from_secs(1);
+const RELEASE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// The rejection that shows that the lock had already ended, or `None` if no loss was detected.
 pub(super) type LockLoss = Option<Box<Problem>>;
@@ -39,27 +39,33 @@ pub(super) async fn release_after_at_least(
     if since_boot() >= keep_until {
         return release(lock).await;
     }
-    let gone = check_lost(client, &lock).await;
-    if gone.is_none() {
+
+    // A loss changes the exit code only if the command was still running. The release at the end
+    // of the wait could not tell when it happened, so the leases are checked now.
+    let loss_before_exit = check_lost(client, &lock).await;
+    if loss_before_exit.is_none() {
         tokio::select! {
             () = sleep_until(keep_until) => {}
             _ = interruption(signals, terminal) => {}
             _ = lock.lost() => {}
         }
     }
-    if release(lock).await.is_some() && gone.is_none() {
+
+    let loss_before_release = release(lock).await;
+    if loss_before_release.is_some() && loss_before_exit.is_none() {
         log_line("the lock was lost after the command exited, but before --at-least had elapsed");
     }
-    gone
+    loss_before_exit
 }
 
-/// Renews each lease to check whether the lock is still held.
+/// Renews each lease to check whether the lock is still held. A renewal that gets no response is
+/// no evidence of a loss.
 async fn check_lost(client: &Client, lock: &LockGuard) -> LockLoss {
     for lease in lock.leases() {
-        if let Ok(Err(error)) = timeout(DEADLINE, client.renew(&lease.lease_id)).await
-            && let Some(gone) = as_lease_end(error)
+        if let Ok(Err(error)) = timeout(REQUEST_TIMEOUT, client.renew(&lease.lease_id)).await
+            && let Some(loss) = as_lease_end(error)
         {
-            return Some(gone);
+            return Some(loss);
         }
     }
     None
@@ -67,77 +73,97 @@ async fn check_lost(client: &Client, lock: &LockGuard) -> LockLoss {
 
 /// Releases the locks. Returns the loss if they had already ended.
 pub(super) async fn release(lock: LockGuard) -> LockLoss {
-    let left = lock.trust().left().unwrap_or(DEADLINE);
-    let is_held = lock.is_held();
-    let names = names(&lock);
-    let why = match timeout(left.clamp(DEADLINE_MIN, DEADLINE), lock.release()).await {
+    // The release consumes the guard, so the facts for the warning are read first.
+    let time_left = lock.trust().left().unwrap_or(REQUEST_TIMEOUT);
+    let was_held = lock.is_held();
+    let names = lock_names(&lock);
+
+    // Once the lease has expired, waiting for the release gains nothing.
+    let release_timeout = time_left.clamp(RELEASE_TIMEOUT_MIN, REQUEST_TIMEOUT);
+    let detail = match timeout(release_timeout, lock.release()).await {
         Ok(Ok(())) => return None,
         Ok(Err(error)) => {
-            let why = error.to_string();
-            if let Some(gone) = as_lease_end(error) {
+            let detail = format!(": {error}");
+            if let Some(lease_end) = as_lease_end(error) {
                 // The command may have handed its lock over, which is not a loss.
-                return Some(gone).filter(|gone| gone.how.as_deref() != Some("handed-over"));
+                let was_handed_over = lease_end.how.as_deref() == Some("handed-over");
+                return if was_handed_over { None } else { Some(lease_end) };
             }
-            format!(": {why}")
+            detail
         }
-        Err(_) => String::new(),
+        Err(_timed_out) => String::new(),
     };
-    if is_held {
-        let left = span_ms(left.as_secs() * 1_000 + 1_000);
-        log_line(&format!("no node confirmed the release; {names} expires within {left}{why}"));
+
+    // If the guard had already given the lock up, a failed release is no news.
+    if was_held {
+        let rounded_up = span_ms(time_left.as_secs() * 1_000 + 1_000);
+        log_line(&format!(
+            "no node confirmed the release; {names} expires within {rounded_up}{detail}"
+        ));
     }
     None
 }
 
+/// Returns the rejection if it means that the lease has ended, and `None` for any other error.
 pub(super) fn as_lease_end(error: ClientError) -> LockLoss {
-    match error {
-        ClientError::Refused(problem)
-            if ["lease-gone", "lease-unknown"].contains(&problem.kind.as_str()) =>
-        {
-            Some(problem)
-        }
+    let ClientError::Refused(problem) = error else { return None };
+    match problem.kind.as_str() {
+        "lease-gone" | "lease-unknown" => Some(problem),
         _ => None,
     }
 }
 
 /// Determines the exit status of `oarlock run` from the command's exit and the state of the lock.
-pub(super) fn result(ended: CommandExit, gone: LockLoss, names: &str, on_lost: OnLost) -> CliError {
-    if let (Some(gone), ExitCause::ByItself) = (gone, ended.cause) {
-        let why = &gone.detail;
-        let text = format!("{names}: the lock was lost before the command exited: {why}");
+pub(super) fn exit_status(
+    exit: CommandExit,
+    loss: LockLoss,
+    names: &str,
+    on_lost: OnLost,
+) -> CliError {
+    // The supervisor has already printed why it stopped the command.
+    match exit.cause {
+        ExitCause::Lost => return CliError::status(LOST),
+        ExitCause::TooLong => return CliError::status(TOO_LONG),
+        ExitCause::ByItself => {}
+    }
+
+    // The command may have exited after the lock was lost, but before a renewal detected that.
+    if let Some(loss) = loss {
+        let reason = &loss.detail;
+        let message = format!("{names}: the lock was lost before the command exited: {reason}");
         if on_lost == OnLost::End {
-            return CliError::exit(LOST, text).with_result();
+            return CliError::exit(LOST, message).with_result();
         }
-        log_line(&text);
+        log_line(&message);
     }
-    match ended.cause {
-        ExitCause::ByItself => of_status(ended.status, ended.had_terminal),
-        ExitCause::Lost => CliError::status(LOST),
-        ExitCause::TooLong => CliError::status(TOO_LONG),
-    }
+
+    mirror_status(exit.status, exit.had_terminal)
 }
 
 /// Mirrors the command's exit code or terminating signal.
-fn of_status(status: ExitStatus, had_terminal: bool) -> CliError {
-    let Some(number) = status.signal() else {
-        let code = status.code().and_then(|code| u8::try_from(code).ok());
-        return CliError::status(code.unwrap_or(1));
+fn mirror_status(status: ExitStatus, had_terminal: bool) -> CliError {
+    let Some(signal_number) = status.signal() else {
+        let code = status.code().unwrap_or(1);
+        return CliError::status(u8::try_from(code).unwrap_or(1));
     };
-    match Signal::from_named_raw(number) {
-        Some(signal) if is_termination(signal) => {
-            if had_terminal && matches!(signal, Signal::INT | Signal::QUIT) {
-                // The key press reached only the command's process group. The calling script would
-                // normally have received the signal too.
-                let _ = kill_current_process_group(signal);
-            }
-            CliError::status(0).by_signal(signal)
+    // Real-time signals have no name.
+    let Some(signal) = Signal::from_named_raw(signal_number) else {
+        return CliError::status(u8::try_from(128 + signal_number).unwrap_or(1));
+    };
+
+    // After a crash, this process only reports the exit code. Like a shell, it does not mention
+    // SIGPIPE, which is the normal end of a writer in a pipeline.
+    if !is_termination(signal) {
+        if signal != Signal::PIPE {
+            log_line(&format!("the command was killed by signal {signal_number}"));
         }
-        Some(signal) => {
-            if signal != Signal::PIPE {
-                log_line(&format!("the command was killed by signal {number}"));
-            }
-            CliError::status(exit_code(signal))
-        }
-        None => CliError::status(u8::try_from(128 + number).unwrap_or(1)),
+        return CliError::status(exit_code(signal));
     }
+
+    // The key press reached only the command's process group. The calling script would normally
+    // have received the signal too.
+    if had_terminal && matches!(signal, Signal::INT | Signal::QUIT) {
+        let _ = kill_current_process_group(signal);
+    }
+    CliError::status(0).by_signal(signal)
 }

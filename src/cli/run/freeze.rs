@@ -10,7 +10,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use clap::Args;
-use oarlock_client::wire::{FreezeRequest, Lock, TtlMs, who};
+use oarlock_client::wire::{FreezeRequest, InspectedLock, Lock, TtlMs, who};
 use oarlock_client::{Client, ClientError, LockGuard, since_boot};
 use oarlock_core::limits::TTL_MS_MAX;
 use tokio::time::sleep;
@@ -23,15 +23,15 @@ use crate::cli::flags::duration::ms;
 use crate::cli::flags::parsers;
 use crate::cli::run::acquire::AcquireContext;
 use crate::cli::run::finish::{as_lease_end, release};
-use crate::cli::run::setup::interruption;
+use crate::cli::run::setup::{interrupted_error, interruption};
 use crate::cli::run::{HELD, RunArgs, log_line};
 
 /// Time between two polls of the frozen locks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Locks in one page of a listing.
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 /// Maximum number of holders that a message lists.
-const NAMED_MAX: usize = 5;
+const LISTED_MAX: usize = 5;
 
 // The flags of `oarlock run` that freeze other locks while the command runs, and optionally wait
 // for their current holders to finish first.
@@ -51,164 +51,211 @@ pub(super) struct RunFreezeArgs {
 }
 
 impl RunFreezeArgs {
-    /// Creates the freeze and waits for the drain. The returned guard renews the freeze.
+    /// Creates the freeze and waits for the drain. The returned guard renews the freeze. Returns
+    /// `None` without `--freeze`.
     pub(super) async fn begin(
         &self,
-        run: &RunArgs,
+        args: &RunArgs,
         lock: &LockGuard,
         caller: &Caller,
         context: &mut AcquireContext<'_>,
     ) -> Result<Option<LockGuard>, CliError> {
-        let Some(covers) = &self.covers else { return Ok(None) };
+        let Some(scope) = &self.covers else { return Ok(None) };
         let client = context.client;
-        warn_of_missing_slash(client, std::slice::from_ref(covers)).await;
-        let mut request = FreezeRequest::default();
-        request.name.clone_from(covers);
-        // The freeze ends with this command, so it does not belong to a named holder.
-        request.owner = caller.without_holder().owner.unwrap_or_default();
-        request.reason.clone_from(&run.options.reason);
-        request.metadata = Some(run.metadata.iter().cloned().collect());
-        // The freeze and the locks are renewed at different times. The longer TTL keeps the freeze
-        // in force for as long as the command may run after this machine is cut off.
-        let ttl = (run.ttl * 3 / 2).min(Duration::from_millis(TTL_MS_MAX));
-        request.for_ms = TtlMs::Forever;
-        request.ttl_ms = Some(ms(ttl));
-        let frozen = client.freeze(request).await?;
+        warn_of_missing_slash(client, std::slice::from_ref(scope)).await;
+
+        // The guard needs a lease with its local deadline, which only a renewal returns.
+        let frozen = client.freeze(freeze_request(scope, args, caller)).await?;
         let (lease, trust) = client.renew(&frozen.lease_id).await?;
         let freeze = client.keep(vec![lease], trust, None).await?;
         if !self.drain {
             return Ok(Some(freeze));
         }
-        let drain = Drain { client, covers, lock, holder: caller.holder.as_deref() };
-        let drained = tokio::select! {
+
+        let drain = Drain { client, scope, lock, holder_name: caller.holder.as_deref() };
+        let result = tokio::select! {
             biased;
             signal = interruption(context.signals, context.terminal) => {
-                Err(CliError::exit(0, "interrupted; the command did not run").by_signal(signal))
+                Err(interrupted_error(signal))
             }
             loss = freeze.lost() => Err(drain.freeze_ended(loss)),
-            drained = drain.wait(&frozen.lease_id, context.until) => drained,
+            result = drain.wait(&frozen.lease_id, context.wait_until) => result,
         };
-        if let Err(failure) = drained {
+
+        // The command will not run, so the freeze must not block other clients until it expires.
+        if let Err(error) = result {
             release(freeze).await;
-            return Err(failure);
+            return Err(error);
         }
         Ok(Some(freeze))
     }
+}
+
+/// Returns the request for a freeze that lasts for as long as this process renews it.
+fn freeze_request(scope: &str, args: &RunArgs, caller: &Caller) -> FreezeRequest {
+    let mut request = FreezeRequest::default();
+    scope.clone_into(&mut request.name);
+    request.reason.clone_from(&args.options.reason);
+    request.metadata = Some(args.metadata.iter().cloned().collect());
+
+    // The freeze ends with this command, so it does not belong to a named holder.
+    request.owner = caller.without_holder().owner.unwrap_or_default();
+
+    // The freeze and the locks are renewed at different times. The longer TTL keeps the freeze in
+    // force for as long as the command may run after this machine is cut off.
+    let ttl = (args.ttl * 3 / 2).min(Duration::from_millis(TTL_MS_MAX));
+    request.for_ms = TtlMs::Forever;
+    request.ttl_ms = Some(ms(ttl));
+    request
 }
 
 /// The wait of `oarlock run --drain`: it polls the frozen locks until no other client holds any of
 /// them, and only then lets the command start.
 struct Drain<'a> {
     client: &'a Client,
-    covers: &'a str,
+    /// The frozen lock name, or a prefix that ends in a slash.
+    scope: &'a str,
     /// The locks of this command.
     lock: &'a LockGuard,
-    holder: Option<&'a str>,
+    holder_name: Option<&'a str>,
 }
 
 impl Drain<'_> {
     /// Waits until no frozen lock is held by another client or is in its lock-delay.
-    async fn wait(&self, freeze_lease: &str, until: Duration) -> Result<(), CliError> {
-        let covers = self.covers;
+    async fn wait(&self, freeze_lease_id: &str, wait_until: Duration) -> Result<(), CliError> {
+        let scope = self.scope;
         let mut reported = BTreeSet::new();
         loop {
             let busy = match self.busy_locks().await {
+                Ok(busy) => busy,
                 // An expired ID token renews the locks and the freeze, but cannot read other locks.
-                Err(error) if error.is_id_token_expired() && since_boot() < until => continue,
-                busy => busy?,
+                Err(error) if error.is_id_token_expired() && since_boot() < wait_until => continue,
+                Err(error) => return Err(error.into()),
             };
             if busy.is_empty() {
-                return self.confirm_freeze(freeze_lease).await;
+                return self.confirm_freeze(freeze_lease_id).await;
             }
-            let named = busy.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");
-            let more = busy.len().saturating_sub(NAMED_MAX);
-            let others = if more > 0 { format!(" and {more} more") } else { String::new() };
-            if since_boot() >= until {
-                let text = format!("timed out waiting for {covers} to drain: {named}{others}");
-                return Err(CliError::exit(HELD, text));
+
+            let summary = summarize(&busy);
+            if since_boot() >= wait_until {
+                let message = format!("timed out waiting for {scope} to drain: {summary}");
+                return Err(CliError::exit(HELD, message));
             }
+
             if reported != busy {
-                log_line(&format!("{covers} is frozen; waiting for {named}{others}"));
+                log_line(&format!("{scope} is frozen; waiting for {summary}"));
                 reported = busy;
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn confirm_freeze(&self, freeze_lease: &str) -> Result<(), CliError> {
-        let Err(error) = self.client.renew(freeze_lease).await else { return Ok(()) };
-        Err(as_lease_end(error.clone())
-            .map_or_else(|| error.into(), |end| self.freeze_ended(end.detail)))
+    /// Renews the freeze, which proves that it was in force during the whole last poll.
+    async fn confirm_freeze(&self, freeze_lease_id: &str) -> Result<(), CliError> {
+        let Err(error) = self.client.renew(freeze_lease_id).await else { return Ok(()) };
+        match as_lease_end(error.clone()) {
+            Some(lease_end) => Err(self.freeze_ended(lease_end.detail)),
+            None => Err(error.into()),
+        }
     }
 
-    /// Freezing again would undo the decision of the operator who lifted the freeze.
-    fn freeze_ended(&self, why: impl Display) -> CliError {
-        let covers = self.covers;
-        CliError::exit(
-            HELD,
-            format!("the freeze of {covers} ended, so the command did not run: {why}"),
-        )
+    /// Returns the error for a freeze that ended during the drain. Freezing again would undo the
+    /// decision of the operator who lifted the freeze.
+    fn freeze_ended(&self, reason: impl Display) -> CliError {
+        let scope = self.scope;
+        let message = format!("the freeze of {scope} ended, so the command did not run: {reason}");
+        CliError::exit(HELD, message)
     }
 
     /// The tokens of the grants that the drain does not wait for: those of this command, and those
     /// of its named holder under which no parallel command runs.
     async fn own_tokens(&self) -> Result<BTreeSet<u64>, ClientError> {
         let mut tokens = BTreeSet::new();
-        if let Some(name) = self.holder
+        if let Some(name) = self.holder_name
             && let Some(holder) = self.client.holder(name).inspect().await?
         {
+            tokens.extend(holder.leases.iter().map(|held| held.lease.token));
+
+            // An enclosing `oarlock run` is waiting for this command, so it is not parallel work.
             let enclosing = enclosing_leases();
-            tokens.extend(holder.leases.iter().map(|it| it.lease.token));
-            for inside in holder.leases.iter().filter(|it| it.inside) {
-                if !enclosing.contains(&inside.lease.lease_id) {
-                    tokens.remove(&inside.lease.token);
+            for held in &holder.leases {
+                let is_parallel_command = held.inside && !enclosing.contains(&held.lease.lease_id);
+                if is_parallel_command {
+                    tokens.remove(&held.lease.token);
                 }
             }
         }
+
+        // These come last, because the loop above takes this command for a parallel one.
         tokens.extend(self.lock.leases().iter().map(|lease| lease.token));
         Ok(tokens)
     }
 
-    /// Describes each frozen lock under which other work may be running. That includes a lock in
-    /// its lock-delay, because the work of a lost holder can outlive its lease.
+    /// Describes frozen locks under which other work may be running. That includes a lock in its
+    /// lock-delay, because the work of a lost holder can outlive its lease. The result is empty
+    /// only if there is no such lock.
     async fn busy_locks(&self) -> Result<BTreeSet<String>, ClientError> {
         let own_tokens = self.own_tokens().await?;
-        let other_holder = |lock: &Lock| {
-            let holder = lock.holders.iter().find(|it| !own_tokens.contains(&it.token))?;
-            Some(format!("{} ({})", lock.lock, who(&holder.owner, &holder.metadata)))
-        };
         let mut busy = BTreeSet::new();
+
         let mut names = Vec::new();
-        if self.covers.ends_with('/') {
-            let prefix = if self.covers == "/" { "" } else { self.covers };
+        if self.scope.ends_with('/') {
+            // A freeze of `/` covers all locks, whose names do not start with a slash.
+            let prefix = if self.scope == "/" { "" } else { self.scope };
             let mut cursor = None;
             loop {
-                let page = self.client.list(prefix, PAGE, cursor.as_deref()).await?;
-                busy.extend(page.locks.iter().filter_map(other_holder));
-                names.extend(page.locks.into_iter().map(|it| it.lock));
+                let page = self.client.list(prefix, PAGE_SIZE, cursor.as_deref()).await?;
+                for lock in page.locks {
+                    busy.extend(describe_other_holder(&lock, &own_tokens));
+                    names.push(lock.lock);
+                }
                 cursor = page.cursor;
                 if cursor.is_none() {
                     break;
                 }
             }
         } else {
-            names.push(self.covers.to_owned());
+            names.push(self.scope.to_owned());
         }
-        // A listing does not show lock-delays.
+
+        // A listing does not show lock-delays, so each lock takes a request of its own. One busy
+        // lock is enough to keep waiting, which saves the remaining requests.
         for name in &names {
             if !busy.is_empty() {
                 break;
             }
             let inspected = self.client.inspect_all(name, false).await?;
-            let lock = inspected.lock;
-            // Below feature level 7, the reason for a closed lock is not stored.
-            let is_closed = lock.why.as_ref().is_some_and(|why| why.reopens_in_ms.is_some());
-            let is_delayed = inspected
-                .lock_delay_ms
-                .map_or(is_closed && !inspected.in_shortest_hold, |left_ms| left_ms > 0);
-            let delayed = is_delayed.then(|| format!("{name} (in lock-delay)"));
-            busy.extend(other_holder(&lock).or(delayed));
+            if let Some(description) = describe_other_holder(&inspected.lock, &own_tokens) {
+                busy.insert(description);
+            } else if is_in_lock_delay(&inspected) {
+                busy.insert(format!("{name} (in lock-delay)"));
+            }
         }
         Ok(busy)
+    }
+}
+
+/// Returns `lock (holder)` if the lock has a grant whose token is not among `own_tokens`.
+fn describe_other_holder(lock: &Lock, own_tokens: &BTreeSet<u64>) -> Option<String> {
+    let holder = lock.holders.iter().find(|holder| !own_tokens.contains(&holder.token))?;
+    Some(format!("{} ({})", lock.lock, who(&holder.owner, &holder.metadata)))
+}
+
+fn is_in_lock_delay(inspected: &InspectedLock) -> bool {
+    if let Some(left_ms) = inspected.lock_delay_ms {
+        return left_ms > 0;
+    }
+
+    // Below feature level 7, the reason for a closed lock is not stored.
+    let is_closed = inspected.lock.why.as_ref().is_some_and(|why| why.reopens_in_ms.is_some());
+    is_closed && !inspected.in_shortest_hold
+}
+
+/// Lists the first [`LISTED_MAX`] busy locks, and counts the others.
+fn summarize(busy: &BTreeSet<String>) -> String {
+    let listed = busy.iter().take(LISTED_MAX).cloned().collect::<Vec<_>>().join(", ");
+    match busy.len().saturating_sub(LISTED_MAX) {
+        0 => listed,
+        omitted => format!("{listed} and {omitted} more"),
     }
 }

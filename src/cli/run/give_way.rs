@@ -7,6 +7,7 @@ use oarlock_client::{Client, ClientError, LockGuard};
 use crate::cli::CliError;
 use crate::cli::cluster::named_holder::OtherLeases;
 use crate::cli::output::escape::escape_line;
+use crate::cli::output::rejection::reason_suffix;
 use crate::cli::run::log_line;
 
 // The flag of `oarlock run` that releases the lock early for a waiter.
@@ -38,23 +39,28 @@ impl GiveWayArgs {
         Ok(())
     }
 
-    /// Reports a waiting client, and returns true if the command must yield to it. `build` is the
-    /// command's own build number.
-    pub(super) fn report_waiter(&self, wanted: &Wanted, build: Option<u64>, names: &str) -> bool {
+    /// Reports a client that waits for the locks `names`, and returns true if the command must
+    /// yield to it.
+    pub(super) fn report_waiter(
+        &self,
+        wanted: &Wanted,
+        own_build: Option<u64>,
+        names: &str,
+    ) -> bool {
         let gives_way = match self.give_way {
             None => false,
             Some(GiveWay::Any) => true,
-            Some(GiveWay::Newer) => build.is_some() && wanted.waiting_build > build,
+            // Without a number of its own, this build cannot be compared with the waiting one.
+            Some(GiveWay::Newer) => own_build.is_some() && wanted.waiting_build > own_build,
         };
-        let first = &wanted.wanted_by;
-        let reason = first.metadata.get("reason").map(|reason| format!(": \"{reason}\""));
-        let text = format!(
-            "{names} is requested by {}{}",
-            who(&first.owner, &first.metadata),
-            reason.unwrap_or_default()
-        );
-        let end = if gives_way { "; stopping the command (--give-way)" } else { "" };
-        log_line(&format!("{}{end}", escape_line(&text)));
+
+        let waiter = &wanted.wanted_by;
+        let waiter_name = who(&waiter.owner, &waiter.metadata);
+        let reason = reason_suffix(waiter.metadata.get("reason"));
+        let request = escape_line(&format!("{names} is requested by {waiter_name}{reason}"));
+        let reaction = if gives_way { "; stopping the command (--give-way)" } else { "" };
+        log_line(&format!("{request}{reaction}"));
+
         gives_way
     }
 }
@@ -62,16 +68,22 @@ impl GiveWayArgs {
 /// Releases the leases with which a named holder keeps the locks of a command that gave way.
 /// Otherwise the command would have been ended, and the waiting client would still not get the
 /// lock.
-pub(super) async fn release_persistent(client: &Client, holder: &str, lock: &LockGuard) {
-    let released: Result<(), ClientError> = async {
-        let others = OtherLeases::read(&client.holder(holder), lock.leases()).await?;
-        for lease in lock.leases() {
-            others.release_persistent(client, &lease.lock).await?;
-        }
-        Ok(())
+pub(super) async fn release_persistent(client: &Client, holder_name: &str, lock: &LockGuard) {
+    if let Err(error) = try_release_persistent(client, holder_name, lock).await {
+        log_line(&format!(
+            "{holder_name} may still hold the lock, because the release failed: {error}"
+        ));
     }
-    .await;
-    if let Err(error) = released {
-        log_line(&format!("{holder} may still hold the lock, because the release failed: {error}"));
+}
+
+async fn try_release_persistent(
+    client: &Client,
+    holder_name: &str,
+    lock: &LockGuard,
+) -> Result<(), ClientError> {
+    let others = OtherLeases::read(&client.holder(holder_name), lock.leases()).await?;
+    for lease in lock.leases() {
+        others.release_persistent(client, &lease.lock).await?;
     }
+    Ok(())
 }

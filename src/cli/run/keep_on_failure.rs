@@ -4,9 +4,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use oarlock_client::wire::{
-    BACKGROUND_KEY, HOLDER_KEY, HandOverRequest, HolderLease, Problem, TtlMs,
-};
+use oarlock_client::wire::{BACKGROUND_KEY, HOLDER_KEY, HandOverRequest, Lease, Problem, TtlMs};
 use oarlock_client::{Client, ClientError, LockGuard, request_id};
 use tokio::time::timeout;
 
@@ -17,7 +15,7 @@ use crate::cli::run::log_line;
 use crate::cli::run::supervise::{CommandExit, ExitCause};
 
 /// Timeout of one hand-over attempt.
-const DEADLINE: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const ATTEMPTS_MAX: u32 = 3;
 /// Maximum time that checking the new holder name may delay the first attempt.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,19 +46,21 @@ impl OnFailureArgs {
 
 /// Describes the failure of the command. Returns `None` if it succeeded, lost its lock, or was told
 /// to stop by a signal.
-pub(super) fn failure(ended: CommandExit) -> Option<String> {
-    if ended.cause == ExitCause::TooLong {
-        return Some("the command exceeded --at-most".to_owned());
+pub(super) fn describe_failure(exit: CommandExit) -> Option<String> {
+    match exit.cause {
+        ExitCause::TooLong => return Some("the command exceeded --at-most".to_owned()),
+        // The lock is no longer this command's to keep.
+        ExitCause::Lost => return None,
+        ExitCause::ByItself => {}
     }
-    if ended.cause == ExitCause::Lost || ended.was_signalled || ended.status.success() {
+    if exit.was_signalled || exit.status.success() {
         return None;
     }
-    Some(match ended.status.signal() {
-        Some(signal) => format!("the command was killed by signal {signal}"),
-        None => {
-            format!("the command failed with exit code {}", ended.status.code().unwrap_or(1))
-        }
-    })
+
+    if let Some(signal) = exit.status.signal() {
+        return Some(format!("the command was killed by signal {signal}"));
+    }
+    Some(format!("the command failed with exit code {}", exit.status.code().unwrap_or(1)))
 }
 
 /// Hands each lock over to a lease that never expires. Returns the loss if a lock had already
@@ -72,86 +72,123 @@ pub(super) fn failure(ended: CommandExit) -> Option<String> {
 pub(super) async fn keep(
     client: &Client,
     lock: LockGuard,
-    holder: Option<&str>,
-    why: &str,
+    holder_name: Option<&str>,
+    failure: &str,
 ) -> LockLoss {
-    let others = match holder {
+    let holder_leases = match holder_name {
         Some(name) => OtherLeases::read(&client.holder(name), lock.leases()).await.ok(),
         None => None,
     };
+
     for lease in lock.leases() {
-        // While a parallel command shares the grant, the hand-over fails and the holder keeps the
-        // lock.
-        let is_parallel = |it: &HolderLease| it.inside && it.lease.token == lease.token;
-        if let Some(others) = &others
-            && !others.on(&lease.lock).any(is_parallel)
+        // Only a grant with a single lease can be handed over, so the holder's leases go first.
+        // While a parallel command shares the grant, the hand-over fails anyway, and the holder
+        // keeps the lock.
+        if let Some(holder_leases) = &holder_leases
+            && !is_shared_with_command(lease, holder_leases)
         {
             // If this fails, so does the hand-over, which reports it.
-            let _ = others.release_persistent(client, &lease.lock).await;
+            let _ = holder_leases.release_persistent(client, &lease.lock).await;
         }
-        let mut metadata = lease.metadata.clone();
-        metadata.retain(|key, _| ![HOLDER_KEY, BACKGROUND_KEY].contains(&key.as_str()));
-        let reason =
-            metadata.get("reason").map_or_else(|| why.to_owned(), |it| format!("{it}; {why}"));
-        metadata.insert("reason".to_owned(), reason);
-        metadata.insert(KEPT.to_owned(), "until it is released".to_owned());
-        let request = HandOverRequest {
-            owner: Some(lease.owner.clone()),
-            ttl_ms: TtlMs::Forever,
-            session_id: None,
-            // Lets a retry after a lost response return the lease of the first attempt.
-            request_id: Some(request_id()),
-            metadata: Some(metadata),
-        };
-        let name = &lease.lock;
-        let keeper = keeper(client, lease.token).await;
-        match hand_over_with_retries(client, &lease.lease_id, keeper.as_deref(), &request).await {
-            Ok(id) => log_line(&format!(
-                "{name} stays locked, because {why}; release it: oarlock release {id}"
-            )),
-            Err(Some(problem)) if problem.kind == "grant-shared" => log_line(&format!(
-                "cannot keep {name} locked, because its named holder is still using it; it \
-                 becomes free when that holder releases it"
-            )),
-            Err(Some(problem)) => {
-                log_line(&format!(
-                    "cannot keep {name} locked, so it is released: {}",
-                    problem.detail
-                ));
-                if let Some(gone) = as_lease_end(ClientError::Refused(problem)) {
-                    return Some(gone);
-                }
-            }
-            Err(None) => log_line(&format!(
-                "no node confirmed that {name} stays locked; check with `oarlock inspect \
-                 {name}`, and release it with `oarlock force-release {name} --all --reason TEXT`"
-            )),
+
+        if let Some(loss) = keep_lease(client, lease, failure).await {
+            return Some(loss);
         }
     }
+
+    // This frees any lock that was not handed over.
     release(lock).await
+}
+
+/// Whether another running command of the holder shares the grant of `lease`.
+fn is_shared_with_command(lease: &Lease, holder_leases: &OtherLeases) -> bool {
+    holder_leases.on(&lease.lock).any(|other| other.inside && other.lease.token == lease.token)
+}
+
+/// Hands one lock over, and tells the user the result. Returns the loss if the lease had ended.
+async fn keep_lease(client: &Client, lease: &Lease, failure: &str) -> LockLoss {
+    let request = hand_over_request(lease, failure);
+    let new_holder = unused_holder_name(client, lease.token).await;
+
+    let name = &lease.lock;
+    match hand_over_with_retries(client, &lease.lease_id, new_holder.as_deref(), &request).await {
+        HandOverOutcome::Kept { lease_id } => log_line(&format!(
+            "{name} stays locked, because {failure}; release it: oarlock release {lease_id}"
+        )),
+        HandOverOutcome::Rejected(problem) if problem.kind == "grant-shared" => log_line(&format!(
+            "cannot keep {name} locked, because its named holder is still using it; it becomes \
+             free when that holder releases it"
+        )),
+        HandOverOutcome::Rejected(problem) => {
+            log_line(&format!("cannot keep {name} locked, so it is released: {}", problem.detail));
+            return as_lease_end(ClientError::Refused(problem));
+        }
+        HandOverOutcome::Unknown => log_line(&format!(
+            "no node confirmed that {name} stays locked; check with `oarlock inspect {name}`, and \
+             release it with `oarlock force-release {name} --all --reason TEXT`"
+        )),
+    }
+    None
+}
+
+/// Returns the request for a lease that never expires, and that shows `failure` to other clients.
+fn hand_over_request(lease: &Lease, failure: &str) -> HandOverRequest {
+    // These keys describe the former holder and its request.
+    let mut metadata = lease.metadata.clone();
+    metadata.remove(HOLDER_KEY);
+    metadata.remove(BACKGROUND_KEY);
+
+    let reason = match metadata.get("reason") {
+        Some(original) => format!("{original}; {failure}"),
+        None => failure.to_owned(),
+    };
+    metadata.insert("reason".to_owned(), reason);
+    metadata.insert(KEPT.to_owned(), "until it is released".to_owned());
+
+    HandOverRequest {
+        owner: Some(lease.owner.clone()),
+        ttl_ms: TtlMs::Forever,
+        session_id: None,
+        // Lets a retry after a lost response return the lease of the first attempt.
+        request_id: Some(request_id()),
+        metadata: Some(metadata),
+    }
 }
 
 /// Returns a holder name for the retained grant. Returns `None` if the name is in use or cannot be
 /// checked, as on releases without named holders.
-async fn keeper(client: &Client, token: u64) -> Option<String> {
+async fn unused_holder_name(client: &Client, token: u64) -> Option<String> {
     let name = format!("failed-{token}");
-    let known = timeout(LOOKUP_TIMEOUT, client.holder(&name).inspect()).await;
-    matches!(known, Ok(Ok(None))).then_some(name)
+    match timeout(LOOKUP_TIMEOUT, client.holder(&name).inspect()).await {
+        Ok(Ok(None)) => Some(name),
+        Ok(Ok(Some(_)) | Err(_)) | Err(_) => None,
+    }
 }
 
-/// Returns the new lease id, or the rejection. `Err(None)` means that the outcome is unknown.
+/// The result of handing the lock of a failed command over to a lease that never expires.
+enum HandOverOutcome {
+    Kept {
+        lease_id: String,
+    },
+    Rejected(Box<Problem>),
+    /// No attempt got a response, so the lock may or may not be kept.
+    Unknown,
+}
+
 async fn hand_over_with_retries(
     client: &Client,
     lease_id: &str,
-    keeper: Option<&str>,
+    new_holder: Option<&str>,
     request: &HandOverRequest,
-) -> Result<String, Option<Box<Problem>>> {
+) -> HandOverOutcome {
     for _ in 0..ATTEMPTS_MAX {
-        match timeout(DEADLINE, client.hand_over_to(lease_id, keeper, request.clone())).await {
-            Ok(Ok((kept, _))) => return Ok(kept.lease_id),
-            Ok(Err(ClientError::Refused(problem))) => return Err(Some(problem)),
+        let attempt = client.hand_over_to(lease_id, new_holder, request.clone());
+        match timeout(ATTEMPT_TIMEOUT, attempt).await {
+            Ok(Ok((lease, _))) => return HandOverOutcome::Kept { lease_id: lease.lease_id },
+            Ok(Err(ClientError::Refused(problem))) => return HandOverOutcome::Rejected(problem),
+            // The request id makes it safe to retry.
             Ok(Err(_)) | Err(_) => {}
         }
     }
-    Err(None)
+    HandOverOutcome::Unknown
 }

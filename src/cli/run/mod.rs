@@ -77,13 +77,13 @@ use crate::cli::output::time_format::compact;
 use crate::cli::{CliError, note};
 
 use acquire::AcquireContext;
-use finish::{release, release_after_at_least, result};
+use finish::{exit_status, release, release_after_at_least};
 use freeze::RunFreezeArgs;
 use give_way::GiveWayArgs;
 use keep_on_failure::OnFailureArgs;
 use probe_server::ProbeArgs;
 use setup::RunSetup;
-use supervise::{CommandExit, Supervisor, names};
+use supervise::{CommandExit, Supervisor, lock_names};
 pub(super) use watchdog::run_watchdog;
 
 /// `EX_UNAVAILABLE` of sysexits.h.
@@ -272,22 +272,33 @@ fn log_line(text: &str) {
 }
 
 impl RunArgs {
-    /// Validates the flags, and returns how long before the lease deadline the command gets
-    /// SIGTERM.
-    fn stop_before(&self) -> Result<Duration, CliError> {
-        self.give_way.check(self.options.ci || self.options.build.is_some())?;
-        if let (Some(least), Some(most)) = (self.at_least, self.options.max_hold)
-            && least > most
+    /// Rejects the combinations of flags that clap cannot check.
+    fn validate(&self) -> Result<(), CliError> {
+        let has_build = self.options.ci || self.options.build.is_some();
+        self.give_way.check(has_build)?;
+
+        if let Some(at_least) = self.at_least
+            && let Some(max_hold) = self.options.max_hold
+            && at_least > max_hold
         {
             return Err(CliError::usage("--at-least must not be longer than --max-hold"));
         }
-        let lives = self.options.max_hold.map_or(self.ttl, |most| most.min(self.ttl));
-        let stop_before = self.stop_before.unwrap_or(lives / 3);
-        if stop_before > lives / 2 {
-            let most = compact(ms(lives / 2));
-            let of = if lives < self.ttl { "--max-hold" } else { "--ttl" };
+        Ok(())
+    }
+
+    /// Returns how long before the lease deadline the command gets SIGTERM. Fails if that would
+    /// leave less than half of the lease for working and renewing.
+    fn stop_before(&self) -> Result<Duration, CliError> {
+        let (lifetime, lifetime_flag) = match self.options.max_hold {
+            Some(max_hold) if max_hold < self.ttl => (max_hold, "--max-hold"),
+            Some(_) | None => (self.ttl, "--ttl"),
+        };
+
+        let stop_before = self.stop_before.unwrap_or(lifetime / 3);
+        if stop_before > lifetime / 2 {
+            let limit = compact(ms(lifetime / 2));
             return Err(CliError::usage(format!(
-                "--stop-before must be at most half of {of} ({most})"
+                "--stop-before must be at most half of {lifetime_flag} ({limit})"
             )));
         }
         Ok(stop_before)
@@ -296,136 +307,161 @@ impl RunArgs {
     /// Shortens the result of [`Self::stop_before`] to fit the granted leases. A join ends with the
     /// maximum hold time of its holder, which can be much shorter than `--ttl`.
     fn fit_stop_before(&self, requested: Duration, leases: &[Lease]) -> Duration {
-        let granted_ms = leases.iter().filter_map(|lease| lease.remaining_ms).min();
+        let Some(shortest_ms) = leases.iter().filter_map(|lease| lease.remaining_ms).min() else {
+            // None of the leases expires.
+            return requested;
+        };
+
+        // As in `stop_before`, the flag may be half of the lifetime, and the default is a third.
         let divisor = if self.stop_before.is_some() { 2 } else { 3 };
-        granted_ms
-            .map_or(requested, |left_ms| requested.min(Duration::from_millis(left_ms) / divisor))
+        requested.min(Duration::from_millis(shortest_ms) / divisor)
     }
 }
 
 /// Runs the command under the locks. The command's exit status, even 0, is returned as an error
 /// without a message.
-pub(super) async fn run(globals: &GlobalArgs, mut run: RunArgs) -> Result<(), CliError> {
-    let stop_before = run.stop_before()?;
-    run.complete(&globals.client()).await?;
-    let caller = run.caller(globals)?;
-    let probe = &run.probe.listen().await?;
-    if run.command.is_empty() {
-        return Err(sidecar::campaign(globals, &run, caller, stop_before, probe).await);
+pub(super) async fn run(globals: &GlobalArgs, mut args: RunArgs) -> Result<(), CliError> {
+    args.validate()?;
+    let stop_before = args.stop_before()?;
+    args.apply_ci_defaults(&globals.client()).await?;
+    let caller = args.caller(globals)?;
+
+    // Without a command, this process holds the lock for another one, which polls the probe.
+    let probe = &args.probe.listen().await?;
+    if args.command.is_empty() {
+        return Err(sidecar::campaign(globals, &args, caller, stop_before, probe).await);
     }
-    program::check(&run.command)?;
-    let mut ready = RunSetup::new()?;
+
+    // Prepare first, so that no lock is acquired for a command that cannot be run or supervised.
+    program::check(&args.command)?;
+    let mut setup = RunSetup::new()?;
+
     let client = globals.client();
-    let RunSetup { signals, terminal, children, .. } = &mut ready;
-    let until = since_boot().saturating_add(run.wait);
     let mut context = AcquireContext {
         client: &client,
-        until,
+        wait_until: since_boot().saturating_add(args.wait),
         stop_before,
-        signals,
-        terminal: terminal.as_ref(),
+        signals: &mut setup.signals,
+        terminal: setup.terminal.as_ref(),
         probe,
         withdrawn: &CancellationToken::new(),
     };
-    let taking = diagnosis::with_diagnosis(globals, Box::pin(run.take(caller, &mut context)));
-    let (lock, caller) = match children.reap_during(taking).await {
-        Ok(taken) => taken,
-        Err(failure) => return Err(run.exit_without_lock(&client, failure).await),
+    let acquire = diagnosis::with_diagnosis(globals, Box::pin(args.acquire(caller, &mut context)));
+    let (lock, caller) = match setup.children.reap_during(acquire).await {
+        Ok(acquired) => acquired,
+        Err(error) => return Err(args.exit_without_lock(&client, error).await),
     };
-    let taken_at = since_boot();
-    let stop_before = run.fit_stop_before(stop_before, lock.leases());
-    let freezing = Box::pin(run.freeze.begin(&run, &lock, &caller, &mut context));
-    let freezing = children.reap_during(freezing).await;
-    let freeze = match freezing {
+    let acquired_at = since_boot();
+    let stop_before = args.fit_stop_before(stop_before, lock.leases());
+
+    // Until the command has started, a failure releases everything that was acquired.
+    let begin_freeze = Box::pin(args.freeze.begin(&args, &lock, &caller, &mut context));
+    let freeze = match setup.children.reap_during(begin_freeze).await {
         Ok(freeze) => freeze,
-        Err(failure) => {
+        Err(error) => {
             release(lock).await;
-            return Err(run.exit_without_lock(&client, failure).await);
+            return Err(args.exit_without_lock(&client, error).await);
         }
     };
-    let environment = variables(globals, &client, lock.leases(), &caller);
-    let mut job = match Supervisor::start(&run, stop_before, ready, &lock, environment).await {
-        Ok(job) => job,
-        Err(failure) => {
+
+    let variables = command_environment(globals, &client, lock.leases(), &caller);
+    let mut supervisor = match Supervisor::start(&args, stop_before, setup, &lock, variables).await
+    {
+        Ok(supervisor) => supervisor,
+        Err(error) => {
             release(lock).await;
-            lift(freeze).await;
-            return Err(failure);
+            lift_freeze(freeze).await;
+            return Err(error);
         }
     };
-    if let Some(name) = run.names.first() {
+    if let Some(name) = args.names.first() {
         drop(tokio::spawn(schedule::warn_of_next(client.clone(), name.clone())));
     }
-    // With `--on-lost warn`, the report of a lost freeze must not hide a later loss of the lock.
-    let needs_freeze = run.freeze.drain && run.on_lost == OnLost::End;
-    let (needed, optional) =
+
+    // The supervisor handles only one loss, so it gets the freeze only if losing it stops the
+    // command. With `--on-lost warn`, a lost freeze would hide a later loss of the lock.
+    let needs_freeze = args.freeze.drain && args.on_lost == OnLost::End;
+    let (required_freeze, optional_freeze) =
         if needs_freeze { (freeze.as_ref(), None) } else { (None, freeze.as_ref()) };
-    let ended = tokio::select! {
+    let exit = tokio::select! {
         biased;
-        ended = job.supervise(&lock, needed) => ended,
-        never = report_thaw(optional) => match never {},
+        exit = supervisor.supervise(&lock, required_freeze) => exit,
+        never = report_lost_freeze(optional_freeze) => match never {},
         never = probe.lead(&lock) => match never {},
         never = renewals::report_failures(&client, &lock, stop_before) => match never {},
     };
+
+    // The probe must stop reporting this instance as the leader before another one gets the lock.
     probe.leave();
-    let result = conclude(&run, &client, job.ready, ended, lock, &caller, taken_at).await;
-    let was_lifted = lift(freeze).await;
-    let is_false_success = was_lifted && needs_freeze && result.exit_code == 0;
-    Err(if is_false_success { CliError::status(LOST) } else { result })
+    let status = conclude(&args, &client, supervisor.setup, exit, lock, &caller, acquired_at).await;
+
+    // Other work may have started when the freeze ended, so the command must not report success.
+    let was_freeze_lost = lift_freeze(freeze).await;
+    let is_false_success = was_freeze_lost && needs_freeze && status.exit_code == 0;
+    Err(if is_false_success { CliError::status(LOST) } else { status })
 }
 
 /// Releases or retains the locks after the command has exited, and returns the exit status for this
 /// process.
 async fn conclude(
-    run: &RunArgs,
+    args: &RunArgs,
     client: &Client,
-    ready: RunSetup,
-    ended: CommandExit,
+    setup: RunSetup,
+    exit: CommandExit,
     lock: LockGuard,
     caller: &Caller,
-    taken_at: Duration,
+    acquired_at: Duration,
 ) -> CliError {
-    let RunSetup { mut signals, mut children, terminal, .. } = ready;
+    let RunSetup { mut signals, mut children, terminal, .. } = setup;
+    let names = lock_names(&lock);
+
+    if args.on_failure.keeps_lock()
+        && let Some(failure) = keep_on_failure::describe_failure(exit)
+    {
+        let keep = keep_on_failure::keep(client, lock, caller.holder.as_deref(), &failure);
+        let loss = children.reap_during(keep).await;
+        return exit_status(exit, loss, &names, args.on_lost);
+    }
+
+    // The waiter to which the command gave way is also blocked by the holder's own leases.
+    if exit.gave_way
+        && let Some(holder_name) = &caller.holder
+    {
+        children.reap_during(give_way::release_persistent(client, holder_name, &lock)).await;
+    }
+
     // A signal that stopped the command also cancels `--at-least`. Yielding to another client does
     // not.
-    let is_interrupted = ended.was_signalled && !ended.gave_way;
-    let at_least = if is_interrupted { Duration::ZERO } else { run.at_least.unwrap_or_default() };
-    let names = names(&lock);
-    let keep_until = taken_at.saturating_add(at_least);
-    let failure = if run.on_failure.keeps_lock() { keep_on_failure::failure(ended) } else { None };
-    let gone = if let Some(why) = failure {
-        children
-            .reap_during(keep_on_failure::keep(client, lock, caller.holder.as_deref(), &why))
-            .await
-    } else {
-        if let (true, Some(holder)) = (ended.gave_way, &caller.holder) {
-            children.reap_during(give_way::release_persistent(client, holder, &lock)).await;
-        }
-        let release_after_at_least =
-            release_after_at_least(client, lock, keep_until, &mut signals, terminal.as_ref());
-        children.reap_during(release_after_at_least).await
-    };
-    result(ended, gone, &names, run.on_lost)
+    let is_interrupted = exit.was_signalled && !exit.gave_way;
+    let at_least = if is_interrupted { Duration::ZERO } else { args.at_least.unwrap_or_default() };
+    let keep_until = acquired_at.saturating_add(at_least);
+
+    let release = release_after_at_least(client, lock, keep_until, &mut signals, terminal.as_ref());
+    let loss = children.reap_during(release).await;
+    exit_status(exit, loss, &names, args.on_lost)
 }
 
 /// Prints a warning if the freeze ends while the command runs. The command's own locks are
 /// unaffected.
-async fn report_thaw(freeze: Option<&LockGuard>) -> Infallible {
+async fn report_lost_freeze(freeze: Option<&LockGuard>) -> Infallible {
     if let Some(freeze) = freeze {
-        let why = freeze.lost().await;
+        let loss = freeze.lost().await;
         log_line(&format!(
-            "the freeze has ended, so other clients can acquire the locks that it covered: {why}"
+            "the freeze has ended, so other clients can acquire the locks that it covered: {loss}"
         ));
     }
     std::future::pending().await
 }
 
-/// Lifts the freeze. Returns true if it had already ended.
-async fn lift(freeze: Option<LockGuard>) -> bool {
+/// Lifts the freeze, if there is one. Returns true if it had already ended.
+async fn lift_freeze(freeze: Option<LockGuard>) -> bool {
     let Some(freeze) = freeze else { return false };
+
     // A loss that the `LockGuard` has detected was already reported.
     if !freeze.is_held() {
         return true;
     }
+
     let had_ended = release(freeze).await.is_some();
     if had_ended {
         log_line("the freeze ended before the command exited");
@@ -434,30 +470,45 @@ async fn lift(freeze: Option<LockGuard>) -> bool {
 }
 
 /// Returns the environment variables that describe the locks to the command.
-fn variables(
+fn command_environment(
     globals: &GlobalArgs,
     client: &Client,
     leases: &[Lease],
     caller: &Caller,
 ) -> Vec<(OsString, OsString)> {
-    let lines = |text: fn(&Lease) -> String| leases.iter().map(text).collect::<Vec<_>>();
-    let lists = [
-        ("OARLOCK_LOCK", "OARLOCK_LOCKS", lines(|lease| lease.lock.clone())),
-        ("OARLOCK_TOKEN", "OARLOCK_TOKENS", lines(|lease| lease.token.to_string())),
-        ("OARLOCK_LEASE", "OARLOCK_LEASES", lines(|lease| lease.lease_id.clone())),
-    ];
-    let of_locks = lists.into_iter().flat_map(|(first, all, lines)| {
-        [(first, lines.first().cloned().unwrap_or_default()), (all, lines.join("\n"))]
-    });
-    let mut pairs: Vec<(&str, String)> = of_locks.collect();
-    pairs.extend(caller.holder.clone().map(|name| (named::VARIABLE, name)));
-    pairs.extend(globals.audience_for_child().map(|it| ("OARLOCK_AUDIENCE", it.to_owned())));
-    pairs.extend(globals.fallback_id_token(client).map(|it| (FALLBACK_ID_TOKEN, it)));
-    // The command inherits the holder name even if this process acquired its locks without it.
-    if caller.holder.is_some() || std::env::var_os(named::VARIABLE).is_some_and(|it| !it.is_empty())
-    {
-        let enclosing = [named_holder::enclosing_leases(), lines(|lease| lease.lease_id.clone())];
-        pairs.push((named_holder::ENCLOSING, enclosing.concat().join("\n")));
+    let locks: Vec<String> = leases.iter().map(|lease| lease.lock.clone()).collect();
+    let tokens: Vec<String> = leases.iter().map(|lease| lease.token.to_string()).collect();
+    let lease_ids: Vec<String> = leases.iter().map(|lease| lease.lease_id.clone()).collect();
+
+    // The singular describes the first lock, and the plural has one line per lock.
+    let mut variables: Vec<(&str, String)> = Vec::new();
+    for (singular, plural, values) in [
+        ("OARLOCK_LOCK", "OARLOCK_LOCKS", &locks),
+        ("OARLOCK_TOKEN", "OARLOCK_TOKENS", &tokens),
+        ("OARLOCK_LEASE", "OARLOCK_LEASES", &lease_ids),
+    ] {
+        variables.push((singular, values.first().cloned().unwrap_or_default()));
+        variables.push((plural, values.join("\n")));
     }
-    pairs.into_iter().map(|(name, value)| (name.into(), value.into())).collect()
+
+    // Nested `oarlock` commands act as the same holder, and authenticate in the same way.
+    if let Some(holder_name) = &caller.holder {
+        variables.push((named::VARIABLE, holder_name.clone()));
+    }
+    if let Some(audience) = globals.audience_for_child() {
+        variables.push(("OARLOCK_AUDIENCE", audience.to_owned()));
+    }
+    if let Some(id_token) = globals.fallback_id_token(client) {
+        variables.push((FALLBACK_ID_TOKEN, id_token));
+    }
+
+    // The command inherits the holder name even if this process acquired its locks without it.
+    let inherits_holder = std::env::var_os(named::VARIABLE).is_some_and(|name| !name.is_empty());
+    if caller.holder.is_some() || inherits_holder {
+        let mut enclosing = named_holder::enclosing_leases();
+        enclosing.extend(lease_ids);
+        variables.push((named_holder::ENCLOSING, enclosing.join("\n")));
+    }
+
+    variables.into_iter().map(|(name, value)| (name.into(), value.into())).collect()
 }

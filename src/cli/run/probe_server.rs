@@ -62,12 +62,12 @@ pub(super) struct Probe(watch::Sender<ProbePhase>);
 impl ProbeArgs {
     /// Starts the probe server if `--probe` is given. It runs until the process exits.
     pub(super) async fn listen(&self) -> Result<Probe, CliError> {
-        let (phase, reader) = watch::channel(ProbePhase::Inactive);
+        let (sender, receiver) = watch::channel(ProbePhase::Inactive);
         if let Some(address) = self.probe {
-            let responder = Responder { phase: reader, readiness: self.readiness.clone() };
+            let responder = Responder { phase: receiver, readiness: self.readiness.clone() };
             http_server::start("--probe", address, responder).await?;
         }
-        Ok(Probe(phase))
+        Ok(Probe(sender))
     }
 }
 
@@ -86,11 +86,14 @@ impl Probe {
     /// before a release.
     pub(super) async fn lead(&self, lock: &LockGuard) -> Infallible {
         let mut renewals = lock.renewals();
-        let mut trust = lock.is_held().then(|| lock.trust());
-        while let Some(renewed) = trust {
-            self.0.send_replace(ProbePhase::Leading(renewed));
-            trust = renewals.next().await;
+        if lock.is_held() {
+            self.0.send_replace(ProbePhase::Leading(lock.trust()));
+            while let Some(trust) = renewals.next().await {
+                self.0.send_replace(ProbePhase::Leading(trust));
+            }
         }
+
+        // The renewals end when the lock is lost.
         self.leave();
         pending().await
     }
@@ -105,34 +108,40 @@ struct Responder {
 
 impl Responder {
     fn phase(&self) -> ProbePhase {
-        match *self.phase.borrow() {
-            // After a suspension, a probe can arrive before the loss of the lock is detected.
-            ProbePhase::Leading(trust)
-                if trust.until().is_some_and(|until| until <= since_boot()) =>
-            {
-                ProbePhase::Inactive
-            }
-            phase => phase,
+        let phase = *self.phase.borrow();
+
+        // After a suspension, a probe can arrive before the loss of the lock is detected.
+        if let ProbePhase::Leading(trust) = phase
+            && trust.until().is_some_and(|deadline| deadline <= since_boot())
+        {
+            return ProbePhase::Inactive;
         }
+        phase
     }
 
+    /// Returns the status and the body for a path, according to the table in the module comment.
     async fn route(&self, path: &str) -> (StatusCode, &'static str) {
-        const NO: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
+        const UNAVAILABLE: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
         match (path, self.phase()) {
             ("/live", _) => (StatusCode::OK, "live\n"),
+
             ("/leader", ProbePhase::Leading(_)) => (StatusCode::OK, "leader\n"),
-            ("/leader", ProbePhase::Waiting) => (NO, "standby\n"),
-            ("/ready" | "/leader", ProbePhase::Frozen) => (NO, "standby, and the lock is frozen\n"),
-            ("/ready", ProbePhase::Waiting) => (StatusCode::OK, "standby\n"),
+            ("/leader", ProbePhase::Waiting) => (UNAVAILABLE, "standby\n"),
+
             ("/ready", ProbePhase::Leading(_)) => {
                 if self.readiness.passes().await {
                     (StatusCode::OK, "leader\n")
                 } else {
-                    (NO, "leader, and the command is not ready\n")
+                    (UNAVAILABLE, "leader, and the command is not ready\n")
                 }
             }
+            ("/ready", ProbePhase::Waiting) => (StatusCode::OK, "standby\n"),
+
+            ("/ready" | "/leader", ProbePhase::Frozen) => {
+                (UNAVAILABLE, "standby, and the lock is frozen\n")
+            }
             ("/ready" | "/leader", ProbePhase::Inactive) => {
-                (NO, "neither leader nor in the queue\n")
+                (UNAVAILABLE, "neither leader nor in the queue\n")
             }
             _ => (StatusCode::NOT_FOUND, "the paths are /ready, /leader and /live\n"),
         }
@@ -141,7 +150,7 @@ impl Responder {
 
 impl Handler for Responder {
     async fn respond(&self, request: Request<Incoming>) -> (StatusCode, String) {
-        let (status, text) = self.route(request.uri().path()).await;
-        (status, text.to_owned())
+        let (status, body) = self.route(request.uri().path()).await;
+        (status, body.to_owned())
     }
 }

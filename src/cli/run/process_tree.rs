@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use oarlock_platform::{Process, platform};
+use oarlock_platform::{Process, ProcessHandle, platform};
 use rustix::io::{Errno, Result};
 use rustix::process::{
     Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group,
@@ -48,9 +48,10 @@ pub(super) struct ProcessTree {
     /// Unrelated children of the root. They and their descendants are not part of the tree.
     excluded: BTreeSet<i32>,
     /// Process groups that have received the most recent signal.
-    reached: BTreeSet<i32>,
-    /// Process groups whose leader has received the most recent signal and forwards it.
-    led: BTreeSet<i32>,
+    signalled_groups: BTreeSet<i32>,
+    /// Process groups whose leader has received the most recent signal and forwards it. If that
+    /// leader exits, the rest of its group can still be signalled.
+    forwarded_groups: BTreeSet<i32>,
 }
 
 impl ProcessTree {
@@ -60,8 +61,8 @@ impl ProcessTree {
             command_group,
             tracked: MemberIds::new(),
             excluded: BTreeSet::new(),
-            reached: BTreeSet::new(),
-            led: BTreeSet::new(),
+            signalled_groups: BTreeSet::new(),
+            forwarded_groups: BTreeSet::new(),
         }
     }
 
@@ -92,166 +93,234 @@ impl ProcessTree {
     /// Lists all processes of the system, with the orphans of this tree attached to it. The list is
     /// empty if the system cannot provide one.
     fn scan(&mut self) -> Vec<Process> {
-        let mut all = platform().processes();
-        if !platform().can_adopt_orphans() && !all.is_empty() {
-            self.attach_orphans(&mut all);
+        let mut processes = platform().processes();
+
+        // A failed scan must not erase the tracked members.
+        if !platform().can_adopt_orphans() && !processes.is_empty() {
+            self.attach_orphans(&mut processes);
         }
-        all
+        processes
     }
 
     /// Changes the parent of each recognized orphan to the leader of its process group if that is a
     /// member, and to the root otherwise. Then records the members for the next scan.
-    fn attach_orphans(&mut self, all: &mut [Process]) {
+    fn attach_orphans(&mut self, processes: &mut [Process]) {
         // An attached orphan can lead a process group with further orphans.
         for _ in 0..ROUNDS_MAX {
-            let members: BTreeSet<i32> =
-                self.members(all, |_| true).into_iter().map(Process::id).collect();
-            let is_detached = |process: &&Process| {
-                let belongs = process.group == self.command_group.as_raw_pid()
-                    || members.contains(&process.group)
-                    || self.tracked.contains(&member_id(process));
-                belongs && process.pid != self.root && !members.contains(&process.id())
-            };
-            let detached: BTreeSet<i32> = all.iter().filter(is_detached).map(Process::id).collect();
-            if detached.is_empty() {
+            let member_pids = self.member_pids(processes);
+            let detached_pids: BTreeSet<i32> = processes
+                .iter()
+                .filter(|process| self.is_detached(process, &member_pids))
+                .map(Process::id)
+                .collect();
+            if detached_pids.is_empty() {
                 break;
             }
 
-            for process in all.iter_mut() {
-                if detached.contains(&process.id()) && !detached.contains(&process.parent) {
-                    let has_leader = members.contains(&process.group);
+            // The child of a detached process keeps its parent, and is attached together with it.
+            for process in processes.iter_mut() {
+                let is_orphan = detached_pids.contains(&process.id())
+                    && !detached_pids.contains(&process.parent);
+                if is_orphan {
+                    let is_leader_in_tree = member_pids.contains(&process.group);
                     process.parent =
-                        if has_leader { process.group } else { self.root.as_raw_pid() };
+                        if is_leader_in_tree { process.group } else { self.root.as_raw_pid() };
                 }
             }
         }
-        self.tracked = self.members(all, |_| true).into_iter().map(member_id).collect();
+
+        self.tracked = self.members(processes).into_iter().map(member_id).collect();
     }
 
-    /// Returns the descendants in breadth-first order, so parents precede their children. Skips
-    /// subtrees whose root fails `enters`.
-    fn members<'a>(&self, all: &'a [Process], enters: fn(&Process) -> bool) -> Vec<&'a Process> {
-        let mut children: BTreeMap<i32, Vec<&Process>> = BTreeMap::new();
-        for process in all {
-            children.entry(process.parent).or_default().push(process);
+    /// Whether a process belongs to the tree, although its parents no longer lead to the root.
+    fn is_detached(&self, process: &Process, member_pids: &BTreeSet<i32>) -> bool {
+        if process.pid == self.root || member_pids.contains(&process.id()) {
+            return false;
         }
-        let is_ours =
-            |process: &&Process| !self.excluded.contains(&process.id()) && enters(process);
-        let mut of = |parent: i32| children.remove(&parent).unwrap_or_default();
-        let mut members: Vec<&Process> =
-            of(self.root.as_raw_pid()).into_iter().filter(is_ours).collect();
-        let mut next = 0;
-        while let Some(parent) = members.get(next) {
-            members.extend(of(parent.id()).into_iter().filter(is_ours));
-            next += 1;
+
+        // The id of a process group is the id of its leader.
+        process.group == self.command_group.as_raw_pid()
+            || member_pids.contains(&process.group)
+            || self.tracked.contains(&member_id(process))
+    }
+
+    /// Returns the descendants in breadth-first order, so parents precede their children.
+    fn members<'a>(&self, processes: &'a [Process]) -> Vec<&'a Process> {
+        self.members_except(processes, |_| false)
+    }
+
+    fn member_pids(&self, processes: &[Process]) -> BTreeSet<i32> {
+        self.members(processes).into_iter().map(Process::id).collect()
+    }
+
+    /// Like [`Self::members`], but omits each process that `is_skipped`, with its descendants.
+    fn members_except<'a>(
+        &self,
+        processes: &'a [Process],
+        is_skipped: fn(&Process) -> bool,
+    ) -> Vec<&'a Process> {
+        let mut children_by_parent: BTreeMap<i32, Vec<&Process>> = BTreeMap::new();
+        for process in processes {
+            if !self.excluded.contains(&process.id()) && !is_skipped(process) {
+                children_by_parent.entry(process.parent).or_default().push(process);
+            }
+        }
+
+        // The result is also the queue of the search. Each list of children is taken only once, so
+        // the search ends even if the table contains a cycle.
+        let mut members = children_by_parent.remove(&self.root.as_raw_pid()).unwrap_or_default();
+        let mut next_index = 0;
+        while let Some(parent) = members.get(next_index) {
+            members.extend(children_by_parent.remove(&parent.id()).unwrap_or_default());
+            next_index += 1;
         }
         members
     }
 
     /// Returns `name (pid)` for each live descendant.
     pub(super) fn names(&mut self) -> Vec<String> {
-        let all = self.scan();
-        let members = self.members(&all, |_| true).into_iter().filter(|member| !member.is_dead);
-        members.map(name).collect()
+        let processes = self.scan();
+        let live_members = self.members(&processes).into_iter().filter(|member| !member.is_dead);
+        live_members.map(describe).collect()
     }
 
     /// Returns true if all descendants have exited.
     pub(super) fn is_empty(&mut self) -> bool {
-        let all = self.scan();
-        if all.is_empty() && !platform().can_adopt_orphans() {
+        let processes = self.scan();
+        if processes.is_empty() && !platform().can_adopt_orphans() {
             // A failed scan must not release the lock while the command runs.
             return test_kill_process_group(self.command_group).is_err();
         }
-        self.members(&all, |_| true).iter().all(|member| member.is_dead)
+        self.members(&processes).iter().all(|member| member.is_dead)
     }
 
     /// Sends a signal to all descendants.
     pub(super) fn signal(&mut self, signal: Signal) -> ForeignProcesses {
-        self.reached.clear();
-        self.led.clear();
-        self.signal_rest(signal)
+        self.signalled_groups.clear();
+        self.forwarded_groups.clear();
+        self.signal_remaining(signal)
     }
 
     /// Sends a signal to the process groups that the most recent one did not reach. A process that
     /// is started in response to a signal, for example to clean up, is in an already signalled
     /// group and is spared.
-    ///
-    /// Where possible, a group is signalled atomically, so that no member can fork in between. The
-    /// subtree of a nested `oarlock run` is skipped, because that process forwards the signal
-    /// itself.
-    pub(super) fn signal_rest(&mut self, signal: Signal) -> ForeignProcesses {
-        let all = self.scan();
-        if all.is_empty() {
+    pub(super) fn signal_remaining(&mut self, signal: Signal) -> ForeignProcesses {
+        let processes = self.scan();
+        if processes.is_empty() {
+            // The scan failed, so the group in which the command started is the only known target.
             let _ = send_to_group(self.command_group, signal);
         }
+
+        // A nested `oarlock run` forwards the signal itself, so the subtree of its watchdog would
+        // get the signal twice.
+        let member_pids = self.member_pids(&processes);
+        let targets = self.members_except(&processes, |process| process.name == WATCHDOG_NAME);
+
         let mut foreign = ForeignProcesses::new();
-        let tree: BTreeSet<i32> =
-            self.members(&all, |_| true).into_iter().map(Process::id).collect();
-        let is_shared = |group: i32| {
-            let mut members = all.iter().filter(|process| process.group == group);
-            members.any(|process| process.pid != self.root && !tree.contains(&process.id()))
-        };
-        for member in self.members(&all, |process| process.name != WATCHDOG_NAME) {
-            let group = member.group;
-            let leader = all
-                .iter()
-                .find(|process| process.id() == group && process.name == SIGNAL_FORWARDER);
-            if self.reached.contains(&group) || (leader.is_some() && self.led.contains(&group)) {
-                continue;
-            }
-            let sent = if let Some(leader) = leader {
-                self.led.insert(group);
-                send(leader.pid, signal)
-            } else if is_shared(group) {
-                send(member.pid, signal)
-            } else {
-                self.reached.insert(group);
-                Pid::from_raw(group).map_or(Ok(()), |group| send_to_group(group, signal))
-            };
-            // macOS also denies a signal to a group whose members have all just exited.
+        for member in targets {
+            let result = self.signal_member(member, signal, &processes, &member_pids);
+
+            // macOS also denies a signal to a group whose members have all just exited, so the
+            // denial is confirmed for the member itself.
             let is_denied =
-                sent == Err(Errno::PERM) && test_kill_process(member.pid) == Err(Errno::PERM);
+                result == Err(Errno::PERM) && test_kill_process(member.pid) == Err(Errno::PERM);
             if is_denied && !member.is_dead {
-                foreign.push(name(member));
+                foreign.push(describe(member));
             }
         }
         foreign
     }
 
+    /// Delivers a signal to one member: through the leader of its process group, directly, or
+    /// together with its whole group. Does nothing if that group has already received the signal.
+    fn signal_member(
+        &mut self,
+        member: &Process,
+        signal: Signal,
+        processes: &[Process],
+        member_pids: &BTreeSet<i32>,
+    ) -> Result<()> {
+        let group = member.group;
+        if self.signalled_groups.contains(&group) {
+            return Ok(());
+        }
+
+        // A leader that forwards signals gets one for its whole group.
+        let mut forwarders = processes.iter().filter(|process| process.name == SIGNAL_FORWARDER);
+        if let Some(leader) = forwarders.find(|process| process.id() == group) {
+            let is_first_signal = self.forwarded_groups.insert(group);
+            return if is_first_signal { send(leader.pid, signal) } else { Ok(()) };
+        }
+
+        // A signal to the group would also reach the processes in it that are not descendants. The
+        // root does not count, because the watchdog survives the signals to its group.
+        let has_outsider = processes.iter().any(|process| {
+            process.group == group
+                && process.pid != self.root
+                && !member_pids.contains(&process.id())
+        });
+        if has_outsider {
+            return send(member.pid, signal);
+        }
+
+        // The group is signalled atomically, so that no member can fork in between.
+        self.signalled_groups.insert(group);
+        match Pid::from_raw(group) {
+            Some(group) => send_to_group(group, signal),
+            // The group has no id, because its leader is outside this container.
+            None => Ok(()),
+        }
+    }
+
     /// Sends SIGKILL to all descendants. They are all stopped first, so that none can fork, or
     /// observe the death of another and proceed to its next step.
     pub(super) fn kill(&mut self) -> ForeignProcesses {
+        let stopped = self.stop_all();
+
+        // Children are killed first, because the kernel resumes the stopped members of a process
+        // group that becomes orphaned.
+        let mut foreign = ForeignProcesses::new();
+        for (description, handle) in stopped.into_iter().rev() {
+            if handle.send(Signal::KILL) == Err(Errno::PERM) {
+                foreign.push(description);
+            }
+        }
+        foreign
+    }
+
+    /// Sends SIGSTOP to all live descendants, including those that are forked meanwhile. Returns
+    /// `name (pid)` and a handle for each, with parents before their children.
+    fn stop_all(&mut self) -> Vec<(String, ProcessHandle)> {
         let mut stopped = Vec::new();
-        let mut known = BTreeSet::new();
-        let mut is_confirmed = false;
+        let mut seen = MemberIds::new();
+        let mut unchanged_scans = 0;
         for _ in 0..ROUNDS_MAX {
-            let all = self.scan();
-            if all.is_empty() {
+            let processes = self.scan();
+            if processes.is_empty() {
+                // The scan failed, so only the command's initial group can be killed.
                 let _ = kill_process_group(self.command_group, Signal::KILL);
             }
-            let members = self.members(&all, |_| true).into_iter();
-            let new: Vec<_> = members.filter(|member| known.insert(member_id(member))).collect();
+
+            let mut new_members = self.members(&processes);
+            new_members.retain(|member| seen.insert(member_id(member)));
+
             // A scan misses a process whose parent exits during that scan, so two consecutive scans
             // must find nothing new.
-            if new.is_empty() && std::mem::replace(&mut is_confirmed, true) {
+            unchanged_scans = if new_members.is_empty() { unchanged_scans + 1 } else { 0 };
+            if unchanged_scans == 2 {
                 break;
             }
-            is_confirmed = new.is_empty();
-            for process in new.into_iter().filter(|process| !process.is_dead) {
-                if let Some(handle) = platform().open_process(process.pid, Some(&process.start)) {
-                    // If this fails, so does the SIGKILL below, which reports it.
+
+            for member in new_members.into_iter().filter(|member| !member.is_dead) {
+                // There is no handle for a process that has exited since the scan.
+                if let Some(handle) = platform().open_process(member.pid, Some(&member.start)) {
+                    // If this fails, so does the SIGKILL that follows, which reports it.
                     let _ = handle.send(Signal::STOP);
-                    stopped.push((name(process), handle));
+                    stopped.push((describe(member), handle));
                 }
             }
         }
-        // Children are killed first, because the kernel resumes the stopped members of a process
-        // group that becomes orphaned.
-        let killed = stopped.into_iter().rev();
-        killed
-            .filter(|(_, handle)| handle.send(Signal::KILL) == Err(Errno::PERM))
-            .map(|(name, _)| name)
-            .collect()
+        stopped
     }
 }
 
@@ -269,18 +338,21 @@ fn member_id(process: &Process) -> (i32, String) {
     (process.id(), process.start.clone())
 }
 
-fn name(process: &Process) -> String {
+fn describe(process: &Process) -> String {
     format!("{} ({})", process.name, process.id())
 }
 
 /// Sends a signal followed by SIGCONT, because a stopped process handles signals only after it
 /// resumes.
 fn send(pid: Pid, signal: Signal) -> Result<()> {
-    kill_process(pid, signal).and_then(|()| kill_process(pid, Signal::CONT))
+    kill_process(pid, signal)?;
+    kill_process(pid, Signal::CONT)
 }
 
+/// Like [`send`], for a whole process group.
 fn send_to_group(group: Pid, signal: Signal) -> Result<()> {
-    kill_process_group(group, signal).and_then(|()| kill_process_group(group, Signal::CONT))
+    kill_process_group(group, signal)?;
+    kill_process_group(group, Signal::CONT)
 }
 
 #[cfg(test)]
@@ -308,7 +380,7 @@ mod tests {
     }
 
     fn member_ids(tree: &ProcessTree, all: &[Process]) -> Vec<i32> {
-        tree.members(all, |_| true).into_iter().map(Process::id).collect()
+        tree.members(all).into_iter().map(Process::id).collect()
     }
 
     fn members_with_orphans(tree: &mut ProcessTree, mut all: Vec<Process>) -> Vec<i32> {

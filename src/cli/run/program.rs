@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command};
 use std::{env, io};
 
 use rustix::fs::{Access, access};
@@ -29,56 +29,73 @@ enum PathKind {
 /// Fails if the command does not exist or the user cannot execute it.
 pub(super) fn check(command: &[OsString]) -> Result<(), CliError> {
     let name = command.first().map(OsString::as_os_str).unwrap_or_default();
-    let path = env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
-    let (code, why) = match find(name, &path) {
+    let search_path = env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
+
+    let (exit_code, reason) = match find(name, &search_path) {
         Some(PathKind::Program) => return Ok(()),
         Some(PathKind::Other) => {
             (NOT_EXECUTABLE, "not an executable file; check its permissions (chmod +x)")
         }
         None => (NOT_FOUND, "command not found; check its name and PATH"),
     };
-    Err(CliError::exit(code, format!("{}: {why}", name.display())))
+    Err(CliError::exit(exit_code, format!("{}: {reason}", name.display())))
 }
 
 /// Spawns the command in the process group of the calling process.
-#[expect(clippy::needless_pass_by_value, reason = "the command alone keeps its input open")]
+#[expect(clippy::needless_pass_by_value, reason = "only the command may keep its stdin open")]
 pub(super) fn spawn(
     command: &[OsString],
-    variables: Vec<(OsString, OsString)>,
-    input: OwnedFd,
+    variables: &[(OsString, OsString)],
+    stdin: OwnedFd,
 ) -> Result<Pid, CliError> {
-    let (program, arguments) =
-        command.split_first().ok_or_else(|| CliError::usage("no command"))?;
-    let start = |mut command: Command| {
-        command.args(arguments).envs(variables.iter().map(|(name, value)| (name, value)));
-        command.stdin(input.try_clone()?).spawn()
+    let Some((program, arguments)) = command.split_first() else {
+        return Err(CliError::usage("no command"));
     };
-    let mut started = start(Command::new(program));
-    if started.as_ref().is_err_and(|it| it.raw_os_error() == Some(Errno::NOEXEC.raw_os_error())) {
+
+    let mut result = spawn_with(Command::new(program), arguments, variables, &stdin);
+    if let Err(error) = &result
+        && error.raw_os_error() == Some(Errno::NOEXEC.raw_os_error())
+    {
         // A script without a `#!` line. Shells run such a file as a shell script.
         let mut shell = Command::new("/bin/sh");
         shell.arg(program);
-        started = start(shell);
+        result = spawn_with(shell, arguments, variables, &stdin);
     }
-    started.map(|child| Pid::from_child(&child)).map_err(|error| {
-        let is_missing = error.kind() == io::ErrorKind::NotFound;
-        let code = if is_missing { NOT_FOUND } else { NOT_EXECUTABLE };
-        CliError::exit(code, format!("{}: {error}", program.display()))
-    })
+
+    match result {
+        Ok(child) => Ok(Pid::from_child(&child)),
+        Err(error) => {
+            let is_missing = error.kind() == io::ErrorKind::NotFound;
+            let exit_code = if is_missing { NOT_FOUND } else { NOT_EXECUTABLE };
+            Err(CliError::exit(exit_code, format!("{}: {error}", program.display())))
+        }
+    }
+}
+
+fn spawn_with(
+    mut command: Command,
+    arguments: &[OsString],
+    variables: &[(OsString, OsString)],
+    stdin: &OwnedFd,
+) -> io::Result<Child> {
+    command.args(arguments).envs(variables.iter().map(|(name, value)| (name, value)));
+    command.stdin(stdin.try_clone()?).spawn()
 }
 
 /// Resolves a program name like a shell: as a path if it contains a slash, and otherwise in each
 /// directory of `PATH`.
-fn find(name: &OsStr, path: &OsStr) -> Option<PathKind> {
+fn find(name: &OsStr, search_path: &OsStr) -> Option<PathKind> {
+    // An empty name would match the directories themselves.
     if name.is_empty() {
         return None;
     }
     if name.as_bytes().contains(&b'/') {
         return classify(Path::new(name));
     }
-    env::split_paths(path).filter_map(|directory| classify(&directory.join(name))).max()
+    env::split_paths(search_path).filter_map(|directory| classify(&directory.join(name))).max()
 }
 
+/// Returns `None` if the path does not exist or cannot be accessed.
 fn classify(path: &Path) -> Option<PathKind> {
     let metadata = std::fs::metadata(path).ok()?;
     let is_program = metadata.is_file() && access(path, Access::EXEC_OK).is_ok();

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Timeout of one check.
-const CHECK_DEADLINE: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between the checks of a sidecar.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -33,29 +33,33 @@ pub(super) struct ReadinessCheck {
     file: Option<PathBuf>,
 }
 
-fn http_url(given: &str) -> Result<Uri, String> {
-    let url = text::value(given).parse::<Uri>().ok();
-    url.filter(|url| url.scheme_str() == Some("http")).ok_or_else(|| {
-        "expected a URL without TLS, such as http://127.0.0.1:8080/healthz".to_owned()
-    })
+fn http_url(input: &str) -> Result<Uri, String> {
+    match text::value(input).parse::<Uri>() {
+        Ok(url) if url.scheme_str() == Some("http") => Ok(url),
+        Ok(_) | Err(_) => {
+            Err("expected a URL without TLS, such as http://127.0.0.1:8080/healthz".to_owned())
+        }
+    }
 }
 
 impl ReadinessCheck {
-    /// Runs the check once. Without any of the flags, it always passes.
+    /// Runs the check once. Without any of the flags, it always passes. It fails if it times out.
     pub(super) async fn passes(&self) -> bool {
-        let check = async {
-            match (&self.url, self.port, &self.file) {
-                (Some(url), ..) => {
-                    status_of(url).await.is_some_and(|it| it.is_success() || it.is_redirection())
-                }
-                (None, Some(port), _) => {
-                    TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.is_ok()
-                }
-                (None, None, Some(file)) => tokio::fs::try_exists(file).await.unwrap_or(false),
-                (None, None, None) => true,
-            }
-        };
-        timeout(CHECK_DEADLINE, check).await.unwrap_or(false)
+        timeout(CHECK_TIMEOUT, self.check()).await.unwrap_or(false)
+    }
+
+    async fn check(&self) -> bool {
+        // clap allows only one of the flags.
+        if let Some(url) = &self.url {
+            let status = status_of(url).await;
+            status.is_some_and(|status| status.is_success() || status.is_redirection())
+        } else if let Some(port) = self.port {
+            TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.is_ok()
+        } else if let Some(file) = &self.file {
+            tokio::fs::try_exists(file).await.unwrap_or(false)
+        } else {
+            true
+        }
     }
 
     /// Completes when the check passes.
@@ -72,7 +76,11 @@ impl ReadinessCheck {
             sleep(CHECK_INTERVAL).await;
             if self.passes().await {
                 failing_since = None;
-            } else if failing_since.get_or_insert_with(Instant::now).elapsed() >= duration {
+                continue;
+            }
+
+            let first_failure = *failing_since.get_or_insert_with(Instant::now);
+            if first_failure.elapsed() >= duration {
                 return;
             }
         }
@@ -81,7 +89,8 @@ impl ReadinessCheck {
 
 /// Sends a `GET` request and returns the response status, or `None` if there is no response.
 async fn status_of(url: &Uri) -> Option<StatusCode> {
-    let request = Request::get(url).header(HOST, url.authority()?.as_str()).body(Full::default());
-    let response = HttpClient::plaintext().send(request.ok()?).await.ok()?;
+    let host = url.authority()?.as_str();
+    let request = Request::get(url).header(HOST, host).body(Full::default()).ok()?;
+    let response = HttpClient::plaintext().send(request).await.ok()?;
     Some(response.status())
 }

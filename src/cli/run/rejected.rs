@@ -2,6 +2,7 @@
 
 use oarlock_client::Client;
 use oarlock_client::stream::Cause;
+use oarlock_client::wire::{Problem, ProblemExtensions};
 
 use crate::cli::CliError;
 use crate::cli::cluster::ci_build;
@@ -16,50 +17,83 @@ const UNKNOWN_PIPELINE: &str = "--ci skips a job only for a newer build of the s
 impl RunArgs {
     /// Maps an acquire error to an exit code of `run`. These codes differ from those of other
     /// commands, so that scripts can distinguish them from typical exit codes of the child command.
-    pub(super) async fn exit_without_lock(&self, client: &Client, failure: CliError) -> CliError {
+    pub(super) async fn exit_without_lock(&self, client: &Client, error: CliError) -> CliError {
         if self.if_held == IfHeld::Skip
-            && let Some(problem) = failure.problem.as_deref()
-            && ["lock-held", "wait-timeout"].contains(&problem.kind.as_str())
-            && !is_kept(problem)
+            && let Some(problem) = error.problem.as_deref()
+            && is_job_done_elsewhere(client, problem, &error.extensions).await
         {
-            // While a lock is frozen or in its lock-delay, no other machine does the job.
-            let is_closed = problem.why.as_ref().is_some_and(|why| why.cause == Cause::LockDelay);
-            if !is_closed
-                || failure.extensions.in_shortest_hold
-                || skip::is_in_minimum_hold(client, problem).await
-            {
-                return skip::skipped(&skip::held_by(client, problem).await);
-            }
+            return skip::skipped(&skip::describe_holder(client, problem).await);
         }
-        if failure.kind() == Some("superseded") {
-            let metadata = self.metadata.iter().cloned().collect();
-            if let (true, None, [lock]) = (self.options.ci, self.if_superseded, &self.names[..])
-                && !ci_build::is_outdated(client, lock, &metadata).await
-            {
-                let text = format!("{}\n{UNKNOWN_PIPELINE}", failure.message);
-                return CliError { exit_code: SUPERSEDED, ..failure.with_message(text) };
+
+        if error.kind() == Some("superseded") {
+            // A skip would report success, although no other build may deploy this code.
+            if self.may_be_superseded_by_other_pipeline(client).await {
+                let message = format!("{}\n{UNKNOWN_PIPELINE}", error.message);
+                return CliError { exit_code: SUPERSEDED, ..error.with_message(message) };
             }
-            return self.superseded(client, failure).await;
+            return self.superseded(client, error).await;
         }
-        let exit_code = match (failure.kind(), failure.exit_code) {
+
+        let exit_code = match (error.kind(), error.exit_code) {
             (Some("forbidden" | "unauthenticated"), _) => NOT_ALLOWED,
+            // With `--held`, the named holder no longer has the lock.
             (Some("not-held"), _) => LOST,
             (_, RETRY_LATER) => HELD,
             (_, NOT_DONE | UNKNOWN) => NO_CLUSTER,
-            (_, code) => code,
+            (_, exit_code) => exit_code,
         };
-        CliError { exit_code, ..failure }
+        CliError { exit_code, ..error }
+    }
+
+    /// Whether `--ci` would skip a superseded job without evidence that the newer build belongs to
+    /// the same pipeline.
+    async fn may_be_superseded_by_other_pipeline(&self, client: &Client) -> bool {
+        // An explicit `--if-superseded` applies to every newer build.
+        if !self.options.ci || self.if_superseded.is_some() {
+            return false;
+        }
+        // Build numbers apply only to a request for a single lock.
+        let [lock] = self.names.as_slice() else { return false };
+
+        let metadata = self.metadata.iter().cloned().collect();
+        !ci_build::is_outdated(client, lock, &metadata).await
     }
 
     /// Fails or skips a build that a newer one has replaced.
-    pub(super) async fn superseded(&self, client: &Client, failure: CliError) -> CliError {
+    pub(super) async fn superseded(&self, client: &Client, error: CliError) -> CliError {
         let default = if self.options.ci { IfHeld::Skip } else { IfHeld::Fail };
         if self.if_superseded.unwrap_or(default) == IfHeld::Fail {
-            return CliError { exit_code: SUPERSEDED, ..failure };
+            return CliError { exit_code: SUPERSEDED, ..error };
         }
-        skip::skipped(&match (self.names.first(), failure.extensions.newer_build) {
-            (Some(lock), Some(build)) => skip::superseded_by(client, lock, build).await,
-            _ => failure.message,
-        })
+
+        if let Some(lock) = self.names.first()
+            && let Some(newer_build) = error.extensions.newer_build
+        {
+            return skip::skipped(&skip::describe_newer_build(client, lock, newer_build).await);
+        }
+        skip::skipped(&error.message)
     }
+}
+
+/// Whether a rejection shows that another client is doing the job or has just done it, which is the
+/// condition for `--if-held skip`.
+async fn is_job_done_elsewhere(
+    client: &Client,
+    problem: &Problem,
+    extensions: &ProblemExtensions,
+) -> bool {
+    // While a lock is frozen or kept after a failure, no other machine does the job.
+    let is_held = matches!(problem.kind.as_str(), "lock-held" | "wait-timeout");
+    if !is_held || is_kept(problem) {
+        return false;
+    }
+
+    let is_closed = problem.why.as_ref().is_some_and(|why| why.cause == Cause::LockDelay);
+    if !is_closed {
+        return true;
+    }
+
+    // A lock-delay follows a holder that was lost. A minimum hold time is reported with the same
+    // cause, but follows a holder that has finished.
+    extensions.in_shortest_hold || skip::is_in_minimum_hold(client, problem).await
 }

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use crate::cli::output::time_format::span;
 use crate::cli::run::finish::as_lease_end;
 use crate::cli::run::log_line;
-use crate::cli::run::supervise::names;
+use crate::cli::run::supervise::lock_names;
 
 /// A renewal that takes less time than this is not reported as failed.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -26,21 +26,23 @@ pub(super) async fn report_failures(
     stop_before: Duration,
 ) -> Infallible {
     let mut renewals = lock.renewals();
-    let mut is_reported = false;
+    let mut is_outage_reported = false;
     loop {
         tokio::select! {
             biased;
-            renewed = renewals.next() => {
-                if renewed.is_none() {
+            renewal = renewals.next() => {
+                // The renewals end when the lock is lost, which the caller reports.
+                if renewal.is_none() {
                     return pending().await;
                 }
-                if std::mem::take(&mut is_reported) {
-                    log_line(&format!("{}: the lock was renewed", names(lock)));
+                if is_outage_reported {
+                    is_outage_reported = false;
+                    log_line(&format!("{}: the lock was renewed", lock_names(lock)));
                 }
             }
-            Some(text) = failure(client, lock, stop_before), if !is_reported => {
-                is_reported = true;
-                log_line(&text);
+            Some(message) = diagnose_overdue(client, lock, stop_before), if !is_outage_reported => {
+                is_outage_reported = true;
+                log_line(&message);
             }
         }
     }
@@ -48,18 +50,28 @@ pub(super) async fn report_failures(
 
 /// Waits until the guard's next renewal is overdue, and describes why renewing fails. Returns
 /// `None` if renewing works, or if the lease has ended, which is reported as a loss.
-async fn failure(client: &Client, lock: &LockGuard, stop_before: Duration) -> Option<String> {
+async fn diagnose_overdue(
+    client: &Client,
+    lock: &LockGuard,
+    stop_before: Duration,
+) -> Option<String> {
+    // A lease without a deadline needs no renewals.
     let lost_at = lock.trust().until()?.saturating_sub(stop_before);
-    // The guard starts to renew after half of the time until `lost_at`.
-    let step = lost_at.saturating_sub(since_boot()) / 8;
-    sleep(5 * step).await;
+
+    // The guard starts to renew after half of the time until `lost_at`, and gets one more eighth to
+    // succeed. If it does, the caller drops this future.
+    let eighth = lost_at.saturating_sub(since_boot()) / 8;
+    sleep(5 * eighth).await;
+
     let lease_id = &lock.leases().first()?.lease_id;
-    let why = match timeout(step.max(TIMEOUT_MIN), client.renew(lease_id)).await {
+    let reason = match timeout(eighth.max(TIMEOUT_MIN), client.renew(lease_id)).await {
         Ok(Ok(_)) => return None,
         Ok(Err(error)) if as_lease_end(error.clone()).is_some() => return None,
         Ok(Err(error)) => error.to_string(),
         Err(_) => "the request timed out".to_owned(),
     };
-    let left = span(lost_at.saturating_sub(since_boot()));
-    Some(format!("{}: cannot renew the lock, retrying for another {left}: {why}", names(lock)))
+
+    let names = lock_names(lock);
+    let time_left = span(lost_at.saturating_sub(since_boot()));
+    Some(format!("{names}: cannot renew the lock, retrying for another {time_left}: {reason}"))
 }

@@ -26,7 +26,7 @@ pub(super) struct RunSetup {
     pub(super) children: Children,
     /// The processes that this process adopts if the watchdog is killed.
     pub(super) tree: ProcessTree,
-    pub(super) guard: WatchdogProcess,
+    pub(super) watchdog: WatchdogProcess,
 }
 
 impl RunSetup {
@@ -35,6 +35,9 @@ impl RunSetup {
         let signals = Signals::register(&FORWARDED_SIGNALS);
         let children = Children::new()
             .map_err(|error| CliError::node(format!("cannot monitor child processes: {error}")))?;
+
+        // Children that this process already has, as after an `exec` by a shell, do not belong to
+        // the command.
         let earlier_processes = platform().processes();
         if earlier_processes.is_empty() && !platform().can_adopt_orphans() {
             return Err(CliError::node(
@@ -42,12 +45,13 @@ impl RunSetup {
             ));
         }
 
+        // If the watchdog is killed, this process has to find and stop the command.
         platform().adopt_orphans();
-        let guard = WatchdogProcess::start().map_err(|error| {
+        let watchdog = WatchdogProcess::start().map_err(|error| {
             CliError::node(format!("cannot start the watchdog process: {error}"))
         })?;
-        let tree = ProcessTree::below(getpid(), guard.pid).excluding(&earlier_processes);
-        Ok(Self { signals, terminal: Terminal::open(), children, tree, guard })
+        let tree = ProcessTree::below(getpid(), watchdog.pid).excluding(&earlier_processes);
+        Ok(Self { signals, terminal: Terminal::open(), children, tree, watchdog })
     }
 
     pub(super) fn is_terminal_closed(&self) -> bool {
@@ -55,11 +59,10 @@ impl RunSetup {
     }
 
     /// Fails if a termination signal has arrived before the start of the command.
-    pub(super) fn check(&mut self) -> Result<(), CliError> {
+    pub(super) fn check_interrupted(&mut self) -> Result<(), CliError> {
         while let Some(signal) = self.signals.next().now_or_never() {
-            if interrupts(signal, self.terminal.as_ref()) {
-                let text = "interrupted; the command did not run";
-                return Err(CliError::exit(0, text).by_signal(signal));
+            if requests_termination(signal, self.terminal.as_ref()) {
+                return Err(interrupted_error(signal));
             }
         }
         Ok(())
@@ -76,12 +79,22 @@ pub(super) async fn interruption(signals: &mut Signals, terminal: Option<&Termin
             // SIGHUP can arrive slightly before the terminal is closed.
             sleep(BRIEF_WAIT).await;
         }
-        if interrupts(signal, terminal) {
+        if requests_termination(signal, terminal) {
             return signal;
         }
     }
 }
 
-fn interrupts(signal: Signal, terminal: Option<&Terminal>) -> bool {
-    is_termination(signal) && (signal != Signal::HUP || terminal.is_some_and(Terminal::is_closed))
+/// Whether a signal asks `oarlock run` and its command to terminate. Services use SIGHUP to reload,
+/// so it counts only if the terminal was closed.
+pub(super) fn requests_termination(signal: Signal, terminal: Option<&Terminal>) -> bool {
+    if signal == Signal::HUP {
+        return terminal.is_some_and(Terminal::is_closed);
+    }
+    is_termination(signal)
+}
+
+/// Returns the error for a signal that arrived before the command started.
+pub(super) fn interrupted_error(signal: Signal) -> CliError {
+    CliError::interrupted("interrupted; the command did not run").by_signal(signal)
 }

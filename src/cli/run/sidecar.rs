@@ -27,7 +27,7 @@ use crate::cli::run::finish::release;
 use crate::cli::run::probe_server::Probe;
 use crate::cli::run::readiness::ReadinessCheck;
 use crate::cli::run::setup::interruption;
-use crate::cli::run::supervise::names;
+use crate::cli::run::supervise::lock_names;
 use crate::cli::run::{RunArgs, log_line, renewals};
 use crate::cli::signals::{FORWARDED_SIGNALS, Signals};
 
@@ -35,50 +35,59 @@ use crate::cli::signals::{FORWARDED_SIGNALS, Signals};
 /// request is rejected.
 pub(super) async fn campaign(
     globals: &GlobalArgs,
-    run: &RunArgs,
+    args: &RunArgs,
     caller: Caller,
     stop_before: Duration,
     probe: &Probe,
 ) -> CliError {
     let client = globals.client();
-    let readiness = &run.probe.readiness;
+    let readiness = &args.probe.readiness;
     let mut signals = Signals::register(&FORWARDED_SIGNALS);
     loop {
+        // Stay out of the queue while the application could not do the work.
         probe.leave();
         tokio::select! {
-            signal = interruption(&mut signals, None) => return CliError::status(0).by_signal(signal),
+            signal = interruption(&mut signals, None) => {
+                return CliError::status(0).by_signal(signal);
+            }
             () = wait_until_ready(readiness) => {}
         }
+
+        // A failed check cancels the token instead of dropping the request, so that the request is
+        // removed from the queue.
         let withdrawn = CancellationToken::new();
         let mut context = AcquireContext {
             client: &client,
-            until: since_boot().saturating_add(run.wait),
+            wait_until: since_boot().saturating_add(args.wait),
             stop_before,
             signals: &mut signals,
             terminal: None,
             probe,
             withdrawn: &withdrawn,
         };
-        let taking =
-            diagnosis::with_diagnosis(globals, Box::pin(run.take(caller.clone(), &mut context)));
-        let taken = tokio::select! {
-            taken = taking => taken,
+        let acquire = Box::pin(args.acquire(caller.clone(), &mut context));
+        let result = tokio::select! {
+            result = diagnosis::with_diagnosis(globals, acquire) => result,
             never = withdraw_on_failure(readiness, &withdrawn) => match never {},
         };
-        let lock = match taken {
+        let lock = match result {
             Ok((lock, _)) => lock,
-            Err(failure) if withdrawn.is_cancelled() && failure.signal.is_none() => continue,
-            Err(failure) => return run.exit_without_lock(&client, failure).await,
+            // Queue again once the application has recovered, unless a signal arrived as well.
+            Err(error) if withdrawn.is_cancelled() && error.signal.is_none() => continue,
+            Err(error) => return args.exit_without_lock(&client, error).await,
         };
+
         // The application may have failed since the last check.
-        let signal = if readiness.passes().await {
-            lead(&client, run, &lock, stop_before, probe, &mut signals).await
+        let stop_signal = if readiness.passes().await {
+            lead(&client, args, &lock, stop_before, probe, &mut signals).await
         } else {
             None
         };
+
+        // `/leader` must fail before another instance can get the lock.
         probe.leave();
         release(lock).await;
-        if let Some(signal) = signal {
+        if let Some(signal) = stop_signal {
             return CliError::status(0).by_signal(signal);
         }
     }
@@ -91,6 +100,7 @@ async fn wait_until_ready(readiness: &ReadinessCheck) {
     }
 }
 
+/// Cancels `withdrawn` at the first failed check.
 async fn withdraw_on_failure(
     readiness: &ReadinessCheck,
     withdrawn: &CancellationToken,
@@ -104,23 +114,26 @@ async fn withdraw_on_failure(
 /// was the cause.
 async fn lead(
     client: &Client,
-    run: &RunArgs,
+    args: &RunArgs,
     lock: &LockGuard,
     stop_before: Duration,
     probe: &Probe,
     signals: &mut Signals,
 ) -> Option<Signal> {
-    let names = names(lock);
+    let names = lock_names(lock);
     log_line(&format!("{names}: this instance is the leader, with fencing token {}", lock.token()));
-    let release_after = run.probe.release_after.unwrap_or(run.ttl);
+
+    let release_after = args.probe.release_after.unwrap_or(args.ttl);
     tokio::select! {
         signal = interruption(signals, None) => return Some(signal),
         loss = lock.lost() => {
             log_line(&format!("{names}: the lock was lost; rejoining the queue: {loss}"));
         }
-        () = run.probe.readiness.until_failing_for(release_after) => {
-            let time = span(release_after);
-            log_line(&format!("{names}: the application has not been ready for {time}; releasing the lock"));
+        () = args.probe.readiness.until_failing_for(release_after) => {
+            log_line(&format!(
+                "{names}: the application has not been ready for {}; releasing the lock",
+                span(release_after)
+            ));
         }
         never = probe.lead(lock) => match never {},
         never = renewals::report_failures(client, lock, stop_before) => match never {},

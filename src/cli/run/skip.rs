@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use crate::cli::output::escape::escape_line;
 use crate::cli::output::owners::BUILD_KEY;
+use crate::cli::output::rejection::reason_suffix;
 use crate::cli::output::stderr;
 use crate::cli::output::time_format::{Clock, span_ms};
 use crate::cli::{CliError, note};
@@ -24,8 +25,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 const HISTORY_MAX: u32 = 100;
 
 /// Prints why the command did not run, and returns exit code 0.
-pub(super) fn skipped(why: &str) -> CliError {
-    let line = escape_line(&format!("oarlock: the command did not run: {why}"));
+pub(super) fn skipped(reason: &str) -> CliError {
+    let line = escape_line(&format!("oarlock: the command did not run: {reason}"));
     if std::env::var_os("GITHUB_ACTIONS").is_some_and(|value| value == "true") {
         // GitHub shows a notice in the summary of the run, where the step itself is only green.
         // `note` would escape this logging command like any other.
@@ -38,10 +39,11 @@ pub(super) fn skipped(why: &str) -> CliError {
 }
 
 /// Describes the run of this tick, or that of the previous tick if it still holds the lock.
-pub(super) fn tick_of(rejection: &Problem, tick: &Tick) -> String {
+pub(super) fn describe_tick(rejection: &Problem, tick: &Tick) -> String {
     let lock = rejection.lock.as_deref().unwrap_or("the job");
     let owner = &tick.owner;
     let started = Clock::local().moment_of(&tick.started);
+
     if rejection.kind != "tick-done" {
         format!(
             "{owner} started the previous scheduled run of {lock} at {started}, and still holds the lock"
@@ -61,60 +63,73 @@ pub(super) fn tick_of(rejection: &Problem, tick: &Tick) -> String {
 /// hold time. A `wait-timeout` does not say so, nor does any rejection from release 0.2.0.
 pub(super) async fn is_in_minimum_hold(client: &Client, rejection: &Problem) -> bool {
     let Some(lock) = &rejection.lock else { return false };
-    ["lock-held", "wait-timeout"].contains(&rejection.kind.as_str())
-        && client.inspect_all(lock, false).await.is_ok_and(|lock| lock.in_shortest_hold)
+    if !matches!(rejection.kind.as_str(), "lock-held" | "wait-timeout") {
+        return false;
+    }
+
+    // If the lock cannot be read, there is no evidence that the work was done.
+    client.inspect_all(lock, false).await.is_ok_and(|inspected| inspected.in_shortest_hold)
 }
 
 /// Describes the client that holds a lock, or that released it within its minimum hold time.
-pub(super) async fn held_by(client: &Client, rejection: &Problem) -> String {
+pub(super) async fn describe_holder(client: &Client, rejection: &Problem) -> String {
     let lock = rejection.lock.as_deref().unwrap_or("the lock");
     if let Some(holder) = rejection.holders.iter().flatten().next() {
         let name = who(&holder.owner, &holder.metadata);
         let since = Clock::local().moment_of(&holder.since);
-        return format!("{lock} is held by {name} since {since}{}", reason(&holder.metadata));
+        let reason = reason_suffix(holder.metadata.get("reason"));
+        return format!("{lock} is held by {name} since {since}{reason}");
     }
-    let state = rejection.why.as_ref().map_or(&rejection.detail, |why| &why.text);
-    match grants(client, lock, 1).await.first() {
-        Some(last) => format!("{lock} was {}; now: {state}", granted(last)),
+
+    // The lock has no holder now, so only the history shows who did the work.
+    let state = match &rejection.why {
+        Some(why) => &why.text,
+        None => &rejection.detail,
+    };
+    match latest_grants(client, lock, 1).await.first() {
+        Some(grant) => format!("{lock} was {}; now: {state}", describe_grant(grant)),
         None => format!("{lock}: {state}"),
     }
 }
 
 /// Describes the build that superseded this one. Without the `inspect` permission, only its number
 /// is known.
-pub(super) async fn superseded_by(client: &Client, lock: &str, build: u64) -> String {
-    let number = build.to_string();
-    let is_build = |metadata: &Metadata| {
-        [history::BUILD_KEY, BUILD_KEY].iter().any(|key| metadata.get(*key) == Some(&number))
-    };
+pub(super) async fn describe_newer_build(client: &Client, lock: &str, build: u64) -> String {
+    let subject = format!("the newer build {build}");
+
     // The queue is read first, so that a build that is granted in between is found in the history.
-    let state = timeout(LOOKUP_TIMEOUT, client.inspect(lock, false)).await;
-    let waiters = state.ok().and_then(Result::ok).map(|state| state.waiters).unwrap_or_default();
-    let newer = format!("the newer build {build}");
-    if let Some(waiter) = waiters.iter().find(|waiter| is_build(&waiter.metadata)) {
+    if let Ok(Ok(state)) = timeout(LOOKUP_TIMEOUT, client.inspect(lock, false)).await
+        && let Some(waiter) = state.waiters.iter().find(|waiter| has_build(&waiter.metadata, build))
+    {
         let name = who(&waiter.owner, &waiter.metadata);
         let waited = span_ms(waiter.waiting_ms);
         return format!(
-            "{newer} of {name} has been waiting for {lock} for {waited}, and has not run yet"
+            "{subject} of {name} has been waiting for {lock} for {waited}, and has not run yet"
         );
     }
-    match grants(client, lock, HISTORY_MAX).await.iter().find(|grant| is_build(&grant.metadata)) {
-        Some(grant) => format!("{lock} was {}, for {newer}", granted(grant)),
-        None => format!("{newer} was granted {lock} or is waiting for it"),
+
+    let grants = latest_grants(client, lock, HISTORY_MAX).await;
+    match grants.iter().find(|grant| has_build(&grant.metadata, build)) {
+        Some(grant) => format!("{lock} was {}, for {subject}", describe_grant(grant)),
+        None => format!("{subject} was granted {lock} or is waiting for it"),
     }
+}
+
+/// Whether the metadata has this build number, under the key of the server or that of `--ci`.
+fn has_build(metadata: &Metadata, build: u64) -> bool {
+    let number = build.to_string();
+    [history::BUILD_KEY, BUILD_KEY].iter().any(|key| metadata.get(*key) == Some(&number))
 }
 
 /// The latest grants of a lock, or none if they cannot be read in time.
-async fn grants(client: &Client, lock: &str, limit: u32) -> Vec<PastGrant> {
-    let history = timeout(LOOKUP_TIMEOUT, client.history(lock, None, limit)).await;
-    history.ok().and_then(Result::ok).map(|history| history.grants).unwrap_or_default()
+async fn latest_grants(client: &Client, lock: &str, limit: u32) -> Vec<PastGrant> {
+    match timeout(LOOKUP_TIMEOUT, client.history(lock, None, limit)).await {
+        Ok(Ok(history)) => history.grants,
+        Ok(Err(_)) | Err(_) => Vec::new(),
+    }
 }
 
-fn granted(grant: &PastGrant) -> String {
+fn describe_grant(grant: &PastGrant) -> String {
     let since = Clock::local().moment_of(&grant.since);
     format!("granted to {} at {since}", who(&grant.owner, &grant.metadata))
-}
-
-fn reason(metadata: &Metadata) -> String {
-    metadata.get("reason").map(|reason| format!(": \"{reason}\"")).unwrap_or_default()
 }

@@ -6,17 +6,18 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use oarlock_client::wire::Wanted;
 use oarlock_client::{LockGuard, Loss, Trust, since_boot};
 use oarlock_platform::{ProcessHandle, platform};
+use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitStatus, kill_current_process_group, kill_process_group};
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 use crate::cli::CliError;
 use crate::cli::run::process_tree::{POLL_INTERVAL, ProcessTree, warn_of_untracked_orphans};
-use crate::cli::run::setup::{BRIEF_WAIT, RunSetup};
-use crate::cli::run::terminal::Terminal;
-use crate::cli::run::watchdog::{KILL_EVERY, PermissionWarning, sleep_until_optional};
+use crate::cli::run::setup::{BRIEF_WAIT, RunSetup, requests_termination};
+use crate::cli::run::watchdog::{KILL_INTERVAL, PermissionWarning, sleep_until_optional};
 use crate::cli::run::watchdog_ipc::{Deadlines, WatchdogCommand, WatchdogReport};
 use crate::cli::run::{LOST, OnLost, RunArgs, log_line};
 use crate::cli::signals::is_termination;
@@ -29,6 +30,11 @@ const LEFTOVER_WARNING_AFTER: Duration = Duration::from_secs(2);
 const KILL_BEFORE_MAX: Duration = Duration::from_secs(2);
 /// The same for systems other than Linux, where killing the tree takes several runs of `ps`.
 const SLOW_KILL_BEFORE_MAX: Duration = Duration::from_secs(5);
+/// The raw wait status for exit code 1, used if the command's status is unknown.
+const UNKNOWN_STATUS: i32 = 1 << 8;
+/// The signals by which a terminal suspends a process: Ctrl-Z, and a read or write from the
+/// background.
+const JOB_CONTROL_SIGNALS: [Signal; 3] = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
 
 /// The cause of the command's exit: the command itself, a lost lock, or `--at-most`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,23 +59,27 @@ pub(super) struct CommandExit {
 }
 
 /// The state of `oarlock run` while its command is running.
-#[expect(clippy::struct_excessive_bools, reason = "each is known apart from the others")]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent of each other")]
 pub(super) struct Supervisor<'a> {
-    run: &'a RunArgs,
-    pub(super) ready: RunSetup,
+    args: &'a RunArgs,
+    pub(super) setup: RunSetup,
     stop_before: Duration,
-    continues: unix::Signal,
-    command: Pid,
-    handle: Option<ProcessHandle>,
+    /// Receives the SIGCONT with which a shell resumes this process.
+    resumptions: unix::Signal,
+    command_pid: Pid,
+    /// `None` if the command had already exited when the watchdog reported its start.
+    command_handle: Option<ProcessHandle>,
     /// The descendants of the watchdog or, once it has died, of this process.
     tree: ProcessTree,
     has_watchdog: bool,
     permission_warning: PermissionWarning,
-    status: Option<ExitStatus>,
+    /// `None` until the command has exited.
+    exit_status: Option<ExitStatus>,
     /// The command and all its descendants have exited.
     is_tree_empty: bool,
     cause: ExitCause,
-    is_reason_reported: bool,
+    /// The user has been told that the lock or the freeze was lost.
+    is_loss_reported: bool,
     /// The termination signal that was sent to the whole tree.
     stop_signal: Option<Signal>,
     /// True if that signal was sent because of `--give-way`.
@@ -87,57 +97,43 @@ pub(super) struct Supervisor<'a> {
 impl<'a> Supervisor<'a> {
     /// Tells the watchdog to start the command, and waits for its process id.
     pub(super) async fn start(
-        run: &'a RunArgs,
+        args: &'a RunArgs,
         stop_before: Duration,
-        mut ready: RunSetup,
+        mut setup: RunSetup,
         lock: &LockGuard,
         variables: Vec<(OsString, OsString)>,
     ) -> Result<Self, CliError> {
-        ready.check()?;
-        let continues = signal(SignalKind::from_raw(Signal::CONT.as_raw()))
+        setup.check_interrupted()?;
+        let resumptions = signal(SignalKind::from_raw(Signal::CONT.as_raw()))
             .map_err(|error| CliError::node(format!("cannot install a signal handler: {error}")))?;
-        if run.on_lost == OnLost::End
+
+        // The deadlines precede the start, so that the command never runs without them. With
+        // `--on-lost warn`, the command may outlive its lock, and the watchdog gets none.
+        if args.on_lost == OnLost::End
             && let Some(deadlines) = deadlines(lock.trust(), stop_before)
         {
-            ready.guard.send_command(WatchdogCommand::Renewed(deadlines)).await;
+            setup.watchdog.send_command(WatchdogCommand::Renewed(deadlines)).await;
         }
         if !lock.is_held() {
-            let text = "the lock was lost before the command started; use a longer --ttl";
-            return Err(CliError::exit(LOST, text));
+            let message = "the lock was lost before the command started; use a longer --ttl";
+            return Err(CliError::exit(LOST, message));
         }
-        let command = run.command.clone();
-        ready.guard.send_command(WatchdogCommand::Start { command, variables }).await;
-        let started = loop {
-            match ready.guard.next().await {
-                Some(WatchdogReport::Started(pid)) => break Pid::from_raw(pid),
-                Some(WatchdogReport::NotStarted(code, text)) => {
-                    return Err(CliError::exit(code, text));
-                }
-                Some(_) => {}
-                None => break None,
-            }
-        };
-        let Some(command) = started else {
-            // The watchdog may have started the command without reporting it. The command must be
-            // dead before the caller releases the lock.
-            kill_orphans(&mut ready).await;
-            let text = "the watchdog process was killed; the command was stopped or did not start";
-            return Err(CliError::node(text));
-        };
+
+        let command_pid = start_command(&mut setup, args.command.clone(), variables).await?;
         Ok(Self {
-            tree: ProcessTree::below(ready.guard.pid, ready.guard.pid),
-            run,
-            ready,
+            tree: ProcessTree::below(setup.watchdog.pid, setup.watchdog.pid),
+            args,
+            setup,
             stop_before,
-            continues,
-            command,
-            handle: platform().open_process(command, None),
+            resumptions,
+            command_pid,
+            command_handle: platform().open_process(command_pid, None),
             has_watchdog: true,
             permission_warning: PermissionWarning::default(),
-            status: None,
+            exit_status: None,
             is_tree_empty: false,
             cause: ExitCause::ByItself,
-            is_reason_reported: false,
+            is_loss_reported: false,
             stop_signal: None,
             gives_way: false,
             is_stopped_by_watchdog: false,
@@ -155,53 +151,42 @@ impl<'a> Supervisor<'a> {
         freeze: Option<&LockGuard>,
     ) -> CommandExit {
         let mut renewals = lock.renewals();
-        let mut lost = std::pin::pin!(first_loss(lock, freeze));
-        let mut requests = lock.requests();
-        let mut is_lost = false;
-        let too_long_at = self.run.at_most.map(|span| since_boot().saturating_add(span));
-        while !self.is_over() {
+        let mut next_loss = std::pin::pin!(first_loss(lock, freeze));
+        let mut waiters = lock.requests();
+        let too_long_at = self.args.at_most.map(|at_most| since_boot().saturating_add(at_most));
+
+        while !self.is_finished() {
+            // `--at-most` does not apply to a command that is already being stopped.
+            let is_stopping = self.cause != ExitCause::ByItself || self.stop_signal.is_some();
+
             tokio::select! {
                 // Watchdog reports have priority, because they reveal whether an exit was caused by
                 // the lease deadline.
                 biased;
-                report = self.ready.guard.next(), if self.has_watchdog => match report {
+                report = self.setup.watchdog.next(), if self.has_watchdog => match report {
                     Some(WatchdogReport::Paused(signal)) => self.on_pause(signal).await,
                     Some(report) => self.on_report(&report),
                     None => self.on_watchdog_exit(lock).await,
                 },
-                child = self.ready.children.next() => self.on_child_event(child),
-                signal = self.ready.signals.next() => self.forward_signal(signal).await,
-                Some(trust) = renewals.next(), if self.run.on_lost == OnLost::End => {
-                    if let Some(deadlines) = deadlines(trust, self.stop_before) {
-                        self.ready.guard.send_command(WatchdogCommand::Renewed(deadlines)).await;
-                    }
+                child = self.setup.children.next() => self.on_child_event(child),
+                signal = self.setup.signals.next() => self.forward_signal(signal).await,
+
+                // Events of the lock. With `--on-lost warn`, the watchdog enforces no deadline.
+                Some(trust) = renewals.next(), if self.args.on_lost == OnLost::End => {
+                    self.on_renewal(trust).await;
                 }
-                Some(wanted) = requests.next(), if !is_lost => {
-                    let give_way = &self.run.give_way;
-                    let build = self.run.options.build;
-                    let must_yield = give_way.report_waiter(&wanted, build, &names(lock));
-                    if must_yield && self.stop_signal.is_none() {
-                        self.gives_way = true;
-                        self.terminate_tree(Signal::TERM).await;
-                    }
+                Some(wanted) = waiters.next(), if !self.is_loss_reported => {
+                    self.on_waiter(&wanted, lock).await;
                 }
-                (what, why) = &mut lost, if !is_lost => {
-                    is_lost = true;
-                    self.on_loss(&what, &why, lock).await;
+                (subject, loss) = &mut next_loss, if !self.is_loss_reported => {
+                    self.on_loss(&subject, &loss, lock).await;
                 }
-                () = sleep_until_optional(too_long_at), if self.cause == ExitCause::ByItself && self.stop_signal.is_none() => {
-                    self.cause = ExitCause::TooLong;
-                    log_line("the command exceeded --at-most; stopping it");
-                    self.end_within(self.stop_before).await;
-                }
+
+                // Timers.
+                () = sleep_until_optional(too_long_at), if !is_stopping => self.on_too_long().await,
                 () = sleep_until_optional(self.kill_at) => self.kill_tree().await,
                 () = sleep_until_optional(self.warn_at) => self.warn_of_leftovers(),
-                () = sleep_until_optional(self.terminal_check_at) => {
-                    self.terminal_check_at = None;
-                    if self.ready.is_terminal_closed() {
-                        self.terminate_tree(Signal::HUP).await;
-                    }
-                }
+                () = sleep_until_optional(self.terminal_check_at) => self.check_terminal().await,
                 () = sleep(POLL_INTERVAL), if !self.has_watchdog => self.poll_tree(),
             }
         }
@@ -210,50 +195,56 @@ impl<'a> Supervisor<'a> {
 
     /// Reports why the command was stopped, takes the terminal back, and stops the watchdog.
     async fn finish(&mut self, lock: &LockGuard) -> CommandExit {
-        self.report_reason(lock).await;
+        self.report_late_loss(lock).await;
         if self.is_cut_off() {
             warn_of_untracked_orphans();
         }
+
+        // Only the watchdog can return the terminal, so it has to do that before it exits.
         let had_terminal = self.return_terminal().await;
-        self.ready.guard.send_command(WatchdogCommand::Done).await;
-        let status = self.status.unwrap_or(ExitStatus::from_raw(UNKNOWN_STATUS));
-        let was_signalled = self.stop_signal.is_some() && self.cause == ExitCause::ByItself;
+        self.setup.watchdog.send_command(WatchdogCommand::Done).await;
+
         CommandExit {
-            status,
+            status: self.exit_status.unwrap_or(ExitStatus::from_raw(UNKNOWN_STATUS)),
             cause: self.cause,
             had_terminal,
-            was_signalled,
+            was_signalled: self.stop_signal.is_some() && self.cause == ExitCause::ByItself,
             gave_way: self.gives_way,
         }
     }
 
     /// Returns true when there is nothing left to wait for. Background processes may outlive a
     /// command that exited normally, but not one that was told to stop or died of a signal.
-    fn is_over(&self) -> bool {
-        self.status.is_some() && (self.is_tree_empty || !self.is_cut_off())
+    fn is_finished(&self) -> bool {
+        self.exit_status.is_some() && (self.is_tree_empty || !self.is_cut_off())
     }
 
     /// Returns true if the command was told to stop or died of a signal.
     fn is_cut_off(&self) -> bool {
-        self.stop_signal.is_some() || self.status.is_some_and(|status| status.signal().is_some())
+        let died_of_signal = self.exit_status.is_some_and(|status| status.signal().is_some());
+        self.stop_signal.is_some() || died_of_signal
     }
 
     fn on_report(&mut self, report: &WatchdogReport) {
         match *report {
-            WatchdogReport::Ready
-            | WatchdogReport::Started(_)
-            | WatchdogReport::NotStarted(..)
-            | WatchdogReport::TerminalReturned
-            | WatchdogReport::Paused(_) => {}
             WatchdogReport::Stopping => {
                 self.stop_signal = Some(Signal::TERM);
                 self.is_stopped_by_watchdog = true;
+
+                // Unless this process asked for the stop, the watchdog has reached its deadline.
                 if self.cause == ExitCause::ByItself {
                     self.cause = ExitCause::Lost;
                 }
             }
             WatchdogReport::Ended(status) => self.on_exit(ExitStatus::from_raw(status)),
             WatchdogReport::NoneLeft => self.is_tree_empty = true,
+
+            // These matter only to the functions that wait for them.
+            WatchdogReport::Ready
+            | WatchdogReport::Started(_)
+            | WatchdogReport::NotStarted(..)
+            | WatchdogReport::TerminalReturned
+            | WatchdogReport::Paused(_) => {}
         }
     }
 
@@ -261,44 +252,87 @@ impl<'a> Supervisor<'a> {
     /// if the system lets it adopt orphans.
     fn on_child_event(&mut self, child: Option<(Pid, WaitStatus)>) {
         if let Some((pid, status)) = child
-            && pid == self.command
+            && pid == self.command_pid
             && !status.stopped()
         {
             self.on_exit(ExitStatus::from_raw(status.as_raw()));
         }
     }
 
+    /// Records the exit of the command. If it was cut off, also stops its remaining descendants,
+    /// which must not continue its work after the lock is released.
     fn on_exit(&mut self, status: ExitStatus) {
-        self.status = Some(status);
-        if self.is_over() {
+        self.exit_status = Some(status);
+        if self.is_finished() {
             return;
         }
-        let named = status.signal().and_then(Signal::from_named_raw);
-        let signal = named.filter(|it| is_termination(*it)).or(self.stop_signal);
+
+        // A watchdog that is stopping the tree signals the remaining processes itself.
         if !self.is_stopped_by_watchdog {
-            self.permission_warning
-                .warn_once(&self.tree.signal_rest(signal.unwrap_or(Signal::TERM)));
+            // They get the signal that terminated the command, unless it was one of a crash.
+            let signal = match status.signal().and_then(Signal::from_named_raw) {
+                Some(signal) if is_termination(signal) => signal,
+                Some(_) | None => self.stop_signal.unwrap_or(Signal::TERM),
+            };
+            self.permission_warning.warn_once(&self.tree.signal_remaining(signal));
         }
+
         let now = since_boot();
         self.warn_at = Some(now + LEFTOVER_WARNING_AFTER);
-        self.kill_at = Some(self.kill_at.unwrap_or(Duration::MAX).min(now + LEFTOVER_TIMEOUT));
+        self.schedule_kill(now + LEFTOVER_TIMEOUT);
+    }
+
+    /// Passes the extended lease deadline on to the watchdog.
+    async fn on_renewal(&mut self, trust: Trust) {
+        if let Some(deadlines) = deadlines(trust, self.stop_before) {
+            self.setup.watchdog.send_command(WatchdogCommand::Renewed(deadlines)).await;
+        }
+    }
+
+    /// Reports a client that waits for the lock, and stops the command if `--give-way` applies.
+    async fn on_waiter(&mut self, wanted: &Wanted, lock: &LockGuard) {
+        let own_build = self.args.options.build;
+        let must_yield = self.args.give_way.report_waiter(wanted, own_build, &lock_names(lock));
+
+        // A command that is already stopping needs no second signal.
+        if must_yield && self.stop_signal.is_none() {
+            self.gives_way = true;
+            self.terminate_tree(Signal::TERM).await;
+        }
+    }
+
+    async fn on_too_long(&mut self) {
+        self.cause = ExitCause::TooLong;
+        log_line("the command exceeded --at-most; stopping it");
+        self.stop_within(self.stop_before).await;
     }
 
     /// Forwards a signal. Services use SIGHUP, SIGUSR1 and SIGUSR2 to reload or rotate logs, so
     /// these go only to the command. Termination signals, including the SIGHUP of a closed
     /// terminal, go to the whole tree.
     async fn forward_signal(&mut self, signal: Signal) {
-        let is_for_all = is_termination(signal) && signal != Signal::HUP;
-        if is_for_all || signal == Signal::HUP && self.ready.is_terminal_closed() {
-            return self.terminate_tree(signal).await;
+        if requests_termination(signal, self.setup.terminal.as_ref()) {
+            self.terminate_tree(signal).await;
+            return;
         }
-        if signal == Signal::HUP && self.ready.terminal.is_some() {
-            // SIGHUP can arrive slightly before the terminal is closed.
+
+        // SIGHUP can arrive slightly before the terminal is closed.
+        if signal == Signal::HUP && self.setup.terminal.is_some() {
             self.terminal_check_at = Some(since_boot() + BRIEF_WAIT);
         }
-        let sent = self.handle.as_ref().map(|command| command.send(signal));
-        if sent == Some(Err(rustix::io::Errno::PERM)) {
+
+        if let Some(command) = &self.command_handle
+            && command.send(signal) == Err(Errno::PERM)
+        {
             self.permission_warning.warn_once(&self.tree.names());
+        }
+    }
+
+    /// Terminates the tree if the recent SIGHUP turns out to have come from a closing terminal.
+    async fn check_terminal(&mut self) {
+        self.terminal_check_at = None;
+        if self.setup.is_terminal_closed() {
+            self.terminate_tree(Signal::HUP).await;
         }
     }
 
@@ -310,8 +344,9 @@ impl<'a> Supervisor<'a> {
         self.tree.track_members();
         let members = self.tree.tracked();
         if !members.is_empty() {
-            self.ready.guard.send_command(WatchdogCommand::Track(members)).await;
+            self.setup.watchdog.send_command(WatchdogCommand::Track(members)).await;
         }
+
         self.permission_warning.warn_once(&self.tree.signal(signal));
     }
 
@@ -321,61 +356,85 @@ impl<'a> Supervisor<'a> {
 
         // The watchdog scans more often, so it may be waiting for an orphan that only it knows.
         if self.has_watchdog && !platform().can_adopt_orphans() {
-            self.ready.guard.send_command(WatchdogCommand::Kill).await;
+            self.setup.watchdog.send_command(WatchdogCommand::Kill).await;
         }
-        self.kill_at = Some(since_boot() + KILL_EVERY);
+        self.kill_at = Some(since_boot() + KILL_INTERVAL);
     }
 
-    async fn end_within(&mut self, span: Duration) {
-        let kill_at = since_boot() + span;
+    /// Schedules a SIGKILL by this process, unless an earlier one is already scheduled.
+    fn schedule_kill(&mut self, kill_at: Duration) {
+        if self.kill_at.is_none_or(|scheduled_at| kill_at < scheduled_at) {
+            self.kill_at = Some(kill_at);
+        }
+    }
+
+    /// Has the tree get SIGTERM now, and SIGKILL after `grace`.
+    async fn stop_within(&mut self, grace: Duration) {
+        let kill_at = since_boot() + grace;
+
+        // The watchdog is preferred, because it sends SIGKILL even if this process is suspended.
         if self.has_watchdog {
             self.stop_signal = Some(Signal::TERM);
-            self.ready.guard.send_command(WatchdogCommand::End { kill_at }).await;
+            self.setup.watchdog.send_command(WatchdogCommand::End { kill_at }).await;
         } else {
             self.terminate_tree(Signal::TERM).await;
-            self.kill_at = Some(self.kill_at.unwrap_or(Duration::MAX).min(kill_at));
+            self.schedule_kill(kill_at);
         }
     }
 
-    async fn on_loss(&mut self, what: &str, loss: &Loss, lock: &LockGuard) {
-        self.is_reason_reported = true;
-        let why = why(loss);
-        if self.run.on_lost == OnLost::Warn {
-            return log_line(&format!(
-                "{what} was lost; the command continues (--on-lost warn): {why}"
+    /// Returns the time until the lease deadline requires SIGKILL, or `None` without a deadline.
+    fn time_until_kill(&self, lock: &LockGuard) -> Option<Duration> {
+        let deadlines = deadlines(lock.trust(), self.stop_before)?;
+        Some(deadlines.kill_at.saturating_sub(since_boot()))
+    }
+
+    /// Handles the loss of the lock or the freeze. `subject` says which, for the message.
+    async fn on_loss(&mut self, subject: &str, loss: &Loss, lock: &LockGuard) {
+        self.is_loss_reported = true;
+        let reason = describe_loss(loss);
+        if self.args.on_lost == OnLost::Warn {
+            log_line(&format!(
+                "{subject} was lost; the command continues (--on-lost warn): {reason}"
             ));
+            return;
         }
-        log_line(&format!("{what} was lost; stopping the command: {why}"));
+
+        // If `--at-most` came first, it still determines the exit code.
+        log_line(&format!("{subject} was lost; stopping the command: {reason}"));
         if self.cause == ExitCause::ByItself {
             self.cause = ExitCause::Lost;
         }
-        let deadlines = deadlines(lock.trust(), self.stop_before);
-        let left = deadlines.map(|it| it.kill_at.saturating_sub(since_boot()));
-        self.end_within(left.unwrap_or_default().min(self.stop_before)).await;
+
+        // The command gets `--stop-before` to clean up, but must be dead by the lease deadline.
+        let time_left = self.time_until_kill(lock).unwrap_or_default();
+        self.stop_within(time_left.min(self.stop_before)).await;
     }
 
     /// Reports the loss of the lock if the watchdog stopped the command before this process
     /// detected the loss.
-    async fn report_reason(&mut self, lock: &LockGuard) {
-        if self.cause != ExitCause::Lost || self.is_reason_reported {
+    async fn report_late_loss(&mut self, lock: &LockGuard) {
+        if self.cause != ExitCause::Lost || self.is_loss_reported {
             return;
         }
-        let why = match timeout(BRIEF_WAIT, lock.lost()).await {
-            Ok(loss) => why(&loss),
+
+        // If the lock still appears to be held, a renewal succeeded, but too late for the watchdog.
+        let reason = match timeout(BRIEF_WAIT, lock.lost()).await {
+            Ok(loss) => describe_loss(&loss),
             Err(_) => {
                 "`oarlock run` was suspended and could not renew the lease in time".to_owned()
             }
         };
-        log_line(&format!("{}: the lock was lost; the command was stopped: {why}", names(lock)));
+        let names = lock_names(lock);
+        log_line(&format!("{names}: the lock was lost; the command was stopped: {reason}"));
     }
 
     fn warn_of_leftovers(&mut self) {
         self.warn_at = None;
-        let left = self.tree.names();
-        if !left.is_empty() {
-            let left = left.join(", ");
+        let leftovers = self.tree.names();
+        if !leftovers.is_empty() {
             log_line(&format!(
-                "the command has exited; holding the lock until these processes exit too: {left}"
+                "the command has exited; holding the lock until these processes exit too: {}",
+                leftovers.join(", ")
             ));
         }
     }
@@ -385,21 +444,25 @@ impl<'a> Supervisor<'a> {
     async fn on_watchdog_exit(&mut self, lock: &LockGuard) {
         self.has_watchdog = false;
         self.is_stopped_by_watchdog = false;
-        self.ready.tree.track(self.tree.tracked());
-        std::mem::swap(&mut self.tree, &mut self.ready.tree);
+
+        // The watchdog's descendants are now orphans, which only the tree of this process contains.
+        self.setup.tree.track(self.tree.tracked());
+        std::mem::swap(&mut self.tree, &mut self.setup.tree);
+
         // A SIGKILL to the process group kills both, so the command may be exiting already.
-        let command = async {
-            while self.status.is_none() {
-                let child = self.ready.children.next().await;
+        let command_exit = async {
+            while self.exit_status.is_none() {
+                let child = self.setup.children.next().await;
                 self.on_child_event(child);
             }
         };
-        if timeout(BRIEF_WAIT, command).await.is_err() {
-            log_line("the watchdog process was killed; stopping the command");
-            let trusted = deadlines(lock.trust(), self.stop_before).map(|it| it.kill_at);
-            let left = trusted.map_or(self.stop_before, |at| at.saturating_sub(since_boot()));
-            self.end_within(left.min(self.stop_before)).await;
+        if timeout(BRIEF_WAIT, command_exit).await.is_ok() {
+            return;
         }
+
+        log_line("the watchdog process was killed; stopping the command");
+        let time_left = self.time_until_kill(lock).unwrap_or(self.stop_before);
+        self.stop_within(time_left.min(self.stop_before)).await;
     }
 
     /// Checks whether the tree is empty. Polling is needed only without the watchdog's reports.
@@ -407,7 +470,7 @@ impl<'a> Supervisor<'a> {
         if self.tree.is_empty() {
             self.is_tree_empty = true;
             // The watchdog may have reaped the command and died before reporting the status.
-            self.status.get_or_insert(ExitStatus::from_raw(UNKNOWN_STATUS));
+            self.exit_status.get_or_insert(ExitStatus::from_raw(UNKNOWN_STATUS));
         }
     }
 
@@ -416,96 +479,140 @@ impl<'a> Supervisor<'a> {
     /// If the command stopped because it needs the terminal and this process has it, the terminal
     /// is handed over. Otherwise this process suspends itself too, so that the parent shell regains
     /// control.
-    async fn on_pause(&mut self, number: i32) {
-        let known = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
-        let signal = known.into_iter().find(|signal| signal.as_raw() == number);
-        let (Some(signal), Some(terminal)) = (signal, &self.ready.terminal) else { return };
-        let mut wants_terminal = signal != Signal::TSTP;
-        if !wants_terminal || !terminal.is_here() {
-            wants_terminal |= self.return_terminal().await;
-            // The kernel ignores this signal in an orphaned process group, which no shell could
-            // resume.
+    async fn on_pause(&mut self, signal_number: i32) {
+        // SIGSTOP does not come from the terminal, so its sender has to resume the command.
+        let mut signals = JOB_CONTROL_SIGNALS.into_iter();
+        let Some(signal) = signals.find(|signal| signal.as_raw() == signal_number) else { return };
+        // Without a terminal, there is no shell to return control to.
+        let Some(terminal) = &self.setup.terminal else { return };
+
+        let mut needs_terminal = signal != Signal::TSTP;
+        let can_pass_terminal = needs_terminal && terminal.is_foreground();
+        if !can_pass_terminal {
+            // A command that has the terminal gets it back when it resumes.
+            needs_terminal |= self.return_terminal().await;
+
+            // Execution pauses here until the shell resumes this process. The kernel ignores the
+            // signal in an orphaned process group, which no shell could resume, hence the timeout.
             let _ = kill_current_process_group(signal);
-            let _ = timeout(BRIEF_WAIT, self.continues.recv()).await;
+            let _ = timeout(BRIEF_WAIT, self.resumptions.recv()).await;
         }
-        if wants_terminal && let Some(terminal) = &self.ready.terminal {
-            terminal.pass_to(self.ready.guard.pid);
+
+        let command_group = self.setup.watchdog.pid;
+        if needs_terminal && let Some(terminal) = &self.setup.terminal {
+            terminal.pass_to(command_group);
         }
-        let _ = kill_process_group(self.ready.guard.pid, Signal::CONT);
+        let _ = kill_process_group(command_group, Signal::CONT);
     }
 
     /// Takes the terminal back from the command's process group, and returns true if that group had
     /// it. The watchdog does this, because only a member of the foreground group can pass the
     /// terminal on.
     async fn return_terminal(&mut self) -> bool {
-        let group = self.ready.guard.pid;
-        let is_at = |terminal: &Terminal| terminal.is_at(group);
-        if !self.has_watchdog || !self.ready.terminal.as_ref().is_some_and(is_at) {
+        let Some(terminal) = &self.setup.terminal else { return false };
+        let command_group = self.setup.watchdog.pid;
+        if !self.has_watchdog || !terminal.is_foreground_group(command_group) {
             return false;
         }
-        self.ready.guard.send_command(WatchdogCommand::ReturnTerminal).await;
-        let returned = async {
+
+        // Other reports can precede the confirmation, and must not be dropped.
+        self.setup.watchdog.send_command(WatchdogCommand::ReturnTerminal).await;
+        let confirmation = async {
             loop {
-                match self.ready.guard.next().await {
+                match self.setup.watchdog.next().await {
                     Some(WatchdogReport::TerminalReturned) | None => return,
                     Some(report) => self.on_report(&report),
                 }
             }
         };
-        timeout(BRIEF_WAIT, returned).await.is_ok()
+        timeout(BRIEF_WAIT, confirmation).await.is_ok()
     }
+}
+
+/// Has the watchdog spawn the command, and returns its process id. After an error, the command is
+/// not running.
+async fn start_command(
+    setup: &mut RunSetup,
+    command: Vec<OsString>,
+    variables: Vec<(OsString, OsString)>,
+) -> Result<Pid, CliError> {
+    setup.watchdog.send_command(WatchdogCommand::Start { command, variables }).await;
+    let command_pid = loop {
+        match setup.watchdog.next().await {
+            Some(WatchdogReport::Started(pid)) => break Pid::from_raw(pid),
+            Some(WatchdogReport::NotStarted(exit_code, message)) => {
+                return Err(CliError::exit(exit_code, message));
+            }
+            // Earlier reports, such as `Ready`, have not been read yet.
+            Some(_) => {}
+            None => break None,
+        }
+    };
+    if let Some(command_pid) = command_pid {
+        return Ok(command_pid);
+    }
+
+    // The watchdog may have started the command without reporting it. The command must be dead
+    // before the caller releases the lock.
+    kill_orphans(setup).await;
+    Err(CliError::node("the watchdog process was killed; the command was stopped or did not start"))
 }
 
 /// Completes when the lock or the freeze is lost, with the subject for a message about it.
 async fn first_loss(lock: &LockGuard, freeze: Option<&LockGuard>) -> (String, Loss) {
-    let thawed = async {
-        let freeze = freeze?;
-        Some((format!("{}: the freeze", names(freeze)), freeze.lost().await))
+    let freeze_loss = async {
+        match freeze {
+            Some(freeze) => (format!("{}: the freeze", lock_names(freeze)), freeze.lost().await),
+            None => std::future::pending().await,
+        }
     };
     tokio::select! {
         biased;
-        loss = lock.lost() => (format!("{}: the lock", names(lock)), loss),
-        Some(thawed) = thawed => thawed,
+        loss = lock.lost() => (format!("{}: the lock", lock_names(lock)), loss),
+        (subject, loss) = freeze_loss => (subject, loss),
     }
 }
 
 /// Kills the processes that a dead watchdog left behind, and waits until all have exited.
-async fn kill_orphans(ready: &mut RunSetup) {
+async fn kill_orphans(setup: &mut RunSetup) {
     let mut permission_warning = PermissionWarning::default();
-    let ended = async {
-        while !ready.tree.is_empty() {
-            permission_warning.warn_once(&ready.tree.kill());
+    let kill_all = async {
+        while !setup.tree.is_empty() {
+            permission_warning.warn_once(&setup.tree.kill());
             sleep(POLL_INTERVAL).await;
         }
     };
-    ready.children.reap_during(ended).await;
+    setup.children.reap_during(kill_all).await;
     warn_of_untracked_orphans();
 }
 
-/// The raw wait status for exit code 1, used if the command's status is unknown.
-const UNKNOWN_STATUS: i32 = 1 << 8;
-
-/// Computes the times of SIGTERM and SIGKILL from the local lease deadline.
+/// Computes the times of SIGTERM and SIGKILL from the local lease deadline. Returns `None` for a
+/// lease that never expires.
 fn deadlines(trust: Trust, stop_before: Duration) -> Option<Deadlines> {
-    let until = trust.until()?;
+    let lease_deadline = trust.until()?;
+
+    // Killing a tree takes time, and has to be complete at the deadline.
     let kill_before = if platform().is_linux() {
         (stop_before / 5).min(KILL_BEFORE_MAX)
     } else {
         (stop_before / 2).min(SLOW_KILL_BEFORE_MAX)
     };
-    let before = |span| until.saturating_sub(span);
-    Some(Deadlines { stop_at: before(stop_before), kill_at: before(kill_before) })
+    Some(Deadlines {
+        stop_at: lease_deadline.saturating_sub(stop_before),
+        kill_at: lease_deadline.saturating_sub(kill_before),
+    })
 }
 
 /// Describes the loss of a lock in terms of command-line flags.
-fn why(loss: &Loss) -> String {
+fn describe_loss(loss: &Loss) -> String {
     match loss {
         Loss::MaxHoldOver => "the maximum hold time (--for or --max-hold) was reached".to_owned(),
         loss => loss.to_string(),
     }
 }
 
-pub(super) fn names(lock: &LockGuard) -> String {
+/// Returns the names of the guard's locks, separated by commas.
+pub(super) fn lock_names(lock: &LockGuard) -> String {
     let names: Vec<&str> = lock.leases().iter().map(|lease| lease.lock.as_str()).collect();
     names.join(", ")
 }

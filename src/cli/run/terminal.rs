@@ -17,12 +17,12 @@ impl Terminal {
     }
 
     /// Returns true if this process is in the foreground group.
-    pub(super) fn is_here(&self) -> bool {
-        platform().process_group(getpid()).is_some_and(|group| self.is_at(group))
+    pub(super) fn is_foreground(&self) -> bool {
+        platform().process_group(getpid()).is_some_and(|group| self.is_foreground_group(group))
     }
 
-    pub(super) fn is_at(&self, group: Pid) -> bool {
-        tcgetpgrp(&self.0).is_ok_and(|it| it == group)
+    pub(super) fn is_foreground_group(&self, group: Pid) -> bool {
+        tcgetpgrp(&self.0) == Ok(group)
     }
 
     /// Returns true if the terminal was closed or its session leader has exited.
@@ -32,7 +32,9 @@ impl Terminal {
 
     /// Makes `group` the foreground group. Does nothing unless this process is in the foreground,
     /// because the kernel would suspend it.
-    pub(super) fn pass_to(&self, group: Pid) -> bool {
-        self.is_here() && tcsetpgrp(&self.0, group).is_ok()
+    pub(super) fn pass_to(&self, group: Pid) {
+        if self.is_foreground() {
+            let _ = tcsetpgrp(&self.0, group);
+        }
     }
 }

@@ -25,12 +25,12 @@ use crate::cli::run::process_tree::{
 };
 use crate::cli::run::terminal::Terminal;
 use crate::cli::run::watchdog_ipc::{
-    Deadlines, IpcChannel, WatchdogCommand, WatchdogReport, to_wrapper,
+    Deadlines, IpcChannel, WatchdogCommand, WatchdogReport, connect_to_supervisor,
 };
 use crate::cli::run::{log_line, program};
 
 /// Interval at which SIGKILL is resent while processes remain.
-pub(super) const KILL_EVERY: Duration = Duration::from_millis(250);
+pub(super) const KILL_INTERVAL: Duration = Duration::from_millis(250);
 /// The highest number of a standard signal.
 const SIGNAL_MAX: i32 = 31;
 
@@ -38,13 +38,17 @@ const SIGNAL_MAX: i32 = 31;
 /// It terminates the command and its descendants if `oarlock run` dies or stops extending the lease
 /// deadline, so that the command never outlives its lock.
 struct Watchdog {
-    wrapper: IpcChannel,
-    wrapper_group: Option<Pid>,
+    /// The channel to `oarlock run`.
+    supervisor: IpcChannel,
+    /// The process group of `oarlock run`, to which the terminal is returned.
+    supervisor_group: Option<Pid>,
     /// The command's stdin, held until the command starts.
-    input: Option<OwnedFd>,
+    command_stdin: Option<OwnedFd>,
     tree: ProcessTree,
-    command: Option<Pid>,
+    command_pid: Option<Pid>,
+    /// `None` while the command may run without a time limit, as with `--on-lost warn`.
     deadlines: Option<Deadlines>,
+    /// The watchdog has sent SIGTERM to the tree.
     is_stopping: bool,
     /// `oarlock run` has exited.
     is_orphaned: bool,
@@ -57,14 +61,18 @@ struct Watchdog {
 
 /// Tracks whether the user has been warned about processes that cannot be signalled.
 #[derive(Default)]
-pub(super) struct PermissionWarning(bool);
+pub(super) struct PermissionWarning {
+    is_printed: bool,
+}
 
 impl PermissionWarning {
     /// Prints the warning the first time that `processes` is not empty.
     pub(super) fn warn_once(&mut self, processes: &ForeignProcesses) {
-        if processes.is_empty() || std::mem::replace(&mut self.0, true) {
+        if processes.is_empty() || self.is_printed {
             return;
         }
+
+        self.is_printed = true;
         log_line(&format!(
             "THE COMMAND IS STILL RUNNING: `oarlock run` has no permission to stop {} or its \
              children, which belong to another user; use `sudo oarlock run …` instead",
@@ -75,20 +83,18 @@ impl PermissionWarning {
 
 /// The entry point of the watchdog process.
 pub(in crate::cli) async fn run_watchdog() -> Result<(), CliError> {
-    let failed = |error: io::Error| {
-        CliError::usage(format!("this command is internal to `oarlock run`: {error}"))
-    };
     survive_signals();
     platform().adopt_orphans();
     platform().set_process_name(WATCHDOG_NAME);
-    let mut children = Children::new().map_err(failed)?;
-    let (wrapper, input) = to_wrapper().map_err(failed)?;
+
+    let mut children = Children::new().map_err(|error| startup_error(&error))?;
+    let (supervisor, stdin) = connect_to_supervisor().map_err(|error| startup_error(&error))?;
     let mut watchdog = Watchdog {
-        wrapper,
-        wrapper_group: getppid().and_then(|parent| platform().process_group(parent)),
-        input: Some(input),
+        supervisor,
+        supervisor_group: getppid().and_then(|parent| platform().process_group(parent)),
+        command_stdin: Some(stdin),
         tree: ProcessTree::below(getpid(), getpid()),
-        command: None,
+        command_pid: None,
         deadlines: None,
         is_stopping: false,
         is_orphaned: false,
@@ -96,110 +102,152 @@ pub(in crate::cli) async fn run_watchdog() -> Result<(), CliError> {
         poll_at: None,
         permission_warning: PermissionWarning::default(),
     };
-    watchdog.wrapper.send(&WatchdogReport::Ready).await;
-    while watchdog.next(&mut children).await.is_continue() {}
+
+    watchdog.supervisor.send(&WatchdogReport::Ready).await;
+    while watchdog.handle_next_event(&mut children).await.is_continue() {}
     Ok(())
 }
 
+/// The likely cause is a user who has started `oarlock run-guard` by hand, without a socket.
+fn startup_error(error: &io::Error) -> CliError {
+    CliError::usage(format!("this command is internal to `oarlock run`: {error}"))
+}
+
 impl Watchdog {
-    /// Handles the next event. Messages from `oarlock run` have priority over the timers, so that a
-    /// pending renewal or stop request is seen before a deadline fires.
-    async fn next(&mut self, children: &mut Children) -> ControlFlow<()> {
-        let (stop_at, kill_at) = self.deadlines.map(|it| (it.stop_at, it.kill_at)).unzip();
+    /// Handles the next event, and returns `Break` if the watchdog should exit. Messages from
+    /// `oarlock run` have priority over the timers, so that a pending renewal or stop request is
+    /// seen before a deadline fires.
+    async fn handle_next_event(&mut self, children: &mut Children) -> ControlFlow<()> {
+        let stop_at = self.deadlines.map(|deadlines| deadlines.stop_at);
+        let kill_at = self.deadlines.map(|deadlines| deadlines.kill_at);
+
         tokio::select! {
             biased;
-            order = self.wrapper.next(), if !self.is_orphaned => return self.on_command(order).await,
-            () = sleep_until_optional(stop_at), if !self.is_stopping => self.stop().await,
-            () = sleep_until_optional(kill_at), if !self.is_tree_empty => self.kill(),
-            child = children.next() => return self.on_child_event(child).await,
+            message = self.supervisor.next(), if !self.is_orphaned => match message {
+                Some(message) => return self.on_message(message).await,
+                None => return self.on_supervisor_exit().await,
+            },
+            () = sleep_until_optional(stop_at), if !self.is_stopping => self.terminate_tree().await,
+            () = sleep_until_optional(kill_at), if !self.is_tree_empty => self.kill_tree(),
+            child = children.next() => match child {
+                Some((pid, status)) => self.on_child_event(pid, status).await,
+                None => return self.on_last_child_reaped().await,
+            },
             () = sleep_until_optional(self.poll_at) => return self.poll_tree().await,
         }
         ControlFlow::Continue(())
     }
 
-    async fn on_command(&mut self, order: Option<WatchdogCommand>) -> ControlFlow<()> {
-        match order {
-            Some(WatchdogCommand::Start { command, variables }) => {
-                self.start(&command, variables).await;
-            }
-            // After SIGTERM has been sent, a renewal no longer extends the deadline.
-            Some(WatchdogCommand::Renewed(new)) => {
+    async fn on_message(&mut self, message: WatchdogCommand) -> ControlFlow<()> {
+        match message {
+            WatchdogCommand::Start { command, variables } => self.start(&command, &variables).await,
+            WatchdogCommand::Renewed(deadlines) => {
+                // After SIGTERM has been sent, a renewal no longer extends the deadline.
                 if !self.is_stopping {
-                    self.deadlines = Some(new);
+                    self.deadlines = Some(deadlines);
                 }
             }
-            Some(WatchdogCommand::End { kill_at }) => self.end(kill_at).await,
-            Some(WatchdogCommand::Track(members)) => self.tree.track(members),
-            Some(WatchdogCommand::Kill) => self.permission_warning.warn_once(&self.tree.kill()),
-            Some(WatchdogCommand::ReturnTerminal) => {
+            WatchdogCommand::End { kill_at } => self.stop_by(kill_at).await,
+            WatchdogCommand::Track(members) => self.tree.track(members),
+            WatchdogCommand::Kill => self.permission_warning.warn_once(&self.tree.kill()),
+            WatchdogCommand::ReturnTerminal => {
                 self.return_terminal();
-                self.wrapper.send(&WatchdogReport::TerminalReturned).await;
+                self.supervisor.send(&WatchdogReport::TerminalReturned).await;
             }
-            Some(WatchdogCommand::Done) => return ControlFlow::Break(()),
-            None => {
-                self.is_orphaned = true;
-                let is_needed = self.command.is_some() && !self.is_tree_empty;
-                // Without deadlines, as with `--on-lost warn`, the command may outlive its lock.
-                let (true, Some(deadlines)) = (is_needed, self.deadlines) else {
-                    return ControlFlow::Break(());
-                };
-                self.end(deadlines.kill_at).await;
-            }
+            WatchdogCommand::Done => return ControlFlow::Break(()),
         }
         ControlFlow::Continue(())
     }
 
-    async fn start(&mut self, command: &[OsString], variables: Vec<(OsString, OsString)>) {
-        let Some(input) = self.input.take() else { return };
-        let report = match program::spawn(command, variables, input) {
-            Ok(pid) => {
-                self.command = Some(pid);
-                WatchdogReport::Started(pid.as_raw_pid())
-            }
-            Err(failure) => WatchdogReport::NotStarted(failure.exit_code, failure.message),
-        };
-        self.wrapper.send(&report).await;
+    /// Stops the command after `oarlock run` has died, because nothing renews the lock any more.
+    async fn on_supervisor_exit(&mut self) -> ControlFlow<()> {
+        self.is_orphaned = true;
+
+        // There is nothing to stop before the command has started, or after its tree has exited.
+        if self.command_pid.is_none() || self.is_tree_empty {
+            return ControlFlow::Break(());
+        }
+        // Without deadlines, as with `--on-lost warn`, the command may outlive its lock.
+        let Some(deadlines) = self.deadlines else { return ControlFlow::Break(()) };
+
+        self.stop_by(deadlines.kill_at).await;
+        ControlFlow::Continue(())
     }
 
-    async fn end(&mut self, kill_at: Duration) {
-        let kill_at = self.deadlines.map_or(kill_at, |known| known.kill_at.min(kill_at));
+    async fn start(&mut self, command: &[OsString], variables: &[(OsString, OsString)]) {
+        // A watchdog starts only one command.
+        let Some(stdin) = self.command_stdin.take() else { return };
+
+        let report = match program::spawn(command, variables, stdin) {
+            Ok(pid) => {
+                self.command_pid = Some(pid);
+                WatchdogReport::Started(pid.as_raw_pid())
+            }
+            Err(error) => WatchdogReport::NotStarted(error.exit_code, error.message),
+        };
+        self.supervisor.send(&report).await;
+    }
+
+    /// Sends SIGTERM unless that was done before, and schedules SIGKILL no later than `kill_at`.
+    async fn stop_by(&mut self, mut kill_at: Duration) {
+        // A request to stop must not postpone the SIGKILL that the lease deadline requires.
+        if let Some(deadlines) = self.deadlines {
+            kill_at = kill_at.min(deadlines.kill_at);
+        }
         self.deadlines = Some(Deadlines { stop_at: since_boot(), kill_at });
+
         if !self.is_stopping {
-            self.stop().await;
+            self.terminate_tree().await;
         }
     }
 
-    async fn stop(&mut self) {
+    async fn terminate_tree(&mut self) {
         self.is_stopping = true;
-        self.wrapper.send(&WatchdogReport::Stopping).await;
+
+        // The report precedes the signal, so that `oarlock run` knows the cause of the exit.
+        self.supervisor.send(&WatchdogReport::Stopping).await;
         self.permission_warning.warn_once(&self.tree.signal(Signal::TERM));
     }
 
-    fn kill(&mut self) {
+    /// Sends SIGKILL to the whole tree, and schedules the next attempt.
+    fn kill_tree(&mut self) {
         self.return_terminal();
         self.permission_warning.warn_once(&self.tree.kill());
-        let again = since_boot() + KILL_EVERY;
-        self.deadlines = self.deadlines.map(|it| Deadlines { kill_at: again, ..it });
+
+        if let Some(deadlines) = &mut self.deadlines {
+            deadlines.kill_at = since_boot() + KILL_INTERVAL;
+        }
     }
 
-    async fn on_child_event(&mut self, child: Option<(Pid, WaitStatus)>) -> ControlFlow<()> {
-        match child {
-            None if platform().can_adopt_orphans() => return self.on_empty_tree().await,
-            None => self.poll_at = Some(since_boot() + POLL_INTERVAL),
-            Some((pid, status)) if Some(pid) == self.command => {
-                if let Some(signal) = status.stopping_signal() {
-                    self.wrapper.send(&WatchdogReport::Paused(signal)).await;
-                    return ControlFlow::Continue(());
-                }
-                // `oarlock run` may respond with a signal that creates further orphans.
-                self.tree.track_members();
-                self.wrapper.send(&WatchdogReport::Ended(status.as_raw())).await;
-                if self.is_stopping {
-                    self.tree.signal_rest(Signal::TERM);
-                }
-            }
-            Some(_adopted) => {}
+    /// Handles a child that has exited or was suspended.
+    async fn on_child_event(&mut self, pid: Pid, status: WaitStatus) {
+        // An adopted orphan only had to be reaped.
+        if Some(pid) != self.command_pid {
+            return;
         }
+        if let Some(signal) = status.stopping_signal() {
+            self.supervisor.send(&WatchdogReport::Paused(signal)).await;
+            return;
+        }
+
+        // `oarlock run` may respond with a signal that creates further orphans.
+        self.tree.track_members();
+        self.supervisor.send(&WatchdogReport::Ended(status.as_raw())).await;
+
+        // The first SIGTERM did not reach newer process groups, nor those behind a forwarder.
+        if self.is_stopping {
+            self.tree.signal_remaining(Signal::TERM);
+        }
+    }
+
+    async fn on_last_child_reaped(&mut self) -> ControlFlow<()> {
+        // Where orphans are adopted, a process without children has no descendants either.
+        if platform().can_adopt_orphans() {
+            return self.on_empty_tree().await;
+        }
+
+        // Elsewhere orphans may remain, and their exit causes no SIGCHLD in this process.
+        self.poll_at = Some(since_boot() + POLL_INTERVAL);
         ControlFlow::Continue(())
     }
 
@@ -213,26 +261,32 @@ impl Watchdog {
     }
 
     async fn on_empty_tree(&mut self) -> ControlFlow<()> {
+        // `oarlock run` is no longer there to print the warning and to send `Done`.
         if self.is_orphaned {
             warn_of_untracked_orphans();
             return ControlFlow::Break(());
         }
+
+        // The watchdog stays until `Done`, because it may still have to return the terminal.
         self.is_tree_empty = true;
-        self.wrapper.send(&WatchdogReport::NoneLeft).await;
+        self.supervisor.send(&WatchdogReport::NoneLeft).await;
         ControlFlow::Continue(())
     }
 
+    /// Moves `oarlock run` to the foreground, if the command's process group has the terminal.
     fn return_terminal(&self) {
-        if let (Some(terminal), Some(group)) = (Terminal::open(), self.wrapper_group) {
+        if let Some(terminal) = Terminal::open()
+            && let Some(group) = self.supervisor_group
+        {
             terminal.pass_to(group);
         }
     }
 }
 
 /// Completes at the given time since boot, or never if it is `None`.
-pub(super) async fn sleep_until_optional(at: Option<Duration>) {
-    match at {
-        Some(at) => sleep_until(at).await,
+pub(super) async fn sleep_until_optional(deadline: Option<Duration>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }

@@ -99,16 +99,17 @@ impl IpcChannel {
         let _ = self.writer.write_all(format!("{}\n", json!(message)).as_bytes()).await;
     }
 
-    /// Receives the next message. Returns `None` if the other process has exited.
+    /// Receives the next message. Returns `None` if the other process has exited. An unreadable
+    /// message is treated in the same way.
     pub(super) async fn next<T: DeserializeOwned>(&mut self) -> Option<T> {
-        let line = self.lines.next_line().await.ok()??;
+        let Ok(Some(line)) = self.lines.next_line().await else { return None };
         serde_json::from_str(&line).ok()
     }
 }
 
 /// The handle through which `oarlock run` controls its watchdog process.
 pub(super) struct WatchdogProcess {
-    link: IpcChannel,
+    channel: IpcChannel,
     /// The process id of the watchdog, which is also the process group id of the command.
     pub(super) pid: Pid,
 }
@@ -117,53 +118,62 @@ impl WatchdogProcess {
     /// Spawns the watchdog in a new process group. It sends [`WatchdogReport::Ready`] once it is
     /// initialized.
     pub(super) fn start() -> io::Result<Self> {
-        let (ours, theirs) = UnixStream::pair()?;
-        pass(&ours, io::stdin())?;
+        // The socket takes the place of the watchdog's stdin, so the real stdin is sent over it.
+        let (own_end, watchdog_end) = UnixStream::pair()?;
+        send_descriptor(&own_end, io::stdin())?;
+
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("run-guard").process_group(0).stdin(Stdio::from(OwnedFd::from(theirs)));
+        command.arg("run-guard").process_group(0).stdin(Stdio::from(OwnedFd::from(watchdog_end)));
         platform().prepare_process_name(&mut command, WATCHDOG_NAME);
         let pid = Pid::from_child(&command.spawn()?);
-        Ok(Self { link: IpcChannel::new(ours)?, pid })
+        Ok(Self { channel: IpcChannel::new(own_end)?, pid })
     }
 
-    pub(super) async fn send_command(&mut self, order: WatchdogCommand) {
-        self.link.send(&order).await;
+    pub(super) async fn send_command(&mut self, command: WatchdogCommand) {
+        self.channel.send(&command).await;
         // The watchdog may have been suspended together with the command.
         let _ = kill_process(self.pid, Signal::CONT);
     }
 
     /// Receives the next report. Returns `None` if the watchdog has exited.
     pub(super) async fn next(&mut self) -> Option<WatchdogReport> {
-        self.link.next().await
+        self.channel.next().await
     }
 }
 
 /// Called in the watchdog. Returns the channel to `oarlock run` and the stdin for the command.
-pub(super) fn to_wrapper() -> io::Result<(IpcChannel, OwnedFd)> {
+pub(super) fn connect_to_supervisor() -> io::Result<(IpcChannel, OwnedFd)> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let input = receive(&socket)?;
-    Ok((IpcChannel::new(socket)?, input))
+    let command_stdin = receive_descriptor(&socket)?;
+    Ok((IpcChannel::new(socket)?, command_stdin))
 }
 
 /// Sends a file descriptor over the socket with `SCM_RIGHTS`.
-fn pass(socket: &UnixStream, file: impl AsFd) -> io::Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let passed = [file.as_fd()];
-    let mut files = SendAncillaryBuffer::new(&mut space);
-    files.push(SendAncillaryMessage::ScmRights(&passed));
-    sendmsg(socket, &[IoSlice::new(b"\n")], &mut files, SendFlags::empty())?;
+fn send_descriptor(socket: &UnixStream, file: impl AsFd) -> io::Result<()> {
+    let descriptors = [file.as_fd()];
+    let mut buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut ancillary = SendAncillaryBuffer::new(&mut buffer);
+    ancillary.push(SendAncillaryMessage::ScmRights(&descriptors));
+
+    // A stream socket carries ancillary data only together with at least one byte.
+    sendmsg(socket, &[IoSlice::new(b"\n")], &mut ancillary, SendFlags::empty())?;
     Ok(())
 }
 
-fn receive(socket: &UnixStream) -> io::Result<OwnedFd> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut files = RecvAncillaryBuffer::new(&mut space);
-    recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut files, RecvFlags::empty())?;
-    let mut received = files.drain().filter_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(mut files) => files.next(),
-        _ => None,
-    });
-    let file = received.next().ok_or(io::ErrorKind::InvalidData)?;
-    fcntl_setfd(&file, FdFlags::CLOEXEC)?;
-    Ok(file)
+/// Receives the file descriptor of [`send_descriptor`], and discards the byte that came with it.
+fn receive_descriptor(socket: &UnixStream) -> io::Result<OwnedFd> {
+    let mut buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut ancillary = RecvAncillaryBuffer::new(&mut buffer);
+    recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut ancillary, RecvFlags::empty())?;
+
+    for message in ancillary.drain() {
+        if let RecvAncillaryMessage::ScmRights(mut descriptors) = message
+            && let Some(descriptor) = descriptors.next()
+        {
+            // The command gets a copy as its stdin, and must not inherit this one as well.
+            fcntl_setfd(&descriptor, FdFlags::CLOEXEC)?;
+            return Ok(descriptor);
+        }
+    }
+    Err(io::ErrorKind::InvalidData.into())
 }
